@@ -188,7 +188,9 @@ SEKALI_API_THREADS = env.whole(
 )
 if environment.SEKALI_MAX_WAITERS is None:
     SEKALI_MAX_WAITERS = SEKALI_API_THREADS // 2
-SEKALI_BODY_TIMEOUT = env.seconds("SEKALI_BODY_TIMEOUT", 15, "Unused: the proxy sets this limit.")
+SEKALI_BODY_TIMEOUT = env.seconds(
+    "SEKALI_BODY_TIMEOUT", 15, "The proxy of `make up` disconnects a request that stalls this long."
+)
 SEKALI_KEEP_ALIVE = env.seconds(
     "SEKALI_KEEP_ALIVE",
     75,

@@ -17,7 +17,7 @@ def proxy_url(lab, module_stack):
     def patient(folder, _port):
         path = folder / "sekali-api.conf"
         path.write_text(
-            "lingering_timeout 1m;" + re.sub(r"timeout \d+s", "timeout 1h", path.read_text())
+            "lingering_timeout 1m;" + re.sub(r"timeout \d+m?s", "timeout 1h", path.read_text())
         )
 
     module_stack.start(workers=0, dispatchers=0, sandbox=False)

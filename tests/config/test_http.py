@@ -76,6 +76,8 @@ def test_the_number_of_headers_is_bounded(wire: Wire) -> None:
         ("https://localhost/api/docs", 200),
         ("http://elsewhere.example/api/docs", 400),
         ("/api%2Fdocs", 200),
+        ("/api/v1/operations/%00", 404),
+        ("/api/v1/operations/%zz", 404),
         ("//localhost/api/docs", 404),
     ],
 )
@@ -83,6 +85,32 @@ def test_every_form_of_a_target_is_understood(wire: Wire, target: str, status: i
     """The host of a target goes before the header."""
     wire.send(f"GET {target} HTTP/1.1", "Host: localhost")
     assert wire.answer().status == status
+
+
+@pytest.mark.parametrize("in_url", [0, 16_000, 32_744])
+def test_the_url_and_the_headers_share_32_kib(wire, in_url):
+    room = 32 * 1024 - len("/healthz?" + "Hostlocalhost" + "X") - in_url
+    for excess, status in ((0, 200), (1, 431)):
+        header = f"X: {'v' * (room + excess)}"
+        wire.send(f"GET /healthz?{'q' * in_url} HTTP/1.1", "Host: localhost", header)
+        answer = wire.answer()
+        assert answer.status == status
+    assert problem_of(answer) == "headers_too_large"
+    assert answer.headers["access-control-allow-origin"] == "*"
+
+
+def test_a_redirect_can_repeat_a_long_url(wire):
+    wire.send(f"GET /admin/?{'q' * 12_000} HTTP/1.1", "Host: localhost")
+    assert wire.answer().headers["location"].endswith("q" * 12_000)
+
+
+@pytest.mark.parametrize(("sent", "is_kept"), [("mine", True), ('a"b', False)])
+def test_the_proxys_own_problems_have_a_request_id(wire, sent, is_kept):
+    wire.send("GET /.problem/503 HTTP/1.1", "Host: localhost", f"X-Request-ID: {sent}")
+    answer = wire.answer()
+    assert problem_of(answer) == "not_found"
+    assert json.loads(answer.body)["request_id"] == answer.headers["x-request-id"]
+    assert (answer.headers["x-request-id"] == sent) == is_kept
 
 
 def test_there_must_be_one_host(connect) -> None:
@@ -165,7 +193,7 @@ def test_chunks_need_http_1_1(wire: Wire) -> None:
         ([f"X-{n}: v" for n in range(100)], 431, "headers_too_large"),
         (["Content-Length: 99999999"], 413, "body_too_large"),
         (["Content-Encoding: gzip"], 415, "unsupported_media_type"),
-        (["Transfer-Encoding: gzip, chunked"], 400, "malformed_request"),
+        (["Transfer-Encoding: gzip, chunked"], 415, "unsupported_media_type"),
         (["Host: localhost"], 400, "malformed_request"),
     ],
 )

@@ -46,14 +46,12 @@ def test_clients_that_neither_read_nor_hang_up_hold_nobody_up(api, connect):
     assert len(api.get(LARGE).content) > 1_000_000
 
 
-def test_a_stalled_request_is_cut_off_without_408(api, connect, lab, shared_stack):
+def test_a_stalled_request_is_cut_off_without_408(api, connect, lab, shared_stack, monkeypatch):
     """Browsers send a request again after 408."""
-
-    def impatient(folder, _port):
-        path = folder / "sekali-api.conf"
-        path.write_text(path.read_text().replace("15s", "500ms"))
-
-    with nginx(lab, shared_stack.api_url, impatient) as url:
+    monkeypatch.setenv("SEKALI_BODY_TIMEOUT", "0.5")
+    with nginx(lab, shared_stack.api_url) as url:
+        (written,) = lab.directory.glob(f"nginx-{httpx.URL(url).port}/sekali-api.conf")
+        assert "client_body_timeout 500ms;" in written.read_text()
         stalled = []
         for part in HALF_SENT.values():
             stalled.append(connect(url).socket)

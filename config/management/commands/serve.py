@@ -27,6 +27,8 @@ from operations.refused_servers import log_refusals
 from sekali.conf import conf
 
 _LARGEST_PROXIED_BODY = 3 * 1024**2
+#: Bytes of the URL and of the names and values of all headers.
+_LARGEST_HEAD = 32 * 1024
 
 
 class Command(BaseCommand):
@@ -62,8 +64,10 @@ class Server(BaseApplication):  # type: ignore[misc]
             "preload_app": True,
             "keepalive": math.ceil(settings.SEKALI_KEEP_ALIVE),
             "graceful_timeout": math.ceil(conf.SEKALI_SHUTDOWN_GRACE),
-            "limit_request_line": 8190,
-            "limit_request_field_size": 32 * 1024,
+            # Gunicorn has no value between 8190 and unlimited. The proxy bounds what arrives.
+            "limit_request_line": 0,
+            "limit_request_field_size": _LARGEST_HEAD,
+            "pre_request": refuse_large_head,
             "post_request": discard_unread_body,
             # Django's settings decide which headers of a proxy to trust.
             "forwarded_allow_ips": "",
@@ -80,6 +84,12 @@ class Server(BaseApplication):  # type: ignore[misc]
         # The processes share these objects as long as their garbage collectors leave them alone.
         gc.freeze()
         return application
+
+
+def refuse_large_head(_worker: object, request: Any) -> None:
+    size = len(request.uri) + sum(len(name) + len(value) for name, value in request.headers)
+    if size > _LARGEST_HEAD:
+        raise errors.LimitRequestHeaders("the URL and the headers are too large")
 
 
 def discard_unread_body(_worker: object, _request: object, environ: Any, _response: object) -> None:
@@ -118,5 +128,6 @@ class Worker(ThreadWorker):  # type: ignore[misc]
         status, body = HTTPStatus(found["status"]), json.dumps(found)
         head = f"HTTP/1.1 {status} {status.phrase}\r\nContent-Type: {problem.MEDIA_TYPE}\r\n"
         head += f"Content-Length: {len(body)}\r\nConnection: close\r\n"
+        head += "Access-Control-Allow-Origin: *\r\nCache-Control: no-store\r\n"
         with suppress(OSError):
             client.sendall(f"{head}\r\n{body}".encode())
