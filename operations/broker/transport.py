@@ -6,7 +6,6 @@ Each class says what goes wrong without it. ``test_stock_celery.py`` shows that 
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from functools import cached_property
 from typing import Any
 from uuid import uuid4
 
@@ -124,19 +123,6 @@ class Channel(redis.Channel):
             virtual.Channel.close(self)
         for client in (self.commands, self.client):
             client.connection_pool.disconnect()
-
-    @cached_property
-    def active_queues(self) -> Any:
-        # The event loop asks at every turn, and there is a queue for each kind.
-        return super().active_queues
-
-    def basic_consume(self, *args: Any, **kwargs: Any) -> Any:
-        vars(self).pop("active_queues", None)
-        return super().basic_consume(*args, **kwargs)
-
-    def basic_cancel(self, consumer_tag: str) -> Any:
-        vars(self).pop("active_queues", None)
-        return super().basic_cancel(consumer_tag)
 
 
 class SentinelChannel(Channel, redis.SentinelChannel):

@@ -44,6 +44,10 @@ class Consumer(stock.Consumer):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **{**kwargs, "without_mingle": True, "without_gossip": True})
         self._unusable: set[str] = set()
+        # After a lost connection Celery warns about the default of a setting that we have set.
+        warnings.filterwarnings(
+            "ignore", category=CPendingDeprecationWarning, module=stock.__name__
+        )
 
     # --- outages ----------------------------------------------------------------------
 
@@ -117,12 +121,6 @@ class Consumer(stock.Consumer):
             else:
                 self.first_connection_attempt = False
                 return connected
-
-    def on_connection_error_after_connected(self, exc: BaseException) -> None:
-        with warnings.catch_warnings():
-            # Celery warns that a default will change. The setting is made explicitly.
-            warnings.simplefilter("ignore", CPendingDeprecationWarning)
-            super().on_connection_error_after_connected(exc)
 
     # --- messages ---------------------------------------------------------------------
 
