@@ -11,9 +11,10 @@ variable and the form that it should have, so a typing error stops the process w
 import codecs
 import os
 from collections.abc import Callable
+from dataclasses import dataclass
 from difflib import get_close_matches
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from django.core.exceptions import ImproperlyConfigured
@@ -60,14 +61,56 @@ def is_set(name: str) -> bool:
     return bool(os.environ.get(name) or os.environ.get(name + _FILE))
 
 
+@dataclass(frozen=True)
+class _Reader(Generic[T]):
+    parse: Callable[[str], T]
+    #: The type, as the documentation names it.
+    form: str
+    accepts: Callable[[T], object] = lambda _: True
+    #: The type in an error message, if that needs more words.
+    expected: str = ""
+
+    def __call__(self, name: str, default: T, help: str = "", change: str = "") -> T:
+        raw = _raw(name)
+        try:
+            value = self.parse(raw) if raw else default
+            if raw and not self.accepts(value):
+                raise ValueError(name)
+        except (ValueError, KeyError):
+            # The value itself may hold a password, so it is not repeated, also not as the cause.
+            message = f"Environment variable {name} must be {self.expected or self.form}."
+            raise ImproperlyConfigured(message) from None
+        VARIABLES[name] = Variable(current_topic(), name, self.form, default, help, change, value)
+        return value
+
+
+def _is_positive(value: float) -> bool:
+    return 0 < value < float("inf")
+
+
+flag = _Reader(lambda raw: _BOOLEANS[raw.lower()], "one of 1, 0, true, false")
+seconds = _Reader(float, "seconds above 0", _is_positive)
+number = _Reader(float, "a number above 0", _is_positive)
+fraction = _Reader(float, "a number from 0 to 1", lambda value: 0 <= value <= 1)
+seconds_list: _Reader[tuple[float, ...]] = _Reader(
+    lambda raw: tuple(map(float, raw.split(","))),
+    "seconds separated by commas",
+    lambda values: all(map(_is_positive, values)),
+)
+words = _Reader(
+    lambda raw: [part.strip() for part in raw.split(",") if part.strip()],
+    "words separated by commas",
+)
+
+
 def text(name: str, default: str = "", help: str = "", change: str = "") -> str:
     """The variable as it is; an empty one counts as not set."""
-    return _read(name, default, str, "text", help, change)
+    return _Reader(str, "text")(name, default, help, change)
 
 
 def secret(name: str, help: str = "", change: str = "", *, default: str = "") -> str:
     """A text that nobody may see in logs or pages."""
-    return _read(name, default, str, SECRET, help, change)
+    return _Reader(str, SECRET)(name, default, help, change)
 
 
 def url(
@@ -91,13 +134,7 @@ def url(
     beginning = " or ".join(f"{scheme}://" for scheme in schemes) or "its scheme, such as redis://"
     hint = "Encode special characters of its password, such as / as %2F"
     expected = f"a URL that begins with {beginning}. {hint}"
-    return _read(name, default, parse, URL, help, change, expected=expected)
-
-
-def flag(name: str, default: bool, help: str = "", change: str = "") -> bool:
-    """``1``/``true``/``yes`` or ``0``/``false``/``no``."""
-    form = "one of 1, 0, true, false"
-    return _read(name, default, lambda raw: _BOOLEANS[raw.lower()], form, help, change)
+    return _Reader(parse, URL, expected=expected)(name, default, help, change)
 
 
 def choice(
@@ -105,48 +142,13 @@ def choice(
 ) -> str:
     """One of these words."""
     form = " or ".join(values)
-    return _read(name, default, lambda raw: values[values.index(raw)], form, help, change)
+    return _Reader(str, form, lambda word: word in values)(name, default, help, change)
 
 
 def whole(name: str, default: int, help: str = "", change: str = "", *, least: int = 0) -> int:
     """A whole number not below ``least``."""
     form = f"a whole number >= {least}"
-    return _read(name, default, lambda raw: _bounded(int(raw), least), form, help, change)
-
-
-def seconds(name: str, default: float, help: str = "", change: str = "") -> float:
-    """A duration in seconds, above zero."""
-    return _read(name, default, _positive, "seconds above 0", help, change)
-
-
-def fraction(name: str, default: float, help: str = "", change: str = "") -> float:
-    """A number from 0 to 1."""
-    return _read(name, default, _fraction, "a number from 0 to 1", help, change)
-
-
-def number(name: str, default: float, help: str = "", change: str = "") -> float:
-    """A number above zero."""
-    return _read(name, default, _positive, "a number above 0", help, change)
-
-
-def seconds_list(
-    name: str, default: tuple[float, ...], help: str = "", change: str = ""
-) -> tuple[float, ...]:
-    """Durations in seconds separated by commas, e.g. ``5,15,45,120``."""
-
-    def parse(raw: str) -> tuple[float, ...]:
-        return tuple(_positive(part) for part in raw.split(","))
-
-    return _read(name, default, parse, "seconds separated by commas", help, change)
-
-
-def words(name: str, default: list[str], help: str = "", change: str = "") -> list[str]:
-    """Words separated by commas; blanks around them do not count."""
-
-    def parse(raw: str) -> list[str]:
-        return [part.strip() for part in raw.split(",") if part.strip()]
-
-    return _read(name, default, parse, "words separated by commas", help, change)
+    return _Reader(int, form, lambda value: value >= least)(name, default, help, change)
 
 
 def database(name: str, default: str, help: str = "", change: str = "") -> dict[str, Any]:
@@ -155,7 +157,7 @@ def database(name: str, default: str, help: str = "", change: str = "") -> dict[
     A socket directory may stand in the ``host`` option, as libpq allows. Several servers may be
     given, as ``host:port,host:port``. Then the one that accepts changes is used.
     """
-    return _database(_read(name, default, _checked_database, DATABASE, help, change))
+    return _database(_Reader(str, DATABASE, accepts=_database)(name, default, help, change))
 
 
 def unknown(prefix: str) -> list[tuple[str, str]]:
@@ -169,11 +171,6 @@ def unknown(prefix: str) -> list[tuple[str, str]]:
             similar = get_close_matches(name, VARIABLES, n=1, cutoff=0.6)
             found.append((name, similar[0] if similar else ""))
     return found
-
-
-def _checked_database(url: str) -> str:
-    _database(url)
-    return url
 
 
 def _database(url: str) -> dict[str, Any]:
@@ -196,32 +193,6 @@ def _database(url: str) -> dict[str, Any]:
     }
 
 
-def _read(
-    name: str,
-    default: T,
-    parse: Callable[[str], T],
-    form: str,
-    help: str,
-    change: str,
-    *,
-    expected: str = "",
-) -> T:
-    """
-    :param form: the type, as the documentation names it
-    :param expected: the same for the error message, if it needs more words
-    """
-    raw = _raw(name)
-    try:
-        value = default if raw == "" else parse(raw)
-    except (ValueError, KeyError):
-        # The value itself may hold a password, so it is not repeated, also not as the cause.
-        raise ImproperlyConfigured(
-            f"Environment variable {name} must be {expected or form}."
-        ) from None
-    VARIABLES[name] = Variable(_topics[-1], name, form, default, help, change, value)
-    return value
-
-
 def _raw(name: str) -> str:
     raw, path = os.environ.get(name, ""), os.environ.get(name + _FILE, "")
     if not path:
@@ -238,23 +209,3 @@ def _raw(name: str) -> str:
     if not raw:
         raise ImproperlyConfigured(f"{name}{_FILE}: {path} is empty.")
     return raw
-
-
-def _bounded(number: int, least: int) -> int:
-    if number < least:
-        raise ValueError(number)
-    return number
-
-
-def _fraction(raw: str) -> float:
-    number = float(raw)
-    if not 0 <= number <= 1:
-        raise ValueError(raw)
-    return number
-
-
-def _positive(raw: str) -> float:
-    number = float(raw)
-    if not 0 < number < float("inf"):
-        raise ValueError(raw)
-    return number
