@@ -45,7 +45,9 @@ class LocalBreaker:
                 self._probe, self._probe_until = call_id, now + self._probe_timeout
                 return Decision("probe")
             if first:
-                if retry and not self._within_budget(now):
+                while self._attempts and self._attempts[0][0] < now - self._budget.window:
+                    self._attempts.popleft()
+                if retry and not self._within_budget():
                     return Decision("retry_budget", self._budget.window / 10, shared=False)
                 self._attempts.append((now, retry))
             return Decision("call")
@@ -110,10 +112,8 @@ class LocalBreaker:
             len(self._calls) >= breaker.minimum and bad >= breaker.ratio * len(self._calls)
         ) or (self._failures_in_a_row >= breaker.minimum and now - self._last_ok > breaker.window)
 
-    def _within_budget(self, now: float) -> bool:
+    def _within_budget(self) -> bool:
         budget = self._budget
-        while self._attempts and self._attempts[0][0] < now - budget.window:
-            self._attempts.popleft()
         retries = sum(retry for _, retry in self._attempts)
         firsts = len(self._attempts) - retries
         return retries + 1 <= budget.floor * budget.window + budget.share * firsts
