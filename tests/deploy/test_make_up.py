@@ -30,6 +30,8 @@ _ENVIRONMENT = {
     if name in {"PATH", "HOME", "LANG", "LC_ALL", "PYENV_ROOT", "SSL_CERT_FILE", "TMPDIR"}
     or name.upper().startswith(("PIP_", "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "SERVERS"))
 }
+# pip would compile thousands of modules that no process imports.
+_ENVIRONMENT["PIP_COMPILE"] = "0"
 
 
 class Tree:
@@ -279,15 +281,7 @@ def test_a_server_that_refuses_the_platform_is_named_at_the_end(tree: Tree) -> N
     tree.make("down")
     tree.wait_ended()
     address = f"redis://:hunter2@127.0.0.1:{Ports().take(19_900)}/0"
-    ended = subprocess.run(
-        ["make", "up"],
-        cwd=tree.path,
-        env={**_ENVIRONMENT, "BROKER_URL": address},
-        capture_output=True,
-        text=True,
-        timeout=300,
-        check=False,
-    )
+    ended = tree.run("env", f"BROKER_URL={address}", "make", "up")
     assert ended.returncode != 0
     assert f"Sekali: BROKER_URL {address.replace('hunter2', '[hidden]')} is refused" in ended.stderr
     assert "hunter2" not in ended.stdout + ended.stderr

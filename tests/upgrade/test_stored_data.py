@@ -1,6 +1,5 @@
 """What an earlier release stored, with its own code, opens whole and runs to its end."""
 
-import subprocess
 import sys
 from pathlib import Path
 
@@ -9,6 +8,7 @@ import psycopg
 import pytest
 
 from deploy.local import TREE
+from tests.host.installation import run
 from tests.lab.processes import Stack
 from tests.lab.waiting import wait_until
 
@@ -30,12 +30,6 @@ STATES = {
 }
 
 
-def run(*command, **options):
-    done = subprocess.run(command, capture_output=True, check=False, **options)
-    assert done.returncode == 0, done.stderr.decode()
-    return done.stdout
-
-
 def states(database):
     query = "SELECT payload->>'state', state FROM operations_operation WHERE kind = 'parcels.send'"
     return dict(database.execute(query).fetchall())
@@ -51,7 +45,8 @@ def rows(database):
 
 @pytest.mark.parametrize("release", ["d5691fe", "2fe9b33"])
 def test_every_state_runs_to_its_end(release, lab, postgres, broker, locks, cache_server, tmp_path):
-    run("tar", "x", input=run("git", "archive", release, cwd=TREE), cwd=tmp_path)
+    run("git", "archive", "--output", tmp_path / "release.tar", release, cwd=TREE)
+    run("tar", "xf", "release.tar", cwd=tmp_path)
     url = postgres.create(f"release_{release}")
     env = {"EXTRA_APPS": "parcels", "PYTHONPATH": str(RELEASED)}
     with (
@@ -80,7 +75,7 @@ def test_every_state_runs_to_its_end(release, lab, postgres, broker, locks, cach
         )
         wait_until(lambda: states(database) == {key: end for key, (_, end) in STATES.items()})
 
-        login = {"Authorization": f"Bearer {token.decode()}"}
+        login = {"Authorization": f"Bearer {token}"}
         with httpx.Client(base_url=stack.api_url, headers=login, timeout=60) as client:
             for key, (_, end) in STATES.items():
                 body = {"state": key, "price": "9.5", "day": "2026-01-02"}
