@@ -54,6 +54,9 @@ class Plan:
     :param calm: the longest pause between two faults, in seconds
     :param spared: so many processes of each type are never killed, to see whether they leak
     :param sampled_every: seconds between two looks at what processes and servers use
+    :param exporter: whether one runs, so that its series are counted
+    :param bad_network: whether one API and one worker connect through proxies, which the faults
+        of the network need
     :param drain_limit: after so many seconds without progress, what has not ended never will
     """
 
@@ -69,6 +72,8 @@ class Plan:
     calm: float = 1.0
     spared: int = 0
     sampled_every: float = 2.0
+    exporter: bool = True
+    bad_network: bool = True
     drain_limit: float = 120.0
 
 
@@ -101,7 +106,8 @@ def run(stack: Stack, broker: ValkeyServer | RabbitServer, plan: Plan) -> Result
     with ExitStack() as opened:
         crash = Crash(stack)
         wires = _start(stack, plan, opened)
-        usage = opened.enter_context(Usage(stack, stack.add_exporter(), every=plan.sampled_every))
+        metrics_url = stack.add_exporter() if plan.exporter else ""
+        usage = opened.enter_context(Usage(stack, metrics_url, every=plan.sampled_every))
         sandbox = SandboxControls(stack.sandbox_url)
         opened.callback(sandbox.close)
         market = Market.opened(sandbox, PIECES)
@@ -165,11 +171,11 @@ def run(stack: Stack, broker: ValkeyServer | RabbitServer, plan: Plan) -> Result
 
 
 def _start(stack: Stack, plan: Plan, opened: ExitStack) -> dict[str, Proxy]:
-    """Start two processes of each type. One API and one worker have a bad network.
+    """Start two processes of each type.
 
     Those that are spared come first and have no crash points.
     """
-    wires = wires_of(stack, opened)
+    wires = wires_of(stack, opened) if plan.bad_network else {}
     badly = {name: wire.url for name, wire in wires.items()}
     safely = {"CRASH_DIR": ""} if plan.spared else {}
     background_work.add_schedule(stack)

@@ -128,6 +128,8 @@ def test_the_lab_names_the_broken_invariant(
         children=4,  # so that another worker soon takes over what a paused one has
         habits=Habits(mix={request_type: 1}, pause=0.4, poison=0, cancel=0),
         only=(fault,),
+        exporter=False,
+        bad_network=fault == "messages_lost",
         drain_limit=3,
     )
     result = run(stack, stack.lab.broker, plan)
