@@ -1,14 +1,17 @@
 """A backend for ``django.tasks``, and for its backport ``django-tasks`` on Django 5.2."""
 
 import inspect
+import signal
 import traceback
 import uuid
 from contextlib import nullcontext
 from dataclasses import replace
+from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
 from typing import Any
 
+from django.core.signing import BadSignature, Signer
 from django.db import transaction
 from django.utils import timezone
 from django.utils.module_loading import import_string
@@ -17,7 +20,7 @@ from operations.attempts.claim import Claim
 from operations.attempts.endings import ending_of
 from operations.choices import Outcome, State
 from operations.enqueueing import Enqueuer
-from operations.errors import ClaimLost, NotReady
+from operations.errors import BadPayload, ClaimLost, NotReady
 from operations.kinds import Kind, invocation, registry
 from operations.models import Attempt, Operation
 from operations.observability.redaction import redact
@@ -91,6 +94,8 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[misc, name-defined]
             "queue_name": task.queue_name,
             "takes_context": task.takes_context,
         }
+        if not _is_declared(task.func):
+            call["signature"] = Signer(salt=__name__).signature(task.module_path)
         enqueuer: Any = Enqueuer(self._kinds[task.queue_name if self.queues else "default"])
         handle = enqueuer.using(priority=int(task.priority), run_after=run_after).enqueue(**call)
         row = Operation(id=handle.id, state=State.PENDING, created_at=handle.created_at)
@@ -108,7 +113,8 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[misc, name-defined]
         call = invocation.load(next(iter(self._kinds.values())), row)
         found = import_string(call["task"])
         # With ``other_name = task(function)``, the path leads to the bare function.
-        task = self.task_class(
+        make: Any = partial(replace, found) if type(found) is self.task_class else self.task_class
+        task = make(
             func=getattr(found, "func", found),
             priority=row.priority,
             backend=self.alias,
@@ -145,13 +151,26 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[misc, name-defined]
         return _with_value(result, row.result)
 
     def _run(
-        self, claim: Claim, task: str, args: Any, kwargs: Any, queue_name: str, takes_context: bool
+        self,
+        claim: Claim,
+        task: str,
+        args: Any,
+        kwargs: Any,
+        queue_name: str,
+        takes_context: bool,
+        signature: str = "",
     ) -> Any:
         try:
             result = self.get_result(str(claim.id))
         except ImportError as error:  # a deploy may be under way
             why = f"This worker of queue {queue_name} cannot import {task}: {error}"
             raise NotReady(conf.SEKALI_PARK_DELAY, why) from error
+        # Operators can edit a dead letter's payload. That must not let them call any function.
+        if not _is_declared(result.task.func):
+            try:
+                Signer(salt=__name__).unsign(f"{task}:{signature}")
+            except BadSignature:
+                raise BadPayload(f"{task} is not a task.") from None
         signals.task_started.send(type(self), task_result=result)
         context = [base.TaskContext(task_result=result)] if takes_context else []
         try:
@@ -161,7 +180,9 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[misc, name-defined]
             value = invocation.encode_result(normalize_json(value))
         except (ClaimLost, NotReady):
             raise
-        except (Exception, SystemExit) as error:
+        except BaseException as error:
+            if isinstance(error, SystemExit) and error.code in range(-255, signal.NSIG - 256):
+                raise  # Celery's pool is stopping this process, and the task will run again
             claim.details["error"] = stored = {
                 "exception_class_path": f"{type(error).__module__}.{type(error).__qualname__}",
                 "traceback": storable(redact(traceback.format_exc()))[-TRACEBACK_LIMIT:],
@@ -179,6 +200,13 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[misc, name-defined]
     def _finished(self, result: Any, status: Any, value: Any = None) -> None:
         ended = replace(result, status=status, finished_at=timezone.now())
         signals.task_finished.send_robust(type(self), task_result=_with_value(ended, value))
+
+
+def _is_declared(function: Any) -> bool:
+    """Whether the function's own module makes it a task, under any name."""
+    values = list(vars(import_module(function.__module__)).values())
+    # isinstance() would evaluate the module's lazy objects.
+    return any(issubclass(type(one), base.Task) and one.func is function for one in values)
 
 
 def _error_of(attempt: Attempt) -> Any:

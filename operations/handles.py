@@ -4,7 +4,7 @@ import time
 import uuid
 from collections.abc import Sequence
 from contextlib import suppress
-from datetime import datetime
+from datetime import datetime, timedelta
 from functools import partial
 from typing import Any, Generic, NamedTuple, TypeVar, cast, overload
 
@@ -104,14 +104,16 @@ class Handle(Generic[R]):
             raise OperationNotFound(f"There is no operation {self.id}.")
         self._row = row
 
-    def wait(self, timeout: float | None = None) -> R:
+    def wait(self, timeout: float | timedelta | None = None) -> R:
         """Block until the operation ends, and return its result.
 
-        :param timeout: in seconds; None waits without limit
+        :param timeout: seconds or a timedelta; None waits without limit
         :raises OperationFailed: it ended ``failed``, ``dead`` or ``cancelled``
         :raises TimeoutError: it is still open, and continues
         :raises RuntimeError: the caller's transaction could never see it end
         """
+        if isinstance(timeout, timedelta):
+            timeout = timeout.total_seconds()
         deadline = time.monotonic() + (float("inf") if timeout is None else timeout)
         self.refresh()
         if self.state in OPEN and not connection.get_autocommit():

@@ -37,8 +37,15 @@ T = TypeVar("T")
 def enqueued(operation: Any) -> list[dict[str, Any]]:
     """Return the arguments of the pending operations of a kind, oldest first.
 
-    :param operation: the decorated function, or the name of its kind
+    :param operation: the decorated function, or the name of its kind. For a task of
+        ``django.tasks``, each item has ``args`` and ``kwargs``
     """
+    if path := getattr(operation, "module_path", None):
+        rows = Operation.objects.filter(
+            kind__startswith=f"tasks.{operation.backend}.", payload__task=path, state="pending"
+        )
+        results = (operation.get_result(row.pk) for row in rows.order_by("seq"))
+        return [{"args": result.args, "kwargs": result.kwargs} for result in results]
     kind = registry.get(operation) if isinstance(operation, str) else operation.kind
     rows = Operation.objects.filter(kind__in=[kind.name, *kind.aliases], state="pending")
     return [invocation.load(kind, row) for row in rows.order_by("seq")]

@@ -1,8 +1,11 @@
 """Django's own tasks as operations, with django.tasks or its backport."""
 
+import asyncio
 import uuid
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from decimal import Decimal
+from signal import SIGTERM
 
 import pytest
 from asgiref.sync import async_to_sync
@@ -10,8 +13,11 @@ from django.contrib.auth.models import Group
 from django.utils import timezone
 
 from operations import Handle, OperationFailed, testing
+from operations.attempts.executor import Executor
+from operations.dead_letters import review
 from operations.django_tasks import Backend, base, exceptions, signals
 from operations.models import DeadLetter, Operation
+from tests.lab.accepting import operator
 
 TASKS = {"BACKEND": "operations.django_tasks.Backend", "QUEUES": ["default", "mail"]}
 
@@ -57,6 +63,15 @@ async def double(number):
 @base.task
 def return_an_object():
     return object()
+
+
+def not_a_task():
+    Group.objects.create(name="called")
+
+
+@base.task
+def interrupt(code=None):
+    raise asyncio.CancelledError if code is None else SystemExit(code)
 
 
 def ended(result):
@@ -129,3 +144,52 @@ def test_a_result_is_found_only_by_its_own_task():
             echo.get_result(id)
     with pytest.raises(exceptions.TaskResultMismatch):
         fail_until.get_result(echo.enqueue().id)
+
+
+@pytest.mark.parametrize("task", [fail_until, base.task(double)], ids=["declared", "signed"])
+def test_an_edited_dead_letter_cannot_call_what_is_not_a_task(task):
+    result = ended(task.enqueue())
+    letter = DeadLetter.objects.get()
+    edit = {"task": f"{__name__}.not_a_task", "takes_context": False}
+    assert review.replay(letter, by=operator(), payload=letter.operation.payload | edit)
+    assert ended(result).status == "FAILED"
+    assert result.errors[-1].traceback.endswith("not_a_task is not a task.")
+    assert not Group.objects.filter(name="called").exists()
+
+
+def test_a_declared_task_survives_a_new_secret_key(settings):
+    result = echo.enqueue()
+    settings.SECRET_KEY += "-rotated"
+    assert ended(result).status == "SUCCESSFUL"
+
+
+@pytest.mark.parametrize(("code", "raised"), [(None, asyncio.CancelledError), (-1, SystemExit)])
+def test_a_base_exception_fails_the_task(events, code, raised):
+    assert ended(interrupt.enqueue(code)).errors[0].exception_class is raised
+    assert events == ["READY", "RUNNING", "FAILED"]
+
+
+def test_a_stopping_worker_does_not_report_its_task_as_failed(events, monkeypatch):
+    monkeypatch.setattr(testing._TestExecutor, "is_fatal", Executor.is_fatal)
+    with pytest.raises(SystemExit):
+        ended(interrupt.enqueue(SIGTERM - 256))
+    assert events == ["READY", "RUNNING"]
+
+
+def test_a_task_keeps_the_fields_of_its_own_class(monkeypatch):
+    @dataclass(frozen=True)
+    class TeamTask(base.Task):
+        team: str = ""
+
+    monkeypatch.setattr(Backend, "task_class", TeamTask)
+    monkeypatch.setitem(globals(), "double", replace(base.task(double), team="billing"))
+    assert double.get_result(double.enqueue(1).id).task.team == "billing"
+
+
+def test_enqueued_lists_the_calls_of_one_task_on_all_queues():
+    echo.using(queue_name="mail").enqueue(1)
+    return_an_object.enqueue()
+    echo.enqueue(a=2)
+    assert testing.enqueued(echo) == [{"args": [1], "kwargs": {}}, {"args": [], "kwargs": {"a": 2}}]
+    testing.drain()
+    assert testing.enqueued(echo) == []

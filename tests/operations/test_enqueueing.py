@@ -249,8 +249,9 @@ def test_enqueueing_needs_no_broker(database, broker, receipt, settings):
 
 def test_wait_says_how_it_ended(servers, receipt):
     failed, dead, cancelled = map(receipt.enqueue, (-1, 0, 1))
-    with pytest.raises(TimeoutError):
-        failed.wait(timeout=0.01)
+    for timeout in (0.01, timedelta(milliseconds=10)):
+        with pytest.raises(TimeoutError):
+            failed.wait(timeout=timeout)
     run(failed.id)
     run(dead.id)
     assert cancelled.cancel()
