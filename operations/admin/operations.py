@@ -75,6 +75,8 @@ class OperationAdmin(ReadOnlyAdmin):
         request.META[_COUNT] = len(first)
         if len(first) <= COUNTED:  # walking the primary key to these few could read every row
             found = rows.filter(pk__in=first)
+        if values["state"] == "queued":  # so could walking it to an old backlog
+            return found.order_by("-seq")
         by_time = values["state"] in ("retrying", "scheduled", "waiting")
         return found.order_by("due_at", "pk") if by_time else found.order_by("-pk")
 

@@ -98,8 +98,10 @@ class OverviewAdmin(PageAdmin):
 def _count(state: str, period: str) -> dict[str, str]:
     if state not in (State.DONE, State.FAILED, State.CANCELLED):
         period = ""  # what is unfinished counts however old it is
-    count = bounded_count(matching(Operation.objects.all(), state=state, period=period), COUNTED)
-    return {"state": state, "period": period, "number": capped(count, COUNTED)}
+    # Sleeping operations are scattered over the table, so each costs a page read.
+    limit = COUNTED // 10 if state in ("scheduled", "waiting") else COUNTED
+    count = bounded_count(matching(Operation.objects.all(), state=state, period=period), limit)
+    return {"state": state, "period": period, "number": capped(count, limit)}
 
 
 @admin.register(Worker)

@@ -38,6 +38,8 @@ def bounded_queries() -> Iterator[None]:
     with transaction.atomic(), connection.cursor() as cursor:
         for setting in ("enable_seqscan", "enable_mergejoin", "enable_hashjoin", "jit"):
             cursor.execute(f"SET LOCAL {setting} = off")
+        # With less, a bitmap of 100,000 scattered rows degrades to whole pages.
+        cursor.execute("SET LOCAL work_mem = '32MB'")
         cursor.execute(f"SET LOCAL statement_timeout = {TIMEOUT}")
         yield
         transaction.set_rollback(True)  # restores the settings under ATOMIC_REQUESTS too
@@ -66,6 +68,8 @@ class StrictChangeList(ChangeList):
         return {k: v for k, v in super().get_filters_params(params).items() if k not in own}
 
     def get_queryset(self, request: HttpRequest, exclude_parameters: Any = None) -> Any:
+        if hasattr(self, "queryset"):  # an action asks again, outside bounded_queries()
+            return self.queryset.all()
         self.form = self.model_admin.filter_form(single_values(request.GET))
         unknown = set(self.get_filters_params())
         for spec in self.get_filters(request)[0]:

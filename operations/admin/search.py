@@ -10,7 +10,7 @@ from typing import Any
 
 from django import forms
 from django.contrib.auth import get_user_model
-from django.db.models import BooleanField, Q, QuerySet
+from django.db.models import BooleanField, DateTimeField, Func, Q, QuerySet
 from django.db.models.expressions import RawSQL
 
 from operations.admin.read_only import SearchForm, bounded_count
@@ -24,6 +24,8 @@ from operations.models.operation import HAS_ENDED, IN_LINE, NOT_DONE
 PAYLOADS = 200_000
 PERIODS = {"hour": 3_600, "day": 86_400, "week": 7 * 86_400, "month": 30 * 86_400}
 
+_FEW = 1_000
+_ACTIVE = ("queued", "running", "retrying")
 _BACKLOG = IN_LINE & (Q(sent_at__isnull=True) | Q(sent_at__isnull=False))
 _ASLEEP = Q(asleep=True, finished_at__isnull=True)
 #: The states, with ``pending`` also divided into the four things that it can mean.
@@ -78,23 +80,33 @@ def matching(
 
     :raises InvalidFilter: a search would have to read too many payloads
     """
-    rows = rows.filter(
+    # The backlog is smaller than a range of the primary key, but the planner would take the range.
+    column, bound = ("created_at", _moment) if state in _ACTIVE else ("pk", _first_id)
+    narrowed = rows.filter(
         STATES[state] if state else Q(),
         Q(_ANY_STATE, kind=kind) if kind else Q(),
-        Q(pk__gte=_first_id(time.time() - PERIODS[period])) if period else Q(),
-        Q(pk__gte=_first_id(since.timestamp())) if since else Q(),
-        Q(pk__lt=_first_id(until.timestamp())) if until else Q(),
+        Q((f"{column}__gte", bound(time.time() - PERIODS[period]))) if period else Q(),
+        Q((f"{column}__gte", bound(since.timestamp()))) if since else Q(),
+        Q((f"{column}__lt", bound(until.timestamp()))) if until else Q(),
         Q() if parent_step is None else Q(parent_step=parent_step),
     )
     if not q:
-        return rows
+        return narrowed
     found = _identified_by(q)
     if kind and (period or since):
-        if bounded_count(rows, PAYLOADS) > PAYLOADS:
+        # Finding the operations of a rare kind reads all sleeping ones, so do it only once.
+        ids = list(narrowed.order_by().values_list("pk", flat=True)[:_FEW])
+        if len(ids) < _FEW:
+            narrowed = rows.filter(pk__in=ids)
+        if bounded_count(narrowed, PAYLOADS) > PAYLOADS:
             text = f"A search reads at most {PAYLOADS:,} payloads. Choose a shorter period."
             raise InvalidFilter({"period": [text]})
         found |= _in_payload(kind, q)
-    return rows.filter(found)
+    return narrowed.filter(found)
+
+
+def _moment(seconds: float) -> Func:
+    return Func(seconds, function="to_timestamp", output_field=DateTimeField())
 
 
 def _first_id(moment: float) -> uuid.UUID:

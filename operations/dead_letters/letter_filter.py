@@ -15,7 +15,7 @@ from django.db.models import QuerySet
 from django.http import QueryDict
 from rest_framework.exceptions import ErrorDetail
 
-from operations.choices import Category, LetterState
+from operations.choices import Category, LetterState, State
 from operations.controls.users import find_user
 from operations.models import DeadLetter
 
@@ -76,6 +76,8 @@ class LetterFilter:
             # Looked up before, or PostgreSQL would join all letters with their operations.
             user = find_user(self.owner)
             found = found.filter(operation__owner=user.pk) if user else found.filter(pk=0)
+            if self.state == LetterState.OPEN:  # implied, but lets an index skip their other work
+                found = found.filter(operation__state=State.DEAD)
         conditions = {
             "category": self.category,
             "kind": self.kind,

@@ -2,7 +2,6 @@
 
 from collections import Counter
 from dataclasses import dataclass
-from math import ceil
 
 from django.db import connection
 
@@ -89,25 +88,23 @@ def preview(action: str, letters: LetterFilter, *, force: bool = False) -> Previ
     )
 
 
-_COUNT = "SELECT kind, count(*) FROM ({found}) AS found GROUP BY kind ORDER BY 2 DESC"
-_EVERY_NTH = """
-SELECT id FROM (SELECT id, row_number() OVER () AS number FROM ({found}) AS found) AS numbered
-WHERE number %% {nth} = 0 ORDER BY id
+_COUNT = """
+WITH found AS ({found}), counted AS (SELECT *, row_number() OVER () AS number FROM found)
+SELECT kind, count(*), (SELECT count(*) > {counted} FROM found), array_agg(id) FILTER (
+    WHERE number %% (SELECT (least(count(*), {counted}) - 1) / {examined} + 1 FROM found) = 0)
+FROM counted WHERE number <= {counted} GROUP BY kind ORDER BY 2 DESC
 """
 
 
 def _count(letters: LetterFilter) -> tuple[dict[str, int], bool, list[int]]:
-    """How many of each kind match, whether there are more, and the primary keys to look at.
-
-    Three statements at most.
-    """
+    """How many of each kind match, whether there are more, and the primary keys to look at."""
     open_ones = letters.letters().filter(state=LetterState.OPEN)
-    found, parameters = open_ones.values("id", "kind")[:COUNTED].query.sql_with_params()
+    found, parameters = open_ones.values("id", "kind")[: COUNTED + 1].query.sql_with_params()
     with connection.cursor() as cursor:
-        cursor.execute(_COUNT.format(found=found), parameters)
-        kinds = dict(cursor.fetchall())
-        count = sum(kinds.values())
-        nth = ceil(count / EXAMINED) or 1
-        cursor.execute(_EVERY_NTH.format(found=found, nth=nth), parameters)
-        ids = [id for (id,) in cursor.fetchall()]
-    return kinds, count == COUNTED and open_ones[COUNTED:].exists(), ids
+        cursor.execute(_COUNT.format(found=found, counted=COUNTED, examined=EXAMINED), parameters)
+        rows = cursor.fetchall()
+    return (
+        {kind: count for kind, count, _, _ in rows},
+        any(more for _, _, more, _ in rows),
+        sorted(id for *_, ids in rows for id in ids or ()),
+    )

@@ -1,8 +1,9 @@
 """Time every admin page over a large database: ``python -m tests.bench.admin_pages --rows N``.
 
 The operations span 30 days, each with a key and, once it has run, an attempt. 2% each are dead,
-failed and scheduled, and the newest 1% are queued or retrying. Exits with 1 if a page takes a
-second or more.
+failed and scheduled, and the newest 1% are queued or retrying. One user owns a third. Each dead
+letter has an audit entry and is part of one replay run. Exits with 1 if a page takes a second or
+more.
 """
 
 import argparse
@@ -10,6 +11,8 @@ import os
 import statistics
 import sys
 import time
+import uuid
+from datetime import timedelta
 
 import django
 from django.core.management import call_command
@@ -68,7 +71,21 @@ INSERT INTO operations_deadletter (operation_id, kind, idempotency_key, attempts
     dependency, error_type, message, traceback, signature, queue, state, created_at, reason)
 SELECT id, kind, '', 1, 'bug', '', 'RuntimeError', 'boom ' || seq, '', (seq % 997)::text, '',
     'open', created_at, ''
-FROM operations_operation WHERE state = 'dead'
+FROM operations_operation WHERE state = 'dead';
+
+INSERT INTO operations_auditentry (author_name, action, subject, reason)
+SELECT 'root', 'operation.run_now', 'operation:' || operation_id, 'incident'
+FROM operations_deadletter;
+
+INSERT INTO operations_replayrun (action, filter, digest, author_name, reason, force, canary, rate,
+    failure_limit, state, last_letter, starts_at, failed, skipped)
+SELECT 'replay', jsonb_build_object(), '', 'root', '', false, 10, 20, 0.2, 'done', max(id), now(),
+    count(*) / 5, count(*) - count(*) / 5
+FROM operations_deadletter;
+
+INSERT INTO operations_replayitem (run_id, letter, operation, seq, state)
+SELECT 1, id, operation_id, id, CASE WHEN id % 5 = 0 THEN 'failed' ELSE 'skipped' END
+FROM operations_deadletter
 """
 
 
@@ -87,29 +104,50 @@ def load(rows):
 
 
 def pages(rows):
+    """URLs to visit. ``URL#action`` is the confirmation of an action on all rows of that list."""
     from operations.admin.search import STATES
-    from operations.models import DeadLetter
+    from operations.models import DeadLetter, IdempotencyRecord
 
     letter = DeadLetter.objects.earliest("pk")
-    terms = ("key-77", "request-77", "user-1000", "user-1007", "account:7", "missing")
+    start, end = ((letter.created_at + timedelta(days=days)).date() for days in (10, 11))
+    past = f"since={start}&until={end}"
+    terms = ("key-77", "request-77", "user-1007", "a@example.org", "account:7", "missing")
+    scopes = ("", "kind=scripted.split", "kind=scripted.fifo", "period=week", "q=user-1000")
+    letters = (
+        *("", "text=missing", "owner=user-1000", "owner=user-1001", "kind=none", past),
+        *("category=bug", "dependency=none", "state=any", f"group={letter.signature}"),
+    )
     return [
         *(f"overview/?period={period}" for period in ("hour", "day", "week")),
-        *(f"operation/?state={state}" for state in ("", *STATES)),
+        "overview/runbook/backlog.md",
+        *(f"operation/?state={state}&{scope}" for state in ("", *STATES) for scope in scopes),
         *(f"operation/?q={term}" for term in (letter.operation_id, *terms)),
-        *(f"operation/?kind=scripted.{kind}" for kind in ("local", "fifo", "personal")),
-        "operation/?kind=scripted.fifo&state=done",
-        "operation/?kind=scripted.split&state=dead",
+        *(f"operation/?{query}" for query in (past, "parent_step=1", f"p={min(200, rows // 50)}")),
+        "operation/?kind=scripted.local",
+        "operation/?kind=scripted.fifo&q=user-1000",
+        "operation/?kind=scripted.fifo&period=month&q=order-7",
         f"operation/?kind=scripted.local&period=day&q=order-{rows - 1}",
+        f"operation/?kind=scripted.local&{past}&q=missing",
+        *(f"operation/?{scope}#{action}" for scope in scopes for action in ("cancel", "run_now")),
         f"operation/{letter.operation_id}/change/",
-        *(f"deadletter/?{query}" for query in ("", "q=missing", "owner=user-1000", "kind=none")),
-        f"deadletter/{letter.pk}/change/",
-        "deadletter/decide/?action=replay",
-        f"lettergroup/{letter.signature}/change/",
-        "kindcontrol/scripted.local/change/",
-        "idempotencyrecord/?q=key-77",
-        *("lettergroup/", "kindcontrol/", "idempotencyrecord/", "replayrun/", "auditentry/"),
-        *("worker/", "schedule/"),
+        f"operation/{IdempotencyRecord.objects.get(key=f'key-{rows}').operation_id}/change/",
+        *(f"deadletter/?{query}" for query in letters),
+        *(f"deadletter/decide/?action=replay&{query}" for query in letters),
+        "deadletter/decide/?action=discard",
+        *(f"deadletter/{letter.pk}/{page}/" for page in ("change", "edit")),
+        *(f"lettergroup/{page}" for page in ("", "?q=missing", f"{letter.signature}/change/")),
+        *(f"kindcontrol/{page}" for page in ("", "scripted.local/change/")),
+        *(f"idempotencyrecord/{page}" for page in ("", "?q=key-77", "1/change/")),
+        *(f"auditentry/{page}" for page in ("", "?q=missing", "?action=none", "1/change/")),
+        *("replayrun/", "replayrun/1/change/", "worker/", "schedule/", "apitoken/", "ownerquota/"),
     ]
+
+
+def visit(client, page):
+    url, _, action = f"/admin/operations/{page}".partition("#")
+    form = {"action": action, "index": 0, "select_across": 1, "_selected_action": uuid.uuid4()}
+    response = client.post(url, form) if action else client.get(url)
+    assert response.status_code == 200, page
 
 
 def measure(rows):
@@ -122,7 +160,7 @@ def measure(rows):
         times = []
         for _ in range(3):
             started = time.perf_counter()
-            assert client.get(f"/admin/operations/{page}").status_code == 200, page
+            visit(client, page)
             times.append(time.perf_counter() - started)
         medians.append(statistics.median(times))
         sys.stdout.write(f"{medians[-1] * 1000:6.0f} ms  {page}\n")
