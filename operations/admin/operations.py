@@ -66,6 +66,9 @@ class OperationAdmin(ReadOnlyAdmin):
         """Finding the matches is the expensive part, so one query counts and identifies them."""
         rows = rows.defer("validated", "result")
         found = matching(rows, **values)
+        if values["state"] == "scheduled":  # walk the index to the first match only once
+            start = found.order_by("due_at").values_list("due_at", flat=True).first()
+            found = found.filter(due_at__gte=start) if start else found.none()
         ids = found.order_by().values_list("pk", flat=True)
         # For a busy kind one index shows that there are many, without a bitmap of all of them.
         by_kind = values["kind"] and not values["q"] and not values["state"]
@@ -75,7 +78,7 @@ class OperationAdmin(ReadOnlyAdmin):
         request.META[_COUNT] = len(first)
         if len(first) <= COUNTED:  # walking the primary key to these few could read every row
             found = rows.filter(pk__in=first)
-        if values["state"] == "queued":  # so could walking it to an old backlog
+        if values["state"] in ("backlog", "queued"):  # so could walking it to an old backlog
             return found.order_by("-seq")
         by_time = values["state"] in ("retrying", "scheduled", "waiting")
         return found.order_by("due_at", "pk") if by_time else found.order_by("-pk")

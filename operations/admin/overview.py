@@ -4,6 +4,7 @@ import re
 from typing import Any
 
 from django.contrib import admin, messages
+from django.contrib.admin.utils import quote
 from django.core.exceptions import PermissionDenied
 from django.http import Http404, HttpRequest, HttpResponse
 from django.urls import URLPattern, path
@@ -68,9 +69,13 @@ class OverviewAdmin(PageAdmin):
             return refuse(request, "period: Choose hour, day or week.")
         kinds = examine_kinds()
         findings = [(one, _CHECKS[name]) for name, found in examine(_CHECKS) for one in found]
-        findings += [(one, "kindcontrol") for kind in kinds for one in kind.findings()]
+        findings += [
+            (one, f"kindcontrol/{quote(kind.status.kind)}/change")
+            for kind in kinds
+            for one in kind.findings()
+        ]
         with bounded_queries():
-            counts = [_count(state, period) for state in STATES if state != State.PENDING]
+            counts = [_count(one, period) for one in STATES if one not in ("pending", "backlog")]
         return show(
             request,
             self.admin_site,

@@ -25,12 +25,13 @@ PAYLOADS = 200_000
 PERIODS = {"hour": 3_600, "day": 86_400, "week": 7 * 86_400, "month": 30 * 86_400}
 
 _FEW = 1_000
-_ACTIVE = ("queued", "running", "retrying")
+_ACTIVE = ("backlog", "queued", "running", "retrying")
 _BACKLOG = IN_LINE & (Q(sent_at__isnull=True) | Q(sent_at__isnull=False))
 _ASLEEP = Q(asleep=True, finished_at__isnull=True)
-#: The states, with ``pending`` also divided into the four things that it can mean.
+#: The states, with ``pending`` also divided into the things that it can mean.
 STATES = {
     "pending": Q(state="pending"),
+    "backlog": _BACKLOG,
     "queued": _BACKLOG & Q(attempts=0),
     "running": Q(state="running", due_at__isnull=False),
     "retrying": _BACKLOG & Q(attempts__gt=0),

@@ -66,7 +66,7 @@ class KindHealth:
         findings = {
             "failing": Finding(
                 f"{self.error_rate} of the recent attempts of {name} failed.",
-                "See the last errors in the admin's list of retrying operations.",
+                "See the errors of its retrying and dead operations in the admin.",
                 "retry-storm" if self.breakers else "bad-deploy",
             ),
             "overloaded": Finding(f"{name} is shedding load. {waiting}", "Add workers.", "backlog"),

@@ -71,6 +71,15 @@ def test_payloads_are_searched_within_a_kind_and_period(chief, monkeypatch):
     assert "shorter period" in chief.get(LIST, {"q": "x", "kind": KIND, "period": "day"}).text
 
 
+def test_periods_apply_to_the_backlog_as_to_other_lists(chief):
+    id = accept(publish=False)
+    for state in ("", "backlog", "queued"):
+        assert found(chief, state=state, period="hour") == {id}
+        assert found(chief, state=state, since="0001-01-01", until="9999-12-31") == {id}
+        assert found(chief, state=state, since="9999-01-01") == set()
+        assert found(chief, state=state, until="2001-01-01") == set()
+
+
 def test_personal_fields_cannot_be_searched(chief):
     id = accept("scripted.personal", publish=False, label="Lovelace", number=4711)
     assert found(chief, q="4711", kind="scripted.personal", period="day") == {id}

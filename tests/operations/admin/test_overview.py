@@ -52,12 +52,16 @@ def test_counts_agree_with_their_lists_and_the_charts(chief, period):
         assert chief.get(ADMIN + unescape(url)).context["cl"].result_count == int(count)
     assert [chart["total"] for chart in response.context["charts"][:2]] == ["2", "1"]
     assert response.context["kinds"][0].status.pending == 3
+    url = re.search(r'"Backlog"><a href="\.\./([^"]+)', response.text)[1]
+    assert chief.get(ADMIN + unescape(url)).context["cl"].result_count == 3
 
 
 def test_problems_come_first_and_link_to_the_runbook(chief):
     dead_letter()
     page = read(chief, f"{ADMIN}overview/")
     assert page.index("1 dead letter is open") < page.index("Throughput")
+    kind = re.search(r'href="\.\./([^"]+)">100.0% of', page)[1]
+    assert f"?state=retrying&amp;kind={KIND}" in read(chief, ADMIN + kind)
     urls = set(re.findall(r'href="([^"]+)">Runbook', page))
     assert f"{ADMIN}overview/runbook/dead-letters.md" in urls
     for url in urls:
