@@ -139,6 +139,7 @@ def test_a_change_needs_a_reason_and_a_kind() -> None:
 
 @pytest.mark.req("H6")
 @pytest.mark.django_db
+@pytest.mark.usefixtures("locks")
 def test_the_admin_asks_for_a_reason_and_names_its_author() -> None:
     """It lists every kind."""
     browser = Browser()
