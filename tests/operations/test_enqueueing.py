@@ -378,13 +378,16 @@ def test_a_time_limit_cancels_the_coroutine():
     main, cancelled = threading.get_ident(), []
 
     def interrupt(*_):
+        signal.signal(signal.SIGUSR1, lambda *_: None)
         raise TimeoutError
 
     async def hang():
         try:
-            await sync_to_async(list)()  # the calling thread is waiting now
-            signal.pthread_kill(main, signal.SIGUSR1)
-            await asyncio.Event().wait()
+            await sync_to_async(list)()
+            # Python misses a signal that comes just before the calling thread blocks on its lock.
+            while True:
+                await asyncio.sleep(0.05)
+                signal.pthread_kill(main, signal.SIGUSR1)
         except asyncio.CancelledError:
             cancelled.append(True)
             raise
