@@ -15,6 +15,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from psycopg import errors as pg
 from psycopg.pq import Format
 from psycopg.rows import dict_row
+from psycopg.sql import quote
 from psycopg.types.string import StrDumper
 
 from sekali.conf import conf
@@ -85,14 +86,13 @@ def _run(sql: str, parameters: Row, prepared: bool, indexed: bool) -> tuple[list
             prefix = INDEXES_ONLY if indexed and database.autocommit else ""
             return _read(cursor, prefix + sql, parameters)
 
+        query, values = _specialized(sql, parameters)
         session, kept = database.connection, _cursors.setdefault(database, {})
-        if sql not in kept or kept[sql].connection is not session:
-            kept[sql] = _cursor(psycopg.RawCursor, session)
+        if query not in kept or kept[query].connection is not session:
+            kept[query] = _cursor(psycopg.RawCursor, session)
             # An untyped string could not stand for both text and varchar in one statement.
-            kept[sql].adapters.register_dumper(str, StrDumper)
-        unused, cursor.cursor = cursor.cursor, kept[sql]
-        query, names = _numbered(sql)
-        values = [parameters[name] for name in names]
+            kept[query].adapters.register_dumper(str, StrDumper)
+        unused, cursor.cursor = cursor.cursor, kept[query]
         # Django turns preparing off, and it stays off for the project's own queries.
         threshold, session.prepare_threshold = session.prepare_threshold, 0
         try:
@@ -137,11 +137,27 @@ def _can_prepare(database: BaseDatabaseWrapper) -> bool:
     return _is_direct[session]
 
 
+def _specialized(sql: str, parameters: Row) -> tuple[str, list[Any]]:
+    """Write NULL, booleans and empty strings into the statement, and return it with the rest.
+
+    PostgreSQL sets up every part of a plan whenever it runs. Given these constants, it leaves out
+    the parts that they switch off, so an option costs nothing where it is not used.
+    """
+    constants = [
+        (name, value)
+        for name, value in parameters.items()
+        if value is None or type(value) is bool or value == ""
+    ]
+    query, names = _numbered(sql, tuple(constants))
+    return query, [parameters[name] for name in names]
+
+
 @cache
-def _numbered(sql: str) -> tuple[str, list[str]]:
+def _numbered(sql: str, constants: tuple[tuple[str, Any], ...]) -> tuple[str, list[str]]:
     """Replace ``%(name)s`` by ``$1``. Psycopg would do so at every call of a long statement."""
-    names = list(dict.fromkeys(re.findall(r"%\((\w+)\)s", sql)))
-    return sql % {name: f"${number}" for number, name in enumerate(names, 1)}, names
+    written = {name: quote(value) for name, value in constants}
+    names = sorted(set(re.findall(r"%\((\w+)\)s", sql)) - written.keys())
+    return sql % (written | {name: f"${n}" for n, name in enumerate(names, 1)}), names
 
 
 def persistently(

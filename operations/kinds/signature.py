@@ -183,8 +183,11 @@ class Signature:
         """
         if not args and self.required <= kwargs.keys() <= self.annotations.keys():
             return kwargs
-        self._signature.bind_partial(*args, **kwargs)  # names a misspelt argument first
-        return self._signature.bind(*args, **kwargs).arguments
+        try:
+            return self._signature.bind(*args, **kwargs).arguments
+        except TypeError:
+            self._signature.bind_partial(*args, **kwargs)  # names a misspelt argument first
+            raise
 
     def as_serializer(self, name: str) -> "type[serializers.Serializer[Any]]":
         """Return a serializer with a field for each parameter."""

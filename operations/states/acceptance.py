@@ -59,7 +59,7 @@ COALESCE(%(at)s::timestamptz, statement_timestamp() + %(delay)s::float8 * interv
 _INSERT = f"""
 new AS MATERIALIZED (
     SELECT o.*, %(can_send)s AND o.not_before = statement_timestamp()
-        AND NOT {LEFT_TO_DISPATCHER} AND NOT {BLOCKED_BY_DEAD} AS send
+        AND NOT {LEFT_TO_DISPATCHER} AND NOT (%(can_block)s AND {BLOCKED_BY_DEAD}) AS send
     FROM (
         SELECT kind, %(resource)s::text AS resource, 9223372036854775807 AS seq,
             GREATEST({_RUN_AFTER}, statement_timestamp()) AS not_before
@@ -98,10 +98,12 @@ WITH admitted AS (
 RETURNING {_NEW_ROW}
 """
 
+_WITHOUT_KEY = f"WITH admitted AS (SELECT %(kind)s::text AS kind WHERE {_IS_ACCEPTED}), {_INSERT}"
+ACCEPT_WITHOUT_KEY = f"{_WITHOUT_KEY} RETURNING {_NEW_ROW}"
+
 #: The update changes nothing. It locks the waiting operation until the caller commits, so that
 #: this cannot start before it can see what the caller has changed.
-ACCEPT_WITHOUT_KEY = f"""
-WITH admitted AS (SELECT %(kind)s::text AS kind WHERE {_IS_ACCEPTED}), {_INSERT}
+ACCEPT_UNIQUE = f"""{_WITHOUT_KEY}
 ON CONFLICT (kind, unique_key) WHERE unique_key IS NOT NULL AND state = 'pending' AND epoch IS NULL
 DO UPDATE SET version = o.version
 RETURNING {_NEW_ROW}
@@ -129,6 +131,7 @@ def accept(
     :returns: the operation, with ``sent`` if the caller must publish it; or the waiting one with
         this ``unique_key``; or None if the key is known or the kind refuses, see :func:`refusal`
     """
+    can_block = bool(columns["resource"]) and columns["kind"] in registry.blockable()
     parameters = {
         "priority": 0,
         "validated": None,
@@ -145,10 +148,12 @@ def accept(
         "payload": payload if isinstance(payload, str) else json.dumps(payload),
         "precondition": None if precondition is None else json.dumps(precondition),
         "can_send": send,
-        "blockable_kinds": registry.blockable() if columns["resource"] else [],
+        "can_block": can_block,
+        "blockable_kinds": [columns["kind"]] if can_block else None,
         "lost_after": conf.SEKALI_LOST_MESSAGE_AGE,
     }
-    return fetch_one(ACCEPT if key else ACCEPT_WITHOUT_KEY, parameters, prepared=True)
+    without_key = ACCEPT_WITHOUT_KEY if unique_key is None else ACCEPT_UNIQUE
+    return fetch_one(ACCEPT if key else without_key, parameters, prepared=True)
 
 
 def _key_parameters(owner: Any, scope: str, key: str | None) -> dict[str, Any]:

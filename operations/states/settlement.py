@@ -47,9 +47,10 @@ WITH freed AS (
         statement_timestamp() AS last_processed_at
 ), attempt AS (
     {INSERT_ATTEMPTS}
-), kept_key AS (
-    {KEEP_KEYS}
 )"""
+
+_KEEP_KEY = f"""
+, kept_key AS ({KEEP_KEYS})"""
 
 _WRITE_LETTER = f"""
 , letter AS ({INSERT_DEAD_LETTERS})"""
@@ -66,7 +67,7 @@ _AND_WAKE_NONE = "SELECT NULL AS woken_id FROM freed"
 
 
 @cache
-def statement(*, is_dead: bool, invalidates: bool, has_resource: bool) -> str:
+def statement(*, is_dead: bool, invalidates: bool, has_resource: bool, has_key: bool = True) -> str:
     """The statement that ends an attempt, with those parts that this end needs.
 
     PostgreSQL prepares each part of a statement whenever it runs. The whole one costs half as much
@@ -74,6 +75,7 @@ def statement(*, is_dead: bool, invalidates: bool, has_resource: bool) -> str:
     """
     return (
         _END_ATTEMPT
+        + (_KEEP_KEY if has_key else "")
         + (_WRITE_LETTER if is_dead else "")
         + (_INVALIDATE if invalidates else "")
         + (_AND_WAKE if has_resource else _AND_WAKE_NONE)
@@ -113,6 +115,7 @@ def settle(
         is_dead=isinstance(ending, Dead),
         invalidates=bool(invalidated),
         has_resource=bool(claim.resource),
+        has_key=claim.idempotency_key is not None,
     )
     rows = fetch_all(sql, parameters, prepared=True)
     if not rows:

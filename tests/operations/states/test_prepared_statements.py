@@ -87,6 +87,16 @@ def test_a_statement_is_planned_once_for_each_session() -> None:
     assert prepared_on_server() == before + 1
 
 
+def test_only_constants_without_content_are_written_into_the_statement():
+    sql = "SELECT %(value)s::text AS specialized"
+    values = [None, True, False, "", 0, 1, "'; --", "x"]
+    rows = [fetch_one(sql, {"value": value}, prepared=True)["specialized"] for value in values]
+    assert rows == [None, "true", "false", "", "0", "1", "'; --", "x"]
+    plans = fetch_all("SELECT * FROM pg_prepared_statements WHERE statement ~ 'specialized'", {})
+    expected = {sql % {"value": text} for text in ("NULL", "true", "false", "''", "$1")}
+    assert {plan["statement"] for plan in plans} == expected
+
+
 def test_nothing_is_prepared_behind_a_pooler(settings: Settings) -> None:
     settings.DATABASE_POOLED = True
     before = prepared_on_server()
