@@ -44,8 +44,8 @@ log = logging.getLogger(__name__)
 
 #: The longest pause between two rounds while they fail, in seconds.
 LONGEST_PAUSE = 4.0
-#: Bounds of the pause between two refills of one kind, in seconds.
-FASTEST_REFILL, SLOWEST_REFILL = 0.005, 0.1
+#: The shortest and the first pause between two refills, in seconds.
+FASTEST_REFILL, FIRST_REFILL = 0.005, 0.1
 
 
 class Dispatcher:
@@ -62,7 +62,7 @@ class Dispatcher:
         self._next_run: dict[Callable[[], object], float] = {}
         #: The kinds that had more to send than their window allowed.
         self._backlogged: set[str] = set()
-        self._refill_pause = SLOWEST_REFILL
+        self._refill_pause = FIRST_REFILL
         #: By kind: messages that were sent before this time are lost, and not all sent again yet.
         self._lost: dict[str, datetime] = {}
 
@@ -163,8 +163,7 @@ class Dispatcher:
         due = {kind: sent for kind, sent in states.due_kinds().items() if kind in kinds}
         running_dry = any(sent < conf.SEKALI_OWNER_WINDOW / 3 for sent in due.values())
         pause = self._refill_pause * (0.5 if running_dry else 1.1)
-        slowest = min(SLOWEST_REFILL * len(kinds), conf.SEKALI_DISPATCH_INTERVAL / 2)
-        self._refill_pause = max(FASTEST_REFILL, min(pause, slowest))
+        self._refill_pause = max(FASTEST_REFILL, min(pause, conf.SEKALI_DISPATCH_INTERVAL / 2))
         self._fill_windows(due)
 
     def _fill_windows(self, in_broker: dict[str, int]) -> int:
