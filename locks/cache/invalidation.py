@@ -12,7 +12,7 @@ from locks.cache import counters, invalidation_records
 from locks.cache.errors import CacheUnavailable
 from locks.cache.keys import name_of
 from locks.cache.server import CacheServer
-from locks.database import database_alias
+from locks.database import commit_hooks, database_alias
 
 log = logging.getLogger(__name__)
 
@@ -54,7 +54,7 @@ class Collected:
 
     def keys(self) -> list[str]:
         """Each key once, without those whose savepoint was rolled back."""
-        markers = {hook[1] for hook in connections[database_alias()].run_on_commit}
+        markers = {hook[1] for hook in commit_hooks(connections[database_alias()])}
         return list(
             dict.fromkeys(key for keys, marker in self._calls if marker in markers for key in keys)
         )

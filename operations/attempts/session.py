@@ -21,6 +21,7 @@ from django.utils import timezone, translation
 from psycopg.pq import TransactionStatus
 from psycopg.sql import quote
 
+from locks.database import commit_hooks
 from operations.kinds import registry
 from sekali.conf import conf
 
@@ -190,7 +191,7 @@ class Session:
         if is_last or begin:
             self.execute(f"SET CONSTRAINTS ALL IMMEDIATE; {reset} {begin}")
             # The first hook is the fence's own. Any other may change the session again.
-            if is_last and len(self.db.run_on_commit) == 1:
+            if is_last and len(commit_hooks(self.db)) == 1:
                 transaction.on_commit(lambda: setattr(self, "_is_clean", True))
 
     def clean_up(self) -> None:
