@@ -133,6 +133,7 @@ class Side(ExitStack):
         stop = threading.Event()
 
         def consume():
+            self.db.execute("SET synchronous_commit = off")  # as for a claim
             while not stop.wait(0.025):
                 self.db.execute(_CANCEL.format("NOT NULL"), prepare=False)
 
