@@ -87,7 +87,7 @@ def test_every_form_of_a_target_is_understood(wire: Wire, target: str, status: i
     assert wire.answer().status == status
 
 
-@pytest.mark.parametrize("in_url", [0, 16_000, 32_744])
+@pytest.mark.parametrize("in_url", [0, 8_000])
 def test_the_url_and_the_headers_share_32_kib(wire, in_url):
     room = 32 * 1024 - len("/healthz?" + "Hostlocalhost" + "X") - in_url
     for excess, status in ((0, 200), (1, 431)):
@@ -99,9 +99,14 @@ def test_the_url_and_the_headers_share_32_kib(wire, in_url):
     assert answer.headers["access-control-allow-origin"] == "*"
 
 
+def test_the_url_has_a_limit_of_its_own(wire):
+    wire.send(f"GET /healthz?{'q' * 8_190} HTTP/1.1", "Host: localhost")
+    assert problem_of(wire.answer()) == "headers_too_large"
+
+
 def test_a_redirect_can_repeat_a_long_url(wire):
-    wire.send(f"GET /admin/?{'q' * 12_000} HTTP/1.1", "Host: localhost")
-    assert wire.answer().headers["location"].endswith("q" * 12_000)
+    wire.send(f"GET /admin/?{'q' * 8_000} HTTP/1.1", "Host: localhost")
+    assert wire.answer().headers["location"].endswith("q" * 8_000)
 
 
 @pytest.mark.parametrize(("sent", "is_kept"), [("mine", True), ('a"b', False)])

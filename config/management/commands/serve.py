@@ -64,8 +64,8 @@ class Server(BaseApplication):  # type: ignore[misc]
             "preload_app": True,
             "keepalive": math.ceil(settings.SEKALI_KEEP_ALIVE),
             "graceful_timeout": math.ceil(conf.SEKALI_SHUTDOWN_GRACE),
-            # Gunicorn has no value between 8190 and unlimited. The proxy bounds what arrives.
-            "limit_request_line": 0,
+            # Gunicorn's highest limit. Without one, an endless URL could fill the memory.
+            "limit_request_line": 8190,
             "limit_request_field_size": _LARGEST_HEAD,
             "pre_request": refuse_large_head,
             "post_request": discard_unread_body,
