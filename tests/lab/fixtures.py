@@ -12,6 +12,9 @@ from django.db import connections
 from pytest_django import DjangoDbBlocker
 
 from deploy.local.server_account import server_account
+from operations import submission
+from operations.broker import selection
+from operations.dependencies import circuit_breaker_shared
 from operations.kinds import registry
 from tests.lab import plugin
 from tests.lab.fork_server import hash_passwords_quickly
@@ -75,6 +78,15 @@ def _forget_content_types() -> None:
 def _forget_kinds(monkeypatch: pytest.MonkeyPatch) -> None:
     """What a test registers is not known to the next one, whose workers do not know it either."""
     monkeypatch.setattr(registry, "_kinds", dict(registry._kinds))
+
+
+@pytest.fixture(autouse=True)
+def _forget_outages():
+    """A process avoids a failed server or a refusing kind for a while, also in the next test."""
+    circuit_breaker_shared._server()._ask_again_at = 0
+    submission._refused_until.clear()
+    for broker in selection._brokers.values():
+        broker._paused_until = 0
 
 
 @pytest.fixture(scope="session")
