@@ -1,7 +1,6 @@
 """A backend for ``django.tasks``, and for its backport ``django-tasks`` on Django 5.2."""
 
 import inspect
-import signal
 import traceback
 import uuid
 from contextlib import nullcontext
@@ -17,7 +16,7 @@ from django.utils import timezone
 from django.utils.module_loading import import_string
 
 from operations.attempts.claim import Claim
-from operations.attempts.endings import ending_of
+from operations.attempts.endings import ending_of, stops_process
 from operations.choices import Outcome, State
 from operations.enqueueing import Enqueuer
 from operations.errors import BadPayload, ClaimLost, NotReady
@@ -181,8 +180,8 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[misc, name-defined]
         except (ClaimLost, NotReady):
             raise
         except BaseException as error:
-            if isinstance(error, SystemExit) and error.code in range(-255, signal.NSIG - 256):
-                raise  # Celery's pool is stopping this process, and the task will run again
+            if stops_process(error):
+                raise  # the task will run again
             claim.details["error"] = stored = {
                 "exception_class_path": f"{type(error).__module__}.{type(error).__qualname__}",
                 "traceback": storable(redact(traceback.format_exc()))[-TRACEBACK_LIMIT:],

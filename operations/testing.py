@@ -17,6 +17,7 @@ from django.db import transaction
 from django.db.models.functions import Now
 from django.test import TestCase
 
+from locks.database import commit_hooks
 from operations import states
 from operations.attempts import Claim, DeliveryOutcome
 from operations.attempts.executor import Executor
@@ -193,12 +194,12 @@ class _TestSession(Session):
 
     @contextmanager
     def _running_hooks(self) -> Iterator[None]:
-        before = len(self.db.run_on_commit)
+        before = len(commit_hooks(self.db))
         try:
             with TestCase.captureOnCommitCallbacks(execute=True):
                 yield
         finally:
-            del self.db.run_on_commit[before:]  # or an outer capture would run them again
+            del commit_hooks(self.db)[before:]  # or an outer capture would run them again
 
     def before_commit(self, step: str) -> None:
         if self._crashed is None:

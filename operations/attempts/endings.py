@@ -2,6 +2,7 @@
 
 import enum
 import logging
+import signal
 import traceback
 
 from billiard.exceptions import SoftTimeLimitExceeded
@@ -56,6 +57,12 @@ class DeliveryOutcome(enum.Enum):
     BUSY = "busy"
     #: No attempt: there is no such operation of this kind.
     UNKNOWN = "unknown"
+
+
+def stops_process(error: BaseException) -> bool:
+    """Whether the worker is stopping this process. Its main process then releases the claim."""
+    # Celery's pool turns a signal into sys.exit(number - 256).
+    return isinstance(error, SystemExit) and error.code in range(-255, signal.NSIG - 256)
 
 
 def ending_of(error: BaseException, claim: Claim) -> Ending:

@@ -2,7 +2,6 @@
 
 import os
 import secrets
-import signal
 import time
 import uuid
 from collections.abc import Callable
@@ -204,9 +203,7 @@ class Executor:
             return claim.ended or Done(invocation.encode_result(result))
 
     def is_fatal(self, error: BaseException) -> bool:
-        """Whether the worker is stopping this process. Its main process then releases the claim."""
-        # Celery's pool turns a signal into sys.exit(number - 256).
-        return isinstance(error, SystemExit) and error.code in range(-255, signal.NSIG - 256)
+        return endings.stops_process(error)
 
     def settle(self, claim: Claim, ending: AnyEnding) -> AnyEnding:
         """Store the ending, unless the handler's last transaction has done so."""
