@@ -21,9 +21,9 @@ from operations import states
 from operations.admin.confirmation import confirm
 from operations.admin.pages import badge, relative, show, timeline, two_lines
 from operations.admin.read_only import COUNTED, ReadOnlyAdmin, SearchForm
-from operations.admin.search import STATES, OperationSearchForm, matching
+from operations.admin.search import STATES, UNFINISHED, OperationSearchForm, matching
 from operations.attempts import publish_woken
-from operations.choices import OPEN, Outcome, State
+from operations.choices import Outcome, State
 from operations.controls.waiting import blocked_by
 from operations.dead_letters.access import VIEW_SENSITIVE
 from operations.history import find, links, progress_text, waiting_text
@@ -39,7 +39,7 @@ BATCH = 500
 ACTION_TIME = 15
 
 _DELAYED = Q(
-    Q(waiting__isnull=True) | Q(waiting__type="sleep"), state="pending", not_before__gt=Now()
+    Q(waiting__isnull=True) | Q(waiting__type="sleep"), STATES["pending"], not_before__gt=Now()
 )
 _COUNT = "sekali.matching_operations"
 _COLUMNS = {
@@ -150,7 +150,7 @@ class OperationAdmin(ReadOnlyAdmin):
 
     @admin.action(description="Cancel selected operations", permissions=["cancel"])
     def cancel(self, request: HttpRequest, rows: QuerySet[Any]) -> HttpResponse | None:
-        rows = rows.filter(state__in=OPEN, cancel_requested=False)
+        rows = rows.filter(UNFINISHED, cancel_requested=False)
         text = (
             "Operations that have not started are cancelled immediately. Others, and their "
             "children, stop at their next step and are compensated. This cannot be undone."

@@ -30,7 +30,7 @@ _BACKLOG = IN_LINE & (Q(sent_at__isnull=True) | Q(sent_at__isnull=False))
 _ASLEEP = Q(asleep=True, finished_at__isnull=True)
 #: The states, with ``pending`` also divided into the things that it can mean.
 STATES = {
-    "pending": Q(state="pending"),
+    "pending": _BACKLOG | _ASLEEP,
     "backlog": _BACKLOG,
     "queued": _BACKLOG & Q(attempts=0),
     "running": Q(state="running", due_at__isnull=False),
@@ -39,7 +39,8 @@ STATES = {
     "waiting": _ASLEEP & Q(waiting__isnull=False),
     **{state: HAS_ENDED & Q(state=state) for state in ("dead", "done", "failed", "cancelled")},
 }
-_ANY_STATE = _BACKLOG | _ASLEEP | STATES["running"] | STATES["done"] | NOT_DONE
+UNFINISHED = STATES["pending"] | STATES["running"]
+_ANY_STATE = UNFINISHED | STATES["done"] | NOT_DONE
 
 
 class OperationSearchForm(SearchForm):

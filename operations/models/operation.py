@@ -132,11 +132,11 @@ class Operation(models.Model):
                 condition=IN_LINE & ~Q(resource=""),
                 name="operations_in_line",
             ),
-            # What is scheduled or suspended.
+            # What is scheduled or suspended. The admin filters these by kind and id.
             models.Index(
-                fields=["due_at"],
+                fields=["due_at", "kind", "id"],
                 condition=Q(asleep=True, finished_at__isnull=True),
-                name="operations_asleep",
+                name="operations_sleepers",
             ),
             # The children of a step.
             models.Index(
