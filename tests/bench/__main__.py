@@ -10,11 +10,12 @@ import shutil
 import sys
 from contextlib import ExitStack, closing
 from datetime import UTC, datetime
+from inspect import isgenerator
 
 from deploy.local import TREE
 from deploy.local.server_account import server_account
 from tests.bench.report import RATE, as_json, number, ratios, table
-from tests.bench.sections import SECTIONS
+from tests.bench.sections import DRAINS, SECTIONS
 from tests.bench.side import Side
 from tests.lab.rabbitmq import rabbitmq
 from tests.lab.services import Lab
@@ -28,8 +29,8 @@ def parse():
     parser = argparse.ArgumentParser(prog="python -m tests.bench", description=__doc__)
     add = parser.add_argument
     add("--rounds", type=int, default=3)
-    add("--seconds", type=int, default=2, help="of each measurement of an API")
-    add("--count", type=int, default=700, help="jobs in each drain")
+    add("--seconds", type=int, default=3, help="of each measurement of an API")
+    add("--count", type=int, default=1000, help="jobs in each drain")
     add("--scale", type=float, default=1, help="factor for large sizes, such as 10,000 children")
     add("--only", nargs="+", action="extend", choices=SECTIONS, help="run these sections")
     add("--rabbitmq", action="store_true", help="only the drains of Sekali and Celery, on RabbitMQ")
@@ -56,7 +57,7 @@ def main():
             rabbit = servers.enter_context(closing(rabbitmq(lab, server_account())))
             rabbit.start()
             env["BROKER_URL"] = rabbit.url
-        for name in ["drain"] if options.rabbitmq else options.only or SECTIONS:
+        for name in DRAINS if options.rabbitmq else options.only or SECTIONS:
             measured, comparisons = _measure(SECTIONS[name], lab, options, env)
             figures |= measured
             results += ratios(comparisons, measured)
@@ -76,11 +77,25 @@ def _measure(section, lab, options, env):
         )
         figures = {name: [] for name in cases}
         for turn in range(options.rounds):
-            for name in reversed(cases) if turn % 2 else cases:
-                figures[name].append(found := cases[name]())
+            names = reversed(cases) if turn % 2 else cases
+            for name, found in _in_turns({name: cases[name]() for name in names}).items():
+                figures[name].append(found)
                 shown = ", ".join(f"{number(value)} {unit}" for unit, value in found.items())
                 print(f"{turn + 1}/{options.rounds} {name:28} {shown}", flush=True)
     return figures, comparisons
+
+
+def _in_turns(results):
+    """Advance the generators among the values in turns, and replace each by what it returns."""
+    with ExitStack() as unfinished:
+        while running := {name: one for name, one in results.items() if isgenerator(one)}:
+            for name, generator in running.items():
+                unfinished.callback(generator.close)
+                try:
+                    next(generator)
+                except StopIteration as end:
+                    results[name] = end.value
+    return results
 
 
 if __name__ == "__main__":

@@ -34,7 +34,7 @@ class Ratio:
         if self.comparison.goal is None:
             return 0.0
         excess = self.median - self.comparison.goal
-        return round(max(0.0, -excess if self.comparison.unit == RATE else excess), 2)
+        return round(max(0.0, -excess if RATE in self.comparison.unit else excess), 2)
 
 
 def ratios(comparisons, figures):
@@ -56,7 +56,7 @@ def table(results):
     for one in results:
         asked, goal, verdict = one.comparison, "", ""
         if asked.goal is not None:
-            goal = f"{'≥' if asked.unit == RATE else '≤'} {asked.goal:g}"
+            goal = f"{'≥' if RATE in asked.unit else '≤'} {asked.goal:g}"
             goal += f" (aim {asked.aim:g})" if asked.aim else ""
             verdict = f"missed by {one.missed_by:.2f}" if one.missed_by else "reached"
         both = f"{' / '.join(map(number, one.medians))} {asked.unit}"

@@ -1,8 +1,9 @@
 """What is measured, and the targets.
 
 A section takes a function that opens a side, and the command's options. It returns its cases by
-name, and the comparisons between them. A case returns its figures by unit. Cases that are compared
-run close together, since the speed of a machine drifts.
+name, and the comparisons between them. A case returns its figures by unit. The speed of a shared
+machine changes within seconds, so most cases are generators: they yield to let the others of their
+section have a turn.
 """
 
 import secrets
@@ -13,7 +14,8 @@ from statistics import quantiles
 from urllib.parse import urlsplit
 
 from tests.bench.load import Request, send, send_orders
-from tests.bench.report import Comparison
+from tests.bench.report import RATE, Comparison
+from tests.bench.shop import PRODUCTS
 from tests.bench.side import ORDERS
 from tests.lab.waiting import wait_until
 
@@ -31,12 +33,12 @@ def accept(side, options):
     sekali, example, bare = side("sekali"), side("sekali", **_EXAMPLE_PROJECT), side("celery")
     replays, statuses = _known_orders(sekali)
 
-    def case(side, requests):
-        return partial(side.serve, requests, options.seconds)
+    def case(side, requests, **how):
+        return partial(side.serve, requests, options.seconds, **how)
 
     cases = {
         "replay": case(sekali, replays),
-        "accept, no backlog": sekali.without_backlog()(case(sekali, sekali.new_orders())),
+        "accept, no backlog": case(sekali, sekali.new_orders(), backlog=False),
         "accept": case(sekali, sekali.new_orders()),
         "view with delay()": case(bare, bare.new_orders()),
         "accept, example project": case(example, example.new_orders()),
@@ -63,26 +65,17 @@ def _known_orders(side):
     ]
 
 
-def drain(side, options):
-    sekali, celery, count = side("sekali"), side("celery"), options.count
-    others = {} if options.rabbitmq else {name: side(tool) for name, tool in _IN_POSTGRES.items()}
-    cases, comparisons = {}, []
-    for name, job, peers in (
-        ("drain", ("purchase", count), others),
-        ("no-op drain", ("noop", count), others),
-        ("one-product drain", ("purchase", count, 1), {}),
-        ("locking drain", ("locked", count), {}),
-    ):
-        cases[f"Celery {name}"] = partial(celery.drain, *job)
-        cases[name] = partial(sekali.drain, *job)
-        comparisons.append(Comparison(name, f"Celery {name}", 0.85, 1.1))
-        for peer, other in peers.items():
-            cases[f"{peer} {name}"] = partial(other.drain, *job)
-            comparisons.append(Comparison(name, f"{peer} {name}", 1.2, 2))
-    if others:
-        cases = {"Dramatiq drain": partial(side("dramatiq").drain, "purchase", count), **cases}
-        comparisons.append(Comparison("drain", "Dramatiq drain"))
-    return cases, [*comparisons, Comparison("drain", "Celery drain", 1.3, 1.1, unit="MiB")]
+def drain(name, job, side, options, *, products=PRODUCTS, peers=()):
+    def case(tool):
+        return partial(side(tool).drain, job, options.count, products)
+
+    cases = {f"Celery {name}": case("celery"), name: case("sekali")}
+    comparisons = [Comparison(name, f"Celery {name}", 0.85, 1.1)]
+    for peer, tool in dict(() if options.rabbitmq else peers).items():
+        cases[f"{peer} {name}"] = case(tool)
+        targets = (1.2, 2) if peer in _IN_POSTGRES else ()
+        comparisons.append(Comparison(name, f"{peer} {name}", *targets))
+    return cases, [*comparisons, Comparison(name, f"Celery {name}", 1.3, 1.1, unit="MiB")]
 
 
 def latency(side, options):
@@ -190,16 +183,18 @@ def scale(side, options):
         f"{sleepers:,} sleeping": (sleeping, 0.9),
         f"{kinds} kinds": (side("sekali", BENCH_KINDS=str(kinds)), 0.8),
     }
-    cases, comparisons = {}, []
-    for what, measure in (
-        ("accept", lambda side: side.serve(side.new_orders(), options.seconds)),
-        ("drain", lambda side: side.drain("purchase", options.count)),
-    ):
-        for name, (one, goal) in sides.items():
-            cases[f"{what}, {name}"] = partial(measure, one)
-            if goal:
-                comparisons.append(Comparison(f"{what}, {name}", f"{what}, baseline", goal))
-    return cases, comparisons
+
+    def case(side):
+        accepted = yield from side.serve(side.new_orders(), options.seconds)
+        drained = yield from side.drain("purchase", options.count)
+        return {"requests per second": accepted[RATE], "jobs per second": drained[RATE]}
+
+    return {name: partial(case, one) for name, (one, _) in sides.items()}, [
+        Comparison(name, "baseline", goal, unit=f"{what} per second")
+        for name, (_, goal) in sides.items()
+        for what in ("requests", "jobs")
+        if goal
+    ]
 
 
 def _multiply_sleeper(side, count, **changed):
@@ -222,4 +217,10 @@ def _multiply_sleeper(side, count, **changed):
     side.db.execute("VACUUM ANALYZE")
 
 
-SECTIONS = {each.__name__: each for each in (accept, drain, latency, enqueue, steps, scale)}
+DRAINS = {
+    "drain": partial(drain, "drain", "purchase", peers=_IN_POSTGRES | {"Dramatiq": "dramatiq"}),
+    "no-op": partial(drain, "no-op drain", "noop", peers=_IN_POSTGRES),
+    "one-product": partial(drain, "one-product drain", "purchase", products=1),
+    "locking": partial(drain, "locking drain", "locked"),
+}
+SECTIONS = DRAINS | {each.__name__: each for each in (accept, latency, enqueue, steps, scale)}

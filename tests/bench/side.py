@@ -2,12 +2,13 @@
 
 import json
 import os
+import signal
 import subprocess
 import sys
 import threading
 import time
 from collections import Counter
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from functools import cached_property
 from itertools import count as numbers
 
@@ -111,14 +112,18 @@ class Side(ExitStack):
     def new_orders(self, path=ORDERS):
         return [Request("POST", path, customer, key=NEW) for customer in self.customers]
 
-    def serve(self, requests, seconds):
-        """Measure the API while no worker runs."""
-        url = self.url
-        before = self.cpu()
-        rate = requests_per_second(url, requests, seconds)
-        figures = {"per second": rate, **_per_job(self.cpu() - before, rate * seconds)}
-        self.discard_backlog()
-        return figures
+    def serve(self, requests, seconds, *, backlog=True):
+        """Measure the API while no worker runs, for one second in each turn."""
+        url, served, cpu = self.url, 0, Counter()
+        for _ in range(seconds):
+            yield
+            before = self.cpu()
+            with nullcontext() if backlog else self.without_backlog():
+                served += requests_per_second(url, requests, 1)
+            cpu += self.cpu() - before
+            self.discard_backlog()
+        yield  # so that no side goes on while another still empties the broker
+        return {"per second": served / seconds, **_per_job(cpu, served)}
 
     def discard_backlog(self):
         time.sleep(0.1)  # for requests that are still under way
@@ -176,7 +181,10 @@ class Side(ExitStack):
         wait_until(lambda: self.value(sql) == count, message=f"expected {count} payments")
 
     def drain(self, job, count, products=PRODUCTS):
-        """Measure workers on a backlog, between 15% and 90% of it to leave out their start."""
+        """Measure workers on a backlog, between 15% and 90% of it to leave out their start.
+
+        They are suspended after each 15%, while the next side has its turn.
+        """
         payments = self.value("SELECT count(*) FROM shop_payment")
         if job in ("purchase", "locked"):
             self.call("purchases", job, count, products)
@@ -185,18 +193,30 @@ class Side(ExitStack):
             self.call("enqueue", job, count)
         self.db.execute("ANALYZE")
         with self.workers() as workers:
-            began, first = self.wait_for_jobs(count * 0.15)
-            before = self.cpu()
-            ended, last = self.wait_for_jobs(count * 0.9)
-            cpu = self.cpu() - before
+            self.wait_for_jobs(count * 0.15)
+            family = [process for worker in workers for process in _family(worker.pid)]
+            seconds, jobs, cpu = 0, 0, Counter()
+            try:
+                _signal(family, signal.SIGSTOP)
+                yield
+                for share in (0.3, 0.45, 0.6, 0.75, 0.9):
+                    before = self.cpu()
+                    began, first = self.wait_for_jobs(0)
+                    _signal(family, signal.SIGCONT)
+                    ended, last = self.wait_for_jobs(count * share)
+                    _signal(family, signal.SIGSTOP)
+                    seconds, jobs = seconds + ended - began, jobs + last - first
+                    cpu += self.cpu() - before
+                    yield
+            finally:
+                _signal(family, signal.SIGCONT)
             self.wait_for_jobs(count)
             self.wait_for_payments(payments)
             # The proportional set size counts a page once, however many forks share it.
             memory = sum(p.memory_full_info().pss for one in workers for p in _family(one.pid))
-        if last == first:
+        if not jobs:
             raise RuntimeError(f"{count} jobs are too few to measure")
-        rate = (last - first) / (ended - began)
-        return {"per second": rate, "MiB": memory / 2**20, **_per_job(cpu, last - first)}
+        return {"per second": jobs / seconds, "MiB": memory / 2**20, **_per_job(cpu, jobs)}
 
     def cpu(self):
         """The CPU seconds used so far, by group of processes."""
@@ -215,6 +235,12 @@ class Side(ExitStack):
 def _family(pid):
     process = psutil.Process(pid)
     return [process, *process.children(recursive=True)]
+
+
+def _signal(processes, number):
+    for process in processes:
+        with suppress(psutil.NoSuchProcess):
+            process.send_signal(number)
 
 
 def _per_job(cpu, count):

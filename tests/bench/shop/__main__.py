@@ -19,13 +19,15 @@ def install():
     from django.contrib.auth.models import User
     from rest_framework.authtoken.models import Token
 
-    from tests.bench.shop.models import Product
+    from tests.bench.shop.models import Order, Product
 
     call_command("migrate", verbosity=0)
     if TOOL == "dbos":
         tool().install()
     Product.objects.bulk_create(Product(sku=f"sku-{n}", available=10**15) for n in range(PRODUCTS))
     users = User.objects.bulk_create(User(username=f"customer-{n}") for n in range(CUSTOMERS))
+    # On an empty table PostgreSQL would keep a plan that reads all orders for each foreign key.
+    Order.objects.bulk_create(Order(user=user, quantity=1, status="done") for user in users * 3)
     with transaction.atomic():
         if TOOL != "sekali":
             return [f"Token {Token.objects.create(user=user).key}" for user in users]
