@@ -6,10 +6,10 @@ import psycopg
 import pytest
 
 from deploy.local import TREE
+from tests.host.installation import run
 from tests.lab.processes import Stack
 from tests.lab.waiting import wait_until
 from tests.sandbox.controls import SandboxControls
-from tests.upgrade.test_stored_data import run
 
 BUY = """
 import httpx, redis
@@ -48,7 +48,8 @@ for fault in ({"mode": "error"}, {"mode": "drop_reply", "reads": True}):
 @pytest.mark.usefixtures("broker", "locks", "cache_server")
 @pytest.mark.parametrize("release", ["d5691fe", "2fe9b33"])
 def test_each_purchase_is_charged_once(release, lab, postgres, tmp_path):
-    run("tar", "x", input=run("git", "archive", release, cwd=TREE), cwd=tmp_path)
+    run("git", "archive", "--output", tmp_path / "release.tar", release, cwd=TREE)
+    run("tar", "xf", "release.tar", cwd=tmp_path)
     url = postgres.create(f"purchases_{release}")
     with (
         Stack(lab, url, name=f"shop-{release}") as stack,
