@@ -174,11 +174,13 @@ def unknown(prefix: str) -> list[tuple[str, str]]:
 
 
 def _database(url: str) -> dict[str, Any]:
-    parts = urlsplit(url)
+    # Current Pythons refuse an IPv6 address beside another host, unless its brackets are hidden.
+    parts = urlsplit(url.replace("[", "%5B").replace("]", "%5D"))
     if parts.scheme not in {"postgresql", "postgres"} or not parts.path.strip("/"):
         raise ValueError(url)
     options = dict(parse_qsl(parts.query, strict_parsing=bool(parts.query)))
-    places = [urlsplit(f"//{place}") for place in parts.netloc.rpartition("@")[2].split(",")]
+    servers = parts.netloc.rpartition("@")[2].replace("%5B", "[").replace("%5D", "]")
+    places = [urlsplit(f"//{place}") for place in servers.split(",")]
     hosts, ports = [place.hostname or "" for place in places], [place.port for place in places]
     if len(hosts) > 1:
         options.setdefault("target_session_attrs", "read-write")
