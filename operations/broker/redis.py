@@ -59,7 +59,7 @@ def connect(url: str) -> Redis:
 
 
 class RedisBroker(Broker):
-    """Publishes to the lists that kombu's transport reads, in one round trip for each queue."""
+    """Publishes to the lists that kombu's transport reads, a whole batch in one round trip."""
 
     @cached_property
     def _client(self) -> Any:
@@ -70,9 +70,10 @@ class RedisBroker(Broker):
         for message in messages:
             name = self.prefix + message.queue
             queues[name].append(_item_of(message, name))
-        with _errors_translated():
+        with _errors_translated(), self._client.pipeline(transaction=False) as pipe:
             for name, items in queues.items():
-                self._client.lpush(name, *items)
+                pipe.lpush(name, *items)
+            pipe.execute()
 
     def count_ready(self, queue: str) -> int:
         with _errors_translated():
