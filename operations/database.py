@@ -2,6 +2,7 @@
 
 import random
 import re
+import threading
 import time
 from collections.abc import Callable
 from functools import cache
@@ -74,47 +75,51 @@ _LOADERS = {
 }
 _is_direct: WeakKeyDictionary[psycopg.Connection[Any], bool] = WeakKeyDictionary()
 #: By statement. A cursor that repeats its statement knows how to convert the values and columns.
-_cursors: WeakKeyDictionary[BaseDatabaseWrapper, dict[str, Any]] = WeakKeyDictionary()
+_cursors = threading.local()
 
 
 def _run(sql: str, parameters: Row, prepared: bool, indexed: bool) -> tuple[list[Row], int]:
     database = connections["default"]
-    with database.cursor() as cursor, database.wrap_database_errors:
-        if not (prepared and _can_prepare(database)):
-            # Also with ``server_side_binding``, which allows only one statement at a time.
-            cursor.cursor = _cursor(psycopg.ClientCursor, database.connection)
+    with database.wrap_database_errors:
+        if prepared and _can_prepare(database):
+            return _run_prepared(database, *_specialized(sql, parameters))
+        # Also with ``server_side_binding``, which allows only one statement at a time.
+        with _cursor(psycopg.ClientCursor, database) as cursor:
             prefix = INDEXES_ONLY if indexed and database.autocommit else ""
             return _read(cursor, prefix + sql, parameters)
 
-        query, values = _specialized(sql, parameters)
-        session, kept = database.connection, _cursors.setdefault(database, {})
-        if query not in kept or kept[query].connection is not session:
-            kept[query] = _cursor(psycopg.RawCursor, session)
-            # An untyped string could not stand for both text and varchar in one statement.
-            kept[query].adapters.register_dumper(str, StrDumper)
-        unused, cursor.cursor = cursor.cursor, kept[query]
-        # Django turns preparing off, and it stays off for the project's own queries.
-        threshold, session.prepare_threshold = session.prepare_threshold, 0
-        try:
-            return _read(cursor, query, values)
-        except DjangoError as error:
-            if not isinstance(error.__cause__, _OUTDATED):
-                raise
-            # A rollback makes psycopg forget what it has prepared.
-            if not database.autocommit:
-                raise OperationalError(f"Repeat the transaction: {error}") from error
-            with session.transaction(force_rollback=True):
-                pass
-            return _read(cursor, query, values)
-        finally:
-            session.prepare_threshold, cursor.cursor = threshold, unused
+
+def _run_prepared(
+    database: BaseDatabaseWrapper, query: str, values: list[Any]
+) -> tuple[list[Row], int]:
+    session, cursor = database.connection, vars(_cursors).get(query)
+    if cursor is None or cursor.cursor.connection is not session:
+        cursor = vars(_cursors)[query] = _cursor(psycopg.RawCursor, database)
+        # An untyped string could not stand for both text and varchar in one statement.
+        cursor.adapters.register_dumper(str, StrDumper)
+    # Django turns preparing off, and it stays off for the project's own queries.
+    threshold, session.prepare_threshold = session.prepare_threshold, 0
+    try:
+        return _read(cursor, query, values)
+    except DjangoError as error:
+        if not isinstance(error.__cause__, _OUTDATED):
+            raise
+        # A rollback makes psycopg forget what it has prepared.
+        if not database.autocommit:
+            raise OperationalError(f"Repeat the transaction: {error}") from error
+        with session.transaction(force_rollback=True):
+            pass
+        return _read(cursor, query, values)
+    finally:
+        session.prepare_threshold = threshold
 
 
-def _cursor(cls: Any, session: psycopg.Connection[Any]) -> Any:
-    cursor = cls(session, row_factory=dict_row)
+def _cursor(cls: Any, database: BaseDatabaseWrapper) -> Any:
+    wrapper = database.cursor()
+    wrapper.cursor = cls(database.connection, row_factory=dict_row)
     for oid, loader in _LOADERS.items():
-        cursor.adapters.register_loader(oid, loader)
-    return cursor
+        wrapper.cursor.adapters.register_loader(oid, loader)
+    return wrapper
 
 
 def _read(cursor: Any, sql: str, parameters: Row | list[Any]) -> tuple[list[Row], int]:
@@ -126,6 +131,9 @@ def _read(cursor: Any, sql: str, parameters: Row | list[Any]) -> tuple[list[Row]
 
 
 def _can_prepare(database: BaseDatabaseWrapper) -> bool:
+    if database.connection is None or conf.SEKALI_ROLE != "worker":
+        # Here Django connects, checks the health, and stops a test that may not use the database.
+        database.cursor().close()
     # Wrappers may rewrite the statement, and the query log should show its values.
     if conf.DATABASE_POOLED or database.execute_wrappers or database.queries_logged:
         return False

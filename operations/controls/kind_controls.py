@@ -13,6 +13,7 @@ from django.db.models.functions import Now
 from operations import states
 from operations.controls import audit
 from operations.controls.audit import Author
+from operations.database import fetch_all
 from operations.kinds import registry
 from operations.models import KindControl
 
@@ -89,8 +90,11 @@ def create_missing_rows() -> None:
 
 def held_kinds() -> dict[str, Control]:
     """The kinds that are paused or limited, with their controls. One query."""
-    held = KindControl.objects.exclude(paused=False, rate=None, max_running=None)
-    return {row.kind: control_of(row) for row in held}
+    held = """
+    SELECT kind, accepting, paused, rate, max_running FROM operations_kindcontrol
+    WHERE paused OR rate IS NOT NULL OR max_running IS NOT NULL
+    """
+    return {row.pop("kind"): Control(**row) for row in fetch_all(held, {}, prepared=True)}
 
 
 def control_of(row: KindControl) -> Control:

@@ -15,7 +15,7 @@ the load, so it does not count.
 import logging
 import time
 
-from operations.database import fetch_all
+from operations.database import execute, fetch_all
 from operations.kinds import registry
 from operations.states.shared_sql import BACKLOG, BLOCKED_BY_DEAD
 from sekali.conf import conf
@@ -29,6 +29,13 @@ SHORTEST_WAIT = 10
 LONGEST_WAIT = 600
 #: Operations that are assumed to end in one second, to calculate ``Retry-After``.
 OPERATIONS_PER_SECOND = 100
+
+#: Far cheaper than ``_UPDATE``, which otherwise has nothing to write.
+_MAY_CHANGE = f"""
+SELECT FROM {BACKLOG} AS o
+HAVING count(*) > %(depth)s OR extract(epoch FROM statement_timestamp() - min(ready_at)) > %(age)s
+    OR EXISTS (SELECT FROM operations_kindcontrol WHERE shed_until IS NOT NULL OR NOT accepting)
+"""
 
 _UPDATE = f"""
 WITH of_owner AS (
@@ -92,7 +99,8 @@ class LoadShedding:
             "per_second": OPERATIONS_PER_SECOND,
             "valid": 3 * self._interval,
         }
-        rows = fetch_all(_UPDATE, parameters, indexed=True)
+        may_change = execute(_MAY_CHANGE, parameters, indexed=True)
+        rows = fetch_all(_UPDATE, parameters, indexed=True) if may_change else []
         # Counting a huge backlog must leave the dispatcher time to work it off.
         self._interval = min(30, max(INTERVAL, 10 * (time.monotonic() - started)))
         shedding = {row["kind"] for row in rows if row["sheds"]}

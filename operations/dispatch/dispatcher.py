@@ -204,7 +204,7 @@ class Dispatcher:
 def _room(in_broker: int) -> int:
     """How many more messages a kind may send. A nearly full window is not worth the statements."""
     room: int = conf.SEKALI_OWNER_WINDOW - in_broker
-    return room if room >= conf.SEKALI_OWNER_WINDOW / 5 else 0
+    return room if room >= conf.SEKALI_OWNER_WINDOW / 3 else 0
 
 
 @contextmanager

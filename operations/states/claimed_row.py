@@ -1,12 +1,13 @@
 """What a claim returns: the operation as it was at that moment."""
 
+import time
 import uuid
-from dataclasses import dataclass
-from datetime import datetime
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta
 from typing import Any
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(kw_only=True, slots=True)
 class ClaimedRow:
     """The row of an operation at the moment of its claim: all that an attempt needs.
 
@@ -42,3 +43,10 @@ class ClaimedRow:
     cancel_requested: bool
     retry_base: int
     parent_step: int | None
+    received_at: float = field(default_factory=time.monotonic, compare=False)
+
+    @property
+    def age(self) -> timedelta:
+        """The time since acceptance, without comparing the clocks of two hosts."""
+        since_claim = timedelta(seconds=time.monotonic() - self.received_at)
+        return self.started_at - self.created_at + since_claim

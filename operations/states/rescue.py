@@ -69,7 +69,7 @@ freed AS (
     FROM lost WHERE o.id = lost.id AND o.state = 'running' AND o.epoch = lost.epoch
     RETURNING o.id, o.kind, o.resource, o.seq, o.state, o.epoch, o.attempts, o.started_at,
         o.request_id, lost.claimed_by AS worker, lost.sent_at AS queued_at,
-        statement_timestamp() AS last_processed_at
+        lost.not_before AS ready_at, statement_timestamp() AS last_processed_at
 ), attempt AS (
     {INSERT_ATTEMPTS}
 ), letter AS (
@@ -78,13 +78,12 @@ freed AS (
 {_RESCUED}
 """
 
-RESCUE_EXPIRED = f"""
-WITH lost AS (
-    SELECT id, claimed_by, sent_at, epoch FROM operations_operation AS o
-    WHERE state = 'running' AND due_at <= statement_timestamp() AND NOT {CLAIM_IS_ALIVE}
-    ORDER BY due_at LIMIT 500 FOR UPDATE SKIP LOCKED
-), {_END_LOST_ATTEMPTS}
+_EXPIRED = f"""
+SELECT id, claimed_by, sent_at, epoch, not_before FROM operations_operation AS o
+WHERE state = 'running' AND due_at <= statement_timestamp() AND NOT {CLAIM_IS_ALIVE}
+ORDER BY due_at LIMIT 500
 """
+RESCUE_EXPIRED = f"WITH lost AS ({_EXPIRED} FOR UPDATE SKIP LOCKED), {_END_LOST_ATTEMPTS}"
 
 
 def rescue_expired() -> tuple[list[Rescued], list[Envelope]]:
@@ -92,12 +91,14 @@ def rescue_expired() -> tuple[list[Rescued], list[Envelope]]:
 
     :returns: the operations, and messages to publish
     """
+    if not fetch_all(_EXPIRED, {}, indexed=True):
+        return [], []  # nearly always, and the whole statement takes milliseconds to plan
     return _rescue(RESCUE_EXPIRED, {}, _WORKER_LOST)
 
 
 RESCUE_CLAIMS_OF_PROCESS = f"""
 WITH lost AS (
-    SELECT id, claimed_by, sent_at, epoch FROM operations_operation
+    SELECT id, claimed_by, sent_at, epoch, not_before FROM operations_operation
     WHERE state = 'running' AND due_at IS NOT NULL AND starts_with(claimed_by, %(process)s)
     ORDER BY due_at LIMIT 500 FOR UPDATE SKIP LOCKED
 ), {_END_LOST_ATTEMPTS}
@@ -121,7 +122,7 @@ def rescue_claims_of(
 #: Without history, unless remote control has ended the process because of its operation.
 RELEASE = f"""
 WITH held AS (
-    SELECT id, claimed_by, sent_at, epoch FROM operations_operation
+    SELECT id, claimed_by, sent_at, epoch, not_before FROM operations_operation
     WHERE state = 'running' AND due_at IS NOT NULL AND starts_with(claimed_by, %(process)s)
     FOR UPDATE
 ), freed AS (
@@ -131,7 +132,8 @@ WITH held AS (
         due_at = statement_timestamp()
     FROM held WHERE o.id = held.id AND o.state = 'running' AND o.epoch = held.epoch
     RETURNING o.id, o.kind, o.resource, o.seq, o.state, o.epoch, o.started_at,
-        o.request_id, held.claimed_by AS worker, held.sent_at AS queued_at
+        o.request_id, held.claimed_by AS worker, held.sent_at AS queued_at,
+        held.not_before AS ready_at
 ), attempt AS (
     {INSERT_ATTEMPTS} WHERE %(revoked)s
 ), {WAKE_NEXT}

@@ -17,6 +17,7 @@ from operations.states.messages import Envelope, woken_messages
 from operations.states.shared_sql import (
     AFTER_DELAY,
     CLAIM_IS_HELD,
+    EXTRA_RETENTION,
     INSERT_ATTEMPTS,
     INSERT_DEAD_LETTERS,
     KEEP_KEYS,
@@ -26,6 +27,7 @@ from operations.states.shared_sql import (
     wake_parameters,
 )
 
+#: The subquery sees the operation as it was before this statement.
 _END_ATTEMPT = f"""
 WITH freed AS (
     UPDATE operations_operation
@@ -44,7 +46,9 @@ WITH freed AS (
     WHERE {CLAIM_IS_HELD}
     RETURNING id, kind, resource, seq, state, epoch, attempts, created_at, started_at,
         %(claimed_by)s AS worker, %(queued_at)s::timestamptz AS queued_at,
-        statement_timestamp() AS last_processed_at
+        statement_timestamp() AS last_processed_at,
+        CASE WHEN %(ended)s THEN not_before
+            ELSE (SELECT not_before FROM operations_operation WHERE id = %(id)s) END AS ready_at
 ), attempt AS (
     {INSERT_ATTEMPTS}
 )"""
@@ -67,7 +71,7 @@ _AND_WAKE_NONE = "SELECT NULL AS woken_id FROM freed"
 
 
 @cache
-def statement(*, is_dead: bool, invalidates: bool, has_resource: bool, has_key: bool = True) -> str:
+def statement(*, is_dead: bool, invalidates: bool, has_resource: bool, is_old: bool = True) -> str:
     """The statement that ends an attempt, with those parts that this end needs.
 
     PostgreSQL prepares each part of a statement whenever it runs. The whole one costs half as much
@@ -75,7 +79,7 @@ def statement(*, is_dead: bool, invalidates: bool, has_resource: bool, has_key: 
     """
     return (
         _END_ATTEMPT
-        + (_KEEP_KEY if has_key else "")
+        + (_KEEP_KEY if is_old else "")
         + (_WRITE_LETTER if is_dead else "")
         + (_INVALIDATE if invalidates else "")
         + (_AND_WAKE if has_resource else _AND_WAKE_NONE)
@@ -115,7 +119,8 @@ def settle(
         is_dead=isinstance(ending, Dead),
         invalidates=bool(invalidated),
         has_resource=bool(claim.resource),
-        has_key=claim.idempotency_key is not None,
+        # The statement decides exactly. Half the time is a margin for its way to the server.
+        is_old=claim.age > retention * (EXTRA_RETENTION / 2),
     )
     rows = fetch_all(sql, parameters, prepared=True)
     if not rows:

@@ -186,9 +186,10 @@ next AS MATERIALIZED (
 ), sent AS (
     UPDATE operations_operation AS o
     SET sent_at = CASE WHEN NOT next.is_left THEN statement_timestamp() END,
-        due_at = CASE WHEN next.is_left THEN LEAST(o.due_at, statement_timestamp())
+        due_at = CASE WHEN next.is_left THEN statement_timestamp()
             ELSE statement_timestamp() + %(lost_after)s * interval '1 second' END
     FROM next WHERE o.id = next.id AND o.id = ANY(ARRAY(SELECT id FROM next))
+      AND NOT (next.is_left AND o.due_at <= statement_timestamp())
     RETURNING next.freed_id, o.id AS woken_id, o.kind AS woken_kind, o.sent_at AS woken_sent_at
 ), woken AS (
     SELECT * FROM sent WHERE woken_sent_at IS NOT NULL
@@ -213,15 +214,14 @@ def wake_parameters() -> dict[str, Any]:
 
 
 #: Writes the history: one row for each attempt in ``freed`` (id, kind, epoch, state, worker,
-#: queued_at, started_at). The subquery sees the operation as it was before this statement.
+#: ready_at, queued_at, started_at).
 INSERT_ATTEMPTS = """
     INSERT INTO operations_attempt
         (operation_id, epoch, kind, worker, queued_at, started_at, finished_at, outcome,
          category, dependency, error_type, message, details, next_delay, ready_at)
     SELECT id, epoch, kind, worker, queued_at, started_at, statement_timestamp(), %(outcome)s,
         %(category)s, %(dependency)s, %(error_type)s, %(message)s, %(details)s::jsonb,
-        CASE WHEN state = 'pending' THEN %(delay)s END,
-        (SELECT not_before FROM operations_operation WHERE id = freed.id)
+        CASE WHEN state = 'pending' THEN %(delay)s END, ready_at
     FROM freed
 """
 
