@@ -30,7 +30,7 @@ def parse():
     add = parser.add_argument
     add("--rounds", type=int, default=3)
     add("--seconds", type=int, default=3, help="of each measurement of an API")
-    add("--count", type=int, default=1000, help="jobs in each drain")
+    add("--count", type=int, default=2000, help="jobs in each drain")
     add("--scale", type=float, default=1, help="factor for large sizes, such as 10,000 children")
     add("--only", nargs="+", action="extend", choices=SECTIONS, help="run these sections")
     add("--rabbitmq", action="store_true", help="only the drains of Sekali and Celery, on RabbitMQ")

@@ -78,6 +78,14 @@ def drain(name, job, side, options, *, products=PRODUCTS, peers=()):
     return cases, [*comparisons, Comparison(name, f"Celery {name}", 1.3, 1.1, unit="MiB")]
 
 
+def no_op(side, options):
+    """Celery stores nothing. With a row, it shows the most that Sekali's design could reach."""
+    cases, comparisons = drain("no-op drain", "noop", side, options, peers=_IN_POSTGRES)
+    peers, bound = [name for name in cases if name != "no-op drain"], "Celery with a row"
+    cases[bound] = partial(side("celery").drain, "tracked", options.count)
+    return cases, [*comparisons, *(Comparison(bound, peer) for peer in peers)]
+
+
 def latency(side, options):
     """From POST to the commit, with random arrivals at half of what the slower side sustains."""
     sides = {"POST to done": side("sekali"), "Celery POST to done": side("celery")}
@@ -111,26 +119,22 @@ def latency(side, options):
 
 
 def enqueue(side, options):
-    sekali, count, many = side("sekali"), 2 * options.count, round(100_000 * options.scale)
+    many = round(100_000 * options.scale)
 
-    def case(side, function, count):
-        figures = side.call(function, "noop", count)
-        return {unit: figures[unit] for unit in ("per second", "MiB")}
-
-    def one_by_one():
-        sekali.discard_backlog()
-        return case(sekali, "enqueue", count)
+    def loop(tool, **how):
+        return partial(side(tool).enqueue, options.seconds, **how)
 
     def bulk(count):
         with side("sekali") as empty:
-            return case(empty, "enqueue_many", count)
+            figures = empty.call("enqueue_many", "noop", count)
+        return {unit: figures[unit] for unit in (RATE, "MiB")}
 
     large, small = f"enqueue_many of {many:,}", f"enqueue_many of {many // 10:,}"
     cases = {
-        "enqueue": one_by_one,
-        "Procrastinate defer": partial(case, side("procrastinate"), "enqueue", count),
-        "enqueue, no backlog": sekali.without_backlog()(one_by_one),
-        "loop of delay()": partial(case, side("celery"), "enqueue", count),
+        "enqueue": loop("sekali"),
+        "Procrastinate defer": loop("procrastinate"),
+        "enqueue, no backlog": loop("sekali", backlog=False),
+        "loop of delay()": loop("celery"),
         large: partial(bulk, many),
         small: partial(bulk, many // 10),
     }
@@ -219,7 +223,7 @@ def _multiply_sleeper(side, count, **changed):
 
 DRAINS = {
     "drain": partial(drain, "drain", "purchase", peers=_IN_POSTGRES | {"Dramatiq": "dramatiq"}),
-    "no-op": partial(drain, "no-op drain", "noop", peers=_IN_POSTGRES),
+    "no-op": no_op,
     "one-product": partial(drain, "one-product drain", "purchase", products=1),
     "locking": partial(drain, "locking drain", "locked"),
 }

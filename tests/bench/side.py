@@ -125,6 +125,30 @@ class Side(ExitStack):
         yield  # so that no side goes on while another still empties the broker
         return {"per second": served / seconds, **_per_job(cpu, served)}
 
+    def enqueue(self, seconds, *, backlog=True):
+        """Measure a loop that enqueues while no worker runs, for a quarter second in each turn."""
+        self.tally.write_bytes(b"")
+        caller = self.start("tests.bench.shop keep_enqueueing")
+        self.wait_for_jobs(200)
+        family, elapsed, jobs = _family(caller.pid), 0, 0
+        _signal(family, signal.SIGSTOP)
+        for _ in range(4 * seconds):
+            yield
+            with nullcontext() if backlog else self.without_backlog():
+                time.sleep(0.05)  # for the last turn's backlog to be cleared
+                began, first = self.wait_for_jobs(0)
+                _signal(family, signal.SIGCONT)
+                time.sleep(0.25)
+                _signal(family, signal.SIGSTOP)
+                ended, last = self.wait_for_jobs(0)
+            elapsed, jobs = elapsed + ended - began, jobs + last - first
+        if not caller.is_running or "publishing_paused" in caller.output():
+            raise RuntimeError(f"{self.tool} did not keep enqueueing: {caller.output()[-4000:]}")
+        caller.discard()
+        self.processes.remove(caller)
+        self.discard_backlog()
+        return {"per second": jobs / elapsed}
+
     def discard_backlog(self):
         time.sleep(0.1)  # for requests that are still under way
         if self.tool == "sekali":

@@ -1,5 +1,6 @@
 """What the benchmark runs inside the project. The last line of the output is the result as JSON."""
 
+import itertools
 import json
 import re
 import sys
@@ -55,12 +56,17 @@ def purchases(job, count, products):
 
 
 def enqueue(job, count):
+    for number in range(count):
+        tool().send(job, number)
+
+
+def keep_enqueueing():
+    from tests.bench.shop.work import count_job
+
     send = tool().send
-    send(job, 0)  # connects
-    started = time.monotonic()
-    for number in range(1, count):
-        send(job, number)
-    return _figures(count - 1, started)
+    for number in itertools.count():
+        send("noop", number)
+        count_job()
 
 
 def enqueue_many(job, count):

@@ -58,6 +58,9 @@ REST_FRAMEWORK = {
 
 SEKALI_REDIS_URL = os.environ["LOCKS_URL"]
 SEKALI_BROKER_URL = os.environ["BROKER_URL"]
+# An attempt that is suspended between two turns must not count as a long one, and be renewed.
+SEKALI_CLAIM_TTL = SEKALI_LEASE_TTL = 120
+SEKALI_DATABASE_IDLE_IN_TRANSACTION_TIMEOUT = 60
 IDEMPOTENCY = {"BACKEND": "drf_idempotency.backends.database.DatabaseBackend"}
 DRAMATIQ_BROKER = {
     "BROKER": "dramatiq.brokers.redis.RedisBroker",
