@@ -19,6 +19,7 @@ from psycopg.rows import dict_row
 from psycopg.sql import quote
 from psycopg.types.string import StrDumper
 
+from locks.transactions import close_at_once
 from sekali.conf import conf
 
 Row = dict[str, Any]
@@ -230,9 +231,7 @@ def close_if_in_transaction(connection: BaseDatabaseWrapper) -> None:
     if connection.connection is None:
         return
     if connection.in_atomic_block or not connection.autocommit:
-        # Otherwise close() waits for the end of the block, and Django never connects again.
-        connection.in_atomic_block = connection.closed_in_transaction = False
-        connection.close()
+        close_at_once(connection)
 
 
 def is_read_only(error: BaseException) -> bool:

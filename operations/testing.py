@@ -17,7 +17,7 @@ from django.db import transaction
 from django.db.models.functions import Now
 from django.test import TestCase
 
-from locks.database import commit_hooks
+from locks.transactions import commit_hooks, open_blocks
 from operations import states
 from operations.attempts import Claim, DeliveryOutcome
 from operations.attempts.executor import Executor
@@ -162,9 +162,12 @@ class _Crash(BaseException):
 class _TestSession(Session):
     """Treats the test's own transaction as if there were none."""
 
+    #: The same commits can crash, with or without a transaction around the test.
+    transaction_is_empty = False
+
     def __init__(self, crashed: set[object] | None) -> None:
         super().__init__()
-        self._depth = len(self.db.atomic_blocks)
+        self._depth = len(open_blocks(self.db))
         self._crashed = crashed
         self._commits = Counter[object]()
         self.attempt: object = None
@@ -172,7 +175,7 @@ class _TestSession(Session):
 
     @property
     def in_transaction(self) -> bool:
-        return len(self.db.atomic_blocks) > self._depth
+        return len(open_blocks(self.db)) > self._depth
 
     def run(self, handler: Callable[[], T]) -> T:
         self.remember_settings()  # the test may have changed them
@@ -190,7 +193,8 @@ class _TestSession(Session):
     def transaction(self, step: str) -> Iterator[None]:
         with self._running_hooks(), super().transaction(step):
             yield
-            self.db.check_constraints()  # as a real commit would
+            if not transaction.get_rollback():
+                self.db.check_constraints()  # as a real commit would
 
     @contextmanager
     def _running_hooks(self) -> Iterator[None]:
@@ -216,8 +220,9 @@ class _TestSession(Session):
 
     def clean_up(self) -> None:
         while self.in_transaction:
-            self.db.atomic_blocks[-1].__exit__(RuntimeError, None, None)
-        self.db.needs_rollback = False
+            open_blocks(self.db)[-1].__exit__(RuntimeError, None, None)
+        if self._depth:
+            transaction.set_rollback(False)
         self.reset()
 
 

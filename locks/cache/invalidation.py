@@ -12,7 +12,8 @@ from locks.cache import counters, invalidation_records
 from locks.cache.errors import CacheUnavailable
 from locks.cache.keys import name_of
 from locks.cache.server import CacheServer
-from locks.database import commit_hooks, database_alias
+from locks.database import database_alias
+from locks.transactions import commit_hooks
 
 log = logging.getLogger(__name__)
 

@@ -21,7 +21,7 @@ from django.utils import timezone, translation
 from psycopg.pq import TransactionStatus
 from psycopg.sql import quote
 
-from locks.database import commit_hooks
+from locks.transactions import close_at_once, commit_hooks
 from operations.kinds import registry
 from sekali.conf import conf
 
@@ -71,7 +71,8 @@ def configure(role: str) -> None:
     db: Any = connections[DEFAULT_DB_ALIAS]
     db.close()
     db.close_pool()
-    options = {"application_name": f"sekali-{role}", **_KEEP_ALIVE, **db.settings_dict["OPTIONS"]}
+    options = {**_KEEP_ALIVE, **db.settings_dict["OPTIONS"]}
+    options["fallback_application_name"] = f"sekali-{role}"
     options.pop("pool", None)  # its threads do not survive a fork
     # No health check: ``persistently`` repeats the first statement if the connection is dead.
     db.settings_dict.update(
@@ -143,7 +144,13 @@ class Session:
     @property
     def rollback_requested(self) -> bool:
         """Whether the handler called ``set_rollback(True)``, as opposed to hiding an error."""
-        return bool(self.db.needs_rollback) and self._status() == TransactionStatus.INTRANS
+        is_sound = self._status() in (TransactionStatus.IDLE, TransactionStatus.INTRANS)
+        return is_sound and transaction.get_rollback()
+
+    @property
+    def transaction_is_empty(self) -> bool:
+        """Whether it has no query, so that psycopg has not begun it, and only the fence's hook."""
+        return self._status() == TransactionStatus.IDLE and len(commit_hooks(self.db)) == 1
 
     def run(self, handler: Callable[[], T]) -> T:
         """Run a handler so that it leaves nothing behind for the next one."""
@@ -200,9 +207,7 @@ class Session:
             if not db.force_debug_cursor:
                 db.queries_log.clear()  # it grows with DEBUG
             if db.connection is not None and not (db is self.db and self._can_be_kept()):
-                # Otherwise close() waits for the end of a block that the handler never left.
-                db.in_atomic_block = db.closed_in_transaction = False
-                db.close()
+                close_at_once(db)
 
     def _can_be_kept(self) -> bool:
         if self.db.autocommit and self._status() == TransactionStatus.IDLE:

@@ -91,6 +91,8 @@ def personal_values(kind: Kind, row: Any) -> list[Any]:
 
 def invalidated_keys(kind: Kind, claim: Any) -> list[str]:
     """Return the cache keys that ``invalidates=`` declares for this operation."""
+    if not kind.invalidates:
+        return []
     values = {}
     for name in {name for target in kind.invalidates for name in target.fields}:
         if field := shape_of(kind.serializer).fields.get(name):

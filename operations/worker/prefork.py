@@ -19,14 +19,13 @@ from celery import current_task
 from celery.concurrency import asynpool, prefork
 from django.db import connections
 
+from locks.transactions import detach_in_fork
 from operations.attempts import soft_time_limit
 
 #: In the main process: the children whose end has not been handled yet.
 children: list[Any] = []
 #: In a child: what the handler had started when its soft time limit expired.
 _overdue: list[psutil.Process] = []
-#: In a handler's fork: the original's connections, which must be neither used nor closed.
-_inherited: list[Any] = []
 
 
 class Child(asynpool.Worker):
@@ -106,8 +105,4 @@ def _on_soft_time_limit(*_: object) -> None:
 def _detach_fork() -> None:
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     for connection in connections.all(initialized_only=True):
-        _inherited.append(connection.connection)
-        if connection.in_atomic_block:
-            # The transaction belongs to the original. Django must neither commit nor reuse it.
-            connection.closed_in_transaction = connection.needs_rollback = True
-        connection.connection = None
+        detach_in_fork(connection)

@@ -39,6 +39,19 @@ class InsideTestCase(TestCase):
         assert handle.wait(timeout=5) == Decimal("19.00")
 
 
+@pytest.mark.parametrize("crash", [False, True])
+def test_a_dry_run_is_done_as_in_a_worker(crash):
+    @operation("t.dry")
+    def dry(claim):
+        write(claim)
+        transaction.set_rollback(True)
+        return "checked"
+
+    handle = dry.enqueue()
+    testing.drain(crash=crash)
+    assert (row(handle).result, written()) == ("checked", []), failures()
+
+
 def test_follow_ups_resources_and_dependencies_need_no_server(monkeypatch):
     @operation("t.chain", resource="r", dependencies=[SUPPLIER.name])
     def chain(claim, n: int):

@@ -14,7 +14,7 @@ from django.utils import timezone, translation
 from psycopg import IsolationLevel
 
 from operations import Refused, operation
-from operations.attempts.session import Session
+from operations.attempts.session import Session, configure
 from tests.lab.waiting import wait_until
 from tests.operations.attempts.running import attempt, elsewhere, failures, sql, write, written
 
@@ -181,10 +181,11 @@ def test_pipelines_and_wrappers_are_part_of_the_transaction(as_worker, commits):
     assert (seen, sql("SELECT count(*) FROM scripted_counter")) == (["SELECT 1"], commits)
 
 
-def test_a_return_means_done_even_if_the_connection_died_meanwhile(as_worker):
-    @operation("t.mail", atomic=False)
+@pytest.mark.parametrize("atomic", [True, False])
+def test_a_return_means_done_even_if_an_unused_connection_died_meanwhile(as_worker, atomic):
+    @operation("t.mail", atomic=atomic)
     def mail():
-        backend = sql("SELECT pg_backend_pid()")
+        backend = connection.connection.info.backend_pid
         elsewhere(lambda: sql(f"SELECT pg_terminate_backend({backend}, 60000)"))
         return "sent"
 
@@ -205,6 +206,27 @@ def test_a_dry_run_is_done_but_a_hidden_database_error_is_not(as_worker):
     assert attempt(dry.enqueue(hide=False)).result == "checked"
     assert attempt(dry.enqueue(hide=True)).state == "pending"
     assert written() == []
+
+
+@pytest.mark.parametrize("dry", [True, False])
+def test_without_a_query_hooks_still_follow_the_commit(as_worker, dry):
+    seen = []
+
+    @operation("t.hook")
+    def hook():
+        transaction.on_commit(lambda: seen.append(sql("SELECT state FROM operations_operation")))
+        transaction.set_rollback(dry)
+        return "checked"
+
+    as_worker()
+    assert (attempt(hook.enqueue()).result, seen) == ("checked", [] if dry else ["done"])
+
+
+@pytest.mark.parametrize("options", [{}, {"application_name": "shop"}])
+def test_the_dispatcher_of_a_worker_has_its_own_name_or_the_projects(as_worker, options):
+    as_worker(**options)
+    configure("dispatcher")
+    assert sql("SHOW application_name") == options.get("application_name", "sekali-dispatcher")
 
 
 @pytest.mark.parametrize("error", [asyncio.CancelledError, GeneratorExit, SystemExit])

@@ -144,6 +144,12 @@ def test_a_statement_whose_own_commit_fails_has_no_result() -> None:
     assert fetch_all("SELECT n FROM effects", {}, prepared=True) == []
 
 
+def test_a_kept_cursor_does_not_let_a_test_past_the_ban_on_queries(django_db_blocker):
+    assert fetch_one("SELECT 1 AS n", {}, prepared=True) == {"n": 1}
+    with django_db_blocker.block(), pytest.raises(RuntimeError, match="not allowed"):
+        fetch_one("SELECT 1 AS n", {}, prepared=True)
+
+
 def test_the_log_of_statements_shows_them() -> None:
     with CaptureQueriesContext(connection) as queries:
         fetch_one("SELECT %(n)s AS shown", {"n": 1}, prepared=True)

@@ -1,12 +1,16 @@
 """The end of an attempt, and which operation it wakes."""
 
+from dataclasses import replace
+
 import pytest
 from django.db import transaction
+from django.db.models import F
 
 from operations import states
 from operations.attempts.claim import Claim
+from operations.database import fetch_one
 from operations.errors import ClaimLost
-from operations.models import Attempt
+from operations.models import Attempt, IdempotencyRecord, KindControl, Operation
 from operations.states.ending_types import Dead, Defer, Done, Retry
 from tests.lab.accepting import accept
 from tests.lab.scripted.models import Effect
@@ -48,6 +52,53 @@ def test_done_commits_with_the_effect_or_not_at_all() -> None:
         held.finish()
         raise ZeroDivisionError
     assert (state_of(id), Effect.objects.count(), held.ended) == ("running", 0, None)
+
+
+@pytest.mark.parametrize(("waited", "ran"), [(0, 0), (0.005, 0), (0.03, 0), (0, 0.03), (2, 0)])
+def test_a_key_is_kept_for_the_whole_retention_after_the_end(waited, ran):
+    """The times are shares of the retention."""
+
+    def backdate(share):
+        Operation.objects.update(created_at=F("created_at") - share * RETENTION)
+        IdempotencyRecord.objects.update(expires_at=F("expires_at") - share * RETENTION)
+
+    id = accept(publish=False)
+    IdempotencyRecord.objects.update(expires_at=F("created_at") + 1.02 * RETENTION)
+    backdate(waited)
+    row = claim(id).row
+    backdate(ran)
+    row = replace(row, received_at=row.received_at - ran * RETENTION.total_seconds())
+    states.settle(row, Done(None), retention=RETENTION)
+    record = IdempotencyRecord.objects.get()
+    assert record.expires_at >= record.operation.finished_at + RETENTION
+
+
+@pytest.mark.parametrize(
+    "end",
+    [
+        lambda row: states.settle(row, Done(None), retention=RETENTION),
+        lambda row: states.settle(row, Retry(FAILURE, 60), retention=RETENTION),
+        lambda _: states.rescue_claims_of("node/1.1"),
+        lambda _: states.release("node/1.1", revoked=True),
+    ],
+)
+def test_the_history_says_since_when_the_attempt_could_have_started(end):
+    row = claim(accept(publish=False)).row
+    end(row)
+    assert Attempt.objects.get().ready_at == row.created_at
+
+
+@pytest.mark.parametrize("parked", [True, False])
+def test_one_that_is_left_to_the_dispatcher_is_written_only_to_become_due(parked):
+    running, waiting = claim(accept(publish=False, on="r")), accept(publish=False, on="r")
+    KindControl.objects.create(kind="scripted.local", rate=10)
+    due_at = F("created_at") + parked * RETENTION
+    Operation.objects.filter(pk=waiting).update(sent_at=None, due_at=due_at)
+    read = "SELECT ctid, due_at <= now() AS is_due FROM operations_operation WHERE id = %(id)s"
+    before = fetch_one(read, {"id": waiting})
+    assert states.settle(running.row, Done(None), retention=RETENTION) == []
+    after = fetch_one(read, {"id": waiting})
+    assert (after["is_due"], after["ctid"] != before["ctid"]) == (True, parked)
 
 
 def test_those_that_find_the_resource_busy_are_deferred_and_one_is_woken() -> None:
