@@ -191,9 +191,7 @@ class Executor:
             if kind.atomic:
                 with claim.fenced():
                     result = _invoke(claim)
-                    if claim.requested_end is None and self.session.transaction_is_empty:
-                        transaction.set_rollback(True)  # settle() needs no BEGIN and COMMIT
-                    elif claim.requested_end is None:
+                    if claim.requested_end is None:
                         claim.finish(result)
             else:
                 if claim.precondition is not None:  # the first effect may be in no transaction

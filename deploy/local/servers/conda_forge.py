@@ -17,6 +17,7 @@ _MARKER = "installed"
 
 def ensure_installed(prefix: Path, packages: Sequence[str] = _SERVERS) -> None:
     """Install packages under ``prefix`` unless they are there. Raises ``RuntimeError``."""
+    prefix = prefix.resolve()  # or each link to it would reinstall the programs while they run
     with prefix.with_suffix(".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if _is_installed(prefix, packages):
