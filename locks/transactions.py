@@ -1,5 +1,7 @@
 """Every use of Django's private transaction state, except for reading ``in_atomic_block``."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 #: In a fork: the original's connections, which must be neither used nor closed.
@@ -19,6 +21,27 @@ def open_blocks(connection: Any) -> list[Any]:
     """The ``atomic()`` blocks that were entered and not left, outermost first."""
     blocks: list[Any] = connection.atomic_blocks
     return blocks
+
+
+@contextmanager
+def rollback_requests(connection: Any) -> Iterator[list[bool]]:
+    """Collect the arguments of ``set_rollback()`` that concern the current ``atomic()`` block.
+
+    ``get_rollback()`` is also true after an error in ``save()`` that the caller has swallowed.
+    """
+    requests: list[bool] = []
+    set_rollback, depth = connection.set_rollback, len(connection.savepoint_ids)
+
+    def record(rollback: bool) -> None:
+        set_rollback(rollback)
+        if not any(connection.savepoint_ids[depth:]):
+            requests.append(bool(rollback))
+
+    connection.set_rollback = record
+    try:
+        yield requests
+    finally:
+        connection.set_rollback = set_rollback
 
 
 def close_at_once(connection: Any) -> None:

@@ -162,9 +162,6 @@ class _Crash(BaseException):
 class _TestSession(Session):
     """Treats the test's own transaction as if there were none."""
 
-    #: The same commits can crash, with or without a transaction around the test.
-    transaction_is_empty = False
-
     def __init__(self, crashed: set[object] | None) -> None:
         super().__init__()
         self._depth = len(open_blocks(self.db))

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 
-from django.db import connections, transaction
+from django.db import DEFAULT_DB_ALIAS, connections, transaction
 
 from locks.cache import counters, invalidation_records
 from locks.cache.errors import CacheUnavailable
@@ -33,7 +33,7 @@ def invalidate(*keys: str) -> None:
     if not keys:
         return
     collected = getattr(_current, "collected", None)
-    if collected is not None:
+    if collected is not None and database_alias() == DEFAULT_DB_ALIAS:
         collected.add(keys)
         return
     invalidation_records.record(keys)

@@ -200,6 +200,8 @@ class Executor:
                 result = _invoke(claim)
             if self.session.in_transaction:
                 raise RuntimeError("The handler returned with a transaction still open.")
+            if claim.ended is None:
+                invocation.invalidated_keys(kind, claim)  # in settle(), its error would be lost
             return claim.ended or Done(invocation.encode_result(result))
 
     def is_fatal(self, error: BaseException) -> bool:

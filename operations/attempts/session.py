@@ -21,7 +21,7 @@ from django.utils import timezone, translation
 from psycopg.pq import TransactionStatus
 from psycopg.sql import quote
 
-from locks.transactions import close_at_once, commit_hooks
+from locks.transactions import close_at_once, commit_hooks, rollback_requests
 from operations.kinds import registry
 from sekali.conf import conf
 
@@ -136,6 +136,7 @@ class Session:
         # Not ``django.db.connection``, which is a different connection in the heartbeat's thread.
         self.db: Any = connections[DEFAULT_DB_ALIAS]
         self._is_clean = False
+        self._rollbacks: list[bool] = []
 
     @property
     def in_transaction(self) -> bool:
@@ -145,12 +146,7 @@ class Session:
     def rollback_requested(self) -> bool:
         """Whether the handler called ``set_rollback(True)``, as opposed to hiding an error."""
         is_sound = self._status() in (TransactionStatus.IDLE, TransactionStatus.INTRANS)
-        return is_sound and transaction.get_rollback()
-
-    @property
-    def transaction_is_empty(self) -> bool:
-        """Whether it has no query, so that psycopg has not begun it, and only the fence's hook."""
-        return self._status() == TransactionStatus.IDLE and len(commit_hooks(self.db)) == 1
+        return self._rollbacks[-1:] == [True] and is_sound and transaction.get_rollback()
 
     def run(self, handler: Callable[[], T]) -> T:
         """Run a handler so that it leaves nothing behind for the next one."""
@@ -171,7 +167,7 @@ class Session:
     @contextmanager
     def transaction(self, step: str) -> Iterator[None]:
         """A plain ``transaction.atomic()``, with time-outs also behind a pooler."""
-        with transaction.atomic():
+        with transaction.atomic(), rollback_requests(self.db) as self._rollbacks:
             if begin := self._statements().begin:
                 self.execute(begin)
             yield

@@ -4,10 +4,11 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from django.core.exceptions import ImproperlyConfigured
-from django.db import connection, transaction
+from django.db import connection, connections, transaction
 from django.test.utils import CaptureQueriesContext
 from rest_framework import serializers
 
+from inventory.caches import INVENTORY
 from locks.cache import Overloaded, invalidation_records
 from locks.models import InvalidationRecord
 from operations import operation
@@ -103,6 +104,33 @@ def test_an_invalidation_in_an_on_commit_hook_is_not_lost(counter: None) -> None
     assert attempt("scripted.hooked") is DeliveryOutcome.DONE
     assert COUNTER.get(name="a") == 5
     assert [record.key for record in InvalidationRecord.objects.all()] == [COUNTER.key(name="a")]
+
+
+def test_an_invalidation_in_another_database_is_not_lost(counter, settings):
+    @operation("scripted.elsewhere", serializer=Script)
+    def handler(*_):
+        with transaction.atomic(using="other"):
+            Counter.objects.using("other").update(value=5)
+            COUNTER.invalidate(name="a")
+
+    settings.LOCKS_DATABASE = "other"
+    connections["other"] = connection.copy("other")
+    try:
+        assert attempt("scripted.elsewhere") is DeliveryOutcome.DONE
+        assert (COUNTER.get(name="a"), InvalidationRecord.objects.count()) == (5, 1)
+    finally:
+        connections["other"].close()
+        del connections["other"]
+
+
+@pytest.mark.parametrize("atomic", [True, False])
+def test_a_key_that_cannot_be_made_is_a_bug_and_no_lost_worker(counter, atomic):
+    @operation("t.keyless", atomic=atomic, invalidates=[INVENTORY.on(owner="{number}")])
+    def keyless(number: int | None = None):
+        pass
+
+    assert execute(keyless.enqueue().id, "t.keyless", process="test:1") is DeliveryOutcome.RETRY
+    assert Operation.objects.get().history.get().category == "bug"
 
 
 def test_on_commit_hooks_read_the_new_value(counter):

@@ -15,6 +15,7 @@ from psycopg import IsolationLevel
 
 from operations import Refused, operation
 from operations.attempts.session import Session, configure
+from tests.lab.scripted.models import Counter
 from tests.lab.waiting import wait_until
 from tests.operations.attempts.running import attempt, elsewhere, failures, sql, write, written
 
@@ -181,11 +182,10 @@ def test_pipelines_and_wrappers_are_part_of_the_transaction(as_worker, commits):
     assert (seen, sql("SELECT count(*) FROM scripted_counter")) == (["SELECT 1"], commits)
 
 
-@pytest.mark.parametrize("atomic", [True, False])
-def test_a_return_means_done_even_if_an_unused_connection_died_meanwhile(as_worker, atomic):
-    @operation("t.mail", atomic=atomic)
+def test_a_return_means_done_even_if_the_connection_died_meanwhile(as_worker):
+    @operation("t.mail", atomic=False)
     def mail():
-        backend = connection.connection.info.backend_pid
+        backend = sql("SELECT pg_backend_pid()")
         elsewhere(lambda: sql(f"SELECT pg_terminate_backend({backend}, 60000)"))
         return "sent"
 
@@ -206,6 +206,33 @@ def test_a_dry_run_is_done_but_a_hidden_database_error_is_not(as_worker):
     assert attempt(dry.enqueue(hide=False)).result == "checked"
     assert attempt(dry.enqueue(hide=True)).state == "pending"
     assert written() == []
+
+
+@pytest.mark.parametrize("before", ["nothing", "write", "dry savepoint"])
+@pytest.mark.parametrize("save", [Counter.save, lambda row: Counter.objects.bulk_create([row])])
+def test_a_hidden_error_that_never_reached_the_database_is_no_dry_run(as_worker, before, save):
+    @operation("t.import")
+    def import_rows(claim):
+        if before != "nothing":
+            with transaction.atomic():
+                write(claim)
+                transaction.set_rollback(before == "dry savepoint")
+        with suppress(ValueError):
+            save(Counter(name="a", value="not a number"))
+
+    as_worker()
+    assert (attempt(import_rows.enqueue()).state, written()) == ("pending", [])
+    assert failures()[0][0] == "TransactionManagementError"
+
+
+def test_a_lazy_result_is_read_inside_the_transaction(as_worker):
+    @operation("t.lazy")
+    def lazy(claim, labels: str):
+        return (write(claim, str(int(label))) for label in labels)
+
+    as_worker()
+    assert attempt(lazy.enqueue("12x")).state != "done"
+    assert attempt(lazy.enqueue("34")).result == written() == ["3", "4"]
 
 
 @pytest.mark.parametrize("dry", [True, False])
