@@ -154,12 +154,6 @@ class Consumer(stock.Consumer):
     def on_decode_error(self, message: Any, exc: Exception) -> None:
         self.reject_message(message, exc)
 
-    def on_unknown_message(self, body: Any, message: Any) -> None:  # noqa: ARG002
-        self.reject_message(message, "it does not name a task")
-
-    def on_invalid_task(self, body: Any, message: Any, exc: Exception) -> None:  # noqa: ARG002
-        self.reject_message(message, exc)
-
     def on_unknown_task(self, body: Any, message: Any, exc: Exception) -> None:
         """Let a child look for the operation. The message is acknowledged only afterwards."""
         name = message.headers.get("task")
@@ -176,9 +170,9 @@ def _check(message: Any) -> None:
     """Raise unless the message has the shape on which Celery's main process relies."""
     if len(message.body or b"") > conf.SEKALI_MESSAGE_LIMIT:
         raise InvalidTaskError("its body is too large")
-    if "task" not in message.headers:
-        return  # version 1 of the protocol, or no task at all
     match message.headers, message.payload:
+        case headers, {"task": str()} if "task" not in headers:
+            return  # version 1 of the protocol
         case {"task": str(), "id": str()}, [[*_], dict(), dict() | None]:
             hard, soft = message.headers.get("timelimit") or (None, None)
             if all(isinstance(limit, int | float | None) for limit in (hard, soft)):

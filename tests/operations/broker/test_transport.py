@@ -4,6 +4,7 @@ import uuid
 
 import kombu
 import pytest
+from kombu.exceptions import OperationalError
 from kombu.transport import redis as stock
 
 from deploy.local import TREE
@@ -15,10 +16,12 @@ from deploy.local.servers.server_files import ServerFiles
 from operations.broker import BrokerUnavailable, get_broker
 from operations.broker.redis import RedisBroker
 from operations.broker.transport import Connection
+from operations.worker.consumer import EventDispatcher
 from sekali.celery_settings import defaults
 from sekali.conf import conf
 from tests.lab.accepting import accept
 from tests.lab.outcome import expect_done_once
+from tests.lab.proxy import Proxy
 from tests.lab.sentinels import server
 from tests.lab.waiting import wait_until
 from tests.operations.broker.bad_messages import KIND, Bad, message_of
@@ -49,6 +52,37 @@ def test_closing_puts_messages_back_and_a_late_reply_changes_nothing(broker):
         third.reject()
         fourth.ack()
         assert (client.llen(KIND), client.exists("unacked", "dead_letter")) == (3, 0)
+
+
+def test_a_channel_closes_although_its_server_died_during_a_read(broker):
+    with broker.client() as client:
+        client.lpush(KIND, Bad("task", "", b"[]").as_item)
+    with Proxy(broker.url) as way:
+        connection = Connection(way.url, transport_options={"polling_interval": 600})
+        (task,) = receive(connection, 1)
+        with pytest.raises(TimeoutError):
+            connection.drain_events(timeout=0.01)
+    task.channel.close()
+    connection.collect()
+    task.ack()
+    assert task.channel.closed
+
+
+def test_a_closed_channel_raises_the_errors_that_celery_expects(broker):
+    with Proxy(broker.url) as way, Connection(way.url) as connection:
+        channel = connection.channel()
+    with pytest.raises(stock.Transport.connection_errors):
+        channel.queue_purge(KIND)
+
+
+def test_a_heartbeat_event_does_not_wait_for_a_broker_for_ever(broker):
+    with Proxy(broker.url) as way:
+        connection = Connection(way.url)
+        events = EventDispatcher(connection, buffer_while_offline=False)
+        events.send("worker-online", retry=True)
+    with pytest.raises(OperationalError):
+        events.send("worker-heartbeat", retry=True)
+    connection.collect()
 
 
 def test_a_full_server_still_takes_a_rejected_message(broker):

@@ -1,6 +1,8 @@
 """Calls that the retry budget or the circuit breaker refuses, and how long operations then wait."""
 
 from dataclasses import replace
+from itertools import count
+from types import SimpleNamespace
 
 import pytest
 from pytest_django import Settings
@@ -10,6 +12,7 @@ from operations.dependencies import (
     Dependency,
     RetryBudget,
     calling,
+    circuit_breaker_local,
 )
 from tests.lab.closed_port import CLOSED_PORT
 from tests.lab.services import ValkeyServer
@@ -32,6 +35,14 @@ def test_retries_beyond_the_budget_are_refused(either: None, make: Make) -> None
     assert made == 6 + 4 - 1
     with calling(retry=False, waited=0):
         assert succeed(dependency)
+
+
+def test_the_local_budget_forgets_old_attempts_without_any_retry(monkeypatch):
+    monkeypatch.setattr(circuit_breaker_local, "time", SimpleNamespace(monotonic=count().__next__))
+    breaker = circuit_breaker_local.LocalBreaker(QUICK, RetryBudget(window=60), probe_timeout=1)
+    for _ in range(1000):
+        breaker.admit("call", first=True, retry=False)
+    assert len(breaker._attempts) == 61
 
 
 def refusals(dependency: Dependency, waited: float) -> list[float]:

@@ -2,15 +2,18 @@
 
 import os
 import signal
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 import psutil
 import pytest
 import redis
+from celery import current_app
 from django.core.management import CommandError, call_command
 
 from deploy.local import TREE, platform_commands
 from operations.models import DeadLetter, Operation
+from sekali.celery import Application
 from tests.lab.accepting import accept
 from tests.lab.waiting import wait_until
 from tests.operations.broker.bad_messages import message_of
@@ -95,6 +98,30 @@ def test_handlers_may_start_processes_which_end_at_a_time_limit(stack, tmp_path)
     for file in (tmp_path / "soft", tmp_path / "hard"):
         run("guest.hang", text=str(file))
         wait_until(lambda file=file: is_gone(int(file.read_text())))
+
+
+@pytest.mark.full
+def test_a_cold_shutdown_ends_a_handlers_processes_and_counts_no_attempt(stack, tmp_path):
+    worker, file = start(stack), tmp_path / "pid"
+    row = store("guest.shell", text=str(file))
+    pid = int(wait_until(lambda: file.exists() and file.read_text()))
+    os.kill(worker.pid, signal.SIGQUIT)
+    wait_until(lambda: is_gone(pid) and not worker.is_running)
+    assert row.values_list("state", "attempts", "losses").get() == ("pending", 0, 0)
+
+
+@pytest.mark.parametrize("method", ["connection", "connection_for_read", "connection_for_write"])
+def test_no_connection_goes_to_the_projects_broker(monkeypatch, method):
+    monkeypatch.setenv("CELERY_BROKER_URL", "redis://127.0.0.1/1")
+    app = Application(fixups=[])
+    app.conf["broker_url"] = "redis://127.0.0.1/2"
+    assert getattr(app, method)().virtual_host == "2"
+
+
+def test_other_threads_keep_the_projects_application():
+    with ThreadPoolExecutor(1) as thread:
+        Application("guest", fixups=[]).set_default()
+        assert thread.submit(lambda: current_app.main).result() != "guest"
 
 
 @pytest.mark.parametrize("option", ["--queues=scripted.locl", "--concurrency=0"])

@@ -48,4 +48,9 @@ def hang(claim, payload):
     if Path(payload["text"]).name == "hard":
         with suppress(BaseException):
             time.sleep(100)
-    subprocess.run(["sh", "-c", 'sleep 100 & echo $! > "$0"; wait', payload["text"]], check=True)
+    shell(claim, payload)
+
+
+@operation("guest.shell", serializer=Text, time_limit=1200)
+def shell(claim, payload):
+    subprocess.run(["sh", "-c", 'sleep 600 & echo $! > "$0"; wait', payload["text"]], check=True)
