@@ -30,7 +30,7 @@ LONGEST_WAIT = 600
 #: Operations that are assumed to end in one second, to calculate ``Retry-After``.
 OPERATIONS_PER_SECOND = 100
 
-#: Far cheaper than ``_UPDATE``, which otherwise has nothing to write.
+#: Does any kind refuse operations, or might it have to? This is far cheaper than ``_UPDATE``.
 _MAY_CHANGE = f"""
 SELECT FROM {BACKLOG} AS o
 HAVING count(*) > %(depth)s OR extract(epoch FROM statement_timestamp() - min(ready_at)) > %(age)s
