@@ -7,10 +7,12 @@ from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import Any
 
-from django.db import IntegrityError, transaction
+from django.db import DEFAULT_DB_ALIAS, IntegrityError, transaction
 
 from locks import Lease
+from locks.cache import invalidation_records
 from locks.cache.invalidation import collecting, drop
+from locks.database import database_alias
 from operations import states
 from operations.attempts import soft_time_limit
 from operations.attempts.progress import Reporter
@@ -158,7 +160,7 @@ class FencedClaim:
                 if self.requested_end is not None:
                     self._end(self.requested_end, keys)
                 elif keys or not step:
-                    states.fence(self.row, keys)
+                    states.fence(self.row, _left_to_record(keys))
             elif isinstance(self.requested_end, Refusal):
                 raise Refused(self.requested_end.code, self.requested_end.detail)
         if self.ended is None:
@@ -198,7 +200,7 @@ class FencedClaim:
             self.row,
             ending,
             retention=self.kind.key_retention,
-            invalidated=invalidated,
+            invalidated=_left_to_record(invalidated),
             details={name: values for name, values in details.items() if values},
         )
 
@@ -209,3 +211,11 @@ class FencedClaim:
                 self.row, self.epoch = row, row.epoch
                 return True
         return False
+
+
+def _left_to_record(keys: Sequence[str]) -> Sequence[str]:
+    """The fence records invalidations, unless the dispatcher reads them from another database."""
+    if keys and database_alias() != DEFAULT_DB_ALIAS:
+        invalidation_records.record(keys)
+        return ()
+    return keys

@@ -123,6 +123,28 @@ def test_an_invalidation_in_another_database_is_not_lost(counter, settings):
         del connections["other"]
 
 
+@pytest.mark.parametrize(
+    ("kind", "records"), [("scripted.cached", 1), ("scripted.cached-split", 2)]
+)
+def test_a_declared_invalidation_is_recorded_where_the_dispatcher_looks(
+    counter, settings, postgres, migrated_template, kind, records
+):
+    settings.LOCKS_DATABASE = "other"
+    postgres.create("of_locks", migrated_template)
+    connections["other"] = connection.copy("other")
+    connections["other"].settings_dict["NAME"] = "of_locks"
+    try:
+        assert attempt(kind) is DeliveryOutcome.DONE
+        assert (invalidation_records.pending().number, InvalidationRecord.objects.count()) == (
+            records,
+            0,
+        )
+    finally:
+        connections["other"].close()
+        del connections["other"]
+        postgres.drop("of_locks")
+
+
 @pytest.mark.parametrize("atomic", [True, False])
 def test_a_key_that_cannot_be_made_is_a_bug_and_no_lost_worker(counter, atomic):
     @operation("t.keyless", atomic=atomic, invalidates=[INVENTORY.on(owner="{number}")])
