@@ -98,6 +98,7 @@ def _run_prepared(
         cursor = vars(_cursors)[query] = _cursor(psycopg.RawCursor, database)
         # An untyped string could not stand for both text and varchar in one statement.
         cursor.adapters.register_dumper(str, StrDumper)
+        cursor.cursor.row_factory = cache(dict_row)  # the columns are the same each time
     # Django turns preparing off, and it stays off for the project's own queries.
     threshold, session.prepare_threshold = session.prepare_threshold, 0
     try:
@@ -132,12 +133,12 @@ def _read(cursor: Any, sql: str, parameters: Row | list[Any]) -> tuple[list[Row]
 
 
 def _can_prepare(database: BaseDatabaseWrapper) -> bool:
-    if database.connection is None or conf.SEKALI_ROLE != "worker":
-        # Here Django connects, checks the health, and stops a test that may not use the database.
-        database.cursor().close()
     # Wrappers may rewrite the statement, and the query log should show its values.
     if conf.DATABASE_POOLED or database.execute_wrappers or database.queries_logged:
         return False
+    if database.connection is None or conf.SEKALI_ROLE != "worker":
+        # Here Django connects, checks the health, and stops a test that may not use the database.
+        database.cursor().close()
     session = database.connection
     if session not in _is_direct:
         # A pooler invents the process id that it announces, since it lends many sessions.

@@ -120,7 +120,7 @@ def settle(
         invalidates=bool(invalidated),
         has_resource=bool(claim.resource),
         # The statement decides exactly. Half the time is a margin for its way to the server.
-        is_old=claim.age > retention * (EXTRA_RETENTION / 2),
+        is_old=bool(claim.idempotency_key) and claim.age > retention * (EXTRA_RETENTION / 2),
     )
     rows = fetch_all(sql, parameters, prepared=True)
     if not rows:
