@@ -79,11 +79,10 @@ def drain(name, job, side, options, *, products=PRODUCTS, peers=()):
 
 
 def no_op(side, options):
-    """Celery stores nothing. With a row, it shows the most that Sekali's design could reach."""
+    """An empty workflow of DBOS has no checkpoint. A job with an effect needs at least one step."""
     cases, comparisons = drain("no-op drain", "noop", side, options, peers=_IN_POSTGRES)
-    peers, bound = [name for name in cases if name != "no-op drain"], "Celery with a row"
-    cases[bound] = partial(side("celery").drain, "tracked", options.count)
-    return cases, [*comparisons, *(Comparison(bound, peer) for peer in peers)]
+    cases["DBOS, one empty step"] = partial(side("dbos").drain, "empty_step", options.count)
+    return cases, [*comparisons, Comparison("no-op drain", "DBOS, one empty step")]
 
 
 def latency(side, options):
@@ -134,13 +133,14 @@ def enqueue(side, options):
         "enqueue": loop("sekali"),
         "Procrastinate defer": loop("procrastinate"),
         "enqueue, no backlog": loop("sekali", backlog=False),
+        "Procrastinate, no backlog": loop("procrastinate", backlog=False),
         "loop of delay()": loop("celery"),
         large: partial(bulk, many),
         small: partial(bulk, many // 10),
     }
     return cases, [
         Comparison("enqueue", "Procrastinate defer", 1.0),
-        Comparison("enqueue, no backlog", "Procrastinate defer", 1.0),
+        Comparison("enqueue, no backlog", "Procrastinate, no backlog", 1.0),
         Comparison(large, "loop of delay()", 10),
         Comparison(large, small, unit="MiB"),
     ]

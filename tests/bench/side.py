@@ -50,6 +50,11 @@ _CANCEL = """
 UPDATE operations_operation SET state = 'cancelled', due_at = NULL, finished_at = now()
 WHERE finished_at IS NULL AND state <> 'running' AND NOT asleep AND sent_at IS {}
 """
+#: By tool: takes the jobs that a worker could start now.
+_CONSUME = {
+    "sekali": _CANCEL.format("NOT NULL"),
+    "procrastinate": "UPDATE procrastinate_jobs SET status = 'cancelled' WHERE status = 'todo'",
+}
 _numbers = numbers()
 #: By tool: the customers in its template database.
 _customers = {}
@@ -126,19 +131,18 @@ class Side(ExitStack):
         return {"per second": served / seconds, **_per_job(cpu, served)}
 
     def enqueue(self, seconds, *, backlog=True):
-        """Measure a loop that enqueues while no worker runs, for a quarter second in each turn."""
+        """Measure a loop that enqueues while no worker runs, for one second in each turn."""
         self.tally.write_bytes(b"")
         caller = self.start("tests.bench.shop keep_enqueueing")
         self.wait_for_jobs(200)
         family, elapsed, jobs = _family(caller.pid), 0, 0
         _signal(family, signal.SIGSTOP)
-        for _ in range(4 * seconds):
+        for _ in range(2 * seconds):
             yield
             with nullcontext() if backlog else self.without_backlog():
-                time.sleep(0.05)  # for the last turn's backlog to be cleared
                 began, first = self.wait_for_jobs(0)
                 _signal(family, signal.SIGCONT)
-                time.sleep(0.25)
+                time.sleep(1)
                 _signal(family, signal.SIGSTOP)
                 ended, last = self.wait_for_jobs(0)
             elapsed, jobs = elapsed + ended - began, jobs + last - first
@@ -158,13 +162,14 @@ class Side(ExitStack):
 
     @contextmanager
     def without_backlog(self):
-        """Stand in for Sekali's workers. With a backlog, callers would publish no messages."""
+        """Stand in for the workers. With a backlog, Sekali's callers would publish no messages."""
         stop = threading.Event()
+        self.db.execute("SET synchronous_commit = off")  # as for a claim
+        self.db.execute(_CONSUME[self.tool], prepare=False)
 
         def consume():
-            self.db.execute("SET synchronous_commit = off")  # as for a claim
             while not stop.wait(0.025):
-                self.db.execute(_CANCEL.format("NOT NULL"), prepare=False)
+                self.db.execute(_CONSUME[self.tool], prepare=False)
 
         thread = threading.Thread(target=consume)
         thread.start()

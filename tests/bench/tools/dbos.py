@@ -11,6 +11,7 @@ from tests.bench.shop import work as jobs
 
 _URL = os.environ["DATABASE_URL"]
 _purchase, _step = DBOS.step()(jobs.purchase), DBOS.step()(jobs.step)
+_noop = DBOS.step()(jobs.noop)
 
 
 @DBOS.workflow()
@@ -21,6 +22,11 @@ def purchase(number):
 @DBOS.workflow()
 def noop(number):
     jobs.noop(number)
+
+
+@DBOS.workflow()
+def empty_step(number):
+    _noop(number)
 
 
 @DBOS.workflow()
