@@ -10,12 +10,12 @@ from typing import Any, Generic, NamedTuple, TypeVar, cast, overload
 
 from django.db import connection, transaction
 
+from operations.broker.bursts import publish
 from operations.choices import OPEN, State
 from operations.database import fetch_one, persistently
 from operations.errors import OperationFailed, OperationNotFound, UnknownKind
 from operations.kinds import registry
 from operations.states import cancellation, steps
-from operations.submission import publish
 
 R = TypeVar("R")
 

@@ -19,6 +19,7 @@ from uuid_utils.compat import uuid7
 
 from operations import states
 from operations.broker import get_broker
+from operations.broker.bursts import publish
 from operations.controls import load_shedding, quotas
 from operations.crashpoints import crash_point
 from operations.database import DatabaseUnavailable, RowLocked, persistently
@@ -29,8 +30,6 @@ from operations.kinds.fingerprint import FINGERPRINT_VERSION, digest, essential,
 from operations.kinds.serializer_fields import fields_of, represent, shape_of
 from operations.observability import logs, traces
 from operations.states import Accepted, Envelope, acceptance
-
-log = logs.get_logger(__name__)
 
 #: How often to start again when the record of a key was pruned between two statements.
 TRIES = 5
@@ -288,14 +287,6 @@ class Submission:
         crash_point("accept.published")
         fingerprint = self._fingerprint() if self.key else ""
         return Accepted(operation, not is_new, fingerprint, FINGERPRINT_VERSION)
-
-
-def publish(envelope: Envelope) -> None:
-    """Publish the message of a committed operation. After an error the dispatcher sends it."""
-    try:
-        get_broker().try_publish(envelope)
-    except Exception:
-        log.exception("message_not_published", extra={"operation_id": str(envelope.id)})
 
 
 def submit(

@@ -20,6 +20,7 @@ from operations.api.operation_representation import (
 from operations.api.preconditions import ExpectedVersion, Precondition, precondition_of
 from operations.api.request_validation import UNKNOWN_PARAMETER, body_of, refuse_query, validate
 from operations.api.waiting import wait_if_preferred
+from operations.broker.bursts import publish
 from operations.choices import OPEN, State
 from operations.crashpoints import crash_point
 from operations.database import persistently
@@ -32,7 +33,6 @@ from operations.http.pagination import NewestFirst
 from operations.http.problem import ApiProblem
 from operations.kinds import registry
 from operations.states.cancellation import request_cancel
-from operations.submission import publish
 
 #: How often a cancel is tried. The operation may change between the cancel that fails and the
 #: query that finds out why.

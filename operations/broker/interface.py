@@ -110,17 +110,24 @@ class Broker(ABC):
         :returns: whether the broker has the message. False is not certain: it may have arrived.
             The operation stays marked as sent, and the dispatcher finds out if the message is lost
         """
+        return self.try_publish_all([envelope])
+
+    def try_publish_all(self, envelopes: Sequence[Envelope]) -> bool:
+        """:meth:`try_publish` for several messages in one batch."""
         if self.paused:
             return False
         try:
-            self.publish([envelope])
+            self.publish(envelopes)
         except BrokerUnavailable as error:
-            pause = conf.SEKALI_PUBLISH_PAUSE
-            self._paused_until = time.monotonic() + pause
-            details = {"broker": conf.BROKER_URL, "seconds": pause, "reason": str(error)}
-            log.warning("publishing_paused", extra=details)
+            self._pause(error)
             return False
         return True
+
+    def _pause(self, error: BrokerUnavailable) -> None:
+        pause = conf.SEKALI_PUBLISH_PAUSE
+        self._paused_until = time.monotonic() + pause
+        details = {"broker": conf.BROKER_URL, "seconds": pause, "reason": str(error)}
+        log.warning("publishing_paused", extra=details)
 
     def publish(self, envelopes: Sequence[Envelope]) -> None:
         """Publish a message for each operation, in this order and in one batch.

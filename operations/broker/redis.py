@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import cached_property
 from typing import Any
-from uuid import uuid4
+from uuid import UUID, uuid4
 
 from redis import Redis, RedisError, ResponseError
 from redis.backoff import NoBackoff
@@ -18,8 +18,9 @@ from redis.retry import Retry
 
 from locks.sentinel import client_for
 from operations.broker.interface import Broker, BrokerUnavailable, DeadMessage, Marker
-from operations.broker.messages import Outgoing
+from operations.broker.messages import SENT_AT, Outgoing, sent_at_of
 from operations.broker.queue_names import DEAD_LETTER
+from operations.kinds import registry
 from sekali.celery_settings import configuration, name_prefix
 from sekali.conf import conf
 
@@ -35,6 +36,14 @@ if type(held) ~= 'string' or #held > 18 or not string.find(held, '^%d+$')
     or tonumber(ARGV[1]) > tonumber(held)
 then
     redis.call('SET', KEYS[1], ARGV[1])
+end
+"""
+#: KEYS[1]  a queue        ARGV[1]  how its next item must begin        ARGV[2]  its largest size
+#: Anything else stays for kombu, since only an operation's message can be sent again if it is lost.
+_TAKE = """
+local item = redis.call('LINDEX', KEYS[1], -1)
+if item and #item <= tonumber(ARGV[2]) and string.sub(item, 1, #ARGV[1]) == ARGV[1] then
+    return redis.call('RPOP', KEYS[1])
 end
 """
 #: The message has already left its queue, so a full server must take it too.
@@ -74,6 +83,29 @@ class RedisBroker(Broker):
             for name, items in queues.items():
                 pipe.lpush(name, *items)
             pipe.execute()
+
+    def try_take(self, kind: str) -> Outgoing | None:
+        """Take the next message of the kind's queue, if Sekali has sent it for this kind."""
+        if self.paused:
+            return None
+        queue = registry.get(kind).queue
+        name, start = self.prefix + queue, f'{{"headers": {{"lang": "py", "task": "{kind}", '
+        try:
+            with _errors_translated():
+                item = self._client.eval(_TAKE, 1, name, start, conf.SEKALI_MESSAGE_LIMIT)
+        except BrokerUnavailable as error:
+            self._pause(error)
+            return None
+        try:
+            return _message_of(item, queue) if item else None
+        except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as error:
+            push_dead_letter(self._client, name, item, f"no message: {error!r}")
+            return None
+
+    def reject(self, message: Outgoing, why: str) -> None:
+        """Move a message from :meth:`try_take` to the dead letter queue."""
+        name = self.prefix + message.queue
+        push_dead_letter(self._client, name, _item_of(message, name).encode(), why)
 
     def count_ready(self, queue: str) -> int:
         with _errors_translated():
@@ -147,16 +179,22 @@ def _item_of(message: Outgoing, queue: str) -> str:
     """The list item of a message, as kombu reads it."""
     return json.dumps(
         {
+            "headers": message.headers,  # first, for ``try_take``
             "body": message.body.decode(),
             "content-type": "application/json",
             "content-encoding": "utf-8",
-            "headers": message.headers,
             "properties": {
                 "delivery_info": {"exchange": "", "routing_key": queue},
                 "delivery_tag": message.id,
             },
         }
     )
+
+
+def _message_of(item: bytes, queue: str) -> Outgoing:
+    headers = json.loads(item)["headers"]
+    id, sent_at = str(UUID(headers["id"])), sent_at_of(headers[SENT_AT])
+    return Outgoing(queue, id, headers["task"], sent_at, headers["request_id"])
 
 
 def push_dead_letter(client: Redis, queue: str, item: bytes, why: str) -> None:

@@ -5,6 +5,7 @@ in a message can delay, expire or chain an attempt.
 """
 
 import signal as signals
+import time
 import uuid
 from typing import Any
 
@@ -19,7 +20,7 @@ from operations.attempts import DeliveryOutcome, defer_unknown_kind, execute, re
 from operations.broker.messages import SENT_AT, sent_at_of
 from operations.kinds import registry
 from operations.observability import logs
-from operations.worker import prefork
+from operations.worker import batches, prefork
 from operations.worker.child_watch import ExitReason, kill_child
 from sekali.celery_settings import name_prefix
 from sekali.conf import conf
@@ -62,6 +63,13 @@ class PlainRequest(Request):
 class OperationRequest(PlainRequest):
     known_headers = ("task", "id", "argsrepr", "request_id", SENT_AT, UNKNOWN_TASK)
 
+    def __init__(self, *args: Any, **options: Any) -> None:
+        super().__init__(*args, **options)
+        # Flower can switch events on at any time. Without groups, all of them are sent.
+        events = self.eventer
+        is_reported = events and events.enabled and "task" in (events.groups or {"task"})
+        self.request_dict[batches.REPORTED] = bool(is_reported)
+
     def revoked(self) -> bool:
         """Let the task cancel its operation. Celery would drop the message and leave the row."""
         self.request_dict[REVOKED] = self.id in state.revoked
@@ -94,7 +102,7 @@ class OperationFailed(Exception):
 
 
 class KindTask(Task):
-    """Makes one attempt. A message that names no operation goes to the dead letter queue."""
+    """Makes an attempt. A message that names no operation goes to the dead letter queue."""
 
     Request = OperationRequest
     is_operation = acks_late = acks_on_failure = ignore_result = True
@@ -107,27 +115,33 @@ class KindTask(Task):
             id = uuid.UUID(text)
         except (ValueError, TypeError, AttributeError):
             raise Reject("its arguments are not the id of an operation") from None
-        request = self.request
+        request, started = self.request, time.monotonic()
         if request.get(REVOKED) and revoke(id):
             return "cancelled"
         if self.name == DEFER_UNKNOWN_KIND:
             outcome = defer_unknown_kind(id, str(request.get(UNKNOWN_TASK)))
         else:
-            with (
-                prefork.attempt(request.hostname) as process,
-                logs.context(request_id=str(request.get("request_id") or "")[:128]),
-                allow_join_result(),  # a handler may wait for a task of the project's workers
-            ):
-                sent_at = sent_at_of(request.get(SENT_AT))
-                outcome = execute(id, self.name, process=process, sent_at=sent_at)
+            outcome = self._attempt(id)
         if outcome is DeliveryOutcome.UNKNOWN:
             raise Reject("there is no such operation of this kind")
+        if self.name != DEFER_UNKNOWN_KIND:
+            batches.continue_task(self, started, self._attempt)
         # A project that shares this application may watch operations through Celery's signals.
         is_watched = task_failure.receivers or task_retry.receivers or task_success.receivers
         if is_watched and self.app.has_project_tasks and outcome is not DeliveryOutcome.DONE:
             errors = {"task-retried": Retry, "task-failed": OperationFailed}
             raise errors.get(_EVENTS.get(outcome.value, ""), Ignore)(outcome.value)
         return str(outcome.value)
+
+    def _attempt(self, id: uuid.UUID) -> DeliveryOutcome:
+        request = self.request
+        with (
+            prefork.attempt(request.hostname) as process,
+            logs.context(request_id=str(request.get("request_id") or "")[:128]),
+            allow_join_result(),  # a handler may wait for a task of the project's workers
+        ):
+            sent_at = sent_at_of(request.get(SENT_AT))
+            return execute(id, self.name, process=process, sent_at=sent_at)
 
 
 def register(app: Celery) -> None:

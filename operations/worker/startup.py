@@ -78,6 +78,8 @@ class Setup(bootsteps.Step):
         log_refusals(besides=("BROKER_URL",))  # the consumer reports the broker
         set_process_name(str(parent.hostname))
         set_pool(int(parent.concurrency or 1))
+        # For ``batches``, since Celery's command line does not change the setting.
+        parent.app.conf.worker_max_tasks_per_child = parent.max_tasks_per_child
         kind_tasks.remove_other_tasks(parent.app)
         _consume_alias_queues(parent.app.amqp.queues)
         remote_control.restrict()

@@ -11,7 +11,7 @@ from operations.dead_letters import replay_runs
 from operations.dead_letters.letter_filter import LetterFilter
 from operations.models import Operation
 from purchases.reconciliation.repair_operation import submit_repair
-from tests.lab.accepting import accept, operator, owner
+from tests.lab.accepting import accept, backlog, operator, owner
 from tests.lab.crash import Crash
 from tests.lab.processes import Stack
 from tests.operations.api.client import new_client
@@ -42,7 +42,7 @@ def test_every_crash_point_is_reached(stack: Stack) -> None:
     with new_client(stack.api_url) as api:
         api.post("/api/v1/purchases", {"sku": market.product.sku})
     accept("inventory.sync", user=owner("user-1"))
-    accept(KIND, publish=False)
+    backlog(200)
     accept("scripted.workflow")
     accept("scripted.split")
     accept(KIND, script=["kill", "ok"], on="dies")

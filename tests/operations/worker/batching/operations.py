@@ -1,0 +1,34 @@
+import os
+import signal
+import time
+
+from celery import current_task, signals
+from django.conf import settings
+from django.contrib.auth.models import Group
+
+from operations import Refused, operation
+from operations.worker import batches
+from operations.worker.kind_tasks import KindTask
+
+batches.LONGEST = 600
+
+match os.environ.get("BATCH_OBSTACLE", "").split():
+    case ["signal", name]:
+        getattr(signals, name).connect(lambda **_: None, weak=False)
+    case ["setting", name]:
+        setattr(settings, name, True)
+    case ["rate_limit"]:
+        KindTask.rate_limit = "1000/s"
+
+
+@operation("batching.job", time_limit=200_000)
+def job(claim, action: str = ""):
+    Group.objects.create(name=str(claim.id))
+    if action == "refuse":
+        raise Refused("asked")
+    if action == "die" and claim.attempt == 1:
+        os.kill(os.getpid(), signal.SIGKILL)
+    if action == "hang":
+        time.sleep(1000)
+    request = current_task.request
+    return {"id": request.id, "task": vars(request).setdefault("first_id", request.id)}
