@@ -8,6 +8,7 @@ section have a turn.
 
 import secrets
 import time
+from argparse import Namespace
 from dataclasses import replace
 from functools import partial
 from statistics import quantiles
@@ -80,6 +81,8 @@ def drain(name, job, side, options, *, products=PRODUCTS, peers=()):
 
 def no_op(side, options):
     """An empty workflow of DBOS has no checkpoint. A job with an effect needs at least one step."""
+    # So that a turn lasts as long as with purchases. In each, every periodic task is due again.
+    options = Namespace(**{**vars(options), "count": 3 * options.count})
     cases, comparisons = drain("no-op drain", "noop", side, options, peers=_IN_POSTGRES)
     cases["DBOS, one empty step"] = partial(side("dbos").drain, "empty_step", options.count)
     return cases, [*comparisons, Comparison("no-op drain", "DBOS, one empty step")]
