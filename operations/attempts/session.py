@@ -7,6 +7,7 @@ of this reaches the project's requests.
 import contextvars
 import decimal
 import re
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple, TypeVar
@@ -137,6 +138,8 @@ class Session:
         self.db: Any = connections[DEFAULT_DB_ALIAS]
         self._is_clean = False
         self._rollbacks: list[bool] = []
+        #: Keeps the heartbeat away during a call that psycopg does not know of.
+        self._libpq = threading.Lock()
 
     @property
     def in_transaction(self) -> bool:
@@ -192,10 +195,20 @@ class Session:
         self.db.validate_no_broken_transaction()
         reset, begin = self._statements()
         if is_last or begin:
-            self.execute(f"SET CONSTRAINTS ALL IMMEDIATE; {reset} {begin}")
+            if not self._begin_with(reset + begin):
+                self.execute(f"SET CONSTRAINTS ALL IMMEDIATE; {reset} {begin}")
             # The first hook is the fence's own. Any other may change the session again.
             if is_last and len(commit_hooks(self.db)) == 1:
                 transaction.on_commit(lambda: setattr(self, "_is_clean", True))
+
+    def _begin_with(self, sql: str) -> bool:
+        """If the handler made no query, save the round trip that psycopg would take for BEGIN."""
+        if self._status() != TransactionStatus.IDLE:
+            return False
+        raw = self._raw()
+        with self.db.wrap_database_errors, self._libpq:
+            raw.pgconn.exec_(f"BEGIN; {sql}".encode(raw.info.encoding))
+            return self._status() == TransactionStatus.INTRANS
 
     def clean_up(self) -> None:
         """Reset the default connection, and close all that a handler may have left unusable."""
@@ -236,7 +249,8 @@ class Session:
             is_idle = self._status() in (TransactionStatus.INTRANS, TransactionStatus.INERROR)
             with suppress(psycopg.Error):  # a pipeline; or dead, which the handler will notice
                 if is_idle:
-                    raw.pgconn.exec_(b"")
+                    with self._libpq:
+                        raw.pgconn.exec_(b"")
         finally:
             raw.lock.release()
 

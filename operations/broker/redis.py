@@ -6,13 +6,13 @@ import json
 import logging
 import re
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Generator, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from functools import cached_property
 from typing import Any
 from uuid import UUID, uuid4
 
-from redis import Redis, RedisError, ResponseError
+from redis import VERSION, Redis, RedisError, ResponseError
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
@@ -48,6 +48,9 @@ end
 """
 #: The message has already left its queue, so a full server must take it too.
 _PUSH_WHEN_FULL = "#!lua flags=allow-oom\nreturn redis.call('LPUSH', KEYS[1], ARGV[1])"
+#: Older versions of redis-py require this argument, and newer ones warn about it.
+_COMMAND_NAME = ["EVAL"] if VERSION < (5, 3) else []
+_UNREADABLE = (ValueError, TypeError, KeyError, AttributeError, RecursionError)
 _DEAD_LETTER_ID = re.compile(r"[0-9a-f]{32}:\d{1,9}")
 
 
@@ -84,26 +87,30 @@ class RedisBroker(Broker):
                 pipe.lpush(name, *items)
             pipe.execute()
 
-    def try_take(self, kind: str) -> Outgoing | None:
-        """Take the next message of the kind's queue, if Sekali has sent it for this kind."""
-        if self.paused:
-            return None
-        queue = registry.get(kind).queue
+    def take(self, kind: str) -> Generator[Outgoing, None, None]:
+        """Take messages from the kind's queue, one per step, while the next is of this kind."""
+        queue, pool = registry.get(kind).queue, self._client.connection_pool
         name, start = self.prefix + queue, f'{{"headers": {{"lang": "py", "task": "{kind}", '
+        command = "EVAL", _TAKE, 1, name, start, conf.SEKALI_MESSAGE_LIMIT
+        if self.paused:
+            return
         try:
-            with _errors_translated():
-                item = self._client.eval(_TAKE, 1, name, start, conf.SEKALI_MESSAGE_LIMIT)
+            with _errors_translated(), ExitStack() as stack:
+                connection = pool.get_connection(*_COMMAND_NAME)
+                stack.callback(pool.release, connection)
+                while True:
+                    connection.send_command(*command)
+                    if not (item := connection.read_response()):
+                        return
+                    try:
+                        yield _message_of(item, queue)
+                    except _UNREADABLE as error:
+                        push_dead_letter(self._client, name, item, f"no message: {error!r}")
         except BrokerUnavailable as error:
             self._pause(error)
-            return None
-        try:
-            return _message_of(item, queue) if item else None
-        except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as error:
-            push_dead_letter(self._client, name, item, f"no message: {error!r}")
-            return None
 
     def reject(self, message: Outgoing, why: str) -> None:
-        """Move a message from :meth:`try_take` to the dead letter queue."""
+        """Move a message from :meth:`take` to the dead letter queue."""
         name = self.prefix + message.queue
         push_dead_letter(self._client, name, _item_of(message, name).encode(), why)
 
@@ -179,7 +186,7 @@ def _item_of(message: Outgoing, queue: str) -> str:
     """The list item of a message, as kombu reads it."""
     return json.dumps(
         {
-            "headers": message.headers,  # first, for ``try_take``
+            "headers": message.headers,  # first, for ``take``
             "body": message.body.decode(),
             "content-type": "application/json",
             "content-encoding": "utf-8",
@@ -232,7 +239,7 @@ def _dead_message(entry: bytes) -> DeadMessage:
         properties = {k: v for k, v in message.items() if k not in known} | properties
         if not isinstance(headers, dict):
             raise TypeError(headers)
-    except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
+    except _UNREADABLE:
         return DeadMessage(id=id, body=raw, queue=queue, why=why)
     return DeadMessage(
         id=id, body=body, queue=queue, headers=headers, properties=properties, why=why

@@ -9,6 +9,7 @@ import time
 import uuid
 import weakref
 from collections.abc import Callable
+from contextlib import closing
 
 from celery import Task, signals
 
@@ -43,14 +44,15 @@ def continue_task(
         return
     # Celery's time limits count from the task's start. No attempt loses more than 1% of its own.
     allowed = min(LONGEST, task.soft_time_limit / 200)
-    while time.monotonic() < started + allowed and (message := broker.try_take(task.name)):
-        crash_point("batch.taken")
-        id = uuid.UUID(message.id)
-        task.request.update(message.headers, args=[message.id])
-        if time.monotonic() > started + 2 * allowed:  # the broker was slow to respond
-            broker.try_publish(Envelope(id, message.kind, message.sent_at))
-        elif attempt(id) is DeliveryOutcome.UNKNOWN:
-            broker.reject(message, "there is no such operation of this kind")
+    with closing(broker.take(task.name)) as messages:
+        while time.monotonic() < started + allowed and (message := next(messages, None)):
+            crash_point("batch.taken")
+            id = uuid.UUID(message.id)
+            task.request.update(message.headers, args=[message.id])
+            if time.monotonic() > started + 2 * allowed:  # the broker was slow to respond
+                broker.try_publish(Envelope(id, message.kind, message.sent_at))
+            elif attempt(id) is DeliveryOutcome.UNKNOWN:
+                broker.reject(message, "there is no such operation of this kind")
 
 
 def _needs_task_per_attempt(task: Task) -> bool:

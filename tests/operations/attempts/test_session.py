@@ -65,6 +65,32 @@ def test_nothing_leaks_into_the_next_attempt_on_the_same_connection(as_worker, a
         assert attempt(look.enqueue()).result == clean
 
 
+def test_a_handler_that_commits_by_hand_leaks_nothing(as_worker):
+    """At the fence it looks like one that made no query."""
+
+    @operation("t.messy")
+    def messy():
+        make_a_mess()
+        sql("COMMIT")
+
+    look = operation("t.look")(look_around)
+    as_worker()
+    clean = attempt(look.enqueue()).result
+    assert attempt(messy.enqueue()).state == "done", failures()
+    assert attempt(look.enqueue()).result == clean
+
+
+def test_a_handler_without_queries_is_retried_when_its_session_dies(as_worker):
+    @operation("t.cut_off")
+    def cut_off():
+        pid = connection.connection.info.backend_pid
+        elsewhere(lambda: sql(f"SELECT pg_terminate_backend({pid}, 60000)"))
+
+    as_worker()
+    assert attempt(cut_off.enqueue()).state == "pending"
+    assert sql("SELECT category FROM operations_attempt") == "dependency"
+
+
 def test_a_worker_sets_its_own_limits_and_leaves_the_planner_alone(as_worker):
     @operation("t.long", time_limit=1200)
     def show():

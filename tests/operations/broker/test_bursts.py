@@ -51,7 +51,7 @@ def test_each_message_is_sent_once_in_order_with_its_request_id(broker, due, mon
         for _ in range(4):
             ids.extend(publish(300))
             wait_until(lambda: ready() == len(ids))
-    taken = list(iter(lambda: get_broker().try_take(KIND), None))
+    taken = get_broker().take(KIND)
     assert [(each.id, each.request_id) for each in taken] == [(str(id), "import") for id in ids]
 
 

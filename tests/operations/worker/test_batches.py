@@ -156,13 +156,15 @@ def test_attempts_start_only_early_in_a_task(
     broker, monkeypatch, soft_time_limit, attempt_takes, broker_takes, made
 ):
     """By a simulated clock. A message that comes too late goes back to the queue."""
-    attempts, takes, take = [], [], get_broker().try_take
+    attempts, takes, take = [], [], get_broker().take
     clock = SimpleNamespace(
         monotonic=lambda: len(attempts) * attempt_takes + len(takes) * broker_takes
     )
     monkeypatch.setattr(batches, "time", clock)
     monkeypatch.setattr(batches, "_needs_task_per_attempt", lambda _: False)
-    monkeypatch.setattr(get_broker(), "try_take", lambda kind: takes.append(kind) or take(kind))
+    monkeypatch.setattr(
+        get_broker(), "take", lambda kind: (takes.append(m) or m for m in take(kind))
+    )
     ids = [uuid.uuid4() for _ in range(10)]
     get_broker().publish([Envelope(id, KIND) for id in ids])
     task = SimpleNamespace(name=KIND, soft_time_limit=soft_time_limit, request=Context())
@@ -189,9 +191,9 @@ def test_other_messages_stay_for_celery(broker, item):
     with broker.client() as client:
         client.lpush(KIND, *others, item)
         for other in others:
-            assert get_broker().try_take(KIND) is None
+            assert not list(get_broker().take(KIND))
             assert client.rpop(KIND) == other
-    assert get_broker().try_take(KIND).id.encode() in item
+    assert next(get_broker().take(KIND)).id.encode() in item
 
 
 @pytest.mark.parametrize(
@@ -200,11 +202,11 @@ def test_other_messages_stay_for_celery(broker, item):
 def test_a_damaged_message_is_kept_whole(broker, item, part, damage):
     with broker.client() as client:
         client.lpush(KIND, damaged := item.replace(part, damage))
-        assert get_broker().try_take(KIND) is None
+        assert not list(get_broker().take(KIND))
         assert client.rpop(DEAD_LETTER).endswith(b"\n" + damaged)
 
 
 def test_an_outage_ends_the_batch(broker):
     broker.kill()
-    assert get_broker().try_take(KIND) is None
+    assert not list(get_broker().take(KIND))
     assert get_broker().paused
