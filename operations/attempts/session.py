@@ -208,7 +208,9 @@ class Session:
         raw = self._raw()
         with self.db.wrap_database_errors, self._libpq:
             raw.pgconn.exec_(f"BEGIN; {sql}".encode(raw.info.encoding))
-            return self._status() == TransactionStatus.INTRANS
+        if self._status() == TransactionStatus.INERROR:
+            self.execute("ROLLBACK")  # so that the caller's own try reports the cause
+        return self._status() == TransactionStatus.INTRANS
 
     def clean_up(self) -> None:
         """Reset the default connection, and close all that a handler may have left unusable."""

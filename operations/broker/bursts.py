@@ -5,6 +5,7 @@ committed, so if the process dies before a group is sent, the dispatcher finds i
 """
 
 import contextvars
+import multiprocessing
 import os
 import threading
 import time
@@ -23,27 +24,42 @@ GAP = 0.01
 INTERVAL = 0.02
 
 _current = threading.local()
+_FIRST_PID = os.getpid()
 
 
 def publish(envelope: Envelope) -> None:
     """Publish the message of a committed operation. After an error the dispatcher sends it."""
-    caller = os.getpid(), logs.current("request_id")
+    if not _will_wait_for_threads():
+        _send([envelope])
+        return
+    request_id = logs.current("request_id")
     burst = getattr(_current, "burst", None)
-    if burst is None or burst.caller != caller or time.monotonic() > burst.ends:
-        burst = _current.burst = _Burst(caller)
+    if burst is None or burst.request_id != request_id or burst.is_over:
+        burst = _current.burst = _Burst(request_id)
     burst.add(envelope)
     burst.ends = time.monotonic() + GAP
+
+
+def _will_wait_for_threads() -> bool:
+    """The children of a pool end without waiting, and so does Python once it has begun to exit."""
+    is_child = os.getpid() != _FIRST_PID or multiprocessing.parent_process()
+    return not is_child and threading.main_thread().is_alive()
 
 
 class _Burst:
     """The messages that one thread publishes in quick succession."""
 
-    def __init__(self, caller: object) -> None:
-        self.caller, self.ends = caller, 0.0
+    def __init__(self, request_id: str) -> None:
+        self.request_id, self.ends = request_id, 0.0
         self._count = 0
         #: A thread runs as long as there are any.
         self._held: list[Envelope] = []
         self._lock = threading.Lock()
+
+    @property
+    def is_over(self) -> bool:
+        """Not while it holds messages, since those of the next burst would overtake them."""
+        return time.monotonic() > self.ends and not self._held
 
     def add(self, envelope: Envelope) -> None:
         self._count += 1
@@ -54,8 +70,6 @@ class _Burst:
         _send([envelope])
 
     def _start_thread(self) -> bool:
-        if not threading.main_thread().is_alive():  # Python is exiting, and may not wait for it
-            return False
         run = contextvars.copy_context().run
         try:
             # No daemon, so that Python waits for the last group before it exits.

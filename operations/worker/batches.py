@@ -42,6 +42,9 @@ def continue_task(
     # RabbitMQ cannot hand out a message on the condition that it is of this kind.
     if not isinstance(broker, RedisBroker) or _needs_task_per_attempt(task):
         return
+    # The kind may have moved to a queue that this worker does not consume.
+    if task.request.delivery_info.get("routing_key") != task.queue:
+        return
     # Celery's time limits count from the task's start. No attempt loses more than 1% of its own.
     allowed = min(LONGEST, task.soft_time_limit / 200)
     with closing(broker.take(task.name)) as messages:

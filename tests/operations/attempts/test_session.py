@@ -91,6 +91,14 @@ def test_a_handler_without_queries_is_retried_when_its_session_dies(as_worker):
     assert sql("SELECT category FROM operations_attempt") == "dependency"
 
 
+def test_a_reset_that_fails_reports_its_cause(as_worker, monkeypatch):
+    monkeypatch.setattr("operations.attempts.session._reset_statement", lambda _: "SELECT 1 / 0;")
+    empty = operation("t.empty")(lambda: None)
+    as_worker()
+    assert attempt(empty.enqueue()).state == "pending"
+    assert "division by zero" in sql("SELECT message FROM operations_attempt")
+
+
 def test_a_worker_sets_its_own_limits_and_leaves_the_planner_alone(as_worker):
     @operation("t.long", time_limit=1200)
     def show():

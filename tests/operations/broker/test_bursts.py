@@ -61,6 +61,15 @@ def test_a_pause_ends_a_burst(broker, monkeypatch):
     assert ready() == 130
 
 
+def test_nothing_overtakes_held_messages_after_a_pause(broker, due, monkeypatch):
+    ids = publish(130)
+    monkeypatch.setattr(bursts, "GAP", -1)
+    ids += publish(2)
+    due.set()
+    wait_until(lambda: ready() == 132)
+    assert [uuid.UUID(message.id) for message in get_broker().take(KIND)] == ids
+
+
 def test_separate_requests_are_no_burst(broker):
     for number in range(130):
         with logs.context(request_id=number):
@@ -88,6 +97,7 @@ def test_an_outage_leaves_the_group_to_the_dispatcher(broker, due):
 
 SCRIPT = f"""
 import atexit, os, uuid, django
+from multiprocessing import get_context
 django.setup()
 from operations.broker import bursts
 from operations.states import Envelope
@@ -105,7 +115,10 @@ def publish(count):
         "publish(130)",
         "atexit.register(publish, 130)",
         "publish(120); os.wait() if os.fork() else publish(10)",
+        "os.wait() if os.fork() else (publish(130), os._exit(0))",
+        f"get_context('spawn').Pool(1).apply(exec, [{SCRIPT + 'publish(130)'!r}, {{}}])",
     ],
+    ids=["return", "atexit", "fork", "_exit", "pool"],
 )
 def test_a_program_sends_everything_before_it_exits(broker, program):
     done = run_script(SCRIPT + program)

@@ -12,6 +12,7 @@ from django.contrib.auth.models import Group
 from deploy.local import platform_commands
 from operations import operation
 from operations.broker import get_broker
+from operations.broker.messages import Outgoing
 from operations.broker.queue_names import DEAD_LETTER
 from operations.models import DeadLetter, Operation
 from operations.states import Envelope
@@ -95,6 +96,16 @@ def test_nothing_waits_behind_a_slow_attempt(stack, job):
 
 
 @pytest.mark.full
+def test_a_message_in_a_former_queue_does_not_lead_to_an_excluded_one(stack, job):
+    excluded = job.enqueue()
+    moved = job.enqueue_many([{}] * 2)
+    get_broker()._send([Outgoing("guest.long", str(each.id), "batching.job") for each in moved])
+    start(stack, "--no-dispatcher", "--queues=guest.long", **PROJECT)
+    wait_until(lambda: moved[1].id in effects())
+    assert excluded.id not in effects()
+
+
+@pytest.mark.full
 def test_a_message_without_an_operation_becomes_a_dead_letter(stack, job):
     job.enqueue()
     get_broker().publish([Envelope(unknown := uuid.uuid4(), "batching.job")])
@@ -167,7 +178,8 @@ def test_attempts_start_only_early_in_a_task(
     )
     ids = [uuid.uuid4() for _ in range(10)]
     get_broker().publish([Envelope(id, KIND) for id in ids])
-    task = SimpleNamespace(name=KIND, soft_time_limit=soft_time_limit, request=Context())
+    task = SimpleNamespace(name=KIND, soft_time_limit=soft_time_limit, queue=KIND)
+    task.request = Context(delivery_info={"routing_key": KIND})
     batches.continue_task(task, 0, attempts.append)
     assert attempts == ids[:made]
     assert get_broker().count_ready(KIND) == 10 - made
