@@ -137,6 +137,8 @@ class Dispatcher:
                 self._lost |= dict.fromkeys(kinds, sent_before)
         finally:  # a queue that cannot be read does not hide the losses of others
             if self._lost:
+                # A wipe shows the same signs. Noticed only later, it would send all of them again.
+                self._wipe_detector.check(force=True)
                 lost = states.enqueue_lost(self._lost, conf.SEKALI_DISPATCH_BATCH)
             if len(lost) < conf.SEKALI_DISPATCH_BATCH:
                 self._lost = {}  # otherwise the next round goes on with them

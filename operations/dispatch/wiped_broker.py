@@ -47,15 +47,14 @@ class WipeDetector:
         self._next_check = 0.0
         self._next_marker = 0.0
 
-    def check(self) -> bool:
+    def check(self, *, force: bool = False) -> bool:
         """Check the marker; after a loss, mark all pending operations as unsent.
 
-        Does nothing within :data:`INTERVAL` of the last check.
-
+        :param force: also within :data:`INTERVAL` of the last check
         :returns: whether the broker lost its data
         :raises BrokerUnavailable: the broker does not answer
         """
-        if time.monotonic() < self._next_check:
+        if not force and time.monotonic() < self._next_check:
             return False
         # PostgreSQL first: a marker is written to the broker before it is confirmed here. So a
         # broker that kept its data shows the confirmed number or a higher one.

@@ -79,7 +79,7 @@ def _marker() -> None:
     from operations.dispatch.wiped_broker import WipeDetector
 
     _resend()
-    _replace(WipeDetector, "check", lambda _self: False)
+    _replace(WipeDetector, "check", lambda _self, **_: False)
 
 
 def _fill() -> None:

@@ -168,12 +168,8 @@ def _wipe_by_old_snapshot(client: redis.Redis) -> None:
 
 @pytest.mark.parametrize("wipe", [_wipe_by_flush, _wipe_by_old_snapshot])
 @database_only
-def test_a_wiped_broker_is_filled_again(
-    client: redis.Redis, wipe: object, settings: LazySettings
-) -> None:
+def test_a_wiped_broker_is_filled_again(client: redis.Redis, wipe: object) -> None:
     """After a flush, and after a restore from an old snapshot."""
-    # Only the marker may detect the loss. Two empty readings would send everything once more.
-    settings.SEKALI_LOST_MESSAGE_INTERVAL = 60
     for _ in range(100):
         accept(publish=True)
     dispatcher = Dispatcher(get_broker())
@@ -183,6 +179,22 @@ def test_a_wiped_broker_is_filled_again(
     wait_until(lambda: dispatcher.round() >= 0 and messages(client) == 100, timeout=10)
     assert rounds(dispatcher) == 0
     assert BrokerMark.objects.get().number > before
+
+
+@pytest.mark.parametrize("sign", ["an empty queue", "a later claim"])
+@database_only
+def test_a_wipe_that_first_looks_like_lost_messages_is_repaired_once(client, monkeypatch, sign):
+    """The other sign of loss comes before the next check of the marker is due."""
+    monkeypatch.setattr(wiped_broker, "INTERVAL", 3600)
+    backlog(20)
+    dispatcher = Dispatcher(get_broker())
+    assert rounds(dispatcher) == 20
+    hours_later(1)
+    client.flushdb()
+    if sign == "a later claim":
+        assert states.claim(accept(publish=True), QUEUE, claimed_by="n/1.1#a", fifo=False)
+    assert rounds(dispatcher) == 20
+    assert rounds(Dispatcher(get_broker())) == 0  # this one checks the marker at once
 
 
 @database_only
