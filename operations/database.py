@@ -133,12 +133,13 @@ def _read(cursor: Any, sql: str, parameters: Row | list[Any]) -> tuple[list[Row]
 
 
 def _can_prepare(database: BaseDatabaseWrapper) -> bool:
-    # Wrappers may rewrite the statement, and the query log should show its values.
-    if conf.DATABASE_POOLED or database.execute_wrappers or database.queries_logged:
-        return False
     if database.connection is None or conf.SEKALI_ROLE != "worker":
         # Here Django connects, checks the health, and stops a test that may not use the database.
         database.cursor().close()
+    # Wrappers may rewrite the statement, and connecting may add one. The query log should show the
+    # statement's values.
+    if conf.DATABASE_POOLED or database.execute_wrappers or database.queries_logged:
+        return False
     session = database.connection
     if session not in _is_direct:
         # A pooler invents the process id that it announces, since it lends many sessions.

@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 from django.db import DataError, IntegrityError, OperationalError, connection, transaction
+from django.db.backends.signals import connection_created
 from django.db.utils import ProgrammingError
 from django.test.utils import CaptureQueriesContext
 from hypothesis import HealthCheck, given
@@ -172,15 +173,30 @@ def test_the_queries_of_the_project_keep_their_settings():
         assert fetch_all(show, {}) == [{"scans": "on"}]
 
 
+def with_context(run, sql, *rest):
+    """A wrapper like that of django-pghistory."""
+    return run(f"SELECT set_config('app.user', 'ana', true); {sql}", *rest)
+
+
+def read_context():
+    return fetch_one("SELECT current_setting(%(n)s) AS name", {"n": "app.user"}, prepared=True)
+
+
 def test_a_wrapper_may_put_a_statement_in_front():
-    """As django-pghistory does."""
-
-    def with_context(run, sql, *rest):
-        return run(f"SELECT set_config('app.user', 'ana', true); {sql}", *rest)
-
     with connection.execute_wrapper(with_context):
-        row = fetch_one("SELECT current_setting(%(n)s) AS name", {"n": "app.user"}, prepared=True)
-    assert row == {"name": "ana"}
+        assert read_context() == {"name": "ana"}
+
+
+def test_a_wrapper_may_be_added_when_the_connection_opens(monkeypatch):
+    def add_wrapper(connection, **_):
+        monkeypatch.setattr(connection, "execute_wrappers", [with_context])
+
+    connection.close()
+    connection_created.connect(add_wrapper)
+    try:
+        assert read_context() == {"name": "ana"}
+    finally:
+        connection_created.disconnect(add_wrapper)
 
 
 @pytest.mark.parametrize("prepared", [False, True])
