@@ -33,8 +33,7 @@ def publish_woken(woken: Sequence[Envelope]) -> None:
     """Publish operations that waited for a resource. The dispatcher resends what gets lost."""
     if woken:
         crash_point("woken.chosen")
-    for envelope in woken:
-        get_broker().try_publish(envelope)
+        get_broker().try_publish_all(woken)
 
 
 def complete_rescue(
