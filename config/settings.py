@@ -241,10 +241,6 @@ SPECTACULAR_SETTINGS = {
     "DESCRIPTION": "Operations that happen once, for clients that may send them many times.",
     "VERSION": "1",
     "SERVE_INCLUDE_SCHEMA": False,
-    "ENUM_NAME_OVERRIDES": {
-        "LetterStateEnum": "operations.choices.LetterState",
-        "RunStateEnum": "operations.choices.RunState",
-    },
     "SCHEMA_PATH_PREFIX": "/api/v1/",  # no part of the names that generated clients have
     # Requests have rules that answers need not keep.
     "COMPONENT_SPLIT_REQUEST": True,

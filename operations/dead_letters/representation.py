@@ -16,11 +16,22 @@ from operations.observability.redaction import HIDDEN, redact_value
 BODY_LIMIT = 4_000
 
 
+# Named here, or drf-spectacular would ask every project to tell the ``state`` fields apart.
+@extend_schema_field(serializers.ChoiceField(LetterState.choices), component_name="LetterStateEnum")
+class _LetterStateField(serializers.CharField):
+    pass
+
+
+@extend_schema_field(serializers.ChoiceField(RunState.choices), component_name="RunStateEnum")
+class _RunStateField(serializers.CharField):
+    pass
+
+
 class LetterSummary(serializers.Serializer[Any]):
     """A dead letter in a list."""
 
     id = serializers.IntegerField()
-    state = serializers.ChoiceField(LetterState.choices)
+    state = _LetterStateField()
     category = serializers.ChoiceField(Category.choices)
     kind = serializers.CharField()
     dependency = serializers.CharField()
@@ -161,7 +172,7 @@ class RunRepresentation(serializers.Serializer[Any]):
 
     id = serializers.IntegerField()
     action = serializers.ChoiceField(RunAction.choices)
-    state = serializers.ChoiceField(RunState.choices)
+    state = _RunStateField()
     pause_reason = serializers.CharField(help_text="Why the run is paused.")
     filter = serializers.DictField(child=serializers.CharField())
     author = serializers.CharField(source="author_name")
