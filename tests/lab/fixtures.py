@@ -218,13 +218,19 @@ def shared_stack(module_stack, django_db_blocker):
 
 
 @pytest.fixture(scope="session")
-def shared_sandbox(lab: Lab) -> Iterator[SandboxProcess]:
-    """The gateway and the supplier, for tests that call them from their own process.
-
-    A test that uses it begins with ``reset()``.
-    """
+def session_sandbox(lab: Lab) -> Iterator[SandboxProcess]:
     with sandbox_process(lab) as running:
         yield running
+
+
+@pytest.fixture
+def shared_sandbox(session_sandbox: SandboxProcess) -> SandboxProcess:
+    """The gateway and the supplier, for tests that call them from their own process.
+
+    It runs, also if an earlier test has killed it. A test that uses it begins with ``reset()``.
+    """
+    session_sandbox.process.start()
+    return session_sandbox
 
 
 def _valkey(server: ValkeyServer) -> Iterator[ValkeyServer]:

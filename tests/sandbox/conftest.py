@@ -8,6 +8,5 @@ from tests.sandbox.process import SandboxProcess
 @pytest.fixture
 def sandbox(shared_sandbox: SandboxProcess) -> SandboxProcess:
     """A running sandbox without faults and payments."""
-    shared_sandbox.process.start()
     shared_sandbox.reset()
     return shared_sandbox
