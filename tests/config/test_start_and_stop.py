@@ -116,13 +116,15 @@ def test_a_restart_loses_no_request(stack: Stack) -> None:
         threads = [threading.Thread(target=caller.run, args=(has_ended,)) for caller in callers]
         for thread in threads:
             thread.start()
-        for _ in range(2):
+        try:
+            for _ in range(2):
+                wait_until(lambda: all(caller.advances() for caller in callers))
+                api.restart()
             wait_until(lambda: all(caller.advances() for caller in callers))
-            api.restart()
-        wait_until(lambda: all(caller.advances() for caller in callers))
-        has_ended.set()
-        for thread in threads:
-            thread.join()
+        finally:
+            has_ended.set()
+            for thread in threads:
+                thread.join()
         assert [caller.lost for caller in callers] == [0] * len(callers)
         accepted = sum(caller.accepted for caller in callers)
         assert Operation.objects.filter(owner_id=client.user).count() == accepted

@@ -117,7 +117,7 @@ class FlakyClient(threading.Thread):
             self._random.choice(actions)()
         self._http.timeout = httpx.Timeout(15)
         for request in self.requests:
-            while not request.ids and request.refused is None:
+            while not request.ids and request.refused is None and not self._drained.is_set():
                 self._send(request)
         self.answered.set()
         while not self._drained.wait(self._random.uniform(0, self._habits.pause)):

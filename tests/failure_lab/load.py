@@ -69,6 +69,7 @@ class Load:
             assert client.answered.wait(ANSWER_LIMIT), f"{client.name} gets no answer"
 
     def close(self) -> None:
+        self._over.set()
         self._drained.set()
         for thread in self._threads:
             thread.join()

@@ -97,15 +97,17 @@ def test_a_request_during_a_crash_of_the_database_is_stored_once_or_not_at_all(
     threads = [threading.Thread(target=send) for _ in range(4)]
     for thread in threads:
         thread.start()
-    for _ in range(2):
+    try:
+        for _ in range(2):
+            more_sent()
+            stack.lab.postgres.kill()
+            stack.lab.postgres.start()
         more_sent()
-        stack.lab.postgres.kill()
-        stack.lab.postgres.start()
-    more_sent()
-    stop.set()
-    django_connection.close()
-    for thread in threads:
-        thread.join(30)
+    finally:
+        stop.set()
+        django_connection.close()
+        for thread in threads:
+            thread.join(30)
     assert {status for _, status in sent} <= {202, 503}
     accepted = {key for key, status in sent if status == 202}
     for key, _ in sent:

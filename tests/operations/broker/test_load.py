@@ -2,7 +2,6 @@
 
 import random
 import threading
-import time
 import uuid
 from collections.abc import Callable
 
@@ -56,11 +55,11 @@ def test_worker_mains_are_killed_fifteen_times(platform: Platform) -> None:
     platform.stack.env["SEKALI_MAX_LOSSES"] = "10"
     platform.stack.start(apis=0, sandbox=False, workers=2)
     killed = 0
+    over = threading.Event()
 
     def kill_now_and_then() -> None:
         nonlocal killed
-        while killed < 15:
-            time.sleep(0.5)
+        while killed < 15 and not over.wait(0.5):
             worker = random.choice(platform.stack.workers)
             if "ready." in worker.output():
                 worker.kill()
@@ -70,11 +69,15 @@ def test_worker_mains_are_killed_fifteen_times(platform: Platform) -> None:
     killer = threading.Thread(target=kill_now_and_then)
     killer.start()
     ids: list[uuid.UUID] = []
-    while killer.is_alive():
-        if len(ids) < OPERATIONS:
-            ids += load(50)
-        else:
-            killer.join(0.5)
+    try:
+        while killer.is_alive():
+            if len(ids) < OPERATIONS:
+                ids += load(50)
+            else:
+                killer.join(0.5)
+    finally:
+        over.set()
+        killer.join()
     ids += load(50)
     assert killed == 15
     expect_done_once(ids, timeout=200)
