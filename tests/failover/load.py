@@ -52,10 +52,10 @@ class Load:
 
     def goes_on(self, count: int = 15, timeout: float = 120) -> None:
         """Wait until so many operations that are sent from now on are done."""
-        before = set(self.accepted.values())
+        before = self._ids()
 
         def done() -> bool:
-            ids = set(self.accepted.copy().values()) - before
+            ids = self._ids() - before
             try:
                 return Operation.objects.filter(id__in=ids, state="done").count() >= count
             except OperationalError:
@@ -67,7 +67,7 @@ class Load:
     def check(self, timeout: float = 120) -> None:
         """Nothing that was accepted is lost, and nothing was done twice."""
         assert self.failures.keys() <= {"503", *_LOST}, self.failures
-        expect_done_once(set(self.accepted.values()), timeout)
+        expect_done_once(self._ids(), timeout)
         assert overlapping_attempts() == []
 
     def __enter__(self) -> Self:
@@ -82,6 +82,10 @@ class Load:
             assert not thread.is_alive(), "a client gets no answer"
         for client in self._clients:
             client.http.close()
+
+    def _ids(self) -> set[uuid.UUID]:
+        # From a copy, since the clients add to it while the ids are hashed.
+        return set(self.accepted.copy().values())
 
     def _run(self, client: Client, number: int) -> None:
         sent = 0

@@ -28,6 +28,7 @@ def load(
     lab: Lab, cluster: Cluster, database: str, locks: ValkeyServer, cache_server: ValkeyServer
 ) -> Iterator[Load]:
     """Clients of a platform whose workers use different nodes as long as they can."""
+    cluster.recover()
     with Stack(lab, database, broker_url=cluster.url, name="cluster") as stack:
         backwards = ";".join(reversed(cluster.url.split(";")))
         stack.add_worker(env={"BROKER_URL": backwards}, wait=False)

@@ -67,6 +67,13 @@ class Cluster:
         for server in reversed(self.servers):
             server.close()
 
+    def recover(self) -> None:
+        """Make all nodes run again, which a failed test may have left killed or paused."""
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(RabbitServer.recover, self.servers))
+        # A node that was cut off from the majority restarts by itself.
+        wait_until(lambda: all(node.is_ready() for node in self._nodes), every=0.5)
+
     def running(self, server: RabbitServer) -> int:
         """How many nodes run, as this one sees it."""
         return int(server.ctl("eval", "length(rabbit_nodes:all_running())."))
