@@ -40,7 +40,7 @@ class Enqueuer(Generic[P, R]):
     def using(
         self,
         *,
-        key: str | None = None,
+        key: str | int | uuid.UUID | None = None,
         run_after: timedelta | datetime | None = None,
         owner: Any = None,
         scope: str | None = None,
@@ -55,6 +55,7 @@ class Enqueuer(Generic[P, R]):
         :param scope: a tenant or partner, with keys of its own and a fair share of the workers
         :param priority: from -32768 to 32767, by default 0; higher starts first
         """
+        key = str(key) if isinstance(key, int | uuid.UUID) else key
         check_key(key)
         check_scope("" if scope is None else scope)
         if not isinstance(run_after, timedelta | datetime | None):
@@ -103,7 +104,8 @@ class Enqueuer(Generic[P, R]):
             # Two callers with the same unique values in another order would deadlock.
             acceptance.take_turns(self.kind.name)
             for item in items:
-                ids += enqueue(**item).id.bytes
+                with _item_named(ids):
+                    ids += enqueue(**item).id.bytes
         return Handles(bytes(ids))
 
     def get(self, id: uuid.UUID | str) -> Handle[R]:
@@ -128,6 +130,16 @@ def _owner_checked() -> Iterator[None]:
     except IntegrityError as error:
         if '"operations_' in str(error) and "(owner_id)=" in str(error):
             raise ValueError("owner is not an existing user.") from error
+        raise
+
+
+@contextmanager
+def _item_named(ids: bytearray) -> Iterator[None]:
+    """Say which item is wrong: the one after those that have their ids."""
+    try:
+        yield
+    except (TypeError, ValueError) as error:
+        error.add_note(f"This is the item at index {len(Handles(bytes(ids)))}.")
         raise
 
 
@@ -176,5 +188,7 @@ def insert_many(
     remaining = iter(items)
     with _owner_checked(), transaction.atomic():
         while batch := list(islice(remaining, BATCH)):
-            acceptance.accept_many(rows(batch), parent_step=parent_step, **shared.columns())
+            with _item_named(ids):
+                checked = list(rows(batch))
+            acceptance.accept_many(checked, parent_step=parent_step, **shared.columns())
     return Handles(bytes(ids))

@@ -166,6 +166,7 @@ def test_a_wrong_call_raises(receipt):
     ("option", "value"),
     [
         ("key", ""),
+        ("key", 1.5),
         ("run_after", 5),
         ("run_after", timezone.now().replace(tzinfo=None)),
         ("run_after", timedelta.max),
@@ -219,6 +220,11 @@ def test_keys_are_separate_for_each_owner_and_scope(db, receipt):
     with pytest.raises(KeyReused):
         keyed.enqueue(2)
     assert receipt.enqueue(1) != receipt.enqueue(1)
+
+
+@pytest.mark.parametrize("key", [0, 7, uuid.UUID(int=7)])
+def test_a_primary_key_serves_as_a_key(db, receipt, key):
+    assert receipt.using(key=key).enqueue(1) == receipt.using(key=str(key)).enqueue(1)
 
 
 def test_options_reach_the_rows(db):
@@ -290,6 +296,16 @@ def test_enqueue_many_reads_in_batches_and_stores_all_or_none(db, receipt, monke
         receipt.enqueue_many({"order_id": n} for n in (1, 2, 3, 4, "5"))
     assert not receipt.enqueue_many([])
     assert Operation.objects.count() == 7
+
+
+@pytest.mark.parametrize("unique", ["", "{order_id}"])
+@pytest.mark.parametrize("wrong", [{"order_id": "5"}, {"oder_id": 5}, 5])
+def test_enqueue_many_says_which_item_is_wrong(db, monkeypatch, unique, wrong):
+    monkeypatch.setattr(enqueueing, "BATCH", 3)
+    receipt = operation("test.receipt", unique=unique)(send_receipt)
+    with pytest.raises((TypeError, ValueError), match="at index 4"):
+        receipt.enqueue_many([*({"order_id": n} for n in range(4)), wrong, {"order_id": 6}])
+    assert not Operation.objects.exists()
 
 
 def test_enqueue_many_respects_quotas_and_a_stopped_kind(db, receipt, settings, monkeypatch):
