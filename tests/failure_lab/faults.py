@@ -25,7 +25,7 @@ from tests.lab.rabbitmq import RabbitServer
 from tests.lab.server import Server
 from tests.lab.services import ROLE, ValkeyServer
 from tests.lab.shifted_clock import ShiftedClock
-from tests.lab.waiting import poll
+from tests.lab.waiting import poll, wait_until
 
 
 @dataclass
@@ -147,6 +147,11 @@ class Faults:
                 worker.cont()
 
     def broker_killed(self) -> None:
+        if isinstance(self.broker, RabbitServer):
+            # After a wipe the queues are new, and RabbitMQ would never start them again. A worker
+            # consumes once it has declared all of them.
+            wait_until(self.broker.has_consumers, message="no worker consumes")
+            self.broker.settle()
         _kill_server(self.broker)
 
     def broker_frozen(self) -> None:

@@ -226,6 +226,9 @@ class RabbitServer(Server):
             if line.strip()
         ]
 
+    def has_consumers(self) -> bool:
+        return bool(self.ctl("--no-table-headers", "list_consumers", "queue_name").strip())
+
     def unacknowledged(self) -> int:
         """Messages that workers have taken and not acknowledged."""
         counts = self.ctl("--no-table-headers", "list_queues", "messages_unacknowledged")
