@@ -72,8 +72,7 @@ class Recorder:
                 woken = [envelope for message in messages for envelope in _record(message)]
                 if messages:
                     crash_point("letters.stored")
-            for envelope in woken:
-                self._broker.try_publish(envelope)
+            self._broker.try_publish_all(woken)
             total += len(messages)
             if len(messages) < BATCH:
                 break
