@@ -21,7 +21,7 @@ from operations.handles import Handle, Handles
 from operations.kinds import Kind, payload
 from operations.kinds.serializer_fields import shape_of
 from operations.states import acceptance
-from operations.submission import Submission, check_key, check_scope, owner_id
+from operations.submission import Submission, check_key, check_scope, key_text, owner_id
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -55,8 +55,8 @@ class Enqueuer(Generic[P, R]):
         :param scope: a tenant or partner, with keys of its own and a fair share of the workers
         :param priority: from -32768 to 32767, by default 0; higher starts first
         """
-        key = str(key) if isinstance(key, int | uuid.UUID) else key
-        check_key(key)
+        text = key_text(key)
+        check_key(text)
         check_scope("" if scope is None else scope)
         if not isinstance(run_after, timedelta | datetime | None):
             raise TypeError("run_after must be a timedelta or an aware datetime.")
@@ -66,7 +66,7 @@ class Enqueuer(Generic[P, R]):
             raise ValueError("run_after must be within 1,000 years.")
         if not (priority is None or (isinstance(priority, int) and -(2**15) <= priority < 2**15)):  # type: ignore[redundant-expr]
             raise ValueError("priority must be a whole number from -32768 to 32767.")
-        given = {"key": key, "run_after": run_after, "scope": scope, "priority": priority}
+        given = {"key": text, "run_after": run_after, "scope": scope, "priority": priority}
         given["owner"] = owner_id(owner)
         changed = {name: value for name, value in given.items() if value is not None}
         return Enqueuer(self.kind, self._options | changed)

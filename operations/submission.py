@@ -43,6 +43,11 @@ _refused_until: dict[tuple[Any, str], float] = {}
 _REFUSED_LIMIT = 10_000
 
 
+def key_text(key: str | int | uuid.UUID | None) -> str | None:
+    """A primary key stands for its text."""
+    return str(key) if isinstance(key, int | uuid.UUID) else key
+
+
 def check_key(key: object) -> None:
     """
     :raises InvalidKey: it is neither None nor 1 to 255 visible ASCII characters
@@ -321,13 +326,13 @@ def submit(
     :raises NotAccepting: the kind accepts no new operations now
     :raises DatabaseUnavailable: try again later, with the same key
     """
-    key = str(key) if isinstance(key, int | uuid.UUID) else key
-    check_key(key or "")
+    text = key_text(key)
+    check_key(text or "")
     check_scope(scope)
     submission = Submission(
         registry.get(kind_name),
         owner=owner_id(owner),
-        key=key,
+        key=text,
         scope=scope,
         precondition=precondition,
         request_id=request_id,
