@@ -341,7 +341,8 @@ def submit(
     :param has_quota: with False, no quota counts or refuses it
     :raises UnknownKind: this process does not know the kind
     :raises InvalidKey: the key is not valid
-    :raises rest_framework.exceptions.ValidationError: the input is not valid
+    :raises rest_framework.exceptions.ValidationError: the input is not valid, or exceeds
+        ``SEKALI_PAYLOAD_LIMIT``
     :raises KeyReused: the key belongs to a request with other input
     :raises QuotaUsedUp: the owner has too many operations of the kind
     :raises NotAccepting: the kind accepts no new operations now
@@ -361,4 +362,12 @@ def submit(
         id=id or uuid7(),
         has_quota=has_quota,
     )
-    return submission.accept(lambda: submission.validate(data))
+
+    def read() -> payload.Input:
+        try:
+            payload.check_size(submission.kind, data if isinstance(data, Mapping) else {})
+        except (TypeError, ValueError) as error:
+            raise ValidationError(str(error)) from error
+        return submission.validate(data)
+
+    return submission.accept(read)

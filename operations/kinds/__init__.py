@@ -10,11 +10,13 @@
 ``invocation``         calls the handler and encodes its result
 ``encoding``           Python values as JSON
 ``records``            instances of classes, across changes of their code
+``unknown_fields``     fields and keys that only a newer release knows
 ``conversion``         values that are slightly off their annotation
 ``serializer_fields``  reads the fields of a serializer
 ``fields``             strict fields for serializers
 ``backoff``            how long to wait before a retry
 ``compensation``       the kind that undoes the effects of another one
+``on_failure``         the kind that runs when another one has failed
 =====================  ===========================================================
 """
 

@@ -6,8 +6,9 @@ A row stores it in two forms:
     What the client sent, with fixed defaults and URL parameters. Operators read and edit this.
 ``validated``
     What the handler receives, as JSON text with types (see ``encoding``): ``data``, the digest
-    ``of`` its payload, and the fields that were ``absent`` from that. Empty if the payload itself
-    will do. NULL in rows of earlier releases, whose payload represents the validated values.
+    ``of`` its payload, the fields that were ``absent`` from that, and those that were ``given``
+    (see ``unknown_fields``). Empty if the payload itself will do. NULL in rows of earlier releases,
+    whose payload represents the validated values.
 """
 
 import copy
@@ -29,6 +30,7 @@ from rest_framework.request import Request
 
 from operations.errors import BadPayload
 from operations.kinds import fields as strict_fields
+from operations.kinds import unknown_fields
 from operations.kinds.encoding import (
     MASK,
     ROOM,
@@ -102,8 +104,12 @@ def from_arguments(kind: Kind, args: Sequence[Any], kwargs: Mapping[str, Any]) -
             raise cls(f"Invalid argument {name!r} for {kind.name}: {why}") from None
         is_plain = is_plain and type(value) in SCALARS
     text = _within_limit(kind, sent)
-    validated = "" if is_plain else _to_json({"data": typed, "of": _mark(sent)})
-    return Input(sent, text, validated, arguments)
+    if is_plain:
+        return Input(sent, text, "", arguments)
+    stored: dict[str, Any] = {"data": typed, "of": _mark(sent)}
+    if paths := unknown_fields.given(kind, sent, arguments):
+        stored["given"] = paths
+    return Input(sent, text, _to_json(stored), arguments)
 
 
 def check_size(kind: Kind, arguments: Mapping[str, Any]) -> None:
@@ -171,6 +177,8 @@ def from_serializer(kind: Kind, serializer: Any, sent: Payload, url: Mapping[str
         stored["instance"] = encode(serializer.instance)
     if absent := fields_of(shape_of(kind.serializer)).keys() - payload.keys():
         stored["absent"] = sorted(absent)
+    if paths := unknown_fields.given(kind, payload, data):
+        stored["given"] = paths
     return Input(sent, _to_json(payload), _to_json(stored), data)
 
 
@@ -238,6 +246,7 @@ def context_for(owner: Any, url: Mapping[str, Any] | None = None) -> dict[str, A
 def load(kind: Kind, row: Any) -> Any:
     """Return what the handler receives, from a claimed row or an ``Operation``.
 
+    :raises UnknownField: the caller has set a field that this process does not know
     :raises BadPayload: it cannot be loaded, or has a newer revision than the kind
     """
     revision, known = row.payload_revision, kind.payload_revision
@@ -246,16 +255,20 @@ def load(kind: Kind, row: Any) -> Any:
     if revision == known and row.validated == "" and kind.signature:
         return dict(row.payload)
     stored = json.loads(row.validated or "{}")
+    is_current = revision == known and "of" in stored and stored["of"] == _mark(row.payload)
+    given = stored.get("given", ()) if is_current else ()
     try:
-        if revision == known and "data" in stored and stored["of"] == _mark(row.payload):
+        if is_current and "data" in stored:
             with suppress(UnknownClass):
                 data = _decode_input(kind, stored["data"])
+                unknown_fields.check(kind, row.payload, data, given)
                 if kind.signature is None and "partial" not in stored:
                     seen = dict.fromkeys(stored.get("absent", ())) | row.payload
                     _add_new_defaults(shape_of(kind.serializer), seen, data, row.owner_id)
                 return data
         if row.validated is None:
             return _load_represented(kind, row)
+        unknown_fields.check(kind, row.payload, row.payload, given)
         return revalidate(kind, row, row.payload).data
     except serializers.ValidationError as error:
         raise BadPayload(f"The stored payload is not valid: {json.dumps(error.detail)}") from error

@@ -18,7 +18,7 @@ from rest_framework import serializers
 
 from operations import operation, states
 from operations.housekeeping import personal_data
-from operations.kinds import encoding, invocation, payload, records
+from operations.kinds import encoding, invocation, payload, records, registry
 from operations.models import DeadLetter, Operation
 from operations.submission import submit
 from operations.testing import drain
@@ -308,6 +308,74 @@ def test_a_field_that_the_worker_does_not_know_defers(db, release, make, directi
     assert part.wait() == [7, 8]
 
 
+class Line(TypedDict):
+    sku: str
+
+
+class NewerLine(Line, total=False):
+    percent: int
+
+
+def basket(line):
+    return make_dataclass("Basket", [("lines", list[line]), ("percent", int, field(default=0))])
+
+
+@pytest.mark.parametrize(
+    ("hint", "wrap"),
+    [
+        (lambda line: line, lambda _hint, line: line),
+        (lambda line: dict[str, list[line]] | None, lambda _hint, line: {"a": [line]}),
+        (basket, lambda hint, line: hint([line])),
+    ],
+    ids=["itself", "nested", "dataclass"],
+)
+@pytest.mark.parametrize(
+    ("sender", "line", "state"),
+    [
+        (NewerLine, {"sku": "a", "percent": 10}, "pending"),
+        (NewerLine, {"sku": "a"}, "done"),
+        (Line, {"sku": "a", "percent": 10}, "done"),
+    ],
+    ids=["newer key", "left out", "known to neither"],
+)
+def test_a_key_that_the_workers_typed_dict_lacks_defers(db, hint, wrap, sender, line, state):
+    handle = taking(sent := hint(sender)).enqueue(wrap(sent, line))
+    del registry._kinds["t.take"]
+    taking(known := hint(Line))
+    if hint is basket:
+        records.path_of(known)  # the stored class name now means the worker's class
+    drain()
+    assert row(handle).state == state, failures()
+    assert ("TypedDict has no key" in row(handle).deferred_why) == (state == "pending")
+
+
+def lines_of(**line):
+    return schema(lines=schema(sku=serializers.CharField(), **line)(many=True))
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_a_field_that_the_workers_serializer_lacks_defers(db, is_nested):
+    def release(**fields):
+        return deploy(lines_of(**fields) if is_nested else schema(**fields), name="t.refund")
+
+    def send(key, **fields):
+        data = {"lines": [{"sku": "a"}, {"sku": "b", **fields}]} if is_nested else fields
+        return submit("t.refund", key=key, data=data).operation["id"]
+
+    percent = {"percent": serializers.IntegerField(default=100)}
+    release(**percent)
+    send("default"), send("spelt-out", percent=100), send("known-to-neither", colour="red")
+    part = send("part", percent=10)
+    received = release()
+    drain()
+    deferred = Operation.objects.exclude(state="done").get()
+    assert (len(received), deferred.pk, deferred.attempts) == (3, part, 0)
+    assert f"no field '{'lines.' * is_nested}percent'" in deferred.deferred_why
+    received = release(**percent)
+    drain(skip_waits=True)
+    assert [(data["lines"][1] if is_nested else data)["percent"] for data in received] == [10]
+
+
 @pytest.mark.parametrize("make", [as_dataclass, as_model])
 def test_a_field_that_is_newer_than_the_value_needs_a_default(release, make):
     stored = encoding.encode(release(make, order=...)(order=7))
@@ -406,6 +474,8 @@ def test_huge_arguments_are_refused(settings, make):
     for job in (taking(list[Any]), old):
         with pytest.raises(ValueError, match=r"SEKALI_PAYLOAD_LIMIT.*'value'"):
             job.enqueue(value=make())
+        with pytest.raises(serializers.ValidationError, match="SEKALI_PAYLOAD_LIMIT"):
+            submit(job.kind.name, key="k", data={"value": make()})
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,103 @@
+"""Fields of a ``serializer=`` and keys of a ``TypedDict`` that only a newer release knows.
+
+Both arrive as plain dicts, so a handler would ignore what it does not know. The caller therefore
+stores the paths, such as ``lines.discount``, that it has set and that its own schema declares.
+"""
+
+import typing
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from functools import lru_cache
+from types import UnionType
+from typing import Any
+
+import typing_extensions
+from rest_framework import serializers
+
+from operations.kinds.encoding import SCALARS
+from operations.kinds.kind import Kind, Payload
+from operations.kinds.records import UnknownField, is_pydantic, is_record
+from operations.kinds.serializer_fields import child_of, fields_of, fixed_default, shape_of
+
+#: Each path that is set, and whether the schema declares it.
+_Paths = Iterator[tuple[str, bool]]
+
+
+def given(kind: Kind, payload: Payload, data: Any) -> list[str]:
+    """The paths that a worker must know.
+
+    :param data: what the handler receives
+    """
+    return sorted({path for path, is_known in _paths(kind, payload, data) if is_known})
+
+
+def check(kind: Kind, payload: Payload, data: Any, paths: Collection[str]) -> None:
+    """
+    :param paths: from :func:`given`, in the caller's process
+    :raises UnknownField: this process does not know one of them
+    """
+    found = set(_paths(kind, payload, data)) if paths else set()
+    for path in paths:
+        # One member of a union may know what another does not.
+        if (path, False) in found and (path, True) not in found:
+            schema = "TypedDict has no key" if kind.signature else "serializer has no field"
+            raise UnknownField(f"This worker's {schema} {path!r}.")
+
+
+def _paths(kind: Kind, payload: Payload, data: Any) -> _Paths:
+    if kind.signature is None:
+        yield from _in_field(shape_of(kind.serializer), payload, "")
+        return
+    for name, annotation in kind.signature.annotations.items():
+        if type(value := data.get(name)) not in SCALARS:
+            yield from _in_hint(annotation.hint, value, f"{name}.")
+
+
+def _in_field(field: Any, value: Any, prefix: str) -> _Paths:
+    if not isinstance(value, dict | list):
+        return
+    if isinstance(field, serializers.Serializer) and isinstance(value, dict):
+        fields = fields_of(field)
+        for name, item in value.items():
+            if name not in fields:
+                yield prefix + name, False
+            elif item != fixed_default(fields[name]):
+                yield prefix + name, True
+                yield from _in_field(fields[name], item, f"{prefix}{name}.")
+    elif child := child_of(field):
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from _in_field(child, item, prefix)
+
+
+def _in_hint(hint: Any, value: Any, prefix: str) -> _Paths:
+    if type(value) in SCALARS:
+        return
+    origin, arguments = typing.get_origin(hint) or hint, typing.get_args(hint)
+    parts: list[tuple[Any, Any, str]] = []
+    if origin in (typing.Union, UnionType):
+        parts = [(member, value, prefix) for member in arguments]
+    elif origin in (typing.Annotated, typing.Required, typing.NotRequired):
+        parts = [(arguments[0], value, prefix)]
+    elif aliased := getattr(origin, "__value__", None):  # a type statement
+        parts = [(aliased, value, prefix)]
+    elif typing_extensions.is_typeddict(origin) and isinstance(value, Mapping):
+        hints = _hints(origin)
+        yield from ((f"{prefix}{key}", key in hints) for key in value)
+        parts = [(hints[key], value[key], f"{prefix}{key}.") for key in value if key in hints]
+    elif type(value) is origin and (is_record(origin) or hasattr(origin, "_fields")):
+        parts = [(h, getattr(value, n, None), f"{prefix}{n}.") for n, h in _hints(origin).items()]
+    elif arguments and isinstance(value, Mapping | Sequence):
+        items = value.values() if isinstance(value, Mapping) else value
+        inner = arguments[-1:] if isinstance(value, Mapping) else arguments
+        parts = [(each, item, prefix) for item in items for each in inner]
+    for part in parts:
+        yield from _in_hint(*part)
+
+
+@lru_cache(maxsize=1024)
+def _hints(cls: Any) -> dict[str, Any]:
+    if is_pydantic(cls):
+        return {name: info.annotation for name, info in cls.model_fields.items()}
+    try:
+        return typing.get_type_hints(cls)
+    except NameError:  # imported under TYPE_CHECKING, or defined in a function
+        return dict.fromkeys(cls.__annotations__, Any)
