@@ -17,7 +17,6 @@ from operations.admin.reason_field import ReasonField
 from operations.controls.users import find_user
 from operations.errors import BadPayload, NotReady
 from operations.kinds import Kind, payload, registry
-from operations.kinds.on_failure import ON_FAILURE_SUFFIX
 from operations.kinds.serializer_fields import MISMATCH, fields_of, shape_of
 from operations.kinds.timetable import Timetable, timetable_problems
 from operations.middleware import chain
@@ -78,11 +77,7 @@ class ScheduleForm(LateForm, forms.Form):
         super().__init__(data, initial=initial, use_required_attribute=False)
         self.fields["name"].disabled = row is not None
         self.fields["reason"].required = not (data and "preview" in data)
-        names = {
-            kind.name
-            for kind in registry.kinds()
-            if not (kind.alias_of or kind.compensates or kind.name.endswith(ON_FAILURE_SUFFIX))
-        }
+        names = {kind.name for kind in registry.kinds() if not (kind.alias_of or kind.is_follow_up)}
         choices = sorted(names | ({row.kind} if row else {""}))
         self.fields["kind"].choices = [(name, name) for name in choices]  # type: ignore[attr-defined]
 

@@ -23,13 +23,12 @@ class CompensationPayload(serializers.Serializer[Any]):
 def compensation_of(kind: Kind, compensate: Handler) -> Kind:
     """The kind that runs ``compensate``, with the limits and retries of ``kind``.
 
-    It declares no resource: a discard gives it the resource of the dead operation.
+    A discard gives it the resource of the dead operation.
     """
-    return Kind(
-        name=kind.name + COMPENSATION_SUFFIX,
+    return kind.follow_up(
+        COMPENSATION_SUFFIX,
         handler=compensate,
         serializer=CompensationPayload,
-        queue=kind.queue,
         atomic=False,
         concurrency=kind.concurrency,
         dependencies=kind.dependencies,

@@ -75,6 +75,15 @@ class Kind:
     alias_of: str = ""
     #: For the kind of a compensation: the kind whose effects it undoes.
     compensates: str = ""
+    #: Only the ending of another operation creates one: a compensation, or ``on_failure``.
+    is_follow_up: bool = False
+
+    def follow_up(self, suffix: str, **options: Any) -> "Kind":
+        """A kind that runs after an operation of this one has ended badly, in the same queue.
+
+        It declares no resource, since a dead operation may block its own.
+        """
+        return Kind(name=self.name + suffix, queue=self.queue, is_follow_up=True, **options)
 
     def resource_of(self, *, id: object, owner: object, payload: Payload) -> str:
         """The name of the resource that one operation works on.

@@ -12,7 +12,7 @@ from typing import Any
 from django.core.exceptions import ImproperlyConfigured
 
 from operations.kinds.kind import Kind
-from operations.kinds.signature import Annotation
+from operations.kinds.signature import Annotation, starts_with_claim
 
 ON_FAILURE_SUFFIX = ".on_failure"
 #: The member of ``captured`` in which the trigger puts the failed ``operation`` and its ``error``.
@@ -21,8 +21,6 @@ FAILURE = "(failure)"
 
 def on_failure_of(kind: Kind, callback: Callable[..., Any], defaults: Mapping[str, Any]) -> Kind:
     """Return the kind that calls ``callback``, or enqueues it if it is an operation itself.
-
-    It has no resource, since a dead operation may block its own.
 
     :param defaults: the retries and limits of a kind without options
     :raises ImproperlyConfigured: the callback cannot take the arguments
@@ -48,12 +46,11 @@ def on_failure_of(kind: Kind, callback: Callable[..., Any], defaults: Mapping[st
 
     if signature := copy.copy(kind.signature):
         signature.takes_claim, signature.result = True, Annotation(None, callback)
-    return Kind(
-        name=kind.name + ON_FAILURE_SUFFIX,
+    return kind.follow_up(
+        ON_FAILURE_SUFFIX,
         handler=handler,
         serializer=kind.serializer,
         signature=signature,
-        queue=kind.queue,
         payload_revision=kind.payload_revision,
         personal=kind.personal,
         critical=True,  # the trigger cannot be refused
@@ -79,7 +76,7 @@ def _check(kind: Kind, callback: Any) -> bool:
     if _using(callback) and callback.kind.signature is None:
         raise TypeError("an operation with a serializer cannot.")
     parameters = inspect.signature(callback)
-    takes_claim = next(iter(parameters.parameters), "") == "claim"
+    takes_claim = starts_with_claim(parameters)
     positional = [None] * (takes_claim + (kind.signature is None))
     named = dict.fromkeys(kind.signature.annotations if kind.signature else ())
     parameters.bind(*positional, **named, error=None)

@@ -243,6 +243,11 @@ class ParameterField(serializers.Field):  # type: ignore[type-arg]
         return encoding.plain(value)
 
 
+def starts_with_claim(parameters: inspect.Signature) -> bool:
+    """Whether the function asks for the claim."""
+    return next(iter(parameters.parameters), "") == "claim"
+
+
 class Signature:
     """The parameters of a handler, without a first one named ``claim``.
 
@@ -256,7 +261,7 @@ class Signature:
             whole = inspect.signature(function, annotation_format=Format.FORWARDREF)
         else:
             whole = inspect.signature(function)
-        self.takes_claim = next(iter(whole.parameters), "") == "claim"
+        self.takes_claim = starts_with_claim(whole)
         parameters = list(whole.parameters.values())[self.takes_claim :]
         for each in parameters:
             if each.kind not in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY):
