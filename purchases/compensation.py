@@ -9,7 +9,7 @@ from operations.crashpoints import crash_point
 from purchases import gateway, states
 from purchases.drifts import new_counts, report_failed_refund, report_not_refunded
 from purchases.gateway import Charge
-from purchases.gateway_dependency import gateway_call, with_usable_key
+from purchases.gateway_dependency import gateway_call, poll_delay, with_usable_key
 from purchases.lost_purchases import may_have_unknown_charge, unknown_charges
 from purchases.models import Purchase, PurchaseState
 
@@ -39,7 +39,7 @@ def when_decided(claim: Claim, step: str, undo: Callable[[], bool]) -> bool:
             return undo()
         return None
 
-    return bool(claim.wait_for(step, poll=poll))
+    return bool(claim.wait_for(step, poll=poll, poll_every=poll_delay(claim)))
 
 
 def undo_payment(purchase: Purchase) -> bool:

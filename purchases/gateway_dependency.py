@@ -2,12 +2,12 @@
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import TypeVar
 
 from django.conf import settings
 
-from operations import DependencyError, NotReady
+from operations import Claim, DependencyError, NotReady
 from operations.dependencies import Dependency
 from purchases import gateway
 from purchases.gateway import Charge
@@ -52,6 +52,15 @@ def with_usable_key(prefix: str, send: Callable[[str], _T | None], first: int = 
             if (result := send(f"{prefix}:{number}")) is not None:
                 return result
     raise gateway.GatewayUnavailable(f"It failed under {MAX_KEYS} keys.")
+
+
+def poll_delay(claim: Claim) -> timedelta:
+    """How long to wait before asking again whether the bank has decided.
+
+    That can take weeks, and Stripe allows 500 reads per transaction. A tenth of the operation's age
+    makes about 130 polls in two weeks.
+    """
+    return min(max(claim.row.age / 10, timedelta(minutes=1)), timedelta(hours=6))
 
 
 def retrieve_charge(payment_intent: str) -> Charge | None:

@@ -18,7 +18,7 @@ from operations import Claim, DependencyError, NotReady, Refused
 from operations.crashpoints import crash_point
 from purchases import gateway
 from purchases.gateway import Charge
-from purchases.gateway_dependency import gateway_call, with_usable_key
+from purchases.gateway_dependency import gateway_call, poll_delay, with_usable_key
 from purchases.lost_purchases import may_have_unknown_charge, origin_of, unknown_charges
 from purchases.models import Payer, Purchase
 
@@ -87,7 +87,7 @@ def wait_until_paid(claim: Claim, purchase: Purchase, intent: str, status: str) 
                     why = "The payment was not authenticated in time."
                     raise Refused("authentication_timeout", why) from None
     if status in {"requires_action", "processing"}:
-        claim.wait_for("bank", poll=partial(_poll, intent, "bank"))
+        claim.wait_for("bank", poll=partial(_poll, intent, "bank"), poll_every=poll_delay(claim))
     with gateway_call():
         charge = gateway.retrieve(intent)
     if charge.status in {"refunded", "disputed"}:

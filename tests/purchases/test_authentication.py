@@ -1,6 +1,9 @@
 """Purchases that wait for 3-D Secure or for the bank."""
 
+from datetime import timedelta
+
 import pytest
+from django.db.models import F
 
 from operations import testing
 from operations.models import Operation
@@ -103,3 +106,15 @@ def test_an_outage_during_the_wait_uses_up_no_retry(market, card):
     testing.drain(skip_waits=True)
 
     assert outcome(id) == "done"
+
+
+def test_a_payment_that_stays_processing_is_polled_less_and_less_often(market):
+    id, _ = waiting(market, "pm_usBankAccount_processing")
+    operation = Operation.objects.filter(pk=id)
+    delays = []
+    for older_by in (timedelta(), timedelta(hours=10), timedelta(days=10)):
+        operation.update(created_at=F("created_at") - older_by, not_before=F("started_at"))
+        testing.drain()
+        row = operation.get()
+        delays.append((row.not_before - row.started_at) / timedelta(hours=1))
+    assert delays == pytest.approx([0, 1, 6], abs=0.1)
