@@ -40,6 +40,7 @@ class Event(NamedTuple):
     what: str
     details: dict[str, Any]
     about: Model | None = None
+    traceback: str = ""
 
     @property
     def shown(self) -> dict[str, str]:
@@ -125,7 +126,7 @@ def history(operation: Operation) -> list[Event]:
             *(event for attempt in attempts for event in _attempt(attempt)),
             *_steps(operation),
         ]
-    accepted, *later = milestones(operation)
+        accepted, *later = milestones(operation)
     past = sorted([accepted, *past, *later], key=lambda event: event.at or operation.created_at)
     return [*past, _present(operation), *waits(operation), *_invalidations(attempts)]
 
@@ -201,7 +202,8 @@ def _attempt(attempt: Attempt) -> Iterator[Event]:
         **ending_of(attempt),
         "invalidated": ", ".join(invalidated_by(attempt)),
     }
-    yield Event(attempt.finished_at, f"attempt ended: {attempt.outcome}", details)
+    traceback = redact((attempt.details or {}).get("traceback", ""))
+    yield Event(attempt.finished_at, f"attempt ended: {attempt.outcome}", details, None, traceback)
 
 
 def ending_of(attempt: Attempt) -> dict[str, Any]:
@@ -270,7 +272,7 @@ def caught_error(step: Any) -> str:
 
 def _dead_letter(letter: DeadLetter) -> Event:
     details = {"id": letter.pk, "category": letter.category, "signature": letter.signature}
-    return Event(letter.created_at, "dead letter", details, letter)
+    return Event(letter.created_at, "dead letter", details, letter, redact(letter.traceback))
 
 
 def _decisions(letters: list[DeadLetter]) -> Iterator[Event]:

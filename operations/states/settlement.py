@@ -10,6 +10,7 @@ from locks.cache.invalidation_records import insert_statement, repair_delay
 from operations.choices import Category, Outcome, State
 from operations.database import execute
 from operations.errors import ClaimLost
+from operations.observability.stored_text import RETRY_TRACEBACK_LIMIT
 from operations.states import operation_errors
 from operations.states.claimed_row import ClaimedRow
 from operations.states.ending_types import Dead, Done, Refusal, Retry
@@ -97,6 +98,11 @@ def settle(
     :returns: messages to publish after the commit
     :raises ClaimLost: the claim is lost, and the transaction must be rolled back
     """
+    if isinstance(ending, Retry) and ending.failure.traceback:  # a dead letter has its own
+        details = {
+            **(details or {}),
+            "traceback": ending.failure.traceback[-RETRY_TRACEBACK_LIMIT:],
+        }
     parameters = {
         **claim_parameters(claim),
         "queued_at": claim.queued_at,

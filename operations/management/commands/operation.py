@@ -1,6 +1,7 @@
 """``manage.py operation ID|KEY [--json]``."""
 
 import json
+import textwrap
 from argparse import ArgumentParser
 from typing import Any
 
@@ -30,10 +31,7 @@ class Command(ReportCommand):
                     "kind": operation.kind,
                     "state": operation.state,
                     "links": links(operation),
-                    "history": [
-                        {"at": event.at, "what": event.what, "details": event.details}
-                        for event in events
-                    ],
+                    "history": [_as_json(event) for event in events],
                     "logs": [
                         {"attempt": log.attempt, "started_at": log.started_at, "text": log.text}
                         for log in stored_logs(operation)
@@ -49,8 +47,15 @@ class Command(ReportCommand):
                 self.stdout.write(f"{name}: {address}")
             for event in events:
                 self.stdout.write(visible(_line(event)))
+                if event.traceback:
+                    self.stdout.write(textwrap.indent(visible(event.traceback), " " * 4))
             for log in stored_logs(operation):
                 self.stdout.write(f"\n{log}:\n{log.text}")
+
+
+def _as_json(event: Event) -> dict[str, Any]:
+    shown = {"at": event.at, "what": event.what, "details": event.details}
+    return {**shown, "traceback": event.traceback} if event.traceback else shown
 
 
 def _line(event: Event) -> str:

@@ -2,6 +2,7 @@
 
 import html
 import io
+import json
 import random
 import re
 import time
@@ -110,6 +111,25 @@ def test_a_caught_error_is_shown_without_personal_values(staff):
     call_command("operation", str(handle.id), stdout=printed)
     for text in (page_of(viewer, handle), printed.getvalue()):
         assert "ValueError: No card for [hidden], token=[hidden]" in text
+
+
+def test_the_command_shows_the_traceback_of_each_failed_attempt():
+    @operation("shop.greet", personal=["name"], autoretry_for=[ValueError], max_retries=1)
+    def greet(name: str) -> None:
+        raise ValueError(f"Nobody is called {name}")
+
+    handle = greet.enqueue("Lovelace")
+    testing.drain(skip_waits=True)
+    call_command("operation", str(handle.id), stdout=(printed := io.StringIO()))
+    text = printed.getvalue()
+    assert (
+        text.count(", in greet\n") == text.count("    ValueError: Nobody is called [hidden]") == 2
+    )
+    assert "Lovelace" not in text
+    call_command("operation", str(handle.id), "--json", stdout=(printed := io.StringIO()))
+    events = json.loads(printed.getvalue())[0]["history"]
+    with_traceback = [event["what"] for event in events if "traceback" in event]
+    assert with_traceback == ["attempt ended: retry", "dead letter"]
 
 
 def test_a_step_lasts_from_before_its_function_until_after_it():
