@@ -77,7 +77,6 @@ def test_a_test_database_without_migrations_equals_a_migrated_one(host):
     host.manage("migrate")
     migrated = host.shell("from schema import schema; print(schema(), end='')")
     assert "operations_fits_state" in migrated
-    host.append("shop/settings.py", NO_MIGRATIONS)
     host.append(
         "parcels/tests.py",
         f"""
@@ -86,8 +85,10 @@ def test_a_test_database_without_migrations_equals_a_migrated_one(host):
         self.assertEqual(schema(), {migrated!r})
 """,
     )
-    for _ in range(2):
-        host.manage("test", "parcels", "--noinput", "--keepdb")
+    flags = ("--ds=shop.settings", "--nomigrations", "--reuse-db", "-p", "no:schemathesis")
+    assert "2 passed" in host.run("-m", "pytest", *flags, "parcels/tests.py")
+    host.append("shop/settings.py", NO_MIGRATIONS)
+    host.manage("test", "parcels", "--noinput", "--keepdb")  # on the database that pytest has kept
 
 
 ON_SQLITE = """
