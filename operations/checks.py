@@ -192,7 +192,7 @@ def check_assignments(**_: Any) -> list[CheckMessage]:
     if not hasattr(settings, "DATABASE_CONNECTION"):
         return []  # the project does not import sekali.settings
     hint = (
-        "Other settings are made from it. Set the environment variable instead, or os.environ "
+        "Other settings are derived from it. Set the environment variable instead, or os.environ "
         "above the line that imports sekali.settings."
     )
     return [

@@ -150,7 +150,7 @@ class Enqueuer(Generic[P, R]):
             raise TypeError(f"{min(other)} applies to one operation, and not to a schedule.")
         cron, timezone = cron or "", timezone or ""
         if not (isinstance(cron, str) and isinstance(timezone, str)):  # type: ignore[redundant-expr]
-            raise TypeError("cron and timezone take strings.")
+            raise TypeError("cron and timezone must be strings.")
         if not isinstance(arguments, Mapping | None):
             raise TypeError("arguments must be a dictionary of keyword arguments.")
         for _, why in changes.problems(name, every, cron, timezone, overlap or ""):
@@ -191,7 +191,7 @@ def _item_named(index: Callable[[], int]) -> Iterator[None]:
     try:
         yield
     except (TypeError, ValueError) as error:
-        error.add_note(f"This is the item at index {index()}.")
+        error.add_note(f"The error is in the item at index {index()}.")
         raise
 
 

@@ -125,7 +125,7 @@ def drain(
                 return
     raise RuntimeError(
         f"Operations are still due after {max_rounds} rounds. Does one enqueue or defer itself "
-        "for ever? If not, raise max_rounds."
+        "forever? If not, raise max_rounds."
     )
 
 

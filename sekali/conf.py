@@ -77,7 +77,10 @@ class Conf(Source):
         whole, None, "Requests per process that may wait. Default: 16 with ASGI, 1 with WSGI."
     )
     SEKALI_PAYLOAD_LIMIT = Setting(
-        whole, 256 * 1024, "The largest arguments of enqueue(), in bytes of JSON.", least=1024
+        whole,
+        256 * 1024,
+        "The largest input of enqueue() or submit(), in bytes of JSON.",
+        least=1024,
     )
     SEKALI_RESULT_LIMIT = Setting(
         whole, 256 * 1024, "The largest result of a handler, in bytes of JSON.", least=1024

@@ -45,5 +45,5 @@ class InvalidationAdmin(ReadOnlyAdmin):
                 messages.warning(
                     request, f"The oldest has waited for {pending.oldest:.0f} s. {_CAUSE}"
                 )
-        title = {"title": "Invalidations that wait for the cache", **(extra_context or {})}
+        title = {"title": "Pending cache invalidations", **(extra_context or {})}
         return super().changelist_view(request, title)

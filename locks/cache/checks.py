@@ -48,7 +48,7 @@ def check_cache(
     if issubclass(serializer, PickleSerializer):
         found.append(
             checks.Error(
-                f"The cache {alias!r} stores pickles: whoever can write there can run code here.",
+                f"The cache {alias!r} stores pickles: anyone who can write to it can run code.",
                 hint='Set SERIALIZER="django_redis.serializers.json.JSONSerializer" in OPTIONS.',
                 id="locks.E012",
             )

@@ -122,7 +122,7 @@ class EntryDefinition(Generic[T]):
         if min(self.stale, self.negative, self.wait) < 0:
             return "stale, negative and wait cannot be below 0 seconds."
         if not 0 <= self.jitter < 1:
-            return "jitter is a fraction, from 0 to below 1."
+            return "jitter must be at least 0 and less than 1."
         if max(self.ttl + self.stale, self.negative) > self.tolerates:
             return f"ttl and stale exceed the {self.tolerates} s that are tolerated."
         return None

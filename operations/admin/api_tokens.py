@@ -63,7 +63,9 @@ class ApiTokenAdmin(ReadOnlyAdmin):
         token = tokens.issue(obj.user, obj.name, timedelta(days=form.cleaned_data["days"]))
         obj.pk = ApiToken.objects.get(digest=digest(token)).pk
         _record(request, "token.issue", obj)
-        self.message_user(request, f"Copy it now, it is not shown again: {token}", messages.WARNING)
+        self.message_user(
+            request, f"Copy it now. It will not be shown again: {token}", messages.WARNING
+        )
 
     @admin.action(description="Revoke the selected tokens", permissions=["revoke"])
     def revoke(self, request: HttpRequest, chosen: QuerySet[Any]) -> None:

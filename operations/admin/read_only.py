@@ -146,7 +146,7 @@ class ListAdmin(read_only.GuardedAdmin):
         if isinstance(response, TemplateResponse) and "cl" in data:
             if data["cl"].result_count > COUNTED:
                 data["cl"].result_count = capped(data["cl"].result_count, COUNTED)
-                data["selection_note_all"] = "All that match are selected"
+                data["selection_note_all"] = "All matching rows are selected"
             finish(request, response)
         return response
 

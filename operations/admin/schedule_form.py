@@ -50,7 +50,7 @@ class ScheduleForm(LateForm, forms.Form):
         label="Time zone",
         required=False,
         max_length=100,
-        help_text="Of the cron expression, such as Asia/Jakarta. Empty: that of the project.",
+        help_text="For the cron expression, such as Asia/Jakarta. Default: the project's.",
     )
     every = forms.DurationField(
         required=False, help_text="Instead of cron. Seconds, or days and time: 1 12:00:00"
@@ -88,7 +88,7 @@ class ScheduleForm(LateForm, forms.Form):
         options = (values[name] for name in ("name", "every", "cron", "timezone", "overlap"))
         errors = list(changes.problems(*options))
         if self.row is None and StoredSchedule.objects.filter(name=values["name"]).exists():
-            errors.append(("name", "A schedule of this name exists."))
+            errors.append(("name", "A schedule with this name already exists."))
         owner = find_user(values["owner"]) if values["owner"] else None
         if values["owner"] and owner is None:
             errors.append(("owner", "There is no such user."))
@@ -126,7 +126,7 @@ class ScheduleForm(LateForm, forms.Form):
         except NotReady as error:
             return [("arguments", error.why)]
         except (BadPayload, ValueError, *MISMATCH) as error:
-            return [("arguments", f"They cannot be validated: {error}")]
+            return [("arguments", f"The arguments cannot be validated: {error}")]
         return []
 
     def _validate(self, kind: Kind, owner: Any, arguments: dict[str, Any]) -> payload.Input:

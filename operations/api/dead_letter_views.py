@@ -66,7 +66,7 @@ class FilterField(serializers.DictField):
 
 class LetterPage(serializers.Serializer[Any]):
     results = LetterSummary(many=True)
-    next = serializers.URLField(allow_null=True, help_text="The page with older ones.")
+    next = serializers.URLField(allow_null=True, help_text="The next page, with older entries.")
 
 
 class LetterList(ApiView):
@@ -82,7 +82,7 @@ class LetterList(ApiView):
             OpenApiParameter(
                 "before",
                 {"type": "integer", "minimum": 0, "maximum": letter_filter.LARGEST_ID},
-                description="Only older ones than this.",
+                description="Only entries older than this one.",
             ),
         ],
         responses={200: LetterPage, **schema.problems(400, 401, 403, 429, 503)},

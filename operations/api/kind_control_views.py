@@ -43,8 +43,8 @@ class KindRepresentation(serializers.Serializer[Any]):
     critical = serializers.BooleanField(help_text="Load shedding never refuses this kind.")
     accepting = serializers.BooleanField(help_text="New operations are accepted.")
     paused = serializers.BooleanField(help_text="No attempt begins.")
-    rate = serializers.FloatField(allow_null=True, help_text="Most attempts begun in a second.")
-    max_running = serializers.IntegerField(allow_null=True, help_text="Most running at once.")
+    rate = serializers.FloatField(allow_null=True, help_text="Maximum attempts started per second.")
+    max_running = serializers.IntegerField(allow_null=True, help_text="Maximum running at once.")
     pending = serializers.IntegerField(help_text="Excludes scheduled and waiting operations.")
     ready = serializers.IntegerField(help_text="Pending operations that are due now.")
     behind_dead = serializers.IntegerField(help_text="Deprecated name of `blocked`.")
@@ -79,7 +79,7 @@ class KindChange(serializers.Serializer[Any]):
         min_value=kind_controls.MIN_RUNNING,
         max_value=kind_controls.MAX_RUNNING,
     )
-    reason = TextField(max_length=1_000, help_text="Goes into the audit log.")
+    reason = TextField(max_length=1_000, help_text="Recorded in the audit log.")
 
 
 class KindList(ApiView):

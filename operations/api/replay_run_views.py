@@ -45,7 +45,7 @@ class RunStart(serializers.Serializer[Any]):
         default=dict,
         help_text="As in the query of the list of dead letters. Empty: all open ones.",
     )
-    reason = TextField(max_length=1_000, help_text="Goes into the audit log.")
+    reason = TextField(max_length=1_000, help_text="Recorded in the audit log.")
     canary = IntegerField(
         default=_DEFAULT.canary,
         min_value=0,
@@ -56,7 +56,7 @@ class RunStart(serializers.Serializer[Any]):
         default=_DEFAULT.rate,
         min_value=replay_runs.MIN_RATE,
         max_value=replay_runs.MAX_RATE,
-        help_text="Dead letters a second, at most.",
+        help_text="Maximum dead letters per second.",
     )
     failure_limit = NumberField(
         default=_DEFAULT.failure_limit,
@@ -84,7 +84,7 @@ class RunChange(serializers.Serializer[Any]):
         required=False,
         min_value=replay_runs.MIN_RATE,
         max_value=replay_runs.MAX_RATE,
-        help_text="Dead letters a second, at most.",
+        help_text="Maximum dead letters per second.",
     )
     reason = TextField(max_length=1_000, default="")
 

@@ -211,7 +211,11 @@ def _quota_used_up(error: QuotaUsedUp) -> ApiProblem:
 
 
 def _not_accepting(error: NotAccepting) -> ApiProblem:
-    why = "Too many operations wait" if error.overloaded else "An operator has stopped this kind"
+    why = (
+        "Too many operations are waiting"
+        if error.overloaded
+        else "An operator has stopped this kind"
+    )
     return ApiProblem(
         503,
         "not_accepting",

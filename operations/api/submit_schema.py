@@ -18,7 +18,7 @@ from operations.kinds.signature import ParameterField
 _PARAMETERS = (
     PREFER,
     header("Location", "Where to read the status.", on=[200, 202]),
-    header("Idempotent-Replayed", "`true`: the key was known.", on=[200, 202]),
+    header("Idempotent-Replayed", "`true` if the key has been used before.", on=[200, 202]),
     *etag_headers(200, 202),
 )
 

@@ -91,9 +91,11 @@ def start(
     :raises KeyReused: the key belongs to another run
     """
     if letters.state != LetterState.OPEN:
-        raise ValueError("Only open dead letters can be decided. Choose the state 'open'.")
+        raise ValueError(
+            "Only open dead letters can be replayed or discarded. Choose the state 'open'."
+        )
     if action == RunAction.DISCARD and not reason.strip():
-        raise ValueError("A discard needs a reason. It goes into the audit log.")
+        raise ValueError("A discard needs a reason. It is recorded in the audit log.")
     decision: dict[str, Any] = {
         "action": action,
         "filter": letters.as_query(),
@@ -240,7 +242,7 @@ def _change(id: int, author: Author, action: str, reason: str, **values: Any) ->
     with transaction.atomic():
         run = ReplayRun.objects.select_for_update().get(pk=id)
         if run.state not in (RunState.RUNNING, RunState.PAUSED):
-            raise WrongState(f"Run {id} is {run.state}, and cannot change any more.")
+            raise WrongState(f"Run {id} is {run.state}, and can no longer be changed.")
         before = {"state": run.state, "rate": run.rate}
         ReplayRun.objects.filter(pk=id).update(**values)
         run.refresh_from_db()

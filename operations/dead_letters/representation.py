@@ -96,7 +96,9 @@ class LetterDetails(LetterSummary):
     fingerprint = serializers.CharField(
         source="operation.record.fingerprint", default="", help_text="Of the client's request."
     )
-    body = serializers.SerializerMethodField(help_text="The message, if nobody can read it.")
+    body = serializers.SerializerMethodField(
+        help_text="The raw message, if no worker could read it."
+    )
     traceback = serializers.CharField()
     history = serializers.SerializerMethodField(help_text="The latest attempts, newest first.")
 
@@ -179,17 +181,17 @@ class RunRepresentation(serializers.Serializer[Any]):
     reason = serializers.CharField()
     force = serializers.BooleanField()
     canary = serializers.IntegerField()
-    rate = serializers.FloatField(help_text="Dead letters a second, at most.")
+    rate = serializers.FloatField(help_text="Maximum dead letters per second.")
     failure_limit = serializers.FloatField()
     collected = serializers.BooleanField(help_text="The total is known.")
     total = serializers.IntegerField()
     waiting = serializers.IntegerField()
     in_progress = serializers.IntegerField()
     succeeded = serializers.IntegerField()
-    failed = serializers.IntegerField(help_text="Dead again, with a new dead letter.")
+    failed = serializers.IntegerField(help_text="Failed again, and have a new dead letter.")
     skipped = serializers.IntegerField()
     created_at = serializers.DateTimeField()
-    starts_at = serializers.DateTimeField(help_text="Until then a cancel undoes the decision.")
+    starts_at = serializers.DateTimeField(help_text="Until then, cancelling undoes the decision.")
     finished_at = serializers.DateTimeField(allow_null=True)
 
 

@@ -66,7 +66,7 @@ def check_migrations() -> Iterator[Finding]:
     executor = MigrationExecutor(connection)
     missing = len(executor.migration_plan(executor.loader.graph.leaf_nodes()))
     if missing:
-        yield Finding(f"{missing} migrations are not applied.", "Run manage.py migrate.")
+        yield Finding(f"Unapplied migrations: {missing}.", "Run manage.py migrate.")
 
 
 _ROLE = """
@@ -94,7 +94,7 @@ def check_role() -> Iterator[Finding]:
         may_do_more, forbidden = cursor.fetchone() or (False, [])
     if may_do_more:
         yield Finding(
-            "The role in PostgreSQL may do more than it needs, such as change or empty tables.",
+            "The PostgreSQL role has privileges that it does not need, such as altering tables.",
             "In production, connect as a role that may only read and write rows. Only migrations "
             "need the owner. A database created before PostgreSQL 15 also needs "
             "REVOKE CREATE ON SCHEMA public FROM PUBLIC.",
@@ -200,7 +200,7 @@ def check_clocks() -> Iterator[Finding]:
         if difference > CLOCK_TOLERANCE:
             yield Finding(
                 f"The clocks of this host and of {server} differ by {difference:.1f} s.",
-                "Synchronise both by NTP (timedatectl status).",
+                "Synchronise both with NTP (timedatectl status).",
             )
 
 

@@ -77,7 +77,7 @@ def check_claims() -> Iterator[Finding]:
     (lost,) = fetch_all(_LOST, {})
     if lost["count"]:
         yield Finding(
-            f"Operations that lost their worker and are not rescued yet: {lost['count']:,}.",
+            f"Operations that lost their worker and have not been rescued yet: {lost['count']:,}.",
             f"See the dispatcher's log, and manage.py operation {lost['example']}",
             "outage",
         )
@@ -126,7 +126,7 @@ def check_invalidations() -> Iterator[Finding]:
     pending = invalidation_records.pending()
     if pending.is_late:
         yield Finding(
-            f"{pending.number} invalidations of the cache wait, the oldest for "
+            f"{pending.number} cache invalidations are pending, the oldest for "
             f"{duration(pending.oldest)}.",
             "The cache or every dispatcher is down.",
             "stale-cache",

@@ -28,9 +28,13 @@ RETRY_AFTER_OUTAGE = 3
 RETRY_AFTER_OVERLOAD = 1
 
 _MALFORMED = (400, "malformed_request", "Check the URL and the headers, such as Host.")
-_FORBIDDEN = (403, "forbidden", "Your account does not have the permission for this request.")
+_FORBIDDEN = (403, "forbidden", "Your account does not have permission for this request.")
 _NOT_FOUND = (404, "not_found", "There is nothing at this URL.")
-_BUG = (500, "internal_error", "The error is logged. Give the request_id when you report it.")
+_BUG = (
+    500,
+    "internal_error",
+    "The error has been logged. Include the request_id when you report it.",
+)
 
 
 # --- in the views of Django REST framework ---------------------------------------------
@@ -75,7 +79,7 @@ def _of_framework(error: exceptions.APIException) -> tuple[Problem, dict[str, st
             problem = describe(
                 400,
                 "invalid_request",
-                "Correct what 'errors' lists and send the request again.",
+                "Fix the problems listed in 'errors' and send the request again.",
                 errors=_field_errors(error.detail),
             )
         case exceptions.ParseError():

@@ -13,7 +13,7 @@ from operations.http.problem import MEDIA_TYPE
 _MEANINGS = {
     400: "The request is malformed or not valid. Nothing was stored.",
     401: "There is no valid token.",
-    403: "Your account does not have the permission.",
+    403: "Your account does not have permission.",
     404: "It does not exist, or it belongs to another user.",
     409: "It is too late: the operation has begun, or the run has ended.",
     412: "The version has changed. Fetch the current one and decide again.",

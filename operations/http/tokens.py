@@ -34,7 +34,7 @@ def issue(user: AbstractBaseUser, name: str, lifetime: timedelta) -> str:
     :raises ValueError: the lifetime is not above zero
     """
     if lifetime <= timedelta(0):
-        raise ValueError("The lifetime of a token must be above zero.")
+        raise ValueError("The lifetime of a token must be positive.")
     secret = PREFIX + secrets.token_urlsafe(_RANDOM_BYTES)
     token = secret + _checksum(secret)
     now = timezone.now()

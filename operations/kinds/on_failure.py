@@ -74,7 +74,7 @@ def _check(kind: Kind, callback: Any) -> bool:
     if kind.signature and "error" in kind.signature.annotations:
         raise TypeError("the handler has a parameter of that name.")
     if _using(callback) and callback.kind.signature is None:
-        raise TypeError("an operation with a serializer cannot.")
+        raise TypeError("an operation with a serializer cannot take them.")
     parameters = inspect.signature(callback)
     takes_claim = starts_with_claim(parameters)
     positional = [None] * (takes_claim + (kind.signature is None))

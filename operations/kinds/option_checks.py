@@ -19,7 +19,7 @@ _OWN_FIELDS = frozenset({"owner", "id"})
 def problems_with(kind: Kind) -> Iterator[str]:
     """Each option that cannot work, as the end of a sentence that begins with the kind."""
     if not is_kind_name(kind.name):
-        yield "a name is 1 to 100 visible ASCII characters."
+        yield "the name must be 1 to 100 visible ASCII characters."
     yield from _limits(kind)
     yield from _retries(kind)
     yield from _order(kind)
@@ -63,7 +63,7 @@ def _timing(kind: Kind) -> Iterator[str]:
         yield "rate_key needs rate."
     for option in ("expires", "debounce", "max_delay"):
         if getattr(kind, option) is not None and not is_duration(getattr(kind, option)):
-            yield f"{option} is a positive timedelta of at most 1,000 years."
+            yield f"{option} must be a positive timedelta of at most 1,000 years."
             return
     if kind.debounce and not kind.unique:
         yield "debounce needs unique, which says what calls belong together."
@@ -81,7 +81,7 @@ def _order(kind: Kind) -> Iterator[str]:
     if kind.fifo and not kind.resource:
         yield "order='fifo' needs a resource."
     if type(kind.concurrency) is not int or not 1 <= kind.concurrency <= 1000:
-        yield "concurrency is a whole number from 1 to 1000."
+        yield "concurrency must be a whole number from 1 to 1000."
     elif kind.concurrency > 1 and (kind.fifo or not (kind.resource or kind.compensates)):
         yield "concurrency above 1 needs a resource, and cannot keep order='fifo'."
 

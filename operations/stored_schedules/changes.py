@@ -35,7 +35,7 @@ def problems(
 ) -> Iterator[tuple[str, str]]:
     """Each option that cannot work, and why."""
     if not _is_name(name):
-        yield "name", f"name is a string of 1 to {MAX_NAME_LENGTH} printable characters."
+        yield "name", f"name must be a string of 1 to {MAX_NAME_LENGTH} printable characters."
     elif is_declared(name):
         yield "name", f"name {name!r} belongs to a schedule that code declares."
     if overlap not in ("", "allow", "skip"):

@@ -56,13 +56,13 @@ class Command(ReportCommand):
         mode.add_argument(
             "--compare",
             action="store_true",
-            help="compare instead many cached values with their source, and delete wrong ones; "
+            help="instead, compare many cached values with their source, and delete wrong ones; "
             "fails if there are any",
         )
         mode.add_argument(
             "--state",
             action="store_true",
-            help="show instead whether the cache responds, the counters of all processes, and how "
+            help="instead, show whether the cache responds, the counters of all processes, and how "
             "many invalidations wait; fails if the cache does not respond or they wait too long",
         )
         form = parser.add_mutually_exclusive_group()
@@ -97,7 +97,7 @@ class Command(ReportCommand):
         self._table(("entry", "compared", "wrong"), rows)
         if found.mismatched:
             raise CommandError(
-                "Wrong values were deleted. Find out which change invalidates nothing."
+                "Wrong values were deleted. Find the change that does not invalidate them."
             )
 
     def _show_state(self, chosen: Sequence[CacheEntry[Any]], *, as_json: bool) -> None:
@@ -127,8 +127,8 @@ class Command(ReportCommand):
             raise CommandError("The cache does not respond. The counters are of this process only.")
         if pending.is_late:
             raise CommandError(
-                f"Invalidations wait for {pending.oldest:.0f} s: the cache refuses writes, or no "
-                "dispatcher runs. Readers may get old values."
+                f"Invalidations have waited for {pending.oldest:.0f} s: the cache refuses writes, "
+                "or no dispatcher runs. Readers may get old values."
             )
 
     def _table(
@@ -146,7 +146,7 @@ def _entries_named(names: Sequence[str]) -> list[CacheEntry[Any]]:
     """The entries with these names, or all entries if there are no names."""
     known = {entry.name: entry for entry in entries()}
     if unknown := [name for name in names if name not in known]:
-        raise CommandError(f"{unknown[0]!r} is not a cache entry. There are: {', '.join(known)}.")
+        raise CommandError(f"{unknown[0]!r} is not a cache entry. Choose from: {', '.join(known)}.")
     return [known[name] for name in dict.fromkeys(names or known)]
 
 

@@ -18,7 +18,7 @@ class Command(BaseCommand):
 
     def add_arguments(self, parser: argparse.ArgumentParser) -> None:
         parser.add_argument("username")
-        parser.add_argument("--reason", required=True, help="Goes into the audit log.")
+        parser.add_argument("--reason", required=True, help="Recorded in the audit log.")
 
     def handle(self, *_: Any, username: str, reason: str, **__: Any) -> None:
         user = find_user(username)

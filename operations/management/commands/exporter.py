@@ -32,7 +32,7 @@ class Command(ReportCommand):
             return
         if not conf.METRICS_TOKEN and not _is_loopback(host):
             raise CommandError(
-                f"Others could read the metrics on {host}: set METRICS_TOKEN, and give it to "
+                f"Anyone could read the metrics on {host}: set METRICS_TOKEN, and give it to "
                 "Prometheus as 'authorization: {credentials: ...}'."
             )
         try:

@@ -12,7 +12,7 @@ from sekali.conf import conf
 
 
 class Command(ReportCommand):
-    help = "Show each setting with its value in force, without secrets. * marks a changed one."
+    help = "Show each setting with its current value, without secrets. * marks a changed one."
     # It is needed most when a check fails.
     requires_system_checks = ()
 

@@ -57,7 +57,7 @@ def test_caches_lists_only_the_named_entries() -> None:
     assert [entry["name"] for entry in asked] == ["purchase", "inventory"]
     assert output_of("caches", "inventory").count("\n") == 2
     _, why = refused("caches", "inventori")
-    assert why.startswith("'inventori' is not a cache entry. There are: ")
+    assert why.startswith("'inventori' is not a cache entry. Choose from: ")
     assert "inventory" in why
     assert "--markdown" in refused("caches", "--state", "--markdown")[1]
 
