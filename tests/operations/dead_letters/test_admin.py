@@ -75,7 +75,7 @@ def test_a_run_is_paused_slowed_and_cancelled_on_its_page(admin: Client) -> None
     assert control("rate", rate="x")[:2] == ("running", 5)
     assert control("stop")[::2] == ("running", "Choose what to do with the run.")
     assert control("cancel", rate="5/s", reason="no")[0] == "cancelled"
-    assert "cannot change" in control("resume")[2]
+    assert "can no longer be changed" in control("resume")[2]
 
 
 def test_the_filter_is_kept_in_every_address(admin: Client) -> None:
