@@ -1,8 +1,9 @@
 """Rate limit and concurrency limit of a kind: how many operations the dispatcher may enqueue now.
 
-All dispatchers share the limits. The tokens of the rate limit are in the row of the kind's
-control, and a lock on that row lets one dispatcher at a time use them. This only paces the
-messages, so that few are refused: the limits are enforced when an attempt starts.
+All dispatchers share the limits, and a lock on the row of the kind's control lets one at a time
+use them. This only paces the messages, so that few are refused: the limits are enforced when an
+attempt starts. Tokens in that row spread an operator's rate over the second. They also hold it
+during a deploy, while workers of earlier releases do not log their starts.
 """
 
 from django.db import transaction
@@ -10,7 +11,7 @@ from django.db import transaction
 from operations import states
 from operations.database import INDEXES_ONLY
 from operations.kinds import registry
-from operations.states import Envelope
+from operations.states import Envelope, rates
 from operations.states.shared_sql import IN_LINE
 from sekali.database import sql_cursor
 
@@ -61,6 +62,8 @@ def enqueue_due(kind: str, limit: int, *, sendable: object = None) -> list[Envel
             cursor.execute(_COUNT_RUNNING, {"kind": kind})
             (running,) = cursor.fetchone() or (0,)
             limit = min(limit, max_running - running)
+        if limit > 0 and (room := rates.room_of_kind(registry.get(kind))):
+            limit = min(limit, room.size)
         enqueued = []
         if limit > 0:
             enqueued = states.enqueue_due([kind], limit, counted=True)

@@ -86,9 +86,8 @@ def _replay_edited(letter: DeadLetter, payload: dict[str, Any], by: Author, reas
         input = payload_edit.input_of(kind, letter, payload)
     except ValidationError as error:
         raise CannotReplay(f"The payload is no longer valid: {json.dumps(error.detail)}") from error
-    resource = operation.resource
+    resource, values = operation.resource, template_values(kind, input)
     if not kind.compensates:  # a compensation has the resource of the operation that it undoes
-        values = template_values(kind, input)
         resource = kind.resource_of(id=operation.pk, owner=operation.owner_id, payload=values)
     return states.replay_edited(
         letter.pk,
@@ -96,6 +95,7 @@ def _replay_edited(letter: DeadLetter, payload: dict[str, Any], by: Author, reas
         validated=input.validated,
         revision=kind.payload_revision,
         resource=resource,
+        rate_key=kind.rate_key_of(owner=operation.owner_id, payload=values),
         after_effects=bool(kind.compensates),
         by=by.user,
         reason=reason,

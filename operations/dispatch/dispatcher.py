@@ -5,9 +5,11 @@ no row is locked while the broker answers. After a crash between commit and publ
 missing, and are found like any other lost message.
 
 A kind has only a small window of messages in the broker, because nothing can overtake them there.
-While it has more to send, the dispatcher refills that window between rounds.
+While it has more to send, the dispatcher refills that window between rounds. It also comes back
+between rounds when a rate has room again.
 """
 
+import math
 import random
 import time
 from collections import Counter, defaultdict
@@ -34,7 +36,7 @@ from operations.dispatch.loss_detection import LostMessageDetector
 from operations.dispatch.window import Window
 from operations.dispatch.wiped_broker import WipeDetector
 from operations.housekeeping.statistics import analyze_outgrown_tables
-from operations.kinds import registry
+from operations.kinds import Kind, registry
 from operations.observability import logs, process_counts
 from operations.observability.metrics import ROUNDS
 from operations.schedules import Scheduler
@@ -48,9 +50,8 @@ log = logs.get_logger(__name__)
 LONGEST_PAUSE = 4.0
 #: The shortest and the first pause between two refills, in seconds.
 FASTEST_REFILL, FIRST_REFILL = 0.005, 0.1
-#: Room under a rate is unused until the next refill. So while a rate with a period shorter than
-#: ``SHORT_PERIOD`` has a backlog, refills are at most ``RATE_REFILL`` apart. Both are seconds.
-SHORT_PERIOD, RATE_REFILL = 30, 0.03
+#: The shortest pause before the next look at a limited kind, in seconds.
+LIMITED_REFILL = 0.03
 #: Seconds between two searches for expired operations, and for old rows of rates.
 EXPIRY_INTERVAL, TIDY_INTERVAL = 1.0, 10.0
 
@@ -72,8 +73,11 @@ class Dispatcher:
         self._has_more_sleepers = False
         #: The kinds that had more to send than their window allowed.
         self._backlogged: set[str] = set()
-        #: The kinds with a short period whose throttled keys are about to have room.
-        self._opening: set[str] = set()
+        #: By limited kind, on the monotonic clock: when to try it again, and when it last sent.
+        self._retry_at: dict[str, float] = {}
+        self._sent_at: dict[str, float] = {}
+        #: When a throttled key has room.
+        self._release_at = math.inf
         self._refill_pause = FIRST_REFILL
         #: By kind: messages that were sent before this time are lost, and not all sent again yet.
         self._lost: dict[str, datetime] = {}
@@ -105,8 +109,8 @@ class Dispatcher:
             self._every(interval, unknown_kinds.report_and_expire)
 
             next_round = time.monotonic() + pause
-            while self._backlogged and not failed and self._refill_pause < pause:
-                if stopping(self._refill_pause):
+            while not failed and (wait := self._until_refill()) < pause:
+                if stopping(wait):
                     return
                 self._every(0, self._refill)
                 pause = max(0, next_round - time.monotonic())
@@ -137,8 +141,10 @@ class Dispatcher:
         batch = conf.SEKALI_DISPATCH_BATCH
         self._has_more_sleepers = states.wake_sleepers(batch) >= batch
         self._sweep()
+        self._retry_at.clear()
         self._release_throttled()
         sent = self._send_lost() + self._send_due()
+        self._plan_release()
         process_counts.add({(ROUNDS.name,): 1})
         return sent
 
@@ -153,9 +159,30 @@ class Dispatcher:
         if expiry.expire() == expiry.BATCH:
             self._next_run[self._expire] = 0
 
-    def _release_throttled(self) -> None:
-        soon = rates.release(kind for kind in registry.kinds() if kind.rate_key)
-        self._opening = set(filter(_has_short_period, soon))
+    def _release_throttled(self) -> set[str]:
+        self._release_at = math.inf
+        return rates.release(kind for kind in registry.kinds() if kind.rate_key)
+
+    def _plan_release(self) -> None:
+        wait = rates.next_release(kind for kind in registry.kinds() if kind.rate_key)
+        self._release_at = time.monotonic() + wait
+
+    def _plan_retry(self, kind: Kind, *, has_sent: bool) -> None:
+        """Come back to a limited kind when its rate has room.
+
+        Nothing announces the end of another wait, such as that for a resource. So then the pauses
+        grow, until the rounds are enough.
+        """
+        room, now = rates.room_of_kind(kind), time.monotonic()
+        if has_sent:
+            self._sent_at[kind.name] = now
+        idle = now - self._sent_at.setdefault(kind.name, now)
+        wait = room.wait if room and not room.size else max(LIMITED_REFILL, idle / 2)
+        self._retry_at[kind.name] = now + wait
+
+    def _until_refill(self) -> float:
+        room_in = min([self._release_at, *self._retry_at.values()]) - time.monotonic()
+        return max(0, min(room_in, self._refill_pause if self._backlogged else math.inf))
 
     def _sweep(self) -> None:
         """This rarely finds anything, so it gets a hundredth of the time at most."""
@@ -196,16 +223,20 @@ class Dispatcher:
 
     def _refill(self) -> None:
         """Send more of the backlogs, at a pace that finds each window about half empty."""
-        kinds, self._backlogged = self._backlogged, set()
-        if self._opening:
-            self._release_throttled()
+        now = time.monotonic()
+        backlogged, self._backlogged = self._backlogged, set()
+        kinds = backlogged | {kind for kind, at in self._retry_at.items() if at <= now}
+        self._retry_at = {kind: at for kind, at in self._retry_at.items() if kind not in kinds}
+        if is_releasing := self._release_at <= now:
+            kinds |= self._release_throttled()
         due = {kind: found for kind, found in outbox.backlogs().items() if kind in kinds}
-        running_dry = any(self._windows[kind].is_running_dry(due[kind].sent) for kind in due)
-        pause = self._refill_pause * (0.5 if running_dry else 1.1)
-        if any(map(_has_short_period, kinds)):
-            pause = min(pause, RATE_REFILL)
-        self._refill_pause = max(FASTEST_REFILL, min(pause, conf.SEKALI_DISPATCH_INTERVAL / 2))
+        if backlogged:
+            running_dry = any(self._windows[kind].is_running_dry(due[kind].sent) for kind in due)
+            pause = self._refill_pause * (0.5 if running_dry else 1.1)
+            self._refill_pause = max(FASTEST_REFILL, min(pause, conf.SEKALI_DISPATCH_INTERVAL / 2))
         self._fill_windows(self._measure(due))
+        if is_releasing or any(registry.get(kind).rate_key for kind in kinds):
+            self._plan_release()
 
     def _measure(self, backlogs: dict[str, outbox.InBroker]) -> dict[str, int]:
         """Adapt the windows of these kinds, and return how many messages each has sent."""
@@ -218,7 +249,7 @@ class Dispatcher:
 
     def _fill_windows(self, in_broker: dict[str, int]) -> int:
         """Send as much of these kinds as their windows, dependencies and controls allow."""
-        self._backlogged = set(self._opening)
+        self._backlogged = set()
         if not in_broker:
             return 0
         controls = kind_controls.held_kinds()
@@ -232,8 +263,9 @@ class Dispatcher:
             for kind in waiting:
                 window, due = self._windows[kind], []
                 room = window.room(in_broker[kind])
+                is_limited = kind in controls or registry.get(kind).rate
                 with _errors_logged():  # a kind that fails does not stop the others
-                    if kind in controls or registry.get(kind).rate:
+                    if is_limited:
                         due = kind_limits.enqueue_due(kind, min(left, room))
                     else:
                         due = states.enqueue_due([kind], min(left, room))
@@ -241,8 +273,10 @@ class Dispatcher:
                 self._publish(due)
                 sent, left = sent + len(due), left - len(due)
                 window.record(is_full=len(due) == room)
-                if window.is_full or _has_short_period(kind):
+                if window.is_full:
                     self._backlogged.add(kind)
+                if is_limited:
+                    self._plan_retry(registry.get(kind), has_sent=bool(due))
         return sent
 
     def _publish(self, envelopes: list[Envelope]) -> None:
@@ -250,11 +284,6 @@ class Dispatcher:
             crash_point("dispatch.taken")
             self._broker.publish(envelopes)
             crash_point("dispatch.published")
-
-
-def _has_short_period(kind: str) -> bool:
-    rate = registry.get(kind).parsed_rate
-    return rate is not None and rate.period < SHORT_PERIOD
 
 
 @contextmanager

@@ -28,6 +28,7 @@ class KindControl(models.Model):
     )
     tokens = models.FloatField(db_default=0, help_text="How many operations the rate allows now.")
     refilled_at = models.DateTimeField(db_default=Now())
+    # Only workers of earlier releases use this.
     starts = ArrayField(
         models.DateTimeField(),
         null=True,

@@ -1,4 +1,4 @@
-"""What ``rate=`` remembers. ``operations.states.rates`` writes these tables."""
+"""What rates remember. ``operations.states.rates`` writes these tables."""
 
 from typing import ClassVar
 

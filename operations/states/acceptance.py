@@ -10,7 +10,9 @@ from typing import Any
 from django.db import connection
 
 from operations.database import execute, fetch_one
+from operations.kinds import registry
 from operations.states.next_up import wake_on_commit
+from operations.states.rates import RATE_LETS_CALLER_SEND, rate_parameters
 from operations.states.shared_sql import (
     EXTRA_RETENTION,
     LEFT_TO_DISPATCHER,
@@ -66,9 +68,9 @@ COALESCE(%(deadline)s::timestamptz,
 _INSERT = f"""
 new AS MATERIALIZED (
     SELECT o.*, %(can_send)s AND o.not_before = statement_timestamp()
-        AND NOT {LEFT_TO_DISPATCHER} AS send
+        AND NOT {LEFT_TO_DISPATCHER} AND {RATE_LETS_CALLER_SEND} AS send
     FROM (
-        SELECT kind, %(resource)s::text AS resource,
+        SELECT kind, %(resource)s::text AS resource, %(rate_key)s::text AS rate_key,
             GREATEST({_RUN_AFTER}, statement_timestamp()) AS not_before
         FROM admitted
     ) AS o
@@ -85,7 +87,7 @@ SELECT %(id)s, %(owner_id)s, %(scope)s, %(priority)s, kind, %(payload)s::jsonb, 
     CASE WHEN send THEN statement_timestamp() END,
     false, 0, 0, 0, 0, %(precondition)s::jsonb, %(request_id)s, %(traceparent)s,
     statement_timestamp(), 1, %(captured)s::jsonb, %(on_failure)s::boolean, {_EXPIRES_AT},
-    %(rate_key)s::text
+    rate_key
 FROM new
 """
 _NEW_ROW = f"{VISIBLE_COLUMNS}, o.sent_at IS NOT NULL AS sent"
@@ -194,6 +196,7 @@ def accept(
     :returns: the operation, with ``sent`` if the caller must publish it; or the waiting one with
         this ``unique_key``; or None if the key is known or the kind refuses, see :func:`refusal`
     """
+    is_rated = columns["kind"] in registry.rated()
     parameters = {
         "priority": 0,
         "validated": None,
@@ -208,6 +211,8 @@ def accept(
         "debounce": debounce.total_seconds() if debounce and not key else None,
         "max_delay": max_delay.total_seconds() if max_delay else None,
         **send_parameters(),
+        **rate_parameters(registry.get(columns["kind"]) if is_rated else None),
+        "rated_kinds": None,  # ``RATE_LETS_CALLER_SEND`` decides about these
         "owner": owner,
         "owner_id": owner,  # a parameter of its own, so that None gets the type of the column
         "scope": scope,

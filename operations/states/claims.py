@@ -7,13 +7,13 @@ from dataclasses import replace
 from datetime import datetime
 
 from locks.cache.invalidation_records import insert_statement, repair_delay
-from operations.database import execute, fetch_one, read_committed
+from operations.database import Row, execute, fetch_one, read_committed
 from operations.errors import ClaimLost, UnknownKind
 from operations.kinds import registry
 from operations.states import next_up, rates
 from operations.states.claimed_row import ClaimedRow
 from operations.states.next_up import ADMITTED, KIND_HAS_ROOM
-from operations.states.rates import RATE_HAS_ROOM
+from operations.states.rates import RATES_HAVE_ROOM, RECORD_START
 from operations.states.shared_sql import CLAIM_IS_ALIVE, CLAIM_IS_HELD, IS_EXPIRED, claim_parameters
 from sekali.conf import conf
 
@@ -71,9 +71,12 @@ WHERE o.id = %(id)s AND o.id = prior.id AND o.state IS NOT DISTINCT FROM 'pendin
   AND o.kind IS NOT DISTINCT FROM %(kind)s
   AND o.not_before <= statement_timestamp()
   AND {IS_EXPIRED} IS NOT TRUE
-  AND {KIND_HAS_ROOM} AND {RATE_HAS_ROOM}
+  AND {KIND_HAS_ROOM} AND {RATES_HAVE_ROOM}
   AND (o.resource = '' OR ((%(locked)s OR NOT %(can_share)s) AND o.id IN ({ADMITTED})))
 RETURNING {_CLAIMED_COLUMNS}, prior.epoch AS prior_epoch, prior.started_at AS prior_started_at
+"""
+COUNTED_CLAIM = f"""
+WITH claimed AS ({CLAIM}, o.rate_key), start AS ({RECORD_START}) SELECT * FROM claimed
 """
 
 #: No index can hold a limit, or keep sharing and exclusive kinds apart. Such claims take turns.
@@ -136,22 +139,23 @@ def claim(
     if fifo and kind not in parameters["fifo_kinds"]:
         parameters["fifo_kinds"] = [*parameters["fifo_kinds"], kind]
 
+    def try_claim(*, locked: bool, controlled: bool = False) -> Row | None:
+        counted = controlled or rated is not None
+        switches = {"locked": locked, "controlled": controlled, "counted": counted}
+        return fetch_one(COUNTED_CLAIM if counted else CLAIM, parameters | switches, prepared=True)
+
     row = None
-    if not (rated or (parameters["can_share"] and known and known.resource)):
-        row = fetch_one(CLAIM, {**parameters, "locked": False}, prepared=True)
+    if not (parameters["can_share"] and known and known.resource):
+        row = try_claim(locked=False)
     if row is None and (
         rated or parameters["can_share"] or execute(IS_LIMITED, {"kind": kind}, prepared=True)
     ):
         with read_committed():
             is_limited = execute(f"{IS_LIMITED} FOR NO KEY UPDATE", {"kind": kind}, prepared=True)
             execute(LOCK_RESOURCE, {"id": id}, prepared=True)
-            if rated:
-                rates.lock_key(id, rated)
-            row = fetch_one(CLAIM, {**parameters, "locked": True}, prepared=True)
-            if row and rated:
-                rates.record_start(id, rated)
-            if row and is_limited:
-                next_up.record_start(kind)
+            row = try_claim(locked=True, controlled=limited and bool(is_limited))
+    if row:
+        row.pop("rate_key", None)
     return None if row is None else ClaimedRow(id=id, kind=kind, claimed_by=claimed_by, **row)
 
 

@@ -58,7 +58,7 @@ WITH dead AS (
 )
 UPDATE operations_operation AS o
 SET payload = %(payload)s::jsonb, payload_revision = %(revision)s, resource = %(resource)s,
-    validated = %(validated)s
+    validated = %(validated)s, rate_key = %(rate_key)s
 FROM dead WHERE o.id = dead.id
 RETURNING dead.resource AS old_resource
 """
@@ -71,6 +71,7 @@ def replay_edited(
     revision: int,
     resource: str,
     validated: str | None = None,
+    rate_key: str | None = None,
     after_effects: bool = False,
     by: int | None,
     reason: str,
@@ -80,6 +81,7 @@ def replay_edited(
     :param letter: primary key of the dead letter
     :param revision: the revision of the payload
     :param resource: what the operation works on now
+    :param rate_key: the key whose rate it counts against now
     :param after_effects: edit also an operation that has had effects
     :param by: primary key of the user who decided; None: somebody at the command line
     :returns: False if the letter is not open, or the operation has had effects
@@ -93,6 +95,7 @@ def replay_edited(
                 "validated": validated,
                 "revision": revision,
                 "resource": resource,
+                "rate_key": rate_key,
                 "after_effects": after_effects,
             },
         )

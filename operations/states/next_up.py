@@ -2,7 +2,7 @@
 
 Among the operations that can start, the highest priority goes first. Then *lanes* take turns: a
 lane is one owner and scope. Then the oldest goes first. An operation can start when its time has
-come, it has not expired, its kind has room (``KIND_HAS_ROOM``, ``rates.RATE_HAS_ROOM``) and its
+come, it has not expired, its kind has room (``KIND_HAS_ROOM``, ``rates.RATES_HAVE_ROOM``) and its
 resource admits it (``ADMITTED``).
 
 The claim applies all conditions, and only the claim decides. The dispatcher (:func:`choose`) and
@@ -20,7 +20,7 @@ from typing import Any
 
 from django.db import transaction
 
-from operations.database import Row, execute, fetch_all, persistently
+from operations.database import Row, fetch_all, persistently
 from operations.kinds import Kind, registry
 from operations.states import rates
 from operations.states.messages import Envelope, messages
@@ -44,15 +44,13 @@ SWEEP = 200
 PLACE_KEPT = 10
 
 #: May one more operation of the kind of ``o`` start? Limits count only while the row of the control
-#: is ``locked``. A rate allows ``ceil(rate)`` starts in the time that these take at that rate.
+#: is ``locked``, and ``rates`` checks the rate.
 KIND_HAS_ROOM = """
 NOT EXISTS (
     SELECT FROM operations_kindcontrol AS control
     WHERE control.kind = o.kind AND (paused OR (
         %(limited)s AND (rate IS NOT NULL OR max_running IS NOT NULL) AND (
             NOT %(locked)s
-            OR starts[ceil(rate)::int]
-                > statement_timestamp() - ceil(rate) / rate * interval '1 second'
             OR max_running <= (
                 SELECT count(*) FROM operations_operation
                 WHERE kind = control.kind AND state = 'running' AND due_at IS NOT NULL
@@ -60,14 +58,6 @@ NOT EXISTS (
         )
     ))
 )
-"""
-
-RECORD_START = """
-UPDATE operations_kindcontrol SET starts = ARRAY(
-    SELECT start FROM unnest(statement_timestamp() || starts) AS start
-    WHERE start > statement_timestamp() - ceil(rate) / rate * interval '1 second'
-)
-WHERE kind = %(kind)s AND rate IS NOT NULL
 """
 
 #: The operations that may start now on the resource of ``o``: the first contenders, as many as fit.
@@ -257,10 +247,6 @@ def choose(kind: Kind, limit: int) -> list[uuid.UUID]:
     It takes several statements, so that PostgreSQL knows how many rows each one gets. It expects
     one row if its statistics are older than the backlog, and would then compare all with all.
     """
-    if kind.rate and not kind.rate_key:
-        limit = min(limit, rates.room_of(kind, [""])[""])
-        if not limit:
-            return []
     throttle = rates.Throttle(kind)
     ready: list[Row] = []
     seen: set[str] = set()
@@ -339,8 +325,3 @@ def _admitted(due: list[Row], kind: Kind, chosen: list[Row]) -> list[Row]:
         for row in due
         for id in (first.pop(row["resource"], []) if row["resource"] else [row["id"]])
     ]
-
-
-def record_start(kind: str) -> None:
-    """Count a start against the rate of its kind, whose control the caller has locked."""
-    execute(RECORD_START, {"kind": kind}, prepared=True)

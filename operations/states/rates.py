@@ -1,6 +1,6 @@
-"""The part of ``next_up`` for kinds that declare a ``rate``.
+"""The part of ``next_up`` for rates: the one that a kind declares, and an operator's.
 
-Each start is a row that counts for one period. The claim checks ``RATE_HAS_ROOM`` and adds that
+Each start is a row that counts for one period. The claim checks ``RATES_HAVE_ROOM`` and adds that
 row under the lock of its key, so only the claim decides. The rest saves messages that would be
 refused.
 
@@ -9,43 +9,57 @@ their key has no room are *throttled*: the dispatcher no longer sees them. It se
 key, which is due when a start stops counting, and then releases as many as fit.
 """
 
+import math
 import uuid
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, NamedTuple
 
 from operations.database import INDEXES_ONLY, Row, execute, fetch_all, read_committed
 from operations.kinds import Kind, registry
 from operations.states.shared_sql import IN_LINE, IS_DUE, LINE_ORDER
-from sekali.conf import conf
 
 #: The keys of a kind that one call releases, and the starts that one statement deletes.
 BATCH = 2_000
 #: Seconds after which to look at a key again whose room is promised. Those that have it may never
 #: start, for example because they are cancelled.
 RECHECK = 5
+#: The part of a period for which room may stay unused, so that it is handed out in batches.
+SLACK = 0.03
+#: A caller leaves its message to the dispatcher when so many operations wait, whatever the room is.
+CROWD = 100
 
 #: Operations that were accepted before their kind had a ``rate_key`` share one key.
 _KEY = "CASE WHEN %(keyed)s THEN COALESCE(o.rate_key, '') ELSE '' END"
-_STARTS = """operations_ratestart AS start
-    WHERE start.kind = %(rate_of)s AND start.until > statement_timestamp() AND start.key"""
 
-#: May ``o`` start under the rate that its kind declares?
-RATE_HAS_ROOM = f"""
-(%(starts)s::int IS NULL OR %(starts)s::int > (SELECT count(*) FROM {_STARTS} = {_KEY}))
+#: Each rate that applies to ``o``: no ``period`` has more than so many ``starts`` of its key. An
+#: operator's rate allows ``ceil(rate)`` starts in the time that these take at that rate.
+_RATES = f"""(
+    SELECT %(rate_of)s::text AS kind, {_KEY} AS key, %(starts)s::int AS starts,
+        %(period)s::float8 AS period
+    WHERE %(starts)s::int IS NOT NULL
+    UNION ALL
+    SELECT kind, '(operator)', ceil(rate)::int, ceil(rate) / rate FROM operations_kindcontrol
+    WHERE %(controlled)s AND kind = %(kind)s AND rate IS NOT NULL
+) AS rate"""
+
+#: May ``o`` start? ``operations_starts`` locks the key until the commit, and counts what was
+#: committed before it got the lock. It cannot above READ COMMITTED, and returns NULL there.
+RATES_HAVE_ROOM = f"""
+(NOT %(counted)s OR NOT EXISTS (
+    SELECT FROM {_RATES}, operations_starts(rate.kind, rate.key, rate.period, true)
+    WHERE (started < starts) IS NOT TRUE
+))
 """
-LOCK_KEY = f"""
-SELECT pg_advisory_xact_lock(hashtext('sekali.rate'), hashtext(%(rate_of)s || ' ' || {_KEY}))
-FROM operations_operation AS o WHERE id = %(id)s
-"""
-_RECORD_START = f"""
+#: Counts the operation in ``claimed`` (rate_key, started_at) against its rates.
+RECORD_START = f"""
 INSERT INTO operations_ratestart (kind, key, until)
-SELECT %(rate_of)s, {_KEY}, started_at + %(period)s::float8 * interval '1 second'
-FROM operations_operation AS o WHERE id = %(id)s
+SELECT rate.kind, rate.key, o.started_at + period * interval '1 second'
+FROM claimed AS o, LATERAL {_RATES}
 """
 
 
 def rate_parameters(kind: Kind | None) -> dict[str, Any]:
-    """The parameters of ``RATE_HAS_ROOM``. Earlier names of a kind share its rate."""
+    """The rate that a kind declares, for statements. Earlier names of a kind share its rate."""
     if kind is None or kind.parsed_rate is None:
         return {"starts": None, "period": None, "rate_of": "", "keyed": False}
     return {
@@ -55,26 +69,72 @@ def rate_parameters(kind: Kind | None) -> dict[str, Any]:
     }
 
 
-def lock_key(id: uuid.UUID, kind: Kind) -> None:
-    """Keep out other claims on the key of this operation, until the transaction ends."""
-    execute(LOCK_KEY, {"id": id, **rate_parameters(kind)}, prepared=True)
+#: May the caller publish the new ``o`` (kind, resource, rate_key)? Only if the declared rate has
+#: room for it after all that wait, so that it takes nothing from a backlog. The dispatcher keeps
+#: the order on a resource, since operations of such a kind keep no place there.
+RATE_LETS_CALLER_SEND = f"""
+(%(starts)s::int IS NULL OR (
+    SELECT count(*) FROM (
+        (SELECT FROM operations_operation AS other
+         WHERE kind = o.kind AND {IN_LINE} AND sent_at IS NOT NULL
+           AND (NOT %(keyed)s OR other.rate_key = o.rate_key) ORDER BY priority)
+        UNION ALL
+        (SELECT FROM operations_operation
+         WHERE NOT %(keyed)s AND kind = o.kind AND NOT parked AND {IS_DUE} ORDER BY priority * -1)
+        UNION ALL
+        (SELECT FROM operations_operation
+         WHERE %(keyed)s AND kind = o.kind AND rate_key = o.rate_key
+           AND throttled AND finished_at IS NULL ORDER BY {LINE_ORDER})
+        LIMIT {CROWD}
+    ) AS ahead
+) < (
+    SELECT LEAST({CROWD}, %(starts)s::int - started)
+    FROM operations_starts(%(rate_of)s, {_KEY}, %(period)s, false)
+) AND (
+    SELECT seq FROM operations_operation
+    WHERE resource = o.resource AND resource <> '' AND {IN_LINE} ORDER BY {LINE_ORDER} LIMIT 1
+) IS NULL)
+"""
+
+#: A message in the broker takes room too, since it starts soon.
+_SENT = f"operations_operation AS o WHERE kind = %(kind)s AND {IN_LINE} AND sent_at IS NOT NULL"
+
+_ROOM_OF_KIND = f"""
+SELECT GREATEST(0, starts - started - (SELECT count(*) FROM {_SENT})) AS room, period,
+    extract(epoch FROM lapses_at - statement_timestamp())::float8 AS lapses_in
+FROM (SELECT '' AS rate_key) AS o, LATERAL {_RATES},
+    operations_starts(rate.kind, rate.key, rate.period, false)
+"""
 
 
-def record_start(id: uuid.UUID, kind: Kind) -> None:
-    """Count a claim against its key, which the caller has locked."""
-    execute(_RECORD_START, {"id": id, **rate_parameters(kind)}, prepared=True)
+class Room(NamedTuple):
+    """How many more messages may be sent now, and if none, in how many seconds to ask again."""
+
+    size: int
+    wait: float
 
 
-#: The room of each of ``keys``. A message in the broker takes room too, since it starts soon.
+def room_of_kind(kind: Kind) -> Room | None:
+    """What the rates allow that hold for all operations of a kind; None if it has no such rate."""
+    parameters = {**rate_parameters(None if kind.rate_key else kind), "kind": kind.name}
+    rows = fetch_all(_ROOM_OF_KIND, {**parameters, "controlled": True}, indexed=True)
+    waits = [
+        max(row["lapses_in"] or row["period"], SLACK * row["period"])
+        for row in rows
+        if not row["room"]
+    ]
+    return Room(min(row["room"] for row in rows), max(waits, default=0)) if rows else None
+
+
+#: The room of each of ``keys``.
 _ROOM = f"""
 room AS MATERIALIZED (
     SELECT asked.key, started, lapses_at,
         GREATEST(0, %(starts)s::int - started - COALESCE(sent, 0)) AS room
-    FROM unnest(%(keys)s::text[]) AS asked(key) CROSS JOIN LATERAL (
-        SELECT count(*) AS started, min(until) AS lapses_at FROM {_STARTS} = asked.key
-    ) AS counted LEFT JOIN (
-        SELECT {_KEY} AS key, count(*) AS sent FROM operations_operation AS o
-        WHERE kind = %(kind)s AND {IN_LINE} AND sent_at IS NOT NULL GROUP BY 1
+    FROM unnest(%(keys)s::text[]) AS asked(key)
+    CROSS JOIN operations_starts(%(rate_of)s, asked.key, %(period)s, false)
+    LEFT JOIN (
+        SELECT {_KEY} AS key, count(*) AS sent FROM {_SENT} GROUP BY 1
     ) AS in_broker ON in_broker.key = asked.key
 )"""
 
@@ -147,13 +207,12 @@ class Throttle:
         return [row for row in admitted if row["id"] in self._granted]
 
 
-_SOON_DUE = """
-SELECT name, due_at <= statement_timestamp() AS is_due
+_FIRST_DUE = """
+SELECT name, extract(epoch FROM due_at - statement_timestamp())::float8 AS wait
 FROM unnest(%(kinds)s::text[]) AS name CROSS JOIN LATERAL (
     SELECT due_at FROM operations_throttledkey WHERE kind = name ORDER BY due_at LIMIT 1
 ) AS first
-WHERE due_at <= statement_timestamp() + %(soon)s * interval '1 second'
-  AND NOT EXISTS (SELECT FROM operations_kindcontrol WHERE kind = name AND paused)
+WHERE NOT EXISTS (SELECT FROM operations_kindcontrol WHERE kind = name AND paused)
 """
 _TAKE_KEYS = f"""
 DELETE FROM operations_throttledkey WHERE id = ANY(ARRAY(
@@ -171,17 +230,30 @@ WHERE id = ANY(ARRAY(
 """
 
 
+def _first_due(kinds: Iterable[Kind]) -> list[tuple[Kind, float]]:
+    """Those of these kinds that have throttled keys, with the seconds until the first is due."""
+    names = [kind.name for kind in kinds]
+    rows = fetch_all(_FIRST_DUE, {"kinds": names}, indexed=True) if names else []
+    return [(registry.get(row["name"]), row["wait"]) for row in rows]
+
+
+def next_release(kinds: Iterable[Kind]) -> float:
+    """In how many seconds to call :func:`release` for these kinds. It may be infinite."""
+    waits = (max(wait, SLACK * _period_of_keys(kind)) for kind, wait in _first_due(kinds))
+    return min(waits, default=math.inf)
+
+
+def _period_of_keys(kind: Kind) -> float:
+    return kind.parsed_rate.period if kind.rate_key and kind.parsed_rate else 0.0
+
+
 def release(kinds: Iterable[Kind]) -> set[str]:
     """Put throttled operations back in line, as many as their keys have room for.
 
-    :returns: the kinds with a key that was due, or will be before the dispatcher's next round
+    :returns: the kinds with a key that was due
     """
-    if not (names := [kind.name for kind in kinds]):
-        return set()
-    # The next round comes after the interval and the time that this one takes.
-    parameters: dict[str, Any] = {"kinds": names, "soon": 2 * conf.SEKALI_DISPATCH_INTERVAL}
-    rows = fetch_all(_SOON_DUE, parameters, indexed=True)
-    for kind in (registry.get(row["name"]) for row in rows if row["is_due"]):
+    due = [kind for kind, wait in _first_due(kinds) if wait <= 0]
+    for kind in due:
         parameters = {**rate_parameters(kind), "kind": kind.name}
         if not kind.rate_key:  # a deploy has removed it
             parameters |= {"starts": BATCH, "period": 0, "rate_of": ""}
@@ -190,7 +262,7 @@ def release(kinds: Iterable[Kind]) -> set[str]:
             parameters["keys"] = [row["key"] for row in fetch_all(_TAKE_KEYS, parameters)]
             execute(_RELEASE, parameters)
             execute(_WATCH, parameters)
-    return {row["name"] for row in rows}
+    return {kind.name for kind in due}
 
 
 _PRUNE = f"""
@@ -199,10 +271,23 @@ DELETE FROM operations_ratestart WHERE id = ANY(ARRAY(
     ORDER BY until LIMIT {BATCH} FOR UPDATE SKIP LOCKED
 ))
 """
+#: No key has to wait longer than a period, unless a deploy has shortened or removed that.
+_HURRY = f"""
+UPDATE operations_throttledkey SET due_at = statement_timestamp() WHERE id = ANY(ARRAY(
+    SELECT late.id FROM unnest(%(kinds)s::text[], %(periods)s::float8[]) AS known (name, period),
+    LATERAL (
+        SELECT id FROM operations_throttledkey
+        WHERE kind = name AND due_at > statement_timestamp() + period * interval '1 second'
+        ORDER BY due_at LIMIT {BATCH} FOR UPDATE SKIP LOCKED
+    ) AS late
+))
+"""
 
 
 def tidy() -> None:
-    """Delete starts that no longer count, and release the keys of kinds that have none any more."""
+    """Delete starts that no longer count, and release the keys whose rate has changed or gone."""
     while execute(_PRUNE, {}, indexed=True) == BATCH:
         pass
+    periods = {kind.name: _period_of_keys(kind) for kind in registry.kinds()}
+    execute(_HURRY, {"kinds": list(periods), "periods": list(periods.values())}, indexed=True)
     release(kind for kind in registry.kinds() if not kind.rate_key)

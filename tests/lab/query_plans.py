@@ -26,12 +26,15 @@ class Statement:
 
 
 @contextmanager
-def explained() -> Iterator[list[Statement]]:
-    """Collect the statements on operations that the block runs through Django's connection."""
+def explained(about: str = "operations_operation") -> Iterator[list[Statement]]:
+    """Collect the statements that the block runs through Django's connection.
+
+    :param about: a text that they contain
+    """
     found: list[Statement] = []
 
     def explain(execute: Any, sql: Any, parameters: Any, many: bool, context: Any) -> Any:
-        if "operations_operation" in sql and not many and not sql.startswith("ANALYZE"):
+        if about in sql and not many and not sql.startswith("ANALYZE"):
             with transaction.atomic(), connection.connection.cursor(row_factory=tuple_row) as own:
                 if sql.startswith(INDEXES_ONLY):
                     own.execute(INDEXES_ONLY)

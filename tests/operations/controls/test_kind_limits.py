@@ -51,10 +51,12 @@ def test_a_rate_holds_with_any_number_of_dispatchers(broker: ValkeyServer) -> No
 
     def sent_after(seconds):
         KindControl.objects.update(refilled_at=F("refilled_at") - timedelta(seconds=seconds))
+        Operation.objects.exclude(sent_at=None).update(sent_at=None, due_at=F("created_at"))
         with ThreadPoolExecutor(4) as dispatchers:
             return sum(dispatchers.map(enqueue, range(4)))
 
     assert [sent_after(seconds) for seconds in (0, 500, 500, 500, 100_000)] == [0, 0, 1, 0, 1]
+    assert kind_limits.enqueue_due(KIND, 100) == []
     change(rate=20)
     KindControl.objects.update(refilled_at="2020-01-01T00:00:00Z")
     assert len(kind_limits.enqueue_due(KIND, 100)) == 20, "a burst is one second of the rate"

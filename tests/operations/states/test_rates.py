@@ -1,21 +1,25 @@
 """``rate=`` and ``rate_key=``."""
 
 from datetime import timedelta
+from types import SimpleNamespace
 
 import pytest
 from django.core.exceptions import ImproperlyConfigured
-from django.db import transaction
+from django.db import connection, transaction
 from django.db.models import F
 from django.db.models.functions import Now
+from django.test.utils import CaptureQueriesContext
 
 from operations import operation, states
 from operations.broker import get_broker
 from operations.controls import kind_controls, kind_limits, waiting
+from operations.dead_letters import review
+from operations.dispatch import dispatcher as dispatching
 from operations.dispatch.dispatcher import Dispatcher
 from operations.kinds import registry
 from operations.kinds.rate import parse_rate
 from operations.models import Operation, RateStart, ThrottledKey
-from operations.states import deferral, rates
+from operations.states import claims, deferral, rates
 from operations.states.ending_types import Done, Retry
 from operations.testing import drain
 from tests.lab.accepting import operator
@@ -23,7 +27,7 @@ from tests.lab.query_plans import explained
 from tests.lab.waiting import wait_until
 from tests.operations.attempts.running import row, sql
 from tests.operations.states.steps import FAILURE, RETENTION, in_thread
-from tests.operations.states.strict_kind import claim
+from tests.operations.states.strict_kind import claim, kill, letter_of
 
 pytestmark = pytest.mark.usefixtures("database", "broker")
 
@@ -83,17 +87,65 @@ def test_a_wrong_option_is_named(options, named):
         declare(**options)
 
 
-@pytest.mark.parametrize("guarded", [True, False])
-def test_a_claim_sees_one_that_was_under_way(guarded, monkeypatch):
+@pytest.fixture
+def isolation(request):
+    """The default of the sessions that claim."""
+
+    def claim_in_session(id):
+        with connection.cursor() as cursor:
+            cursor.execute(f"SET default_transaction_isolation = '{request.param}'")
+        return claim(id, KIND)
+
+    return claim_in_session
+
+
+@pytest.mark.parametrize(
+    ("guarded", "isolation"),
+    [(True, "read committed"), (True, "repeatable read"), (False, "read committed")],
+    indirect=["isolation"],
+)
+def test_a_claim_sees_one_that_was_under_way(guarded, isolation, monkeypatch):
     if not guarded:
-        monkeypatch.setattr(rates, "LOCK_KEY", "SELECT %(id)s::uuid")
+        unlocked = claims.COUNTED_CLAIM.replace("rate.period, true)", "rate.period, false)")
+        monkeypatch.setattr(claims, "COUNTED_CLAIM", unlocked)
     first, second = many(declare(rate="1/h"), "ab")
     with transaction.atomic():
         assert claim(first, KIND)
-        thread, answers = in_thread(lambda: claim(second, KIND))
+        thread, answers = in_thread(lambda: isolation(second))
         wait_until(lambda: answers or sql("SELECT count(*) FROM pg_locks WHERE NOT granted"))
     thread.join()
     assert (answers == [None]) == guarded
+    an_hour_passes()
+    thread, later = in_thread(lambda: isolation(second))
+    thread.join()
+    assert (later != [None]) == guarded
+
+
+@pytest.mark.parametrize("rate_key", ["", "{account}"])
+def test_with_room_the_caller_publishes_and_the_claim_is_one_statement(rate_key):
+    job = declare(rate="2/h", rate_key=rate_key)
+    with CaptureQueriesContext(connection) as statements:
+        first = job.enqueue()
+        assert claim(first.id, KIND)
+    assert len(statements) == 2
+    handles = first, job.enqueue(), job.enqueue(), job.enqueue("b")
+    assert [bool(row(each).sent_at) for each in handles] == [True, True, False, bool(rate_key)]
+
+
+@pytest.mark.parametrize("rate_key", ["", "{account}"])
+def test_a_caller_takes_no_room_from_the_backlog(rate_key):
+    job = declare(rate="2/h", rate_key=rate_key)
+    ids = many(job, "aaaa")
+    run(send())
+    an_hour_passes()
+    job.enqueue()
+    assert send() == ids[2:]
+
+
+def test_a_caller_overtakes_nothing_on_its_resource():
+    job = declare(rate="9/h", resource="{account}")
+    many(job, "a")
+    assert [bool(row(job.enqueue(each)).sent_at) for each in "ab"] == [False, True]
 
 
 def test_no_second_has_more_starts_than_the_rate():
@@ -130,6 +182,50 @@ def test_an_operator_can_lower_the_rate():
     ids = many(declare(rate="100/s"), "ab")
     kind_controls.change(KIND, operator(), "a test", rate=0.001)
     assert [bool(claim(id, KIND)) for id in ids] == [True, False]
+    assert rates.room_of_kind(registry.get(KIND)).size == 0
+    kind_controls.change(KIND, operator(), "a test", rate=1)
+    assert claim(ids[1], KIND), "a start under the slow rate does not hold up the fast one"
+
+
+def test_an_operator_cannot_raise_the_rate():
+    ids = many(declare(rate="1/h", rate_key="{account}"), "aab")
+    kind_controls.change(KIND, operator(), "a test", rate=100)
+    assert [bool(claim(id, KIND)) for id in ids] == [True, False, True]
+
+
+def test_the_rate_holds_after_an_idle_time_and_a_wipe(broker):
+    job = declare(rate="2/h")
+    run(many(job, "a"))
+    for _ in range(3):
+        an_hour_passes()
+    ids = many(job, "aaaa")
+    run(send())
+    with broker.client() as client:
+        client.flushall()
+    assert send() == []
+    assert [claim(id, KIND) for id in ids[2:]] == [None, None]
+
+
+@pytest.mark.parametrize("rate_key", ["", "{account}"])
+def test_nothing_dies_of_waiting_for_a_rate(rate_key, settings):
+    settings.SEKALI_DEFER_LIMIT = 0.001
+    _, second = many(declare(rate="1/h", rate_key=rate_key), "aa")
+    run(send())
+    Operation.objects.filter(pk=second).update(deferred_since=Now() - timedelta(days=9))
+    assert claim(second, KIND) is None
+    deferral.take_back(second, KIND)
+    Dispatcher(get_broker()).run(lambda _: True)
+    states.expire_waiting(second, FAILURE)
+    an_hour_passes()
+    assert run(send()) == [second]
+
+
+def test_an_edited_payload_counts_against_its_new_key():
+    handle = declare(rate="1/h", rate_key="{account}").enqueue("a")
+    kill(handle.id, KIND)
+    assert review.replay(letter_of(handle.id), by=operator(), payload={"account": "b"})
+    assert run(send()) == [handle.id]
+    assert sorted(RateStart.objects.values_list("key", flat=True)) == ["a", "b"]
 
 
 def test_earlier_names_share_the_rate():
@@ -141,8 +237,8 @@ def test_earlier_names_share_the_rate():
 
 def test_a_throttled_key_sleeps_and_lets_others_pass():
     job = declare(rate="2/h", rate_key="{account}")
-    busy, other = many(job, "aaaaa"), job.enqueue("b")
-    assert run(send()) == [*busy[:2], other.id]
+    *busy, other = many(job, "aaaaab")
+    assert run(send()) == [*busy[:2], other]
     assert states.due_kinds() == {}
     assert claim(busy[2], KIND) is None
     (reason,) = waiting.reasons(Operation.objects.get(pk=busy[2]))
@@ -162,7 +258,7 @@ def test_a_throttled_key_sleeps_and_lets_others_pass():
 def test_the_room_of_a_cancelled_operation_goes_to_the_next():
     job = declare(rate="1/h", rate_key="{account}")
     first, second = job.enqueue(), job.enqueue()
-    assert send() == [first.id]
+    assert send() == []
     assert first.cancel()
     ThrottledKey.objects.update(due_at=F("due_at") - timedelta(seconds=rates.RECHECK))
     assert send() == [second.id]
@@ -177,44 +273,79 @@ def test_nothing_overtakes_a_throttled_operation_of_a_fifo_kind():
     assert run(send()) + run(send()) == ids[1:]
 
 
-def test_a_deploy_that_removes_the_rate_releases_the_keys():
+@pytest.mark.parametrize("options", [{}, {"rate": "9/s", "rate_key": "{account}"}])
+def test_a_deploy_that_removes_or_raises_the_rate_releases_the_keys(options):
     ids = many(declare(rate="1/h", rate_key="{account}"), "aaa")
     run(send())
-    declare()
-    ThrottledKey.objects.update(due_at=Now())
+    declare(**options)
     rates.tidy()
     assert send() == ids[1:]
 
 
-def test_throttled_keys_cost_the_dispatcher_nothing():
-    job = declare(rate="1/h", rate_key="{account}")
+#: Copies of the throttled operation, each with a key of its own that has used up its rate.
+MORE_KEYS = """
+WITH keys AS (SELECT 'k' || n AS key FROM generate_series(1, %s) AS n), starts AS (
+    INSERT INTO operations_ratestart (kind, key, until)
+    SELECT kind, keys.key, until FROM operations_ratestart, keys
+), watched AS (
+    INSERT INTO operations_throttledkey (kind, key, due_at)
+    SELECT kind, keys.key, due_at FROM operations_throttledkey, keys
+)
+INSERT INTO operations_operation (id, rate_key, {0})
+SELECT gen_random_uuid(), key, {0} FROM operations_operation, keys WHERE throttled
+"""
 
-    def cost(keys):
-        many(job, map(str, keys))
-        until = Now() + timedelta(hours=1)
-        RateStart.objects.bulk_create(RateStart(kind=KIND, key=key, until=until) for key in keys)
-        assert send() == []
-        sql("VACUUM ANALYZE operations_operation")
-        assert rates.release([job.kind]) == set()
-        with explained() as statements:
-            assert states.due_kinds() == {}
+
+@pytest.mark.parametrize("keys", [3_000, pytest.param(100_000, marks=pytest.mark.full)])
+def test_throttled_keys_cost_other_work_nearly_nothing(keys):
+    job, dispatcher = declare(rate="1/h", rate_key="{account}"), Dispatcher(get_broker())
+    many(job, "aa")
+    run(send())
+
+    def pages(account):
+        """Of a round, and of two operations with new keys: from a caller and from the round."""
+        with explained(about="operations_") as statements:
+            ids = [job.enqueue(account).id, *many(job, [account * 2])]
+            dispatcher.round()
+            rates.tidy()
+            run(ids)
         return sum(statement.pages for statement in statements)
 
-    assert cost(range(100)) + 10 > cost(range(100, 1_500))
-    assert ThrottledKey.objects.count() == 1_500
+    RateStart.objects.update(until=F("until") - timedelta(minutes=1))
+    own = ("id", "seq", "rate_key")
+    columns = ", ".join(each.column for each in Operation._meta.fields if each.name not in own)
+    with connection.cursor() as cursor:
+        cursor.execute("ANALYZE operations_ratestart")  # plans are made while it is small
+        dispatcher.round()
+        few = pages("b")
+        RateStart.objects.exclude(key="a").delete()
+        cursor.execute(MORE_KEYS.format(columns), [keys])
+        cursor.execute("ANALYZE operations_operation")
+    assert ThrottledKey.objects.count() == keys + 1
+    assert pages("c") < 2 * few
 
 
 @pytest.mark.parametrize("rate_key", ["", "{account}"])
-def test_the_dispatcher_refills_a_short_rate_between_rounds(rate_key):
-    ids = many(declare(rate="2/s", rate_key=rate_key), "aaaa")
-    dispatcher = Dispatcher(get_broker())
-    sent = Operation.objects.filter(state="pending").exclude(sent_at=None)
-    assert dispatcher.round() == 2
-    run(ids[:2])
-    if rate_key:
-        wait_until(lambda: rates.release([registry.get(KIND)]))
-        dispatcher.round()
-    wait_until(lambda: dispatcher._refill() or sent.count() == 2)
+@pytest.mark.parametrize("rate", [10, 100])
+def test_the_dispatcher_comes_back_when_room_opens(rate, rate_key, settings, monkeypatch):
+    """On a clock that only the dispatcher's pauses advance, with workers that claim at once."""
+    settings.SEKALI_DISPATCH_INTERVAL = 25
+    many(declare(rate=f"{rate}/m", rate_key=rate_key), "a" * (2 * rate + 1))
+    clock, starts, pauses = SimpleNamespace(now=0.0), [], []
+    monkeypatch.setattr(dispatching, "time", SimpleNamespace(monotonic=lambda: clock.now))
+
+    def pause(seconds):
+        sent = Operation.objects.filter(state="pending").exclude(sent_at=None)
+        starts.extend(clock.now for _ in run(list(sent.values_list("pk", flat=True))))
+        pauses.append(seconds)
+        clock.now += seconds
+        RateStart.objects.update(until=F("until") - timedelta(seconds=seconds))
+        ThrottledKey.objects.update(due_at=F("due_at") - timedelta(seconds=seconds))
+        return len(starts) > 2 * rate or len(pauses) > 60
+
+    Dispatcher(get_broker()).run(pause)
+    assert len(starts) == 2 * rate + 1, "it polls"
+    assert max(b - a for a, b in zip(starts, starts[rate:], strict=False)) < 60 / 0.9
 
 
 def test_drain_ignores_rates():
