@@ -1,4 +1,4 @@
-"""Compare Sekali with other tools, in turns on the same servers. It needs an idle machine.
+"""Compare Sekali with other tools on the same servers. It needs an idle machine.
 
 The exit status says whether the measurements ran, not whether the targets were reached.
 """
@@ -6,21 +6,22 @@ The exit status says whether the measurements ran, not whether the targets were 
 import argparse
 import json
 import os
+import resource
 import shutil
 import sys
+import time
 from contextlib import ExitStack, closing
+from dataclasses import replace
 from datetime import UTC, datetime
-from inspect import isgenerator
 
 from deploy.local import TREE
 from deploy.local.server_account import server_account
-from tests.bench.report import RATE, as_json, number, ratios, table
-from tests.bench.sections import DRAINS, SECTIONS
-from tests.bench.side import Side
+from tests.bench import report, rounds
+from tests.bench.sections import SECTIONS
+from tests.bench.side import WORKERS, Side
 from tests.lab.rabbitmq import rabbitmq
 from tests.lab.services import Lab
 
-_RESULT = TREE / ".local" / "bench.json"
 #: Durable commits, unlike in tests, with the timestamps from which latency is read.
 POSTGRES = {"fsync": "on", "full_page_writes": "on", "track_commit_timestamp": "on"}
 
@@ -28,28 +29,41 @@ POSTGRES = {"fsync": "on", "full_page_writes": "on", "track_commit_timestamp": "
 def parse():
     parser = argparse.ArgumentParser(prog="python -m tests.bench", description=__doc__)
     add = parser.add_argument
-    add("--rounds", type=int, default=3)
-    add("--seconds", type=int, default=3, help="of each measurement of an API")
-    add("--count", type=int, default=2000, help="jobs in each drain")
-    add("--scale", type=float, default=1, help="factor for large sizes, such as 10,000 children")
     add("--only", nargs="+", action="extend", choices=SECTIONS, help="run these sections")
-    add("--rabbitmq", action="store_true", help="only the drains of Sekali and Celery, on RabbitMQ")
+    add("--sides", nargs="+", action="extend", choices=WORKERS, help="run these tools")
+    add("--cases", nargs="+", action="extend", metavar="TEXT", help="cases with this in their name")
+    add("--rounds", type=int, help="of every case; default: one to three, depending on the case")
+    add("--minutes", type=float, default=20, help="leave out later rounds to end in this time")
+    add("--seconds", type=int, default=3, help="of each measurement of an API or of enqueueing")
+    add("--scale", type=float, default=1, help="factor for all numbers of jobs and rows")
+    add("--connections", type=int, help="for each process of sekali_worker --threads")
+    add("--rabbitmq", action="store_true", help="the drains of Sekali and Celery on RabbitMQ")
     options = parser.parse_args()
-    if min(options.rounds, options.seconds, options.count) < 1 or options.scale < 0.001:
-        parser.error("--rounds, --seconds and --count start at 1, and --scale at 0.001")
+    counts = (options.rounds, options.seconds, options.connections)
+    if any(each is not None and each < 1 for each in counts) or options.scale < 0.05:
+        parser.error("--rounds, --seconds and --connections start at 1, and --scale at 0.05")
+    if options.rabbitmq:
+        options.only = options.only or ["waiting", "drain", "no-op", "locking"]
+        options.sides = options.sides or ["sekali", "celery"]
+    options.only = list(dict.fromkeys(options.only or SECTIONS))
+    options.sides = options.sides or list(WORKERS)
     return options
 
 
 def main():
-    options = parse()
+    options, began = parse(), time.monotonic()
     if shutil.which("wrk") is None:
         sys.exit("wrk is missing. `make system-tools` installs it on Debian.")
+    # Each call in flight needs a socket in the service and in a worker.
+    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    now = datetime.now(UTC)
+    path = TREE / ".local" / "bench" / f"{now:%Y%m%d-%H%M%S}.md"
+    path.parent.mkdir(parents=True, exist_ok=True)
     note = (
-        f"{datetime.now(UTC):%Y-%m-%d}, {os.cpu_count()} cores, load {os.getloadavg()[0]:.1f} "
-        f"before the start. --rounds {options.rounds} --seconds {options.seconds} "
-        f"--count {options.count} --scale {options.scale:g}"
+        f"{now:%Y-%m-%d}, {os.cpu_count()} cores, load {os.getloadavg()[0]:.1f} before the start. "
+        f"Options: {' '.join(sys.argv[1:]) or 'none'}."
     )
-    results, figures, env = [], {}, {}
+    texts, stored, env = [note], {}, {}
     with closing(Lab(postgres_options=POSTGRES)) as lab, ExitStack() as servers:
         lab.postgres.start()
         lab.broker.start()
@@ -57,45 +71,41 @@ def main():
             rabbit = servers.enter_context(closing(rabbitmq(lab, server_account())))
             rabbit.start()
             env["BROKER_URL"] = rabbit.url
-        for name in DRAINS if options.rabbitmq else options.only or SECTIONS:
-            measured, comparisons = _measure(SECTIONS[name], lab, options, env)
-            figures |= measured
-            results += ratios(comparisons, measured)
-    rates = {name: [one[RATE] for one in each] for name, each in figures.items() if RATE in each[0]}
-    content = {"note": note, "ratios": as_json(results), "rates": rates, "figures": figures}
-    _RESULT.write_text(json.dumps(content, indent=2) + "\n")
-    print(f"\n{table(results)}\n\n{note}")
+        for position, name in enumerate(options.only):
+            section, started = SECTIONS[name], time.monotonic()
+            share = section.seconds / sum(SECTIONS[n].seconds for n in options.only[position:])
+            deadline = started + share * (began + 60 * options.minutes - started)
+            print(f"\n{name}", flush=True)
+            figures, errors, found = _measure(section, lab, options, env, deadline)
+            if not figures:
+                continue
+            seconds = round(time.monotonic() - started)
+            stored[name] = {"seconds": seconds, "figures": figures, "errors": errors}
+            tables = f"{report.target_table(found)}\n\n{report.figure_table(figures)}"
+            texts.append(f"### {section.title}\n\n{tables}")
+            path.write_text("\n\n".join(texts) + "\n")
+            path.with_suffix(".json").write_text(json.dumps({"note": note, **stored}, indent=2))
+            print(f"\n{tables}\n\n{name} took {seconds} s.", flush=True)
+    if not stored:
+        sys.exit("These options select no case.")
+    print(f"\nThe run took {(time.monotonic() - began) / 60:.1f} minutes. Its tables are in {path}")
+    if failed := [f"{name}: {case}" for name, one in stored.items() for case in one["errors"]]:
+        sys.exit("\n".join(["These cases failed:", *failed]))
 
 
-def _measure(section, lab, options, env):
-    """Run each case once a round. Every other round goes backwards, to cancel out drift."""
-    with lab.broker.client() as client:
-        client.flushall()
+def _measure(section, lab, options, env, deadline):
     with ExitStack() as sides:
-        cases, comparisons = section(
+        cases, comparisons = section.define(
             lambda tool, **more: sides.enter_context(Side(lab, tool, **env, **more)), options
         )
-        figures = {name: [] for name in cases}
-        for turn in range(options.rounds):
-            names = reversed(cases) if turn % 2 else cases
-            for name, found in _in_turns({name: cases[name]() for name in names}).items():
-                figures[name].append(found)
-                shown = ", ".join(f"{number(value)} {unit}" for unit, value in found.items())
-                print(f"{turn + 1}/{options.rounds} {name:28} {shown}", flush=True)
-    return figures, comparisons
-
-
-def _in_turns(results):
-    """Advance the generators among the values in turns, and replace each by what it returns."""
-    with ExitStack() as unfinished:
-        while running := {name: one for name, one in results.items() if isgenerator(one)}:
-            for name, generator in running.items():
-                unfinished.callback(generator.close)
-                try:
-                    next(generator)
-                except StopIteration as end:
-                    results[name] = end.value
-    return results
+        selected = {
+            name: replace(case, rounds=options.rounds or case.rounds)
+            for name, case in cases.items()
+            if case.side.tool in options.sides
+            and any(text.lower() in name.lower() for text in options.cases or [""])
+        }
+        figures, errors = rounds.run(selected, deadline)
+    return figures, errors, report.results(comparisons, figures)
 
 
 if __name__ == "__main__":

@@ -1,80 +1,101 @@
-"""Ratios between measurements of the same round, and their targets."""
+"""Ratios between measurements of the same round, their targets, and Markdown tables of both."""
 
-from collections.abc import Sequence
 from dataclasses import dataclass
 from statistics import median
 
 RATE = "per second"
+#: More is better of these. The targets of other units are upper bounds.
+_HIGHER_IS_BETTER = (RATE, "calls at once")
 
 
 @dataclass(frozen=True)
 class Comparison:
-    """Two cases. ``goal`` and ``aim`` are lower bounds for a rate, otherwise upper bounds."""
+    """The ratio of two cases. Without a ``base``, the targets apply to the figure itself."""
 
     measured: str
-    base: str
-    goal: float | None = None
+    base: str | None
+    must: float | None = None
     aim: float | None = None
     unit: str = RATE
 
+    def reaches(self, value, target):
+        return value >= target if self.unit in _HIGHER_IS_BETTER else value <= target
+
 
 @dataclass(frozen=True)
-class Ratio:
+class Result:
     comparison: Comparison
-    values: Sequence[float]
-    #: Of the measured case and of its base.
-    medians: tuple[float, float]
+    #: For each round that has all its cases: the ratio, or the figure itself.
+    values: list[float]
+    #: Of the measured case and of its base, in those rounds.
+    medians: list[float]
 
     @property
     def median(self):
         return round(median(self.values), 2)
 
     @property
-    def missed_by(self):
-        if self.comparison.goal is None:
-            return 0.0
-        excess = self.median - self.comparison.goal
-        return round(max(0.0, -excess if RATE in self.comparison.unit else excess), 2)
+    def verdict(self):
+        asked = self.comparison
+        if not self.values:
+            return "**not measured**"
+        if asked.must is None:
+            return ""
+        if not asked.reaches(self.median, asked.must):
+            return "**missed**"
+        if asked.aim is None:
+            return "reached"
+        return "aim reached" if asked.reaches(self.median, asked.aim) else "must reached"
 
 
-def ratios(comparisons, figures):
-    """``figures``: by case, a list with each round's figures by unit."""
-    results = []
+def results(comparisons, figures):
+    """``figures``: by case, a list with each round's figures by unit.
+
+    A case may have fewer rounds than its base. Comparisons with a case that was not selected are
+    left out.
+    """
+    found = []
     for one in comparisons:
-        ours, base = ([each[one.unit] for each in figures[n]] for n in (one.measured, one.base))
-        values = [a / b for a, b in zip(ours, base, strict=True)]
-        results.append(Ratio(one, values, (median(ours), median(base))))
-    return results
+        names = [name for name in (one.measured, one.base) if name]
+        if all(name in figures for name in names):
+            columns = ([each[one.unit] for each in figures[name]] for name in names)
+            rounds = list(zip(*columns, strict=False))
+            values = [each[0] / each[1] if one.base else each[0] for each in rounds]
+            found.append(Result(one, values, [median(each) for each in zip(*rounds, strict=True)]))
+    return found
 
 
 def number(value):
     return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
 
 
-def table(results):
-    rows = [("Sekali", "Compared with", "Medians", "Ratio", "Range", "Target", ""), ("---",) * 7]
-    for one in results:
-        asked, goal, verdict = one.comparison, "", ""
-        if asked.goal is not None:
-            goal = f"{'≥' if RATE in asked.unit else '≤'} {asked.goal:g}"
-            goal += f" (aim {asked.aim:g})" if asked.aim else ""
-            verdict = f"missed by {one.missed_by:.2f}" if one.missed_by else "reached"
-        both = f"{' / '.join(map(number, one.medians))} {asked.unit}"
-        spread = f"{min(one.values):.2f}-{max(one.values):.2f}"
-        rows.append((asked.measured, asked.base, both, f"{one.median:.2f}", spread, goal, verdict))
-    return "\n".join(f"| {' | '.join(row)} |" for row in rows)
+def target_table(found):
+    rows = [("Sekali", "Compared with", "Figures", "Ratio (range)", "Must", "Aim", "Verdict")]
+    for one in found:
+        asked, figures, ratio = one.comparison, "", ""
+        if one.values:
+            figures = f"{' / '.join(map(number, one.medians))} {asked.unit}"
+        if one.values and asked.base:
+            ratio = f"{one.median:.2f}"
+            if len(one.values) > 1:
+                ratio += f" ({min(one.values):.2f}-{max(one.values):.2f})"
+        sign = "≥" if asked.unit in _HIGHER_IS_BETTER else "≤"
+        targets = ("" if each is None else f"{sign}{each:,g}" for each in (asked.must, asked.aim))
+        rows.append((asked.measured, asked.base or "", figures, ratio, *targets, one.verdict))
+    return _markdown(rows)
 
 
-def as_json(results):
-    return [
-        {
-            "measured": one.comparison.measured,
-            "beside": one.comparison.base,
-            "unit": one.comparison.unit,
-            "median": one.median,
-            "values": [round(value, 3) for value in one.values],
-            "goal": one.comparison.goal,
-            "missed_by": one.missed_by,
-        }
-        for one in results
-    ]
+def figure_table(figures):
+    """The medians of everything that was measured."""
+    measured = {name: rounds for name, rounds in figures.items() if rounds}
+    units = list({unit: None for rounds in measured.values() for unit in rounds[0]})
+    rows = [("Case", "Rounds", *units)]
+    for name, rounds in measured.items():
+        medians = {unit: number(median(each[unit] for each in rounds)) for unit in rounds[0]}
+        rows.append((name, str(len(rounds)), *(medians.get(unit, "") for unit in units)))
+    return _markdown(rows)
+
+
+def _markdown(rows):
+    head, *body = rows
+    return "\n".join(f"| {' | '.join(row)} |" for row in (head, ["---"] * len(head), *body))

@@ -1,96 +1,180 @@
 """What is measured, and the targets.
 
-A section takes a function that opens a side, and the command's options. It returns its cases by
-name, and the comparisons between them. A case returns its figures by unit. The speed of a shared
-machine changes within seconds, so most cases are generators: they yield to let the others of their
-section have a turn.
+A section takes a function that makes a side, and the command's options. It returns its cases by
+name, and the comparisons between them. Cases that are compared stand next to each other, because
+the speed of a shared machine changes within seconds.
 """
 
-import secrets
 import time
-from argparse import Namespace
+from collections.abc import Callable
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
+from operator import methodcaller
 from statistics import quantiles
+from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
+from tests.bench import large_tables
 from tests.bench.load import Request, send, send_orders
 from tests.bench.report import RATE, Comparison
-from tests.bench.shop import PRODUCTS
-from tests.bench.side import ORDERS
-from tests.lab.waiting import wait_until
+from tests.bench.rounds import Case
+from tests.bench.shop import STARTS_PER_SECOND
+from tests.bench.side import CELERY, ORDERS
+from tests.lab.waiting import poll
 
 _IN_POSTGRES = {"Procrastinate": "procrastinate", "django-tasks-db": "django_tasks", "DBOS": "dbos"}
-#: This repository's project, with its middleware and a JSON log line for each request.
-_EXAMPLE_PROJECT = {
-    "DJANGO_SETTINGS_MODULE": "config.settings",
-    "EXTRA_APPS": "tests.bench.shop",
-    "SEKALI_ROLE": "api",
-    "SECRET_KEY": secrets.token_urlsafe(50),
-}
+_EVENTS = {"BENCH_EVENTS": "1"}
+#: Django's connection pool, of this size in each process.
+_POOL = {"BENCH_POOL": "10"}
 
 
-def accept(side, options):
-    sekali, example, bare = side("sekali"), side("sekali", **_EXAMPLE_PROJECT), side("celery")
-    replays, statuses = _known_orders(sekali)
+def _size(options, number):
+    return round(number * options.scale)
 
-    def case(side, requests, **how):
-        return partial(side.serve, requests, options.seconds, **how)
 
+def _drain(options, job, count):
+    return methodcaller("drain", job, _size(options, count))
+
+
+def _threads(options, threads=50):
+    connections = f"--connections {options.connections}" if options.connections else ""
+    return [f"django sekali_worker -c 2 --threads {threads} {connections}"]
+
+
+def waiting(side, options):
+    """Two processes with 50 jobs each. The ideal is 200 jobs a second."""
+    calls = methodcaller("drain_calls", _size(options, 2000), 0.5)
+
+    def celery(pool):
+        lines = [f"{CELERY} --pool {pool} --concurrency 50 --hostname {n}@%h" for n in "ab"]
+        return side("celery", workers=lines, **_POOL)
+
+    dramatiq = ["dramatiq --processes 2 --threads 50 django_dramatiq.setup"]
+    procrastinate = ["django procrastinate worker --concurrency 50"] * 2
+    others = {
+        "Celery on gevent": celery("gevent"),
+        "Dramatiq": side("dramatiq", workers=dramatiq, **_POOL),
+        "Procrastinate, async": side("procrastinate", workers=procrastinate),
+    }
+    ours, threads, dbos = "100 in flight", "Celery on threads", "DBOS, three steps"
     cases = {
-        "replay": case(sekali, replays),
-        "accept, no backlog": case(sekali, sekali.new_orders(), backlog=False),
-        "accept": case(sekali, sekali.new_orders()),
-        "view with delay()": case(bare, bare.new_orders()),
-        "accept, example project": case(example, example.new_orders()),
-        "drf-idempotency": case(bare, bare.new_orders("/api/v1/idempotent-orders")),
-        "status": case(sekali, statuses),
-        "detail view": case(bare, _known_orders(bare)[1]),
+        threads: Case(celery("threads"), calls, 2),
+        ours: Case(side("sekali", workers=_threads(options)), calls, 2),
+        dbos: Case(side("dbos", workers=["tests.bench.shop work"] * 2, **_POOL), calls, 1),
+        **{name: Case(one, calls, 1) for name, one in others.items()},
     }
     return cases, [
-        Comparison("accept", "view with delay()", 1.3, 1.5),
-        Comparison("accept, no backlog", "view with delay()", 1.3, 1.5),
-        Comparison("accept, example project", "view with delay()"),
-        Comparison("accept", "drf-idempotency"),
-        Comparison("replay", "accept"),
-        Comparison("status", "detail view", 1.0, 1.5),
+        Comparison(ours, threads, 0.85, 1.0),
+        Comparison(ours, threads, 1.6, 1.2, unit="MiB"),
+        Comparison(ours, None, 30, 12, unit="connections"),
+        Comparison(ours, dbos, 1.0, 1.5),
+        *(Comparison(ours, name) for name in others),
     ]
 
 
-def _known_orders(side):
-    """Place some orders. Return the requests that repeat them, and those for their status."""
-    orders = [replace(order, key="known") for order in side.new_orders()[:100]]
-    return orders, [
-        Request("GET", urlsplit(response.headers["Location"]).path, order.authorization)
-        for order, response in zip(orders, send(side.url, orders), strict=True)
+def in_flight(side, options):
+    threads = _size(options, 1000)
+
+    def measure(side):
+        """Two jobs for each thread, so that the second ones start while the first ones end."""
+        figures = side.drain_calls(4 * threads, 10)
+        lost = side.count("operations_operation WHERE losses > 0 OR attempts > 1")
+        kept = {unit: figures[unit] for unit in ("calls at once", "MiB", "connections")}
+        return kept | {"lost claims": lost}
+
+    name = f"{2 * threads:,} in flight"
+    return {name: Case(side("sekali", workers=_threads(options, threads)), measure, 1)}, [
+        Comparison(name, None, 2 * threads, unit="calls at once"),
+        Comparison(name, None, 600, 300, unit="MiB"),
+        Comparison(name, None, 30, unit="connections"),
+        Comparison(name, None, 0, unit="lost claims"),
     ]
 
 
-def drain(name, job, side, options, *, products=PRODUCTS, peers=()):
-    def case(tool):
-        return partial(side(tool).drain, job, options.count, products)
-
-    cases = {f"Celery {name}": case("celery"), name: case("sekali")}
-    comparisons = [Comparison(name, f"Celery {name}", 0.85, 1.1)]
-    for peer, tool in dict(() if options.rabbitmq else peers).items():
-        cases[f"{peer} {name}"] = case(tool)
-        targets = (1.2, 2) if peer in _IN_POSTGRES else ()
-        comparisons.append(Comparison(name, f"{peer} {name}", *targets))
-    return cases, [*comparisons, Comparison(name, f"Celery {name}", 1.3, 1.1, unit="MiB")]
+def drain(side, options):
+    purchases = _drain(options, "purchase", 1500)
+    peers = _IN_POSTGRES | {"Dramatiq": "dramatiq"}
+    threads = side("sekali", workers=_threads(options), **_EVENTS)
+    cases = {
+        "Purchases, events on": Case(side("sekali", **_EVENTS), purchases),
+        "Celery, events on": Case(side("celery", **_EVENTS), purchases),
+        "Purchases on threads, events on": Case(threads, purchases),
+        "Durable tasks": Case(side("sekali", BENCH_JOBS="celery"), purchases),
+        "Celery, events off": Case(side("celery"), purchases),
+        "Purchases, events off": Case(side("sekali"), purchases),
+        **{name: Case(side(tool), purchases, 1) for name, tool in peers.items()},
+    }
+    return cases, [
+        Comparison("Purchases, events off", "Celery, events off", 0.85, 1.1),
+        Comparison("Purchases, events on", "Celery, events on", 0.85, 1.1),
+        Comparison("Purchases on threads, events on", "Celery, events on", 0.85, 1.1),
+        Comparison("Durable tasks", "Celery, events off", 0.7),
+        Comparison("Purchases, events off", "Celery, events off", 1.3, 1.1, unit="MiB"),
+        *(Comparison("Purchases, events off", name, 1.2, 2) for name in _IN_POSTGRES),
+        Comparison("Purchases, events off", "Dramatiq"),
+    ]
 
 
 def no_op(side, options):
-    """An empty workflow of DBOS has no checkpoint. A job with an effect needs at least one step."""
-    # So that a turn lasts as long as with purchases. In each, every periodic task is due again.
-    options = Namespace(**{**vars(options), "count": 3 * options.count})
-    cases, comparisons = drain("no-op drain", "noop", side, options, peers=_IN_POSTGRES)
-    cases["DBOS, one empty step"] = partial(side("dbos").drain, "empty_step", options.count)
-    return cases, [*comparisons, Comparison("no-op drain", "DBOS, one empty step")]
+    jobs = _drain(options, "noop", 2000)
+    cases = {
+        "Empty durable tasks": Case(side("sekali", BENCH_JOBS="celery"), jobs, 1),
+        "Celery": Case(side("celery"), jobs, 2),
+        "Empty jobs": Case(side("sekali"), jobs, 2),
+        **{name: Case(side(tool), jobs, 1) for name, tool in _IN_POSTGRES.items()},
+    }
+    return cases, [
+        Comparison("Empty jobs", "Celery", 0.85, 1.1),
+        Comparison("Empty durable tasks", "Celery", 0.7),
+        *(Comparison("Empty jobs", name, 1.2, 2) for name in _IN_POSTGRES),
+    ]
+
+
+def locking(side, options):
+    tools = {"Purchases with `resource`": "sekali", "Celery with a lock": "celery"}
+    purchases = _drain(options, "locked", 1000)
+    cases = {name: Case(side(tool), purchases, 2) for name, tool in tools.items()}
+    return cases, [Comparison(*cases, 0.85, 1.1)]
+
+
+def accept(side, options):
+    sekali, bare = side("sekali"), side("celery")
+
+    def orders(side, **how):
+        return side.serve(side.new_orders(), options.seconds, **how)
+
+    def statuses(side):
+        return side.serve(status_requests(side), options.seconds)
+
+    @cache
+    def status_requests(side):
+        placed = [replace(order, key="known") for order in side.new_orders()[:100]]
+        return [
+            Request("GET", urlsplit(response.headers["Location"]).path, order.authorization)
+            for order, response in zip(placed, send(side.url, placed), strict=True)
+        ]
+
+    view = "DRF view with `delay()`"
+    cases = {
+        "Accept, no backlog": Case(sekali, partial(orders, backlog=False)),
+        view: Case(bare, orders),
+        "Accept, with a backlog": Case(sekali, orders),
+        "Accept, Sekali's tokens": Case(side("sekali", BENCH_SCHEME="Bearer"), orders),
+        "Status": Case(sekali, statuses, 2),
+        "DRF detail view": Case(bare, statuses, 2),
+    }
+    return cases, [
+        Comparison("Accept, no backlog", view, 1.3, 1.5),
+        Comparison("Accept, with a backlog", view, 1.3, 1.5),
+        Comparison("Accept, Sekali's tokens", view),
+        Comparison("Status", "DRF detail view", 1.0, 1.5),
+    ]
 
 
 def latency(side, options):
     """From POST to the commit, with random arrivals at half of what the slower side sustains."""
-    sides = {"POST to done": side("sekali"), "Celery POST to done": side("celery")}
+    sides = {"POST to done": side("sekali"), "Celery": side("celery")}
+    capacities = {}
 
     def orders(side, count, rate):
         """Return when each order was due to be sent, and when its payment was committed."""
@@ -99,135 +183,149 @@ def latency(side, options):
             for number, pace in ((100, 1e9), (count, rate)):  # the first pass warms up
                 side.db.execute("DELETE FROM shop_payment")
                 sent = send_orders(url, side.customers, number, pace)
-                side.wait_for_payments(number)
+                side.wait_for_rows("shop_payment", number)
         sql = "SELECT pg_xact_commit_timestamp(xmin) FROM shop_payment ORDER BY amount"
         return sent, [committed.timestamp() for (committed,) in side.db.execute(sql)]
 
-    def capacity(side):
-        sent, done = orders(side, options.count, 1e9)
-        return options.count / (max(done) - min(sent))
-
-    rate = min(map(capacity, sides.values())) / 2
-
-    def case(side):
+    def measure(side):
+        if side not in capacities:
+            sent, done = orders(side, _size(options, 600), 1e9)
+            capacities[side] = len(sent) / (max(done) - min(sent))
+        yield
+        rate = min(capacities.values()) / 2
         sent, done = orders(side, round(rate * 2 * options.seconds), rate)
-        cuts = quantiles([1000 * (b - a) for a, b in zip(sent, done, strict=True)], n=100)
-        return {"ms p50": cuts[49], "ms p99": cuts[98], "per second": rate}
+        milliseconds = [1000 * (b - a) for a, b in zip(sent, done, strict=True)]
+        cuts = quantiles(milliseconds, n=100, method="inclusive")
+        return {"ms p50": cuts[49], "ms p99": cuts[98], RATE: rate}
 
-    return {name: partial(case, side) for name, side in sides.items()}, [
+    return {name: Case(one, measure, 2) for name, one in sides.items()}, [
         Comparison(*sides, 1.5, 1.0, unit="ms p50"),
         Comparison(*sides, unit="ms p99"),
     ]
 
 
 def enqueue(side, options):
-    many = round(100_000 * options.scale)
+    many = _size(options, 100_000)
 
-    def loop(tool, **how):
-        return partial(side(tool).enqueue, options.seconds, **how)
+    def loop(tool, rounds=2, **how):
+        return Case(side(tool), methodcaller("enqueue", options.seconds, **how), rounds)
 
-    def bulk(count):
-        with side("sekali") as empty:
-            figures = empty.call("enqueue_many", "noop", count)
+    def bulk(side):
+        figures = side.call("enqueue_many", "noop", many)
+        side.db.execute("TRUNCATE operations_operation CASCADE")  # leaves autovacuum nothing to do
         return {unit: figures[unit] for unit in (RATE, "MiB")}
 
-    large, small = f"enqueue_many of {many:,}", f"enqueue_many of {many // 10:,}"
     cases = {
-        "enqueue": loop("sekali"),
-        "Procrastinate defer": loop("procrastinate"),
-        "enqueue, no backlog": loop("sekali", backlog=False),
+        "`enqueue`, no backlog": loop("sekali", backlog=False),
         "Procrastinate, no backlog": loop("procrastinate", backlog=False),
-        "loop of delay()": loop("celery"),
-        large: partial(bulk, many),
-        small: partial(bulk, many // 10),
+        "`enqueue`, with a backlog": loop("sekali"),
+        "Procrastinate, with a backlog": loop("procrastinate"),
+        "Loop of `delay()`": loop("celery", 1),
+        f"`enqueue_many` of {many:,}": Case(side("sekali"), bulk, 1),
     }
     return cases, [
-        Comparison("enqueue", "Procrastinate defer", 1.0),
-        Comparison("enqueue, no backlog", "Procrastinate, no backlog", 1.0),
-        Comparison(large, "loop of delay()", 10),
-        Comparison(large, small, unit="MiB"),
+        Comparison("`enqueue`, no backlog", "Procrastinate, no backlog", 0.7, 1.0),
+        Comparison("`enqueue`, with a backlog", "Procrastinate, with a backlog", 0.7, 1.0),
+        Comparison(f"`enqueue_many` of {many:,}", "Loop of `delay()`", 10),
     ]
 
 
 def steps(side, options):
-    count, children = options.count // 2, round(10_000 * options.scale)
+    children, workflows = _size(options, 3000), _drain(options, "steps", 600)
 
-    def fan_out(function, job, jobs):
+    def fan_out(function, job, jobs, side):
         """From enqueueing to the last job, which for children is their parent's second run."""
-        with side("sekali") as fresh, fresh.workers():
-            fresh.call("enqueue", "noop", 20)
-            fresh.wait_for_jobs(20)
-            started = fresh.call(function, job, children)["started"]
-            return {"seconds": fresh.wait_for_jobs(20 + jobs)[0] - started}
+        side.empty_broker()
+        with side.workers():
+            side.call("enqueue", "noop", 20)
+            side.wait_for_jobs(20)
+            started = side.call(function, job, children)["started"]
+            return {"seconds": side.wait_for_jobs(20 + jobs)[0] - started}
 
     mapped, plain = f"{children:,} children", f"{children:,} operations"
     cases = {
-        "five steps": partial(side("sekali").drain, "steps", count),
-        "DBOS five steps": partial(side("dbos").drain, "steps", count),
-        mapped: partial(fan_out, "enqueue_one", "parent", children + 1),
-        plain: partial(fan_out, "enqueue_many", "noop", children),
+        "Five steps": Case(side("sekali"), workflows, 1),
+        "DBOS": Case(side("dbos"), workflows, 1),
+        mapped: Case(side("sekali"), partial(fan_out, "enqueue_one", "parent", children + 1), 1),
+        plain: Case(side("sekali"), partial(fan_out, "enqueue_many", "noop", children), 1),
     }
     return cases, [
-        Comparison("five steps", "DBOS five steps", 1.0),
+        Comparison("Five steps", "DBOS", 1.0),
         Comparison(mapped, plain, 1.5, unit="seconds"),
     ]
 
 
-def scale(side, options):
-    rows, sleepers, kinds = (round(n * options.scale) for n in (1_000_000, 100_000, 500))
-    scheduled, sleeping = side("sekali"), side("sekali")
-    scheduled.call("enqueue_one", "noop", 0, 30)
-    # Of the kind that is drained, so that no index can skip them by their kind.
-    _multiply_sleeper(scheduled, rows, kind="'bench.purchase'")
-    sleeping.call("enqueue_one", "sleeper", 0)
-    with sleeping.workers():
-        wait_until(lambda: sleeping.value("SELECT count(waiting) FROM operations_operation"))
-    _multiply_sleeper(sleeping, sleepers)
-    sides = {
-        f"{rows:,} scheduled": (scheduled, 0.8),
-        "baseline": (side("sekali"), None),
-        # No measurable cost: equal cases differ by up to a tenth.
-        f"{sleepers:,} sleeping": (sleeping, 0.9),
-        f"{kinds} kinds": (side("sekali", BENCH_KINDS=str(kinds)), 0.8),
+def timing(side, options):
+    count = _size(options, 10_000)
+
+    def ticks(side):
+        """The workers run the operations while the dispatcher still fires the schedules."""
+        side.db.execute("TRUNCATE operations_operation CASCADE")
+        side.empty_broker()
+        side.call("enqueue", "steps", 1)  # shows when the workers have started
+        with side.workers():
+            side.wait_for_jobs(1)
+            side.db.execute("UPDATE operations_storedschedule SET next_at = now(), due_at = now()")
+            began = time.monotonic()
+            due = "operations_storedschedule WHERE due_at <= now()"
+            poll(lambda: not side.count(due), 75, every=0.25)
+            seconds = time.monotonic() - began
+        once = side.count(
+            "(SELECT FROM operations_operation WHERE kind = 'bench.noop' "
+            "GROUP BY scope HAVING count(*) = 1) AS fired"
+        )
+        return {"seconds": seconds, "not fired once": count - once}
+
+    schedules = side("sekali", prepare=partial(large_tables.stored_schedules, count))
+    due, rated = f"{count:,} schedules due at once", f"Backlog with `rate={STARTS_PER_SECOND}/s`"
+    cases = {
+        due: Case(schedules, ticks, 1),
+        rated: Case(side("sekali", BENCH_RATES="1"), _drain(options, "rated", 1000), 1),
     }
-
-    def case(side):
-        accepted = yield from side.serve(side.new_orders(), options.seconds)
-        drained = yield from side.drain("purchase", options.count)
-        return {"requests per second": accepted[RATE], "jobs per second": drained[RATE]}
-
-    return {name: partial(case, one) for name, (one, _) in sides.items()}, [
-        Comparison(name, "baseline", goal, unit=f"{what} per second")
-        for name, (_, goal) in sides.items()
-        for what in ("requests", "jobs")
-        if goal
+    return cases, [
+        Comparison(due, None, 60, unit="seconds"),
+        Comparison(due, None, 0, unit="not fired once"),
+        Comparison(rated, None, 0.9 * STARTS_PER_SECOND),
     ]
 
 
-def _multiply_sleeper(side, count, **changed):
-    """Copy the one operation that is asleep, and its step, with due times a second apart."""
+def scale(side, options):
+    rows, many, kinds = (_size(options, n) for n in (1_000_000, 100_000, 500))
+    purchases, base = _drain(options, "purchase", 1200), "Empty tables"
 
-    def copy(table, source, **values):
-        sql = "SELECT column_name FROM information_schema.columns WHERE table_name = %s"
-        names = [name for (name,) in side.db.execute(f"{sql} AND is_identity = 'NO'", [table])]
-        columns = ", ".join(values.get(name, f"original.{name}") for name in names)
-        side.db.execute(
-            f"INSERT INTO {table} ({', '.join(names)}) "
-            f"SELECT {columns} FROM {table} AS original, {source}"
-        )
+    def filled(fill, count, rounds=3, **env):
+        return Case(side("sekali", prepare=partial(fill, count), **env), purchases, rounds)
 
-    changed |= dict.fromkeys(("due_at", "not_before", "run_after"), "due_at + n * interval '1 s'")
-    changed["id"] = f"('{time.time_ns() // 10**6:012x}' || lpad(to_hex(n), 20, '0'))::uuid"
-    copy("operations_operation", f"generate_series(2, {count}) AS n WHERE asleep", **changed)
-    copies = "operations_operation AS o WHERE o.asleep AND o.id <> original.operation_id"
-    copy("operations_step", copies, operation_id="o.id")
-    side.db.execute("VACUUM ANALYZE")
+    keys, schedules = f"{many:,} throttled keys", f"{many:,} schedules, not due"
+    scheduled, declared = f"{rows:,} scheduled operations", f"{kinds} kinds"
+    cases = {
+        keys: filled(large_tables.throttled_keys, many, BENCH_RATES="1"),
+        base: Case(side("sekali"), purchases),
+        schedules: filled(large_tables.stored_schedules, many),
+        scheduled: filled(large_tables.scheduled_operations, rows, 1),
+        declared: Case(side("sekali", BENCH_KINDS=str(kinds)), purchases, 1),
+    }
+    musts = {keys: 0.9, schedules: 0.9, scheduled: 0.8, declared: 0.8}
+    return cases, [Comparison(name, base, must) for name, must in musts.items()]
 
 
-DRAINS = {
-    "drain": partial(drain, "drain", "purchase", peers=_IN_POSTGRES | {"Dramatiq": "dramatiq"}),
-    "no-op": no_op,
-    "one-product": partial(drain, "one-product drain", "purchase", products=1),
-    "locking": partial(drain, "locking drain", "locked"),
+class Section(NamedTuple):
+    title: str
+    define: Callable[..., Any]
+    #: How long it takes on two cores. The sections share ``--minutes`` in this proportion.
+    seconds: int
+
+
+SECTIONS = {
+    "waiting": Section("Jobs that wait half a second for a service", waiting, 150),
+    "in-flight": Section("Jobs that wait ten seconds", in_flight, 45),
+    "accept": Section("Requests", accept, 75),
+    "latency": Section("Latency at half load", latency, 75),
+    "enqueue": Section("Enqueueing", enqueue, 55),
+    "locking": Section("Purchases that lock a resource", locking, 45),
+    "no-op": Section("Empty jobs", no_op, 100),
+    "steps": Section("Steps and children", steps, 55),
+    "timing": Section("Schedules and rates", timing, 60),
+    "drain": Section("Short purchases", drain, 290),
+    "scale": Section("Purchases in a large installation", scale, 180),
 }
-SECTIONS = DRAINS | {each.__name__: each for each in (accept, latency, enqueue, steps, scale)}

@@ -8,10 +8,12 @@ import sys
 import threading
 import time
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from functools import cached_property
 from itertools import count as numbers
 
+import httpx
 import psutil
 import psycopg
 
@@ -19,10 +21,11 @@ from deploy.local import TREE
 from deploy.local.command import Command
 from deploy.local.ports import HOST
 from tests.bench.load import NEW, Request, requests_per_second
-from tests.bench.shop import PRODUCTS
+from tests.bench.report import RATE
+from tests.bench.shop import STEPS
 from tests.lab.process import Process
 from tests.lab.processes import answers
-from tests.lab.waiting import wait_until
+from tests.lab.waiting import poll
 
 ORDERS = "/api/v1/orders"
 #: Added to this environment: DRF and redis-py import optional packages, which cost memory.
@@ -32,19 +35,30 @@ _GUNICORN = (
     "gunicorn --workers 2 --worker-class gthread --threads 8 --preload --keep-alive 75 "
     "--no-control-socket django.core.wsgi:get_wsgi_application()"
 )
-#: Four processes run jobs, whatever the tool.
-_WORKERS = {
+_SERVICE = "tests.bench.service"
+CELERY = (
+    "celery -A tests.bench.tools.celery worker "
+    "--without-gossip --without-mingle --without-heartbeat"
+)
+#: Unless a case says otherwise, four processes run jobs, whatever the tool.
+WORKERS = {
     "sekali": ["django sekali_worker --concurrency 4"],
-    "celery": [
-        (
-            "celery -A tests.bench.tools.celery worker --concurrency 4 "
-            "--without-gossip --without-mingle --without-heartbeat"
-        )
-    ],
+    "celery": [f"{CELERY} --concurrency 4"],
     "dramatiq": ["dramatiq --processes 4 --threads 1 django_dramatiq.setup"],
     "procrastinate": ["django procrastinate worker"] * 4,
-    "django_tasks": ["django db_worker --interval 0.01 --no-startup-delay --verbosity 0"] * 4,
+    "django_tasks": ["django db_worker --interval 0.01 --no-startup-delay"] * 4,
     "dbos": ["tests.bench.shop work"] * 4,
+}
+#: Seconds without progress after which a case fails, so that the others still have time.
+PATIENCE = 30
+#: Jobs a second below which it fails too.
+_SLOWEST = 20
+#: By job: the table that it writes to, and how many rows.
+_WRITES = {
+    "purchase": ("shop_payment", 1),
+    "locked": ("shop_payment", 1),
+    "waiting": ("shop_order", 2),
+    "steps": ("shop_order", STEPS),
 }
 _CANCEL = """
 UPDATE operations_operation SET state = 'cancelled', due_at = NULL, finished_at = now()
@@ -56,43 +70,64 @@ _CONSUME = {
     "procrastinate": "UPDATE procrastinate_jobs SET status = 'cancelled' WHERE status = 'todo'",
 }
 _numbers = numbers()
-#: By tool: the customers in its template database.
+#: By tool: the ``Authorization`` headers of the customers in its template database, by scheme.
 _customers = {}
 
 
 class Side(ExitStack):
-    """Leaving it stops its processes and drops its database."""
+    """Leaving it stops its processes and drops its database.
 
-    def __init__(self, lab, tool, **env):
+    :param workers: the command lines of its workers, after ``python -m``
+    :param prepare: fills its database, once
+    """
+
+    def __init__(self, lab, tool, *, workers=None, prepare=None, **env):
         super().__init__()
-        self.lab, self.tool = lab, tool
-        number = next(_numbers)
-        self.name, template = f"{tool}_{number}", f"{tool}_template"
+        self.lab, self.tool, self.prepare = lab, tool, prepare
+        self.worker_lines = workers or WORKERS[tool]
+        self.name = f"{tool}_{next(_numbers)}"
         self.tally = lab.directory / f"{self.name}.tally"
-        self.tally.touch()
-        valkey = f"{lab.broker.url.rpartition('/')[0]}/{number % 16}"
         self.env = {
             "PATH": os.environ["PATH"],
             "DJANGO_SETTINGS_MODULE": "tests.bench.shop.settings",
             "PYTHONPATH": "" if tool == "sekali" else _PEERS,
             "BENCH_TOOL": tool,
             "BENCH_TALLY": str(self.tally),
-            **dict.fromkeys(("BROKER_URL", "LOCKS_URL", "CACHE_URL"), valkey),
+            **dict.fromkeys(("BROKER_URL", "LOCKS_URL", "CACHE_URL"), lab.broker.url),
         }
-        if tool not in _customers:
-            self.env["DATABASE_URL"] = lab.postgres.create(template)
-            _customers[tool] = self.call("install")
-        self.customers = _customers[tool]
-        self.env |= {"DATABASE_URL": lab.postgres.create(self.name, template), **env}
-        self.callback(lab.postgres.drop, self.name)
+        self._own_env = env
+        self.db, self.processes = None, []
+
+    def open(self):
+        """Create its database, unless that is done."""
+        if self.db is not None:
+            return
+        postgres, template = self.lab.postgres, f"{self.tool}_template"
+        self.tally.touch()
+        if self.tool not in _customers:
+            self.env["DATABASE_URL"] = postgres.create(template)
+            _customers[self.tool] = self.call("install")
+        self.env |= {"DATABASE_URL": postgres.create(self.name, template), **self._own_env}
+        self.customers = _customers[self.tool][self.env.get("BENCH_SCHEME", "Token")]
+        self.callback(postgres.drop, self.name)
         self.db = self.enter_context(psycopg.connect(self.env["DATABASE_URL"], autocommit=True))
-        self.processes = []
         self.callback(lambda: [process.discard() for process in self.processes])
+        if self.prepare:
+            self.empty_broker()
+            self.prepare(self)
+            self.db.execute("VACUUM ANALYZE")
+            with postgres.connect() as superuser:
+                superuser.execute("CHECKPOINT")  # or it would slow down whatever runs next
 
     def call(self, function, *arguments):
         """Run a function of ``shop/__main__.py`` in a new process, and return its result."""
         argv = [sys.executable, "-m", "tests.bench.shop", function, *map(json.dumps, arguments)]
-        return json.loads(subprocess.check_output(argv, env=self.env, cwd=TREE).splitlines()[-1])
+        done = subprocess.run(
+            argv, env=self.env, cwd=TREE, capture_output=True, text=True, timeout=180, check=False
+        )
+        if done.returncode:
+            raise RuntimeError(f"{function} failed on {self.tool}:\n{done.stderr[-4000:]}")
+        return json.loads(done.stdout.splitlines()[-1])
 
     def value(self, sql):
         return self.db.execute(sql).fetchone()[0]
@@ -103,6 +138,21 @@ class Side(ExitStack):
         process = Process(self.lab.launcher, command, self.lab.directory / f"{name}.log", is_ready)
         self.processes.append(process)
         return process.start()
+
+    @contextmanager
+    def running(self, lines, is_ready=None):
+        """Run these programs. An error shows the end of the first one's log."""
+        self.tally.write_bytes(b"")
+        earlier = len(self.processes)
+        try:
+            yield [self.start(line, is_ready) for line in lines]
+        except Exception as error:
+            for process in self.processes[earlier:][:1]:
+                error.add_note(process.output()[-4000:])
+            raise
+        finally:
+            while len(self.processes) > earlier:
+                self.processes.pop().discard()
 
     @cached_property
     def url(self):
@@ -128,35 +178,36 @@ class Side(ExitStack):
             cpu += self.cpu() - before
             self.discard_backlog()
         yield  # so that no side goes on while another still empties the broker
-        return {"per second": served / seconds, **_per_job(cpu, served)}
+        return {RATE: served / seconds, **_per_job(cpu, served)}
 
     def enqueue(self, seconds, *, backlog=True):
         """Measure a loop that enqueues while no worker runs, for one second in each turn."""
-        self.tally.write_bytes(b"")
-        caller = self.start("tests.bench.shop keep_enqueueing")
-        self.wait_for_jobs(200)
-        family, elapsed, jobs = _family(caller.pid), 0, 0
-        _signal(family, signal.SIGSTOP)
-        for _ in range(2 * seconds):
-            yield
-            with nullcontext() if backlog else self.without_backlog():
-                began, first = self.wait_for_jobs(0)
-                _signal(family, signal.SIGCONT)
-                time.sleep(1)
-                _signal(family, signal.SIGSTOP)
-                ended, last = self.wait_for_jobs(0)
-            elapsed, jobs = elapsed + ended - began, jobs + last - first
-        if not caller.is_running or "publishing_paused" in caller.output():
-            raise RuntimeError(f"{self.tool} did not keep enqueueing: {caller.output()[-4000:]}")
-        caller.discard()
-        self.processes.remove(caller)
+        with self.running(["tests.bench.shop keep_enqueueing"]) as (caller,):
+            self.wait_for_jobs(200)
+            family, elapsed, jobs = _family(caller.pid), 0, 0
+            _signal(family, signal.SIGSTOP)
+            for _ in range(seconds):
+                yield
+                with nullcontext() if backlog else self.without_backlog():
+                    began, first = self.wait_for_jobs(0)
+                    _signal(family, signal.SIGCONT)
+                    time.sleep(1)
+                    _signal(family, signal.SIGSTOP)
+                    ended, last = self.wait_for_jobs(0)
+                elapsed, jobs = elapsed + ended - began, jobs + last - first
+            if not caller.is_running or "publishing_paused" in caller.output():
+                raise RuntimeError(f"{self.tool} did not keep enqueueing")
+        yield  # so that no side empties the broker while another is measured
         self.discard_backlog()
-        return {"per second": jobs / elapsed}
+        return {RATE: jobs / elapsed}
 
     def discard_backlog(self):
         time.sleep(0.1)  # for requests that are still under way
         if self.tool == "sekali":
             self.db.execute(f"{_CANCEL.format('NULL')}; {_CANCEL.format('NOT NULL')}")
+        self.empty_broker()
+
+    def empty_broker(self):
         with self.lab.broker.client() as client:
             client.flushall()
 
@@ -181,84 +232,112 @@ class Side(ExitStack):
 
     @contextmanager
     def workers(self):
-        self.tally.write_bytes(b"")
-        workers = [self.start(line) for line in _WORKERS[self.tool]]
-        try:
+        with self.running(self.worker_lines) as workers:
             yield workers
             time.sleep(0.3)  # for the last jobs to be acknowledged
-        except Exception as error:
-            error.add_note(workers[0].output()[-4000:])
-            raise
-        finally:
-            for worker in workers:
-                worker.discard()
-                self.processes.remove(worker)
 
     def wait_for_jobs(self, count):
         """Wait until the workers have run so many jobs. Return the time and the exact number."""
-        progress, since = 0, time.monotonic()
+        began = since = time.monotonic()
+        progress = first = self.tally.stat().st_size
         while (done := self.tally.stat().st_size) < count:
+            now = time.monotonic()
             if done > progress:
-                progress, since = done, time.monotonic()
-            if time.monotonic() > since + 60 or not all(p.is_running for p in self.processes):
-                raise RuntimeError(f"{self.tool} stopped after {done} of {count:.0f} jobs")
+                progress, since = done, now
+            is_late = now > PATIENCE + min(since, began + (done - first) / _SLOWEST)
+            if is_late or not all(process.is_running for process in self.processes):
+                raise RuntimeError(
+                    f"{self.tool} is at {done} of {count:.0f} jobs after {now - began:.0f} s"
+                )
             time.sleep(0.01)
         return time.monotonic(), done
 
-    def wait_for_payments(self, count):
-        sql = "SELECT count(*) FROM shop_payment"
-        wait_until(lambda: self.value(sql) == count, message=f"expected {count} payments")
+    def count(self, table):
+        return self.value(f"SELECT count(*) FROM {table}")
 
-    def drain(self, job, count, products=PRODUCTS):
-        """Measure workers on a backlog, between 15% and 90% of it to leave out their start.
+    def wait_for_rows(self, table, count):
+        if not poll(lambda: self.count(table) == count, PATIENCE):
+            raise RuntimeError(f"{table} has {self.count(table)} rows instead of {count}")
 
-        They are suspended after each 15%, while the next side has its turn.
+    def drain(self, job, count):
+        """Measure workers on a backlog, between 20% and 90% of it to leave out their start.
+
+        Nothing interrupts them: Sekali sizes its window by the workers' recent speed.
         """
-        payments = self.value("SELECT count(*) FROM shop_payment")
-        if job in ("purchase", "locked"):
-            self.call("purchases", job, count, products)
-            payments += count
-        else:
-            self.call("enqueue", job, count)
+        self.empty_broker()
+        self.call("purchases" if job in ("purchase", "locked") else "enqueue", job, count)
         self.db.execute("ANALYZE")
-        with self.workers() as workers:
-            self.wait_for_jobs(count * 0.15)
-            family = [process for worker in workers for process in _family(worker.pid)]
-            seconds, jobs, cpu = 0, 0, Counter()
-            try:
-                _signal(family, signal.SIGSTOP)
-                yield
-                for share in (0.3, 0.45, 0.6, 0.75, 0.9):
-                    before = self.cpu()
-                    began, first = self.wait_for_jobs(0)
-                    _signal(family, signal.SIGCONT)
-                    ended, last = self.wait_for_jobs(count * share)
-                    _signal(family, signal.SIGSTOP)
-                    seconds, jobs = seconds + ended - began, jobs + last - first
-                    cpu += self.cpu() - before
-                    yield
-            finally:
-                _signal(family, signal.SIGCONT)
+        table, each = _WRITES.get(job, ("shop_payment", 0))
+        rows = self.count(table) + each * count
+        with self.workers() as workers, self._peaks(workers) as peaks:
+            began, first = self.wait_for_jobs(count * 0.2)
+            before = self.cpu()
+            ended, last = self.wait_for_jobs(count * 0.9)
+            cpu = self.cpu() - before
             self.wait_for_jobs(count)
-            self.wait_for_payments(payments)
-            # The proportional set size counts a page once, however many forks share it.
-            memory = sum(p.memory_full_info().pss for one in workers for p in _family(one.pid))
-        if not jobs:
+            self.wait_for_rows(table, rows)
+        if not (jobs := last - first):
             raise RuntimeError(f"{count} jobs are too few to measure")
-        return {"per second": jobs / seconds, "MiB": memory / 2**20, **_per_job(cpu, jobs)}
+        return {RATE: jobs / (ended - began), **peaks, **_per_job(cpu, jobs)}
+
+    def drain_calls(self, count, seconds):
+        """Drain jobs that call a service, which answers after so many seconds."""
+        url = f"http://{HOST}:{(port := self.lab.port())}"
+        self.env["BENCH_SERVICE"] = f"{url}/{seconds}"
+        with self.running([f"{_SERVICE} {port}"], lambda _: answers(f"{url}/peak")):
+            figures = self.drain("waiting", count)
+            return figures | {"calls at once": httpx.get(f"{url}/peak", trust_env=False).json()}
+
+    @contextmanager
+    def _peaks(self, workers):
+        """Sample the workers' connections four times a second, and their memory once."""
+        peaks, stop = {"MiB": 0, "connections": 0}, threading.Event()
+        sql = """
+            SELECT count(*) FROM pg_stat_activity
+            WHERE datname = %s AND backend_type = 'client backend' AND pid <> %s
+        """
+        parameters = (self.name, self.db.info.backend_pid)
+
+        def note(unit, value):
+            peaks[unit] = max(peaks[unit], value)
+
+        def sample():
+            with self.lab.postgres.connect() as superuser:
+                for number in numbers(1):
+                    is_last = stop.wait(0.25)
+                    note("connections", superuser.execute(sql, parameters).fetchone()[0])
+                    if is_last or number % 4 == 0:
+                        note("MiB", _memory(workers))
+                    if is_last:
+                        return
+
+        with ThreadPoolExecutor(1) as thread:
+            sampling = thread.submit(sample)
+            try:
+                yield peaks
+            finally:
+                stop.set()
+            sampling.result()
 
     def cpu(self):
-        """The CPU seconds used so far, by group of processes."""
+        """The CPU seconds used so far, by PostgreSQL and by the tool's processes."""
         postgres = int((self.lab.postgres.cluster / "postmaster.pid").read_text().split()[0])
-        groups = [("PostgreSQL", process) for process in _family(postgres)]
-        for process in self.processes:
-            main, *children = _family(process.pid)
-            groups += [("main", main), *(("children", child) for child in children)]
+        own = [one.pid for one in self.processes if _SERVICE not in one.command.argv]
         used = Counter()
-        for name, process in groups:
-            with suppress(psutil.NoSuchProcess):
-                used[name] += sum(process.cpu_times()[:4])
+        for name, pids in {"Python": own, "PostgreSQL": [postgres]}.items():
+            for process in (process for pid in pids for process in _family(pid)):
+                with suppress(psutil.NoSuchProcess):
+                    used[name] += sum(process.cpu_times()[:4])
         return used
+
+
+def _memory(workers):
+    """MiB. The proportional set size counts a page once, however many forks share it."""
+    size = 0
+    for process in (process for worker in workers for process in _family(worker.pid)):
+        with suppress(psutil.NoSuchProcess):
+            size += process.memory_full_info().pss
+    return size / 2**20
 
 
 def _family(pid):
@@ -273,4 +352,4 @@ def _signal(processes, number):
 
 
 def _per_job(cpu, count):
-    return {f"CPU ms {name}": 1000 * seconds / count for name, seconds in cpu.items()}
+    return {f"CPU ms ({name})": 1000 * cpu[name] / count for name in ("Python", "PostgreSQL")}

@@ -1,38 +1,68 @@
-"""The ratios and verdicts that ``make bench`` prints."""
+"""The rounds of ``make bench``, and the ratios and verdicts that it prints."""
+
+import math
+from types import SimpleNamespace
 
 import pytest
 
-from tests.bench.report import RATE, Comparison, ratios, table
+from tests.bench import rounds
+from tests.bench.report import RATE, Comparison, figure_table, results, target_table
 
 
 def figures(unit=RATE, **cases):
     return {name: [{unit: value} for value in values] for name, values in cases.items()}
 
 
+def case(measure, count=3):
+    return rounds.Case(SimpleNamespace(open=lambda: None), measure, count)
+
+
 def test_rates_of_the_same_round_are_compared():
     """The machine was ten times slower in the second round, but the ratio is about the same."""
-    rates = figures(ours=[200, 24, 180], theirs=[100, 10, 100])
-    (ratio,) = ratios([Comparison("ours", "theirs")], rates)
+    rates = figures(ours=[200, 24, 180, 5], theirs=[100, 10, 100])
+    (ratio,) = results([Comparison("ours", "theirs")], rates)
     assert ratio.values == pytest.approx([2.0, 2.4, 1.8])
     assert ratio.median == 2.0
 
 
 @pytest.mark.parametrize(
-    ("unit", "goal", "said"),
+    ("unit", "targets", "said"),
     [
-        (RATE, 1.3, "| ≥ 1.3 | missed by 0.35 |"),
-        (RATE, 0.95, "| ≥ 0.95 | reached |"),
-        (RATE, None, "|  |  |"),
-        ("MiB", 1.3, "| ≤ 1.3 | reached |"),
-        ("MiB", 0.9, "| ≤ 0.9 | missed by 0.05 |"),
+        (RATE, (1.3,), "≥1.3 |  | **missed** |"),
+        (RATE, (0.95,), "≥0.95 |  | reached |"),
+        (RATE, (0.85, 1.1), "≥0.85 | ≥1.1 | must reached |"),
+        (RATE, (), " |  |  |"),
+        ("MiB", (1.3, 1.1), "≤1.3 | ≤1.1 | aim reached |"),
+        ("MiB", (0.9,), "≤0.9 |  | **missed** |"),
     ],
 )
-def test_a_goal_is_reached_or_missed_by_an_amount(unit, goal, said):
+def test_a_ratio_is_judged_by_its_targets(unit, targets, said):
     measured = figures(unit, ours=[90, 95, 99], theirs=[100, 100, 100])
-    results = ratios([Comparison("ours", "theirs", goal, unit=unit)], measured)
-    assert table(results).endswith(f"| 95 / 100 {unit} | 0.95 | 0.90-0.99 {said}")
+    found = results([Comparison("ours", "theirs", *targets, unit=unit)], measured)
+    assert target_table(found).endswith(f"| 95 / 100 {unit} | 0.95 (0.90-0.99) | {said}")
 
 
-def test_a_rate_that_is_missing_in_a_round_is_an_error():
-    with pytest.raises(ValueError, match="shorter"):
-        ratios([Comparison("ours", "theirs")], figures(ours=[1, 2], theirs=[1]))
+@pytest.mark.parametrize(("lost", "verdict"), [(0, "reached"), (1, "**missed**")])
+def test_a_figure_without_a_base_is_judged_itself(lost, verdict):
+    found = results([Comparison("ours", None, 0, unit="lost")], figures("lost", ours=[lost]))
+    assert target_table(found).endswith(f"| ours |  | {lost} lost |  | ≤0 |  | {verdict} |")
+
+
+def test_a_failing_case_leaves_the_others_their_results():
+    def in_turns(_):
+        yield
+        return {RATE: 2}
+
+    cases = {"ours": case(in_turns), "broken": case(lambda _: 1 / 0), "once": case(in_turns, 1)}
+    measured, errors = rounds.run(cases, math.inf)
+    assert measured == figures(ours=[2, 2, 2], broken=[], once=[2])
+    assert list(errors) == ["broken"]
+    assert "ZeroDivisionError" in errors["broken"]
+    asked = [Comparison("ours", base, 1) for base in ("broken", "once", "not selected")]
+    assert [one.verdict for one in results(asked, measured)] == ["**not measured**", "reached"]
+    assert figure_table(measured).endswith("| ours | 3 | 2 |\n| once | 1 | 2 |")
+
+
+def test_only_the_first_round_runs_after_the_deadline():
+    measured, _ = rounds.run({"ours": case(lambda _: {RATE: 2})}, -math.inf)
+    assert measured == figures(ours=[2])

@@ -1,11 +1,18 @@
-"""One small Django project. ``$BENCH_TOOL`` names the module of ``tools`` that runs its jobs."""
+"""One small Django project, whose jobs run on ``$BENCH_TOOL``.
+
+They are those of the module of ``tools`` with the same name, or with that in ``$BENCH_JOBS``.
+"""
 
 import os
 from importlib import import_module
 
 TOOL = os.environ.get("BENCH_TOOL", "")
+MODULE = os.environ.get("BENCH_JOBS", TOOL)
 CUSTOMERS = PRODUCTS = 1000
+STEPS = 5
+#: The limit of the kind that has a rate.
+STARTS_PER_SECOND = 100
 
 
 def tool():
-    return import_module(f"tests.bench.tools.{TOOL}")
+    return import_module(f"tests.bench.tools.{MODULE}")

@@ -12,11 +12,11 @@ import django
 from django.core.management import call_command
 from django.db import transaction
 
-from tests.bench.shop import CUSTOMERS, PRODUCTS, TOOL, tool
+from tests.bench.shop import CUSTOMERS, MODULE, PRODUCTS, TOOL, tool
 
 
 def install():
-    """Create tables, products and customers. Return each customer's ``Authorization`` header."""
+    """Create tables, products and customers. Return the ``Authorization`` headers by scheme."""
     from django.contrib.auth.models import User
     from rest_framework.authtoken.models import Token
 
@@ -30,23 +30,25 @@ def install():
     # On an empty table PostgreSQL would keep a plan that reads all orders for each foreign key.
     Order.objects.bulk_create(Order(user=user, quantity=1, status="done") for user in users * 3)
     with transaction.atomic():
-        if TOOL != "sekali":
-            return [f"Token {Token.objects.create(user=user).key}" for user in users]
-        from operations.http import tokens
+        headers = {"Token": [f"Token {Token.objects.create(user=user).key}" for user in users]}
+        if TOOL == "sekali":
+            from operations.http import tokens
 
-        return [f"Bearer {tokens.issue(user, 'bench', timedelta(days=1))}" for user in users]
+            issued = [tokens.issue(user, "bench", timedelta(days=1)) for user in users]
+            headers["Bearer"] = [f"Bearer {token}" for token in issued]
+    return headers
 
 
-def purchases(job, count, products):
+def purchases(job, count):
     """Leave what so many POST requests would leave."""
     from tests.bench.shop.models import Order
 
     orders = [
-        Order(user_id=1 + n % CUSTOMERS, sku=f"sku-{n % products}", quantity=1)
+        Order(user_id=1 + n % CUSTOMERS, sku=f"sku-{n % PRODUCTS}", quantity=1)
         for n in range(count)
     ]
     with transaction.atomic():
-        if TOOL == "sekali":
+        if MODULE == "sekali":
             for order in orders:
                 keyed = tool().JOBS[job].using(owner=order.user_id, key=str(time.time_ns()))
                 keyed.enqueue(sku=order.sku, quantity=order.quantity)
@@ -56,8 +58,9 @@ def purchases(job, count, products):
 
 
 def enqueue(job, count):
-    for number in range(count):
-        tool().send(job, number)
+    with transaction.atomic():
+        for number in range(count):
+            tool().send(job, number)
 
 
 def keep_enqueueing():
@@ -79,6 +82,11 @@ def enqueue_one(job, number, days=0):
     started = time.monotonic()
     tool().JOBS[job].using(run_after=timedelta(days=days)).enqueue(number)
     return _figures(1, started)
+
+
+def schedule(job):
+    """Store a schedule whose first run is a month away."""
+    tool().JOBS[job].schedule("original", every=timedelta(days=30), arguments={"number": 0})
 
 
 def work():

@@ -1,4 +1,4 @@
-"""The same for every tool: kept connections, no middleware, and only warnings in the log."""
+"""The same for every tool: kept connections, no middleware, and the tool's default logging."""
 
 import os
 from urllib.parse import unquote, urlsplit
@@ -8,7 +8,7 @@ from tests.bench.shop import TOOL
 _database = urlsplit(os.environ["DATABASE_URL"])
 _APPS = {
     "sekali": ["operations", "locks"],
-    "celery": ["drf_idempotency"],
+    "celery": [],
     "dramatiq": ["django_dramatiq"],
     "procrastinate": ["procrastinate.contrib.django"],
     "django_tasks": ["django_tasks", "django_tasks_db"],
@@ -20,12 +20,6 @@ ALLOWED_HOSTS = ["127.0.0.1"]
 TIME_ZONE = "UTC"
 ROOT_URLCONF = "tests.bench.shop.root_urls"
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
-LOGGING = {
-    "version": 1,
-    "disable_existing_loggers": False,
-    "handlers": {"stderr": {"class": "logging.StreamHandler"}},
-    "root": {"handlers": ["stderr"], "level": "WARNING"},
-}
 INSTALLED_APPS = [
     "django.contrib.contenttypes",
     "django.contrib.auth",
@@ -45,10 +39,13 @@ DATABASES = {
         "CONN_MAX_AGE": None,
     }
 }
+if pool_size := os.environ.get("BENCH_POOL"):
+    _pool = {"min_size": 2, "max_size": int(pool_size)}
+    DATABASES["default"] |= {"CONN_MAX_AGE": 0, "OPTIONS": {"pool": _pool}}
 REST_FRAMEWORK = {
     "DEFAULT_AUTHENTICATION_CLASSES": [
         "operations.http.authentication.BearerAuthentication"
-        if TOOL == "sekali"
+        if os.environ.get("BENCH_SCHEME") == "Bearer"
         else "rest_framework.authentication.TokenAuthentication"
     ],
     "DEFAULT_PERMISSION_CLASSES": ["rest_framework.permissions.IsAuthenticated"],
@@ -58,10 +55,7 @@ REST_FRAMEWORK = {
 
 SEKALI_REDIS_URL = os.environ["LOCKS_URL"]
 SEKALI_BROKER_URL = os.environ["BROKER_URL"]
-# An attempt that is suspended between two turns must not count as a long one, and be renewed.
-SEKALI_CLAIM_TTL = SEKALI_LEASE_TTL = 120
-SEKALI_DATABASE_IDLE_IN_TRANSACTION_TIMEOUT = 60
-IDEMPOTENCY = {"BACKEND": "drf_idempotency.backends.database.DatabaseBackend"}
+SEKALI_WORKER_EVENTS = "BENCH_EVENTS" in os.environ
 DRAMATIQ_BROKER = {
     "BROKER": "dramatiq.brokers.redis.RedisBroker",
     "OPTIONS": {"url": os.environ["BROKER_URL"]},

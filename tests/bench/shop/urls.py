@@ -35,10 +35,7 @@ if TOOL == "sekali":
 
     urlpatterns = [path("orders", SubmitView.as_view(kind="bench.purchase"))]
 else:
-    from drf_idempotency import idempotent
-
     urlpatterns = [
         path("orders", Purchase.as_view(send=tool().send)),
         path("orders/<int:pk>", Status.as_view()),
-        path("idempotent-orders", idempotent()(Purchase.as_view(send=tool().send))),
     ]

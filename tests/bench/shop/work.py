@@ -3,14 +3,12 @@
 import os
 from functools import cache
 
-from django.db import transaction
+from django.db import connection, transaction
 from django.db.models import F
 from rest_framework import serializers
 
 from tests.bench.shop import CUSTOMERS
 from tests.bench.shop.models import Order, Payment, Product
-
-STEPS = 5
 
 
 class PurchaseRequest(serializers.Serializer):
@@ -51,3 +49,30 @@ def noop(number: int):
 
 def step(number):
     return Order.objects.create(user_id=1 + number % CUSTOMERS, sku="step", quantity=1).pk
+
+
+def pooled_step(number):
+    """A peer's step on threads. Django keeps a connection of its pool until it is closed."""
+    try:
+        return step(number)
+    finally:
+        connection.close()
+
+
+@cache
+def _http():
+    import urllib3  # only the workers that make calls pay for its memory
+
+    return urllib3.PoolManager(maxsize=1000, retries=False, timeout=60)
+
+
+def call_service():
+    return _http().request("GET", os.environ["BENCH_SERVICE"]).status
+
+
+def waiting(number):
+    """A peer's job that writes a row, waits for a service and writes another."""
+    pooled_step(number)
+    call_service()
+    pooled_step(number)
+    count_job()

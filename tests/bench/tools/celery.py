@@ -1,4 +1,7 @@
-"""Late acknowledgement, so that a crash loses no job, and no result backend."""
+"""Late acknowledgement, so that a crash loses no job, and no result backend.
+
+On Sekali, the same tasks are durable.
+"""
 
 import os
 from functools import partial
@@ -12,12 +15,15 @@ from django.db import transaction
 if not apps.models_ready:  # Celery's command line imports this module first.
     django.setup()
 
-from tests.bench.shop import work
+from tests.bench.shop import TOOL, work
 
-app = Celery("shop", broker=os.environ["BROKER_URL"])
+_base = "operations.celery.DurableTask" if TOOL == "sekali" else None
+app = Celery("shop", broker=os.environ["BROKER_URL"], task_cls=_base)
 app.conf.update(task_ignore_result=True, task_acks_late=True)
-# Otherwise Celery closes the database connection after each task.
-app.conf["CELERY_DB_REUSE_MAX"] = 10**9
+app.conf.worker_send_task_events = "BENCH_EVENTS" in os.environ
+if "BENCH_POOL" not in os.environ:
+    # Otherwise Celery closes the database connection after each task.
+    app.conf["CELERY_DB_REUSE_MAX"] = 10**9
 _locks = redis.Redis.from_url(os.environ["LOCKS_URL"])
 
 
@@ -26,8 +32,11 @@ def locked(number):
         work.purchase(number)
 
 
-JOBS = {job.__name__: app.task(job) for job in (work.purchase, work.noop, locked)}
+JOBS = {job.__name__: app.task(job) for job in (work.purchase, work.noop, work.waiting, locked)}
 
 
 def send(job, number):
-    transaction.on_commit(partial(JOBS[job].delay, number))
+    if TOOL == "sekali":
+        JOBS[job].delay(number)
+    else:
+        transaction.on_commit(partial(JOBS[job].delay, number))

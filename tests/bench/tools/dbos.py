@@ -7,11 +7,12 @@ from functools import cache, partial
 from dbos import DBOS, DBOSClient
 from django.db import transaction
 
+from tests.bench.shop import STEPS
 from tests.bench.shop import work as jobs
 
 _URL = os.environ["DATABASE_URL"]
 _purchase, _step = DBOS.step()(jobs.purchase), DBOS.step()(jobs.step)
-_noop = DBOS.step()(jobs.noop)
+_pooled_step, _call_service = DBOS.step()(jobs.pooled_step), DBOS.step()(jobs.call_service)
 
 
 @DBOS.workflow()
@@ -25,20 +26,25 @@ def noop(number):
 
 
 @DBOS.workflow()
-def empty_step(number):
-    _noop(number)
+def waiting(number):
+    _pooled_step(number)
+    _call_service()
+    _pooled_step(number)
+    jobs.count_job()
 
 
 @DBOS.workflow()
 def steps(number):
-    for _ in range(jobs.STEPS):
+    for _ in range(STEPS):
         _step(number)
     jobs.count_job()
 
 
-def _launch():
+def _launch(queues=None):
     names = {"name": "shop", "application_version": "1", "executor_id": str(os.getpid())}
-    DBOS(config={**names, "system_database_url": _URL, "log_level": "WARNING"})
+    DBOS(config={**names, "system_database_url": _URL})
+    if queues:
+        DBOS.listen_queues(queues)
     DBOS.launch()
 
 
@@ -46,11 +52,12 @@ def install():
     _launch()
     # With one workflow at a time, or the default interval of 1 s, polling would limit the rate.
     DBOS.register_queue("jobs", worker_concurrency=16, polling_interval_sec=0.05)
+    DBOS.register_queue("calls", worker_concurrency=50, polling_interval_sec=0.05)
     DBOS.destroy()
 
 
 def work():
-    _launch()
+    _launch(["calls" if "BENCH_SERVICE" in os.environ else "jobs"])
     signal.pause()
 
 
@@ -60,5 +67,5 @@ def _client():
 
 
 def send(job, number):
-    options = {"queue_name": "jobs", "workflow_name": job}
+    options = {"queue_name": "calls" if job == "waiting" else "jobs", "workflow_name": job}
     transaction.on_commit(partial(_client().enqueue, options, number))

@@ -5,7 +5,7 @@ from django.db import transaction
 
 from tests.bench.shop import work
 
-JOBS = {job.__name__: dramatiq.actor(job) for job in (work.purchase, work.noop)}
+JOBS = {job.__name__: dramatiq.actor(job) for job in (work.purchase, work.noop, work.waiting)}
 
 
 def send(job, number):

@@ -1,8 +1,7 @@
 import os
-from datetime import timedelta
 
 from operations import operation
-from tests.bench.shop import work
+from tests.bench.shop import STARTS_PER_SECOND, STEPS, work
 from tests.bench.shop.models import Order
 
 
@@ -13,7 +12,7 @@ def purchase(claim, request):
 
 
 def steps(claim, number: int):
-    for step in range(work.STEPS):
+    for step in range(STEPS):
         claim.step(f"step-{step}", work.step, number)
     work.count_job()
 
@@ -23,8 +22,11 @@ def parent(claim, number: int):
     work.count_job()
 
 
-def sleeper(claim, number: int):
-    claim.sleep("month", timedelta(days=30))
+def waiting(claim, number: int):
+    claim.step("before", work.step, number)
+    claim.call("service", lambda _: work.call_service())
+    claim.step("after", work.step, number)
+    work.count_job()
 
 
 _request = {"serializer": work.PurchaseRequest}
@@ -34,8 +36,11 @@ JOBS = {
     "noop": operation("bench.noop")(work.noop),
     "steps": operation("bench.steps", atomic=False)(steps),
     "parent": operation("bench.parent", atomic=False)(parent),
-    "sleeper": operation("bench.sleeper", atomic=False)(sleeper),
+    "waiting": operation("bench.waiting", atomic=False)(waiting),
 }
+if "BENCH_RATES" in os.environ:
+    JOBS["rated"] = operation("bench.rated", rate=f"{STARTS_PER_SECOND}/s")(work.noop)
+    JOBS["throttled"] = operation("bench.throttled", rate="1/h", rate_key="{number}")(work.noop)
 for _number in range(int(os.environ.get("BENCH_KINDS", "0"))):
     operation(f"bench.idle_{_number}")(work.noop)
 
