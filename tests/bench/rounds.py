@@ -1,6 +1,5 @@
 """Runs the cases of a section in rounds. A case that fails is dropped, and the others go on."""
 
-# ruff: noqa: T201
 import time
 import traceback
 from collections.abc import Callable
