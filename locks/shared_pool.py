@@ -1,13 +1,18 @@
 """One pool of connections per Redis URL and process, which each caller uses with its own time-out.
 
 redis-py fixes the time-outs of a pool when it is made. The broker, leases, the cache and circuit
-breakers need different ones, and managed servers limit the number of connections.
+breakers need different ones, and managed servers limit the number of connections. For the
+same reason, threads take turns when a process has more of them than connections.
 """
 
 import os
+import time
+from collections.abc import Callable
 from contextvars import ContextVar
-from functools import cache
+from functools import cache, partial
+from queue import Empty, SimpleQueue
 from typing import Any, cast
+from weakref import WeakKeyDictionary
 
 import redis
 from django.core.signals import setting_changed
@@ -16,8 +21,12 @@ from redis.retry import Retry
 
 from locks.sentinel import MasterPool, pool_for
 
+#: The most connections of one process to one URL.
+CONNECTIONS = 50
+
 _connect_timeout = ContextVar("connect_timeout", default=1.0)
 _pools: dict[str, redis.ConnectionPool] = {}
+_turns: "WeakKeyDictionary[redis.ConnectionPool, _Turns]" = WeakKeyDictionary()
 
 
 @cache
@@ -38,21 +47,82 @@ def shared_client(url: str, timeout: float, connect_timeout: float | None = None
     return redis.Redis(connection_pool=shared_pool(url, timeout, connect_timeout))
 
 
-class _TimedPool:
+def in_turns(pool: redis.ConnectionPool, timeout: float) -> redis.ConnectionPool:
+    """A pool of the project, for threads that wait for a connection instead of failing.
+
+    Args:
+        timeout: A thread stops waiting after so many seconds in which the server answered nobody.
+    """
+    return cast("redis.ConnectionPool", _WaitingPool(lambda: pool, timeout))
+
+
+class _Turns:
+    """The right to borrow from one pool. redis-py's blocking pool does not work with sentinels."""
+
+    def __init__(self, pool: redis.ConnectionPool) -> None:
+        #: Unlike a semaphore, it may be used from ``__del__``, where a pipeline ends its turn.
+        self.free: SimpleQueue[None] = SimpleQueue()
+        self.answered_at = 0.0
+        # The project needs connections of its own pool, too.
+        for _ in range(max(1, min(CONNECTIONS, pool.max_connections // 2))):
+            self.free.put(None)
+
+    def wait(self, timeout: float) -> None:
+        """Wait while the server answers others. A silent one must not be tried by all in turn."""
+        while True:
+            began = time.monotonic()
+            try:
+                return self.free.get(timeout=timeout)
+            except Empty:
+                if self.answered_at < began:
+                    raise redis.TimeoutError("Timeout waiting for a free connection") from None
+
+
+class _WaitingPool:
+    """Stands for a pool, and lends its connections in turns."""
+
+    def __init__(self, find: Callable[[], redis.ConnectionPool], timeout: float) -> None:
+        self._find, self._timeout = find, timeout
+
+    def get_connection(self, *args: Any, **options: Any) -> Any:
+        pool = self._find()
+        turns = _turns.get(pool) or _turns.setdefault(pool, _Turns(pool))
+        turns.wait(self._timeout)
+        try:
+            connection = pool.get_connection(*args, **options)
+            connection.sekali_turns = turns
+        except BaseException:
+            turns.free.put(None)
+            raise
+        return connection
+
+    def release(self, connection: Any) -> None:
+        turns = vars(connection).pop("sekali_turns", None)
+        if turns and getattr(connection, "_sock", None):  # an error would have disconnected it
+            turns.answered_at = time.monotonic()
+        try:
+            self._find().release(connection)
+        finally:
+            if turns:
+                turns.free.put(None)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._find(), name)
+
+
+class _TimedPool(_WaitingPool):
     """Stands for the process's pool, and sets the time-outs of each connection that it lends."""
 
     def __init__(self, url: str, timeout: float, connect_timeout: float) -> None:
-        self._url, self._timeout, self._connect_timeout = url, timeout, connect_timeout
+        super().__init__(partial(_pool_at, url), timeout)
+        self._connect_timeout = connect_timeout
 
     def get_connection(self, *args: Any, **options: Any) -> Any:
         # The pool connects before it returns the connection.
         _connect_timeout.set(self._connect_timeout)
-        connection = _pool_at(self._url).get_connection(*args, **options)
+        connection = super().get_connection(*args, **options)
         connection.socket_timeout = self._timeout
         return connection
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(_pool_at(self._url), name)
 
 
 def _pool_at(url: str) -> redis.ConnectionPool:
@@ -101,3 +171,4 @@ def _forget_pools(setting: str, **_: object) -> None:
 setting_changed.connect(_forget_pools)
 # At the fork, another thread of the parent may have held the lock of one.
 os.register_at_fork(after_in_child=_pools.clear)
+os.register_at_fork(after_in_child=_turns.clear)

@@ -11,6 +11,7 @@ began:
   invalidation deletes it.
 """
 
+import os
 import random
 import secrets
 import time
@@ -40,6 +41,11 @@ Found = dict[str, Any]
 
 #: Seconds between two looks of a waiting reader: at first, and at most.
 _FIRST_PAUSE, _LONGEST_PAUSE = 0.005, 0.05
+#: Looks a second of all waiting readers of a process. More would keep the loader from running.
+_MOST_LOOKS = 1000
+#: The tokens of those readers.
+_waiting: set[str] = set()
+os.register_at_fork(after_in_child=_waiting.clear)
 
 
 def read(entry: Entry, wanted: Wanted) -> Found:
@@ -122,10 +128,14 @@ def _load_or_wait(
             elif missing:
                 if time.monotonic() - started >= entry.wait:
                     break
-                time.sleep(pause * random.uniform(0.5, 1))  # noqa: S311
+                _waiting.add(token)
+                seconds = max(pause, len(_waiting) / _MOST_LOOKS)
+                time.sleep(seconds * random.uniform(0.5, 1))  # noqa: S311
                 pause = min(_LONGEST_PAUSE, pause * 1.5)
     except CacheUnavailable:
         return found | _load_without_cache(entry, server, missing)
+    finally:
+        _waiting.discard(token)
     if pause > _FIRST_PAUSE:
         waited = int((time.monotonic() - started) * 1_000_000)
         counters.add(entry.name, {"waited": 1, "waited_us": waited})

@@ -35,7 +35,7 @@ from locks.cache.keys import token_of
 from locks.connections import Command, send
 from locks.lua_script import LuaScript
 from locks.sentinel import place_of
-from locks.shared_pool import shared_pool
+from locks.shared_pool import in_turns, shared_pool
 from sekali.conf import conf
 from sekali.reporting import GuardedLogger
 
@@ -106,7 +106,8 @@ class CacheServer:
             location = cast("Any", settings.CACHES)[alias]["LOCATION"]
             url = location if isinstance(location, str) else location[0]
             self._client = cast("Any", caches[alias]).client
-            self._pool = self._client.get_client(write=True).connection_pool
+            pool = self._client.get_client(write=True).connection_pool
+            self._pool = in_turns(pool, conf.CACHE_TIMEOUT)
         else:
             # django-redis shares its pools by URL, which would mix our time-outs with the host's.
             url = conf.CACHE_URL

@@ -213,7 +213,7 @@ class RabbitBroker(Broker):
 
     @contextmanager
     def _connection(self) -> Iterator[_Connection]:
-        with self._pool.acquire() as connection:
+        with self._pool.acquire(block=True, timeout=conf.SEKALI_PUBLISH_TIMEOUT) as connection:
             try:
                 connection.ensure_connection(max_retries=0, reraise_as_library_errors=False)
                 yield connection

@@ -6,7 +6,7 @@ import json
 import re
 from collections import defaultdict
 from collections.abc import Generator, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from functools import cached_property
 from typing import Any
 from uuid import UUID, uuid4
@@ -82,13 +82,9 @@ class RedisBroker(Broker):
         if self.paused:
             return
         try:
-            with _errors_translated(), ExitStack() as stack:
-                connection = pool.get_connection(*_COMMAND_NAME)
-                stack.callback(pool.release, connection)
-                while True:
-                    connection.send_command(*command)
-                    if not (item := connection.read_response()):
-                        return
+            with _errors_translated():
+                # The connection is returned before each attempt, since other threads wait for one.
+                while item := _ask(pool, command):
                     try:
                         yield _message_of(item, queue)
                     except _UNREADABLE as error:
@@ -167,6 +163,15 @@ class RedisBroker(Broker):
             self._client.ping()
         if reason := self.unsupported():
             raise BrokerUnavailable(reason)
+
+
+def _ask(pool: Any, command: tuple[Any, ...]) -> Any:
+    connection = pool.get_connection(*_COMMAND_NAME)
+    try:
+        connection.send_command(*command)
+        return connection.read_response()
+    finally:
+        pool.release(connection)
 
 
 def _item_of(message: Outgoing, queue: str) -> str:

@@ -29,7 +29,7 @@ def get_broker() -> Broker:
     """The broker of this process. A forked child gets its own, since sockets cannot be shared."""
     key = os.getpid(), conf.BROKER_URL
     if key not in _brokers:
-        _brokers[key] = broker_class(conf.BROKER_URL)(conf.BROKER_URL)
+        _brokers.setdefault(key, broker_class(conf.BROKER_URL)(conf.BROKER_URL))
     return _brokers[key]
 
 

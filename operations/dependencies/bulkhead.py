@@ -1,8 +1,9 @@
-"""Bulkheads: only a part of a worker's processes may call one dependency at once.
+"""Bulkheads: only a part of a worker's attempts may call one dependency at once.
 
-A slow dependency thus cannot occupy the whole worker. Each worker has an unnamed file with one byte
-for each place, and a process that calls locks one of them. The kernel releases the lock when the
-process ends, however it ends. The file also says when each place was taken.
+A slow dependency thus cannot occupy the whole worker. A worker of processes has an unnamed file
+with one byte for each place, and a process that calls locks one of them. The kernel releases the
+lock when the process ends, however it ends. The file also says when each place was taken. In a
+worker of threads, each process keeps the places of its own threads in memory.
 
 A call that finds no place waits for a moment, since most calls are short. It does not wait if all
 calls under way already take longer than that: then the dependency is slow.
@@ -10,9 +11,10 @@ calls under way already take longer than that: then the dependency is slow.
 The number of places is rounded up. So with the usual share a worker of up to three processes has a
 place for each, and only the circuit breaker keeps it from waiting as a whole. Rounded down, half of
 a worker of two processes could never call. For protection by the bulkhead, start more processes, or
-separate workers for other queues.
+separate workers for other queues. The same holds for the threads of a process.
 """
 
+import asyncio
 import fcntl
 import math
 import os
@@ -21,8 +23,9 @@ import struct
 import tempfile
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Hashable, Iterator
 from contextlib import contextmanager
+from typing import NamedTuple
 
 #: Bytes in the file for each dependency; a worker cannot have more places.
 _STRIDE = 10_000
@@ -31,23 +34,32 @@ MAX_WAIT = 0.2
 _POLL_INTERVAL = 0.01
 _TIME = struct.Struct("d")
 
-#: The file, the number of processes, and the worker's name. None outside of a worker.
-_pool: tuple[int, int, str] | None = None
+
+class _Pool(NamedTuple):
+    file: int
+    processes: int
+    threads: int
+    worker: str
 
 
-def set_pool(size: int) -> None:
+#: None outside of a worker.
+_pool: _Pool | None = None
+
+
+def set_pool(size: int, threads: int = 1) -> None:
     """Prepare the bulkheads of a worker. Called before it forks its children, which inherit them.
 
     :param size: how many processes make attempts
+    :param threads: how many attempts each of them makes at once
     """
     global _pool  # noqa: PLW0603
     with tempfile.TemporaryFile() as file:
-        _pool = os.dup(file.fileno()), size, _this_process()
+        _pool = _Pool(os.dup(file.fileno()), size, threads, _this_process())
 
 
 def worker() -> str:
     """The worker of this process, as ``host:pid``; outside of a worker, the process itself."""
-    return _this_process() if _pool is None else _pool[2]
+    return _this_process() if _pool is None else _pool.worker
 
 
 def _this_process() -> str:
@@ -58,7 +70,7 @@ class Bulkhead:
     """The places of one dependency in this worker.
 
     :param number: number of the dependency, the same in all processes of the worker
-    :param share: part of the processes that may call at once, above 0 and at most 1
+    :param share: part of the processes or threads that may call at once, above 0 and at most 1
     """
 
     def __init__(self, number: int, share: float) -> None:
@@ -66,21 +78,34 @@ class Bulkhead:
         self._share = share
         #: Held while this process has a place.
         self._mine = threading.Lock()
+        self._threads = _ThreadPlaces()
 
     @property
     def places(self) -> int:
-        """How many processes of this worker may call at once; 0: any number."""
+        """How many attempts of this worker may call at once; 0: any number."""
         if _pool is None or self._share >= 1:
             return 0
-        return math.ceil(round(_pool[1] * self._share, 6))
+        if _pool.threads > 1:
+            return _pool.processes * self._share_of(_pool.threads)
+        return self._share_of(_pool.processes)
+
+    def _share_of(self, whole: int) -> int:
+        return math.ceil(round(whole * self._share, 6))
 
     @contextmanager
-    def place(self) -> Iterator[bool]:
-        """Occupy a place during the block. Yields False if there is none."""
+    def place(self, holder: Hashable = None) -> Iterator[bool]:
+        """Occupy a place during the block. Yields False if there is none.
+
+        :param holder: on threads, simultaneous calls with the same holder share one place
+        """
         if _pool is None or self._share >= 1:
             yield True
             return
-        file, places = _pool[0], self.places
+        if _pool.threads > 1:
+            with self._threads.place(holder, self._share_of(_pool.threads)) as has_place:
+                yield has_place
+            return
+        file, places = _pool.file, self.places
         # The kernel gives a lock to the process, so all its threads share one place.
         if not self._mine.acquire(blocking=False):
             yield True
@@ -110,6 +135,54 @@ class Bulkhead:
             if slow or now >= deadline:
                 return None
             time.sleep(_POLL_INTERVAL)
+
+
+class _ThreadPlaces:
+    """The places of one dependency in a process of threads."""
+
+    def __init__(self) -> None:
+        self._freed = threading.Condition()
+        #: By holder, the latest last: when it took its place, and its calls under way.
+        self._taken: dict[Hashable, tuple[float, set[object]]] = {}
+
+    @contextmanager
+    def place(self, holder: Hashable, places: int) -> Iterator[bool]:
+        call = object()
+        try:
+            yield self._take(holder, call, places)
+        finally:
+            self._free(holder, call)
+
+    def _take(self, holder: Hashable, call: object, places: int) -> bool:
+        def has_room() -> bool:
+            return holder in self._taken or len(self._taken) < places
+
+        with self._freed:
+            if not has_room():
+                latest, _ = next(reversed(self._taken.values()))
+                is_slow = time.monotonic() - latest > MAX_WAIT
+                if is_slow or _is_in_event_loop() or not self._freed.wait_for(has_room, MAX_WAIT):
+                    return False
+            self._taken.setdefault(holder, (time.monotonic(), set()))[1].add(call)
+            return True
+
+    def _free(self, holder: Hashable, call: object) -> None:
+        with self._freed:
+            if holder in self._taken:
+                _, calls = self._taken[holder]
+                calls.discard(call)
+                if not calls:
+                    del self._taken[holder]
+                    self._freed.notify()
+
+
+def _is_in_event_loop() -> bool:
+    """A wait there would stop the very calls that could free a place."""
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
 
 
 def _taken_at(file: int, place: int) -> float:

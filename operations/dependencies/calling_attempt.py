@@ -14,7 +14,7 @@ from typing import Any
 MOST_CALLS = 50
 
 
-@dataclass
+@dataclass(eq=False)
 class CallingAttempt:
     """An attempt that calls dependencies.
 
@@ -60,6 +60,11 @@ def calling(*, retry: bool, waited: float) -> Iterator[CallingAttempt]:
         yield attempt
     finally:
         _current.reset(token)
+
+
+def running() -> CallingAttempt | None:
+    """The attempt of this thread, or None outside of :func:`calling`."""
+    return _current.get()
 
 
 def current() -> CallingAttempt:

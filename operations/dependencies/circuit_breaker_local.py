@@ -1,7 +1,7 @@
 """Circuit breaker and retry budget for one process, used while the shared ones are unavailable.
 
 The rules are those of ``circuit_breaker_shared``, with one exception: after a successful probe any
-number of calls is allowed, since one process cannot overload a dependency that recovers.
+number of calls is allowed, since a ramp needs the counts of all processes.
 """
 
 import threading

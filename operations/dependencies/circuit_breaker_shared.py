@@ -46,7 +46,7 @@ class SharedBreaker:
     def __init__(
         self, name: str, breaker: BreakerPolicy, budget: RetryBudget, probe_timeout: float
     ) -> None:
-        self._key = f"sekali:dependency:{name}"
+        self._keys = [f"sekali:dependency:{name}", f"sekali:calls:{name}"]
         self._policy = json.dumps(
             {
                 "window": breaker.window * 1000,
@@ -89,15 +89,25 @@ class SharedBreaker:
         verdict, wait = self._run("admit", call_id, int(first), int(retry), places, worker)
         return Decision(verdict.decode(), int(wait) / 1000)
 
-    def record_result(self, call_id: str, result: str, *, retry_after: float = 0) -> str:
+    def record_result(
+        self,
+        call_id: str,
+        result: str,
+        *,
+        retry_after: float = 0,
+        places: int = 0,
+        worker: str = "",
+    ) -> str:
         """Record how a call ended.
 
         :param result: ``ok``, ``bad``, or ``none``: it says nothing about the dependency
         :param retry_after: seconds for which the dependency asks for no calls
+        :param places: as given to :meth:`admit`, like ``worker``
         :returns: ``open`` or ``closed`` if the breaker changed to that, otherwise an empty string
         :raises SharedStateUnavailable: the result is not recorded
         """
-        changed: bytes = self._run("record_result", call_id, result, round(retry_after * 1000))
+        pause = round(retry_after * 1000)
+        changed: bytes = self._run("record_result", call_id, result, pause, places, worker)
         return changed.decode()
 
     def read_state(self) -> BreakerState:
@@ -125,7 +135,7 @@ class SharedBreaker:
         )
 
     def _run(self, script: str, *arguments: object) -> Any:
-        return _server().run(script, self._key, self._policy, *arguments)
+        return _server().run(script, self._keys, self._policy, *arguments)
 
 
 class _Server:
@@ -144,12 +154,12 @@ class _Server:
         self._lock = threading.Lock()
         self._ask_again_at = 0.0
 
-    def run(self, script: str, key: str, *arguments: object) -> Any:
+    def run(self, script: str, keys: list[str], *arguments: object) -> Any:
         with self._lock:
             if time.monotonic() < self._ask_again_at:
                 raise SharedStateUnavailable
         try:
-            return self._tried_twice(lambda: self._scripts[script](keys=[key], args=arguments))
+            return self._tried_twice(lambda: self._scripts[script](keys=keys, args=arguments))
         except (RedisError, OSError) as error:
             fields = {"server": self._url, "reason": str(error), "seconds": PAUSE}
             log.warning("shared_breakers_unavailable", extra=fields)

@@ -10,7 +10,7 @@ from billiard.exceptions import SoftTimeLimitExceeded
 
 from operations.dependencies import bulkhead, deprecated
 from operations.dependencies.bulkhead import Bulkhead
-from operations.dependencies.calling_attempt import current
+from operations.dependencies.calling_attempt import current, running
 from operations.dependencies.circuit_breaker import BreakerPolicy, BreakerState, Decision
 from operations.dependencies.circuit_breaker_local import LocalBreaker
 from operations.dependencies.circuit_breaker_shared import SharedBreaker, SharedStateUnavailable
@@ -52,8 +52,8 @@ class Dependency:
     :param total_timeout: seconds that a call may take. A
         :class:`~operations.dependencies.http_client.BoundedClient` ends its requests in time
     :param answers: exceptions by which the client reports a response of the service
-    :param share: part of a worker's processes that may call at once, above 0 and at most 1; rounded
-        up to whole processes
+    :param share: part of a worker's processes, or of each process's threads, that may call at once;
+        above 0 and at most 1, rounded up
     """
 
     def __init__(
@@ -94,7 +94,8 @@ class Dependency:
         :raises NotReady: the call may not be made now
         """
         attempt = current()
-        with self._bulkhead.place() as has_place:
+        # Threads that handlers start share one place, so that none shuts out its own attempt.
+        with self._bulkhead.place(running()) as has_place:
             if not has_place:
                 raise self._full_bulkhead()
             call_id = secrets.token_hex(8)
@@ -158,13 +159,13 @@ class Dependency:
         state = self.breaker_state()
         if state.state == "open":
             return self._not_allowed(Decision("open", state.wait, state.shared), waited)
-        with self._bulkhead.place() as has_place:
+        with self._bulkhead.place(running() or object()) as has_place:
             return None if has_place else self._full_bulkhead()
 
     def _full_bulkhead(self) -> NotReady:
         return NotReady(
             delay_after_full_bulkhead(),
-            f"As many processes of this worker call {self.name} as may do so at once.",
+            f"As many attempts of this worker call {self.name} as may do so at once.",
             dependency=self.name,
         )
 
@@ -187,8 +188,11 @@ class Dependency:
     def _record_result(self, call_id: str, result: str, retry_after: float) -> None:
         # The local breaker learns every result, since it decides when the shared one cannot.
         changed = self._local_breaker.record_result(call_id, result, retry_after=retry_after)
+        places, worker = self._bulkhead.places, bulkhead.worker()
         with suppress(SharedStateUnavailable):
-            changed = self._shared_breaker.record_result(call_id, result, retry_after=retry_after)
+            changed = self._shared_breaker.record_result(
+                call_id, result, retry_after=retry_after, places=places, worker=worker
+            )
         if changed:
             log.warning("circuit_breaker_changed", extra={"dependency": self.name, "to": changed})
 

@@ -7,11 +7,12 @@ the connection to each address, the TLS handshake and every read and write share
 
 import atexit
 import os
-import queue
 import socket
 import threading
 from collections.abc import Iterable
+from concurrent.futures import Future
 from typing import Any
+from weakref import WeakSet, WeakValueDictionary
 
 import httpcore
 import httpx
@@ -20,48 +21,77 @@ from operations.dependencies import deadline
 
 #: Seconds; system calls do not accept infinity.
 _NO_LIMIT = 1e6
+#: A client makes 100 requests at once, and keeps no connection while it has more than 20. With
+#: higher limits, the time that it needs to choose a connection grows with their square.
+THREADS_PER_CLIENT = 16
+
+#: By host and port. Weak, so that an entry whose thread could not be started does not stay.
+_look_ups: WeakValueDictionary[tuple[str, int], Future[list[str] | OSError]] = WeakValueDictionary()
+os.register_at_fork(after_in_child=_look_ups.clear)
 
 
 class BoundedClient:
     """An :class:`httpx.Client` for each process, with requests that end with the deadline.
 
-    After the deadline they raise :class:`httpx.TimeoutException`. Connections stay open, and the
-    threads of a process share them. A forked child gets its own client: two processes on one socket
-    would read each other's answers.
+    After the deadline they raise :class:`httpx.TimeoutException`. Connections stay open, and up to
+    16 threads share a client and its connections; with ``limits``, all threads do. A forked child
+    gets its own client: two processes on one socket would read each other's answers.
 
     :param options: of :class:`httpx.Client`
     """
 
     def __init__(self, **options: Any) -> None:
         self._options = options
-        self._lock = threading.Lock()
-        #: Id of the process that made the client, and the client.
-        self._made: tuple[int, httpx.Client] | None = None
+        self._reset()
+        os.register_at_fork(after_in_child=self._reset)
         atexit.register(self._close)
 
+    def _reset(self) -> None:
+        self._lock = threading.Lock()
+        self._thread = threading.local()
+        self._clients: list[tuple[httpx.Client, WeakSet[threading.Thread]]] = []
+
     def of_this_process(self) -> httpx.Client:
-        """The client of this process. The first call makes it."""
-        made = self._made
-        if made is not None and made[0] == os.getpid():
-            return made[1]
-        with self._lock:
-            if self._made is None or self._made[0] != os.getpid():
-                self._made = os.getpid(), _make_client(self._options)
-            return self._made[1]
+        """The client of this process and thread. The first call makes it."""
+        client: httpx.Client | None = getattr(self._thread, "client", None)
+        if client is None:
+            with self._lock:
+                client, threads = self._with_room()
+                threads.add(threading.current_thread())
+            self._thread.client = client
+        return client
+
+    def _with_room(self) -> tuple[httpx.Client, WeakSet[threading.Thread]]:
+        for client, threads in self._clients:
+            if len(threads) < THREADS_PER_CLIENT or "limits" in self._options:
+                return client, threads
+        if self._options.get("verify", True) is True and "cert" not in self._options:
+            # Each client would load all certificate authorities again.
+            trust_env = self._options.get("trust_env", True)
+            self._options["verify"] = httpx.create_ssl_context(trust_env=trust_env)
+        self._clients.append((_make_client(self._options), WeakSet()))
+        return self._clients[-1]
 
     def _close(self) -> None:
-        if self._made is not None and self._made[0] == os.getpid():
-            self._made[1].close()
+        for client, _ in self._clients:
+            client.close()
 
 
 def _make_client(options: dict[str, Any]) -> httpx.Client:
     client = httpx.Client(**options)
+    client.event_hooks["request"].append(_limit_wait_for_connection)
     # httpx has no option for a network backend. Its own transports are kept, since they use the
     # proxies of the environment.
     for transport in (client._transport, *client._mounts.values()):
         if isinstance(transport, httpx.HTTPTransport):
             transport._pool._network_backend = _Network()
     return client
+
+
+def _limit_wait_for_connection(request: httpx.Request) -> None:
+    timeouts = request.extensions.get("timeout", {})
+    wait = _NO_LIMIT if timeouts.get("pool") is None else timeouts["pool"]
+    request.extensions["timeout"] = {**timeouts, "pool": max(0, min(wait, deadline.left()))}
 
 
 class _Network(httpcore.SyncBackend):
@@ -133,25 +163,31 @@ def _look_up(host: str, port: int) -> list[str]:
     """The addresses of a host.
 
     A separate thread looks them up, since the look-up cannot be interrupted. If it takes too long,
-    the thread is left behind, and ends with the time-outs of the system's resolver.
+    the thread is left behind, and ends with the time-outs of the system's resolver. All callers
+    that need the host meanwhile wait for that one thread.
     """
-    answers: queue.SimpleQueue[list[str] | OSError] = queue.SimpleQueue()
+    mine: Future[list[str] | OSError] = Future()
 
     def ask() -> None:
+        answer: list[str] | OSError
         try:
             found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+            answer = list(dict.fromkeys(str(address[0]) for *_, address in found))
         except OSError as error:
-            answers.put(error)
+            answer = error
         except UnicodeError as error:
-            answers.put(OSError(f"{host!r} is not a valid host name: {error}"))
-        else:
-            answers.put(list(dict.fromkeys(str(address[0]) for *_, address in found)))
+            answer = OSError(f"{host!r} is not a valid host name: {error}")
+        finally:
+            _look_ups.pop((host, port), None)
+        mine.set_result(answer)
 
-    threading.Thread(target=ask, daemon=True, name=f"look-up of {host}").start()
+    running = _look_ups.setdefault((host, port), mine)
+    if running is mine:
+        threading.Thread(target=ask, daemon=True, name=f"look-up of {host}").start()
     try:
-        answer = answers.get(timeout=_at_most(None, httpcore.ConnectTimeout))
-    except queue.Empty:
+        answer = running.result(timeout=_at_most(None, httpcore.ConnectTimeout))
+    except TimeoutError:
         raise httpcore.ConnectTimeout(f"The look-up of {host} took too long.") from None
     if isinstance(answer, OSError):
         raise httpcore.ConnectError(str(answer)) from answer
-    return answer
+    return answer.copy()

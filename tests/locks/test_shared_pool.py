@@ -3,16 +3,18 @@
 import os
 
 import pytest
+import redis
 from redis import TimeoutError as RedisTimeout
 
 from inventory.caches import PRODUCT
 from inventory.operations import SUPPLIER
 from locks import Lease
 from locks.cache.server import CacheServer
-from locks.shared_pool import shared_client
+from locks.shared_pool import CONNECTIONS, in_turns, shared_client
 from operations.broker import get_broker
 from operations.http.rate_limits import Counters
 from tests.lab.sentinels import Sentinels
+from tests.lab.threads import together
 
 LONG = 60
 
@@ -73,3 +75,39 @@ def test_a_late_reply_behind_sentinels_reaches_nobody_else(lab):
             connection.read_response()
         pool.release(connection)
         assert shared_client(sentinels.url(2), LONG).echo("mine") == b"mine"
+
+
+def test_more_threads_than_connections_take_turns(spare):
+    client = shared_client(spare("busy").url, LONG)
+
+    def call(_):
+        return client.pipeline(transaction=False).client_id().blpop("nothing", 0.2).execute()[0]
+
+    assert len(set(together(3 * CONNECTIONS, call))) <= CONNECTIONS
+
+
+def test_threads_do_not_try_a_silent_server_one_after_the_other(spare):
+    server = spare("frozen")
+    pool = redis.ConnectionPool.from_url(server.url, max_connections=2, socket_timeout=0.5)
+    client = redis.Redis(connection_pool=in_turns(pool, 0.1))
+
+    def call(_):
+        with pytest.raises(RedisTimeout) as raised:
+            client.ping()
+        return str(raised.value)
+
+    server.stop()
+    assert "Timeout waiting for a free connection" in together(20, call)
+    server.recover()
+    assert redis.Redis(connection_pool=in_turns(pool, LONG)).ping(), "a turn was lost"
+
+
+def test_threads_wait_for_a_small_pool_of_the_project(spare):
+    pool = redis.ConnectionPool.from_url(spare("small").url, max_connections=4)
+
+    def call_with(client):
+        together(8, lambda _: client.blpop("nothing", 0.1))
+
+    call_with(redis.Redis(connection_pool=in_turns(pool, LONG)))
+    with pytest.raises(redis.ConnectionError, match="Too many connections"):
+        call_with(redis.Redis(connection_pool=pool))

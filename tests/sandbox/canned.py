@@ -39,6 +39,7 @@ class CannedServer:
 
 class _Listener(ThreadingHTTPServer):
     daemon_threads = True
+    request_queue_size = 128
 
     def handle_error(self, request: Any, client_address: Any) -> None:
         # In some tests the client closes the connection during the answer.

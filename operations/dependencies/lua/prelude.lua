@@ -1,6 +1,9 @@
 -- Stands in front of the other scripts. It reads the state of one dependency.
 --
 -- KEYS[1]  the state, a hash
+-- KEYS[2]  the calls under way, by the time at which they count as lost. A member is the call's id,
+--          how many calls its worker may make at once, and its worker. There may be thousands, so
+--          they are kept out of the hash, which every script reads whole
 -- ARGV[1]  the policy of breaker and retry budget, a JSON object
 --
 -- Fields of the hash; N is the number of a slice, a tenth of the window:
@@ -13,12 +16,10 @@
 --   probe probe_until id of the call that is the probe, and until when no other probe is allowed
 --   recovered_at      when the last probe succeeded
 --   ramp:N            attempts that called in second N of the recovery
---   call:ID           a call under way: when it counts as lost, how many calls its worker may make
---                     at once, and its worker
 --
 -- Times are milliseconds of the server's clock. If the clock is set back, a time may be further in
 -- the future than possible; then the longest possible duration counts.
-local key = KEYS[1]
+local key, calls = KEYS[1], KEYS[2]
 local policy = cjson.decode(ARGV[1])
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
@@ -104,14 +105,14 @@ local function ramp_limit(passed)
     return math.max(1, math.floor(policy.ramp_start * 2 ^ (passed / policy.ramp_doubling)))
 end
 
--- Records a call under way.
+local function call_name(id, places, worker)
+    return id .. ' ' .. places .. ' ' .. worker
+end
+
+-- Records a call under way, and forgets those whose process was probably killed.
 local function begin_call(id, places, worker)
-    for field, value in pairs(state) do
-        if string.sub(field, 1, 5) == 'call:' and tonumber(string.match(value, '^%d+')) < now then
-            drop(field) -- its process was probably killed
-        end
-    end
-    redis.call('HSET', key, 'call:' .. id,
-        string.format('%.0f %s %s', now + policy.probe, places, worker))
+    redis.call('ZREMRANGEBYSCORE', calls, '-inf', string.format('(%.0f', now))
+    redis.call('ZADD', calls, string.format('%.0f', now + policy.probe), call_name(id, places, worker))
+    redis.call('PEXPIRE', calls, policy.kept)
     redis.call('PEXPIRE', key, policy.kept)
 end

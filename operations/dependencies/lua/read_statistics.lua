@@ -5,7 +5,7 @@
 -- Returns the state (closed, open, half-open or recovering), the milliseconds until an open breaker
 -- allows a probe, the attempts a second that may call during the recovery, the successful and the
 -- failed calls in the breaker's window, the retries in the budget's window, and how many the budget
--- allows there; then the value of call:ID for each call under way.
+-- allows there; then each call under way.
 local name, wait, rate = 'closed', 0, 0
 local open = left('open_until', policy.longest_cooldown)
 local passed = recovering()
@@ -22,9 +22,7 @@ local answer = {
     name, tostring(wait), tostring(rate), total('ok', policy.window), total('bad', policy.window),
     total('retry', policy.budget_window), tostring(allowed),
 }
-for field, value in pairs(state) do
-    if string.sub(field, 1, 5) == 'call:' and tonumber(string.match(value, '^%d+')) >= now then
-        table.insert(answer, value)
-    end
+for _, call in ipairs(redis.call('ZRANGEBYSCORE', calls, string.format('%.0f', now), '+inf')) do
+    table.insert(answer, call)
 end
 return answer

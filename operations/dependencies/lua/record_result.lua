@@ -4,6 +4,7 @@
 -- ARGV[2]           id of the call
 -- ARGV[3]           ok, bad, or none: the result says nothing about the dependency
 -- ARGV[4]           milliseconds for which the dependency asks for no calls, or 0
+-- ARGV[5], ARGV[6]  as in admit.lua
 --
 -- Returns 'open' or 'closed' if the breaker changed to that, otherwise ''.
 local result, retry_after = ARGV[3], tonumber(ARGV[4])
@@ -20,7 +21,7 @@ local function open(cooldown)
     return 'open'
 end
 
-drop('call:' .. ARGV[2])
+redis.call('ZREM', calls, call_name(ARGV[2], ARGV[5], ARGV[6]))
 if state.open_until then
     if state.probe ~= ARGV[2] then
         return '' -- the call began before the breaker opened

@@ -1,4 +1,4 @@
-"""Threads that share one lease object."""
+"""Threads that share one lease object, and the connections of their process."""
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -7,7 +7,11 @@ import pytest
 from django.db import connections
 
 from locks import Lease, LeaseHeld, LeaseLost, release
+from locks.leases.backends.valkey import backend
+from locks.leases.fence_blocks import next_block
 from locks.leases.renewal_thread import RenewalThread
+from locks.shared_pool import CONNECTIONS
+from tests.lab.threads import together
 from tests.lab.waiting import wait_until
 
 
@@ -88,3 +92,32 @@ def test_a_dead_renewal_thread_is_replaced(monkeypatch):
     wait_until(lambda: deaths and not deaths[0].thread.is_alive())
     renewer.add("b", 0)
     wait_until(lambda: renewed == ["a", "a", "b"])
+
+
+def test_one_thread_fetches_fences_for_all(fences, locks, settings, monkeypatch):
+    """Each fetch opens a database connection."""
+    settings.LOCKS_TIMEOUT, blocks = 10, []
+    monkeypatch.setattr(backend, "next_block", lambda: blocks.append(1) or next_block())
+
+    def take(number):
+        with Lease(f"key-{number}", ttl=60) as lease:
+            return lease.fence
+
+    assert len(set(together(40, take))) == 40
+    assert len(blocks) == 1
+
+
+def test_waiters_leave_a_connection_for_the_holder(fences, locks, settings):
+    settings.LOCKS_TIMEOUT, waiters = 10, CONNECTIONS + 5
+
+    def take(_):
+        with Lease("a", ttl=60, wait=120):
+            pass
+
+    with ThreadPoolExecutor(1) as thread, locks.client() as observer:
+        with Lease("a", ttl=60) as lease:
+            done = thread.submit(together, waiters, take)
+            wait_until(lambda: observer.zcard(backend.keys.waiting("a")) == waiters)
+            lease.renew()
+            assert observer.info()["blocked_clients"] <= CONNECTIONS // 2
+        done.result()

@@ -2,6 +2,7 @@
 
 import contextlib
 import sys
+import uuid
 from collections.abc import Iterator
 from urllib.parse import urlsplit
 
@@ -9,6 +10,7 @@ import amqp
 import pytest
 from django.conf import LazySettings
 from django.db import connection
+from django.utils import timezone
 
 from deploy.local.ports import HOST
 from operations.broker import BrokerUnavailable, get_broker
@@ -25,6 +27,7 @@ from tests.lab.accepting import accept
 from tests.lab.processes import Stack
 from tests.lab.rabbitmq import RabbitServer
 from tests.lab.services import Lab, ValkeyServer
+from tests.lab.threads import together
 from tests.lab.waiting import wait_until
 from tests.operations.broker.bad_messages import KIND
 from tests.operations.broker.conftest import empty
@@ -45,6 +48,11 @@ def rabbit(rabbit_server: RabbitServer, settings: LazySettings) -> Iterator[Rabb
 @pytest.fixture
 def broker(rabbit: RabbitServer) -> Broker:
     return get_broker()
+
+
+def test_more_threads_than_connections_publish(broker: Broker) -> None:
+    together(80, lambda _: broker.publish([Envelope(uuid.uuid4(), KIND, timezone.now())]))
+    wait_until(lambda: broker.count_ready(KIND) == 80)
 
 
 @pytest.mark.django_db(transaction=True)

@@ -10,10 +10,10 @@ from operations.dependencies import Dependency, bulkhead
 
 
 @contextmanager
-def a_pool(size: int) -> Iterator[None]:
+def a_pool(size: int, threads: int = 1) -> Iterator[None]:
     """Make this process part of a worker with so many processes."""
     before = bulkhead._pool
-    bulkhead.set_pool(size)
+    bulkhead.set_pool(size, threads)
     try:
         yield
     finally:

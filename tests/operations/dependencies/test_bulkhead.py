@@ -1,12 +1,15 @@
-"""Only a part of a worker's processes may call a dependency at once."""
+"""Only a part of a worker's processes or threads may call a dependency at once."""
 
 import secrets
+import threading
+from contextlib import ExitStack
 
 import pytest
 
 from operations import NotReady
 from operations.dependencies import Dependency, calling
 from tests.lab.services import ValkeyServer
+from tests.lab.threads import together
 from tests.operations.dependencies.bulkhead_places import a_full_bulkhead, a_pool, holders
 
 
@@ -50,3 +53,39 @@ def test_a_call_waits_for_a_place_that_is_soon_free(
             assert dependency.refusal(0) is None, "this process has a place"
             with holders(dependency, 3) as held:
                 assert held == 2, "refusal() released the place of the call"
+
+
+@pytest.mark.parametrize(("share", "places"), [(0.75, 30), (1, 40)])
+def test_each_attempt_on_a_thread_needs_a_place(locks, settings, share, places):
+    settings.LOCKS_TIMEOUT = 30
+    name = f"test-{secrets.token_hex(4)}"
+    dependency = Dependency(name, connect_timeout=1, total_timeout=60, share=share)
+    seen = []
+    all_have_tried = threading.Barrier(40, lambda: seen.append(dependency.status()))
+
+    def attempt(_):
+        with calling(retry=False, waited=0), ExitStack() as call:
+            try:
+                call.enter_context(dependency.call())
+            except NotReady:
+                return False
+            finally:
+                all_have_tried.wait(120)
+            return True
+
+    with a_pool(2, threads=40):
+        assert sum(together(40, attempt)) == places
+        assert dependency.refusal(0) is None
+    ((worker,),) = [status.workers for status in seen]
+    assert (worker.calls, worker.places) == (places, 60 if share < 1 else 0)
+    assert dependency.status().calls_under_way == 0
+
+
+def test_the_calls_of_one_attempt_share_its_place(locks):
+    name = f"test-{secrets.token_hex(4)}"
+    dependency = Dependency(name, connect_timeout=1, total_timeout=60, share=0.5)
+    with a_pool(1, threads=2), calling(retry=False, waited=0), dependency.call():
+        with dependency.call():
+            pass
+        with calling(retry=False, waited=0):
+            assert dependency.refusal(0) is not None, "the inner call has freed the place"

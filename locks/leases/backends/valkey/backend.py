@@ -1,11 +1,15 @@
 """Leases as keys with a TTL on a Valkey or Redis server."""
 
 import json
+import os
 import random
 import secrets
+import threading
+import time
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 from redis.exceptions import NoScriptError, ResponseError
@@ -18,6 +22,7 @@ from locks.leases.backends.valkey.server import Server, server_for
 from locks.leases.errors import LeaseUnavailable
 from locks.leases.fence_blocks import next_block
 from locks.lua_script import LuaScript
+from locks.shared_pool import CONNECTIONS
 
 _ACQUIRE = LuaScript(__file__, "acquire")
 _RENEW = LuaScript(__file__, "renew")
@@ -30,22 +35,38 @@ _MAX_BLOCKS = 3
 #: Seconds between the tries of two waiters when a lease expires without a release.
 _SPREAD = 0.01
 
+#: Seconds between the tries of a waiter that gets no connection to wait on: least and most.
+_PAUSES = 0.1, 0.5
+
 _HELD_FIELDS = ("owner", "who", "fence", "since")
+
+
+class _Limits:
+    """What only some threads of a process may do at once."""
+
+    def __init__(self) -> None:
+        self._reset()
+        os.register_at_fork(after_in_child=self._reset)
+
+    def _reset(self) -> None:
+        #: Each fetch of fences opens a database connection, and one block serves all threads.
+        self.fetching = threading.Lock()
+        #: A waiter occupies a connection. The others are left for renewals and releases.
+        self.waiting = threading.Semaphore(CONNECTIONS // 2)
+
+
+_limits = _Limits()
 
 
 class ValkeyBackend:
     """See :class:`locks.leases.backends.interface.Backend`. ``keys.py`` lists the keys."""
 
     def acquire(self, claim: Claim, *, fenced: bool, wait: float) -> Granted | Refused:
-        block = ""
         with _counts_to_send() as counts:
-            for _ in range(1 + _MAX_BLOCKS):
-                answer = self._ask(claim, fenced, wait, block, counts)
-                if answer[0] != b"block":
-                    break
-                block = "{} {} {}".format(*next_block(), answer[1].decode())
-            else:
-                raise LeaseUnavailable("The lease server keeps losing its fences.", answered=True)
+            answer = self._ask(claim, fenced, wait, "", counts)
+            if answer[0] == b"block":
+                ask = partial(self._ask, claim, fenced, wait, counts=counts)
+                answer = _with_new_fences(ask, answer, patience=claim.ttl)
         if answer[0] == b"granted":
             return Granted(int(answer[1]))
         return Refused(remaining=answer[1] / 1000, waiting=answer[2])
@@ -95,7 +116,14 @@ class ValkeyBackend:
         """
         spread = random.uniform(0, _SPREAD * (refused.waiting + 1))  # noqa: S311
         seconds = max(0.001, min(seconds, refused.remaining + spread))
-        server_for(claim.ttl).call("BLPOP", keys.wake(claim.key), seconds, blocks=seconds)
+        waiting = _limits.waiting
+        if not waiting.acquire(blocking=False):
+            time.sleep(min(seconds, random.uniform(*_PAUSES)))  # noqa: S311
+            return
+        try:
+            server_for(claim.ttl).call("BLPOP", keys.wake(claim.key), seconds, blocks=seconds)
+        finally:
+            waiting.release()
 
     def stop_waiting(self, claim: Claim) -> None:
         server_for(claim.ttl).call("ZREM", keys.waiting(claim.key), claim.owner)
@@ -116,6 +144,24 @@ class ValkeyBackend:
             name.decode(): int(number)
             for name, number in zip(answer[::2], answer[1::2], strict=True)
         }
+
+
+def _with_new_fences(ask: Callable[[str], Any], answer: Any, patience: float) -> Any:
+    """Ask again with a block of fences, unless another thread brings one first."""
+    fetching = _limits.fetching
+    is_first = fetching.acquire(blocking=False)
+    if not is_first and not fetching.acquire(timeout=patience):
+        raise LeaseUnavailable("No fences from the database in time.", answered=True)
+    try:
+        answer = answer if is_first else ask("")
+        for _ in range(_MAX_BLOCKS):
+            if answer[0] == b"block":
+                answer = ask("{} {} {}".format(*next_block(), answer[1].decode()))
+    finally:
+        fetching.release()
+    if answer[0] == b"block":
+        raise LeaseUnavailable("The lease server keeps losing its fences.", answered=True)
+    return answer
 
 
 @contextmanager
