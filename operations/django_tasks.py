@@ -1,6 +1,5 @@
 """A backend for ``django.tasks``, and for its backport ``django-tasks`` on Django 5.2."""
 
-import inspect
 import uuid
 from dataclasses import replace
 from functools import partial
@@ -174,9 +173,7 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[misc, name-defined]
         signals.task_started.send(type(self), task_result=result)
         context = [base.TaskContext(task_result=result)] if takes_context else []
         try:
-            value = result.task.func(*context, *args, **kwargs)
-            if inspect.isawaitable(value):
-                value = invocation.run_coroutine(value)
+            value = claim.result_of(result.task.func(*context, *args, **kwargs))
             value = invocation.encode_result(normalize_json(value))
         except (ClaimLost, NotReady):
             raise

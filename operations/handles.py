@@ -1,12 +1,14 @@
 """Following an operation from code."""
 
+import asyncio
 import time
 import uuid
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
 from typing import Any, Generic, NamedTuple, TypeVar, cast, overload
 
+from asgiref.sync import sync_to_async
 from django.db import connection
 
 from operations.broker.after_commit import publish_on_commit
@@ -113,6 +115,19 @@ class Handle(Generic[R]):
         :raises TimeoutError: it is still open, and continues
         :raises RuntimeError: the caller's transaction could never see it end
         """
+        for pause in self._pauses(timeout):
+            time.sleep(pause)
+        return cast("R", self.result)
+
+    async def await_result(self, timeout: float | timedelta | None = None) -> R:  # noqa: ASYNC109
+        """:meth:`wait` for async code. It holds no thread between its queries."""
+        pauses = self._pauses(timeout)
+        while (pause := await sync_to_async(lambda: next(pauses, None))()) is not None:  # noqa: ASYNC110
+            await asyncio.sleep(pause)
+        return cast("R", await sync_to_async(lambda: self.result)())
+
+    def _pauses(self, timeout: float | timedelta | None) -> Iterator[float]:
+        """Read the operation until it is done, and yield the seconds to wait in between."""
         if isinstance(timeout, timedelta):
             timeout = timeout.total_seconds()
         deadline = time.monotonic() + (float("inf") if timeout is None else timeout)
@@ -128,12 +143,11 @@ class Handle(Generic[R]):
         while self.state in OPEN:
             if (left := deadline - time.monotonic()) <= 0:
                 raise TimeoutError(f"Operation {self.id} is still {self.state} after {timeout} s.")
-            time.sleep(min(pause, left))
+            yield min(pause, left)
             pause = min(pause * 1.3, 0.5)
             self.refresh()
         if self.state != State.DONE:
             raise OperationFailed(self.id, self.state, self.error)
-        return cast("R", self.result)
 
     def cancel(self) -> bool:
         """Cancel the operation, or ask running work to stop. Return False if it is too late."""

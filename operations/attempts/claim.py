@@ -1,17 +1,20 @@
 """What a handler works with: steps, waits, children, progress and cancellation."""
 
+import asyncio
 import hashlib
+import inspect
 import math
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
+from contextlib import asynccontextmanager, contextmanager
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import cached_property, partial
 from itertools import islice
-from typing import Any, NoReturn, ParamSpec, TypeVar, cast
+from typing import Any, NoReturn, ParamSpec, TypeVar, cast, overload
 
-from operations.attempts import soft_time_limit
+from operations.attempts import event_loop, soft_time_limit
+from operations.attempts.awaiting import Awaiting, Completed, Errand
 from operations.attempts.caught_errors import CaughtErrors
 from operations.attempts.fence import FencedClaim
 from operations.crashpoints import crash_point
@@ -31,6 +34,8 @@ T = TypeVar("T")
 
 MAX_CHILDREN = 100_000
 MAX_WAIT = timedelta(days=36_500)
+#: Seconds for which ``check_cancelled()`` may hold up the shared event loop.
+CHECK_PATIENCE = 0.05
 
 
 class Claim(FencedClaim):
@@ -45,6 +50,8 @@ class Claim(FencedClaim):
     After a wait, a retry or a crash, the handler runs again from its first line. A finished step
     then returns its stored result, and one whose error the handler caught raises it again. Code
     between steps is repeated, so keep effects inside steps.
+
+    An ``async def`` handler awaits ``astep``, ``acall``, ``asleep``, ``await_for`` and ``amap``.
     """
 
     @property
@@ -69,18 +76,11 @@ class Claim(FencedClaim):
         A crash can repeat the call. ``function`` receives an idempotency key for the service: the
         same on every try, and different for each operation and step.
         """
-        if not self._enter(name, "call"):
-            with self._noting_errors(name):
-                persistently(self.check_cancelled)
-                if not self.effects_began:  # even a call that fails may need compensation
-                    persistently(lambda: fence(self.row))
-                    self.effects_began = True
-                result = function(f"{self.id}:{hashlib.sha256(name.encode()).hexdigest()[:24]}")
-            with self._ending_on_error():  # the call has succeeded, so no fallback may follow
-                crash_point("step.ran")
-                self._store(name, "call", result=_stored(result))
-            crash_point("step.committed")
-        return cast("T", self._leave(name, function))
+        if (key := self._begin_call(name)) is None:
+            return cast("T", self._leave(name, function))
+        with self._noting_errors(name):
+            result = function(key)
+        return cast("T", self._end_call(name, function, result))
 
     def sleep(self, name: str, duration: timedelta | float | datetime) -> None:
         """Continue after a duration or at an aware datetime. It frees the worker and resource."""
@@ -149,23 +149,107 @@ class Claim(FencedClaim):
         self._leave(name)
         return [Handle(row["id"], row) for row in steps.children(step)]
 
+    @overload
+    async def astep(
+        self, name: str, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T: ...
+    @overload
+    async def astep(
+        self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T: ...
+    async def astep(
+        self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any
+    ) -> Any:
+        """:meth:`step` for async code. The function is plain or ``async def``."""
+        completed = Completed(function)
+        async with self._awaited(name, completed):
+            return await self._awaiting.on_thread(self.step, name, completed, *args, **kwargs)
+
+    @overload
+    async def acall(self, name: str, function: Callable[[str], Awaitable[T]], /) -> T: ...
+    @overload
+    async def acall(self, name: str, function: Callable[[str], T], /) -> T: ...
+    async def acall(self, name: str, function: Callable[[str], Any], /) -> Any:
+        """:meth:`call` for async code. The function may return an awaitable.
+
+        Several calls can run at once, with ``asyncio.gather()``. Put a time-out inside the
+        function: after asyncio has cancelled a step, any other step raises ``RuntimeError``.
+        """
+        on_thread = self._awaiting.on_thread
+        async with self._awaited(name):
+            if (key := await on_thread(self._begin_call, name)) is None:
+                return await on_thread(self._leave, name, function)
+            try:
+                result = await self._awaiting.result_of(function, key)
+            except Exception as error:
+                await on_thread(self._note_error, name, error)
+                raise
+            return await on_thread(self._end_call, name, function, result)
+
+    async def asleep(self, name: str, duration: timedelta | float | datetime) -> None:
+        """:meth:`sleep` for async code."""
+        async with self._awaited_wait(name):
+            await self._awaiting.on_thread(self.sleep, name, duration)
+
+    async def await_for(
+        self,
+        name: str,
+        timeout: timedelta | float | None = None,  # noqa: ASYNC109
+        *,
+        detail: Any = None,
+        poll: Callable[[], Any] | None = None,
+        poll_every: timedelta | float = 60,
+    ) -> Any:
+        """:meth:`wait_for` for async code. ``poll`` may return an awaitable."""
+        completed = None if poll is None else Completed(poll)
+        async with self._awaited_wait(name, completed):
+            return await self._awaiting.on_thread(
+                self.wait_for, name, timeout, detail=detail, poll=completed, poll_every=poll_every
+            )
+
+    async def amap(
+        self, name: str, operation: Any, arguments: Iterable[Mapping[str, Any]]
+    ) -> list[Handle[Any]]:
+        """:meth:`map` for async code."""
+        async with self._awaited_wait(name):
+            return await self._awaiting.on_thread(self.map, name, operation, arguments)
+
     def progress(self, done: float, total: float | None = None, message: str = "") -> None:
         """Show progress in the status resource. It is cheap enough for a tight loop."""
         for number in (done, 0 if total is None else total):
             if not isinstance(number, int | float) or not math.isfinite(number):  # type: ignore[redundant-expr]
                 raise ValueError(f"Progress needs finite numbers, not {number!r}.")
-        self.reporter.report((done, total, str(message)))
+        if event_loop.is_current():
+            self._awaiting.check_not_ended()
+            self._progress_errand.send((done, total, str(message)))
+        else:
+            self.reporter.report((done, total, str(message)))
 
     def check_cancelled(self) -> None:
         """Stop if the operation was asked to cancel. This costs one query. Steps check it too.
 
         :raises Cancelled: let it pass; it rolls back the open transaction
         """
+        if event_loop.is_current():
+            self._awaiting.check_not_ended()
+            self._check_errand.send()
+            return
         found = self.session.execute(steps.IS_CANCELLED, claim_parameters(self.row)).fetchone()
         if found is None:
             raise ClaimLost(self.id)
         if found[0]:
             self._interrupt(Cancelled())
+
+    def result_of(self, returned: Any) -> Any:
+        # What the handler has returned may be a coroutine.
+        if not inspect.isawaitable(returned):
+            return returned
+        run = event_loop.Run()
+        try:
+            with soft_time_limit.cancelling(run.cancel):
+                return run.wait(self._awaiting.handler(returned))
+        finally:
+            event_loop.discard(returned)  # if it was cancelled before it began
 
     @property
     def may_refuse(self) -> bool:
@@ -191,6 +275,10 @@ class Claim(FencedClaim):
     def retries_a_step(self) -> bool:
         return self._errors.is_retried or bool(self._errors.unstored)
 
+    @property
+    def has_overlapping_steps(self) -> bool:
+        return self._awaiting.has_overlapped
+
     @cached_property
     def path(self) -> list[str]:
         """The names of the steps that this run has entered."""
@@ -213,13 +301,76 @@ class Claim(FencedClaim):
     def _used_names(self) -> set[str]:
         return set()
 
+    @cached_property
+    def _awaiting(self) -> Awaiting:
+        return Awaiting(self.session.db)
+
+    @cached_property
+    def _progress_errand(self) -> Errand:
+        return Errand(self.reporter.report)
+
+    @cached_property
+    def _check_errand(self) -> Errand:
+        return Errand(self.check_cancelled, patience=CHECK_PATIENCE)
+
+    @asynccontextmanager
+    async def _awaited(self, name: str, function: Completed | None = None) -> AsyncIterator[None]:
+        steps.check_name(name)
+        if name in self._awaiting.open:
+            raise _used_twice(name)
+        was_cancelled = name in self._awaiting.cancelled
+        try:
+            async with self._awaiting.step(name):
+                if was_cancelled:  # it may have finished all the same
+                    await self._awaiting.on_thread(self._used_names.discard, name)
+                yield
+        except asyncio.CancelledError:
+            if function is not None:
+                function.run.cancel()
+            raise
+
+    @asynccontextmanager
+    async def _awaited_wait(self, name: str, poll: Completed | None = None) -> AsyncIterator[None]:
+        waits = self._awaiting.waits
+        async with self._awaited(name, poll):
+            if waits:
+                why = (
+                    f"The waits {min(waits)!r} and {name!r} overlap, but an operation waits for "
+                    "one thing at a time. Await them in turn, or give await_for() a timeout."
+                )
+                # On the thread, so that it replaces the suspension of the first wait.
+                await self._awaiting.on_thread(self._interrupt, RuntimeError(why))
+            waits.add(name)
+            try:
+                yield
+            finally:
+                waits.remove(name)
+
+    def _begin_call(self, name: str) -> str | None:
+        """Return the idempotency key, or None if the call has already finished."""
+        if self._enter(name, "call"):
+            return None
+        with self._noting_errors(name):
+            persistently(self.check_cancelled)
+            if not self.effects_began:  # even a call that fails may need compensation
+                persistently(lambda: fence(self.row))
+                self.effects_began = True
+        return f"{self.id}:{hashlib.sha256(name.encode()).hexdigest()[:24]}"
+
+    def _end_call(self, name: str, function: Any, result: Any) -> Any:
+        with self._ending_on_error():  # the call has succeeded, so no fallback may follow
+            crash_point("step.ran")
+            self._store(name, "call", result=_stored(result))
+        crash_point("step.committed")
+        return self._leave(name, function)
+
     def _enter(self, name: str, type: str) -> bool:
         """Return whether the step has already finished."""
         self._check_can_continue()
         steps.check_name(name)
         step = self._steps.get(name)
         if name in self._used_names or (step and step.type != type):
-            raise ValueError(f"The step name {name!r} is used twice. Give each step its own name.")
+            raise _used_twice(name)
         self.path.append(name)
         self._errors.raise_stored(name, self._steps)
         if step is None and len(self._steps) >= steps.MAX_STEPS:
@@ -231,7 +382,17 @@ class Claim(FencedClaim):
         return False
 
     def _check_can_continue(self) -> None:
+        if event_loop.is_current():
+            raise RuntimeError(
+                "A coroutine cannot use plain steps, waits or claim.fenced(). "
+                "Await claim.astep(), acall(), asleep(), await_for() or amap()."
+            )
         super()._check_can_continue()
+        if "_awaiting" in vars(self) and (cancelled := self._awaiting.cancelled):
+            raise RuntimeError(
+                f"asyncio has cancelled the step {min(cancelled)!r}. A later run might not, and so "
+                "no other step may follow. Put the time-out inside the step's function."
+            )
         if "_errors" in vars(self) and self._errors.unstored:
             with self._ending_on_error():
                 self._store_caught_errors()
@@ -250,12 +411,15 @@ class Claim(FencedClaim):
         self._began[name] = time.monotonic()
         try:
             yield
-        except ClaimLost as error:
-            self._interruption = error
-            raise
         except Exception as error:
-            self._errors.add(name, error)
+            self._note_error(name, error)
             raise
+
+    def _note_error(self, name: str, error: Exception) -> None:
+        if isinstance(error, ClaimLost):
+            self._interruption = error
+        else:
+            self._errors.add(name, error)
 
     @contextmanager
     def _ending_on_error(self) -> Iterator[None]:
@@ -327,9 +491,13 @@ class Claim(FencedClaim):
         if self.row.cancel_requested:
             self._interrupt(Cancelled())
 
-    def _interrupt(self, interruption: Suspended | Cancelled) -> NoReturn:
+    def _interrupt(self, interruption: BaseException) -> NoReturn:
         self._interruption = interruption
         raise interruption
+
+
+def _used_twice(name: str) -> ValueError:
+    return ValueError(f"The step name {name!r} is used twice. Give each step its own name.")
 
 
 def _stored(result: Any) -> str:

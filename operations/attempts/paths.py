@@ -37,7 +37,8 @@ class Paths:
                     "so that every run gets the same answer."
                 )
         entered.update(claim.path)
-        if claim.retries_a_step:  # which may end differently
+        # The step may end differently, and steps that overlap have no fixed order.
+        if claim.retries_a_step or (claim.has_overlapping_steps and not returned):
             self._stopped_at.pop(claim.id, None)
         elif goal is None and (returned or claim.path):
             self._stopped_at[claim.id] = _RETURN if returned else claim.path[-1]

@@ -1,14 +1,9 @@
 """What an attempt does with a kind: load the payload, call the handler, encode the result."""
 
-import asyncio
-import inspect
 import json
-import threading
-from collections.abc import Awaitable
 from contextlib import suppress
 from typing import Any
 
-from asgiref.sync import async_to_sync
 from django.db.models import Model
 from rest_framework.fields import empty
 
@@ -63,29 +58,7 @@ def call(kind: Kind, claim: Any) -> Any:
         if missing := signature.required - claim.payload.keys():
             raise BadPayload(f"The stored arguments lack {min(missing)!r}. Give it a default.")
         result = kind.handler(*([claim] if signature.takes_claim else []), **claim.payload)
-    return run_coroutine(result) if inspect.isawaitable(result) else result
-
-
-def run_coroutine(coroutine: Awaitable[Any]) -> Any:
-    """Run it to its end. Its ORM calls run on this thread, inside the attempt's transaction."""
-    tasks: list[Any] = []
-    ended = threading.Event()
-
-    async def run() -> Any:
-        tasks.append(asyncio.current_task())
-        try:
-            return await coroutine
-        finally:
-            ended.set()
-
-    try:
-        return async_to_sync(run)()
-    finally:
-        # A time limit interrupts this thread only, and the event loop runs on another one.
-        if tasks and not ended.is_set():
-            with suppress(RuntimeError):  # the loop has just closed
-                tasks[0].get_loop().call_soon_threadsafe(tasks[0].cancel)
-            ended.wait()
+    return claim.result_of(result)
 
 
 def encode_result(value: Any) -> Any:

@@ -1,12 +1,9 @@
 """Functions as operations: enqueueing them, and their handles."""
 
-import asyncio
 import enum
 import inspect
-import signal
 import subprocess
 import sys
-import threading
 import uuid
 from dataclasses import dataclass, field
 from datetime import date, datetime, timedelta
@@ -16,7 +13,7 @@ from zoneinfo import ZoneInfo
 
 import pydantic
 import pytest
-from asgiref.sync import async_to_sync, sync_to_async
+from asgiref.sync import async_to_sync
 from django.contrib.auth.models import Group, User
 from django.core.exceptions import ImproperlyConfigured
 from django.db import transaction
@@ -391,33 +388,6 @@ def test_the_queries_of_an_async_handler_share_its_transaction(servers):
     assert Group.objects.filter(name=handle.wait()).exists()
 
 
-def test_a_time_limit_cancels_the_coroutine():
-    main, cancelled = threading.get_ident(), []
-
-    def interrupt(*_):
-        signal.signal(signal.SIGUSR1, lambda *_: None)
-        raise TimeoutError
-
-    async def hang():
-        try:
-            await sync_to_async(list)()
-            # Python misses a signal that comes just before the calling thread blocks on its lock.
-            while True:
-                await asyncio.sleep(0.05)
-                signal.pthread_kill(main, signal.SIGUSR1)
-        except asyncio.CancelledError:
-            cancelled.append(True)
-            raise
-
-    before = signal.signal(signal.SIGUSR1, interrupt)
-    try:
-        with pytest.raises(TimeoutError):
-            invocation.run_coroutine(hang())
-    finally:
-        signal.signal(signal.SIGUSR1, before)
-    assert cancelled
-
-
 USAGE = """
 from typing import Any, assert_type
 from operations import Claim, operation
@@ -436,6 +406,17 @@ loose.enqueue("a", 1)
 bare.enqueue("1")  # type: ignore[arg-type]
 bare.using(key="k").enqueue()  # type: ignore[call-arg]
 named.enqueue(order="1")  # type: ignore[arg-type]
+
+async def fetch(key: str) -> int: return 1
+
+async def steps(claim: Claim) -> None:
+    assert_type(await claim.acall("a", fetch), int)
+    assert_type(await claim.acall("b", lambda key: fetch(key)), int)
+    assert_type(await claim.acall("c", lambda key: key.split()), list[str])
+    assert_type(await claim.astep("d", fetch, key="k"), int)
+    assert_type(await claim.astep("e", bare, 1), str)
+    assert_type(await (await named.aenqueue(1)).await_result(timeout=5), str)
+    await claim.astep("f", fetch, 1)  # type: ignore
 """
 
 

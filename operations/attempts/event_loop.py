@@ -1,0 +1,190 @@
+"""The event loop that the coroutines of all attempts in a process share.
+
+The loop has a thread of its own. An attempt's thread waits for its coroutine in ``async_to_sync``,
+and meanwhile runs its ``sync_to_async`` calls, so each attempt keeps its own connection. Once that
+wait is over, asgiref refuses such calls from the tasks that the coroutine has left behind.
+"""
+
+import asyncio
+import contextvars
+import inspect
+import os
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from typing import Any, ParamSpec, TypeVar
+
+from asgiref.sync import AsyncToSync, SyncToAsync, async_to_sync
+from django.db import connections
+
+from operations.observability import logs
+
+log = logs.get_logger(__name__)
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+#: Seconds for which a task may keep the loop to itself before it is named in the log.
+BLOCKED_AFTER = 2.0
+#: Threads for ``asyncio.to_thread()`` and name look-ups. Python's default suits a single job.
+HELPER_THREADS = 64
+
+
+class Run:
+    """One awaitable on the shared loop, and the thread that waits for it."""
+
+    def __init__(self) -> None:
+        self.is_cancelled = False
+        self._task: asyncio.Task[Any] | None = None
+        self._executor: Any = None
+        #: It is running from the first line of the task to its last.
+        self._progress: Future[None] = Future()
+
+    def wait(self, awaitable: Awaitable[T]) -> T:
+        """Run it to its end, in a copy of this thread's context."""
+        try:
+            with _as_main_loop(_shared_loop()):
+                return async_to_sync(self._main)(awaitable)
+        finally:
+            if self._progress.cancel():
+                discard(awaitable)
+            elif not self._progress.done():
+                # A signal has interrupted this thread. The coroutine needs it to clean up.
+                self.cancel()
+                self._executor.run_until_future(self._progress)
+
+    def cancel(self) -> None:
+        """Any thread may call this, also before :meth:`wait`."""
+        self.is_cancelled = True
+        if task := self._task:
+            task.get_loop().call_soon_threadsafe(task.cancel)
+
+    async def _main(self, awaitable: Awaitable[T]) -> T:
+        self._task = task = asyncio.current_task()
+        self._executor = AsyncToSync.executors.current
+        if self.is_cancelled or not self._progress.set_running_or_notify_cancel():
+            raise asyncio.CancelledError
+        _contexts[task] = contextvars.copy_context()
+        try:
+            return await awaitable
+        finally:
+            self._task = None
+            del _contexts[task]
+            self._progress.set_result(None)
+
+
+def is_current() -> bool:
+    """Whether the caller runs on the shared loop, and so holds up every other coroutine."""
+    return _shared is not None and _shared.thread.ident == threading.get_ident()
+
+
+def submit(function: Callable[[], T]) -> Future[T]:
+    """From a coroutine: have the thread of its attempt call a function, without an ``await``."""
+    future: Future[T] = AsyncToSync.executors.current.submit(
+        contextvars.copy_context().run, function
+    )
+    return future
+
+
+def discard(result: object) -> None:
+    """Spare the warning about a coroutine that was never awaited."""
+    if inspect.iscoroutine(result) and inspect.getcoroutinestate(result) == inspect.CORO_CREATED:
+        result.close()
+
+
+@contextmanager
+def _as_main_loop(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
+    """``async_to_sync`` uses the loop that ``sync_to_async`` has last noted for this thread."""
+    noted = vars(SyncToAsync.threadlocal)
+    before = noted.copy()
+    noted.update(main_event_loop=loop, main_event_loop_pid=os.getpid(), task_context=None)
+    try:
+        yield
+    finally:
+        noted.clear()
+        noted.update(before)
+
+
+class _Helpers(ThreadPoolExecutor):
+    """These threads serve all attempts, so they keep no database connection."""
+
+    def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+        def call() -> T:
+            try:
+                return function(*args, **kwargs)
+            finally:
+                for db in connections.all(initialized_only=True):
+                    del connections[db.alias]
+                    db.close()
+
+        return super().submit(call)
+
+
+class _Loop:
+    def __init__(self) -> None:
+        self.loop = asyncio.new_event_loop()
+        self.loop.set_default_executor(_Helpers(HELPER_THREADS, "event-loop-helper"))
+        self.thread = _start(self._run, "event-loop")
+        _start(self._watch, "event-loop-watch")
+
+    def _run(self) -> None:
+        asyncio.set_event_loop(self.loop)
+        while True:
+            # asyncio raises these here as well as in whatever awaits the task.
+            with suppress(SystemExit, KeyboardInterrupt):
+                self.loop.run_forever()
+
+    def _watch(self) -> None:
+        while True:
+            time.sleep(BLOCKED_AFTER / 2)
+            answered = threading.Event()
+            self.loop.call_soon_threadsafe(answered.set)
+            suspect = None
+            while not answered.wait(BLOCKED_AFTER / 2):
+                task = asyncio.current_task(self.loop)
+                if task is not None and task is suspect:  # and not a loop with much to do
+                    self._report(task)
+                    answered.wait()
+                suspect = task
+
+    def _report(self, task: asyncio.Task[Any]) -> None:
+        frames = traceback.extract_stack(sys._current_frames()[self.thread.ident or 0])
+        stack = " > ".join(f"{frame.filename}:{frame.lineno} {frame.name}" for frame in frames)
+        context = _contexts.get(task, contextvars.Context())
+        context.run(log.warning, "event_loop_blocked", extra={"stack": stack})
+
+
+def _start(function: Callable[[], None], name: str) -> threading.Thread:
+    # A thread may inherit the context of the attempt that happens to start it.
+    run = contextvars.Context().run
+    thread = threading.Thread(target=run, args=[function], name=name, daemon=True)
+    thread.start()
+    return thread
+
+
+_shared: _Loop | None = None
+_starting = threading.Lock()
+#: The context in which each handler's own task began.
+_contexts: dict[asyncio.Task[Any] | None, contextvars.Context] = {}
+#: The loops of parent processes. Finalizing one would unregister sockets in its parent too.
+_inherited: list[_Loop | None] = []
+
+
+def _shared_loop() -> asyncio.AbstractEventLoop:
+    global _shared  # noqa: PLW0603
+    with _starting:
+        _shared = _shared or _Loop()
+        return _shared.loop
+
+
+def _forget_in_fork() -> None:
+    global _shared, _starting
+    _inherited.append(_shared)
+    _shared, _starting = None, threading.Lock()
+
+
+os.register_at_fork(after_in_child=_forget_in_fork)
