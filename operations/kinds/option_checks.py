@@ -63,7 +63,7 @@ def _timing(kind: Kind) -> Iterator[str]:
         yield "rate_key needs rate."
     for option in ("expires", "debounce", "max_delay"):
         if getattr(kind, option) is not None and not is_duration(getattr(kind, option)):
-            yield f"{option} must be a positive timedelta of at most 1,000 years."
+            yield f"{option} is not a positive timedelta of at most 1,000 years."
             return
     if kind.debounce and not kind.unique:
         yield "debounce needs unique, which says what calls belong together."

@@ -175,7 +175,7 @@ def test_a_serializer_does_not_validate_again(told):
 @pytest.mark.parametrize(
     ("handler", "callback"),
     [
-        (refuse, "a name"),
+        (refuse, "the name must"),
         (refuse, lambda n: None),
         (refuse, lambda error: None),
         (refuse, lambda n, more, error: None),

@@ -250,7 +250,7 @@ def echo(name: str) -> str:
         ({"ttl": 0}, "above 0"),
         ({"stale": -1}, "below 0"),
         ({"ttl": 500, "stale": 200}, "tolerated"),
-        ({"jitter": 1}, "fraction"),
+        ({"jitter": 1}, "jitter must be"),
     ],
 )
 @pytest.mark.req("E1")
