@@ -2,10 +2,9 @@
 
 import random
 import re
-import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import cache
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
@@ -84,14 +83,13 @@ _LOADERS = {
     for oid in map(psycopg.adapters.types.get_oid, ("jsonb", "timestamptz"))
 }
 _is_direct: WeakKeyDictionary[psycopg.Connection[Any], bool] = WeakKeyDictionary()
-#: By statement. A cursor that repeats its statement knows how to convert the values and columns.
-_cursors = threading.local()
 
 
 def _run(sql: str, parameters: Row, prepared: bool, indexed: bool) -> tuple[list[Row], int]:
     database = connections["default"]
     require_postgres(database)
-    with database.wrap_database_errors:
+    # Among threads, ``attempts.connection_pool`` lends the connection.
+    with getattr(database, "briefly", nullcontext)(), database.wrap_database_errors:
         if prepared and _can_prepare(database):
             return _run_prepared(database, *_specialized(sql, parameters))
         # Also with ``server_side_binding``, which allows only one statement at a time.
@@ -103,9 +101,14 @@ def _run(sql: str, parameters: Row, prepared: bool, indexed: bool) -> tuple[list
 def _run_prepared(
     database: BaseDatabaseWrapper, query: str, values: list[Any]
 ) -> tuple[list[Row], int]:
-    session, cursor = database.connection, vars(_cursors).get(query)
-    if cursor is None or cursor.cursor.connection is not session:
-        cursor = vars(_cursors)[query] = _cursor(psycopg.RawCursor, database)
+    session = database.connection
+    # By statement. A cursor that repeats its statement knows how to convert values and columns.
+    cursors = vars(session).setdefault("sekali_cursors", {})
+    if query in cursors:
+        cursor = database.make_cursor(cursors[query])
+    else:
+        cursor = _cursor(psycopg.RawCursor, database)
+        cursors[query] = cursor.cursor
         # An untyped string could not stand for both text and varchar in one statement.
         cursor.adapters.register_dumper(str, StrDumper)
         cursor.cursor.row_factory = cache(dict_row)  # the columns are the same each time
@@ -205,7 +208,7 @@ def persistently(
     deadline = time.monotonic() + patience
     reconnected, contended = False, 0
     while True:
-        was_connected = connection.connection is not None
+        was_connected = connection.connection is not None or hasattr(connection, "briefly")
         try:
             return statement()
         except (OperationalError, InterfaceError, InternalError) as error:

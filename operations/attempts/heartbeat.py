@@ -5,16 +5,19 @@ first renewal and cost nothing.
 """
 
 import contextvars
+import os
 import threading
 import time
+from operator import attrgetter
 
 from django.db import connection
 
 from locks import Lease, LeaseLost
-from operations import states
+from operations.attempts import soft_time_limit
 from operations.attempts.claim import Claim
 from operations.attempts.release import logging_outage
 from operations.observability import logs
+from operations.states import heartbeats
 from sekali.conf import conf
 
 log = logs.get_logger(__name__)
@@ -32,39 +35,43 @@ class Heartbeat:
         self.claim = claim
         # For the log: the ids of the attempt, and the personal values to hide.
         self.context = contextvars.copy_context()
-        self._renewed = self._pinged = time.monotonic()
-        # The worker's main process gets to act first, since it can report the time limit as such.
-        self._until = self._renewed + claim.kind.time_limit + conf.SEKALI_CLAIM_TTL
+        self._timer = soft_time_limit.timer()
+        self.renewed = self.tended = self._leased = self._pinged = time.monotonic()
 
     def __enter__(self) -> None:
         _beating.add(self)
-        if Heartbeat._thread is None or not Heartbeat._thread.is_alive():
-            Heartbeat._thread = threading.Thread(target=_run, name="heartbeat", daemon=True)
-            Heartbeat._thread.start()
+        with _starting:
+            if Heartbeat._thread is None or not Heartbeat._thread.is_alive():
+                Heartbeat._thread = threading.Thread(target=_run, name="heartbeat", daemon=True)
+                Heartbeat._thread.start()
 
     def __exit__(self, *_: object) -> None:
         _beating.discard(self)
 
-    def beat(self) -> None:
-        now = time.monotonic()
-        if now > self._until:
+    @property
+    def is_given_up(self) -> bool:
+        return self not in _beating or (self.claim.lost.is_set() and not self.claim.lease_lost)
+
+    def tend(self) -> None:
+        """Do what is due for this attempt, except for renewing its claim."""
+        now = self.tended = time.monotonic()
+        # The worker gets to act first, since it can report the time limit as such.
+        if self._timer.elapsed > self.claim.kind.time_limit + conf.SEKALI_CLAIM_TTL:
             log.error("attempt_exceeded_time_limit")
-            self._give_up()
+            self.give_up()
+        if self.is_given_up:
+            _beating.discard(self)
             return
         if now - self._pinged >= conf.DATABASE_IDLE_IN_TRANSACTION_TIMEOUT / 4:
             self._pinged = now
             self.claim.session.keep_alive()
         try:
-            if now - self._renewed >= conf.SEKALI_CLAIM_TTL / 3:
-                # The lease first: other code may take it at once, a late claim is only rescued.
+            if now - self._leased >= conf.SEKALI_CLAIM_TTL / 3:
+                self._leased = now
                 self._renew_lease()
-                if not states.renew(self.claim.row):
-                    self._give_up()
-                self._renewed = now
             self.claim.reporter.publish()
         except Exception as error:  # noqa: BLE001  (the thread must go on)
-            log.warning("claim_not_renewed", extra={"reason": str(error)})
-            connection.close()
+            _report(error)
 
     @logging_outage("lease_not_renewed")
     def _renew_lease(self) -> None:
@@ -74,7 +81,7 @@ class Heartbeat:
         try:
             held.renew()
         except LeaseLost:
-            if self not in _beating:
+            if self.is_given_up:
                 return  # the attempt has just ended and released it
             # The lease server was emptied, or the renewal came too late. The claim still stands.
             lease = Lease(held.key, ttl=held.ttl, owner=held.owner)
@@ -86,18 +93,49 @@ class Heartbeat:
                 claim.lease_lost = True
                 claim.lost.set()
 
-    def _give_up(self) -> None:
+    def give_up(self) -> None:
         self.claim.lost.set()
         _beating.discard(self)
 
 
 _beating: set[Heartbeat] = set()
+_starting = threading.Lock()
+os.register_at_fork(
+    before=_starting.acquire, after_in_parent=_starting.release, after_in_child=_starting.release
+)
 
 
 def _run() -> None:
     while True:
         time.sleep(TICK)
-        for heartbeat in _beating.copy():
-            heartbeat.context.run(heartbeat.beat)
+        # Leases first: other code may take one at once, while a late claim is only rescued. But a
+        # slow server and a thousand attempts must not keep the claims waiting.
+        until = time.monotonic() + conf.SEKALI_CLAIM_TTL / 10
+        for heartbeat in sorted(_beating.copy(), key=attrgetter("tended")):
+            if time.monotonic() < until:
+                heartbeat.context.run(heartbeat.tend)
+        _renew_claims()
         if not _beating:
             connection.close()
+
+
+def _renew_claims() -> None:
+    """When one claim is due, renew in the same statement all that soon would be."""
+    now, interval = time.monotonic(), conf.SEKALI_CLAIM_TTL / 3
+    due = [each for each in _beating.copy() if now - each.renewed >= interval / 2]
+    if not any(now - each.renewed >= interval for each in due):
+        return
+    try:
+        held = heartbeats.renew_all([each.claim.row for each in due])
+    except Exception as error:  # noqa: BLE001  (the thread must go on)
+        due[0].context.run(_report, error)
+        return
+    for heartbeat in due:
+        heartbeat.renewed = now
+        if heartbeat.claim.row.claimed_by not in held:
+            heartbeat.give_up()
+
+
+def _report(error: Exception) -> None:
+    log.warning("claim_not_renewed", extra={"reason": str(error)})
+    connection.close()

@@ -34,11 +34,14 @@ class Reporter:
 
     def publish(self) -> None:
         """Store the report from the heartbeat's thread."""
-        with self._storing:
-            latest = self._latest
-            # Above READ COMMITTED, a transaction cannot settle a row that was changed meanwhile.
-            if not self._is_strict:
-                self._store(latest)
+        if self._storing.acquire(blocking=False):  # flush() may be waiting for a connection
+            try:
+                latest = self._latest
+                # Above READ COMMITTED, a transaction cannot settle a row that has changed since.
+                if not self._is_strict:
+                    self._store(latest)
+            finally:
+                self._storing.release()
 
     def flush(self) -> None:
         """Store the report from the handler's thread, as a transaction begins or ends."""

@@ -9,7 +9,7 @@ import decimal
 import re
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import Any, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
 
@@ -24,6 +24,7 @@ from psycopg.sql import quote
 
 from locks.transactions import close_at_once, commit_hooks, rollback_requests
 from operations.attempts import closing, tenants
+from operations.database import persistently
 from operations.kinds import registry
 from operations.kinds.celery_kinds import NO_LIMIT
 from sekali.conf import conf
@@ -53,6 +54,7 @@ WHERE value <> ''
 
 # DISCARD ALL would also drop the prepared statements, and cannot run in a transaction.
 _RESET = "RESET SESSION AUTHORIZATION; RESET ALL; DISCARD TEMP; UNLISTEN *;"
+LIFT_TIMEOUTS = "RESET lock_timeout; RESET statement_timeout"
 #: PgBouncer keeps these for each client; the last two only if it is told to.
 _TRACKED = (
     *("TimeZone", "DateStyle", "client_encoding", "standard_conforming_strings"),
@@ -96,6 +98,18 @@ def configure(role: str) -> None:
     db.queries_log.clear()
     db.force_debug_cursor = True  # until the first connection, to find ``_on_connect``
     connection_created.connect(_set_up)
+
+
+def open_connection(db: BaseDatabaseWrapper) -> psycopg.Connection[Any]:
+    """Connect a new object of Django, in any thread of a process that is configured."""
+    db.force_debug_cursor = True
+    db.connect()
+    raw: psycopg.Connection[Any] = db.connection
+    return raw
+
+
+def reset_statement(raw: psycopg.Connection[Any]) -> str:
+    return _statements[raw].reset
 
 
 def _set_up(connection: BaseDatabaseWrapper, **_: Any) -> None:
@@ -180,15 +194,39 @@ class Session:
         def isolated() -> T:
             translation.deactivate()
             timezone.deactivate()
-            with decimal.localcontext(), tenants.restored(), closing.sparing_transactions(self.db):
+            with (
+                self.handling(),
+                decimal.localcontext(),
+                tenants.restored(),
+                closing.sparing_transactions(self.db),
+            ):
                 return handler()
 
-        self._statements()
         caches.all()  # cache clients created in the copied context would not be reused
         try:
             return contextvars.copy_context().run(isolated)
         finally:
             self.clean_up()
+
+    def handling(self) -> AbstractContextManager[None]:
+        """Surrounds the handler. The state to return to must be known before it runs."""
+        self._statements()
+        return nullcontext()
+
+    @contextmanager
+    def without_timeouts(self) -> Iterator[None]:
+        """Lift the worker's time-outs until the attempt ends, also if the handler reconnects."""
+
+        def lift(connection: Any = self.db, **_: Any) -> None:
+            if connection is self.db:
+                self.execute(LIFT_TIMEOUTS)
+
+        persistently(lift)
+        connection_created.connect(lift)
+        try:
+            yield
+        finally:
+            connection_created.disconnect(lift)
 
     @contextmanager
     def transaction(self, step: str) -> Iterator[None]:
@@ -226,9 +264,14 @@ class Session:
                 self.execute(f"SET CONSTRAINTS ALL IMMEDIATE; {reset} {begin}")
             if tenants.has_tenant(self.db):
                 tenants.set_search_path(self.db, with_public=is_last)
-            # The first hook is the fence's own. Any other, or middleware, may change the session.
-            elif is_last and len(commit_hooks(self.db)) == 1 and not conf.SEKALI_MIDDLEWARE:
-                transaction.on_commit(lambda: setattr(self, "_is_clean", True))
+            else:
+                self.was_reset(is_last=is_last)
+
+    def was_reset(self, *, is_last: bool) -> None:
+        """Save the reset after the attempt, if the open transaction commits."""
+        # The first hook is the fence's own. Any other, or middleware, may change the session.
+        if is_last and len(commit_hooks(self.db)) == 1 and not conf.SEKALI_MIDDLEWARE:
+            transaction.on_commit(lambda: setattr(self, "_is_clean", True))
 
     def _begin_with(self, sql: str) -> bool:
         """If the handler made no query, save the round trip that psycopg would take for BEGIN."""

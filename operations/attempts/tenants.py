@@ -29,6 +29,11 @@ def restored() -> Iterator[None]:
                 db.set_schema_to_public()
 
 
+def forget_search_path(db: Any) -> None:
+    """The session is another one now. The library sets the path again at the next cursor."""
+    db.set_tenant(db.tenant, db.include_public_schema)
+
+
 def set_search_path(db: Any, *, with_public: bool = False) -> None:
     """Set the tenant's search path again after a reset, of which the library knows nothing.
 

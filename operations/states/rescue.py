@@ -2,23 +2,29 @@
 
 import json
 import uuid
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from operations.choices import Category, Outcome, State
-from operations.database import fetch_all
+from operations.database import execute, fetch_all
 from operations.observability.signature import signature
 from operations.states import operation_errors
+from operations.states.claimed_row import ClaimedRow
 from operations.states.ending_types import Failure
 from operations.states.messages import Envelope
 from operations.states.next_up import wake_on_commit
 from operations.states.shared_sql import (
     CLAIM_IS_ALIVE,
+    CLAIM_IS_HELD,
     INSERT_ATTEMPTS,
     INSERT_DEAD_LETTERS,
+    claim_parameters,
     failure_parameters,
 )
 from sekali.conf import conf
+
+#: Ends the name of a process that makes many attempts at a time.
+SHARED = ".threads"
 
 
 @dataclass(frozen=True)
@@ -59,19 +65,28 @@ SELECT freed.id, freed.kind, freed.resource, freed.worker, freed.state, freed.re
 FROM freed
 """
 
+#: In a shared process a neighbour may be to blame. Such a loss makes nothing dead and uses up no
+#: retry. The neighbours start again at different times, so that few meet the culprit twice.
 _END_LOST_ATTEMPTS = f"""
-freed AS (
+judged AS MATERIALIZED (
+    SELECT lost.*, is_shared, NOT is_shared AND losses + 1 >= %(max_losses)s AS is_last,
+        statement_timestamp() + is_shared::int * random() * %(spread)s * interval '1 second' AS next
+    FROM lost, LATERAL (
+        SELECT NOT %(timed_out)s AND strpos(claimed_by, '{SHARED}#') > 0 AS is_shared
+    ) AS process
+), freed AS (
     UPDATE operations_operation AS o
-    SET state = CASE WHEN o.losses + 1 >= %(max_losses)s THEN 'dead' ELSE 'pending' END,
+    SET state = CASE WHEN is_last THEN 'dead' ELSE 'pending' END,
         losses = o.losses + 1,
+        retry_base = o.retry_base + is_shared::int,
         claimed_by = '',
         version = o.version + 1,
         sent_at = NULL,
-        not_before = statement_timestamp(),
-        due_at = CASE WHEN o.losses + 1 < %(max_losses)s THEN statement_timestamp() END,
-        finished_at = CASE WHEN o.losses + 1 >= %(max_losses)s THEN statement_timestamp() END,
-        error = CASE WHEN o.losses + 1 >= %(max_losses)s THEN %(error)s::jsonb END
-    FROM lost WHERE o.id = lost.id AND o.state = 'running' AND o.epoch = lost.epoch
+        not_before = next,
+        due_at = CASE WHEN NOT is_last THEN next END,
+        finished_at = CASE WHEN is_last THEN statement_timestamp() END,
+        error = CASE WHEN is_last THEN %(error)s::jsonb END
+    FROM judged AS lost WHERE o.id = lost.id AND o.state = 'running' AND o.epoch = lost.epoch
     RETURNING o.id, o.kind, o.resource, o.seq, o.state, o.epoch, o.attempts, o.started_at,
         o.request_id, lost.claimed_by AS worker, lost.sent_at AS queued_at,
         lost.not_before AS ready_at, statement_timestamp() AS last_processed_at
@@ -84,7 +99,7 @@ freed AS (
 """
 
 _EXPIRED = f"""
-SELECT id, claimed_by, sent_at, epoch, not_before FROM operations_operation AS o
+SELECT id, claimed_by, sent_at, epoch, not_before, losses FROM operations_operation AS o
 WHERE state = 'running' AND due_at <= statement_timestamp() AND NOT {CLAIM_IS_ALIVE}
 ORDER BY due_at LIMIT 500
 """
@@ -103,9 +118,9 @@ def rescue_expired() -> tuple[list[Rescued], list[Envelope]]:
 
 RESCUE_CLAIMS_OF_PROCESS = f"""
 WITH lost AS (
-    SELECT id, claimed_by, sent_at, epoch, not_before FROM operations_operation
+    SELECT id, claimed_by, sent_at, epoch, not_before, losses FROM operations_operation
     WHERE state = 'running' AND due_at IS NOT NULL AND starts_with(claimed_by, %(process)s)
-    ORDER BY due_at LIMIT 500 FOR NO KEY UPDATE SKIP LOCKED
+    ORDER BY due_at LIMIT 10000 FOR NO KEY UPDATE SKIP LOCKED
 ), {_END_LOST_ATTEMPTS}
 """
 
@@ -116,12 +131,12 @@ def rescue_claims_of(
     """End the attempts of a process that is dead.
 
     :param process: its name in its claims, with its start time: a later process may have the
-        same number
+        same number. With the rest of ``claimed_by`` it names one attempt
     :param timed_out: the process was killed because an attempt exceeded its time limit
     :returns: the operations, and messages to publish
     """
     failure = _TIMED_OUT if timed_out else _WORKER_LOST
-    return _rescue(RESCUE_CLAIMS_OF_PROCESS, {"process": process + "#"}, failure)
+    return _rescue(RESCUE_CLAIMS_OF_PROCESS, {"process": _prefix(process)}, failure)
 
 
 #: Without history, unless remote control has ended the process because of its operation.
@@ -156,7 +171,7 @@ def release(process: str, *, revoked: bool = False) -> tuple[list[Rescued], list
     rows = fetch_all(
         RELEASE,
         {
-            "process": process + "#",
+            "process": _prefix(process),
             "revoked": revoked,
             "outcome": Outcome.REVOKED,
             "category": "",
@@ -171,6 +186,28 @@ def release(process: str, *, revoked: bool = False) -> tuple[list[Rescued], list
     return _rescued(rows), wake_on_commit(row["resource"] for row in rows)
 
 
+def must_run_alone(claim: ClaimedRow) -> bool:
+    """Whether one more loss makes the operation dead, so that the cause must be certain."""
+    return claim.losses >= max(conf.SEKALI_MAX_LOSSES - 1, 1)
+
+
+TAKE_OVER = f"""
+UPDATE operations_operation
+SET claimed_by = %(successor)s, due_at = statement_timestamp() + %(ttl)s * interval '1 second'
+WHERE ({CLAIM_IS_HELD}) OR (id = %(id)s AND claimed_by = %(successor)s)
+"""
+
+
+def take_over(claim: ClaimedRow, claimed_by: str) -> ClaimedRow | None:
+    """Continue a claim of another process, whose handler has not begun. None: it is lost."""
+    parameters = {**claim_parameters(claim), "successor": claimed_by, "ttl": conf.SEKALI_CLAIM_TTL}
+    return replace(claim, claimed_by=claimed_by) if execute(TAKE_OVER, parameters) else None
+
+
+def _prefix(process: str) -> str:
+    return process if "#" in process.rpartition("/")[2] else f"{process}#"
+
+
 def _rescue(
     sql: str, process: dict[str, Any], failure: Failure
 ) -> tuple[list[Rescued], list[Envelope]]:
@@ -179,6 +216,8 @@ def _rescue(
         {
             **process,
             "max_losses": conf.SEKALI_MAX_LOSSES,
+            "timed_out": failure is _TIMED_OUT,
+            "spread": conf.SEKALI_PARK_DELAY,
             "error": json.dumps(operation_errors.of_failure(failure)),
             "outcome": Outcome.LOST,
             "details": None,

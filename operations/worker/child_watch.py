@@ -6,11 +6,8 @@ the work, because the event loop stands still during a shutdown and while the br
 
 import enum
 import math
-import os
-import signal
 import threading
 import time
-from contextlib import suppress
 from typing import Any
 
 from celery import bootsteps, signals
@@ -42,15 +39,24 @@ def kill_child(pid: int | None, reason: ExitReason) -> None:
     for child in list(prefork.children):
         if pid and child.pid == pid and child.exitcode is None:
             child.exit_reason = child.exit_reason or reason
-            started = prefork.descendants(pid)
-            # The child first, or its handler would go on as if a subprocess had failed.
-            with suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
-            prefork.kill(started)
+            prefork.kill_with_descendants(pid)
+
+
+def take_back(process: str, reason: ExitReason | None) -> None:
+    """End the attempts of a process, or one attempt. Without a reason they count as lost."""
+    if reason in (None, ExitReason.TIMED_OUT):
+        taken = states.rescue_claims_of(process, timed_out=reason is not None)
+    else:
+        taken = states.release(process, revoked=reason is ExitReason.REVOKED)
+    complete_rescue(*taken, publish_woken)
 
 
 class ChildWatch(bootsteps.StartStopStep):
     requires = ("celery.worker.components:Pool",)
+
+    def include_if(self, parent: Any) -> bool:
+        """A process with threads has a supervisor instead."""
+        return issubclass(parent.pool_cls, prefork.TaskPool)
 
     def start(self, parent: Any) -> None:
         self._node = parent.hostname
@@ -81,13 +87,7 @@ class ChildWatch(bootsteps.StartStopStep):
     def _take_back(self, child: Any) -> None:
         name, reason = prefork.name_of(child, self._node), child.exit_reason
         try:
-            if reason is ExitReason.TIMED_OUT:
-                taken = states.rescue_claims_of(name, timed_out=True)
-            elif reason or self._deadline < math.inf:
-                taken = states.release(name, revoked=reason is ExitReason.REVOKED)
-            else:
-                taken = states.rescue_claims_of(name)
-            complete_rescue(*taken, publish_woken)
+            take_back(name, reason or (ExitReason.SHUTDOWN if self._deadline < math.inf else None))
         except Error as error:
             # Tried again. The dispatcher also rescues, once the claim has expired.
             log.warning("claims_not_rescued", extra={"child": name, "reason": str(error)})

@@ -7,8 +7,10 @@ in a message can delay, expire or chain an attempt.
 import signal as signals
 import time
 import uuid
+from collections.abc import Callable
 from typing import Any
 
+from billiard import current_process
 from celery import Celery, Task
 from celery.app.trace import build_tracer
 from celery.exceptions import Ignore, Reject, Retry
@@ -17,7 +19,9 @@ from celery.signals import task_failure, task_postrun, task_prerun, task_retry, 
 from celery.worker import state
 from celery.worker.request import Request
 
-from operations.attempts import DeliveryOutcome, defer_unknown_kind, execute, revoke
+from operations.attempts import DeliveryOutcome, defer_unknown_kind, revoke
+from operations.attempts.executor import Executor
+from operations.attempts.session import Session
 from operations.broker.messages import SENT_AT, sent_at_of
 from operations.kinds import registry
 from operations.kinds.celery_kinds import CELERY_PREFIX
@@ -80,6 +84,8 @@ class OperationRequest(PlainRequest):
     def terminate(self, pool: Any, signal: Any = None) -> None:
         if signal in _DEADLY:
             kill_child(self.worker_pid, ExitReason.REVOKED)
+            if hasattr(pool, "terminate_task"):
+                pool.terminate_task(self.id)
         super().terminate(pool, signal)
 
     def cancel(self, *args: Any, **kwargs: Any) -> None:
@@ -103,6 +109,15 @@ class OperationFailed(Exception):
     """What receivers of ``task_failure`` get for an operation that is refused or dead."""
 
 
+def _executor(node: str) -> Executor:
+    return Executor(prefork.name_of(current_process(), node), Session())
+
+
+def use_executor(executor: Callable[[str], Executor]) -> None:
+    """In a process that is no child of the prefork pool. It gets the name of the node."""
+    KindTask.executor = staticmethod(executor)
+
+
 class KindTask(Task):
     """Makes an attempt. A message that names no operation goes to the dead letter queue."""
 
@@ -111,6 +126,7 @@ class KindTask(Task):
     reject_on_worker_lost = False
     throws = (OperationFailed,)
     sends_signals = True
+    executor: Any = staticmethod(_executor)
 
     def run(self, /, *args: Any, **kwargs: Any) -> str:
         try:
@@ -140,12 +156,13 @@ class KindTask(Task):
     def _attempt(self, id: uuid.UUID) -> DeliveryOutcome:
         request = self.request
         with (
-            prefork.attempt(request.hostname) as process,
+            prefork.attempt(),
             logs.context(request_id=str(request.get("request_id") or "")[:128]),
             allow_join_result(),  # a handler may wait for a task of the project's workers
         ):
             sent_at = sent_at_of(request.get(SENT_AT))
-            return execute(id, self.name, process=process, sent_at=sent_at)
+            executor: Executor = self.executor(request.hostname)
+            return executor.execute(id, registry.get(self.name), sent_at)
 
 
 class CarrierTask(KindTask):

@@ -37,7 +37,7 @@ class Child(asynpool.Worker):
     def on_loop_start(self, pid: int) -> None:
         """``worker_process_init`` is too early: billiard sets its signal handlers after it."""
         signal.signal(SIG_SOFT_TIMEOUT, _on_soft_time_limit)
-        os.register_at_fork(after_in_child=_detach_fork)
+        os.register_at_fork(after_in_child=detach_fork)
         # multiprocessing refuses children to a daemon, and cannot pass billiard's key to them.
         process = current_process()
         process.daemon = False
@@ -108,11 +108,11 @@ def name_of(child: Any, node: str) -> str:
 
 
 @contextmanager
-def attempt(node: str) -> Iterator[str]:
-    """Contain the processes that a handler starts. Yields the name of this child."""
+def attempt() -> Iterator[None]:
+    """Contain the processes that a handler starts."""
     pid = os.getpid()
     try:
-        yield name_of(current_process(), node)
+        yield
     finally:
         if os.getpid() != pid:  # a fork would report the same task a second time
             os._exit(0)
@@ -141,18 +141,30 @@ def kill(processes: Iterable[psutil.Process]) -> None:
             process.kill()
 
 
+def kill_with_descendants(pid: int) -> None:
+    started = descendants(pid)
+    # The child first, or its handler would go on as if a subprocess had failed.
+    with suppress(ProcessLookupError):
+        os.kill(pid, signal.SIGKILL)
+    kill(started)
+
+
 def _on_soft_time_limit(*_: object) -> None:
     """billiard raises wherever the child is. In an attempt only the handler may be interrupted."""
     if not current_task:
         return  # the signal is late
     if not getattr(current_task, "is_operation", False):
         raise SoftTimeLimitExceeded
+    interrupt_handler()
+
+
+def interrupt_handler() -> None:
     # Listed now, because the exception may end a shell and leave its children without a parent.
     _overdue.extend(descendants(os.getpid()))
     soft_time_limit.expire()
 
 
-def _detach_fork() -> None:
+def detach_fork() -> None:
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     for connection in connections.all(initialized_only=True):
         detach_in_fork(connection)

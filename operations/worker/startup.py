@@ -5,7 +5,7 @@ import logging
 import os
 from typing import Any
 
-from celery import Celery, Task, bootsteps, current_app, signals
+from celery import Celery, Task, _state, bootsteps, current_app, signals
 from celery.app.amqp import AMQP, Queues
 from django.db import connections
 from kombu.entity import Queue
@@ -48,13 +48,14 @@ class Amqp(AMQP):
 
 def prepare_program(app: Celery) -> None:
     """Called as a worker, beat or Flower starts, before Celery's Django fixup."""
+    # In Celery 5.6, the fixup of every application acts in this worker. It reads this setting as
+    # soon as any of them imports its modules.
+    for each in (app, current_app, *_state._get_active_apps()):
+        each.conf["CELERY_DB_REUSE_MAX"] = CONNECTION_REUSE
     discovery.finish()
     checks.exit_on_error()
     # The fixup would load all URLs for the other checks, and ignore the result.
     os.environ["CELERY_SKIP_CHECKS"] = "1"
-    # In Celery 5.6, the fixup of the project's application acts in this worker too.
-    for each in (app, current_app):
-        each.conf["CELERY_DB_REUSE_MAX"] = CONNECTION_REUSE
     app.events.dispatcher_cls = "operations.worker.consumer:EventDispatcher"
 
 
@@ -63,32 +64,40 @@ class Setup(bootsteps.Step):
 
     def __init__(self, parent: Any, **options: Any) -> None:
         super().__init__(parent, **options)
-        if not issubclass(parent.pool_cls, prefork.TaskPool):
+        if issubclass(parent.pool_cls, prefork.TaskPool):
+            set_pool(int(parent.concurrency or 1))
+        elif not getattr(parent.pool_cls, "is_supervised", False):
             # Only a process can be stopped when an attempt hangs.
-            raise SystemExit("A Sekali worker needs --pool=prefork.")
+            raise SystemExit(
+                "A Sekali worker needs --pool=prefork. For threads, use sekali_worker --threads."
+            )
         if reason := get_broker().unsupported():
             raise SystemExit(reason)
         session.configure("worker")
         log_refusals(besides=("BROKER_URL",))  # the consumer reports the broker
-        set_process_name(str(parent.hostname))
-        set_pool(int(parent.concurrency or 1))
+        prepare_attempts(str(parent.hostname))
         # For ``batches``, since Celery's command line does not change the setting.
         parent.app.conf.worker_max_tasks_per_child = parent.max_tasks_per_child
         kind_tasks.remove_other_tasks(parent.app)
         _consume_alias_queues(parent.app.amqp.queues)
         remote_control.restrict()
-        # An attempt logs its own line, with more fields.
-        for name in ("celery.worker.strategy", "celery.app.trace"):
-            logging.getLogger(name).setLevel(logging.WARNING)
-        # Celery makes the worker's application the default in each child.
-        set_default = current_app.set_default
-        signals.worker_process_init.connect(lambda **_: set_default(), weak=False)
-        signals.worker_process_init.connect(lambda **_: stored_log.listen(), weak=False)
         signals.worker_ready.connect(lambda **_: tell_ready(), weak=False)
-        signals.worker_process_shutdown.connect(_flush)
         signals.task_postrun.connect(_after_task)
         # Otherwise each child's garbage collector would copy the memory that they share.
         gc.freeze()
+
+
+def prepare_attempts(node: str) -> None:
+    """For this process or its forks, before Celery's ``worker_process_init``."""
+    set_process_name(node)
+    # An attempt logs its own line, with more fields.
+    for name in ("celery.worker.strategy", "celery.app.trace"):
+        logging.getLogger(name).setLevel(logging.WARNING)
+    # Celery makes the worker's application the default in each child.
+    set_default = current_app.set_default
+    signals.worker_process_init.connect(lambda **_: set_default(), weak=False)
+    signals.worker_process_init.connect(lambda **_: stored_log.listen(), weak=False)
+    signals.worker_process_shutdown.connect(_flush)
 
 
 def _consume_alias_queues(queues: Queues) -> None:

@@ -34,6 +34,9 @@ from sekali.conf import conf
 
 #: In the environment of the worker that ``--reload`` starts.
 _RELOADED = "RUN_SEKALI_WORKER"
+#: The default of ``--connections``.
+CONNECTIONS = 10
+MOST_THREADS = 10_000
 
 
 class Command(BaseCommand):
@@ -42,7 +45,13 @@ class Command(BaseCommand):
 
     def add_arguments(self, parser: CommandParser) -> None:
         add = parser.add_argument
-        add("-c", "--concurrency", type=int, help="Operations at once. Default: one per CPU.")
+        add("-c", "--concurrency", type=int, help="Processes. Default: one per CPU.")
+        add("--threads", type=int, help="Operations at once in each process, for jobs that wait.")
+        add(
+            "--connections",
+            type=int,
+            help=f"With --threads: database connections of each process. Default: {CONNECTIONS}.",
+        )
         add("-Q", "--queues", default="", help="Queues, separated by commas. Default: all.")
         add("-n", "--hostname", help="The worker's name. Default: sekali-PID@HOST.")
         add(
@@ -62,8 +71,7 @@ class Command(BaseCommand):
         known = sorted({*registry.queues(), HOUSEKEEPING})
         if unknown := [name for name in queues if name not in known]:
             raise CommandError(f"There is no queue {unknown[0]}. Choose from: {', '.join(known)}.")
-        if options["concurrency"] is not None and options["concurrency"] < 1:
-            raise CommandError("--concurrency must be at least 1.")
+        _check_sizes(options)
         if options["reload"] and _RELOADED not in os.environ:
             self._run_with_reloader()
             return
@@ -73,18 +81,16 @@ class Command(BaseCommand):
         logging_setup.choose_level(options["loglevel"])
         logging_setup.restart_listeners_in_forks()
         _assume_role("worker")
-        asked_to_stop = threading.Event()
-        signals.worker_shutting_down.connect(lambda **_: asked_to_stop.set(), weak=False)
+        node = host_format(options["hostname"] or f"sekali-{os.getpid()}@%h")
+        common = {
+            "queues": [get_broker().prefix + name for name in queues],
+            "quiet": options["verbosity"] < 2,
+        }
+        run = _run_threads if options["threads"] else _run_processes
         with nullcontext() if options["no_dispatcher"] else _dispatcher():
-            worker = app.Worker(
-                hostname=host_format(options["hostname"] or f"sekali-{os.getpid()}@%h"),
-                concurrency=options["concurrency"],
-                queues=[get_broker().prefix + name for name in queues],
-                quiet=options["verbosity"] < 2,
-            )
-            worker.start()
-        if worker.exitcode and not asked_to_stop.is_set():  # Celery counts Ctrl-C as a failure
-            sys.exit(worker.exitcode)
+            code = run(node, options, common)
+        if code:
+            sys.exit(code)
 
     def _run_with_reloader(self) -> None:
         """Django's reloader runs its program in a thread, where Celery cannot handle signals."""
@@ -102,6 +108,38 @@ class Command(BaseCommand):
                     finally:
                         worker.terminate()
                         worker.wait()
+
+
+def _check_sizes(options: dict[str, Any]) -> None:
+    for name, least in (("concurrency", 1), ("threads", 1), ("connections", 2)):
+        if options[name] is not None and options[name] < least:
+            raise CommandError(f"--{name} must be at least {least}.")
+    if (options["threads"] or 0) > MOST_THREADS:
+        raise CommandError(f"--threads must be at most {MOST_THREADS}. Add processes with -c.")
+    if options["connections"] and not options["threads"]:
+        raise CommandError("--connections needs --threads. Without it each process has its own.")
+
+
+def _run_processes(node: str, options: dict[str, Any], common: dict[str, Any]) -> int:
+    asked_to_stop = threading.Event()
+    signals.worker_shutting_down.connect(lambda **_: asked_to_stop.set(), weak=False)
+    worker = app.Worker(hostname=node, concurrency=options["concurrency"], **common)
+    worker.start()
+    return 0 if asked_to_stop.is_set() else worker.exitcode  # Celery counts Ctrl-C as a failure
+
+
+def _run_threads(node: str, options: dict[str, Any], common: dict[str, Any]) -> int:
+    from operations.worker.threads.supervisor import Supervisor  # noqa: PLC0415  (only they need it)
+
+    threads = options["threads"]
+    supervisor = Supervisor(
+        node,
+        options["concurrency"] or os.cpu_count() or 1,
+        threads=threads,
+        connections=options["connections"] or min(threads + 1, CONNECTIONS),
+        **common,
+    )
+    return 0 if supervisor.run() else 1
 
 
 @contextmanager

@@ -1,0 +1,38 @@
+"""Heartbeats: a worker keeps its claims, without touching the rows of their operations."""
+
+from collections.abc import Sequence
+
+from operations.database import fetch_all
+from operations.states.claimed_row import ClaimedRow
+from operations.states.shared_sql import CLAIM_IS_HELD
+from sekali.conf import conf
+
+_IS_HELD = CLAIM_IS_HELD % {"id": "operation", "epoch": "token", "claimed_by": "holder"}
+
+#: ``LIMIT`` keeps the planner on the primary key.
+RENEW = f"""
+INSERT INTO operations_heartbeat (operation, claimed_by, expires_at)
+SELECT DISTINCT ON (id) id, claimed_by, statement_timestamp() + %(ttl)s * interval '1 second'
+FROM unnest(%(ids)s::uuid[], %(epochs)s::bigint[], %(holders)s::text[])
+        AS claim(operation, token, holder),
+    LATERAL (SELECT id, claimed_by FROM operations_operation WHERE {_IS_HELD} LIMIT 1) AS held
+ON CONFLICT (operation) DO UPDATE
+SET claimed_by = excluded.claimed_by, expires_at = excluded.expires_at
+RETURNING claimed_by
+"""
+
+
+def renew_all(claims: Sequence[ClaimedRow]) -> set[str]:
+    """Keep claims for another ``SEKALI_CLAIM_TTL``. Return ``claimed_by`` of those not lost."""
+    parameters = {
+        "ids": [claim.id for claim in claims],
+        "epochs": [claim.epoch for claim in claims],
+        "holders": [claim.claimed_by for claim in claims],
+        "ttl": conf.SEKALI_CLAIM_TTL,
+    }
+    return {row["claimed_by"] for row in fetch_all(RENEW, parameters, indexed=True)}
+
+
+def renew(claim: ClaimedRow) -> bool:
+    """Keep one claim. False: it is lost."""
+    return bool(renew_all([claim]))

@@ -1,0 +1,61 @@
+"""An attempt that shares its process with others, and one that must run alone.
+
+When a process with many attempts dies, nobody can tell which one killed it. So that loss makes no
+operation dead (``states.rescue``). The last try of each runs in a process of its own instead.
+"""
+
+import uuid
+from contextlib import ExitStack
+from datetime import datetime
+
+from operations.attempts import Claim, DeliveryOutcome
+from operations.attempts.connection_pool import PooledSession
+from operations.attempts.executor import Executor
+from operations.attempts.session import Session
+from operations.database import persistently
+from operations.kinds import Kind
+from operations.states import rescue
+from operations.states.claimed_row import ClaimedRow
+from operations.worker.threads.channel import Channel
+from operations.worker.threads.watchdog import Watchdog
+
+
+class AmongOthers(Executor):
+    session: PooledSession
+
+    def __init__(self, process: str, watchdog: Watchdog, channel: Channel) -> None:
+        super().__init__(process, PooledSession())
+        self._watchdog, self._channel = watchdog, channel
+        self._watch, self._is_passed_on = ExitStack(), False
+
+    def execute(self, id: uuid.UUID, kind: Kind, sent_at: datetime | None) -> DeliveryOutcome:
+        with self._watch:
+            return super().execute(id, kind, sent_at)
+
+    def claim(self, id: uuid.UUID, kind: Kind, sent_at: datetime | None) -> Claim | None:
+        claim = super().claim(id, kind, sent_at)
+        if claim is not None and rescue.must_run_alone(claim.row):
+            self._channel.tell(claim.row)
+            self._is_passed_on = True
+            return None
+        if claim is not None:
+            self._watch.enter_context(self._watchdog.watching(claim, self.session))
+        return claim
+
+    def park(self, id: uuid.UUID, kind: Kind) -> DeliveryOutcome:
+        return DeliveryOutcome.DEFERRED if self._is_passed_on else super().park(id, kind)
+
+
+class Alone(Executor):
+    """Continues the claim that a process with threads has passed on."""
+
+    def __init__(self, process: str, row: ClaimedRow) -> None:
+        super().__init__(process, Session())
+        self._row = row
+
+    def claim(self, id: uuid.UUID, kind: Kind, sent_at: datetime | None) -> Claim | None:  # noqa: ARG002
+        row = persistently(lambda: rescue.take_over(self._row, self.claimed_by))
+        return None if row is None else Claim(row, kind, self.session)
+
+    def park(self, id: uuid.UUID, kind: Kind) -> DeliveryOutcome:  # noqa: ARG002
+        return DeliveryOutcome.LOST

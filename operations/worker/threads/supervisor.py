@@ -1,0 +1,231 @@
+"""Forks the processes of a worker with threads, replaces them, and takes back their operations.
+
+Celery's thread pool has no process above it, so this one does what Celery's main process does for
+a prefork pool. It runs no handler, and so can fork safely.
+"""
+
+import gc
+import math
+import multiprocessing
+import os
+import random
+import signal
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from multiprocessing.connection import Connection, wait
+from multiprocessing.process import BaseProcess
+from typing import Any
+
+from billiard.pool import SIG_SOFT_TIMEOUT
+from django.db import Error, connections
+
+from operations import states
+from operations.attempts import publish_woken
+from operations.dependencies.bulkhead import set_pool
+from operations.errors import ClaimLost
+from operations.kinds import registry
+from operations.observability import logs
+from operations.observability.readiness import tell_ready
+from operations.states.claimed_row import ClaimedRow
+from operations.states.ending_types import Defer
+from operations.states.rescue import SHARED
+from operations.worker import prefork
+from operations.worker.child_watch import RELEASE_PATIENCE, ExitReason, take_back
+from operations.worker.threads import process
+from operations.worker.threads.channel import Channel, News
+from sekali.celery import app
+from sekali.conf import conf
+
+log = logs.get_logger(__name__)
+
+INTERVAL = 0.1
+#: For each process that takes messages: how many may retire, and run one attempt, beside it.
+MOST_RETIRING, MOST_ALONE = 2, 4
+#: Seconds between two starts in one place, so that a process that fails at once takes no core.
+RESTART_PAUSE = 1.0
+
+
+@dataclass(eq=False)
+class Child:
+    process: BaseProcess
+    #: How its claims name it.
+    name: str
+    pipe: Connection | None
+    #: The number in its node's name; None if it runs one attempt.
+    place: int | None
+    is_retiring: bool = False
+    #: Seconds since it said anything; None before the first time.
+    silence: float | None = None
+    soft_deadline: float = math.inf
+    deadline: float = math.inf
+    is_killed: bool = False
+    exit_reason: ExitReason | None = None
+
+
+class Supervisor:
+    """
+    :param options: for each process; see :func:`process.run_threads`
+    """
+
+    def __init__(self, node: str, processes: int, **options: Any) -> None:
+        self._node, self._processes, self._options = node, processes, options
+        self._children: list[Child] = []
+        self._started = dict.fromkeys(range(1, processes + 1), -math.inf)
+        self._was_ready = self._has_failed = False
+        #: When the processes that still run are killed.
+        self._deadline = math.inf
+
+    def run(self) -> bool:
+        """Run until a signal asks to stop. Return False if no process could start."""
+        app.loader.init_worker()
+        set_pool(self._processes * self._options["threads"])
+        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT):
+            signal.signal(number, self._on_signal)
+        signal.signal(SIG_SOFT_TIMEOUT, lambda *_: None)  # until a fork has set its own handler
+        while self._deadline == math.inf or (
+            self._children and time.monotonic() < self._deadline + RELEASE_PATIENCE
+        ):
+            began = time.monotonic()
+            if self._deadline == math.inf:
+                self._fill_places()
+            self._listen()
+            # If this process has stood still, the others may have too.
+            passed = min(time.monotonic() - began, 1)
+            for child in list(self._children):
+                self._look_after(child, passed)
+        return not self._has_failed
+
+    def _on_signal(self, number: int, _: object) -> None:
+        """As with Celery, SIGQUIT and a second Ctrl-C do not wait for running attempts."""
+        is_cold = number == signal.SIGQUIT or (number == signal.SIGINT and self._is_stopping)
+        self._stop(0 if is_cold else conf.SEKALI_SHUTDOWN_GRACE)
+
+    def _stop(self, grace: float) -> None:
+        self._deadline = min(self._deadline, time.monotonic() + grace)
+
+    @property
+    def _is_stopping(self) -> bool:
+        return self._deadline < math.inf
+
+    def _fill_places(self) -> None:
+        retiring = [child for child in self._children if child.is_retiring]
+        replaced = retiring[: MOST_RETIRING * self._processes]
+        taken = {child.place for child in self._children if child not in replaced}
+        for place, started in self._started.items():
+            if place not in taken and time.monotonic() > started + RESTART_PAUSE:
+                self._started[place] = time.monotonic()
+                name, _, host = self._node.rpartition("@")
+                node = f"{name or 'celery'}-{place}@{host}"
+                ours, theirs = multiprocessing.Pipe(duplex=False)
+                with theirs:
+                    options = {"channel": Channel(theirs), "hostname": node, **self._options}
+                    self._fork(partial(process.run_threads, **options), node, ours, place)
+
+    def _fork(
+        self, target: Callable[[str], None], node: str, pipe: Connection | None, place: int | None
+    ) -> Child:
+        created = time.time_ns() // 1000
+
+        def name_of(pid: int | None) -> str:
+            return f"{node}/{pid}.{created}{'' if place is None else SHARED}"
+
+        def run() -> None:
+            for inherited in filter(None, (pipe, *(each.pipe for each in self._children))):
+                inherited.close()
+            target(name_of(os.getpid()))
+
+        connections.close_all()
+        gc.freeze()  # keeps the memory shared
+        fork = multiprocessing.get_context("fork").Process(target=run)
+        fork.start()
+        self._children.append(Child(fork, name_of(fork.pid), pipe, place))
+        return self._children[-1]
+
+    def _listen(self) -> None:
+        speakers = {child.pipe: child for child in self._children if child.pipe}
+        for pipe in wait(speakers, INTERVAL):
+            child = speakers[pipe]  # type: ignore[index]
+            try:
+                while child.pipe and child.pipe.poll():
+                    self._hear(child, child.pipe.recv())
+            except (EOFError, OSError):
+                _close_pipe(child)
+
+    def _hear(self, child: Child, news: News | ClaimedRow) -> None:
+        child.silence = 0
+        if isinstance(news, ClaimedRow):
+            self._run_alone(news)
+        elif news is News.RETIRING:
+            child.is_retiring = True
+        elif news is News.READY:
+            self._was_ready = True
+            tell_ready()
+
+    def _run_alone(self, row: ClaimedRow) -> None:
+        alone = sum(child.place is None for child in self._children)
+        if self._is_stopping or alone >= MOST_ALONE * self._processes:
+            delay = conf.SEKALI_PARK_DELAY * random.uniform(0.5, 1.5)  # noqa: S311
+            why = "Its worker was lost before, so it waits for a process of its own."
+            with suppress(ClaimLost, Error):  # the dispatcher rescues it then
+                publish_woken(states.defer(row, Defer(delay, why, began=False)))
+            return
+        node, kind = row.claimed_by.rpartition("/")[0], registry.get(row.kind)
+        child = self._fork(partial(process.run_alone, row=row, node=node), node, None, None)
+        child.soft_deadline = time.monotonic() + kind.soft_time_limit
+        child.deadline = time.monotonic() + kind.time_limit
+
+    def _look_after(self, child: Child, passed: float) -> None:
+        now = time.monotonic()
+        if child.silence is not None:
+            child.silence += passed
+        if child.process.exitcode is not None:
+            self._bury(child)
+        elif now > self._deadline:
+            self._kill(child, "child_killed_at_shutdown", ExitReason.SHUTDOWN)
+        elif now > child.deadline:
+            self._kill(child, "child_killed_at_time_limit", ExitReason.TIMED_OUT)
+        elif (child.silence or 0) > conf.SEKALI_CLAIM_TTL + 5:
+            # A thread keeps the interpreter's lock, so all claims of the process have expired.
+            self._kill(child, "child_killed_as_frozen", None)
+        elif now > child.soft_deadline:
+            child.soft_deadline = math.inf
+            os.kill(child.process.pid or 0, SIG_SOFT_TIMEOUT)
+        elif self._is_stopping and child.place and not child.is_retiring and child.silence:
+            child.is_retiring = True
+            child.process.terminate()
+
+    def _kill(self, child: Child, event: str, reason: ExitReason | None) -> None:
+        if not child.is_killed and child.process.pid:
+            child.is_killed, child.exit_reason = True, reason
+            log.warning(event, extra={"child_pid": child.process.pid})
+            prefork.kill_with_descendants(child.process.pid)
+
+    def _bury(self, child: Child) -> None:
+        code = child.process.exitcode
+        _close_pipe(child)
+        if code and not child.is_killed:
+            child.is_killed = True
+            log.error("child_exited", extra={"child_pid": child.process.pid, "exit_code": code})
+            if child.silence is None and not self._was_ready and code > 0:
+                self._has_failed = True
+                self._stop(0)
+        child.place, child.is_retiring = child.place and 0, False  # its place is free
+        reason = child.exit_reason or (ExitReason.SHUTDOWN if self._is_stopping else None)
+        try:
+            take_back(child.name, reason)
+        except Error as error:
+            # Tried again. The dispatcher also rescues, once the claims have expired.
+            log.warning("claims_not_rescued", extra={"child": child.name, "reason": str(error)})
+        else:
+            self._children.remove(child)
+        finally:
+            connections.close_all()
+
+
+def _close_pipe(child: Child) -> None:
+    if child.pipe:
+        child.pipe.close()
+        child.pipe = None

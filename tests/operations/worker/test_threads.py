@@ -1,0 +1,158 @@
+"""``sekali_worker --threads``: one worker, which outlives whatever its handlers do."""
+
+import psutil
+import pytest
+from django.core.management import CommandError, call_command
+from django.db import connection
+
+from operations.models import Attempt, DeadLetter
+from tests.lab.scripted.models import Effect
+from tests.lab.waiting import wait_until
+from tests.operations.worker.test_sekali_worker import is_gone
+from tests.operations.worker.threaded.helpers import at_gate, ended, jobs, start
+
+THREADS, CONNECTIONS = 16, 3
+
+
+@pytest.fixture
+def worker(shared_stack):
+    if not shared_stack.workers:
+        start(shared_stack, "--threads", str(THREADS), "--connections", str(CONNECTIONS))
+    return shared_stack.workers[0]
+
+
+@pytest.fixture
+def gate(tmp_path):
+    yield tmp_path / "gate"
+    (tmp_path / "gate").touch()
+
+
+def labels(rows):
+    effects = Effect.objects.filter(operation_id__in=rows.values("id"))
+    return sorted(effects.values_list("label", flat=True))
+
+
+def sessions(condition="true"):
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() "
+            f"AND backend_type = 'client backend' AND pid <> pg_backend_pid() AND {condition}"
+        )
+        return cursor.fetchone()[0]
+
+
+def test_waiting_jobs_hold_no_connection(worker, gate):
+    calling, plain = jobs("calling", 7, gate=gate), jobs("plain", 7, gate=gate)
+    assert len(set(at_gate(gate, 14))) == 1
+    assert sessions() <= CONNECTIONS + 2  # the heartbeat and the dispatcher have their own
+    assert ended(jobs("hasty", how="return"))[0].state == "done"
+    gate.touch()
+    assert {row.state for row in ended(calling)} == {"done"}
+    assert labels(calling) == ["after"] * 7 + ["before"] * 7
+    assert [row.result for row in ended(plain)] == [1] * 7
+
+
+def test_an_atomic_handler_waits_for_a_connection_with_its_claim_and_its_time(worker, gate):
+    holding = jobs("atomic", CONNECTIONS - 1, gate=gate)
+    at_gate(gate, CONNECTIONS - 1)
+    waiting = jobs("hasty", 3, how="return")
+    with connection.cursor() as cursor:  # running for twice their soft limit
+
+        def have_waited():
+            cursor.execute("SELECT now() - interval '2 seconds'")
+            return waiting.filter(state="running", started_at__lt=cursor.fetchone()[0]).count() == 3
+
+        wait_until(have_waited)
+    assert sessions("state = 'idle in transaction'") == CONNECTIONS - 1
+    gate.touch()
+    assert {(row.state, row.attempts) for row in ended(holding | waiting)} == {("done", 1)}
+
+
+@pytest.mark.parametrize(
+    ("sql", "kept"),
+    [
+        ("SET app.tenant = 'a'", "a"),
+        ("SELECT set_config('app.tenant', 'a', false)", "a"),
+        ("DO $$ BEGIN EXECUTE 'S' || 'ET app.tenant = a'; END $$", ""),  # not recognized
+    ],
+)
+def test_a_session_setting_reaches_no_other_attempt(worker, gate, sql, kept):
+    setter = jobs("setting", gate=gate, sql=sql)
+    at_gate(gate, 1)
+    beside = jobs("setting", 4, gate="/", sql="SELECT 1")
+    assert {tuple(row.result) for row in ended(beside)} == {("", "")}
+    gate.touch()
+    assert ended(setter)[0].result == ["", kept]
+    after = jobs("setting", 4, gate="/", sql="SELECT 1")
+    assert {tuple(row.result) for row in ended(after)} == {("", "")}
+
+
+def test_the_soft_limit_interrupts_only_its_own_handler(worker, gate):
+    neighbour = jobs("calling", gate=gate)
+    (pid,) = at_gate(gate, 1)
+    late = jobs("hasty", how="spin") | jobs("hasty", how="sleep") | jobs("hasty", how="query")
+    ended(late)
+    letters = DeadLetter.objects.filter(operation__in=late)
+    assert [letter.error_type for letter in letters] == ["SoftTimeLimitExceeded"] * 3
+    assert labels(late) == []
+    wait_until(lambda: not sessions("query LIKE '%pg_sleep%' AND state = 'active'"))
+    gate.touch()
+    assert ended(neighbour)[0].result == pid
+
+
+def test_a_stuck_thread_loses_its_attempt_and_its_neighbours_finish(worker, gate, tmp_path):
+    neighbour, pipe = jobs("calling", gate=gate), tmp_path / "pipe"
+    (pid,) = at_gate(gate, 1)
+    stuck = jobs("stuck", gate=pipe)
+    assert ended(stuck)[0].state == "done"  # in the process that replaces it
+    first = Attempt.objects.filter(operation__in=stuck).earliest("epoch")
+    assert (first.category, first.error_type) == ("timeout", "TimeLimitExceeded")
+    assert not sessions("state = 'idle in transaction'")
+
+    pipe.write_text("go on")
+    wait_until(pipe.with_suffix(".over").exists)
+    assert labels(stuck) == []
+    gate.touch()
+    (row,) = ended(neighbour)
+    assert (row.state, row.attempts, row.result) == ("done", 1, pid)
+    wait_until(lambda: is_gone(pid))
+
+
+@pytest.mark.full
+def test_only_the_job_that_crashes_its_process_becomes_a_dead_letter(worker, gate):
+    neighbours = jobs("calling", 3, gate=gate)
+    while neighbours.filter(losses__lt=2).exists():  # from then on each runs alone
+        wait_until(lambda: not neighbours.exclude(state="running").exists())
+        culprit = jobs("crashing")
+        assert (ended(culprit)[0].state, culprit.get().losses) == ("dead", 3)
+        assert DeadLetter.objects.get(operation__in=culprit).error_type == "WorkerLost"
+    gate.touch()
+    assert {(row.state, row.losses) for row in ended(neighbours)} == {("done", 2)}
+    assert len({row.result for row in neighbours.all()}) == 3
+    assert labels(neighbours) == ["after"] * 3 + ["before"] * 3
+
+
+@pytest.mark.full
+def test_a_process_that_has_grown_is_replaced_after_its_attempts(worker, gate):
+    neighbour = jobs("calling", gate=gate)
+    (pid,) = at_gate(gate, 1)
+    assert ended(jobs("growing", megabytes=400))[0].result == pid
+    wait_until(lambda: ended(jobs("growing", megabytes=0))[0].result != pid)
+    assert psutil.pid_exists(pid)
+    gate.touch()
+    assert ended(neighbour)[0].attempts == 1
+    wait_until(lambda: is_gone(pid))
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        (["--threads", "0"], "--threads must be at least 1"),
+        (["--threads", "10001"], "--threads must be at most"),
+        (["--threads", "5", "--connections", "1"], "--connections must be at least 2"),
+        (["--connections", "5"], "--connections needs --threads"),
+    ],
+)
+def test_wrong_sizes_are_refused(arguments, message):
+    with pytest.raises(CommandError, match=message):
+        call_command("sekali_worker", *arguments)

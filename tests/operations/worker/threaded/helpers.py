@@ -1,0 +1,40 @@
+from pathlib import Path
+
+from deploy.local import platform_commands
+from operations.models import Operation
+from tests.lab.waiting import wait_until
+from tests.operations.worker.test_sekali_worker import store
+
+
+def start(stack, *arguments, processes=1, **env):
+    env = {
+        **stack.env,
+        "EXTRA_APPS": "tests.lab.scripted,tests.operations.worker.threaded",
+        "SEKALI_PARK_DELAY": "0.3",
+        **env,
+    }
+    command = platform_commands.manage(env, "sekali_worker", "-c", str(processes), *arguments)
+    worker = stack.process(command, lambda it: it.output().count("ready.") >= processes)
+    stack.workers.append(worker)
+    return worker.start()
+
+
+def jobs(kind, count=1, **payload):
+    payload = {name: str(v) if isinstance(v, Path) else v for name, v in payload.items()}
+    ids = [store(f"threaded.{kind}", **payload).get().id for _ in range(count)]
+    return Operation.objects.filter(id__in=ids).order_by("seq")
+
+
+def at_gate(gate, count):
+    """Wait for that many handlers, and return their process ids."""
+
+    def pids():
+        return [text for file in gate.parent.glob(f"{gate.name}.*-*") if (text := file.read_text())]
+
+    wait_until(lambda: len(pids()) >= count)
+    return [int(pid) for pid in pids()]
+
+
+def ended(rows):
+    wait_until(lambda: not rows.filter(finished_at=None).exists())
+    return list(rows.all())

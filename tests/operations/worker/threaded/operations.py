@@ -1,0 +1,107 @@
+"""Kinds for workers with threads. ``gate`` names a file for which the handler waits."""
+
+import ctypes
+import os
+import signal
+import time
+from pathlib import Path
+
+from django.db import connection
+
+from operations import operation
+from tests.lab.scripted.models import Effect
+
+
+def write(claim, label=""):
+    Effect.objects.create(operation_id=claim.id, epoch=claim.epoch, label=label)
+
+
+def wait_at(gate, claim):
+    Path(f"{gate}.{claim.id}").write_text(str(os.getpid()))
+    while not Path(gate).exists():
+        time.sleep(0.05)
+
+
+def select(sql):
+    with connection.cursor() as cursor:
+        cursor.execute(sql)
+        return cursor.fetchone()[0]
+
+
+@operation("threaded.calling", atomic=False, time_limit=600, max_retries=0)
+def calling(claim, gate: str) -> int:
+    claim.step("before", write, claim, "before")
+    claim.call("wait", lambda _key: wait_at(gate, claim))
+    claim.step("after", write, claim, "after")
+    return os.getpid()
+
+
+@operation("threaded.plain", atomic=False, time_limit=600)
+def plain(claim, gate: str) -> int:
+    write(claim)
+    list(Effect.objects.iterator())
+    wait_at(gate, claim)
+    return Effect.objects.filter(operation_id=claim.id).count()
+
+
+@operation("threaded.atomic", time_limit=600, max_retries=0)
+def atomic(claim, gate: str) -> None:
+    write(claim)
+    wait_at(gate, claim)
+
+
+@operation("threaded.setting", atomic=False, time_limit=600)
+def setting(claim, gate: str, sql: str) -> list[str]:
+    """Return a setting before and after the statement."""
+    read = "SELECT COALESCE(current_setting('app.tenant', true), '')"
+    before = select(read)
+    with connection.cursor() as cursor:
+        cursor.execute(sql)
+    wait_at(gate, claim)
+    return [before, select(read)]
+
+
+@operation("threaded.hasty", soft_time_limit=1, time_limit=600, max_retries=0)
+def hasty(claim, how: str) -> None:
+    write(claim)
+    if how == "query":
+        select("SELECT pg_sleep(600)")
+    while how != "return":
+        time.sleep(0.01 if how == "sleep" else 0)
+
+
+@operation("threaded.stuck", soft_time_limit=1, time_limit=2, atomic=False, resource="stuck")
+def stuck(claim, gate: str) -> None:
+    """The first attempt blocks in a transaction, and tries to go on when the gate opens."""
+    if claim.attempt > 1:
+        return
+    try:
+        with claim.fenced():
+            write(claim, "fenced")
+            os.mkfifo(gate)
+            Path(gate).read_text()
+    finally:
+        try:
+            write(claim, "unfenced")
+        finally:
+            Path(f"{gate}.over").touch()
+
+
+@operation("threaded.crashing", atomic=False)
+def crashing() -> None:
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+@operation("threaded.freezing", soft_time_limit=1, time_limit=2)
+def freezing() -> None:
+    ctypes.PyDLL(None).sleep(600)  # with the interpreter's lock
+    ctypes.PyDLL(None).sleep(600)  # the soft limit's signal may have ended the first
+
+
+@operation("threaded.growing")
+def growing(megabytes: int) -> int:
+    _kept.append(b"x" * (megabytes << 20))
+    return os.getpid()
+
+
+_kept = []
