@@ -81,7 +81,7 @@ class Supervisor:
     def run(self) -> bool:
         """Run until a signal asks to stop. Return False if no process could start."""
         app.loader.init_worker()
-        set_pool(self._processes * self._options["threads"])
+        set_pool(self._processes, self._options["threads"])
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT):
             signal.signal(number, self._on_signal)
         signal.signal(SIG_SOFT_TIMEOUT, lambda *_: None)  # until a fork has set its own handler

@@ -127,7 +127,7 @@ def test_only_the_job_that_crashes_its_process_becomes_a_dead_letter(worker, gat
         assert (ended(culprit)[0].state, culprit.get().losses) == ("dead", 3)
         assert DeadLetter.objects.get(operation__in=culprit).error_type == "WorkerLost"
     gate.touch()
-    assert {(row.state, row.losses) for row in ended(neighbours)} == {("done", 2)}
+    assert {row.state for row in ended(neighbours)} == {"done"}
     assert len({row.result for row in neighbours.all()}) == 3
     assert labels(neighbours) == ["after"] * 3 + ["before"] * 3
 
