@@ -13,7 +13,7 @@ from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 
-from django.apps import AppConfig, apps
+from django.apps import apps
 from django.utils.module_loading import module_has_submodule
 
 log = logging.getLogger(__name__)
@@ -38,7 +38,7 @@ def discover(name: str, *, optional: bool = False) -> None:
         try:
             import_module(module)
         except Exception as error:
-            if not (optional or _is_library(app)) or _uses_sekali(module, error):
+            if not (optional or is_installed(app.path)) or _uses_sekali(module, error):
                 raise
             skipped[module] = f"{type(error).__name__}: {error}"
             log.debug("module_skipped", extra={"skipped": module}, exc_info=True)
@@ -50,8 +50,9 @@ def finish() -> None:
         postponed.pop()()
 
 
-def _is_library(app: AppConfig) -> bool:
-    return not {"site-packages", "dist-packages"}.isdisjoint(Path(app.path).parts)
+def is_installed(path: str) -> bool:
+    """Whether the file or directory belongs to a library, and not to the project."""
+    return not {"site-packages", "dist-packages"}.isdisjoint(Path(path).parts)
 
 
 def _uses_sekali(module: str, error: Exception) -> bool:

@@ -12,7 +12,7 @@ from celery.utils.functional import maybe_list
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 from django.db import connection
 
-from operations.celery import codec, declaration
+from operations.celery import codec, declaration, left_out
 
 #: Options of ``apply_async`` that Celery puts into the message as they are.
 _PASSED_ON = (
@@ -25,6 +25,8 @@ _PASSED_ON = (
 def why_left_to_celery(task: Any, options: Mapping[str, Any]) -> str:
     """Why this call cannot be an operation; empty if it can."""
     queue = options["queue"]
+    if declaration.is_incompatible_library(task):
+        return f"its library serializes it with {task.serializer}"
     if connection.vendor != "postgresql":
         return "the default database is not PostgreSQL"
     if options.get("chord"):
@@ -75,7 +77,8 @@ class Call:
         )
 
     def announce(self) -> None:
-        self._send(signals.after_task_publish)
+        with left_out.accounted_for():
+            self._send(signals.after_task_publish)
 
     def _send(self, signal: Any, **more: Any) -> None:
         if signal.receivers:
@@ -105,7 +108,7 @@ class Call:
         members = {"args": args, "kwargs": kwargs, "celery": kept}
         named = declaration.named_arguments(self.task, args, kwargs)
         payload: dict[str, Any] = codec.encode(named | members, self.task.serializer)
-        return payload
+        return payload | {name: codec.packed(payload[name]) for name in ("args", "kwargs")}
 
 
 _OPTIONAL = frozenset(

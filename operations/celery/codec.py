@@ -1,10 +1,13 @@
 """Values as the project's JSON serializer writes them, as data that operators can read."""
 
 import json
+from contextlib import suppress
 from functools import cache
 from typing import Any
 
 from kombu import serialization
+
+from operations.kinds.encoding import plain
 
 
 @cache
@@ -26,3 +29,19 @@ def decode(data: Any, serializer: str) -> Any:
     content_type, encoding, _ = serialization.dumps([], serializer)
     text = json.dumps(data).encode()
     return serialization.loads(text, content_type, encoding, accept=[content_type])
+
+
+def packed(data: Any) -> Any:
+    """Celery's JSON may contain NaN, NUL or half of a surrogate pair. That is stored as text."""
+    try:
+        plain(data)
+    except ValueError:
+        return json.dumps(data)
+    return data
+
+
+def unpacked(data: Any) -> Any:
+    if isinstance(data, str):
+        with suppress(ValueError):
+            return json.loads(data)
+    return data

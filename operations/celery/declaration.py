@@ -3,6 +3,7 @@
 import hashlib
 import inspect
 import re
+import sys
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from functools import cache
@@ -18,6 +19,7 @@ from operations.errors import UnknownKind
 from operations.kinds import Kind, registry
 from operations.kinds.celery_kinds import CELERY_PREFIX, NO_LIMIT
 from operations.kinds.kind import names_in
+from sekali.discovery import is_installed
 
 #: What ``sekali=`` takes. For retries, time limits and schedules, Celery's own options apply.
 OPTIONS = frozenset(
@@ -30,7 +32,18 @@ _MEMBERS = ("args", "kwargs", "celery")
 
 
 def is_durable(task: Any) -> bool:
+    return should_be_durable(task) and not is_incompatible_library(task)
+
+
+def should_be_durable(task: Any) -> bool:
     return getattr(task, "sekali", False) is not False and is_of_project(task)
+
+
+def is_incompatible_library(task: Any) -> bool:
+    """A project can't change such a task, so it is left to Celery and not refused."""
+    if codec.is_json(task.serializer):
+        return False
+    return is_installed(getattr(sys.modules.get(task.__module__), "__file__", None) or "")
 
 
 def is_of_project(task: Any) -> bool:
@@ -98,7 +111,9 @@ def declare(task: Any) -> Kind:
 
 def problems_with(task: Any) -> Iterator[str]:
     """Why a task cannot be durable."""
-    if not codec.is_json(task.serializer):
+    if is_incompatible_library(task):
+        yield f"it stays with Celery, since its library serializes it with {task.serializer}."
+    elif not codec.is_json(task.serializer):
         yield (
             f"its serializer is {task.serializer}, and operations store JSON. Use "
             "serializer='json', or leave the task to Celery with sekali=False."

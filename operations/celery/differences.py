@@ -32,5 +32,5 @@ def _differences(task: Any) -> Iterator[str]:
         yield "its Request class is not used."
     with suppress(OSError, TypeError):  # it has no source
         source = inspect.getsource(getattr(task, "_orig_run", task.run))
-        if re.search(r"\b(chord|send_task)\(", source):
-            yield "chord headers and send_task() still need a Celery worker."
+        if re.search(r"\b(chord|send_task)\(|\.(starmap|chunks)\(", source):
+            yield "chord headers, send_task(), starmap() and chunks() still need a Celery worker."

@@ -2,6 +2,7 @@
 
 import json
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from celery import states
@@ -9,8 +10,9 @@ from celery.app import app_or_default
 from celery.backends.base import BaseBackend, DisabledBackend
 from celery.exceptions import TaskRevokedError, TimeLimitExceeded, WorkerLostError
 from celery.result import AsyncResult
+from django.db import connection
 
-from operations.celery import calls, codec
+from operations.celery import blocking, calls, codec
 from operations.celery.running import LAST_NOTE
 from operations.choices import OPEN, Category, State
 from operations.database import fetch_one, persistently
@@ -33,10 +35,19 @@ ORDER BY seq DESC LIMIT 1
 
 def _find(task_id: Any) -> dict[str, Any] | None:
     text = str(task_id)
-    if "\0" in text:
+    if "\0" in text or connection.vendor != "postgresql":
         return None
     ids = {"id": calls.operation_id_of(text), "request_id": calls.request_id_of(text)}
-    return persistently(lambda: fetch_one(_READ, {**ids, "task_id": text}))
+    read = partial(fetch_one, _READ, {**ids, "task_id": text})
+    return blocking.query(lambda: persistently(read))
+
+
+def cancel(task_id: Any) -> bool:
+    """Cancel the task's operation; return False if it has none. A running attempt goes on."""
+    if task_id is None or not (row := _find(task_id)):
+        return False
+    blocking.query(Handle(row["id"]).cancel)
+    return True
 
 
 class Operations(BaseBackend):
@@ -56,7 +67,7 @@ class Operations(BaseBackend):
         if row := _find(task_id):
             # It raises RuntimeError where the caller's transaction keeps the task from starting.
             with suppress(TimeoutError, OperationFailed):
-                Handle(row["id"]).wait(0)
+                blocking.query(lambda: Handle(row["id"]).wait(0))
         options["interval"] = min(options.get("interval") or 0.1, 0.1)
         return super().wait_for(task_id, *args, **options)
 
@@ -119,10 +130,7 @@ class DurableResult(AsyncResult):
         super().__init__(id, Operations(app), task_name, app, parent)
 
     def revoke(self, *args: Any, **options: Any) -> None:
-        """Cancel the operation. An attempt that has started runs to its end."""
-        if row := _find(self.id):
-            Handle(row["id"]).cancel()
-        else:
+        if not cancel(self.id):
             super().revoke(*args, **options)
 
     def exists(self) -> bool:

@@ -14,6 +14,7 @@ from typing import Any
 from celery import states
 from celery.app.trace import TraceInfo, build_tracer
 from celery.backends.base import DisabledBackend
+from celery.exceptions import Retry
 from celery.utils.nodenames import gethostname
 from django.db import transaction
 from django.db.backends.signals import connection_created
@@ -73,7 +74,8 @@ def run(task: Any, claim: Claim, call: dict[str, Any], *, atomic: bool) -> Any:
         query = LAST_NOTE.format(id="%(id)s")
         last = persistently(lambda: fetch_one(query, {"id": claim.id}))
         call = (last and json.loads(last["note"]).get("next")) or call
-    message = codec.decode(call, task.serializer)
+    members = {name: codec.unpacked(member) for name, member in call.items()}
+    message = codec.decode(members, task.serializer)
     if not all(map(isinstance, map(message.get, ("args", "kwargs", "celery")), (list, dict, dict))):
         raise BadPayload("args must be a list, and kwargs and celery must be objects.")
     request = {"id": str(claim.id), **message["celery"], "hostname": gethostname()}
@@ -90,7 +92,7 @@ def run(task: Any, claim: Claim, call: dict[str, Any], *, atomic: bool) -> Any:
             claim.finish(result)
     if is_done:
         return result
-    cause = _cause(this) or RuntimeError("The task called retry(throw=False).")
+    cause = _cause(this) or Retry("The task called retry(throw=False).")
     if this.next_call is not None:
         raise Decided(cause, retry_in=this.delay) from cause
     raise Decided(cause, is_expected=isinstance(cause, tuple(task.throws or ()))) from cause

@@ -1,18 +1,17 @@
 """The base class of durable tasks."""
 
+from contextlib import AbstractContextManager, nullcontext
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any
 
 from celery.contrib.django.task import DjangoTask
 from django.db import connection
 from uuid_utils.compat import uuid7
 
-from operations.celery import calls, declaration, running
+from operations.celery import blocking, calls, declaration, left_out, revoking, running
 from operations.celery.results import DurableResult
 from operations.enqueueing import Enqueuer
-from operations.observability import logs
-
-log = logs.get_logger(__name__)
 
 _OWN_OPTIONS = ["key", "scope", "owner"]
 
@@ -29,6 +28,14 @@ class DurableTask(DjangoTask):
 
     sekali: Any = None
 
+    @classmethod
+    def bind(cls, app: Any) -> Any:
+        bound = super().bind(app)
+        if cls.name and declaration.is_durable(cls):
+            left_out.watch(cls.name)
+            revoking.extend_control(app)
+        return bound
+
     def apply_async(
         self,
         args: Any = None,
@@ -42,7 +49,8 @@ class DurableTask(DjangoTask):
     ) -> Any:
         own = {name: options.pop(name) for name in _OWN_OPTIONS if name in options}
         options |= {"link": link, "link_error": link_error, "shadow": shadow}
-        if declaration.is_durable(self) and not self.app.conf.task_always_eager:
+        publishing: AbstractContextManager[None] = nullcontext()
+        if declaration.should_be_durable(self) and not self.app.conf.task_always_eager:
             call = args or (), kwargs or {}
             given = {"ignore_result": self.ignore_result, **self._get_exec_options(), **options}
             routed = declaration.route(self, given, *call)
@@ -53,8 +61,10 @@ class DurableTask(DjangoTask):
                 return _store(self, task_id, *call, routed, own)
             if own.get("key") is not None:
                 raise ValueError(f"This call of {self.name} cannot have a key, since {why}.")
-            log.warning("task_left_to_celery", extra={"task": self.name, "reason": why})
-        return super().apply_async(args, kwargs, task_id=task_id, producer=producer, **options)
+            left_out.report(self.name, why)
+            publishing = left_out.accounted_for()
+        with publishing:
+            return super().apply_async(args, kwargs, task_id=task_id, producer=producer, **options)
 
     def AsyncResult(self, task_id: str, **kwargs: Any) -> Any:  # noqa: N802
         is_stored = declaration.is_durable(self) and connection.vendor == "postgresql"
@@ -100,7 +110,7 @@ def _store(
     enqueuer: Any = Enqueuer(kind, columns).using(
         run_after=call.time("eta"), expires=call.time("expires"), priority=call.rank(), **own
     )
-    handle = enqueuer.enqueue(**call.payload())
+    handle = blocking.query(partial(enqueuer.enqueue, **call.payload()))
     call.announce()
     # A key or ``unique`` may have led to an earlier operation.
     result = task.AsyncResult(str(task_id if task_id and handle.id == id else handle.id))

@@ -18,6 +18,7 @@ from collections import defaultdict
 
 from django.db import transaction
 
+from operations.kinds.celery_kinds import IS_PLANNED_RETRY
 from sekali.database import sql_cursor
 
 #: Upper bounds of the buckets of all histograms, in seconds.
@@ -103,13 +104,14 @@ ON CONFLICT (name, labels) DO UPDATE SET value = total.value + excluded.value
     for ledger, sums in _SUMS.items()
 }
 #: The rows of ``AttemptTotal`` for the attempts with ids above ``after`` and up to ``up_to``.
-ACTIVITY = """
+ACTIVITY = f"""
 SELECT span, date_bin(span * interval '1 second', minute, 'epoch') AS at, kind,
     sum(attempts) AS attempts, sum(done) AS done, sum(errors) AS errors, sum(waited) AS waited
 FROM (
     SELECT date_bin('1 minute', finished_at, 'epoch') AS minute, kind, count(*) AS attempts,
         count(*) FILTER (WHERE outcome IN ('done', 'refused')) AS done,
-        count(*) FILTER (WHERE outcome IN ('retry', 'dead', 'lost')) AS errors,
+        count(*) FILTER (WHERE outcome IN ('retry', 'dead', 'lost') AND NOT {IS_PLANNED_RETRY})
+            AS errors,
         sum(greatest(0, date_part('epoch', started_at - COALESCE(ready_at, queued_at)))) AS waited
     FROM operations_attempt WHERE id > %(after)s AND id <= %(up_to)s GROUP BY 1, 2
 ) AS minutes CROSS JOIN (VALUES (60), (3600)) AS spans(span) GROUP BY 1, 2, 3

@@ -4,3 +4,7 @@
 CELERY_PREFIX = "celery:"
 #: A time limit of so many seconds stands for none.
 NO_LIMIT = 10**9
+#: SQL for an attempt that called ``retry()`` without an exception, as a task that polls does.
+IS_PLANNED_RETRY = (
+    f"(outcome = 'retry' AND error_type = 'Retry' AND starts_with(kind, '{CELERY_PREFIX}'))"
+)

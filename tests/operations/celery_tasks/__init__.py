@@ -1,0 +1,13 @@
+import shutil
+from pathlib import Path
+
+from tests.docs.pages import new_project
+
+DURABLE = "operations.celery.DurableTask"
+
+
+def shop_project(lab, directory, database, **env):
+    project = new_project(lab, directory, database)
+    shutil.copytree(Path(__file__).parent / "project", project.path, dirs_exist_ok=True)
+    project.env |= {"DJANGO_SETTINGS_MODULE": "shop.settings", **env}
+    return project

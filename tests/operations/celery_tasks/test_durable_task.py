@@ -1,19 +1,24 @@
 """What a durable task gains, and which calls stay with Celery."""
 
+import asyncio
 import copy
+import math
 from datetime import timedelta
 from unittest import mock
 
 import pytest
-from celery import Celery
+from celery import Celery, beat
+from celery.app.control import Control
 from celery.exceptions import Reject, TaskRevokedError
 from celery.result import EagerResult
 from django.contrib.auth.models import Group
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connection, transaction
+from django.utils import translation
 
 from operations import KeyReused, testing
 from operations.celery import DurableTask, declaration, differences
+from operations.controls import kind_history
 from operations.history import progress_text
 from operations.kinds.celery_kinds import NO_LIMIT
 from operations.models import DeadLetter, Operation
@@ -40,6 +45,15 @@ def task(app):
 @pytest.fixture
 def add(task):
     return task(name="add")(plus)
+
+
+@pytest.fixture
+def left_to_celery():
+    """The task and the reason of each such log line."""
+    lines = []
+    with mock.patch("operations.celery.left_out.log") as log:
+        log.warning.side_effect = lambda _, extra: lines.append((extra["task"], extra["reason"]))
+        yield lines
 
 
 def plus(x, y=1):
@@ -102,6 +116,20 @@ def test_retries_are_attempts_of_one_operation_and_survive_crashes(task):
     assert (result.state, repr(result.info)) == ("RETRY", "OSError('down')")
     testing.drain(skip_waits=True, crash=True)
     assert (result.get(), Operation.objects.count()) == (list(range(7)), 1)
+
+
+@pytest.mark.parametrize(
+    ("options", "errors"), [({}, 0), ({"throw": False}, 0), ({"exc": OSError("down")}, 1)]
+)
+def test_a_retry_counts_as_an_error_only_with_an_exception(task, options, errors):
+    @task(bind=True)
+    def poll(self):
+        self.retry(countdown=60, **options)
+
+    poll.delay()
+    testing.drain()
+    recent = kind_history.recent()[declaration.kind_of(poll).name]
+    assert (recent.attempts, recent.errors) == (1, errors)
 
 
 @pytest.mark.parametrize(("requeue", "state"), [(True, "SUCCESS"), (False, "FAILURE")])
@@ -173,6 +201,73 @@ def test_revoke(add):
         result.get()
 
 
+def test_control_revoke_cancels_operations_and_broadcasts_the_rest(app, add):
+    one, two, spared = (add.delay(number) for number in range(3))
+    with mock.patch.object(Control, "broadcast") as broadcast:
+        app.control.revoke(one.id, terminate=True)
+        app.control.revoke([two.id, "on Celery"])
+    assert [each.kwargs["arguments"]["task_id"] for each in broadcast.mock_calls] == [["on Celery"]]
+    testing.drain()
+    assert [each.state for each in (one, two, spared)] == ["REVOKED", "REVOKED", "SUCCESS"]
+
+
+@pytest.mark.django_db(transaction=True)
+def test_async_code_may_call_read_and_revoke(add):
+    async def view():
+        add.delay(0).revoke()
+        return add.delay(1)
+
+    async def read(result):
+        return result.state, result.get(timeout=10)
+
+    result = asyncio.run(view())
+    testing.drain()
+    assert asyncio.run(read(result)) == ("SUCCESS", 2)
+    assert Operation.objects.filter(state="cancelled").count() == 1
+
+
+@pytest.mark.parametrize("value", ["a\0b", "\ud800", math.inf, 10**30, b"\xff", {"__type": 1}])
+def test_any_value_of_celerys_json_arrives(task, value):
+    seen = []
+
+    @task()
+    def receive(argument):
+        seen.append(argument)
+
+    receive.delay(value)
+    testing.drain()
+    assert seen == [value]
+
+
+def test_beat_stores_its_calls(app, add):
+    app.conf.beat_schedule = {
+        "sum": {"task": "add", "schedule": 60, "args": [1], "options": {"expires": 30}}
+    }
+    scheduler = beat.Scheduler(app)
+    result = scheduler.apply_async(scheduler.schedule["sum"], producer=scheduler.producer)
+    assert Operation.objects.get().expires_at
+    testing.drain()
+    assert result.get() == 2
+
+
+def test_middleware_covers_hooks_retries_and_chains(settings, task):
+    settings.SEKALI_MIDDLEWARE, seen = ["operations.middleware.Locale"], []
+
+    def note(*_):
+        seen.append(translation.get_language())
+
+    @task(bind=True, on_success=note)
+    def greet(self):
+        note()
+        if not self.request.retries:
+            raise self.retry(countdown=0)
+
+    with translation.override("de"):
+        (greet.si() | greet.si()).delay()
+    testing.drain(skip_waits=True)
+    assert seen == ["de"] * 6
+
+
 @pytest.mark.parametrize(("broker", "priority"), [("redis://", -3), ("amqp://", 3)])
 def test_options_of_a_call(app, task, broker, priority):
     app.conf.broker_url = broker  # never connected to
@@ -187,17 +282,36 @@ def test_options_of_a_call(app, task, broker, priority):
 @pytest.mark.parametrize(
     "options", [{"chord": {"task": "x"}}, {"queue": "other"}, {"time_limit": 5}, {"exchange": "x"}]
 )
-def test_what_cannot_be_durable_is_left_to_celery_and_logged(app, add, options):
-    with (
-        mock.patch.object(app, "send_task") as send,
-        mock.patch("operations.celery.task.log") as log,
-    ):
+def test_what_cannot_be_durable_is_left_to_celery_and_logged(app, add, options, left_to_celery):
+    with mock.patch.object(app, "send_task", wraps=app.send_task) as send:
         add.apply_async([1], **options)
         with pytest.raises(ValueError, match="cannot have a key"):
             add.apply_async([1], key="k", **options)
-    assert send.call_count == log.warning.call_count == 1
+    assert send.call_count == len(left_to_celery) == 1
     assert options.items() <= send.call_args.kwargs.items()
     assert not Operation.objects.exists()
+
+
+@pytest.mark.parametrize("protocol", [1, 2])
+def test_calls_that_go_around_the_task_are_logged(app, task, add, left_to_celery, protocol):
+    app.conf.task_protocol = protocol
+    for each in (add, task(name="plain", sekali=False)(plus)):
+        each.delay(1)
+        app.send_task(each.name, [1])
+        each.map([1]).delay()
+        each.starmap([[1, 2]]).delay()
+        each.chunks([[1, 2]], 1).apply_async()
+    ways = "send_task()", "map()", *["starmap() or chunks()"] * 2
+    assert left_to_celery == [("add", f"it is called through {way}") for way in ways]
+
+
+def test_a_librarys_task_that_needs_pickle_is_left_to_celery(task, left_to_celery):
+    approx = task(serializer="pickle")(pytest.approx)
+    approx.delay(1)
+    assert left_to_celery == [(approx.name, "its library serializes it with pickle")]
+    described = differences.describe(approx)
+    assert not described["durable"]
+    assert "stays with Celery" in described["differences"][0]
 
 
 def test_eager_mode_and_direct_calls_need_no_database(app, add, django_assert_num_queries):

@@ -1,14 +1,12 @@
 """The same task module on a plain Celery worker and on ``sekali_worker``."""
 
 import json
-import shutil
 from collections import Counter
-from pathlib import Path
 
 import pytest
 
-from tests.docs.pages import new_project
 from tests.lab.waiting import wait_until
+from tests.operations.celery_tasks import DURABLE, shop_project
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(400)]
 
@@ -20,10 +18,7 @@ def make_project(lab, postgres, broker, migrated_template, tmp_path):
     def make(side, **env):
         (tmp_path / side).mkdir()
         database = postgres.create(f"tasks_on_{side}", migrated_template)
-        project = new_project(lab, tmp_path / side, database)
-        shutil.copytree(Path(__file__).parent / "project", project.path, dirs_exist_ok=True)
-        project.env |= {"DJANGO_SETTINGS_MODULE": "shop.settings", "REDIS_URL": broker.url, **env}
-        return project
+        return shop_project(lab, tmp_path / side, database, REDIS_URL=broker.url, **env)
 
     return make
 
@@ -38,10 +33,25 @@ def has_settled(project):
     return names["task_prerun"] == names["task_postrun"]
 
 
+def test_eager_mode_and_apply_are_the_same_on_sqlite(make_project):
+    calls = """
+from celery import chord
+from shop.tasks import always_down, count_down, double
+results = double.delay(1), double.apply([2]), count_down.delay(2), always_down.delay()
+results += (double.s(1) | double.s()).delay(), chord([double.s(1)], double.s()).delay()
+print([(each.state, each.result) for each in results], double(3))
+"""
+    plain = make_project("celery", EAGER_ON_SQLITE="1")
+    durable = make_project("sekali", EAGER_ON_SQLITE="1", TASK_CLS=DURABLE)
+    assert "('SUCCESS', [2, 2])" in (expected := plain.shell(calls))
+    assert durable.shell(calls) == expected
+    assert events(durable) == events(plain)
+
+
 def test_effects_hooks_signals_retries_and_results_are_the_same(make_project):
     with (
         make_project("celery", C_FORCE_ROOT="1") as plain,
-        make_project("sekali", TASK_CLS="operations.celery.DurableTask") as durable,
+        make_project("sekali", TASK_CLS=DURABLE) as durable,
     ):
         worker = "-m celery -A shop:app worker -c 2 -Q celery,reports -l INFO --without-mingle"
         plain.start(worker, ready="ready")

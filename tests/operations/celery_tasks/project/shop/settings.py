@@ -11,5 +11,12 @@ if os.environ.get("TASK_CLS"):
     INSTALLED_APPS += ["operations", "locks"]
     # A task must outlast these.
     SEKALI_SOFT_TIME_LIMIT, SEKALI_TIME_LIMIT = 0.5, 1
-else:
-    CELERY_RESULT_BACKEND = CELERY_BROKER_URL
+if "AMQP_URL" in os.environ or not os.environ.get("TASK_CLS"):
+    CELERY_RESULT_BACKEND = SEKALI_REDIS_URL
+if "AMQP_URL" in os.environ:
+    SEKALI_BROKER_URL = CELERY_BROKER_URL = os.environ["AMQP_URL"]
+    CELERY_WORKER_ENABLE_REMOTE_CONTROL = False
+    CELERY_BEAT_SCHEDULE = {"echo": {"task": "shop.tasks.echo", "schedule": 1}}
+if "EAGER_ON_SQLITE" in os.environ:
+    DATABASES["default"] = {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}
+    CELERY_TASK_ALWAYS_EAGER = True
