@@ -1,6 +1,5 @@
 """Schedules that are made at run time: their list, and the page that adds or changes one."""
 
-from datetime import datetime
 from typing import Any, ClassVar
 
 from django.contrib import admin, messages
@@ -11,16 +10,14 @@ from django.http import Http404, HttpRequest, HttpResponse
 from django.shortcuts import redirect
 from django.urls import reverse
 from django.utils.html import format_html
-from rest_framework.exceptions import ValidationError
 
-from operations.admin.confirmation import confirm
 from operations.admin.pages import badge, decisions, link, relative, show, two_lines
 from operations.admin.read_only import ListAdmin, SearchForm
+from operations.admin.schedule_actions import ACTIONS, CONTROL, ScheduleActions, author_of
 from operations.admin.schedule_form import ScheduleForm
-from operations.admin.schedules import CONTROL
 from operations.controls import audit
 from operations.dead_letters import access
-from operations.errors import BadPayload, NotAccepting, NotReady, QuotaUsedUp, UnknownKind
+from operations.errors import UnknownKind
 from operations.kinds import registry
 from operations.models import Operation, StoredSchedule
 from operations.stored_schedules import changes, ticks
@@ -29,22 +26,19 @@ ADD, CHANGE, DELETE = (f"operations.{verb}_storedschedule" for verb in ("add", "
 
 
 @admin.register(StoredSchedule)
-class StoredScheduleAdmin(ListAdmin):
+class StoredScheduleAdmin(ScheduleActions, ListAdmin):
     list_display = ("schedule", "timetable", "owner", "scope", "status", "last_run", "next_run")
     list_display_links = None
     list_select_related = ("owner",)
     filter_form = SearchForm
     search_fields = ("name", "kind", "scope")
     ordering = ("name",)
-    actions = ("pause", "resume", "run_now", "delete")
+    actions = (*ACTIONS, "delete")
     action_permissions: ClassVar = dict.fromkeys(actions, CONTROL) | {"delete": DELETE}
 
     def has_view_permission(self, request: HttpRequest, obj: Any = None) -> bool:
         sees_declared = request.user.has_perm("operations.view_schedule")
         return sees_declared or super().has_view_permission(request, obj)
-
-    def has_control_permission(self, request: HttpRequest) -> bool:
-        return request.user.has_perm(CONTROL)
 
     def has_remove_permission(self, request: HttpRequest) -> bool:
         return request.user.has_perm(DELETE)
@@ -78,21 +72,19 @@ class StoredScheduleAdmin(ListAdmin):
     def next_run(self, row: StoredSchedule) -> str:
         return relative(None if row.paused else row.next_at)
 
-    @admin.action(description="Pause selected schedules", permissions=["control"])
-    def pause(self, request: HttpRequest, rows: QuerySet[Any]) -> HttpResponse | None:
-        return _control(request, rows, "pause", "They enqueue nothing until you resume them.")
-
-    @admin.action(description="Resume selected schedules", permissions=["control"])
-    def resume(self, request: HttpRequest, rows: QuerySet[Any]) -> HttpResponse | None:
-        return _control(request, rows, "resume", "They enqueue operations again.")
-
-    @admin.action(description="Run selected schedules now", permissions=["control"])
-    def run_now(self, request: HttpRequest, rows: QuerySet[Any]) -> HttpResponse | None:
-        return _control(request, rows, "run_now", "Each enqueues one extra operation.")
+    def apply(self, action: str, name: str) -> bool:
+        # Not ``operations.schedules``, which prefers a declared schedule of the same name.
+        row = changes.lock(name)
+        assert row is not None
+        if action == "delete":
+            return changes.delete(name)
+        if action == "run_now":
+            return bool(ticks.run_now(row))
+        return changes.set_paused(row, action == "pause")
 
     @admin.action(description="Delete selected schedules", permissions=["remove"])
     def delete(self, request: HttpRequest, rows: QuerySet[Any]) -> HttpResponse | None:
-        return _control(request, rows, "delete", "Operations that they have created stay.")
+        return self.control(request, rows, "delete", "Operations that they have created stay.")
 
     def changeform_view(
         self, request: HttpRequest, object_id: str | None = None, *_: Any, **__: Any
@@ -147,10 +139,6 @@ def _audited(row: StoredSchedule) -> dict[str, Any]:
     }
 
 
-def _author(request: HttpRequest) -> audit.Author:
-    return audit.Author(request.user.get_username(), request.user.pk)
-
-
 def _save(request: HttpRequest, form: ScheduleForm, action: str) -> None:
     values, timetable, old = form.cleaned_data, form.timetable(), form.row
     assert timetable is not None
@@ -161,7 +149,7 @@ def _save(request: HttpRequest, form: ScheduleForm, action: str) -> None:
     if old and old.payload != new.payload:
         after["arguments"] = "changed"
     audit.record(
-        _author(request),
+        author_of(request),
         action,
         f"schedule:{name}",
         reason=values["reason"],
@@ -169,40 +157,3 @@ def _save(request: HttpRequest, form: ScheduleForm, action: str) -> None:
         after=after,
     )
     messages.success(request, f"Saved: {name}")
-
-
-def _apply(action: str, row: Any, shown_at: datetime) -> bool:
-    """Returns whether it did anything."""
-    if action == "delete":
-        return changes.delete(row.name)
-    if action != "run_now":
-        return changes.set_paused(row, action == "pause")
-    if row.last_at and row.last_at.timestamp() > shown_at.timestamp():  # a double click
-        return False
-    ticks.run_now(row)
-    return True
-
-
-def _control(request: HttpRequest, rows: Any, action: str, text: str) -> HttpResponse | None:
-    title = action.replace("_", " ").capitalize()
-
-    def act(reason: str, shown_at: datetime) -> None:
-        applied, errors = 0, []
-        for name in list(rows.values_list("name", flat=True)):
-            try:
-                with transaction.atomic():
-                    if (row := changes.lock(name)) and _apply(action, row, shown_at):
-                        subject = f"schedule:{name}"
-                        audit.record(_author(request), f"schedule.{action}", subject, reason=reason)
-                        applied += 1
-            except UnknownKind:
-                errors.append(f"{name}: this version of the code does not define its kind.")
-            except (NotAccepting, QuotaUsedUp) as error:
-                errors.append(f"{name}: {error}")
-            except (BadPayload, NotReady, ValidationError):
-                errors.append(f"{name}: its arguments do not fit this version of the code.")
-        for problem in errors[:10]:
-            messages.error(request, problem)
-        messages.info(request, f"{title}: applied to {applied}, failed for {len(errors)}.")
-
-    return confirm(request, rows, title, text, act)

@@ -204,7 +204,7 @@ def test_a_schedule_is_paused_resumed_and_run_once(chief, remind):
     assert "state-paused" in confirmation(chief, "pause", "shop.remind", url=SCHEDULES)()
     assert "state-paused" not in confirmation(chief, "resume", "shop.remind", url=SCHEDULES)()
     submit = confirmation(chief, "run_now", "shop.remind", "shop.removed", url=SCHEDULES)
-    assert "does not define shop.removed" in submit()
+    assert "shop.removed: this version of the code does not define" in submit()
     assert str(Operation.objects.get().pk) in submit()
     assert Operation.objects.count() == 1
     assert AuditEntry.objects.filter(subject="schedule:shop.remind").count() == 3
