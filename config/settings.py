@@ -290,6 +290,9 @@ STRIPE_TIMEOUT = env.seconds(
     15,
     "One call. A look-up, a charge and a retrieval must fit into the soft time limit.",
 )
+STRIPE_PURCHASE_RATE = env.text(
+    "STRIPE_PURCHASE_RATE", "20/s", "The most attempts at purchases; 8/s suits Stripe's sandboxes."
+)
 STRIPE_KEY_LIFETIME = env.seconds(
     "STRIPE_KEY_LIFETIME", 86_400, "How long the gateway remembers an idempotency key at least."
 )

@@ -58,6 +58,8 @@ def _product_is_unchanged(claim: Claim) -> bool:
     resource="purchase:{id}",
     atomic=False,
     dependencies=(PAYMENTS.name,),
+    # Stripe allows 25 requests a second to each endpoint, and an attempt uses each of two once.
+    rate=settings.STRIPE_PURCHASE_RATE,
     critical=True,
     personal=("payment_method",),
     key_retention=timedelta(seconds=settings.SEKALI_PURCHASE_KEY_RETENTION),

@@ -28,6 +28,8 @@ os.environ.update(
         "ALLOWED_HOSTS": "localhost,127.0.0.1,testserver",
         "STRIPE_API_KEY": "sk_test_sandbox",
         "STRIPE_API_BASE": "",
+        # Tests that make attempts by hand expect each to start.
+        "STRIPE_PURCHASE_RATE": "1000/s",
         "SUPPLIER_URL": "",
         "SENTRY_DSN": "",
         "OTEL_EXPORTER_OTLP_ENDPOINT": "",
