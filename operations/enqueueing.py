@@ -238,9 +238,8 @@ def insert_many(
             id, input, resource = uuid7(), _read_item(shared, item), ""
             rate_key = None
             if kind.resource or kind.rate_key:
-                values = payload.template_values(kind, input)
-                resource = kind.resource_of(id=id, owner=shared.owner, payload=values)
-                rate_key = kind.rate_key_of(owner=shared.owner, payload=values)
+                derived = payload.derived_columns(kind, input, id=id, owner=shared.owner)
+                resource, rate_key = derived["resource"], derived["rate_key"]
             ids.extend(id.bytes)
             yield str(id), input.payload, input.validated, resource, rate_key
 

@@ -268,27 +268,32 @@ class Submission:
         values = payload.template_values(self.kind, self.input)
         return self.kind.unique_key_of(owner=self.owner, scope=self.scope, payload=values)
 
+    def input_columns(self) -> dict[str, Any]:
+        """The id of the new row, and the values that depend on the input."""
+        assert self.input is not None
+        return {
+            "id": self.id,
+            "payload": self.input.payload,
+            "validated": self.input.validated,
+            "unique_key": self.unique_key(),
+            **payload.derived_columns(self.kind, self.input, id=self.id, owner=self.owner),
+        }
+
     def _insert_once(self, quota: quotas.Quota | None) -> dict[str, Any] | None:
         insert = self._insert if quota is None else partial(self._insert_within, quota)
         # The first try may have committed, with only its response lost.
         return persistently(insert, again=lambda: acceptance.find_new(self.id) or insert())
 
     def _insert(self) -> dict[str, Any] | None:
-        assert self.input is not None
-        kind, values = self.kind, payload.template_values(self.kind, self.input)
+        kind = self.kind
         return states.accept(
             **self.columns(),
-            id=self.id,
+            **self.input_columns(),
             key=self.key,
             fingerprint=self._fingerprint() if self.key else "",
             fingerprint_version=FINGERPRINT_VERSION,
-            payload=self.input.payload,
-            validated=self.input.validated,
-            resource=kind.resource_of(id=self.id, owner=self.owner, payload=values),
-            unique_key=self.unique_key(),
             debounce=kind.debounce,
             max_delay=kind.max_delay,
-            rate_key=kind.rate_key_of(owner=self.owner, payload=values),
             precondition=self.precondition,
             retention=kind.key_retention,
             send=not get_broker().paused,

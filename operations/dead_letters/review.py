@@ -22,7 +22,7 @@ from operations.dead_letters.system_user import system_user
 from operations.errors import NotAccepting
 from operations.kinds import registry
 from operations.kinds.compensation import COMPENSATION_SUFFIX
-from operations.kinds.payload import template_values
+from operations.kinds.payload import derived_columns
 from operations.models import DeadLetter
 from operations.submission import submit
 
@@ -86,16 +86,15 @@ def _replay_edited(letter: DeadLetter, payload: dict[str, Any], by: Author, reas
         input = payload_edit.input_of(kind, letter, payload)
     except ValidationError as error:
         raise CannotReplay(f"The payload is no longer valid: {json.dumps(error.detail)}") from error
-    resource, values = operation.resource, template_values(kind, input)
-    if not kind.compensates:  # a compensation has the resource of the operation that it undoes
-        resource = kind.resource_of(id=operation.pk, owner=operation.owner_id, payload=values)
+    derived = derived_columns(kind, input, id=operation.pk, owner=operation.owner_id)
+    if kind.compensates:  # a compensation has the resource of the operation that it undoes
+        derived["resource"] = operation.resource
     return states.replay_edited(
         letter.pk,
         json.loads(input.payload),
         validated=input.validated,
         revision=kind.payload_revision,
-        resource=resource,
-        rate_key=kind.rate_key_of(owner=operation.owner_id, payload=values),
+        **derived,
         after_effects=bool(kind.compensates),
         by=by.user,
         reason=reason,

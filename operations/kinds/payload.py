@@ -394,8 +394,17 @@ def _parse(field: Any, value: Any) -> Any:
     return data
 
 
+def derived_columns(kind: Kind, input: Input, *, id: object, owner: object) -> dict[str, Any]:
+    """The columns that follow from the input. Whatever stores a new input must store these too."""
+    values = template_values(kind, input)
+    return {
+        "resource": kind.resource_of(id=id, owner=owner, payload=values),
+        "rate_key": kind.rate_key_of(owner=owner, payload=values),
+    }
+
+
 def template_values(kind: Kind, input: Input) -> Payload:
-    """The values for ``resource=`` and ``unique=``: validated, so that spelling does not matter."""
+    """The values for the templates of a kind: validated, so that spelling does not matter."""
     values = {}
     for name in kind.template_names:
         if field := shape_of(kind.serializer).fields.get(name):

@@ -2,14 +2,14 @@
 
 import json
 import uuid
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any
 
 from django.db import connection
 
-from operations.database import execute, fetch_one
+from operations.database import Row, execute, fetch_all, fetch_one
 from operations.kinds import registry
 from operations.states.next_up import wake_on_commit
 from operations.states.rates import RATE_LETS_CALLER_SEND, rate_parameters
@@ -273,21 +273,36 @@ def find_new(id: uuid.UUID) -> dict[str, Any] | None:
     return fetch_one(sql, {"id": id})
 
 
-ACCEPT_MANY = f"""
+def _insert_items(own: str, rest: str) -> str:
+    """
+    :param own: the owner, scope, priority, captured context and unique key of an ``item``
+    """
+    return f"""
 INSERT INTO operations_operation
-    (id, payload, validated, resource, owner_id, scope, priority, kind, payload_revision,
-     parent_step, state, claimed_by, run_after, not_before, due_at, asleep, effects_began,
-     attempts, losses, bugs, deferrals, request_id, traceparent, created_at, version,
-     captured, on_failure, expires_at, rate_key)
-SELECT (item->>0)::uuid, item->1, item->>2, item->>3, %(owner)s, %(scope)s, %(priority)s, %(kind)s,
+    (id, payload, validated, resource, rate_key, owner_id, scope, priority, captured, unique_key,
+     kind, payload_revision, parent_step, state, claimed_by, run_after, not_before, due_at, asleep,
+     effects_began, attempts, losses, bugs, deferrals, request_id, traceparent, created_at, version,
+     on_failure, expires_at)
+SELECT (item->>0)::uuid, item->1, item->>2, item->>3, item->>4, {own}, %(kind)s,
     %(payload_revision)s, %(parent_step)s, 'pending', '', {_RUN_AFTER}, start, start,
     start > statement_timestamp(), false, 0, 0, 0, 0, %(request_id)s, %(traceparent)s,
-    statement_timestamp(), 1, %(captured)s::jsonb, %(on_failure)s::boolean, {_EXPIRES_AT},
-    item->>4
+    statement_timestamp(), 1, %(on_failure)s::boolean, {_EXPIRES_AT}
 FROM jsonb_array_elements(%(items)s::jsonb) WITH ORDINALITY AS items (item, number),
     (SELECT GREATEST({_RUN_AFTER}, statement_timestamp()) AS start) AS shared
-ORDER BY number
+{rest}
 """
+
+
+ACCEPT_MANY = _insert_items(
+    "%(owner)s, %(scope)s, %(priority)s, %(captured)s::jsonb, NULL", "ORDER BY number"
+)
+#: The record gives the owner the type of its column, which depends on the project's users.
+ACCEPT_EACH = _insert_items(
+    "own.owner_id, own.scope, own.priority, NULLIF(item->6, 'null'), own.unique_key",
+    f"""CROSS JOIN jsonb_populate_record(NULL::operations_operation, item->5) AS own
+    WHERE {_IS_ACCEPTED.replace("%(owner)s", "own.owner_id")} ORDER BY number
+    ON CONFLICT (kind, unique_key) WHERE {_IS_UNIQUE} DO NOTHING RETURNING id""",
+)
 
 
 def accept_many(
@@ -309,6 +324,26 @@ def accept_many(
     parameters = {"items": f"[{items}]", "captured": None, "on_failure": None}
     parameters |= {**_time_parameters(run_after, expires), **columns}
     execute(ACCEPT_MANY, parameters, prepared=True)
+
+
+def accept_each(rows: Sequence[Row], debounce: timedelta | None) -> set[uuid.UUID]:
+    """:func:`accept_many` for operations of one kind that differ in owner, scope and context.
+
+    :param rows: the columns of each, as for :func:`accept`. Times and trace are those of the first
+    :returns: the ids of those inserted: not the refused, nor those whose unique key is taken
+    """
+    quoted = json.JSONEncoder(default=str).encode
+
+    def item(row: Row) -> str:
+        own = {"owner_id": row["owner"]}
+        own |= {name: row[name] for name in ("scope", "priority", "unique_key")}
+        middle = quoted([row["validated"], row["resource"], row["rate_key"], own])[1:-1]
+        return f'["{row["id"]}",{row["payload"]},{middle},{row["captured"] or "null"}]'
+
+    parameters = rows[0] | _time_parameters(rows[0]["run_after"], rows[0]["expires"])
+    parameters |= {"items": f"[{','.join(map(item, rows))}]", "parent_step": None}
+    parameters["debounce"] = debounce.total_seconds() if debounce else None
+    return {row["id"] for row in fetch_all(ACCEPT_EACH, parameters)}
 
 
 #: Refused although the kind accepts operations: then it sheds load.

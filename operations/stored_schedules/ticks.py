@@ -1,32 +1,38 @@
 """Turning the ticks of stored schedules into operations.
 
 A batch of rows advances in the transaction that stores their operations, so each tick gives one
-operation, however many dispatchers run and wherever one dies.
+operation, however many dispatchers run and wherever one dies. One statement inserts those of a
+batch. Ticks that need more, or that fail, are then served one by one.
 """
 
 import json
 import random
 import time
 import uuid
+from collections.abc import Iterable
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from functools import cache
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
-from django.db import InterfaceError, OperationalError, transaction
+from django.db import Error, InterfaceError, OperationalError, transaction
 from psycopg.errors import LockNotAvailable
 
+from operations.controls import quotas
 from operations.database import execute, fetch_all, read_committed
 from operations.errors import NotAccepting, NotReady, QuotaUsedUp
 from operations.kinds import Kind, invocation, payload, registry
-from operations.kinds.timetable import TICK
+from operations.kinds.timetable import TICK, Timetable
 from operations.middleware import chain
 from operations.observability import logs
+from operations.states import acceptance
 from operations.stored_schedules.changes import timetable_of
 from operations.submission import Submission
 
 log = logs.get_logger(__name__)
 
-#: Each tick has a savepoint, and above 64 in a transaction PostgreSQL slows down other sessions.
+#: A tick may need a savepoint, and above 64 in a transaction PostgreSQL slows down other sessions.
 BATCH = 50
 #: Seconds after which the dispatcher returns to its other work.
 TURN = 0.1
@@ -41,14 +47,21 @@ def with_tick(captured: dict[str, Any] | None, tick: datetime | None) -> str | N
     return json.dumps(captured) if captured else None
 
 
-_IS_OPEN = "SELECT FROM operations_operation WHERE id = %(id)s AND finished_at IS NULL"
+_OPEN = """
+SELECT id FROM operations_operation
+WHERE id = ANY(%(ids)s::uuid[]) AND (finished_at IS NULL) IS TRUE
+"""
+
+
+def _blocking(schedules: Iterable[tuple[str, uuid.UUID | None]]) -> set[uuid.UUID]:
+    """Given ``overlap`` and the last operation of each: those that make it skip its tick."""
+    ids = [last for overlap, last in schedules if overlap == "skip" and last]
+    return {row["id"] for row in fetch_all(_OPEN, {"ids": ids})} if ids else set()
 
 
 def skips(overlap: str, last_operation: uuid.UUID | None) -> bool:
     """Whether a tick is skipped, because the last operation of its schedule has not ended."""
-    if overlap != "skip" or last_operation is None:
-        return False
-    return bool(execute(_IS_OPEN, {"id": last_operation}))
+    return bool(_blocking([(overlap, last_operation)]))
 
 
 def _kind_of(row: SimpleNamespace) -> Kind:
@@ -69,7 +82,7 @@ def _input(kind: Kind, row: SimpleNamespace) -> payload.Input:
         return payload.revalidate(kind, row, row.payload)
 
 
-def _enqueue(row: SimpleNamespace, tick: datetime | None) -> uuid.UUID:
+def _submission(row: SimpleNamespace, tick: datetime | None) -> Submission:
     kind = _kind_of(row)
     submission = Submission(
         kind,
@@ -79,7 +92,11 @@ def _enqueue(row: SimpleNamespace, tick: datetime | None) -> uuid.UUID:
         input=_input(kind, row),
     )
     submission.scope = row.scope  # even an empty one, which would become that of this process
-    id: uuid.UUID = submission.accept(lambda: None).operation["id"]
+    return submission
+
+
+def _enqueue(row: SimpleNamespace, tick: datetime | None) -> uuid.UUID:
+    id: uuid.UUID = _submission(row, tick).accept(lambda: None).operation["id"]
     return id
 
 
@@ -120,9 +137,40 @@ def fire(row: SimpleNamespace) -> Outcome:
     """Serve the next tick of a locked schedule. The caller must :func:`record` the outcome."""
     next_at = timetable_of(row).next_after(max(row.now, row.next_at), row.next_at)
     if skips(row.overlap or _kind_of(row).overlap, row.last_operation):
-        log.info("tick_skipped", extra={"schedule": row.name})
-        return Outcome(row.id, next_at, next_at, problem="Skipped: the last run had not ended.")
+        return _skipped(row, next_at)
     return Outcome(row.id, next_at, next_at, _enqueue(row, row.next_at))
+
+
+def _skipped(row: SimpleNamespace, next_at: datetime) -> Outcome:
+    log.info("tick_skipped", extra={"schedule": row.name})
+    return Outcome(row.id, next_at, next_at, problem="Skipped: the last run had not ended.")
+
+
+def _fire_together(rows: list[SimpleNamespace], deadline: float) -> list[Outcome]:
+    """:func:`fire` for those schedules of one kind that need no statement of their own."""
+    kind, next_after = _kind_of(rows[0]), cache(Timetable.next_after)
+    overlaps = {row.id: row.overlap or kind.overlap for row in rows}
+    blocking = _blocking((overlaps[row.id], row.last_operation) for row in rows)
+    skipped, fired, new = [], [], []
+    for row in rows:
+        with suppress(Exception):  # the tick is tried again alone, which reports the error
+            next_at = next_after(timetable_of(row), max(row.now, row.next_at), row.next_at)
+            if overlaps[row.id] == "skip" and row.last_operation in blocking:
+                skipped.append((row, next_at))
+            elif row.owner_id is None or not quotas.quota_of(row.owner_id, kind.name):
+                submission = _submission(row, row.next_at)
+                new.append(submission.columns() | submission.input_columns())
+                fired.append(Outcome(row.id, next_at, next_at, submission.id))
+        if time.monotonic() >= deadline:
+            break
+    inserted = acceptance.accept_each(new, kind.debounce) if new else set()
+    outcomes = [outcome for outcome in fired if outcome.operation in inserted]
+    return outcomes + [_skipped(*each) for each in skipped]
+
+
+def _is_outage(error: Exception) -> bool:
+    is_locked = isinstance(error.__cause__, LockNotAvailable)
+    return isinstance(error, OperationalError | InterfaceError) and not is_locked
 
 
 def _try_to_fire(row: SimpleNamespace) -> Outcome:
@@ -132,7 +180,7 @@ def _try_to_fire(row: SimpleNamespace) -> Outcome:
         with transaction.atomic():
             return fire(row)
     except (OperationalError, InterfaceError) as error:
-        if not isinstance(error.__cause__, LockNotAvailable):
+        if _is_outage(error):
             raise  # the whole batch stays due
         return _postponed(row, "An open transaction holds its owner or its unique value.")
     except NotReady as error:
@@ -194,13 +242,21 @@ def fire_due() -> bool:
 
 def _fire_batch(kind: str, deadline: float) -> bool:
     """Returns whether more of this kind may be due."""
-    outcomes = []
     with read_committed():
-        rows = fetch_all(_TAKE, {"kind": kind, "batch": BATCH})
-        for row in rows:
-            outcomes.append(_try_to_fire(SimpleNamespace(**row)))
+        rows = [SimpleNamespace(**row) for row in fetch_all(_TAKE, {"kind": kind, "batch": BATCH})]
+        if not rows:
+            return False
+        try:
+            with transaction.atomic():
+                outcomes = _fire_together(rows, deadline)
+        except Error as error:
+            if _is_outage(error):
+                raise
+            outcomes = []
+        served = {outcome.id for outcome in outcomes}
+        for row in (row for row in rows if row.id not in served):
+            outcomes.append(_try_to_fire(row))
             if time.monotonic() >= deadline:
                 break
-        if outcomes:
-            record(*outcomes)
+        record(*outcomes)
     return len(rows) == BATCH or len(outcomes) < len(rows)

@@ -9,14 +9,16 @@ from django.contrib.auth.models import User
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connection, transaction
 from django.db.models import F
+from django.db.models.functions import Now
+from django.test.utils import CaptureQueriesContext
 from django.utils import translation
 
 from operations import UnknownKind, operation, schedules, testing
-from operations.controls import kind_controls
+from operations.controls import kind_controls, quotas
 from operations.database import execute, fetch_all
 from operations.housekeeping import personal_data
 from operations.kinds import registry
-from operations.models import Operation, Schedule, StoredSchedule
+from operations.models import KindControl, Operation, Schedule, StoredSchedule
 from operations.schedules import Scheduler
 from operations.stored_schedules import ticks
 from tests.lab.accepting import operator
@@ -247,7 +249,7 @@ def test_many_due_schedules_fire_once_and_in_turns(database, report, monkeypatch
     with monkeypatch.context() as patched:
         patched.setattr(ticks, "TURN", 0)
         scheduler.tick()
-    assert (scheduler.has_more, Operation.objects.count()) == (True, 1)
+    assert (scheduler.has_more, Operation.objects.count()) == (True, 2)
     together = threading.Barrier(3)
     for thread, results in [in_thread(lambda: (together.wait(60), runs())) for _ in range(3)]:
         thread.join()
@@ -257,14 +259,56 @@ def test_many_due_schedules_fire_once_and_in_turns(database, report, monkeypatch
     assert len(fired) == 3 * ticks.BATCH + 1
 
 
-def test_schedules_that_cannot_fire_are_not_read(db, report):
+@pytest.mark.parametrize("overlap", ["allow", "skip"])
+def test_a_batch_of_ticks_costs_a_few_statements(db, report, overlap, admin_user, monkeypatch):
+    monkeypatch.setattr(ticks, "TURN", 600)
+    every_hour(report.using(owner=admin_user), overlap=overlap)
+    copies(2 * ticks.BATCH - 2)
+    for rounds in (1, 1 if overlap == "skip" else 2):
+        travel()
+        with CaptureQueriesContext(connection) as statements:
+            assert runs() == rounds * (2 * ticks.BATCH - 1)
+        assert len(statements) < 20
+
+
+def test_each_tick_of_a_batch_has_its_own_owner_and_limits(db, report, settings):
+    jane, john = User.objects.create_user("jane"), User.objects.create_user("john")
+    every_hour(report.using(owner=jane), "shed")
+    every_hour(report.using(owner=john, scope='"s"', priority=2), "his", tenant=1)
+    every_hour(report, "ours", tenant=2)
+    KindControl.objects.create(kind="t.report", shed_until=Now() + HOUR, shed_owners=[str(jane.pk)])
+    travel()
+    runs()
+    rows = Operation.objects.values_list("owner", "scope", "priority", "resource")
+    assert set(rows) == {(john.pk, '"s"', 2, "tenant:1"), (None, "", 0, "tenant:2")}
+    settings.SEKALI_OWNER_OPEN = 1
+    quotas.forget()
+    travel()
+    assert runs() == 3
+    problems = StoredSchedule.objects.filter(problem__startswith="Skipped")
+    assert {row.name for row in problems} == {"shed", "his"}
+
+
+def test_ticks_are_debounced(db):
+    @operation("t.index", unique="u", debounce=HOUR)
+    def index(n: int) -> None: ...
+
+    for n in (1, 2):
+        index.schedule(f"s{n}", every=HOUR, arguments={"n": n})
+    travel()
+    assert (runs(), testing.enqueued(index)) == (1, [{"n": 2}])
+    assert Operation.objects.get().asleep
+
+
+@pytest.mark.parametrize("count", [3_000, pytest.param(100_000, marks=pytest.mark.full)])
+def test_schedules_that_cannot_fire_are_not_read(db, report, count):
     def pages_read():
         explain = f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {ticks.KINDS_WITH_TICKS}"
         plan = fetch_all(explain, {"kinds": ["t.report"]})[0]["QUERY PLAN"][0]["Plan"]
         return plan["Shared Hit Blocks"] + plan["Shared Read Blocks"]
 
     every_hour(report)
-    copies(3000)
+    copies(count)
     gone = StoredSchedule.objects.filter(name__startswith="copy1")
     gone.update(kind="t.gone", due_at=F("due_at") - 2 * HOUR)
     execute("ANALYZE operations_storedschedule", {})

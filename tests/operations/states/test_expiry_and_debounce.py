@@ -110,6 +110,21 @@ def test_a_parent_sees_that_its_child_has_expired():
     assert handle.wait(0) == ["expired"]
 
 
+def test_nothing_expires_by_default():
+    handle = declare().enqueue()
+    Operation.objects.update(created_at=F("created_at") - 1000 * HOUR)
+    assert (row(handle).expires_at, expiry.expire()) == (None, 0)
+
+
+def test_a_throttled_operation_expires():
+    job = declare(expires=HOUR, rate="1/h", rate_key="{n}")
+    _, late = job.enqueue(), job.enqueue()
+    Dispatcher(get_broker()).round()
+    let_expire(late)
+    assert "expired" in waiting.reasons(row(late))[0].text
+    assert (row(late).throttled, expiry.expire(), row(late).state) == (True, 1, "cancelled")
+
+
 def test_skipped_time_counts_for_the_deadline():
     job = declare(expires=MINUTE).using(run_after=HOUR)
     handles = job.enqueue(), job.using(expires=timezone.now() + MINUTE).enqueue()
@@ -131,6 +146,14 @@ def test_each_call_restarts_the_quiet_period_and_the_last_arguments_win():
     assert enqueued(job) == [{"n": 3}]
     drain(skip_waits=True)
     assert first.wait(0) == 3
+
+
+def test_without_max_delay_nothing_caps_the_wait():
+    job = declare(unique="u", debounce=48 * HOUR)
+    handle = job.enqueue(1)
+    Operation.objects.update(created_at=F("created_at") - 1000 * HOUR)
+    job.enqueue(2)
+    assert row(handle).not_before > timezone.now() + 47 * HOUR
 
 
 def test_max_delay_bounds_the_wait():

@@ -77,7 +77,7 @@ def test_a_rate_is_so_many_starts_in_a_period(text, numbers):
         ({"expires": 60}, "expires"),
         ({"expires": timedelta(0)}, "expires"),
         ({"debounce": timedelta(1)}, "debounce needs unique"),
-        ({"unique": "u", "debounce": 5, "max_delay": timedelta(1)}, "debounce is"),
+        ({"unique": "u", "debounce": 5, "max_delay": timedelta(1)}, "debounce must"),
         ({"unique": "u", "max_delay": timedelta(1)}, "max_delay"),
         ({"unique": "u", "debounce": timedelta(2), "max_delay": timedelta(1)}, "max_delay"),
     ],
@@ -226,6 +226,13 @@ def test_an_edited_payload_counts_against_its_new_key():
     assert review.replay(letter_of(handle.id), by=operator(), payload={"account": "b"})
     assert run(send()) == [handle.id]
     assert sorted(RateStart.objects.values_list("key", flat=True)) == ["a", "b"]
+
+
+def test_kinds_do_not_share_a_key():
+    first = declare(rate="1/h", rate_key="shared").enqueue()
+    second = operation("t.other", rate="1/h", rate_key="shared")(lambda: None).enqueue()
+    assert claim(first.id, KIND)
+    assert claim(second.id, "t.other")
 
 
 def test_earlier_names_share_the_rate():
