@@ -28,6 +28,10 @@ ON CONFLICT (owner_id) DO UPDATE SET version = head.version + 1
 """
 
 
+def test_purchases_have_the_rate_of_their_setting(settings):
+    assert registry.get(KIND).rate == settings.STRIPE_PURCHASE_RATE
+
+
 def test_a_purchase_is_charged_and_granted_once(market: Market) -> None:
     """Further attempts change nothing."""
     operation = market.buy(quantity=3)
