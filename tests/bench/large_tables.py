@@ -14,7 +14,7 @@ def scheduled_operations(count, side):
 
 
 def throttled_keys(count, side):
-    """Each key has used up its rate for an hour, and has an operation that waits."""
+    """Each key has used up its rate for 40 to 60 minutes, and has an operation that waits."""
     for _ in range(2):
         side.call("enqueue_one", "throttled", 0)
     with side.workers():
@@ -22,9 +22,9 @@ def throttled_keys(count, side):
         if not poll(lambda: side.count("operations_throttledkey"), PATIENCE):
             raise RuntimeError("The second operation of a key was not throttled.")
     _copy(side, "operations_operation", count, "throttled", id=_new_id(), rate_key="n::text")
-    _copy(side, "operations_ratestart", count, key="n::text", until="until + n * interval '10 ms'")
-    later = "due_at + n * interval '10 ms'"
-    _copy(side, "operations_throttledkey", count, key="n::text", due_at=later)
+    earlier = f"interval '20 minutes' * n / {count}"
+    _copy(side, "operations_ratestart", count, key="n::text", until=f"until - {earlier}")
+    _copy(side, "operations_throttledkey", count, key="n::text", due_at=f"due_at - {earlier}")
 
 
 def stored_schedules(count, side):
