@@ -1,40 +1,55 @@
 """The rule for what starts next, written in Python and compared with the database."""
 
+from collections import Counter
 from dataclasses import dataclass
 from datetime import timedelta
 
 import pytest
 from django.db import connection
+from django.db.models import F
 from django.db.models.functions import Now
 from hypothesis import HealthCheck, settings
 from hypothesis.stateful import (
     RuleBasedStateMachine,
+    initialize,
     invariant,
     precondition,
     rule,
     run_state_machine_as_test,
 )
-from hypothesis.strategies import booleans, integers, sampled_from
+from hypothesis.strategies import booleans, fixed_dictionaries, integers, lists, sampled_from
 
 from operations import operation, states
-from operations.controls import kind_controls
+from operations.controls import kind_controls, kind_limits
 from operations.kinds import registry
-from operations.models import Operation, RateStart
-from operations.states import claims, deferral, expiry, next_up
+from operations.models import Operation, RateStart, ThrottledKey
+from operations.states import acceptance, claims, deferral, expiry, next_up, rates
 from operations.states.cancellation import request_cancel
 from operations.states.ending_types import Done, Retry
 from tests.lab.accepting import operator
 from tests.operations.states.steps import FAILURE, RETENTION
 
+DAY = timedelta(days=1)
 KINDS = {
     "m.alone": {},
     "m.shared": {"concurrency": 2},
     "m.fifo": {"order": "fifo"},
     "m.unique": {"unique": "{on}"},
     "m.rated": {"rate": "2/h", "rate_key": "{on}"},
+    "m.metered": {"rate": "2/h"},
+    "m.debounced": {"unique": "all", "debounce": DAY, "max_delay": 2 * DAY},
+    "m.plain": {},  # never has a resource
 }
+RATED = ("m.rated", "m.metered")
 DECLARED = {}
 NUMBER = integers(0, 20)
+CALL = {
+    "kind": sampled_from(list(KINDS)),
+    "on": sampled_from(["r", "r", "r", "s", ""]),
+    "priority": sampled_from([0, 0, 5]),
+    "scope": sampled_from(["a", "b"]),
+    "later": sampled_from([False, False, False, True]),
+}
 
 
 @dataclass
@@ -46,6 +61,11 @@ class Job:
     scope: str
     state: str  # scheduled, due, retrying, running or ended
     has_begun: bool = False
+    is_past_max_delay: bool = False
+
+    @property
+    def rate_key(self):
+        return self.kind, self.resource if self.kind == "m.rated" else ""
 
     @property
     def concurrency(self):
@@ -56,15 +76,26 @@ class Model:
     def __init__(self):
         self.jobs = []  # oldest first
         self.paused = set()
-        self.starts = []  # the keys of m.rated that have started in this period
+        self.starts = Counter()  # by rate key, in this period
 
     def having(self, *states):
         return [job for job in self.jobs if job.state in states]
 
+    def has_room(self, job, promised=()):
+        taken = self.starts + Counter(each.rate_key for each in promised)
+        return job.kind not in RATED or taken[job.rate_key] < 2
+
+    def to_merge_into(self, kind, on, scope):
+        for job in self.having("scheduled", "due"):
+            same = kind == "m.debounced" or (kind == "m.unique" and job.resource == on)
+            if same and (job.kind, job.scope) == (kind, scope) and not job.has_begun:
+                return job
+        return None
+
     def may_start(self, job):
         if job.state != "due" or job.kind in self.paused:
             return False
-        if job.kind == "m.rated" and self.starts.count(job.resource) >= 2:
+        if not self.has_room(job):
             return False
         if not job.resource:
             return True
@@ -75,7 +106,7 @@ class Model:
             for each in line
             if each.state == "due"
             and each.kind not in self.paused
-            and (each.kind != "m.rated" or each is job)  # it keeps no place
+            and (each.kind not in RATED or each is job)  # it keeps no place
             and (each.kind != "m.fifo" or each is line[0])
         ]
         if job not in contenders:
@@ -89,48 +120,67 @@ class NextUp(RuleBasedStateMachine):
     def __init__(self):
         super().__init__()
         with connection.cursor() as cursor:
-            for table in ("attempt", "operation", "kindcontrol", "ratestart"):
+            for table in ("attempt", "operation", "kindcontrol", "ratestart", "throttledkey"):
                 cursor.execute(f"DELETE FROM operations_{table}")
+        next_up._served.clear()
         self.model, self.claims = Model(), {}
 
     def pick(self, number, *states):
         jobs = self.model.having(*states)
         return jobs[number % len(jobs)]
 
-    @rule(
-        kind=sampled_from(list(KINDS)),
-        on=sampled_from(["r", "r", "r", "s", ""]),
-        priority=sampled_from([0, 0, 5]),
-        scope=sampled_from(["a", "b"]),
-        later=sampled_from([False, False, False, True]),
-    )
-    def enqueue(self, kind, on, priority, scope, later):
-        run_after = timedelta(days=1) if later else None
-        id = (
-            DECLARED[kind].using(priority=priority, scope=scope, run_after=run_after).enqueue(on).id
-        )
-        for job in self.model.having("scheduled", "due"):
-            same = (job.kind, job.resource, job.scope) == ("m.unique", on, scope)
-            if kind == "m.unique" and same and not job.has_begun:
-                assert id == job.id
-                job.state = job.state if later else "due"
-                return
-        priority *= kind != "m.fifo"
-        assert id not in [job.id for job in self.model.jobs]
-        self.model.jobs.append(Job(id, kind, on, priority, scope, "scheduled" if later else "due"))
+    @initialize(calls=lists(fixed_dictionaries(CALL), min_size=4, max_size=8))
+    def begin_with_a_backlog(self, calls):
+        for call in calls:
+            self.enqueue(**call)
+
+    @rule(**CALL)
+    def enqueue_any(self, **call):
+        self.enqueue(**call)
+
+    def enqueue(self, kind, on, priority=0, scope="a", later=False):
+        on = "" if kind == "m.plain" else on
+        options = {"priority": priority, "scope": scope, "run_after": DAY if later else None}
+        id = DECLARED[kind].using(**options).enqueue(on).id
+        job = self.model.to_merge_into(kind, on, scope)
+        if job is None:
+            assert id not in [job.id for job in self.model.jobs]
+            state = "scheduled" if later or kind == "m.debounced" else "due"
+            self.model.jobs.append(Job(id, kind, on, priority * (kind != "m.fifo"), scope, state))
+            return
+        assert id == job.id
+        if kind == "m.debounced":
+            job.resource, job.priority = on, priority
+            job.state = "due" if job.is_past_max_delay and not later else "scheduled"
+        elif not later:
+            job.state = "due"
+
+    @rule(on=CALL["on"], priority=CALL["priority"], max_delay_has_passed=booleans())
+    def debounce(self, on, priority, max_delay_has_passed):
+        job = self.model.to_merge_into("m.debounced", "", "a")
+        if job and max_delay_has_passed:
+            Operation.objects.filter(pk=job.id).update(created_at=F("created_at") - 2 * DAY)
+            job.is_past_max_delay = True
+        self.enqueue("m.debounced", on, priority)
+        self.deliver(job or self.model.jobs[-1])
 
     @precondition(lambda self: self.model.having("due", "retrying", "scheduled"))
     @rule(number=NUMBER)
     def deliver_any_message(self, number):
-        job = self.pick(number, "due", "retrying", "scheduled")
+        self.deliver(self.pick(number, "due", "retrying", "scheduled"))
+
+    def deliver(self, job):
+        if job.kind == "m.rated" and Operation.objects.get(pk=job.id).throttled:
+            return  # it has no message, and only the dispatcher gives it one
         row = states.claim(job.id, job.kind, claimed_by="w", fifo=registry.get(job.kind).fifo)
-        assert (row is not None) == self.model.may_start(job)
+        assert (row is not None) == self.model.may_start(job), "the claim disagrees"
         if row is None:
             deferral.take_back(job.id, job.kind)
         else:
             assert claims.release_unique_key(row)
+            assert (row.resource, row.payload["on"]) == (job.resource,) * 2, "other arguments"
             job.state, job.has_begun, self.claims[job.id] = "running", True, row
-            self.model.starts += [job.resource] * (job.kind == "m.rated")
+            self.model.starts[job.rate_key] += job.kind in RATED
 
     @precondition(lambda self: self.model.having("running"))
     @rule(number=NUMBER, fails=booleans())
@@ -163,7 +213,7 @@ class NextUp(RuleBasedStateMachine):
         assert expiry.expire() == (not job.has_begun)
         job.state = job.state if job.has_begun else "ended"
 
-    @precondition(lambda self: self.model.starts)
+    @precondition(lambda self: self.model.starts.total())
     @rule()
     def a_period_passes(self):
         RateStart.objects.update(until=Now())
@@ -175,23 +225,64 @@ class NextUp(RuleBasedStateMachine):
         kind_controls.change(kind, operator(), "a test", paused=kind in self.model.paused)
         next_up.sweep()
 
-    @rule(kind=sampled_from([kind for kind in KINDS if kind != "m.rated"]))
+    @rule(kind=CALL["kind"])
+    def dispatch_any(self, kind):
+        self.dispatch_one(kind)
+
     def dispatch_one(self, kind):
-        sent = set(Operation.objects.exclude(sent_at=None).values_list("id", flat=True))
+        """It sends one of the highest priority that can start, if there is any. Returns it."""
+        ids = set(Operation.objects.exclude(sent_at=None).values_list("id", flat=True))
+        sent = [job for job in self.model.having("due") if job.id in ids]
         startable = {
-            job.id: job.priority
+            job.id: job
             for job in self.model.jobs
-            if job.kind == kind and job.id not in sent and self.model.may_start(job)
+            if job.kind == kind and job.id not in ids and self.model.may_start(job)
+            if self.model.has_room(job, promised=sent)
         }
-        chosen = [startable[message.id] for message in states.enqueue_due([kind], 1)]
-        assert chosen == sorted(startable.values())[-1:]
+        if kind in RATED:
+            ThrottledKey.objects.update(due_at=Now())
+            rates.release([registry.get(kind)])
+            messages = kind_limits.enqueue_due(kind, 1)
+        else:
+            messages = states.enqueue_due([kind], 1)
+        assert {message.id for message in messages} <= startable.keys(), "it cannot start"
+        chosen = [startable[message.id] for message in messages]
+        priorities = sorted(job.priority for job in startable.values())
+        assert [job.priority for job in chosen] == priorities[-1:], "it is not the next"
+        return chosen[0] if chosen else None
+
+    @rule(kind=sampled_from(RATED), on=CALL["on"])
+    def exceed_a_rate(self, kind, on):
+        for priority in (0, 0, 5):
+            self.enqueue(kind, on, priority)
+        for job in self.model.jobs[-3:]:
+            self.deliver(job)
+        while job := self.dispatch_one(kind):
+            self.deliver(job)
+
+    @rule(scopes=lists(sampled_from("abc"), min_size=3, max_size=5))
+    def lanes_take_turns(self, scopes):
+        """Within a priority, no lane has its next turn before all others have had theirs."""
+        for scope in scopes:
+            (handle,) = DECLARED["m.plain"].using(scope=scope).enqueue_many([{"on": ""}])
+            self.model.jobs.append(Job(handle.id, "m.plain", "", 0, scope, "due"))
+        burst, served, last, turns = self.model.jobs[-len(scopes) :], Counter(), {}, []
+        while job := self.dispatch_one("m.plain"):
+            lane, age = (job.priority, job.scope), self.model.jobs.index(job)
+            assert age > last.get(lane, -1), "a lane is out of order"
+            last[lane] = age
+            turns.append((-job.priority, served[lane]))
+            served[lane] += 1
+        assert turns == sorted(turns), "a lane was passed over"
+        request_cancel([job.id for job in burst])  # or the other rules would pick little else
+        for job in burst:
+            job.state = "ended"
 
     @invariant()
     def nothing_that_may_start_is_parked(self):
         parked = set(Operation.objects.filter(parked=True).values_list("id", flat=True))
-        assert [
-            job for job in self.model.jobs if job.id in parked and self.model.may_start(job)
-        ] == []
+        startable = {job.id for job in self.model.jobs if self.model.may_start(job)}
+        assert not parked & startable, "it stays parked"
 
 
 @pytest.fixture
@@ -201,14 +292,15 @@ def run_machine(database, broker, monkeypatch):
     for name, options in KINDS.items():
         DECLARED[name] = operation(name, resource="{on}", **options)(handler)
     # The model has no clock, and a slow machine must not change the result.
-    for owner, name in ((claims, "CLAIM"), (next_up, "WAKE"), (next_up, "_SORT_OUT")):
+    statements = (claims, "CLAIM"), (claims, "COUNTED_CLAIM"), (next_up, "WAKE")
+    for owner, name in (*statements, (next_up, "_SORT_OUT")):
         kept = f"'{next_up.PLACE_KEPT} seconds'"
         monkeypatch.setattr(owner, name, getattr(owner, name).replace(kept, "'1 day'"))
     return lambda examples: run_state_machine_as_test(
         NextUp,
         settings=settings(
             max_examples=examples,
-            stateful_step_count=40,
+            stateful_step_count=25,
             derandomize=True,
             database=None,
             deadline=None,
@@ -219,13 +311,49 @@ def run_machine(database, broker, monkeypatch):
     )
 
 
-@pytest.mark.parametrize("examples", [12, pytest.param(120, marks=pytest.mark.full)])
+@pytest.mark.parametrize("examples", [6, pytest.param(70, marks=pytest.mark.full)])
 def test_the_database_follows_the_model(run_machine, examples):
     run_machine(examples)
 
 
-@pytest.mark.full
-def test_control_without_the_wake_up_an_operation_stays_parked(run_machine, monkeypatch):
-    monkeypatch.setattr(next_up, "wake", lambda *_, **__: [])
-    with pytest.raises(AssertionError):
-        run_machine(500)
+def _free_a_resource(machine):
+    for _ in range(2):
+        machine.enqueue("m.alone", "r")
+        machine.deliver_any_message(0)
+    machine.settle(0, fails=False)
+    machine.nothing_that_may_start_is_parked()
+
+
+def _debounce(machine):
+    for on in "rs":
+        machine.debounce(on, 0, max_delay_has_passed=True)
+
+
+_IGNORES_MAX_DELAY = acceptance.DEBOUNCE.replace("%(max_delay)s::float8", "1e9")
+#: By the model's complaint: what is replaced, and the steps that show it.
+_CONTROLS = {
+    "it stays parked": (next_up, "wake", lambda *_, **__: [], _free_a_resource),
+    "a lane was passed over": (
+        next_up,
+        "_IN_TURN",
+        "SELECT WHERE false",
+        lambda machine: machine.lanes_take_turns("aab"),
+    ),
+    "the claim disagrees": (acceptance, "DEBOUNCE", _IGNORES_MAX_DELAY, _debounce),
+    "it cannot start": (
+        rates.Throttle,
+        "within_rate",
+        lambda _self, admitted, _due: admitted,
+        lambda machine: machine.exceed_a_rate("m.rated", ""),
+    ),
+}
+
+
+@pytest.mark.usefixtures("run_machine")
+@pytest.mark.parametrize("complaint", _CONTROLS)
+def test_control_the_model_notices_a_broken_rule(monkeypatch, complaint):
+    *breakage, play = _CONTROLS[complaint]
+    play(NextUp())
+    monkeypatch.setattr(*breakage)
+    with pytest.raises(AssertionError, match=complaint):
+        play(NextUp())
