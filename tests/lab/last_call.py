@@ -13,12 +13,15 @@ from typing import Any
 
 import psycopg
 from django.db import connection
+from psycopg.pq import TransactionStatus
 
 
 def dies_before(number: int, work: Callable[[], object]) -> bool:
     """Do the work in a fork of this process, which dies right before its call of this number.
 
-    :param number: 1 is the first call. A statement is a call, and so is a COMMIT
+    :param number: 1 is the first call. A statement is a call, and so is a COMMIT. A call right
+        after a statement in an open transaction does not count: PostgreSQL undoes that statement,
+        so the death would leave the same as one before it
     :returns: False if the work made fewer calls, and is done
     """
     child = os.fork()
@@ -41,13 +44,20 @@ _of_parent: list[Any] = []
 
 
 def _die_before(number: int) -> None:
-    calls = count(1)
+    calls, last_call_lasts = count(1), True
 
     def counted(call: Callable[..., Any]) -> Callable[..., Any]:
-        def made(*args: Any, **kwargs: Any) -> Any:
-            if next(calls) == number:
+        def made(through: Any, *args: Any, **kwargs: Any) -> Any:
+            nonlocal last_call_lasts
+            if last_call_lasts and next(calls) == number:
                 os.kill(os.getpid(), signal.SIGKILL)
-            return call(*args, **kwargs)
+            try:
+                return call(through, *args, **kwargs)
+            finally:
+                last_call_lasts = (
+                    isinstance(through, socket.socket)
+                    or through.pgconn.transaction_status != TransactionStatus.INTRANS
+                )
 
         return made
 
