@@ -7,7 +7,7 @@ nothing.
 
 import json
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from datetime import datetime
 
@@ -17,11 +17,14 @@ from inventory.models import OwnedItem, Product
 from locks.cache.consistency_audit import audit
 from locks.leases.held_leases import held_leases
 from locks.models import InvalidationRecord
-from operations.choices import OPEN
-from operations.models import Attempt, IdempotencyRecord, Operation
+from operations.choices import OPEN, Category
+from operations.models import Attempt, DeadLetter, IdempotencyRecord, Operation
 from purchases.models import Purchase, PurchaseState
 from tests.failure_lab.background_work import BATCH, TICK
+from tests.failure_lab.bad_jobs import CULPRIT
 from tests.failure_lab.clients import FlakyClient, Request
+from tests.failure_lab.mixed import invariants as mixed
+from tests.failure_lab.mixed.witness import Records
 from tests.lab.outcome import overlapping_attempts
 from tests.lab.scripted.models import Effect
 from tests.lab.usage import Series, growth
@@ -50,6 +53,8 @@ class Evidence:
     :param faults: name, start and end in seconds
     :param leases_lost: when a lease of other code was taken away before its time, in seconds
     :param unacknowledged: messages that workers still hold
+    :param waited: what could start in the calm after the faults, and did not
+    :param threads: by worker, those in each of its processes; 0 if it has none
     """
 
     clients: list[FlakyClient]
@@ -62,6 +67,9 @@ class Evidence:
     unacknowledged: int
     ticks: list[datetime] = field(default_factory=list)
     batches: dict[str, bool] = field(default_factory=dict)
+    records: Records = field(default_factory=Records)
+    waited: list[str] = field(default_factory=list)
+    threads: dict[str, int] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         self.requests: list[Request] = [
@@ -101,15 +109,32 @@ def no_operation_without_a_request(run: Evidence) -> Iterator[str]:
 def every_operation_ends(run: Evidence) -> Iterator[str]:
     """No accepted request is lost or stays open."""
     for id, operation in run.operations.items():
-        if operation.state in OPEN or operation.state == "dead":
+        is_culprit = operation.payload.get("label") == CULPRIT
+        if operation.state in OPEN or (operation.state == "dead" and not is_culprit):
             yield f"{operation.kind} {id} is {operation.state}: {json.dumps(operation.error)}"
+
+
+def only_its_own_crash_makes_a_job_dead(run: Evidence) -> Iterator[str]:
+    """A job that always kills its process becomes a dead letter. No loss among threads does."""
+    for id, operation in run.operations.items():
+        if operation.payload.get("label") == CULPRIT and operation.state != "dead":
+            yield f"{id} always crashes, and is {operation.state}"
+    on_threads = tuple(name for name, threads in run.threads.items() if threads)
+    for letter in DeadLetter.objects.filter(category=Category.WORKER_LOST):
+        history = Attempt.objects.filter(operation=letter.operation_id)
+        last = history.filter(finished_at__lte=letter.created_at).latest("epoch")
+        process = last.worker.partition("#")[0]
+        others = Attempt.objects.filter(worker__startswith=f"{process}#").exclude(pk=last.pk)
+        if process.startswith(on_threads) and others.exists():
+            yield f"{letter.operation_id} is a dead letter after a loss in the shared {process}"
 
 
 def every_effect_happens_once(run: Evidence) -> Iterator[str]:
     """Once if the operation is done, and never otherwise."""
     for id, operation in run.operations.items():
         found = run.effects[id]
-        has_one = operation.kind.startswith("scripted.") and operation.kind != "scripted.workflow"
+        is_scripted = operation.kind.startswith(("scripted.", "mixed."))
+        has_one = is_scripted and operation.kind != "scripted.workflow"
         if has_one and found != (operation.state == "done"):
             yield f"{operation.kind} {id} is {operation.state} with {found} effects"
 
@@ -259,6 +284,8 @@ def nothing_grows(run: Evidence) -> Iterator[str]:
         allowed = next((most for what, most in MOST_GROWTH.items() if name.endswith(what)), None)
         if allowed and name.startswith("api") and name.endswith("descriptors"):
             allowed += len(run.clients)  # each keeps a connection
+        if allowed and name.endswith(("child threads", "child descriptors")):
+            allowed += run.threads.get(name.split()[0], 0)  # a thread starts when it is needed
         if allowed is not None and len(series) >= LEAST_SAMPLES and growth(series) > allowed:
             yield f"{name} grew by {growth(series):.0f}, to {series[-1][1]:.0f}"
 
@@ -272,6 +299,7 @@ INVARIANTS: list[Callable[[Evidence], Iterable[str]]] = [
     every_request_is_one_operation,
     no_operation_without_a_request,
     every_operation_ends,
+    only_its_own_crash_makes_a_job_dead,
     every_effect_happens_once,
     every_step_happens_once,
     every_tick_is_one_operation,
@@ -288,10 +316,12 @@ INVARIANTS: list[Callable[[Evidence], Iterable[str]]] = [
     no_process_ends_by_itself,
     a_lease_is_not_taken_away,
     nothing_grows,
+    *mixed.INVARIANTS,
 ]
 
 
-def violations(run: Evidence) -> dict[str, list[str]]:
+def violations(run: Evidence, only: Collection[str] = ()) -> dict[str, list[str]]:
     """The violations by invariant; empty if all hold."""
-    found = {invariant.__name__: list(invariant(run)) for invariant in INVARIANTS}
+    asked = [one for one in INVARIANTS if not only or one.__name__ in only]
+    found = {invariant.__name__: list(invariant(run)) for invariant in asked}
     return {name: lines for name, lines in found.items() if lines}

@@ -57,7 +57,7 @@ class Faults:
         """It goes on when others have done its operations."""
         worker = self.random.choice(self.stack.workers)
         held = Operation.objects.filter(
-            state=State.RUNNING, claimed_by__startswith=f"{worker.name}@"
+            state=State.RUNNING, claimed_by__regex=f"^{worker.name}[@-]"
         )
         with suppress(DatabaseError):
             poll(held.exists, 2)

@@ -11,6 +11,7 @@ from operations.models import Operation
 from tests.failure_lab.background_work import BulkCaller
 from tests.failure_lab.clients import FlakyClient, Habits
 from tests.failure_lab.lease_holders import LeaseHolder
+from tests.failure_lab.mixed.callers import MixedCaller
 from tests.lab.accepting import backlog, owner
 
 #: Operations that one statement stores.
@@ -23,10 +24,11 @@ class Load:
     """Flaky clients, other code with leases, and for a soak also operations by the thousand."""
 
     def __init__(
-        self, urls: list[str], *, seed: int, clients: int, habits: Habits, waves: bool
+        self, urls: list[str], *, seed: int, clients: int, habits: Habits, waves: bool, mixed: bool
     ) -> None:
         """
         :param waves: store operations by statements whenever the workers have nearly done all
+        :param mixed: also enqueue the mixed work
         """
         self._over, self._drained = threading.Event(), threading.Event()
         self.clients = [
@@ -47,6 +49,9 @@ class Load:
         self.bulk = BulkCaller(seed=seed, over=self._over)
         self._stored = 0
         self._threads: list[threading.Thread] = [*self.clients, *self.holders, self.bulk]
+        self._mixed = MixedCaller(seed=seed, over=self._over) if mixed else None
+        if self._mixed:
+            self._threads.append(self._mixed)
         if waves:
             self._threads.append(threading.Thread(target=self._store_waves, daemon=True))
 
@@ -65,6 +70,10 @@ class Load:
         """
         self._over.set()
         self.bulk.join()
+        if self._mixed:
+            self._mixed.join()
+            if self._mixed.error:
+                raise self._mixed.error
         for client in self.clients:
             assert client.answered.wait(ANSWER_LIMIT), f"{client.name} gets no answer"
 

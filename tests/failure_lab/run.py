@@ -7,22 +7,26 @@ from collections import Counter, defaultdict
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from statistics import quantiles
 
 from django.conf import settings
 from django.db import connection
+from django.db.models import QuerySet
 
+from deploy.local import platform_commands
 from locks.models import InvalidationRecord
 from operations import schedules
 from operations.choices import OPEN
 from operations.dead_letters import review
 from operations.models import DeadLetter, Operation
 from tests.failure_lab import background_work, checker
+from tests.failure_lab.bad_jobs import CONNECTIONS, CULPRIT, BadJobs
 from tests.failure_lab.clients import Habits
 from tests.failure_lab.disturbances import Disturbances
 from tests.failure_lab.faults import Faults, heal
 from tests.failure_lab.load import Load
+from tests.failure_lab.mixed import callers, calm, kinds, witness
 from tests.lab.accepting import operator
 from tests.lab.crash import Crash
 from tests.lab.processes import Stack
@@ -49,8 +53,13 @@ class Plan:
         request are stored by statements, so that the workers always have work
     :param until: the faults also go on until this is true of the load and the sandbox
     :param limit: the faults end after so many seconds in any case
-    :param children: those of each worker
+    :param children: those of each worker without threads
+    :param threads: those in each process of the two workers; 0: it has none. With threads, there
+        are also the faults of ``bad_jobs``
     :param only: names of the faults; empty: all
+    :param first: names of faults that come before all others, so that a short run has them too
+    :param mixed: whether the mixed work runs. It has a kind that shares resources, so that every
+        claim on a resource takes a lock. A run without it covers the claim that takes none
     :param calm: the longest pause between two faults, in seconds
     :param spared: so many processes of each type are never killed, to see whether they leak
     :param sampled_every: seconds between two looks at what processes and servers use
@@ -58,6 +67,7 @@ class Plan:
     :param bad_network: whether one API and one worker connect through proxies, which the faults
         of the network need
     :param drain_limit: after so many seconds without progress, what has not ended never will
+    :param invariants: the names of those to check; empty: all
     """
 
     seed: int
@@ -67,14 +77,21 @@ class Plan:
     limit: float = math.inf
     clients: int = 10
     children: int = 2
+    threads: tuple[int, int] = (0, 0)
     habits: Habits = field(default_factory=Habits)
     only: tuple[str, ...] = ()
+    first: tuple[str, ...] = ()
+    mixed: bool = False
     calm: float = 1.0
     spared: int = 0
     sampled_every: float = 2.0
     exporter: bool = True
     bad_network: bool = True
     drain_limit: float = 120.0
+    invariants: tuple[str, ...] = ()
+
+    def chance(self, purpose: str) -> random.Random:
+        return random.Random(f"{self.seed}:{purpose}")
 
 
 @dataclass
@@ -84,6 +101,8 @@ class Result:
     :param faults: name, start and end
     :param answers: for each second with an answer: how many there were, and the time that 95 % of
         them took at most
+    :param phases: when the faults, the drain, the calm and the check had ended
+    :param kinds: the operations by kind and state
     """
 
     seed: int
@@ -92,6 +111,8 @@ class Result:
     faults: list[tuple[str, float, float]] = field(default_factory=list)
     answers: list[tuple[int, int, float]] = field(default_factory=list)
     operations: dict[str, int] = field(default_factory=dict)
+    kinds: dict[str, int] = field(default_factory=dict)
+    phases: dict[str, float] = field(default_factory=dict)
     attempts: int = 0
     sent: int = 0
     drained_after: float = 0.0
@@ -117,17 +138,21 @@ def run(stack: Stack, broker: ValkeyServer | RabbitServer, plan: Plan) -> Result
             clients=plan.clients,
             habits=plan.habits,
             waves=plan.operations > 0,
+            mixed=plan.mixed,
         )
         opened.callback(load.close)
-        chance = random.Random(f"{plan.seed}:faults")
         clock = ShiftedClock(stack.directory / "clock")
-        faults = Faults(stack, broker, crash, chance, clock, plan.spared)
-        chance = random.Random(f"{plan.seed}:disturbances")
-        disturbances = Disturbances(broker, sandbox, wires, chance)
+        faults = Faults(stack, broker, crash, plan.chance("faults"), clock, plan.spared)
+        nemeses = [faults, Disturbances(broker, sandbox, wires, plan.chance("disturbances"))]
+        if any(plan.threads):
+            children = plan.children * plan.threads.count(0)
+            nemeses.append(BadJobs(children, plan.chance("jobs")))
         load.start()
-        # A fault before that would meet no work. On a slow machine it may be the only one.
-        wait_until(lambda: load.count() >= plan.clients, timeout=30, message="no work")
+        _wait_for_work(load, plan)
         began = time.monotonic()
+
+        def has_ended(phase: str) -> None:
+            result.phases[phase] = round(time.monotonic() - began, 1)
 
         def goes_on() -> bool:
             seconds = time.monotonic() - began
@@ -140,20 +165,24 @@ def run(stack: Stack, broker: ValkeyServer | RabbitServer, plan: Plan) -> Result
             with ThreadPoolExecutor() as pool:
                 for done in [
                     pool.submit(_torment, nemesis, plan, goes_on, result.faults, began)
-                    for nemesis in (faults, disturbances)
+                    for nemesis in nemeses
                 ]:
                     done.result()
         finally:
             sandbox.faults()
+            for wire in wires.values():
+                wire.heal()
             heal(faults)
-        healed = time.monotonic()
+        has_ended("faults")
         load.end()
         connection.close()  # PostgreSQL may have been killed
-        wait_until(background_work.served_ticks, message="the schedule never fired")
-        schedules.pause(background_work.TICK)
+        _end_schedules()
         drain(plan.drain_limit)
-        result.drained_after = round(time.monotonic() - healed, 1)
+        has_ended("drain")
+        result.drained_after = round(result.phases["drain"] - result.phases["faults"], 1)
         result.usage = usage.series()
+        waited = _in_the_calm(plan)
+        has_ended("calm")
         evidence = checker.Evidence(
             clients=load.clients,
             charges=sandbox.charges(),
@@ -164,10 +193,38 @@ def run(stack: Stack, broker: ValkeyServer | RabbitServer, plan: Plan) -> Result
             usage=result.usage,
             ticks=background_work.served_ticks(),
             batches=load.bulk.batches,
-            unacknowledged=_unacknowledged(broker),
+            unacknowledged=0 if plan.invariants else _unacknowledged(broker),
+            records=witness.read() if plan.mixed else witness.Records(),
+            waited=waited,
+            threads=dict(zip((one.name for one in stack.workers), plan.threads, strict=True)),
         )
         _count(result, evidence, began)
+        result.violations = checker.violations(evidence, plan.invariants)
+        has_ended("check")
     return result
+
+
+def _in_the_calm(plan: Plan) -> list[str]:
+    if not plan.mixed or _unfinished().exists():  # which is a violation already
+        return []
+    waited = calm.needless_waits()
+    drain(plan.drain_limit)
+    return waited
+
+
+def _end_schedules() -> None:
+    wait_until(background_work.served_ticks, message="the schedule never fired")
+    schedules.pause(background_work.TICK)
+    callers.delete_schedules()
+
+
+def _wait_for_work(load: Load, plan: Plan) -> None:
+    """An earlier fault would meet none. On a slow machine it may be the only one."""
+    wait_until(lambda: load.count() >= plan.clients, message="no work")
+    if plan.mixed:  # a wipe could only give room to a rate that is used up
+        most, _ = kinds.RATES[kinds.SCARCE]
+        scarce = Operation.objects.filter(kind=kinds.SCARCE, payload__on="a")
+        wait_until(lambda: scarce.exclude(started_at=None).count() >= most, message="no mixed work")
 
 
 def _start(stack: Stack, plan: Plan, opened: ExitStack) -> dict[str, Proxy]:
@@ -179,9 +236,16 @@ def _start(stack: Stack, plan: Plan, opened: ExitStack) -> dict[str, Proxy]:
     badly = {name: wire.url for name, wire in wires.items()}
     safely = {"CRASH_DIR": ""} if plan.spared else {}
     background_work.add_schedule(stack)
+    if plan.mixed:
+        stack.env["EXTRA_APPS"] += ",tests.failure_lab.mixed"
+        witness.install()
+        callers.schedule_the_unique_kind()
     stack.env["SEKALI_RATE_LIMIT"] = "1000000"
-    stack.add_worker(env=badly | safely, concurrency=plan.children, wait=False)
-    stack.add_worker(concurrency=plan.children, wait=False)
+    for env, threads in zip((badly | safely, {}), plan.threads, strict=True):
+        if threads:
+            _add_worker_with_threads(stack, env, threads)
+        else:
+            stack.add_worker(env=env, concurrency=plan.children, wait=False)
     stack.add_api(env=badly | safely, wait=False)
     stack.add_dispatcher(env=safely, wait=False)
     stack.start(apis=2, workers=2, dispatchers=2)
@@ -190,8 +254,16 @@ def _start(stack: Stack, plan: Plan, opened: ExitStack) -> dict[str, Proxy]:
     return wires
 
 
+def _add_worker_with_threads(stack: Stack, env: dict[str, str], threads: int) -> None:
+    command = platform_commands.sekali_worker(stack.env | env, f"worker-{len(stack.workers) + 1}")
+    sizes = ("--threads", str(threads), "--connections", str(CONNECTIONS))
+    command = replace(command, argv=[*command.argv, *sizes, "--no-dispatcher"])
+    worker = stack.process(command, lambda started: "ready." in started.output())
+    stack.workers.append(worker.start(wait=False))
+
+
 def _torment(
-    nemesis: Faults | Disturbances,
+    nemesis: Faults | Disturbances | BadJobs,
     plan: Plan,
     goes_on: Callable[[], bool],
     happened: list[tuple[str, float, float]],
@@ -203,7 +275,7 @@ def _torment(
         for name, method in vars(type(nemesis)).items()
         if not name.startswith("_") and callable(method) and (not plan.only or name in plan.only)
     }
-    deck: list[str] = []
+    deck = [name for name in reversed(plan.first) if name in faults]
 
     def now() -> float:
         return round(time.monotonic() - began, 2)
@@ -222,19 +294,23 @@ def _torment(
 def drain(limit: float) -> None:
     """Wait until nothing is left to be done, or nothing happens for ``limit`` seconds.
 
-    Replay what is dead, as an operator would.
+    Replay what is dead, as an operator would, unless it always crashes.
     """
     left, since = (-1, -1), 0.0
     while left != (0, 0):
-        for letter in DeadLetter.objects.filter(state="open").exclude(operation=None):
+        for letter in DeadLetter.objects.filter(state="open", operation__in=_unfinished()):
             review.replay(letter, by=operator())
-        unfinished = Operation.objects.filter(state__in=[*OPEN, "dead"])
-        now = unfinished.count(), InvalidationRecord.objects.count()
+        now = _unfinished().count(), InvalidationRecord.objects.count()
         if now != left:
             left, since = now, time.monotonic()
         elif time.monotonic() > since + limit:
             return
         time.sleep(0.5)
+
+
+def _unfinished() -> QuerySet[Operation]:
+    unfinished = Operation.objects.filter(state__in=[*OPEN, "dead"])
+    return unfinished.exclude(state="dead", payload__contains={"label": CULPRIT})
 
 
 def _unacknowledged(broker: ValkeyServer | RabbitServer) -> int:
@@ -258,4 +334,5 @@ def _count(result: Result, evidence: checker.Evidence, began: float) -> None:
     result.sent = sum(request.sent for request in evidence.requests)
     result.operations = dict(Counter(found.state for found in evidence.operations.values()))
     result.attempts = sum(found.attempts for found in evidence.operations.values())
-    result.violations = checker.violations(evidence)
+    ended = (f"{one.kind} {one.state}" for one in evidence.operations.values())
+    result.kinds = dict(sorted(Counter(ended).items()))

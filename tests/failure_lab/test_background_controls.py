@@ -1,4 +1,4 @@
-"""Negative controls for schedules and batches: an invariant holds until its guard is taken out."""
+"""Negative controls for ticks, batches and crashes: an invariant holds until its guard is gone."""
 
 import threading
 from contextlib import nullcontext
@@ -13,9 +13,12 @@ from operations import enqueueing, operation, schedules, testing
 from operations.database import execute
 from operations.kinds import registry
 from operations.models import Operation, Schedule
-from operations.states import acceptance
+from operations.states import acceptance, rescue
 from tests.failure_lab import background_work, checker
 from tests.failure_lab.background_work import TICK, BulkCaller
+from tests.failure_lab.bad_jobs import CULPRIT
+from tests.lab.accepting import accept
+from tests.operations.states.steps import claim
 
 DAY = timedelta(days=1)
 NO_TRANSACTION = SimpleNamespace(atomic=nullcontext)
@@ -106,3 +109,20 @@ def test_an_early_batch_is_found(db):
     row = Operation.objects.get()
     early = found(checker.a_batch_is_whole_and_never_early)
     assert early == [f"{row.pk} started before {row.run_after}"]
+
+
+def test_a_dead_neighbour_and_a_living_culprit_are_found(db, settings):
+    def wrong_after_a_crash_of(process):
+        for number in range(2):
+            claim(accept(publish=False), by=f"{process}#{number}")
+        rescue.rescue_claims_of(process)
+        return found(checker.only_its_own_crash_makes_a_job_dead, threads={"worker-1": 8})
+
+    settings.SEKALI_MAX_LOSSES = 1
+    assert wrong_after_a_crash_of(f"worker-1-1@host/1.1{rescue.SHARED}") == []
+    assert wrong_after_a_crash_of("worker-2@host/2.1") == []
+    neighbours = wrong_after_a_crash_of("worker-1-1@host/3.1")  # it does not say that it is shared
+    assert ["is a dead letter" in line for line in neighbours] == [True, True]
+    culprit = accept(publish=False, label=CULPRIT)
+    living = found(checker.only_its_own_crash_makes_a_job_dead)
+    assert living == [f"{culprit} always crashes, and is pending"]

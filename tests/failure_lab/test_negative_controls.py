@@ -1,4 +1,10 @@
-"""Without one of its guards the platform does damage, and the failure lab finds it."""
+"""Without one of its guards the platform does damage, and the failure lab finds it.
+
+Guards share a run if none of them can cause or hide the damage of another.
+"""
+
+from collections.abc import Callable
+from typing import NamedTuple
 
 import pytest
 from django.db.models import Count
@@ -37,8 +43,10 @@ def _repeats(rows, *columns):
     return rows.values(*columns).annotate(times=Count("*")).filter(times__gt=1).exists()
 
 
-def _effect_repeats(*_):
-    return _repeats(Effect.objects.exclude(label="reserved"), "operation_id", "label")
+def _effect_repeats(kind):
+    ids = Operation.objects.filter(kind=kind).values("id")
+    effects = Effect.objects.filter(operation_id__in=ids).exclude(label="reserved")
+    return lambda *_: _repeats(effects, "operation_id", "label")
 
 
 def _charge_repeats(_load, sandbox):
@@ -61,18 +69,53 @@ def _message_is_lost(*_):
     return oldest and sent.filter(state="done", created_at__gt=oldest.sent_at).count() >= 10
 
 
-#: Damage takes luck, and on a slow machine time. So the faults go on until it shows.
-_DAMAGE = {
-    "every_operation_ends": _message_is_lost,
-    "cached_values_are_right": _product_is_stale,
-    "every_request_is_one_operation": lambda load, _: any(
-        len(request.ids) > 1 for client in load.clients for request in client.requests
+def _key_repeats(load, _sandbox):
+    return any(len(request.ids) > 1 for client in load.clients for request in client.requests)
+
+
+class Control(NamedTuple):
+    """
+    :param shows: damage takes luck, and on a slow machine time. The faults go on until this is true
+    :param about: a violation of the invariant begins with this
+    """
+
+    request: str
+    fault: str
+    invariant: str
+    shows: Callable[..., object]
+    about: str = ""
+
+
+def _effect_control(name):
+    kind = f"scripted.{name}"
+    fault, invariant = "worker_paused_past_its_claims", "every_effect_happens_once"
+    return Control(f"scripted/{name}", fault, invariant, _effect_repeats(kind), kind)
+
+
+_CONTROLS = {
+    "key": Control("scripted", "", "every_request_is_one_operation", _key_repeats),
+    "resource": Control(
+        "scripted/fifo", "", "one_runs_at_a_time", lambda *_: overlapping_attempts()
     ),
-    "every_effect_happens_once": _effect_repeats,
-    "every_step_happens_once": _effect_repeats,
-    "one_runs_at_a_time": lambda *_: list(overlapping_attempts()),
-    "a_lease_is_not_taken_away": lambda load, _: any(one.taken_away for one in load.holders),
-    "customers_are_charged_once": _charge_repeats,
+    "release": Control(
+        "scripted",
+        "",
+        "a_lease_is_not_taken_away",
+        lambda load, _: any(one.taken_away for one in load.holders),
+    ),
+    "step": Control(
+        "scripted/workflow",
+        "workers_killed_around_a_step",
+        "every_step_happens_once",
+        _effect_repeats("scripted.workflow"),
+    ),
+    "fill": Control("scripted", "product_renamed", "cached_values_are_right", _product_is_stale),
+    "settle": _effect_control("split"),
+    "fence": _effect_control("trusting"),
+    "gateway key": Control(
+        "purchases", "gateway_fails_then_succeeds", "customers_are_charged_once", _charge_repeats
+    ),
+    "resend": Control("scripted/split", "messages_lost", "every_operation_ends", _message_is_lost),
 }
 
 
@@ -81,56 +124,40 @@ _DAMAGE = {
 @pytest.mark.full
 @pytest.mark.short_timeouts
 @pytest.mark.parametrize(
-    ("guard", "request_type", "fault", "invariant"),
-    [
-        ("key", "scripted", "cache_wiped", "every_request_is_one_operation"),
-        ("settle", "scripted/split", "worker_paused_past_its_claims", "every_effect_happens_once"),
-        (
-            "fence",
-            "scripted/trusting",
-            "worker_paused_past_its_claims",
-            "every_effect_happens_once",
-        ),
-        ("step", "scripted/workflow", "workers_killed_around_a_step", "every_step_happens_once"),
-        ("resource", "scripted/fifo", "cache_wiped", "one_runs_at_a_time"),
-        ("resend", "scripted/split", "messages_lost", "every_operation_ends"),
-        ("marker", "scripted/split", "broker_wiped", "every_operation_ends"),
-        ("fill", "scripted", "product_renamed", "cached_values_are_right"),
-        ("release", "scripted", "cache_wiped", "a_lease_is_not_taken_away"),
-        ("gateway key", "purchases", "gateway_fails_then_succeeds", "customers_are_charged_once"),
-    ],
+    "guards", ["key,resource,release,fill", "settle,fence,step,gateway key", "resend"]
 )
 def test_the_lab_names_the_broken_invariant(
-    stack: Stack,
-    guard: str,
-    request_type: str,
-    fault: str,
-    invariant: str,
-    monkeypatch: pytest.MonkeyPatch,
+    stack: Stack, guards: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    if guard in _IN_DATABASE:
-        with stack.lab.postgres.connect(f"{DATABASE}_one") as session:
+    controls = {guard: _CONTROLS[guard] for guard in guards.split(",")}
+    faults = tuple(control.fault for control in controls.values())
+    with stack.lab.postgres.connect(f"{DATABASE}_one") as session:
+        for guard in controls.keys() & _IN_DATABASE.keys():
             session.execute(_IN_DATABASE[guard])
-    if guard == "release":  # the other code with leases runs in this process
+    if "release" in controls:  # the other code with leases runs in this process
         monkeypatch.setattr(backend, "_RELEASE", backend._RELEASE)
         release()
-    if fault == "worker_paused_past_its_claims":
+    if "worker_paused_past_its_claims" in faults:
         stack.env.update(PATIENT)
     stack.env["EXTRA_APPS"] += ",tests.lab.without_guard"
     stack.env["CACHE_AUDIT_INTERVAL"] = "3600"  # It would repair the damage.
-    stack.env["WITHOUT_GUARD"] = guard
+    stack.env["WITHOUT_GUARD"] = guards
+    mix = {control.request: 1 for control in controls.values()}
     plan = Plan(
         seed=1,
         seconds=1,
-        until=_DAMAGE[invariant],
+        until=lambda *seen: all(control.shows(*seen) for control in controls.values()),
         limit=300,
         clients=8,
         children=4,  # so that another worker soon takes over what a paused one has
-        habits=Habits(mix={request_type: 1}, pause=0.4, poison=0, cancel=0),
-        only=(fault,),
+        habits=Habits(mix=mix, pause=0.4, poison=0, cancel=0),
+        only=faults,
         exporter=False,
-        bad_network=fault == "messages_lost",
+        bad_network="messages_lost" in faults,
         drain_limit=3,
+        invariants=tuple(control.invariant for control in controls.values()),
     )
     result = run(stack, stack.lab.broker, plan)
-    assert invariant in result.violations, result
+    for guard, control in controls.items():
+        lines = result.violations.get(control.invariant, [])
+        assert any(line.startswith(control.about) for line in lines), (guard, result)

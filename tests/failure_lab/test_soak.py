@@ -13,6 +13,7 @@ from tests.lab.processes import Stack
 
 OPERATIONS = int(os.environ.get("SOAK_OPERATIONS", "1000"))
 LIMIT = float(os.environ.get("SOAK_SECONDS", "120"))
+THREADS = int(os.environ.get("SOAK_THREADS") or 0)
 SEED = int(os.environ.get("CHAOS_SEED", "7") or random.randrange(1_000_000))
 
 
@@ -28,6 +29,7 @@ def test_nothing_grows(stack: Stack) -> None:
         limit=LIMIT,
         habits=Habits(pause=2),
         children=8,
+        threads=(THREADS, THREADS),
         calm=7,
         spared=1,
         sampled_every=10,

@@ -5,6 +5,7 @@ from collections.abc import Collection
 
 from django.db import connection
 
+from operations.kinds import registry
 from operations.models import Attempt, DeadLetter, Operation
 from tests.lab.scripted.models import Effect
 from tests.lab.waiting import wait_until
@@ -30,16 +31,17 @@ SELECT resource, operation_id, free_at FROM (
         ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING
     ) AS free_at
     FROM operations_attempt AS a JOIN operations_operation AS o ON o.id = a.operation_id
-    WHERE o.resource <> '' AND a.outcome = 'done'
+    WHERE o.resource <> '' AND a.outcome = 'done' AND o.kind <> ALL(%s::text[])
 ) AS made
 WHERE started_at < free_at LIMIT 5
 """
 
 
 def overlapping_attempts() -> list[str]:
-    """Attempts that ran at the same time on one resource, as sentences."""
+    """Attempts that ran at the same time on one resource and may not share it, as sentences."""
+    sharing = [kind.name for kind in registry.kinds() if kind.concurrency > 1]
     with connection.cursor() as cursor:
-        cursor.execute(_OVERLAPPING)
+        cursor.execute(_OVERLAPPING, [sharing])
         return [
             f"{id} began on {resource} before it was free at {free_at}"
             for resource, id, free_at in cursor.fetchall()

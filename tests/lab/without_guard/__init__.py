@@ -1,4 +1,5 @@
-"""An app that takes one guard out of the platform, to prove that tests notice.
+"""An app that takes guards out of the platform, to prove that tests notice.
 
-``WITHOUT_GUARD`` names the guard. Install it with ``EXTRA_APPS=…,tests.lab.without_guard``.
+``WITHOUT_GUARD`` names the guards, separated by commas. Install it with
+``EXTRA_APPS=…,tests.lab.without_guard``.
 """

@@ -5,6 +5,7 @@ import os
 import secrets
 import time
 from copy import copy
+from functools import cache
 from types import ModuleType
 from typing import Any
 
@@ -15,7 +16,8 @@ class WithoutGuardApp(AppConfig):
     name = "tests.lab.without_guard"
 
     def ready(self) -> None:
-        _GUARDS[os.environ["WITHOUT_GUARD"]]()
+        for guard in os.environ["WITHOUT_GUARD"].split(","):
+            _GUARDS[guard]()
 
 
 def _key() -> None:
@@ -33,18 +35,28 @@ _EPOCH = (
 
 def _settle() -> None:
     """End an attempt although another process has the operation now."""
-    from operations.states import claims, settlement
+    from operations.states import settlement
 
     _cut(settlement, "_END_ATTEMPT", _EPOCH)
-    _cut(claims, "RENEW", _EPOCH)  # the heartbeat would notice it, too
+    _heartbeat()
 
 
 def _fence() -> None:
     """Commit an effect that is not the last one although another process has the operation now."""
     from operations.states import claims
 
-    for name in ("FENCE", "FENCE_AND_INVALIDATE", "RENEW"):
+    for name in ("FENCE", "FENCE_AND_INVALIDATE"):
         _cut(claims, name, _EPOCH)
+    _heartbeat()
+
+
+@cache
+def _heartbeat() -> None:
+    """It would notice a lost claim, too."""
+    from operations.states import heartbeats
+
+    _cut(heartbeats, "RENEW", _EPOCH % {"epoch": "token", "claimed_by": "holder"})
+    _cut(heartbeats, "RENEW", "SELECT id, claimed_by FROM", "SELECT id, holder AS claimed_by FROM")
 
 
 def _step() -> None:
@@ -71,14 +83,6 @@ def _resend() -> None:
     from operations.dispatch.loss_detection import LostMessageDetector
 
     _replace(LostMessageDetector, "find", lambda _self: iter(()))
-
-
-def _marker() -> None:
-    """Do not notice that the broker lost its data, neither at once nor message by message."""
-    from operations.dispatch.wiped_broker import WipeDetector
-
-    _resend()
-    _replace(WipeDetector, "check", lambda _self, **_: False)
 
 
 def _fill() -> None:
@@ -149,7 +153,6 @@ _GUARDS = {
     "step": _step,
     "resource": _resource,
     "resend": _resend,
-    "marker": _marker,
     "fill": _fill,
     "release": release,
     "gateway key": _gateway_key,

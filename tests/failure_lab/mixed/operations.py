@@ -1,0 +1,3 @@
+from tests.failure_lab.mixed import kinds
+
+kinds.declare()
