@@ -64,9 +64,9 @@ chaos: $(INSTALLED_DEV) ## random faults on each broker; SECONDS=600 SEED=7 repe
 		tests/failure_lab/test_failure_lab.py
 
 OPERATIONS ?= 100000
-soak: $(INSTALLED_DEV) ## a long run that looks for leaks; OPERATIONS=100000 SEED=7
-	SOAK_OPERATIONS=$(OPERATIONS) SOAK_SECONDS=14400 CHAOS_SEED=$(SEED) $(BIN)/python -m pytest \
-		-s tests/failure_lab/test_soak.py
+soak: $(INSTALLED_DEV) ## a long run that looks for leaks; OPERATIONS=100000 SEED=7 THREADS=8
+	SOAK_OPERATIONS=$(OPERATIONS) SOAK_SECONDS=14400 SOAK_THREADS=$(THREADS) CHAOS_SEED=$(SEED) \
+		$(BIN)/python -m pytest -s tests/failure_lab/test_soak.py
 
 bench: $(INSTALLED_DEV) $(INSTALLED_PEERS) ## compare with other tools; BENCH="--rounds 1" is quicker
 	$(BIN)/python -m tests.bench $(BENCH)
