@@ -6,7 +6,8 @@ together, everybody is refused.
 
 Every second a dispatcher looks at the backlog and stores the result beside the kind's control.
 The statement that accepts an operation reads it there. The result expires after three seconds, so
-without a dispatcher every operation is accepted.
+without a dispatcher every operation is accepted. A long backlog that hardly changes is counted less
+often, and the last result is renewed meanwhile.
 
 Operations that wait behind a dead one wait until a person decides. Their age says nothing about
 the load, so it does not count.
@@ -29,12 +30,26 @@ SHORTEST_WAIT = 10
 LONGEST_WAIT = 600
 #: Operations that are assumed to end in one second, to calculate ``Retry-After``.
 OPERATIONS_PER_SECOND = 100
+#: The rows that counting may read for each second that passes, and for each row that is written.
+ROWS_PER_SECOND, ROWS_PER_WRITE = 1_000, 10
+
+_WRITES = """
+SELECT pg_stat_get_tuples_inserted(id) + pg_stat_get_tuples_updated(id) AS writes
+FROM CAST('operations_operation' AS regclass) AS id
+"""
+_RENEW = """
+UPDATE operations_kindcontrol
+SET shed_until = statement_timestamp() + %(valid)s * interval '1 second'
+WHERE kind = ANY(%(kinds)s::text[]) AND shed_until IS NOT NULL
+"""
 
 #: Does any kind refuse operations, or might it have to? This is far cheaper than ``_UPDATE``.
 _MAY_CHANGE = f"""
-SELECT FROM {BACKLOG} AS o
-HAVING count(*) > %(depth)s OR extract(epoch FROM statement_timestamp() - min(ready_at)) > %(age)s
+SELECT count(*) AS depth,
+    count(*) > %(depth)s OR extract(epoch FROM statement_timestamp() - min(ready_at)) > %(age)s
     OR EXISTS (SELECT FROM operations_kindcontrol WHERE shed_until IS NOT NULL OR NOT accepting)
+    AS may_change
+FROM {BACKLOG} AS o
 """
 
 _UPDATE = f"""
@@ -79,6 +94,8 @@ class LoadShedding:
         self._next_update = 0.0
         self._interval = INTERVAL
         self._shedding: set[str] = set()
+        #: At the last count: the backlog, the time, and the writes to the table until then.
+        self._depth, self._counted_at, self._writes = 0, 0.0, 0
 
     def update(self) -> None:
         """Store which kinds refuse new operations. Does nothing within :data:`INTERVAL`."""
@@ -86,6 +103,17 @@ class LoadShedding:
             return
         started = time.monotonic()
         self._next_update = started + self._interval
+        writes = fetch_all(_WRITES, {})[0]["writes"]
+        may_read = ROWS_PER_SECOND * (started - self._counted_at)
+        if may_read + ROWS_PER_WRITE * abs(writes - self._writes) >= self._depth:
+            self._count()
+            self._counted_at, self._writes = started, writes
+            # Counting a huge backlog must leave the dispatcher time to work it off.
+            self._interval = min(30, max(INTERVAL, 10 * (time.monotonic() - started)))
+        elif self._shedding:
+            execute(_RENEW, {"kinds": list(self._shedding), "valid": 3 * self._interval})
+
+    def _count(self) -> None:
         kinds = list(registry.kinds())
         parameters = {
             "kinds": [kind.name for kind in kinds],
@@ -99,10 +127,9 @@ class LoadShedding:
             "per_second": OPERATIONS_PER_SECOND,
             "valid": 3 * self._interval,
         }
-        may_change = execute(_MAY_CHANGE, parameters, indexed=True)
-        rows = fetch_all(_UPDATE, parameters, indexed=True) if may_change else []
-        # Counting a huge backlog must leave the dispatcher time to work it off.
-        self._interval = min(30, max(INTERVAL, 10 * (time.monotonic() - started)))
+        (found,) = fetch_all(_MAY_CHANGE, parameters, indexed=True)
+        rows = fetch_all(_UPDATE, parameters, indexed=True) if found["may_change"] else []
+        self._depth = found["depth"]
         shedding = {row["kind"] for row in rows if row["sheds"]}
         for kind in sorted(shedding - self._shedding):
             log.warning("load_shedding_started", extra={"kind": kind})

@@ -1,14 +1,19 @@
 """New operations are refused while too many wait."""
 
+from types import SimpleNamespace
+
 import pytest
 from django.db import connection
 from pytest_django import Settings
 
 from operations import states
+from operations.controls import load_shedding
 from operations.controls.load_shedding import LoadShedding
 from operations.models import KindControl, Operation
 from tests.lab.accepting import accept, backlog, owner
+from tests.lab.query_plans import explained
 from tests.lab.services import ValkeyServer
+from tests.operations.attempts.running import sql
 from tests.operations.controls.scripted_kind import KIND, pending
 
 pytestmark = pytest.mark.usefixtures("database")
@@ -99,3 +104,47 @@ def test_an_owner_whose_operations_wait_for_long_is_refused_before_the_others(
     LoadShedding().update()
     assert states.refusal(KIND, owner("slow")) is not None
     assert states.refusal(KIND, owner("another")) is None
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    clock = SimpleNamespace(now=0, monotonic=lambda: clock.now)
+    monkeypatch.setattr(load_shedding, "time", clock)
+    return clock
+
+
+def add(count):
+    backlog(count, KIND, user=owner())
+    sql("SELECT pg_stat_force_next_flush()")
+
+
+def test_a_backlog_that_only_waits_costs_the_same_at_ten_times_the_size(clock):
+    def pages_in_twenty_seconds():
+        shedding = LoadShedding()
+        shedding.update()
+        with explained() as statements:
+            for _ in range(20):
+                clock.now += 1
+                shedding.update()
+        return sum(statement.pages for statement in statements)
+
+    add(1_000)
+    few = pages_in_twenty_seconds()
+    add(9_000)
+    assert 0 < pages_in_twenty_seconds() < 1.5 * few
+
+
+def test_a_refusal_lasts_between_counts_and_ends_when_the_backlog_shrinks(clock, settings):
+    settings.SEKALI_SHED_DEPTH = 2_000
+    add(3_000)
+    shedding = LoadShedding()
+    shedding.update()
+    KindControl.objects.update(shed_until="2020-01-01T00:00:00Z")
+    clock.now += 1
+    shedding.update()
+    assert states.refusal(KIND, owner()) is not None
+    Operation.objects.update(state="cancelled", finished_at="2026-01-01T00:00:00Z", due_at=None)
+    add(1)
+    clock.now += 1
+    shedding.update()
+    assert states.refusal(KIND, owner()) is None
