@@ -26,7 +26,7 @@ from operations.broker import Broker, BrokerUnavailable
 from operations.controls import kind_controls, kind_history, kind_limits
 from operations.controls.load_shedding import LoadShedding
 from operations.crashpoints import crash_point
-from operations.database import is_read_only
+from operations.database import Row, is_read_only
 from operations.dead_letters import groups
 from operations.dead_letters.recorder import Recorder
 from operations.dead_letters.run_progress import advance_runs
@@ -69,7 +69,8 @@ class Dispatcher:
         self._scheduler = Scheduler()
         self._next_run: dict[Callable[[], object], float] = {}
         self._windows: dict[str, Window] = defaultdict(Window)
-        self._swept_to, self._next_sweep = "", 0.0
+        self._swept_to: Row | None = None
+        self._next_sweep = 0.0
         self._has_more_sleepers = False
         #: The kinds that had more to send than their window allowed.
         self._backlogged: set[str] = set()

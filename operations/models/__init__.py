@@ -5,6 +5,8 @@ from operations.models.api_token import ApiToken
 from operations.models.attempt import Attempt
 from operations.models.attempt_log import AttemptLog as AttemptLog
 from operations.models.audit_entry import AuditEntry
+from operations.models.bookmark import KindBookmark as KindBookmark
+from operations.models.bookmark import ResourceBookmark as ResourceBookmark
 from operations.models.broker_mark import BrokerMark
 from operations.models.dead_letter import DeadLetter
 from operations.models.idempotency_record import ONE_OPERATION_PER_KEY, IdempotencyRecord

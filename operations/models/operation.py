@@ -39,6 +39,9 @@ class Operation(models.Model):
     epoch = models.BigIntegerField(null=True, help_text="The fencing token of the last claim.")
     claimed_by = models.CharField(max_length=255, blank=True, default="")
     not_before = models.DateTimeField(help_text="No claim before this time.")
+    # The dispatcher leaves the row alone until this time, and then does what is overdue: it wakes
+    # a sleeper, sends a message, replaces one that is lost, or rescues a claim without a heartbeat.
+    # It never limits a claim, as `not_before` does. An operation that has ended has none.
     due_at = models.DateTimeField(null=True, help_text="When the dispatcher looks at it next.")
     sent_at = models.DateTimeField(
         null=True, help_text="When the message was sent last; empty: it must be sent."
@@ -129,17 +132,17 @@ class Operation(models.Model):
                 condition=IN_LINE & Q(sent_at__isnull=True),
                 name="operations_unsent",
             ),
-            # The resources that operations wait for.
+            # The resources that operations wait for, and the first of each kind there.
             models.Index(
-                fields=["resource"],
+                fields=["resource", "kind", "-cancel_requested", "seq"],
                 condition=Q(parked=True, finished_at__isnull=True),
-                name="operations_parked",
+                name="operations_parked_kinds",
             ),
-            # What is in the broker. Equal keys reuse their page, which keeps this index tiny.
+            # What is in the broker.
             models.Index(
-                fields=["kind", "priority"],
+                fields=["kind", "sent_at"],
                 condition=IN_LINE & Q(sent_at__isnull=False),
-                name="operations_sent",
+                name="operations_in_broker",
             ),
             # The next operation on a resource.
             models.Index(

@@ -11,10 +11,17 @@ from operations.database import Row, execute, fetch_one, read_committed
 from operations.errors import ClaimLost, UnknownKind
 from operations.kinds import registry
 from operations.states import next_up, rates
+from operations.states.bookmarks import FIRST_SLOT, SLOTS
 from operations.states.claimed_row import ClaimedRow
 from operations.states.next_up import ADMITTED, KIND_HAS_ROOM
 from operations.states.rates import RATES_HAVE_ROOM, RECORD_START
-from operations.states.shared_sql import CLAIM_IS_ALIVE, CLAIM_IS_HELD, IS_EXPIRED, claim_parameters
+from operations.states.shared_sql import (
+    CLAIM_IS_ALIVE,
+    CLAIM_IS_HELD,
+    HAS_LIMITS,
+    IS_EXPIRED,
+    claim_parameters,
+)
 from sekali.conf import conf
 
 #: What the worker does not know already.
@@ -28,7 +35,8 @@ _CLAIMED_COLUMNS = """
 
 #: The epoch is the fencing token: every later statement of the worker names it, and ``claimed_by``.
 #:
-#: The unique index on (resource, slot) of running rows settles simultaneous claims.
+#: The unique index on (resource, slot) of running rows settles simultaneous claims. A trigger
+#: adds ``FIRST_SLOT`` to the slot.
 #:
 #: Time in the queue is not deferred time, so ``deferred_since`` moves forward by it. The first
 #: second does count, so that deferrals without a delay reach the limit too.
@@ -53,8 +61,9 @@ SET state = 'running',
         + GREATEST(interval '0', statement_timestamp() - o.not_before - interval '1 second'),
     slot = CASE WHEN %(shares)s THEN (
         SELECT min(free) FROM (
-            SELECT count(*), array_agg(slot) AS slots FROM operations_operation
+            SELECT count(*), array_agg(mod(slot, {SLOTS})) AS slots FROM operations_operation
             WHERE resource = o.resource AND resource <> '' AND state = 'running'
+              AND slot >= {FIRST_SLOT}
         ) AS taken, generate_series(0, count) AS free WHERE (free = ANY(slots)) IS NOT TRUE
     ) ELSE 0 END,
     asleep = false, parked = false, waiting = NULL, throttled = NULL,
@@ -81,9 +90,9 @@ WITH claimed AS ({CLAIM}, o.rate_key), start AS ({RECORD_START}) SELECT * FROM c
 
 #: No index can hold a limit, or keep sharing and exclusive kinds apart. Such claims take turns.
 #: Only claims take the lock of a resource, and each holds it for one statement.
-IS_LIMITED = """
+IS_LIMITED = f"""
 SELECT FROM operations_kindcontrol
-WHERE kind = %(kind)s AND NOT paused AND (rate IS NOT NULL OR max_running IS NOT NULL)
+WHERE kind = %(kind)s AND NOT paused AND {HAS_LIMITS}
 """
 LOCK_RESOURCE = """
 SELECT pg_advisory_xact_lock(hashtext('sekali.resource'), hashtext(resource))

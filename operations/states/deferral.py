@@ -79,18 +79,19 @@ RETURNING o.resource, {IS_EXPIRED} AS is_expired
 """
 
 
-def take_back(id: uuid.UUID, kind: str) -> list[Envelope] | None:
+def take_back(id: uuid.UUID, kind: str, *, send: bool = True) -> list[Envelope] | None:
     """Let an operation wait in the table whose message came before it could be claimed.
 
     It waits for its resource, for a decision about a dead operation, or for a limit. None of these
     is a failure, and all may take long. So that time does not count for ``SEKALI_DEFER_LIMIT``.
 
+    :param send: the caller can publish; otherwise the dispatcher does
     :returns: messages to publish; or None if it is not pending, or its time has not come
     """
     row = fetch_one(PARK, {"id": id, "kind": kind, **limit_parameters()}, prepared=True)
     if row and row["is_expired"]:
         expiry.expire(id)
-    return None if row is None else wake_on_commit([row["resource"]])
+    return None if row is None else wake_on_commit([row["resource"]], send=send)
 
 
 DEFER_UNKNOWN_KIND = """

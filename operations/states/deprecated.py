@@ -3,10 +3,9 @@
 import uuid
 from typing import NamedTuple
 
-from operations.database import fetch_all, fetch_one
-from operations.states.deferral import PARK
-from operations.states.next_up import wake_on_commit
-from operations.states.shared_sql import IN_LINE, limit_parameters
+from operations.database import fetch_all
+from operations.states.deferral import take_back
+from operations.states.shared_sql import IN_LINE
 from sekali.conf import conf
 
 
@@ -33,7 +32,4 @@ def postpone(limit: int) -> int:  # noqa: ARG001
 
 def park(id: uuid.UUID, kind: str) -> bool:
     """Deprecated: ``deferral.take_back`` for a caller that publishes nothing."""
-    row = fetch_one(PARK, {"id": id, "kind": kind, **limit_parameters()})
-    if row is not None:
-        wake_on_commit([row["resource"]], send=False)
-    return row is not None
+    return take_back(id, kind, send=False) is not None

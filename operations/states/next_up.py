@@ -22,12 +22,16 @@ from django.db import transaction
 
 from operations.database import Row, fetch_all, persistently
 from operations.kinds import Kind, registry
-from operations.states import rates
+from operations.states import bookmarks, rates
+from operations.states.bookmarks import FIRST_SEQ, FIRST_SLOT
 from operations.states.messages import Envelope, messages
 from operations.states.shared_sql import (
+    BLOCKED_BY_DEAD,
     FIRST_DEAD,
+    HAS_LIMITS,
     IN_LINE,
     IS_DUE,
+    KIND_IS_LIMITED,
     LEFT_TO_DISPATCHER,
     LINE_ORDER,
     limit_parameters,
@@ -37,7 +41,7 @@ from sekali.conf import conf
 
 #: The most operations that one statement reads or parks.
 PAGE = 2_000
-#: The resources that one sweep looks at.
+#: The lines that one sweep looks at, each of one kind on one resource.
 SWEEP = 200
 #: Seconds for which an operation keeps its place on a resource while nobody comes to claim it. So a
 #: kind that has no worker, or whose dependency is down, does not stop the others.
@@ -45,11 +49,11 @@ PLACE_KEPT = 10
 
 #: May one more operation of the kind of ``o`` start? Limits count only while the row of the control
 #: is ``locked``, and ``rates`` checks the rate.
-KIND_HAS_ROOM = """
+KIND_HAS_ROOM = f"""
 NOT EXISTS (
     SELECT FROM operations_kindcontrol AS control
     WHERE control.kind = o.kind AND (paused OR (
-        %(limited)s AND (rate IS NOT NULL OR max_running IS NOT NULL) AND (
+        %(limited)s AND {HAS_LIMITS} AND (
             NOT %(locked)s
             OR max_running <= (
                 SELECT count(*) FROM operations_operation
@@ -69,28 +73,28 @@ NOT EXISTS (
 #: operation that is to be cancelled does no more work, so no order holds it.
 #:
 #: Each ``ORDER BY`` keeps the planner on an index, also in a plan made while the table is empty.
+#: ``COALESCE`` hides the conditions from it: if it expected no row to pass, it would sort the line.
 ADMITTED = f"""
 WITH line AS NOT MATERIALIZED (
     SELECT * FROM operations_operation
-    WHERE resource = o.resource AND resource <> '' AND {IN_LINE}
-      AND (kind <> ALL(%(blockable_kinds)s::text[]) OR cancel_requested
-           OR (({FIRST_DEAD}) < seq) IS NOT TRUE)
+    WHERE resource = o.resource AND resource <> '' AND {IN_LINE} AND seq >= {FIRST_SEQ}
+      AND COALESCE(kind <> ALL(%(blockable_kinds)s::text[]) OR cancel_requested
+          OR ({FIRST_DEAD}) >= seq, true)
 ), contender AS NOT MATERIALIZED (
     SELECT id, priority, seq, COALESCE(
         (%(concurrencies)s::int[])[array_position(%(sharing_kinds)s::text[], kind::text)], 1
     ) AS concurrency
     FROM line
-    WHERE (not_before <= statement_timestamp()) IS TRUE
-      AND (parked OR id = ANY(%(asking)s::uuid[]) OR (
-          COALESCE(sent_at, due_at) > statement_timestamp() - interval '{PLACE_KEPT} seconds'
-          AND (kind = ANY(%(rated_kinds)s::text[])) IS NOT TRUE
-          AND kind <> ALL(ARRAY(
-              SELECT kind FROM operations_kindcontrol
-              WHERE paused OR rate IS NOT NULL OR max_running IS NOT NULL
-          ))
-      ))
-      AND (kind <> ALL(%(fifo_kinds)s::text[]) OR cancel_requested
-           OR id = (SELECT id FROM line ORDER BY {LINE_ORDER} LIMIT 1))
+    WHERE COALESCE(
+        not_before <= statement_timestamp()
+        AND (parked OR id = ANY(%(asking)s::uuid[]) OR (
+            COALESCE(sent_at, due_at) > statement_timestamp() - interval '{PLACE_KEPT} seconds'
+            AND NOT {KIND_IS_LIMITED}
+        ))
+        AND (kind <> ALL(%(fifo_kinds)s::text[]) OR cancel_requested
+            OR id = (SELECT id FROM line ORDER BY {LINE_ORDER} LIMIT 1)),
+        false
+    )
 ), head AS (
     SELECT * FROM contender ORDER BY {LINE_ORDER} LIMIT CASE WHEN %(can_share)s
         THEN (SELECT concurrency FROM contender ORDER BY {LINE_ORDER} LIMIT 1) ELSE 1 END
@@ -98,7 +102,8 @@ WITH line AS NOT MATERIALIZED (
     SELECT count(*) AS taken, bool_and(kind = ANY(%(sharing_kinds)s::text[])) AS shares FROM (
         SELECT kind FROM operations_operation AS other
         WHERE other.resource = o.resource AND other.resource <> '' AND other.state = 'running'
-        ORDER BY other.seq
+          AND other.slot >= {FIRST_SLOT}
+        ORDER BY other.slot
     ) AS holder
 )
 SELECT id FROM running, (
@@ -182,27 +187,37 @@ def wake_on_commit(resources: Iterable[str], *, send: bool = True) -> list[Envel
     return woken
 
 
-#: Jumps through the index from resource to resource, so a long line costs no more than a short one.
-_WAITED_FOR = """
-WITH RECURSIVE walk(name) AS (
-    SELECT %(after)s::text
+#: Jumps through the index to the first parked operation of each kind on each resource, so a long
+#: line costs no more than a short one. ``ADMITTED`` would read all of a line that is blocked, or
+#: that keeps its order behind one that is not parked. Neither ``may_start``.
+_WAITED_FOR = f"""
+WITH RECURSIVE walk(resource, kind, cancel_requested, seq) AS (
+    SELECT %(resource)s::text, %(kind)s::text, false, NULL::bigint
     UNION ALL
-    SELECT (
-        SELECT resource::text FROM operations_operation
-        WHERE parked AND finished_at IS NULL AND resource > name ORDER BY resource LIMIT 1
-    )
-    FROM walk WHERE name IS NOT NULL
+    SELECT next.* FROM walk, LATERAL (
+        SELECT resource::text, kind::text, cancel_requested, seq FROM operations_operation
+        WHERE parked AND finished_at IS NULL AND (resource, kind) > (walk.resource, walk.kind)
+        ORDER BY resource, kind, cancel_requested DESC, seq LIMIT 1
+    ) AS next
 )
-SELECT name FROM walk WHERE name <> %(after)s LIMIT %(limit)s
+SELECT resource, kind, cancel_requested OR (NOT {BLOCKED_BY_DEAD} AND (
+    kind <> ALL(%(fifo_kinds)s::text[]) OR (
+        SELECT parked OR ({FIRST_DEAD}) < seq FROM operations_operation
+        WHERE resource = o.resource AND resource <> '' AND {IN_LINE} AND seq >= {FIRST_SEQ}
+        ORDER BY {LINE_ORDER} LIMIT 1
+    )
+)) AS may_start
+FROM walk AS o WHERE seq IS NOT NULL LIMIT %(limit)s
 """
 
 
-def sweep(after: str = "") -> str:
+def sweep(after: Row | None = None) -> Row | None:
     """Wake some of the resources that have parked operations. Return where to continue."""
-    rows = fetch_all(_WAITED_FOR, {"after": after, "limit": SWEEP}, indexed=True)
-    resources = [row["name"] for row in rows]
-    wake(resources, send=False)
-    return resources[-1] if len(resources) == SWEEP else ""
+    bookmarks.tidy()
+    parameters = {**(after or {"resource": "", "kind": ""}), **rule_parameters(), "limit": SWEEP}
+    rows = fetch_all(_WAITED_FOR, parameters, indexed=True)
+    wake({row["resource"] for row in rows if row["may_start"]}, send=False)
+    return rows[-1] if len(rows) == SWEEP else None
 
 
 _LANE = "COALESCE(owner_id::text, '') || ':' || scope"
@@ -285,11 +300,7 @@ WITH admitted AS MATERIALIZED (
     WHERE id = ANY(ARRAY(
         SELECT id FROM operations_operation
         WHERE id = ANY(ARRAY(SELECT unnest(%(ids)s::uuid[]) EXCEPT SELECT id FROM admitted))
-          AND ({IS_DUE}) IS TRUE AND (kind = ANY(%(rated_kinds)s::text[])) IS NOT TRUE
-          AND NOT EXISTS (
-            SELECT FROM operations_kindcontrol
-            WHERE kind = %(kind)s AND (paused OR rate IS NOT NULL OR max_running IS NOT NULL)
-          )
+          AND ({IS_DUE} AND NOT {KIND_IS_LIMITED}) IS TRUE
         FOR NO KEY UPDATE SKIP LOCKED
     ))
     RETURNING resource

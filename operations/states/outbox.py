@@ -12,6 +12,7 @@ from typing import NamedTuple
 from operations.database import execute, fetch_all
 from operations.kinds import registry
 from operations.states import next_up
+from operations.states.bookmarks import SENT_SINCE
 from operations.states.messages import Envelope, messages
 from operations.states.shared_sql import IN_LINE, IS_DUE, KIND_IS_LIMITED, limit_parameters
 from sekali.conf import conf
@@ -69,9 +70,9 @@ WITH RECURSIVE unsent(name) AS (
     FROM unsent WHERE name IS NOT NULL
 )
 SELECT name, sent, COALESCE(extract(epoch FROM statement_timestamp() - median), 0)::float8 AS waited
-FROM unsent CROSS JOIN LATERAL (
+FROM (SELECT name, name AS kind FROM unsent) AS o CROSS JOIN LATERAL (
     SELECT count(*) AS sent, percentile_disc(0.5) WITHIN GROUP (ORDER BY sent_at) AS median
-    FROM operations_operation WHERE kind = name AND {IN_LINE} AND sent_at IS NOT NULL
+    FROM operations_operation WHERE kind = name AND {IN_LINE} AND sent_at >= {SENT_SINCE}
 ) AS in_broker
 WHERE name <> '' AND (
     SELECT true FROM operations_operation WHERE kind = name AND NOT parked AND {IS_DUE}

@@ -14,6 +14,7 @@ use the same two names:
 from typing import Any
 
 from operations.kinds import registry
+from operations.states.bookmarks import SENT_SINCE
 from operations.states.claimed_row import ClaimedRow
 from operations.states.ending_types import Failure
 from sekali.conf import conf
@@ -78,14 +79,14 @@ VISIBLE_COLUMNS = (
 #: the table is empty would read the whole of one later.
 IS_OWNED = "COALESCE(o.owner_id = %(owner)s, false)"
 
-#: Does the kind of ``o`` declare a rate, or has an operator paused or limited it? Then only the
+#: Has an operator set a limit in this row of ``operations_kindcontrol``?
+HAS_LIMITS = "(rate IS NOT NULL OR max_running IS NOT NULL)"
+
+#: Does the ``kind`` declare a rate, or has an operator paused or limited it? Then only the
 #: dispatcher sends its messages, since only the dispatcher counts them.
-KIND_IS_LIMITED = """
-((o.kind = ANY(%(rated_kinds)s::text[])) IS TRUE OR EXISTS (
-    SELECT 1 FROM operations_kindcontrol AS control
-    WHERE control.kind = o.kind
-      AND (control.paused OR control.rate IS NOT NULL OR control.max_running IS NOT NULL)
-))
+KIND_IS_LIMITED = f"""
+((kind = ANY(%(rated_kinds)s::text[])) IS TRUE
+    OR kind = ANY(ARRAY(SELECT kind FROM operations_kindcontrol WHERE paused OR {HAS_LIMITS})))
 """
 
 
@@ -101,7 +102,7 @@ LEFT_TO_DISPATCHER = f"""
 ({KIND_IS_LIMITED} OR EXISTS (
     SELECT FROM (
         SELECT FROM operations_operation
-        WHERE kind = o.kind AND {IN_LINE} AND sent_at IS NOT NULL ORDER BY priority LIMIT 1000
+        WHERE kind = o.kind AND {IN_LINE} AND sent_at >= {SENT_SINCE} ORDER BY sent_at LIMIT 1000
     ) AS in_broker OFFSET (SELECT %(burst)s::int)
 ))
 """

@@ -153,3 +153,32 @@ def test_parked_operations_cost_the_dispatcher_nothing():
         return pages(states.due_kinds)
 
     assert cost(200) + 10 > cost(2_000)
+
+
+@pytest.mark.parametrize("obstacle", ["a paused kind", "a dead one"])
+def test_the_sweep_does_not_read_a_line_that_cannot_move(obstacle):
+    KindControl.objects.create(kind="scripted.split", paused=True)
+
+    def cost(count):
+        if obstacle == "a dead one":
+            kill(accept_one(on=f"r{count}"))
+        else:
+            accept_one("scripted.split", on=f"r{count}")
+        backlog(count, "scripted.strict", resource=f"r{count}")
+        assert due("scripted.strict") == []
+        sql("VACUUM ANALYZE operations_operation")
+        return pages(next_up.sweep)
+
+    assert cost(200) + 25 > cost(2_000)
+
+
+@pytest.mark.parametrize("behind", ["another kind", "a cancelled one"])
+def test_the_sweep_finds_what_may_pass_a_blocked_line(behind):
+    kill(accept_one())
+    accept_one()
+    id = accept_one(LOCAL if behind == "another kind" else "scripted.strict")
+    Operation.objects.filter(state="pending").update(parked=True)
+    Operation.objects.filter(pk=id).update(cancel_requested=behind == "a cancelled one")
+    assert due() == []
+    next_up.sweep()
+    assert due() == [id]

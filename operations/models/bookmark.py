@@ -1,0 +1,35 @@
+"""Where scans may begin. A trigger writes these tables, see ``operations.states.bookmarks``."""
+
+from django.db import models
+
+from operations.models.array_field import ArrayField
+
+
+class ResourceBookmark(models.Model):
+    """Leads past the attempts on a resource that have ended."""
+
+    resource = models.CharField(max_length=255, primary_key=True)
+    first_slot = models.IntegerField(help_text="No running operation has a lower slot.")
+    first_seq = models.BigIntegerField(help_text="No pending, running or dead one is older.")
+    next_seq = models.BigIntegerField(help_text="Every lower one is committed once `writers` end.")
+    writers = ArrayField(models.TextField(), help_text="Transactions that were enqueueing.")
+    moved_at = models.DateTimeField()
+
+    class Meta:
+        default_permissions = ()
+
+    def __str__(self) -> str:
+        return self.resource
+
+
+class KindBookmark(models.Model):
+    """Leads past the messages of a kind that were claimed."""
+
+    kind = models.CharField(max_length=100, primary_key=True)
+    first_sent_at = models.DateTimeField(help_text="That of the oldest message in the broker.")
+
+    class Meta:
+        default_permissions = ()
+
+    def __str__(self) -> str:
+        return self.kind
