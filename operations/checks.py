@@ -99,12 +99,6 @@ def check_order_of_timeouts(**_: Any) -> list[CheckMessage]:
             "A call to the lease server must end within a quarter of the lease's TTL, or the "
             "lease is renewed too late.",
         ),
-        _check_below(
-            "operations.E006",
-            ("SEKALI_LOST_MESSAGE_AGE", conf.SEKALI_LOST_MESSAGE_AGE),
-            ("SEKALI_RESEND_INTERVAL", conf.SEKALI_RESEND_INTERVAL),
-            "A message that was sent again needs time to arrive before it counts as lost.",
-        ),
     ]
     if conf.SEKALI_LEASE_TTL < conf.SEKALI_CLAIM_TTL:
         problems.append(

@@ -40,7 +40,7 @@ POINTS = (
     "run.committed",  # dead letters are replayed, their operations have no messages
     "message.taken",  # the worker's main process has received the message and not read it
     "batch.taken",  # a child has taken a further message, and not claimed its operation
-    "broker.forgotten",  # sent_at is cleared after a wipe, the new mark is not written
+    "broker.forgotten",  # sent_at is cleared for lost messages, which are not sent again yet
     "purchase.reserved",
     "purchase.answered",  # nothing of the answer of the gateway is stored
     "purchase.compensated",

@@ -189,7 +189,7 @@ class Conf(Source):
     SEKALI_LOST_MESSAGE_AGE = Setting(
         seconds, 10, "A younger message never counts as lost.", formerly="SEKALI_EVIDENCE_AGE"
     )
-    SEKALI_RESEND_INTERVAL = Setting(seconds, 60, "The least time between resends of a message.")
+    SEKALI_RESEND_INTERVAL = Setting(seconds, 60, "Deprecated; the dispatcher ignores it.")
     SEKALI_RECORD_INTERVAL = Setting(seconds, 1, "How often the dead letter queue is read.")
 
     topic("Database sessions of workers")

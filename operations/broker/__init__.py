@@ -12,7 +12,8 @@
 ===============  ======================================================================
 """
 
-from operations.broker.interface import Broker, BrokerUnavailable, DeadMessage, Marker
+from operations.broker.deprecated import Marker
+from operations.broker.interface import Broker, BrokerUnavailable, DeadMessage
 from operations.broker.selection import get_broker
 from sekali.deprecated import aliases
 

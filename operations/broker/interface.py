@@ -6,8 +6,9 @@ from collections import Counter
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import Any
 
+from operations.broker.deprecated import DeprecatedMethods
 from operations.broker.messages import Outgoing
 from operations.kinds import UnknownKind, registry
 from operations.observability import logs, process_counts
@@ -15,24 +16,12 @@ from operations.observability.metrics import PUBLISHED
 from operations.states import Envelope
 from sekali.celery_settings import name_prefix
 from sekali.conf import conf
-from sekali.deprecated import renamed, warn
 
 log = logs.get_logger(__name__)
 
 
 class BrokerUnavailable(Exception):
     """The broker did not answer in time. It may have received the messages all the same."""
-
-
-class Marker(NamedTuple):
-    """A number that the dispatcher writes to the broker, to notice when the broker loses its data.
-
-    :param number: None: the broker has no marker
-    :param server: identity of the broker's server; "": the broker cannot tell
-    """
-
-    number: int | None
-    server: str
 
 
 @dataclass(frozen=True)
@@ -57,15 +46,8 @@ class DeadMessage:
     expired: bool = False
 
 
-class Broker(ABC):
+class Broker(DeprecatedMethods, ABC):
     """Publishes messages, and answers what the dispatcher asks to find lost ones."""
-
-    #: Seconds between two writes of the marker.
-    marker_interval = 1.0
-
-    ready = renamed("ready", "count_ready")
-    read_mark = renamed("read_mark", "read_marker")
-    write_mark = renamed("write_mark", "write_marker")
 
     def __init__(self, url: str) -> None:
         self.url = url
@@ -76,16 +58,6 @@ class Broker(ABC):
     def arguments(self, queue: str) -> dict[str, Any]:  # noqa: ARG002
         """The arguments with which every process and every release must declare a queue."""
         return {}
-
-    def queue_arguments(self) -> dict[str, Any]:
-        warn("Broker.queue_arguments()", "arguments(queue)")
-        return self.arguments("")
-
-    def task_queue(self, name: str) -> Any:
-        from kombu.entity import Queue  # noqa: PLC0415 (publishing to Redis needs no kombu)
-
-        warn("Broker.task_queue()", "kombu.Queue with arguments(queue)")
-        return Queue(name, routing_key=name, queue_arguments=self.arguments(name))
 
     def unsupported(self) -> str:
         """Why this server can never be the broker; empty if it can, or does not respond."""
@@ -168,22 +140,6 @@ class Broker(ABC):
     @abstractmethod
     def fault_of(self, queue: str) -> str:
         """What is wrong with a queue, as a sentence; empty if it can be used. Changes nothing.
-
-        :raises BrokerUnavailable: the broker does not answer
-        """
-
-    @abstractmethod
-    def read_marker(self, confirmed: int | None = None) -> Marker:
-        """The marker that was written last.
-
-        :param confirmed: the last confirmed number. A broker that can only tell whether it has a
-            given number looks for this one
-        :raises BrokerUnavailable: the broker does not answer
-        """
-
-    @abstractmethod
-    def write_marker(self, number: int) -> None:
-        """Write a marker, unless the broker has a higher one.
 
         :raises BrokerUnavailable: the broker does not answer
         """

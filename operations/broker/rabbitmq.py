@@ -12,7 +12,7 @@ from amqp.exceptions import NotFound, PreconditionFailed
 from kombu.exceptions import KombuError
 
 from operations.broker import transport
-from operations.broker.interface import Broker, BrokerUnavailable, DeadMessage, Marker
+from operations.broker.interface import Broker, BrokerUnavailable, DeadMessage
 from operations.broker.messages import Outgoing
 from operations.broker.queue_names import DEAD_LETTER
 from sekali.celery_settings import configuration
@@ -21,10 +21,6 @@ from sekali.conf import conf
 T = TypeVar("T")
 
 DEAD_LETTER_EXCHANGE = "sekali.dead_letter"
-#: An exchange with this name and a number is a marker; see :meth:`RabbitBroker.read_marker`.
-MARKER = "sekali.mark."
-#: So many markers are kept, for dispatchers that read the confirmed number a while ago.
-MARKERS_KEPT = 20
 
 
 class _Publisher:
@@ -71,9 +67,6 @@ class _Connection(transport.Connection):
 
 class RabbitBroker(Broker):
     """Uses a pool of kombu connections. The URL may name several nodes, separated by ``;``."""
-
-    # Each write changes the metadata of the whole cluster.
-    marker_interval = 30.0
 
     def __init__(self, url: str) -> None:
         super().__init__(url)
@@ -144,26 +137,6 @@ class RabbitBroker(Broker):
 
         fault = self._ask(compare)
         return "It does not exist." if fault is None else fault
-
-    def read_marker(self, confirmed: int | None = None) -> Marker:
-        """Ask whether the exchange with the confirmed number exists.
-
-        A message cannot serve as marker: to read a message is to take it, so the next dispatcher
-        would find no marker. A durable exchange that nothing uses can be looked for.
-        """
-
-        def find(channel: amqp.Channel) -> int | None:
-            channel.exchange_declare(f"{MARKER}{confirmed}", "fanout", passive=True)
-            return confirmed
-
-        return Marker(self._ask(find), "")
-
-    def write_marker(self, number: int) -> None:
-        def write(channel: amqp.Channel) -> None:
-            channel.exchange_declare(f"{MARKER}{number}", "fanout", durable=True, auto_delete=False)
-            channel.exchange_delete(f"{MARKER}{number - MARKERS_KEPT}")
-
-        self._ask(write)
 
     @contextmanager
     def dead_messages(self, limit: int) -> Iterator[Sequence[DeadMessage]]:

@@ -14,7 +14,7 @@ from uuid import UUID, uuid4
 from redis import VERSION, Redis, RedisError, ResponseError
 
 from locks.shared_pool import shared_client
-from operations.broker.interface import Broker, BrokerUnavailable, DeadMessage, Marker
+from operations.broker.interface import Broker, BrokerUnavailable, DeadMessage
 from operations.broker.messages import SENT_AT, Outgoing, sent_at_of
 from operations.broker.queue_names import DEAD_LETTER
 from operations.kinds import registry
@@ -24,18 +24,6 @@ from sekali.conf import conf
 
 log = logs.get_logger(__name__)
 
-MARKER_KEY = "sekali:mark"
-
-#: KEYS[1]  the marker        ARGV[1]  the number to write
-#: Writes the number, unless the marker is a higher one. A value that is no number is replaced.
-_WRITE_MARKER = """
-local held = redis.pcall('GET', KEYS[1])
-if type(held) ~= 'string' or #held > 18 or not string.find(held, '^%d+$')
-    or tonumber(ARGV[1]) > tonumber(held)
-then
-    redis.call('SET', KEYS[1], ARGV[1])
-end
-"""
 #: KEYS[1]  a queue        ARGV[1]  how its next item must begin        ARGV[2]  its largest size
 #: Anything else stays for kombu, since only an operation's message can be sent again if it is lost.
 _TAKE = """
@@ -114,7 +102,7 @@ class RedisBroker(Broker):
     def unsupported(self) -> str:
         try:
             # Keys in two hash slots, since a managed server may forbid INFO.
-            self._client.exists(MARKER_KEY, f"{MARKER_KEY}:2")
+            self._client.exists("sekali:mark", "sekali:mark:2")
         except (RedisError, OSError) as error:
             if isinstance(error, ResponseError) and re.search("(?i)slot|cluster", repr(error)):
                 return (
@@ -122,29 +110,6 @@ class RedisBroker(Broker):
                     "support. Set SEKALI_BROKER_URL to a server with cluster mode disabled."
                 )
         return ""
-
-    def read_marker(self, confirmed: int | None = None) -> Marker:  # noqa: ARG002
-        with _errors_translated():
-            number = self._marker_number()
-            try:
-                return Marker(number, str(self._client.info("server").get("run_id", "")))
-            except ResponseError:
-                # INFO is forbidden. What a restart loses is then found like any lost message.
-                return Marker(number, "")
-
-    def _marker_number(self) -> int | None:
-        """The number in the marker; None if there is none, or something else under its key."""
-        try:
-            held = self._client.get(MARKER_KEY) or b""
-        except ResponseError as error:
-            if str(error).startswith("WRONGTYPE"):
-                return None
-            raise
-        return int(held) if held.isdigit() and len(held) <= 18 else None
-
-    def write_marker(self, number: int) -> None:
-        with _errors_translated():
-            self._client.eval(_WRITE_MARKER, 1, MARKER_KEY, str(number))
 
     @contextmanager
     def dead_messages(self, limit: int) -> Iterator[Sequence[DeadMessage]]:

@@ -6,6 +6,5 @@
 ``dependency_pacing``  sends little to a dependency that is down or recovers
 ``loss_detection``     finds messages that the broker has lost
 ``unknown_kinds``      says why operations of an unknown kind wait
-``wiped_broker``       notices that the broker has lost all of them
 =====================  =====================================================
 """

@@ -12,10 +12,9 @@ between rounds when a rate has room again.
 import math
 import random
 import time
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from datetime import datetime
 
 from django.db import InterfaceError, OperationalError, connection
 
@@ -26,15 +25,14 @@ from operations.broker import Broker, BrokerUnavailable
 from operations.controls import kind_controls, kind_history, kind_limits
 from operations.controls.load_shedding import LoadShedding
 from operations.crashpoints import crash_point
-from operations.database import Row, is_read_only
+from operations.database import Row, execute, is_read_only
 from operations.dead_letters import groups
 from operations.dead_letters.recorder import Recorder
 from operations.dead_letters.run_progress import advance_runs
 from operations.dispatch import unknown_kinds
 from operations.dispatch.dependency_pacing import DependencyPacing
-from operations.dispatch.loss_detection import LostMessageDetector
+from operations.dispatch.loss_detection import forget_lost
 from operations.dispatch.window import Window
-from operations.dispatch.wiped_broker import WipeDetector
 from operations.housekeeping.statistics import analyze_outgrown_tables
 from operations.kinds import Kind, registry
 from operations.observability import logs, process_counts
@@ -54,6 +52,14 @@ FASTEST_REFILL, FIRST_REFILL = 0.005, 0.1
 LIMITED_REFILL = 0.03
 #: Seconds between two searches for expired operations, and for old rows of rates.
 EXPIRY_INTERVAL, TIDY_INTERVAL = 1.0, 10.0
+#: Seconds between two pings of the broker.
+PING_INTERVAL = 1.0
+
+_NOTE_PING = """
+INSERT INTO operations_brokermark (id, number, server, confirmed_at)
+VALUES (1, 0, '', statement_timestamp())
+ON CONFLICT (id) DO UPDATE SET confirmed_at = excluded.confirmed_at
+"""
 
 
 class Dispatcher:
@@ -61,8 +67,6 @@ class Dispatcher:
 
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
-        self._wipe_detector = WipeDetector(broker)
-        self._lost_message_detector = LostMessageDetector(broker)
         self._dead_letter_recorder = Recorder(broker)
         self._load_shedding = LoadShedding()
         self._pacing = DependencyPacing()
@@ -80,8 +84,7 @@ class Dispatcher:
         #: When a throttled key has room.
         self._release_at = math.inf
         self._refill_pause = FIRST_REFILL
-        #: By kind: messages that were sent before this time are lost, and not all sent again yet.
-        self._lost: dict[str, datetime] = {}
+        self._next_ping = 0.0
 
     def run(self, stopping: Callable[[float], bool]) -> None:
         """Make rounds, and do the other work between them. No failure ends this.
@@ -124,10 +127,10 @@ class Dispatcher:
         1. repeat cache invalidations that are due;
         2. rescue operations whose worker was lost, and wake those whose wait is over;
         3. decide which kinds refuse new operations because too many wait;
-        4. if the broker lost its data, mark all pending operations as unsent;
+        4. note for ``doctor`` that the broker answers;
         5. wake scheduled operations that are due, parked ones that nobody has woken, and
            throttled ones whose key has room;
-        6. send lost messages again;
+        6. mark operations as unsent whose messages are lost;
         7. send the messages of due operations.
 
         :returns: how many messages were sent
@@ -138,13 +141,14 @@ class Dispatcher:
         wake_parents()
         deliver_signals()
         self._load_shedding.update()
-        self._wipe_detector.check()
+        self._ping()
         batch = conf.SEKALI_DISPATCH_BATCH
         self._has_more_sleepers = states.wake_sleepers(batch) >= batch
         self._sweep()
         self._retry_at.clear()
         self._release_throttled()
-        sent = self._send_lost() + self._send_due()
+        self._every(conf.SEKALI_LOST_MESSAGE_INTERVAL, self._forget_lost)
+        sent = self._send_due()
         self._plan_release()
         process_counts.add({(ROUNDS.name,): 1})
         return sent
@@ -192,24 +196,15 @@ class Dispatcher:
             pause = min(30, 100 * (time.monotonic() - started))
             self._next_sweep = started + max(conf.SEKALI_PARK_DELAY, pause)
 
-    def _send_lost(self) -> int:
-        """Send lost messages again. Returns how many."""
-        lost: list[Envelope] = []
-        try:
-            for kinds, sent_before in self._lost_message_detector.find():
-                self._lost |= dict.fromkeys(kinds, sent_before)
-        finally:  # a queue that cannot be read does not hide the losses of others
-            if self._lost:
-                # A wipe shows the same signs. Noticed only later, it would send all of them again.
-                self._wipe_detector.check(force=True)
-                lost = states.enqueue_lost(self._lost, conf.SEKALI_DISPATCH_BATCH)
-            if len(lost) < conf.SEKALI_DISPATCH_BATCH:
-                self._lost = {}  # otherwise the next round goes on with them
-            if lost:
-                by_kind = Counter(envelope.kind for envelope in lost)
-                log.warning("messages_lost", extra={"kinds": dict(by_kind)})
-                self._publish(lost)
-        return len(lost)
+    def _ping(self) -> None:
+        """While this fails nothing is marked as sent, which would have to be found lost first."""
+        if time.monotonic() >= self._next_ping:
+            self._broker.ping()
+            execute(_NOTE_PING, {})
+            self._next_ping = time.monotonic() + PING_INTERVAL
+
+    def _forget_lost(self) -> None:
+        forget_lost(self._broker)
 
     def _send_due(self) -> int:
         """Send the due operations of all kinds. Returns how many."""

@@ -8,7 +8,6 @@ from django.utils import timezone
 from locks.cache import invalidation_records
 from locks.leases.held_leases import held_leases, is_old
 from operations import dependencies
-from operations.broker import get_broker
 from operations.choices import LetterState, RunState
 from operations.database import fetch_all
 from operations.doctor.finding import Finding
@@ -56,7 +55,7 @@ def check_dispatcher() -> Iterator[Finding]:
     with sql_cursor() as cursor:
         cursor.execute(_DISPATCHER)
         (silent,) = cursor.fetchone() or (None,)
-    if silent is None or silent > GRACE + get_broker().marker_interval:
+    if silent is None or silent > GRACE:
         since = "yet" if silent is None else f"for {duration(silent)}"
         yield Finding(
             f"No dispatcher has reached the broker {since}.",

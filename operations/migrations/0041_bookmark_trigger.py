@@ -5,6 +5,8 @@ it commits. Whoever changes ``first_slot`` holds that lock alone, and then finds
 So all that runs on a resource has the same ``first_slot``, and the unique index keeps it apart.
 """
 
+# ruff: noqa: S608
+
 from django.db import migrations
 
 from operations.concurrent_index import SHORT_LOCK_WAIT

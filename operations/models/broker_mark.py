@@ -1,4 +1,4 @@
-"""The marker that the dispatcher writes to the broker, to notice when the broker loses its data."""
+"""When a dispatcher last reached the broker."""
 
 from typing import ClassVar
 
@@ -6,9 +6,9 @@ from django.db import models
 
 
 class BrokerMark(models.Model):
-    """The last confirmed marker, in the only row.
+    """The only row has that time in ``confirmed_at``.
 
-    The broker has the same number, or a higher one that is being confirmed.
+    Dispatchers of earlier releases use the other columns, to notice that the broker lost its data.
     """
 
     id = models.PositiveSmallIntegerField(primary_key=True, default=1)

@@ -41,7 +41,7 @@ class Operation(models.Model):
     not_before = models.DateTimeField(help_text="No claim before this time.")
     # The dispatcher leaves the row alone until this time, and then does what is overdue: it wakes
     # a sleeper, sends a message, replaces one that is lost, or rescues a claim without a heartbeat.
-    # It never limits a claim, as `not_before` does. An operation that has ended has none.
+    # A parked row is left alone for longer. Only `not_before` holds back a claim.
     due_at = models.DateTimeField(null=True, help_text="When the dispatcher looks at it next.")
     sent_at = models.DateTimeField(
         null=True, help_text="When the message was sent last; empty: it must be sent."

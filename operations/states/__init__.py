@@ -19,7 +19,8 @@ faster, and the caller must stop.
 
 In the order of an operation's life: ``acceptance``, ``outbox``, ``claims``, then ``settlement``,
 ``deferral`` or ``rescue``, and perhaps ``cancellation`` or ``dead_letters``. ``next_up`` has the
-rule for what starts next, and ``shared_sql`` the parts that several statements use.
+rule for what starts next, ``bookmarks`` keeps scans short while vacuum is held back, and
+``shared_sql`` has the parts that several statements use.
 
 All times are the database's ``statement_timestamp()``: the clocks of two hosts differ, and
 ``now()`` stands still within a transaction.
@@ -27,7 +28,7 @@ All times are the database's ``statement_timestamp()``: the clocks of two hosts 
 
 from operations.states.acceptance import Accepted, accept, find_by_key, refusal
 from operations.states.cancellation import cancel, revoke
-from operations.states.claims import claim, claim_made, fence, is_running, renew, restore
+from operations.states.claims import claim, claim_made, fence, is_running, restore
 from operations.states.dead_letters import (
     close_letter,
     discard,
@@ -41,17 +42,17 @@ from operations.states.deferral import (
     expire_unknown_kinds,
     expire_waiting,
 )
-from operations.states.deprecated import OwnerOverWindow, owners_over_window, park, postpone
-from operations.states.messages import Envelope
-from operations.states.outbox import (
-    due_kinds,
-    enqueue_due,
+from operations.states.deprecated import (
+    OwnerOverWindow,
     enqueue_lost,
     mark_unsent,
-    requeue,
-    run_now,
-    wake_sleepers,
+    owners_over_window,
+    park,
+    postpone,
 )
+from operations.states.heartbeats import renew
+from operations.states.messages import Envelope
+from operations.states.outbox import due_kinds, enqueue_due, requeue, run_now, wake_sleepers
 from operations.states.reading import exists, find
 from operations.states.rescue import Rescued, release, rescue_claims_of, rescue_expired
 from operations.states.settlement import settle

@@ -230,21 +230,6 @@ def restore(claim: ClaimedRow) -> ClaimedRow | None:
     return None if row is None else replace(claim, epoch=row["epoch"])
 
 
-RENEW = f"""
-INSERT INTO operations_heartbeat (operation, claimed_by, expires_at)
-SELECT id, claimed_by, statement_timestamp() + %(ttl)s * interval '1 second'
-FROM operations_operation WHERE {CLAIM_IS_HELD}
-ON CONFLICT (operation) DO UPDATE
-SET claimed_by = excluded.claimed_by, expires_at = excluded.expires_at
-"""
-
-
-def renew(claim: ClaimedRow) -> bool:
-    """Heartbeat: keep the claim for another ``SEKALI_CLAIM_TTL``. False: it is lost."""
-    parameters = {**claim_parameters(claim), "ttl": conf.SEKALI_CLAIM_TTL}
-    return execute(RENEW, parameters, prepared=True) == 1
-
-
 IS_RUNNING = f"""
 SELECT o.id FROM operations_operation AS o
 WHERE o.id = %(id)s AND o.claimed_by = %(claimed_by)s AND o.state = 'running' AND {CLAIM_IS_ALIVE}

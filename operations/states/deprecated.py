@@ -1,10 +1,13 @@
-"""What earlier releases offered for choosing operations. ``next_up`` does that now."""
+"""What earlier releases offered for choosing operations, and for finding lost messages."""
 
 import uuid
+from collections.abc import Mapping
+from datetime import datetime
 from typing import NamedTuple
 
-from operations.database import fetch_all
+from operations.database import execute, fetch_all
 from operations.states.deferral import take_back
+from operations.states.messages import Envelope, messages
 from operations.states.shared_sql import IN_LINE
 from sekali.conf import conf
 
@@ -33,3 +36,32 @@ def postpone(limit: int) -> int:  # noqa: ARG001
 def park(id: uuid.UUID, kind: str) -> bool:
     """Deprecated: ``deferral.take_back`` for a caller that publishes nothing."""
     return take_back(id, kind, send=False) is not None
+
+
+def enqueue_lost(sent_before: Mapping[str, datetime], limit: int) -> list[Envelope]:
+    """Deprecated: mark as sent again what was sent before a time, by kind, and is overdue."""
+    sql = f"""
+    UPDATE operations_operation
+    SET sent_at = statement_timestamp(), due_at = statement_timestamp() + %(pause)s * interval '1 s'
+    WHERE id = ANY(ARRAY(
+        SELECT id FROM operations_operation
+        WHERE {IN_LINE} AND due_at <= statement_timestamp()
+          AND sent_at <= (%(times)s::timestamptz[])[array_position(%(kinds)s::text[], kind::text)]
+        LIMIT %(limit)s FOR NO KEY UPDATE SKIP LOCKED
+    ))
+    RETURNING id, kind, sent_at
+    """
+    parameters = {"kinds": list(sent_before), "times": list(sent_before.values()), "limit": limit}
+    return messages(fetch_all(sql, {**parameters, "pause": conf.SEKALI_RESEND_INTERVAL}))
+
+
+def mark_unsent(before: datetime, limit: int) -> int:
+    """Deprecated: have the messages sent again that were sent before a time. Returns how many."""
+    sql = f"""
+    UPDATE operations_operation SET sent_at = NULL, due_at = statement_timestamp()
+    WHERE id = ANY(ARRAY(
+        SELECT id FROM operations_operation
+        WHERE {IN_LINE} AND sent_at <= %(before)s LIMIT %(limit)s FOR NO KEY UPDATE SKIP LOCKED
+    ))
+    """
+    return execute(sql, {"before": before, "limit": limit})

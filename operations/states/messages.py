@@ -9,8 +9,8 @@ from typing import Any, NamedTuple
 class Envelope(NamedTuple):
     """What a message says about its operation.
 
-    ``sent_at`` is the time of this publish. The claim stores it: the search for lost messages
-    must know which message has arrived, when an operation has had several.
+    ``sent_at`` is the time of this publish. The claim stores it, so that the history tells which
+    message has arrived when an operation has had several.
     """
 
     id: uuid.UUID

@@ -1,15 +1,14 @@
 """The outbox: which operations need a message. ``next_up`` gives their order.
 
-``sent_at`` is empty when the message must be sent. ``due_at`` is when the dispatcher looks at the
-operation next: to send the message or, once it is sent, to send it again if it is lost.
+``sent_at`` is empty when the message must be sent. The dispatcher does so from ``due_at`` on. Once
+it is sent, ``due_at`` is the time from which it may count as lost.
 """
 
 import uuid
-from collections.abc import Iterable, Mapping, Sequence
-from datetime import datetime
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from operations.database import execute, fetch_all
+from operations.database import Row, execute, fetch_all
 from operations.kinds import registry
 from operations.states import next_up
 from operations.states.bookmarks import SENT_SINCE
@@ -147,40 +146,34 @@ def enqueue_due(
     return marked
 
 
-ENQUEUE_LOST = f"""
-WITH lost AS (
-    SELECT o.id FROM operations_operation AS o
-    JOIN unnest(%(kinds)s::text[], %(sent_before)s::timestamptz[]) AS loss(kind, sent_before)
-        ON loss.kind = o.kind AND loss.sent_before >= o.sent_at
-    WHERE {IN_LINE} AND o.sent_at IS NOT NULL AND o.due_at <= statement_timestamp()
-    LIMIT %(limit)s FOR NO KEY UPDATE OF o SKIP LOCKED
-)
-UPDATE operations_operation AS o
-SET sent_at = statement_timestamp(),
-    due_at = statement_timestamp() + %(interval)s * interval '1 second'
-WHERE o.id = ANY(ARRAY(SELECT id FROM lost))
-RETURNING o.id, o.kind, o.sent_at
+_IS_OVERDUE = """
+due_at <= statement_timestamp() AND sent_at <= statement_timestamp() - %(age)s * interval '1 second'
+"""
+_UNCLAIMED = f"""
+operations_operation WHERE kind = ANY(%(kinds)s::text[]) AND {IN_LINE} AND sent_at IS NOT NULL
+"""
+UNCLAIMED = f"""
+SELECT kind, count(*) AS sent, bool_or({_IS_OVERDUE}) AS is_overdue FROM {_UNCLAIMED} GROUP BY kind
+"""
+FORGET = f"""
+UPDATE operations_operation SET sent_at = NULL, due_at = statement_timestamp()
+WHERE id = ANY(ARRAY(
+    SELECT id FROM {_UNCLAIMED} AND {_IS_OVERDUE}
+    ORDER BY sent_at, seq LIMIT %(limit)s FOR NO KEY UPDATE SKIP LOCKED
+))
+RETURNING kind
 """
 
 
-def enqueue_lost(sent_before: Mapping[str, datetime], limit: int) -> list[Envelope]:
-    """Mark operations as sent again whose messages are lost.
+def unclaimed(kinds: Sequence[str]) -> list[Row]:
+    """By kind, how many messages are sent and not claimed, and whether one may count as lost."""
+    return fetch_all(UNCLAIMED, {"kinds": kinds, "age": conf.SEKALI_LOST_MESSAGE_AGE}, indexed=True)
 
-    :param sent_before: by kind; a message sent before this time is lost
-    :param limit: how many at most
-    :returns: messages to publish
-    """
-    rows = fetch_all(
-        ENQUEUE_LOST,
-        {
-            "kinds": list(sent_before),
-            "sent_before": list(sent_before.values()),
-            "limit": limit,
-            "interval": conf.SEKALI_RESEND_INTERVAL,
-        },
-        indexed=True,
-    )
-    return messages(rows)
+
+def forget(kinds: Sequence[str], limit: int) -> list[str]:
+    """Mark the oldest of the overdue messages as unsent. Returns the kind of each."""
+    parameters = {"kinds": kinds, "age": conf.SEKALI_LOST_MESSAGE_AGE, "limit": limit}
+    return [row["kind"] for row in fetch_all(FORGET, parameters, indexed=True)]
 
 
 REQUEUE = """
@@ -207,22 +200,3 @@ def requeue(kind: str, limit: int) -> int:
     :returns: how many
     """
     return execute(REQUEUE, {"kind": kind, "limit": limit})
-
-
-MARK_UNSENT = f"""
-WITH sent AS (
-    SELECT id FROM operations_operation
-    WHERE {IN_LINE} AND sent_at <= %(before)s LIMIT %(limit)s FOR NO KEY UPDATE SKIP LOCKED
-)
-UPDATE operations_operation AS o SET sent_at = NULL, due_at = statement_timestamp()
-FROM sent WHERE o.id = sent.id
-"""
-
-
-def mark_unsent(before: datetime, limit: int) -> int:
-    """Have all messages sent again that the broker got before a time; it has lost its data.
-
-    :param limit: how many at most
-    :returns: how many
-    """
-    return execute(MARK_UNSENT, {"before": before, "limit": limit}, indexed=True)

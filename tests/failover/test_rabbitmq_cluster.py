@@ -37,8 +37,6 @@ def load(
             load.goes_on()
             yield load
         load.check()
-        # The nodes count as one server.
-        assert not any(dispatcher.events("broker_wiped") for dispatcher in stack.dispatchers)
 
 
 def test_nodes_are_killed(cluster: Cluster, load: Load) -> None:

@@ -54,5 +54,5 @@ def test_every_crash_point_is_reached(stack: Stack) -> None:
         for point in POINTS:
             if point not in {"woken.chosen", "broker.forgotten"}:
                 crash.wait(point, timeout=30)
-        client.flushdb()
+    backlog(1, sent=True)
     crash.wait("broker.forgotten")

@@ -21,7 +21,6 @@ def test_the_default_timeouts_are_in_order() -> None:
         ("DATABASE_IDLE_IN_TRANSACTION_TIMEOUT", 10_000, "E003"),
         ("DATABASE_LOCK_TIMEOUT", 10_000, "E004"),
         ("LOCKS_TIMEOUT", 10_000, "E005"),
-        ("SEKALI_LOST_MESSAGE_AGE", 10_000, "E006"),
         ("SEKALI_LEASE_TTL", 0.1, "E007"),
         ("SEKALI_CONSUMER_TIMEOUT", 1, "E008"),
     ],

@@ -80,9 +80,9 @@ def _resource() -> None:
 
 def _resend() -> None:
     """Believe that every single message arrives."""
-    from operations.dispatch.loss_detection import LostMessageDetector
+    from operations.states import outbox
 
-    _replace(LostMessageDetector, "find", lambda _self: iter(()))
+    _replace(outbox, "forget", lambda *_: [])
 
 
 def _fill() -> None:

@@ -7,12 +7,10 @@ import redis
 from django.conf import LazySettings
 
 from operations.broker import BrokerUnavailable, get_broker
-from operations.broker.redis import MARKER_KEY
 from operations.dead_letters.recorder import Recorder
 from operations.dispatch.dispatcher import Dispatcher
-from operations.dispatch.loss_detection import LostMessageDetector
-from operations.dispatch.wiped_broker import WipeDetector
-from operations.models import DeadLetter
+from operations.dispatch.loss_detection import forget_lost
+from operations.models import DeadLetter, Operation
 from tests.lab.accepting import accept
 from tests.lab.services import ValkeyServer
 from tests.operations.broker.bad_messages import KIND
@@ -54,46 +52,27 @@ def test_any_item_in_the_dead_letter_queue_is_recorded(client: redis.Redis, item
     assert DeadLetter.objects.count() == 2
 
 
-@pytest.mark.parametrize("value", ["", "garbage", "1.5", "nan", "inf", "9" * 30, ["a", "list"]])
-def test_an_invalid_marker_counts_as_missing(client: redis.Redis, value: str | list[str]) -> None:
-    """It looks like a wipe once. Then the next marker replaces it."""
-    detector = WipeDetector(get_broker())
-    assert detector.check() is False
-    client.delete(MARKER_KEY)
-    if isinstance(value, list):
-        client.rpush(MARKER_KEY, *value)
-    else:
-        client.set(MARKER_KEY, value)
-    for wiped in (True, False):
-        detector._next_check = 0
-        assert detector.check() is wiped
-
-
-def test_an_unreadable_queue_does_not_hide_losses_of_others(client: redis.Redis) -> None:
-    detector = LostMessageDetector(get_broker())
-    first, second = [queue for queue in detector._queues if queue in (KIND, "scripted.split")]
-    accept(first)
-    accept(second)
-    client.delete(first, second)
-    client.hset(first, "not", "a list")
-    for expected in (False, True):  # an empty queue is a sign of loss at the second reading
-        detector._next_reading = 0
-        found: list[str] = []
-        with pytest.raises(BrokerUnavailable):
-            for kinds, _sent_before in detector.find():
-                found += kinds
-        assert (second in found) is expected
+@pytest.mark.parametrize(("broken", "other"), [(KIND, "scripted.split"), ("scripted.split", KIND)])
+def test_an_unreadable_queue_does_not_hide_losses_of_others(client, broken, other):
+    accept(broken)
+    accept(other)
+    Operation.objects.update(sent_at="2020-01-01T00:00:00Z", due_at="2020-01-01T00:00:00Z")
+    client.delete(broken, other)
+    client.hset(broken, "not", "a list")
+    with pytest.raises(BrokerUnavailable):
+        forget_lost(get_broker())
+    assert Operation.objects.get(sent_at=None).kind == other
 
 
 def test_dead_letters_are_removed_from_a_full_broker(client: redis.Redis) -> None:
-    """It accepts no marker, so nothing is sent, but dead letters are still recorded."""
+    """It accepts no message, but dead letters are still recorded."""
     for n in range(10):
         client.lpush("dead_letter", b"%d" % n * 50_000)
     client.config_set("maxmemory", 1)
     rounds = iter(range(20))
     try:
         with pytest.raises(BrokerUnavailable):
-            get_broker().write_marker(1)
+            accept(KIND)
         Dispatcher(get_broker()).run(
             lambda _: not client.exists("dead_letter") or next(rounds, None) is None
         )

@@ -9,7 +9,6 @@ from urllib.parse import urlsplit
 import amqp
 import pytest
 from django.conf import LazySettings
-from django.db import connection
 from django.utils import timezone
 
 from deploy.local.ports import HOST
@@ -18,8 +17,6 @@ from operations.broker.interface import Broker
 from operations.broker.queue_names import DEAD_LETTER
 from operations.broker.rabbitmq import DEAD_LETTER_EXCHANGE, RabbitBroker, _dead_message
 from operations.dead_letters.recorder import Recorder
-from operations.dispatch.dispatcher import Dispatcher
-from operations.dispatch.wiped_broker import WipeDetector
 from operations.doctor.servers import check_broker
 from operations.models import DeadLetter, Operation
 from operations.states import Envelope
@@ -56,24 +53,17 @@ def test_more_threads_than_connections_publish(broker: Broker) -> None:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_marker_survives_a_restart_but_not_a_wipe(rabbit: RabbitServer, broker: Broker) -> None:
-    """So do confirmed messages. Only after a wipe is everything sent again."""
-    detector = WipeDetector(broker)
-    assert detector.check() is False
-    id = accept(KIND)
-    detector._next_check = 0
-    assert detector.check() is False
+def test_a_message_survives_a_restart(rabbit: RabbitServer, broker: Broker) -> None:
+    accept(KIND)
     rabbit.restart()
-    detector._next_check = 0
-    wait_until(lambda: _look(detector) is False, timeout=10)
-    assert broker.count_ready(KIND) == 1
-    rabbit.wipe()
-    detector._next_check = 0
-    wait_until(lambda: _look(detector) is True, timeout=10)
-    assert Operation.objects.get(pk=id).sent_at is None
-    assert broker.count_ready(KIND) == 0
-    dispatcher = Dispatcher(broker)
-    wait_until(lambda: dispatcher.round() >= 0 and broker.count_ready(KIND) == 1, timeout=10)
+    wait_until(lambda: _count(broker) == 1, timeout=10)
+
+
+def _count(broker: Broker) -> int | None:
+    try:
+        return broker.count_ready(KIND)
+    except BrokerUnavailable:
+        return None
 
 
 @pytest.mark.django_db(transaction=True)
@@ -82,39 +72,9 @@ def test_nodes_are_one_broker(rabbit: RabbitServer, settings: LazySettings, lab:
     down = f"amqp://{HOST}:{lab.port()}//"
     settings.BROKER_URL = f"{down};{rabbit.url}"
     assert list(check_broker()) == []
-    assert get_broker().read_marker().number is None
+    assert get_broker().count_ready(KIND) == 0
     with pytest.raises(BrokerUnavailable):
         RabbitBroker(f"{down};{down}").ping()
-
-
-def _look(detector: WipeDetector) -> bool | None:
-    try:
-        return detector.check()
-    except BrokerUnavailable:
-        return None
-
-
-@pytest.mark.django_db(transaction=True)
-def test_several_dispatchers_share_the_marker(broker: Broker) -> None:
-    """None of them hides it from the others, which would look like a wipe."""
-    detectors = [WipeDetector(broker) for _ in range(3)]
-    for _ in range(30):
-        for detector in detectors:
-            detector._next_check = detector._next_marker = 0
-            assert detector.check() is False
-
-
-@pytest.mark.django_db(transaction=True)
-def test_the_name_that_an_older_version_stored_stays(broker: Broker) -> None:
-    """It compares this name with that of the cluster. Another one would look like a wipe."""
-    detector = WipeDetector(broker)
-    assert detector.check() is False
-    with connection.cursor() as cursor:
-        cursor.execute("UPDATE operations_brokermark SET server = 'rabbit@host'")
-        detector._next_check = detector._next_marker = 0
-        assert detector.check() is False
-        cursor.execute("SELECT server FROM operations_brokermark")
-        assert cursor.fetchone() == ("rabbit@host",)
 
 
 @pytest.mark.django_db(transaction=True)

@@ -1,7 +1,7 @@
 """The dispatcher sends due operations and lost messages once, and nothing else."""
 
+import json
 import threading
-import time
 import uuid
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -9,14 +9,11 @@ from datetime import timedelta
 
 import pytest
 import redis
-from django.conf import LazySettings
 from django.db import connection
 from django.db.models import F
 
 from operations import states
 from operations.broker import get_broker
-from operations.broker.redis import MARKER_KEY
-from operations.dispatch import wiped_broker
 from operations.dispatch.dispatcher import Dispatcher
 from operations.kinds import registry
 from operations.models import BrokerMark, Operation
@@ -45,11 +42,10 @@ def messages(client: redis.Redis, queue: str = QUEUE) -> int:
 
 
 @pytest.fixture
-def every_round_looks_for_losses(settings, monkeypatch):
+def every_round_looks_for_losses(settings):
     """No time passes for the dispatcher in this process, except by ``hours_later``."""
     settings.SEKALI_LOST_MESSAGE_INTERVAL = 0
-    settings.SEKALI_LOST_MESSAGE_AGE, settings.SEKALI_RESEND_INTERVAL = 1800, 5400
-    monkeypatch.setattr(wiped_broker, "INTERVAL", 0)
+    settings.SEKALI_LOST_MESSAGE_AGE = 1800
 
 
 def hours_later(hours):
@@ -104,111 +100,53 @@ def test_only_the_first_operation_on_a_resource_is_sent(client: redis.Redis) -> 
 
 
 @database_only
-def test_a_message_is_sent_again_after_a_later_one_is_claimed(client: redis.Redis) -> None:
-    """It is lost, though its queue is never empty."""
-    lost = accept(publish=True)
+def test_a_missing_message_is_sent_again_once_it_is_old(client: redis.Redis) -> None:
+    """Only that one, and although its queue is never empty."""
+    lost, _ = accept(publish=True), accept(publish=True)
     assert client.rpop(QUEUE) is not None
-    accept(publish=True)  # keeps the queue from being empty
     dispatcher = Dispatcher(get_broker())
-    hours_later(1)
     assert rounds(dispatcher) == 0
-    later = accept(publish=True)
-    claimed = states.claim(later, QUEUE, claimed_by="n/1.1#a", fifo=False)
-    assert claimed is not None
-    sent = Operation.objects.get(pk=lost).sent_at
-    assert sent is not None
-    wait_until(lambda: dispatcher.round() == 2, timeout=5)
-    again = Operation.objects.get(pk=lost).sent_at
-    assert again is not None
-    assert again > sent
+    hours_later(1)
+    assert rounds(dispatcher) == 1
+    assert Operation.objects.latest("sent_at").id == lost
 
 
 @database_only
-def test_many_lost_messages_of_one_kind_do_not_hide_those_of_another(
-    client: redis.Redis, settings: LazySettings
-) -> None:
-    """What one round cannot send, the next one sends without another search."""
+def test_a_message_lost_behind_others_is_sent_again_when_these_are_claimed(client):
+    ids = [accept(publish=True) for _ in range(3)]
+    assert client.lpop(QUEUE) is not None
+    dispatcher = Dispatcher(get_broker())
+    for _ in range(5):
+        hours_later(1)
+        rounds(dispatcher)
+        if item := client.rpop(QUEUE):
+            id = uuid.UUID(json.loads(item)["headers"]["id"])
+            states.claim(id, QUEUE, claimed_by="n/1.1#a", fifo=False)
+    assert Operation.objects.filter(pk__in=ids, state="running").count() == 3
+
+
+@database_only
+def test_a_wiped_broker_is_filled_again_once(client, settings):
+    """What one round cannot send, the next ones do."""
     settings.SEKALI_DISPATCH_BATCH = 10
     backlog(25, QUEUE, sent=True)
     backlog(1, "scripted.fifo", sent=True)
     dispatcher = Dispatcher(get_broker())
     hours_later(1)
-    detector = dispatcher._lost_message_detector
-    wait_until(lambda: dispatcher.round() > 0)
-    settings.SEKALI_LOST_MESSAGE_INTERVAL = 1000
-    detector._next_reading = time.monotonic() + 1000
-    for _ in range(2):
-        dispatcher.round()
+    assert rounds(dispatcher) == 26
+    hours_later(1)
+    assert rounds(dispatcher) == 0
     assert (messages(client), messages(client, "scripted.fifo")) == (25, 1)
 
 
 @database_only
-def test_a_lost_message_is_not_sent_again_before_the_resend_interval(client: redis.Redis) -> None:
-    """Even if the broker loses every message."""
-    accept(publish=True)
-    client.flushdb()
-    get_broker().write_marker(10**9)  # so that it does not look like a wipe
-    dispatcher = Dispatcher(get_broker())
-    hours_later(1)
-    assert rounds(dispatcher) == 1
-    client.delete(QUEUE)
-    hours_later(1)
-    assert rounds(dispatcher) == 0
-    hours_later(1)
-    assert rounds(dispatcher) == 1
-
-
-def _wipe_by_flush(client: redis.Redis) -> None:
-    client.flushdb()
-
-
-def _wipe_by_old_snapshot(client: redis.Redis) -> None:
-    mark = int(client.get(MARKER_KEY) or 0)
-    client.flushdb()
-    client.set(MARKER_KEY, mark - 1)
-
-
-@pytest.mark.parametrize("wipe", [_wipe_by_flush, _wipe_by_old_snapshot])
-@database_only
-def test_a_wiped_broker_is_filled_again(client: redis.Redis, wipe: object) -> None:
-    """After a flush, and after a restore from an old snapshot."""
-    for _ in range(100):
-        accept(publish=True)
-    dispatcher = Dispatcher(get_broker())
-    rounds(dispatcher)
-    before = BrokerMark.objects.get().number
-    wipe(client)  # type: ignore[operator]
-    wait_until(lambda: dispatcher.round() >= 0 and messages(client) == 100, timeout=10)
-    assert rounds(dispatcher) == 0
-    assert BrokerMark.objects.get().number > before
-
-
-@pytest.mark.parametrize("sign", ["an empty queue", "a later claim"])
-@database_only
-def test_a_wipe_that_first_looks_like_lost_messages_is_repaired_once(client, monkeypatch, sign):
-    """The other sign of loss comes before the next check of the marker is due."""
-    monkeypatch.setattr(wiped_broker, "INTERVAL", 3600)
-    backlog(20)
-    dispatcher = Dispatcher(get_broker())
-    assert rounds(dispatcher) == 20
-    hours_later(1)
-    client.flushdb()
-    if sign == "a later claim":
-        assert states.claim(accept(publish=True), QUEUE, claimed_by="n/1.1#a", fifo=False)
-    assert rounds(dispatcher) == 20
-    assert rounds(Dispatcher(get_broker())) == 0  # this one checks the marker at once
-
-
-@database_only
-@pytest.mark.full
-def test_a_restarted_broker_counts_as_wiped(broker: ValkeyServer, client: redis.Redis) -> None:
-    """Whether it kept its data or not. The claim drops duplicates."""
-    for _ in range(20):
-        accept(publish=True)
-    dispatcher = Dispatcher(get_broker())
-    rounds(dispatcher)
-    broker.restart()
-    wait_until(lambda: dispatcher.round() == 20, timeout=10)
+def test_a_round_leaves_the_marker_of_an_older_dispatcher_alone(client):
+    """Another one would look like a wipe to it."""
+    old = BrokerMark.objects.create(number=7, server="a", confirmed_at="2020-01-01T00:00:00Z")
+    Dispatcher(get_broker()).round()
+    old.refresh_from_db()
+    assert (old.number, old.server) == (7, "a")
+    assert old.confirmed_at.year > 2020
 
 
 @database_only
@@ -265,7 +203,6 @@ def test_a_thousand_pending_survive_a_wiped_broker(stack: Stack) -> None:
 
 @pytest.mark.full
 def test_one_missing_message_is_sent_again(stack: Stack) -> None:
-    """An idle queue is found empty twice."""
     stack.start(apis=0, sandbox=False, workers=0)
     ids = [accept(publish=True, label="x") for _ in range(3)]
     with stack.lab.broker.client() as client:

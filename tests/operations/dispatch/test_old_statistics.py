@@ -12,10 +12,10 @@ import pytest
 from django.db import connection
 from django.db.models import F
 
-from operations import states
 from operations.broker import get_broker
 from operations.controls.kind_status import list_kinds
 from operations.dispatch.dispatcher import Dispatcher
+from operations.dispatch.loss_detection import forget_lost
 from operations.exporter.operation_metrics import attempts, backlog, dead_letters
 from operations.models import Operation
 from tests.lab import accepting
@@ -33,7 +33,8 @@ def make_one_round() -> None:
 
 def send_lost_messages() -> None:
     Operation.objects.filter(state="pending").update(sent_at=datetime(2020, 1, 1, tzinfo=UTC))
-    assert len(states.enqueue_lost({"scripted.strict": datetime.now(UTC)}, WAITING)) == WAITING
+    forget_lost(get_broker())
+    assert not Operation.objects.exclude(sent_at=None).exists()
 
 
 def read_metrics() -> None:

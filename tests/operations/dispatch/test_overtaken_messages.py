@@ -20,13 +20,12 @@ from tests.operations.broker.bad_messages import KIND
 pytestmark = pytest.mark.usefixtures("wide_window")
 
 
-@pytest.mark.parametrize("tells", [True, False], ids=["with time", "control"])
+@pytest.mark.parametrize("tells", [True, False], ids=["with time", "without"])
 def test_claiming_the_first_message_does_not_make_later_ones_lost(
     database: str, broker: ValkeyServer, tells: bool, settings
 ) -> None:
     """A worker that stops puts its message back at the head of the queue, and the operation is
-    sent again at the tail. The messages between them are not lost. Without the time in the
-    message, all of them would be sent twice."""
+    sent again at the tail. The messages between them are not lost."""
     ids = [accept(KIND) for _ in range(50)]
     settings.SEKALI_LOST_MESSAGE_AGE, hour = 1800, timedelta(hours=1)
     Operation.objects.update(sent_at=F("sent_at") - hour, due_at=F("due_at") - hour)
@@ -37,7 +36,7 @@ def test_claiming_the_first_message_does_not_make_later_ones_lost(
     assert again.id == ids[0]
     claimed = claim(ids[0], first if tells else None)
     assert (claimed.queued_at == first) is tells
-    assert Dispatcher(get_broker()).round() == (0 if tells else len(ids) - 1)
+    assert Dispatcher(get_broker()).round() == 0
 
 
 def claim(id: object, sent_at: datetime | None) -> ClaimedRow:

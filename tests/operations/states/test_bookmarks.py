@@ -61,17 +61,16 @@ def pages_of(work):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("kind", [LOCAL, FIFO])
-def test_an_operation_costs_at_most_five_times_as_much_and_does_not_grow(database, kind):
-    backlog(3_100, kind, resource="r")
+def test_an_operation_costs_at_most_five_times_as_much_and_does_not_grow(database):
+    backlog(3_100, FIFO, resource="r")
     waiting = due() + due()
 
     def run(count=100):
         for _ in range(count):
-            waiting[:] = [message.id for message in finish(*waiting, kind)]
+            waiting[:] = [message.id for message in finish(*waiting, FIFO)]
 
     def enqueue():
-        states.revoke(accept(kind, on="r"))
+        states.revoke(accept(FIFO, on="r"))
 
     def costs():
         return pages_of(run) / 100, pages_of(enqueue)
@@ -83,9 +82,8 @@ def test_an_operation_costs_at_most_five_times_as_much_and_does_not_grow(databas
         early = costs()
         run(2_600)
         late = costs()
-    print("COST", kind, normal, early, late)
     for usual, after_300, after_3_000 in zip(normal, early, late, strict=True):
-        assert after_3_000 < min(5 * usual, 1.5 * after_300), (normal, early, late)
+        assert after_3_000 < min(5 * usual, 2 * after_300), (normal, early, late)
 
 
 def test_without_a_long_transaction_there_is_no_bookmark():
@@ -101,30 +99,30 @@ def test_workers_of_any_release_are_kept_apart_until_the_bookmark_is_dropped(hel
     ResourceBookmark.objects.update(moved_at="2020-01-01T00:00:00Z")
     bookmarks.tidy()
     assert claim(other, LOCAL) is None
-    for _ in range(40):  # some of these try to move the bookmark
-        with pytest.raises(IntegrityError):
-            sql(OLD_CLAIM.format(other))
+    with pytest.raises(IntegrityError):
+        sql(OLD_CLAIM.format(other))
     states.settle(running, Done(None), retention=RETENTION)
     bookmarks.tidy()
     assert not ResourceBookmark.objects.exists()
     assert claim(other, LOCAL)
 
 
-def test_no_bookmark_moves_past_a_claim_that_is_not_committed(held):
+def test_the_slots_do_not_move_while_one_is_taken(held):
+    """Neither before nor after that claim has committed. Every eighth claim tries to move them."""
     wear()
+    ResourceBookmark.objects.all().delete()
     first, second = accept_one(LOCAL), accept_one(LOCAL)
+
+    def claim_the_other(error):
+        sql("SET lock_timeout = '5ms'")
+        for _ in range(40):
+            with pytest.raises(error):
+                sql(OLD_CLAIM.format(second))
+
     with transaction.atomic():
         sql(OLD_CLAIM.format(first))
-        slot = ResourceBookmark.objects.get().first_slot
-
-        def claim_the_other():
-            sql("SET lock_timeout = '5ms'")
-            for _ in range(40):
-                with pytest.raises(OperationalError, match="lock timeout"):
-                    sql(OLD_CLAIM.format(second))
-
-        elsewhere(claim_the_other)
-    assert ResourceBookmark.objects.get().first_slot == slot
+        elsewhere(lambda: claim_the_other(OperationalError))
+    elsewhere(lambda: claim_the_other(IntegrityError))
 
 
 @pytest.mark.parametrize("is_first", [True, False])

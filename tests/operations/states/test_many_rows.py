@@ -52,7 +52,6 @@ def store(observer: psycopg.Connection[tuple[Any, ...]], first: int, last: int) 
     """Add ended operations with their keys and attempts. Ids are in order, as real ones are."""
     # Otherwise most of the time would go into checking foreign keys.
     observer.execute("SET session_replication_role = replica")
-    # Not just now: the dispatcher looks at the latest ones, to find lost messages.
     ended = datetime.now(UTC) - timedelta(hours=1)
     for start in range(first, last + 1, PART):
         end = min(start + PART - 1, last)

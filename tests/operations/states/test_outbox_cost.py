@@ -3,7 +3,6 @@
 import pytest
 
 from operations import states
-from operations.dispatch.loss_detection import _latest_claimed
 from operations.doctor.work import check_time_limits
 from operations.kinds import registry
 from operations.models import Operation
@@ -45,12 +44,11 @@ def test_operations_that_cannot_start_do_not_hide_those_behind_them() -> None:
 
 @pytest.mark.usefixtures("database")
 def test_whoever_looks_for_running_operations_does_not_read_those_that_wait() -> None:
-    """When a process of a worker ends, and when messages are looked for."""
+    """When a process of a worker ends, and when ``doctor`` looks."""
     backlog(10_000, "scripted.local", user=owner(), sent=True)
     with explained() as statements:
         states.rescue_claims_of("n/1.1")
         states.release("n/1.1")
-        _latest_claimed()
         list(check_time_limits())
-    assert len(statements) == 4
+    assert len(statements) == 3
     assert all(statement.pages < 50 for statement in statements), statements
