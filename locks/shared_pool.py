@@ -21,7 +21,7 @@ from redis.retry import Retry
 
 from locks.sentinel import MasterPool, pool_for
 
-#: The most connections of one process to one URL.
+#: The most connections of one process to one URL, besides those for blocking commands.
 CONNECTIONS = 50
 
 _connect_timeout = ContextVar("connect_timeout", default=1.0)
@@ -31,15 +31,18 @@ _turns: "WeakKeyDictionary[redis.ConnectionPool, _Turns]" = WeakKeyDictionary()
 
 @cache
 def shared_pool(
-    url: str, timeout: float, connect_timeout: float | None = None
+    url: str, timeout: float, connect_timeout: float | None = None, *, blocking: bool = False
 ) -> redis.ConnectionPool:
     """The connections to a server, for all threads. No command is retried.
 
     Args:
         timeout: Seconds to wait for each reply.
         connect_timeout: The same for each step of connecting. Default: ``timeout``.
+        blocking: For commands that wait on the server. They take no turn, since they would keep
+            it from quick ones, so the caller must limit them.
     """
-    return cast("redis.ConnectionPool", _TimedPool(url, timeout, connect_timeout or timeout))
+    pool = _TimedPool(url, timeout, connect_timeout or timeout, blocking=blocking)
+    return cast("redis.ConnectionPool", pool)
 
 
 def shared_client(url: str, timeout: float, connect_timeout: float | None = None) -> redis.Redis:
@@ -113,14 +116,15 @@ class _WaitingPool:
 class _TimedPool(_WaitingPool):
     """Stands for the process's pool, and sets the time-outs of each connection that it lends."""
 
-    def __init__(self, url: str, timeout: float, connect_timeout: float) -> None:
+    def __init__(self, url: str, timeout: float, connect_timeout: float, *, blocking: bool) -> None:
         super().__init__(partial(_pool_at, url), timeout)
-        self._connect_timeout = connect_timeout
+        self._connect_timeout, self._blocking = connect_timeout, blocking
 
     def get_connection(self, *args: Any, **options: Any) -> Any:
         # The pool connects before it returns the connection.
         _connect_timeout.set(self._connect_timeout)
-        connection = super().get_connection(*args, **options)
+        lend = self._find().get_connection if self._blocking else super().get_connection
+        connection = lend(*args, **options)
         connection.socket_timeout = self._timeout
         return connection
 

@@ -29,7 +29,7 @@ def next_block() -> tuple[int, int]:
     the database could give out the same number again after a crash.
     Raises :class:`LeaseUnavailable`.
     """
-    connection = connections[database_alias()].copy()
+    connection = connections.create_connection(database_alias())
     try:
         with sql_cursor(connection) as cursor:
             cursor.execute(_NEXT_BLOCK)

@@ -107,8 +107,9 @@ def test_one_thread_fetches_fences_for_all(fences, locks, settings, monkeypatch)
     assert len(blocks) == 1
 
 
-def test_waiters_leave_a_connection_for_the_holder(fences, locks, settings):
+def test_waiters_leave_a_connection_for_the_holder(fences, locks, settings, monkeypatch):
     settings.LOCKS_TIMEOUT, waiters = 10, CONNECTIONS + 5
+    monkeypatch.setattr(backend._limits, "waiting", threading.Semaphore(CONNECTIONS))
 
     def take(_):
         with Lease("a", ttl=60, wait=120):
@@ -118,6 +119,7 @@ def test_waiters_leave_a_connection_for_the_holder(fences, locks, settings):
         with Lease("a", ttl=60) as lease:
             done = thread.submit(together, waiters, take)
             wait_until(lambda: observer.zcard(backend.keys.waiting("a")) == waiters)
+            wait_until(lambda: observer.info()["blocked_clients"] >= CONNECTIONS)
             lease.renew()
-            assert observer.info()["blocked_clients"] <= CONNECTIONS // 2
+            assert observer.info()["blocked_clients"] <= CONNECTIONS
         done.result()

@@ -22,7 +22,6 @@ from locks.leases.backends.valkey.server import Server, server_for
 from locks.leases.errors import LeaseUnavailable
 from locks.leases.fence_blocks import next_block
 from locks.lua_script import LuaScript
-from locks.shared_pool import CONNECTIONS
 
 _ACQUIRE = LuaScript(__file__, "acquire")
 _RENEW = LuaScript(__file__, "renew")
@@ -35,7 +34,9 @@ _MAX_BLOCKS = 3
 #: Seconds between the tries of two waiters when a lease expires without a release.
 _SPREAD = 0.01
 
-#: Seconds between the tries of a waiter that gets no connection to wait on: least and most.
+#: Threads of a process that wait on the server, each on a connection. Further ones poll.
+_MOST_BLOCKED = 128
+#: Seconds between two of their tries: least and most.
 _PAUSES = 0.1, 0.5
 
 _HELD_FIELDS = ("owner", "who", "fence", "since")
@@ -51,8 +52,7 @@ class _Limits:
     def _reset(self) -> None:
         #: Each fetch of fences opens a database connection, and one block serves all threads.
         self.fetching = threading.Lock()
-        #: A waiter occupies a connection. The others are left for renewals and releases.
-        self.waiting = threading.Semaphore(CONNECTIONS // 2)
+        self.waiting = threading.Semaphore(_MOST_BLOCKED)
 
 
 _limits = _Limits()

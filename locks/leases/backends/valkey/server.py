@@ -55,8 +55,9 @@ class Server:
         """Run commands in one round trip. If one fails, its answer is the error."""
         # Rounded up to a power of two, since `shared_pool` remembers each time-out.
         blocks = blocks and 2 ** math.ceil(math.log2(max(blocks, 1)))
+        pool = shared_pool(self._url, self._timeout + blocks, self._timeout, blocking=bool(blocks))
         try:
-            return send(shared_pool(self._url, self._timeout + blocks, self._timeout), commands)
+            return send(pool, commands)
         except RedisTimeout as error:
             raise LeaseUnavailable("The lease server did not respond in time.") from error
         except (RedisError, OSError) as error:
