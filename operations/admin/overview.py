@@ -25,6 +25,8 @@ from operations.observability import running_workers
 
 #: Operations that the overview counts in each state.
 COUNTED = 100_000
+#: Running operations that the list of workers counts, and the oldest that it shows for each worker.
+RUNNING_READ, WORK_SHOWN = 10_000, 20
 #: The checks that are quick enough for a page, each with the list that shows the details.
 _CHECKS = {
     "workers": "worker",
@@ -112,15 +114,37 @@ def _count(state: str, period: str) -> dict[str, str]:
 @admin.register(Worker)
 class WorkerAdmin(PageAdmin):
     def page(self, request: HttpRequest) -> HttpResponse:
-        workers: dict[str, dict[str, Any]] = {}
         try:
-            for name, queues, seen in running_workers.workers():
-                workers[name] = {"queues": sorted(queues), "seen": relative(seen)}
+            workers = _announced_workers()
         except LeaseUnavailable as error:
+            workers = {}
             messages.error(request, f"Cannot read the heartbeats: {error}")
+        whole = {part: name for name, row in workers.items() for part in row["parts"]}
         running = Operation.objects.filter(STATES["running"]).order_by("started_at")
-        for work in running.values("pk", "kind", "claimed_by", "started_at")[:2_000]:
+        for work in running.values("pk", "kind", "claimed_by", "started_at")[:RUNNING_READ]:
             # A worker without a heartbeat is listed too, as long as it holds a claim.
-            row = workers.setdefault(work["claimed_by"].partition("/")[0], {})
-            row.setdefault("work", []).append({**work, "since": relative(work["started_at"])})
+            name = work["claimed_by"].partition("/")[0]
+            row = workers.setdefault(whole.get(name, name), {})
+            row["busy"] = row.get("busy", 0) + 1
+            if row["busy"] <= WORK_SHOWN:
+                row.setdefault("work", []).append({**work, "since": relative(work["started_at"])})
+            else:
+                row["more"] = row["busy"] - WORK_SHOWN
         return show(request, self.admin_site, "workers", "Workers", workers=sorted(workers.items()))
+
+
+def _announced_workers() -> dict[str, dict[str, Any]]:
+    """By name. The processes of a worker on threads are one entry, as old as the most silent."""
+    found = running_workers.workers()
+    capacities = running_workers.capacities(worker.name for worker in found)
+    rows: dict[str, dict[str, Any]] = {}
+    for name, queues, seen in sorted(found, key=lambda worker: worker.last_seen):
+        capacity = capacities.get(name)
+        row = rows.setdefault(
+            (capacity and capacity.part_of) or name,
+            {"seen": relative(seen), "queues": sorted(queues), "parts": [], "slots": 0},
+        )
+        row["parts"] = sorted([*row["parts"], name])
+        row["slots"] += capacity.slots if capacity else 0
+        row["capacity"] = capacity
+    return rows

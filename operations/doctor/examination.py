@@ -30,6 +30,7 @@ CHECKS: dict[str, tuple[str, Check]] = {
     "leases": ("the lease server", work.check_leases),
     "invalidations": ("PostgreSQL", work.check_invalidations),
     "dependencies": ("the lease server", work.check_dependencies),
+    "connections": ("PostgreSQL", servers.check_worker_connections),
 }
 #: A server that lets a check fail after so many seconds is not asked again.
 SLOW = 1.0

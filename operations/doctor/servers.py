@@ -20,6 +20,7 @@ from operations.broker.redis import connect
 from operations.checks import TAGS
 from operations.doctor.finding import Finding
 from operations.kinds import registry
+from operations.observability.running_workers import capacities, queues_by_worker
 from sekali.conf import conf
 from sekali.database import sql_cursor
 
@@ -56,8 +57,23 @@ def check_database() -> Iterator[Finding]:
     if used > MOST_CONNECTIONS * most:
         yield Finding(
             f"{used} of {most} connections to PostgreSQL are in use.",
-            "Raise max_connections, lower the threads of the API or the processes of workers, or "
-            "use PgBouncer.",
+            "Raise max_connections, lower the threads of the API or the processes and "
+            "--connections of workers, or use PgBouncer.",
+        )
+
+
+def check_worker_connections() -> Iterator[Finding]:
+    """PostgreSQL has room for what busy workers open. Idle ones hold much less."""
+    needed = sum(each.connections for each in capacities(queues_by_worker()).values())
+    with sql_cursor() as cursor:
+        cursor.execute(_CONNECTIONS)
+        _, most = cursor.fetchone() or (0, 1)
+    if needed > MOST_CONNECTIONS * most and not conf.DATABASE_POOLED:
+        yield Finding(
+            f"Busy workers open up to {needed:,} of {most:,} connections to PostgreSQL.",
+            "Unless they connect through PgBouncer, raise max_connections, or lower --concurrency "
+            "or --connections.",
+            advice=True,
         )
 
 

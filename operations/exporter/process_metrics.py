@@ -8,14 +8,17 @@ from operations.http import request_counts
 from operations.kinds import registry
 from operations.observability import metrics, process_counts
 from operations.observability.metrics import METRICS
-from operations.observability.running_workers import queues_by_worker
+from operations.observability.running_workers import capacities, queues_by_worker
 
 
 def consumers() -> Samples:
-    """How many workers take messages from each queue."""
-    consumed = [queue for queues in queues_by_worker().values() for queue in queues]
+    """How many workers take messages from each queue, and how many attempts they can make."""
+    workers = queues_by_worker()
+    slots = {name: capacity.slots for name, capacity in capacities(workers).items()}
     for queue in (*registry.queues(), HOUSEKEEPING):
-        yield Sample(metrics.CONSUMERS, consumed.count(queue), (queue,))
+        names = [name for name, queues in workers.items() if queue in queues]
+        yield Sample(metrics.CONSUMERS, len(names), (queue,))
+        yield Sample(metrics.SLOTS, sum(slots.get(name, 0) for name in names), (queue,))
 
 
 def counts() -> Samples:

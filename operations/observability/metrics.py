@@ -207,6 +207,9 @@ INVALIDATIONS_OLDEST = _metric(
 CONSUMERS = _metric(
     "sekali_consumers", "gauge", "Workers that take messages from a queue.", "queue"
 )
+SLOTS = _metric(
+    "sekali_worker_slots", "gauge", "Processes and threads that serve a queue.", "queue"
+)
 
 # --- counted by the processes (``process_counts``) -------------------------------------
 

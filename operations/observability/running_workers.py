@@ -1,9 +1,10 @@
-"""Which workers run, and from which queues they take messages.
+"""Which workers run, from which queues they take messages, and how many attempts they can make.
 
 Each worker writes this to the server of the leases every few seconds. Entries of a worker that is
 gone end by themselves.
 """
 
+import json
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -11,6 +12,7 @@ from datetime import UTC, datetime
 from typing import NamedTuple
 
 from locks import LeaseUnavailable
+from locks.connections import Command
 from locks.leases.backends.valkey.server import server_for
 from operations.observability import logs
 
@@ -19,11 +21,33 @@ log = logs.get_logger(__name__)
 #: A sorted set: the name of a worker and of a queue, by the time at which it was announced. It is
 #: the time of the server, because the clocks of workers may differ.
 KEY = "sekali:workers"
+#: With a worker's name: its :class:`Capacity` as JSON. Earlier releases write none.
+CAPACITY_KEY = "sekali:worker:"
+#: In Celery's configuration of a worker on threads: the capacity of each of its processes.
+THREADS_CAPACITY = "sekali_capacity"
 #: Seconds between two announcements of a worker.
 INTERVAL = 5.0
 #: Seconds after which a worker that announces nothing counts as gone.
 EXPIRY = 4 * INTERVAL
 _SEPARATOR = "\t"
+
+
+class Capacity(NamedTuple):
+    """What a worker can do at once.
+
+    :param slots: attempts
+    :param connections: to the default database, at most
+    :param part_of: for one process of a worker on threads, the name of the whole; otherwise empty
+    """
+
+    slots: int
+    connections: int
+    part_of: str = ""
+
+    def __str__(self) -> str:
+        if self.part_of:
+            return f"{self.slots:,} thread{'s' * (self.slots != 1)}"
+        return f"{self.slots:,} process{'es' * (self.slots != 1)}"
 
 
 class Worker(NamedTuple):
@@ -35,14 +59,16 @@ class Worker(NamedTuple):
 
 
 @contextmanager
-def announced(worker: str, queues: Callable[[], list[str]]) -> Iterator[None]:
+def announced(
+    worker: str, queues: Callable[[], list[str]], capacity: Capacity | None = None
+) -> Iterator[None]:
     """List a worker during the block. A thread does it, since the server may be slow."""
     stopping = threading.Event()
 
     def repeat() -> None:
         while not stopping.is_set():
             try:
-                announce(worker, queues())
+                announce(worker, queues(), capacity)
             except LeaseUnavailable as error:
                 log.warning("worker_not_announced", extra={"reason": str(error)})
             stopping.wait(INTERVAL)
@@ -58,14 +84,17 @@ def announced(worker: str, queues: Callable[[], list[str]]) -> Iterator[None]:
         thread.join(2)
 
 
-def announce(worker: str, queues: Iterable[str]) -> None:
+def announce(worker: str, queues: Iterable[str], capacity: Capacity | None = None) -> None:
     """Say that a worker takes messages from these queues.
 
     :raises LeaseUnavailable: the server does not answer
     """
     now = _now()
     members = [part for queue in queues for part in (now, f"{worker}{_SEPARATOR}{queue}")]
-    announced = [("ZADD", KEY, *members)] if members else []
+    announced: list[Command] = [("ZADD", KEY, *members)] if members else []
+    if capacity:
+        text = json.dumps(capacity._asdict())
+        announced.append(("SET", CAPACITY_KEY + worker, text, "PX", int(EXPIRY * 1000)))
     server_for().pipeline([("ZREMRANGEBYSCORE", KEY, "-inf", now - EXPIRY), *announced])
 
 
@@ -90,6 +119,17 @@ def workers() -> list[Worker]:
         if name in found:
             found[name].queues.add(queue)
     return sorted(found.values())
+
+
+def capacities(names: Iterable[str]) -> dict[str, Capacity]:
+    """Those of these workers that have announced one.
+
+    :raises LeaseUnavailable: the server does not answer
+    """
+    names = list(names)
+    texts = server_for().call("MGET", *(CAPACITY_KEY + name for name in names)) if names else []
+    stored = {name: json.loads(text) for name, text in zip(names, texts, strict=True) if text}
+    return {name: Capacity(*map(each.get, Capacity._fields)) for name, each in stored.items()}
 
 
 def queues_by_worker() -> dict[str, set[str]]:

@@ -64,7 +64,7 @@ class Consumer(stock.Consumer):
             for queue in self._unusable:
                 log.error("queue_unusable", extra={"queue": queue})
                 self.task_consumer.cancel_by_queue(broker.prefix + queue)
-            with running_workers.announced(self.hostname, self._queues):
+            with running_workers.announced(self.hostname, self._queues, self._capacity()):
                 loops.asynloop(*args)
         except (*self.connection_errors, *self.channel_errors, MemoryError):
             raise
@@ -79,6 +79,11 @@ class Consumer(stock.Consumer):
         queues = self.task_consumer.queues if self.task_consumer else []
         prefix = get_broker().prefix
         return [queue.name.removeprefix(prefix) for queue in queues]
+
+    def _capacity(self) -> running_workers.Capacity:
+        """A child has one connection for its attempt, and one for heartbeats."""
+        children = running_workers.Capacity(self.pool.limit, 2 * self.pool.limit)
+        return self.app.conf.get(running_workers.THREADS_CAPACITY) or children
 
     def _resume_repaired_queues(self) -> None:
         broker = get_broker()

@@ -11,7 +11,7 @@ from locks import LeaseUnavailable
 from locks.management.base import ReportCommand
 from operations.doctor import examine
 from operations.doctor.finding import RUNBOOK, Finding
-from operations.observability.running_workers import queues_by_worker
+from operations.observability.running_workers import capacities, queues_by_worker
 from operations.observability.visible_text import visible
 
 
@@ -48,5 +48,8 @@ class Command(ReportCommand):
 
     def _list_workers(self) -> None:
         with suppress(LeaseUnavailable):  # which is among the findings
-            for worker, queues in sorted(queues_by_worker().items()):
-                self.stdout.write(f"{worker} consumes {', '.join(sorted(queues))}")
+            workers = queues_by_worker()
+            sizes = {name: f" with {each}" for name, each in capacities(workers).items()}
+            for name, queues in sorted(workers.items()):
+                listed = ", ".join(sorted(queues))
+                self.stdout.write(f"{name} consumes {listed}{sizes.get(name, '')}")

@@ -27,6 +27,7 @@ from operations.broker.queue_names import HOUSEKEEPING
 from operations.checks import TAGS, exit_without_postgres
 from operations.kinds import registry
 from operations.observability.logs import TextFormatter
+from operations.observability.running_workers import THREADS_CAPACITY, Capacity
 from operations.worker import logging_setup
 from sekali import discovery
 from sekali.celery import app
@@ -132,11 +133,13 @@ def _run_threads(node: str, options: dict[str, Any], common: dict[str, Any]) -> 
     from operations.worker.threads.supervisor import Supervisor  # noqa: PLC0415  (only they need it)
 
     threads = options["threads"]
+    pooled = options["connections"] or min(threads + 1, CONNECTIONS)
+    app.conf[THREADS_CAPACITY] = Capacity(threads, pooled + 1, node)  # and one for heartbeats
     supervisor = Supervisor(
         node,
         options["concurrency"] or os.cpu_count() or 1,
         threads=threads,
-        connections=options["connections"] or min(threads + 1, CONNECTIONS),
+        connections=pooled,
         **common,
     )
     return 0 if supervisor.run() else 1

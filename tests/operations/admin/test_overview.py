@@ -16,7 +16,7 @@ from operations.doctor.kinds import examine_kinds
 from operations.http import tokens
 from operations.kinds import registry
 from operations.models import ApiToken, Operation
-from operations.observability.running_workers import announce
+from operations.observability.running_workers import Capacity, announce
 from tests.lab.accepting import accept, backlog
 from tests.operations.dead_letters.dead import KIND, dead_letter, succeed
 from tests.operations.dead_letters.pages import read
@@ -94,6 +94,20 @@ def test_workers_show_their_queues_and_current_work(chief):
     alive, gone = read(chief, f"{ADMIN}worker/").split("gone@host")
     assert all(text in alive for text in ("mail, reports", str(ids["alive@host"])))
     assert all(text in gone for text in ("no heartbeat", str(ids["gone@host"])))
+
+
+def test_the_processes_of_a_worker_on_threads_are_one_row(chief, monkeypatch):
+    monkeypatch.setattr("operations.admin.overview.WORK_SHOWN", 1)
+    announce("forks@host", ["mail"], Capacity(4, 8))
+    for name in ("waits-1@host", "waits-2@host"):
+        announce(name, ["mail"], Capacity(50, 12, part_of="waits@host"))
+        claim(id := accept(publish=False))
+        Operation.objects.filter(pk=id).update(claimed_by=f"{name}/7")
+    forks, threads = read(chief, f"{ADMIN}worker/").split("waits@host")
+    assert all(text in forks for text in ("4 processes", "0 of 4"))
+    expected = ("50 threads in each of: waits-1@host, waits-2@host", "2 of 100", "and 1 more")
+    assert all(text in threads for text in expected)
+    assert "no heartbeat" not in threads
 
 
 def test_a_stock_admin_gains_our_pages_and_nothing_else(staff, settings):

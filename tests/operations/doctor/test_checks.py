@@ -19,6 +19,7 @@ from operations.dependencies import calling
 from operations.doctor import examine, servers, work
 from operations.doctor.finding import Check
 from operations.models import DeadLetter, Operation
+from operations.observability.running_workers import Capacity, announce
 from tests.lab.accepting import accept, operator
 from tests.operations.dead_letters.dead import dead_letter
 from tests.operations.dead_letters.runs import start
@@ -31,6 +32,10 @@ pytestmark = [
 
 def too_few_connections(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(servers, "MOST_CONNECTIONS", 0)
+
+
+def a_large_worker(_):
+    announce("large-1@host", ["mail"], Capacity(5000, 5000, part_of="large@host"))
 
 
 def a_missing_migration(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -78,6 +83,7 @@ def an_open_breaker(_: pytest.MonkeyPatch) -> None:
     ("cause", "check", "problem"),
     [
         (too_few_connections, servers.check_database, "connections to PostgreSQL are in use"),
+        (a_large_worker, servers.check_worker_connections, "open up to 5,000 of"),
         (a_missing_migration, servers.check_migrations, "Unapplied migrations: 1"),
         (a_wrong_clock, servers.check_clocks, "this host and of the broker differ by"),
         (an_old_dead_letter, work.check_dead_letters, "the oldest for 2 days"),

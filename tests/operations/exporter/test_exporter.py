@@ -60,6 +60,7 @@ def test_every_metric_tells_what_happened(stack: Stack) -> None:
         wait_until(lambda: Scrape(url).sum("sekali_messages_published_total", kind=LOCAL) >= 3)
         scrape = Scrape(url)
         assert scrape.sum("sekali_consumers", queue=LOCAL) == 1
+        assert scrape.sum("sekali_worker_slots", queue=LOCAL) == 2
         assert (
             scrape.sum("sekali_submissions_total", route="api/v1/scripted", result="accepted") == 3
         )
