@@ -7,9 +7,14 @@ import uuid
 import pytest
 from django.utils import timezone
 
+from deploy.local import platform_commands
+from locks.leases.process_identity import HOST
 from operations.broker import get_broker
 from operations.models import Attempt, Operation
+from operations.observability.running_workers import Capacity, capacities
 from operations.states import Envelope
+from purchases.gateway_dependency import PAYMENTS
+from purchases.models import Purchase
 from purchases.reconciliation.repair_operation import submit_repair
 from tests.lab.crash import Crash
 from tests.lab.process import Process
@@ -232,3 +237,29 @@ def revive(process: Process) -> None:
 def broker_is_empty(stack: Stack) -> bool:
     with stack.lab.broker.client() as client:
         return not client.llen(KIND) and not client.hlen("unacked")
+
+
+def test_purchases_on_threads_wait_for_the_gateway_without_a_connection(
+    stack: Stack, sandbox: SandboxControls
+) -> None:
+    """Handlers have one connection between them, and five of them wait at once."""
+    stack.start(apis=0, workers=0, dispatchers=0)
+    options = ("--concurrency", "1", "--threads", "8", "--connections", "2")
+    command = platform_commands.sekali_worker(stack.env, "threads", *options)
+    stack.workers.append(stack.process(command, lambda worker: "ready." in worker.output()))
+    stack.workers[0].start()
+    name, whole = (f"{part}@{HOST}" for part in ("threads-1", "threads"))
+    assert wait_until(lambda: capacities([name])) == {name: Capacity(8, 3, whole)}
+    market = Market.opened(sandbox)
+
+    stack.sandbox.stop()
+    ids = [market.order(publish=True) for _ in range(5)]
+    wait_until(lambda: PAYMENTS.status().calls_under_way == 5)
+    stack.sandbox.cont()
+    assert settle_down(*ids) == ["done"] * 5
+    assert sorted(market.ledger()) == sorted((f"{id}:1", PRICE, "succeeded") for id in ids)
+
+    # The second call of a purchase, which charges.
+    sandbox.faults(gateway={"mode": "slow", "delay_s": 600})
+    created = Purchase.objects.filter(operation__in=[market.order(publish=True) for _ in range(5)])
+    wait_until(lambda: created.exclude(charge="").count() == 5 == PAYMENTS.status().calls_under_way)
