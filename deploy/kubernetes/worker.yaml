@@ -1,4 +1,5 @@
 # For a group of queues of its own, copy the Deployment and add the arguments --queues NAME,NAME.
+# For kinds that mostly wait, also add --threads 50.
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: worker}

@@ -121,13 +121,20 @@ def _platform(
         ports["api"],
         ports["gunicorn"],
     )
+    threads = ("--concurrency", "1", "--threads", "50")
+    workers: dict[str, tuple[str, ...]] = {"worker-1": threads, "worker-2": threads}
+    if env.get("EXTRA_APPS"):  # their code may not be thread-safe
+        queues = ("--queues", "purchases.purchase,inventory.sync")
+        workers = {"worker-1": (*threads, *queues), "worker-2": ()}
     return [
         Program(
             platform_commands.sandbox(env, ports["sandbox"], local.path / "sandbox.sqlite3"),
             partial(_responds, ports["sandbox"], "/healthz"),
         ),
-        Program(platform_commands.sekali_worker(env, "worker-1"), ready_line="ready."),
-        Program(platform_commands.sekali_worker(env, "worker-2"), ready_line="ready."),
+        *(
+            Program(platform_commands.sekali_worker(env, name, *options), ready_line="ready.")
+            for name, options in workers.items()
+        ),
         # For the periodic Celery tasks of EXTRA_APPS.
         Program(platform_commands.beat(env, local.path / "beat")),
         Program(

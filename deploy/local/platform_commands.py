@@ -44,9 +44,9 @@ def worker(
     )
 
 
-def sekali_worker(env: Mapping[str, str], name: str) -> Command:
-    """A worker with its own dispatcher."""
-    arguments = ("manage.py", "sekali_worker", "-n", f"{name}@%h", "--concurrency", "2")
+def sekali_worker(env: Mapping[str, str], name: str, *options: str) -> Command:
+    """A worker with its own dispatcher. ``options`` are added to its own, or replace them."""
+    arguments = ("manage.py", "sekali_worker", "-n", f"{name}@%h", "--concurrency", "2", *options)
     return _command(name, "worker", env, *arguments, stage=2, grace_s=15)
 
 
