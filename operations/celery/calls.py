@@ -35,9 +35,9 @@ def why_left_to_celery(task: Any, options: Mapping[str, Any]) -> str:
         return "it names a broker connection"
     if options.get("serializer", task.serializer) != task.serializer:
         return "it has its own serializer"
-    limits = zip(("time_limit", "soft_time_limit"), declaration.time_limits(task), strict=True)
-    if any(options.get(name) not in (None, limit) for name, limit in limits):
-        return "it has its own time limit"
+    for index, name in enumerate(("time_limit", "soft_time_limit")):
+        if options.get(name) and options[name] != declaration.time_limits(task)[index]:
+            return "it has its own time limit"
     if queue is None:
         return "it is routed to an exchange"
     if declaration.kind_of(task, queue) is None:
@@ -92,8 +92,10 @@ class Call:
 
     def rank(self) -> int:
         """The priority as Sekali counts it. On Redis, Celery starts the lowest number first."""
+        if not self.priority:
+            return 0
         url = str(self.task.app.conf.broker_url)
-        return int(self.priority or 0) * (-1 if url.startswith(("redis", "sentinel")) else 1)
+        return int(self.priority) * (-1 if url.startswith(("redis", "sentinel")) else 1)
 
     def payload(self) -> dict[str, Any]:
         args, kwargs, canvas = self.body

@@ -11,9 +11,13 @@ from operations.kinds.encoding import plain
 
 
 @cache
+def _format(serializer: str) -> tuple[str, str]:
+    content_type, encoding, _ = serialization.dumps([], serializer)
+    return content_type, encoding
+
+
 def is_json(serializer: str) -> bool:
-    content_type, _, _ = serialization.dumps([], serializer)
-    return "json" in str(content_type)
+    return "json" in str(_format(serializer)[0])
 
 
 def encode(value: Any, serializer: str) -> Any:
@@ -26,7 +30,7 @@ def encode(value: Any, serializer: str) -> Any:
 def decode(data: Any, serializer: str) -> Any:
     if not is_json(serializer):
         raise ValueError(f"{serializer} is not a JSON serializer.")
-    content_type, encoding, _ = serialization.dumps([], serializer)
+    content_type, encoding = _format(serializer)
     text = json.dumps(data).encode()
     return serialization.loads(text, content_type, encoding, accept=[content_type])
 

@@ -2,7 +2,7 @@
 
 import json
 from contextlib import suppress
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any
 
 from celery import states
@@ -89,6 +89,10 @@ class Operations(BaseBackend):
         return {"status": status, "result": result, "traceback": traceback, "date_done": done}
 
 
+#: It keeps no state, and reading Celery's settings for a new one would slow down every call.
+_backend_of = lru_cache(maxsize=8)(Operations)
+
+
 def _status(row: dict[str, Any], note: dict[str, Any], *, tracks_start: bool) -> tuple[str, Any]:
     state = row["state"]
     custom = json.loads((row["progress"] or {}).get("celery", "{}"))
@@ -127,7 +131,7 @@ class DurableResult(AsyncResult):
         parent: Any = None,
     ) -> None:
         app = app_or_default(app)
-        super().__init__(id, Operations(app), task_name, app, parent)
+        super().__init__(id, _backend_of(app), task_name, app, parent)
 
     def revoke(self, *args: Any, **options: Any) -> None:
         if not cancel(self.id):

@@ -5,8 +5,7 @@ What the tracer saw is kept in the attempt's details: the state, the exception, 
 """
 
 import json
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any
@@ -17,7 +16,6 @@ from celery.backends.base import DisabledBackend
 from celery.exceptions import Retry
 from celery.utils.nodenames import gethostname
 from django.db import transaction
-from django.db.backends.signals import connection_created
 from kombu.exceptions import EncodeError
 
 from operations.attempts.claim import Claim
@@ -80,7 +78,7 @@ def run(task: Any, claim: Claim, call: dict[str, Any], *, atomic: bool) -> Any:
         raise BadPayload("args must be a list, and kwargs and celery must be objects.")
     request = {"id": str(claim.id), **message["celery"], "hostname": gethostname()}
     this = Run(task, claim, request)
-    with _without_timeouts(claim), claim.fenced() if atomic else nullcontext():
+    with claim.session.without_timeouts(), claim.fenced() if atomic else nullcontext():
         value = _trace(this, message["args"], message["kwargs"], atomic=atomic)
         if this.state == states.REJECTED and this.error.requeue:
             this.next_call = call
@@ -154,19 +152,3 @@ def _storable(task: Any, value: Any) -> Any:
 
 def _is_count(value: Any) -> bool:
     return isinstance(value, int | float) and 0 <= value < 2**63
-
-
-@contextmanager
-def _without_timeouts(claim: Claim) -> Iterator[None]:
-    """Lift the worker's time-outs, also if the task reconnects. The session restores them."""
-
-    def lift(connection: Any = claim.session.db, **_: Any) -> None:
-        if connection is claim.session.db:
-            claim.session.execute("RESET lock_timeout; RESET statement_timeout")
-
-    persistently(lift)
-    connection_created.connect(lift)
-    try:
-        yield
-    finally:
-        connection_created.disconnect(lift)

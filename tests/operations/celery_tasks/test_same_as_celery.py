@@ -73,6 +73,13 @@ def test_effects_hooks_signals_retries_and_results_are_the_same(make_project):
         assert durable.shell(hung).strip() == "finished"  # a soft limit would have failed it
         assert "DuplicateTaskName" not in ours.output()
 
+        ours.kill()
+        (durable.path / "events").unlink()
+        durable.start("manage.py sekali_worker -c 1 --threads 4", ready="ready")
+        assert json.loads(durable.shell(SCENARIO)) == expected
+        wait_until(lambda: has_settled(durable))
+        assert events(durable) == events(plain)
+
         listed = durable.manage("sekali_tasks")
         assert "shop.tasks.routed: durable, queue reports" in listed
         assert "shop.late.found_late: durable" in listed

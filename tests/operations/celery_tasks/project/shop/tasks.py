@@ -116,7 +116,8 @@ def slow():
 @shared_task(base=Watched, soft_time_limit=0.3)
 def interrupted():
     try:
-        time.sleep(600)
+        while True:  # a thread is interrupted only between its calls
+            time.sleep(0.01)
     except SoftTimeLimitExceeded:
         return "cleaned up"
 
