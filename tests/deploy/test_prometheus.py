@@ -16,6 +16,7 @@ from tests.docs.test_runbook import lines
 from tests.lab.accepting import accept
 from tests.lab.processes import Stack, answers
 from tests.lab.waiting import wait_until
+from tests.lab.without_tls import WITHOUT_TLS
 from tests.operations.api.client import new_client
 from tests.operations.exporter.test_exporter import submit_one_of_each
 
@@ -59,11 +60,14 @@ class Prometheus:
 
     def refuses(self, query: str) -> str:
         """Why a query fails; empty: it works."""
-        answer = httpx.get(f"{self._url}/api/v1/query", params={"query": query}, timeout=60)
+        answer = httpx.get(
+            f"{self._url}/api/v1/query", params={"query": query}, timeout=60, verify=WITHOUT_TLS
+        )
         return str(answer.json().get("error", ""))
 
     def _get(self, path: str) -> Any:
-        return httpx.get(f"{self._url}/api/v1/{path}", timeout=60).json()["data"]
+        answer = httpx.get(f"{self._url}/api/v1/{path}", timeout=60, verify=WITHOUT_TLS)
+        return answer.json()["data"]
 
 
 @pytest.mark.full

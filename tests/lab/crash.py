@@ -1,5 +1,6 @@
 """Kills or pauses a process when its code reaches a named point."""
 
+import shutil
 from pathlib import Path
 
 from tests.lab.processes import Stack
@@ -10,7 +11,10 @@ class Crash:
     """The crash points of a stack's processes, which find them in a directory."""
 
     def __init__(self, stack: Stack) -> None:
-        self._directory = stack.directory / "crash"
+        # The same for all tests, so that their processes have the same environment.
+        self._directory = stack.lab.directory / "crash-points"
+        if "CRASH_DIR" not in stack.env:
+            shutil.rmtree(self._directory, ignore_errors=True)
         self._directory.mkdir(exist_ok=True)
         stack.env["CRASH_DIR"] = str(self._directory)
 

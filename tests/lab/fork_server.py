@@ -21,7 +21,8 @@ import sys
 import tempfile
 import threading
 from collections import OrderedDict
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple, NoReturn
 
 import django
@@ -84,23 +85,32 @@ _PLATFORM = {
 }
 #: The largest request: arguments and environment as JSON.
 REQUEST_BYTES = 200_000
-#: Most tests use the same few environments: one for each role.
-_MOST_ENVIRONMENTS = 8
+#: Most tests share an environment: one for each role, broker and set of time-outs.
+_MOST_ENVIRONMENTS = 16
 
 
 def main() -> NoReturn:
     """Serve until the other end of the socket closes."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    for package in _PACKAGES:
-        _preload(package)
+    with _loading():
+        for package in _PACKAGES:
+            _preload(package)
     hash_passwords_quickly()
-    gc.freeze()  # or else each process would copy the memory of these objects
     _serve(socket.socket(fileno=int(sys.argv[1])), _Environments())
 
 
 def hash_passwords_quickly() -> None:
     """At production strength each login would cost a third of a second of CPU time."""
     PBKDF2PasswordHasher.iterations = 1000
+
+
+@contextmanager
+def _loading() -> Iterator[None]:
+    """Keep the garbage collector away from what the block loads, during it and afterwards."""
+    gc.disable()
+    yield
+    gc.freeze()  # or else each process would copy the memory of these objects
+    gc.enable()
 
 
 def _preload(module: str) -> None:
@@ -178,13 +188,12 @@ def _load_platform(request: dict[str, Any]) -> bool:
     An exception ends this process. Then the program itself tells what is wrong.
     """
     _enter(request)
-    with tempfile.TemporaryFile() as output:
+    with tempfile.TemporaryFile() as output, _loading():
         _write_to(output.fileno(), output.fileno())
         importlib.import_module("config.celery")
         django.setup()
         for module in _PLATFORM.get(request["env"].get("SEKALI_ROLE"), ()):
             _preload(module)
-        gc.freeze()
         return threading.active_count() == 1 and not os.fstat(output.fileno()).st_size
 
 

@@ -31,6 +31,8 @@ from tests.lab.waiting import wait_until
 _SCRIPTS = Path("/usr/lib/rabbitmq/bin")
 _EPMD = Path("/usr/bin/epmd")
 _SYSTEM_PATH = "/usr/local/bin:/usr/bin:/bin"
+#: Options of Erlang's schedulers, because the tests share the machine.
+_NO_BUSY_WAITING = "+sbwt none +sbwtdcpu none +sbwtdio none"
 
 _CONFIGURATION = """\
 listeners.tcp.local = {host}:{port}
@@ -128,10 +130,10 @@ class Node:
             "RABBITMQ_MNESIA_BASE": str(self.data / "mnesia"),
             "RABBITMQ_LOG_BASE": str(self.data / "log"),
             "RABBITMQ_PID_FILE": str(self.data / "pid"),
-            # Schedulers without busy waiting, because the tests share the machine.
             "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": (
-                "+S 2:2 +sbwt none +sbwtdcpu none -kernel inet_dist_use_interface {127,0,0,1}"
+                f"+S 2:2 {_NO_BUSY_WAITING} -kernel inet_dist_use_interface {{127,0,0,1}}"
             ),
+            "RABBITMQ_CTL_ERL_ARGS": _NO_BUSY_WAITING,
         }
 
     def is_ready(self) -> bool:

@@ -26,7 +26,7 @@ from deploy.local import TREE
 from deploy.local.local_directory import LocalDirectory
 from deploy.local.ports import Ports
 from deploy.local.private_files import private_directory
-from deploy.local.servers.postgres import Postgres
+from deploy.local.servers.postgres import SUPERUSER, Postgres
 from deploy.local.servers.server_files import ServerFiles
 from deploy.local.servers.valkey import EVICTING, PERSISTENT, Valkey
 from tests.lab.forks import QuickLauncher
@@ -38,6 +38,7 @@ ROLE = "sekali"
 DATABASE = "sekali_tests"
 TEMPLATE = "sekali_template"
 _POSTGRES_OPTIONS = {"max_connections": "300", "scram_iterations": "1"}
+_DROP = sql.SQL("DROP DATABASE IF EXISTS {} WITH (FORCE)")
 
 
 class PostgresServer(Server):
@@ -75,7 +76,6 @@ class PostgresServer(Server):
 
         ``template``: the database to copy. Nothing may be connected to it.
         """
-        self._ensure_role()
         made = sql.SQL("CREATE DATABASE {} {}").format(
             sql.Identifier(database),
             sql.SQL("TEMPLATE {} STRATEGY FILE_COPY").format(sql.Identifier(template))
@@ -84,8 +84,9 @@ class PostgresServer(Server):
         )
         if not isinstance(self._where, str):
             made += sql.SQL(" OWNER {}").format(sql.Identifier(ROLE))
-        self.drop(database)
         with self.connect() as session:
+            self._prepare_roles(session)
+            session.execute(_DROP.format(sql.Identifier(database)))
             session.execute(made)
         if not template:
             with self.connect(database) as session:
@@ -101,9 +102,7 @@ class PostgresServer(Server):
     def drop(self, database: str) -> None:
         """Drop the database if it exists, and end its connections."""
         with self.connect() as session:
-            session.execute(
-                sql.SQL("DROP DATABASE IF EXISTS {} WITH (FORCE)").format(sql.Identifier(database))
-            )
+            session.execute(_DROP.format(sql.Identifier(database)))
 
     def copied(
         self, name: str, port: int, options: Mapping[str, str], *, follows_through: int = 0
@@ -152,9 +151,15 @@ class PostgresServer(Server):
             pytest.skip("a server given by its URL cannot be copied")
         return self._where
 
-    def _ensure_role(self) -> None:
-        if not isinstance(self._where, str):
-            self._where.ensure_role(ROLE, self._password)
+    def _prepare_roles(self, session: psycopg.Connection[tuple[object, ...]]) -> None:
+        """The superuser's password is set again, since ``initdb`` made it costly to check."""
+        if isinstance(self._where, str):
+            return
+        if not session.execute("SELECT FROM pg_roles WHERE rolname = %s", [ROLE]).rowcount:
+            session.execute(sql.SQL("CREATE ROLE {}").format(sql.Identifier(ROLE)))
+        for role, password in ((ROLE, self._password), (SUPERUSER, self._where.password)):
+            statement = sql.SQL("ALTER ROLE {} LOGIN PASSWORD {}")
+            session.execute(statement.format(sql.Identifier(role), sql.Literal(password)))
 
 
 class ValkeyServer(Server):

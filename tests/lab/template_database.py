@@ -1,7 +1,7 @@
 """The migrated database that tests clone. A dump of it spares later runs the migrations."""
 
+import fcntl
 import hashlib
-import os
 from pathlib import Path
 
 from django.apps import apps
@@ -19,14 +19,16 @@ def migrate_template(postgres):
         call_command("migrate", verbosity=0, interactive=False)
         return
     dump = _DUMPS / f"{_fingerprint(postgres)}.dump"
-    if dump.exists():
-        postgres.run("pg_restore", TEMPLATE, "--single-transaction", dump)
-        return
-    call_command("migrate", verbosity=0, interactive=False)
     _DUMPS.mkdir(exist_ok=True)
-    draft = dump.with_suffix(f".{os.getpid()}")
-    postgres.run("pg_dump", TEMPLATE, "--format=custom", "--compress=0", "--file", draft)
-    draft.replace(dump)
+    with (_DUMPS / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # only one process of a parallel run migrates
+        if not dump.exists():
+            call_command("migrate", verbosity=0, interactive=False)
+            draft = dump.with_suffix(".new")
+            postgres.run("pg_dump", TEMPLATE, "--format=custom", "--compress=0", "--file", draft)
+            draft.replace(dump)
+            return
+    postgres.run("pg_restore", TEMPLATE, "--single-transaction", dump)
 
 
 def _fingerprint(postgres):

@@ -63,7 +63,13 @@ def group_of(record: ProcessRecord) -> list[psutil.Process]:
     # The system does not reuse a process id while a group still has it.
     if psutil.pid_exists(record.pid) and not _is_same(psutil.Process(record.pid), record):
         return []
-    return [process for process in psutil.process_iter() if _belongs(process, record.pid)]
+    members = []
+    for pid in psutil.pids():
+        with suppress(ProcessLookupError, PermissionError, psutil.Error):
+            if os.getpgid(pid) == record.pid:
+                process = psutil.Process(pid)
+                members += [] if process.status() == psutil.STATUS_ZOMBIE else [process]
+    return members
 
 
 def group_and_descendants(record: ProcessRecord) -> list[psutil.Process]:
@@ -103,13 +109,6 @@ def _is_same(process: psutil.Process, record: ProcessRecord) -> bool:
     try:
         return abs(process.create_time() - record.started) < _CLOCK_ERROR_S
     except psutil.NoSuchProcess:
-        return False
-
-
-def _belongs(process: psutil.Process, pgid: int) -> bool:
-    try:
-        return os.getpgid(process.pid) == pgid and process.status() != psutil.STATUS_ZOMBIE
-    except (ProcessLookupError, PermissionError, psutil.Error):
         return False
 
 

@@ -1,7 +1,9 @@
 """Runs the same tests on Redis and on RabbitMQ."""
 
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import dataclass
+from functools import cache
 
 import pytest
 from amqp.exceptions import NotFound
@@ -60,15 +62,18 @@ class Platform:
         )
 
 
+@cache
+def _the_rabbit(lab: Lab) -> RabbitServer:
+    """Each conftest that imports a session fixture runs it again, but one node serves them all."""
+    return rabbitmq(lab, server_account())
+
+
 @pytest.fixture(scope="session")
 def rabbit_server(lab: Lab) -> Iterator[RabbitServer]:
     """A running RabbitMQ, for these tests only."""
-    server = rabbitmq(lab, server_account())
-    try:
-        server.start()
+    with closing(_the_rabbit(lab)) as server:
+        server.recover()
         yield server
-    finally:
-        server.close()
 
 
 def empty(server: RabbitServer) -> None:

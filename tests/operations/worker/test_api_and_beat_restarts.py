@@ -16,6 +16,7 @@ from tests.lab.process import Process
 from tests.lab.processes import Stack
 from tests.lab.scripted.models import Effect
 from tests.lab.waiting import wait_until
+from tests.lab.without_tls import WITHOUT_TLS
 
 pytestmark = pytest.mark.full
 
@@ -80,6 +81,7 @@ def test_an_api_answers_received_requests_before_it_ends(stack: Stack) -> None:
             headers={"Authorization": f"Bearer {token}", "Idempotency-Key": "k"},
             timeout=60,
             trust_env=False,
+            verify=WITHOUT_TLS,
         )
         answers.append(answer.status_code)
 
