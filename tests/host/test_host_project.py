@@ -18,8 +18,7 @@ from tests.lab.waiting import wait_until
 pytestmark = [pytest.mark.full, pytest.mark.timeout(600)]
 
 ENVIRONMENTS = {
-    "locked": from_wheel,
-    "replica": from_wheel,
+    "replica": from_wheel,  # with the locked versions
     "oldest": lambda directory: from_git(
         directory,
         python("3.11"),
