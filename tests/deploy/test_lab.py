@@ -12,6 +12,7 @@ import redis
 
 from deploy.local import TREE, platform_commands
 from tests.deploy.small_programs import has_ended
+from tests.lab.pace import LONGEST
 from tests.lab.services import Lab, PostgresServer, ValkeyServer
 from tests.lab.waiting import wait_until
 
@@ -25,6 +26,10 @@ def test_each_program_has_the_settings_of_its_environment(lab: Lab) -> None:
         done = lab.launcher.run(command, timeout=60)
         assert told in done.stdout + done.stderr
         assert (done.returncode == 0) == (ttl != "none")
+
+
+def test_the_files_that_start_first_exist():
+    assert [file for file in LONGEST if not (TREE / file).exists()] == []
 
 
 def test_a_paused_server_keeps_its_connections(

@@ -3,7 +3,6 @@
 They are registered after pytest-django, because they replace its test database.
 """
 
-from collections import Counter
 from collections.abc import Callable, Generator, Iterator
 
 import pytest
@@ -24,8 +23,6 @@ from tests.lab.services import DATABASE, TEMPLATE, Lab, PostgresServer, ValkeySe
 from tests.lab.template_database import migrate_template
 from tests.sandbox.process import SandboxProcess, sandbox_process
 
-#: Fixtures of tests that start processes of the platform.
-_PROCESSES = {"stack", "platform", "tree"}
 #: In the order that the system checks demand.
 SHORT_TIMEOUTS = {
     "DATABASE_LOCK_TIMEOUT": 1,
@@ -42,13 +39,7 @@ hash_passwords_quickly()
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Files whose tests start most processes come first: a slow one at the end would keep one
-    process of the run busy while the others have nothing left."""
-    processes = Counter(
-        item.path for item in items if _PROCESSES.intersection(getattr(item, "fixturenames", ()))
-    )
-    items.sort(key=lambda item: -processes[item.path])
-    # A time-out only guards against a hang, so a marker can extend the default but not shorten it.
+    """A time-out only guards against a hang, so a marker can extend it but not shorten it."""
     for item in items:
         if own := item.get_closest_marker("timeout"):
             limit = max(own.args[0], float(item.config.getini("timeout")))

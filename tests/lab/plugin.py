@@ -3,7 +3,6 @@
 The first fixture that needs a server starts it.
 """
 
-import gc
 import importlib
 import os
 import secrets
@@ -63,11 +62,6 @@ def pytest_configure(config: pytest.Config) -> None:
     )
     # After pytest-django, so that these fixtures replace its test database.
     config.pluginmanager.register(importlib.import_module("tests.lab.fixtures"), "lab-fixtures")
-
-
-def pytest_collection_finish() -> None:
-    # Otherwise every full garbage collection walks all imported modules again.
-    gc.freeze()
 
 
 def pytest_unconfigure() -> None:

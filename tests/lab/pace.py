@@ -1,0 +1,102 @@
+"""Keeps a parallel run short, and reports where its time went."""
+
+import fcntl
+import gc
+import time
+from collections import Counter
+
+import psutil
+import pytest
+
+#: The files whose slow tests take longest, as the end of ``make test-slow`` lists them.
+LONGEST = (
+    "tests/deploy/test_make_up.py",
+    "tests/host/test_host_project.py",
+    "tests/operations/broker/test_crash_points.py",
+    "tests/failure_lab/test_negative_controls.py",
+    "tests/operations/broker/test_load.py",
+    "tests/failover/test_rabbitmq_cluster.py",
+    "tests/operations/states/test_next_up_model.py",
+    "tests/failure_lab/test_failure_lab.py",
+    "tests/failure_lab/test_every_call.py",
+    "tests/host/test_kinds_of_project.py",
+    "tests/operations/broker/test_rabbitmq.py",
+    "tests/host/test_extras.py",
+    "tests/config/test_openapi_conformance.py",
+    "tests/operations/broker/test_server_versions.py",
+    "tests/upgrade/test_stored_data.py",
+    "tests/purchases/test_upgrade.py",
+    "tests/failover/test_postgres_standby.py",
+    "tests/docs/test_how_to.py",
+    "tests/docs/test_tenants.py",
+    "tests/upgrade/test_rolling_deploy.py",
+    "tests/operations/celery_tasks/test_same_as_celery.py",
+    "tests/deploy/test_containers.py",
+    "tests/docs/test_tutorial.py",
+)
+#: Roughly the seconds that a test with such a fixture takes.
+_COSTS = {"stack": 3, "platform": 3, "database": 0.3}
+
+
+def _file_of(test):
+    return test.nodeid.partition("::")[0]
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(items):
+    """Long files come first. At the end, one would keep a process busy while the others idle."""
+    seconds = Counter()
+    for item in items:
+        is_slow = item.get_closest_marker("full") is not None
+        cost = max((_COSTS.get(name, 0) for name in getattr(item, "fixturenames", ())), default=0)
+        seconds[_file_of(item)] += 0.05 + cost + 5 * is_slow
+    slow = {_file_of(item) for item in items if item.get_closest_marker("full")}
+    place = {file: number for number, file in enumerate(LONGEST) if file in slow}
+    rank = {file: (place.get(file, len(LONGEST)), -took, file) for file, took in seconds.items()}
+    items.sort(key=lambda item: rank[_file_of(item)])
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    """What collecting imports stays for good, so the garbage collector need not look at it."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector):
+    """One process rewrites the assertions of a file, and the others find them in the cache."""
+    if not isinstance(collector, pytest.Module):
+        return (yield)
+    with collector.path.open("rb") as source:
+        fcntl.flock(source, fcntl.LOCK_EX)
+        return (yield)
+
+
+class Report:
+    """Lists the longest files of a run of over a minute, and how busy the CPUs were."""
+
+    def __init__(self):
+        self._seconds = Counter()
+        self._started = time.monotonic()
+        self._cpu = psutil.cpu_times()
+
+    def pytest_runtest_logreport(self, report):
+        self._seconds[_file_of(report)] += report.duration
+
+    def pytest_terminal_summary(self, terminalreporter):
+        took = time.monotonic() - self._started
+        if took < 60 or len(self._seconds) < 20:
+            return
+        idle = (psutil.cpu_times().idle - self._cpu.idle) / psutil.cpu_count() / took
+        terminalreporter.section(f"longest files; the CPUs were {idle:.0%} idle")
+        for file, seconds in self._seconds.most_common(40):
+            terminalreporter.line(f"{seconds:6.0f} s  {file}")
+
+
+def pytest_configure(config):
+    config.pluginmanager.register(Report(), "lab-report")
