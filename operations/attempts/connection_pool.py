@@ -14,6 +14,7 @@ import socket
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
+from copy import deepcopy
 from dataclasses import dataclass, field
 from typing import Any
 from weakref import WeakSet
@@ -247,6 +248,10 @@ class Borrower(DatabaseWrapper):
             self.give_back()
 
     # --- Django's methods -------------------------------------------------------------
+
+    def copy(self, alias: str | None = None) -> Any:
+        """A connection of its own, outside the pool."""
+        return type(self).__bases__[1](deepcopy(self.settings_dict), alias or self.alias)
 
     def connect(self) -> None:
         """Whoever asks for the connection itself may keep a reference to it."""

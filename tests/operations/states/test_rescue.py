@@ -59,3 +59,28 @@ def test_lost_workers_stay_in_the_group_of_earlier_releases() -> None:
         states.rescue_expired()
     message = "The worker that held this operation ended without a word."
     assert DeadLetter.objects.get().signature == signature("worker_lost", "WorkerLost", message, "")
+
+
+@pytest.mark.parametrize(
+    ("process", "timed_out", "state"),
+    [
+        ("n/7.1.threads", False, "pending"),
+        ("n/7.1.threads", True, "dead"),
+        ("n/7.1", False, "dead"),
+    ],
+)
+def test_a_loss_among_neighbours_makes_nothing_dead(process, timed_out, state):
+    id = accept(publish=False)
+    Operation.objects.update(losses=2)
+    claim(id, by=f"{process}#a")
+    states.rescue_claims_of(process, timed_out=timed_out)
+    row = Operation.objects.get()
+    assert (row.state, row.losses, row.retry_base) == (state, 3, state == "pending")
+
+
+def test_one_attempt_of_a_process_can_be_ended():
+    stuck, neighbour = accept(publish=False), accept(publish=False)
+    claim(stuck, by="n/7.1.threads#a")
+    claim(neighbour, by="n/7.1.threads#b")
+    states.rescue_claims_of("n/7.1.threads#a", timed_out=True)
+    assert (state_of(stuck), state_of(neighbour)) == ("pending", "running")

@@ -6,10 +6,9 @@ from django.core.management import CommandError, call_command
 from django.db import connection
 
 from operations.models import Attempt, DeadLetter
-from tests.lab.scripted.models import Effect
 from tests.lab.waiting import wait_until
 from tests.operations.worker.test_sekali_worker import is_gone
-from tests.operations.worker.threaded.helpers import at_gate, ended, jobs, start
+from tests.operations.worker.threaded.helpers import at_gate, ended, jobs, labels, start
 
 THREADS, CONNECTIONS = 16, 3
 
@@ -25,11 +24,6 @@ def worker(shared_stack):
 def gate(tmp_path):
     yield tmp_path / "gate"
     (tmp_path / "gate").touch()
-
-
-def labels(rows):
-    effects = Effect.objects.filter(operation_id__in=rows.values("id"))
-    return sorted(effects.values_list("label", flat=True))
 
 
 def sessions(condition="true"):

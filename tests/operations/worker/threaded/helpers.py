@@ -2,6 +2,7 @@ from pathlib import Path
 
 from deploy.local import platform_commands
 from operations.models import Operation
+from tests.lab.scripted.models import Effect
 from tests.lab.waiting import wait_until
 from tests.operations.worker.test_sekali_worker import store
 
@@ -38,3 +39,8 @@ def at_gate(gate, count):
 def ended(rows):
     wait_until(lambda: not rows.filter(finished_at=None).exists())
     return list(rows.all())
+
+
+def labels(rows):
+    effects = Effect.objects.filter(operation_id__in=rows.values("id"))
+    return sorted(effects.values_list("label", flat=True))

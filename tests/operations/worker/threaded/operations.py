@@ -4,6 +4,7 @@ import ctypes
 import os
 import signal
 import time
+from contextlib import suppress
 from pathlib import Path
 
 from django.db import connection
@@ -94,8 +95,9 @@ def crashing() -> None:
 
 @operation("threaded.freezing", soft_time_limit=1, time_limit=2)
 def freezing() -> None:
-    ctypes.PyDLL(None).sleep(600)  # with the interpreter's lock
-    ctypes.PyDLL(None).sleep(600)  # the soft limit's signal may have ended the first
+    while True:
+        with suppress(Exception):
+            ctypes.PyDLL(None).sleep(600)  # with the interpreter's lock
 
 
 @operation("threaded.growing")

@@ -1,0 +1,20 @@
+"""``sekali_worker --threads`` on each broker."""
+
+import os
+import signal
+
+import pytest
+
+from tests.operations.worker.threaded.helpers import at_gate, ended, jobs, labels, start
+
+
+@pytest.mark.full
+def test_a_worker_with_threads_takes_what_it_can_run_and_survives_a_crash(platform, tmp_path):
+    start(platform.stack, "--threads", "3", processes=2)
+    rows = jobs("calling", 20, gate=(gate := tmp_path / "gate"))
+    pids = at_gate(gate, 6)
+    assert [pids.count(pid) for pid in set(pids)] == [3, 3]
+    os.kill(pids[0], signal.SIGKILL)
+    gate.touch()
+    assert {row.state for row in ended(rows)} == {"done"}
+    assert labels(rows) == ["after"] * 20 + ["before"] * 20

@@ -1,0 +1,108 @@
+"""``sekali_worker --threads``: how its processes share work, stop, and survive their servers."""
+
+import os
+import signal
+from datetime import timedelta
+
+import pytest
+from celery import current_app
+from django.db import connection
+
+from operations.models import Attempt, DeadLetter, Heartbeat
+from tests.lab.waiting import wait_until
+from tests.operations.worker.test_sekali_worker import is_gone
+from tests.operations.worker.threaded.helpers import at_gate, ended, jobs, labels, start
+
+
+def test_a_full_process_leaves_work_to_the_other_and_both_get_their_grace(stack, tmp_path):
+    worker = start(stack, "--threads", "2", processes=2, SEKALI_SHUTDOWN_GRACE="600")
+    rows = jobs("calling", 4, gate=(gate := tmp_path / "gate"))
+    pids = at_gate(gate, 4)
+    assert [pids.count(pid) for pid in set(pids)] == [2, 2]
+    children = [child.pid for child in worker.children()]
+    for pid in [*children, worker.pid]:
+        os.kill(pid, signal.SIGTERM)
+    wait_until(lambda: worker.output().count("Warm shutdown") >= 2)
+    gate.touch()
+    wait_until(lambda: not worker.is_running)
+    assert {(row.state, row.attempts) for row in rows.all()} == {("done", 1)}
+    assert worker.returncode == 0
+    assert all(map(is_gone, children))
+
+
+@pytest.mark.full
+def test_after_the_grace_attempts_are_handed_back_uncounted(stack, tmp_path):
+    worker = start(stack, "--threads", "2", SEKALI_SHUTDOWN_GRACE="0.5")
+    rows = jobs("atomic", 2, gate=(gate := tmp_path / "gate"))
+    at_gate(gate, 2)
+    assert worker.terminate() == 0
+    assert set(rows.values_list("state", "attempts", "losses")) == {("pending", 0, 0)}
+    assert labels(rows) == []
+
+
+@pytest.mark.full
+def test_no_process_outlives_its_supervisor(stack):
+    worker = start(stack, "--threads", "2")
+    children = [child.pid for child in worker.children()]
+    os.kill(worker.pid, signal.SIGKILL)
+    wait_until(lambda: all(map(is_gone, children)))
+
+
+@pytest.mark.full
+@pytest.mark.short_timeouts(SEKALI_CLAIM_TTL=6, SEKALI_LEASE_TTL=8)
+def test_claims_are_renewed_together_while_the_pool_is_exhausted(stack, tmp_path):
+    start(stack, "--threads", "6", "--connections", "2")
+    rows = jobs("atomic", 5, gate=(gate := tmp_path / "gate"))
+    wait_until(lambda: Heartbeat.objects.count() == 5)
+    first = Heartbeat.objects.latest("expires_at").expires_at
+    renewed = Heartbeat.objects.filter(expires_at__gt=first + timedelta(seconds=6))
+    wait_until(lambda: renewed.count() == 5)
+    assert Heartbeat.objects.values("expires_at").distinct().count() <= 2
+    assert len(at_gate(gate, 1)) == 1
+    gate.touch()
+    assert {(row.state, row.attempts) for row in ended(rows)} == {("done", 1)}
+
+
+@pytest.mark.full
+@pytest.mark.short_timeouts
+def test_a_job_that_freezes_its_process_ends_alone_at_its_time_limit(stack):
+    worker = start(stack, "--threads", "2", SEKALI_MAX_LOSSES="2")
+    assert ended(jobs("freezing"))[0].state == "dead"
+    assert DeadLetter.objects.get().error_type == "TimeLimitExceeded"
+    wait_until(lambda: "child_killed_as_frozen" in worker.output())
+
+
+@pytest.mark.full
+def test_waiting_jobs_survive_a_restart_of_the_database(stack, postgres, tmp_path):
+    start(stack, "--threads", "8")
+    rows = jobs("calling", 6, gate=(gate := tmp_path / "gate"))
+    at_gate(gate, 6)
+    postgres.restart()
+    connection.close()
+    gate.touch()
+    assert {(row.state, row.attempts) for row in ended(rows)} == {("done", 1)}
+
+
+@pytest.mark.full
+def test_behind_pgbouncer(stack, pooler, tmp_path):
+    start(stack, "--threads", "12", DATABASE_URL=pooler(2).url)
+    rows = jobs("calling", 10, gate=(gate := tmp_path / "gate"))
+    at_gate(gate, 10)
+    (late,) = ended(jobs("hasty", how="query"))
+    assert DeadLetter.objects.get(operation=late).error_type == "SoftTimeLimitExceeded"
+    gate.touch()
+    assert {(row.state, row.attempts) for row in ended(rows)} == {("done", 1)}
+    assert labels(rows) == ["after"] * 10 + ["before"] * 10
+
+
+@pytest.mark.full
+def test_remote_control_terminates_one_attempt(stack, tmp_path):
+    start(stack, "--threads", "3", WORKER_REMOTE_CONTROL="1")
+    rows = jobs("atomic", 2, gate=(gate := tmp_path / "gate"))
+    at_gate(gate, 2)
+    with current_app.connection_for_write(stack.broker_url) as broker:
+        current_app.control.revoke(str(rows[0].id), terminate=True, connection=broker)
+    assert wait_until(Attempt.objects.filter(outcome="revoked").first).operation_id == rows[0].id
+    gate.touch()
+    assert ended(rows)[1].state == "done"
+    assert Attempt.objects.filter(operation=rows[1]).count() == 1
