@@ -203,12 +203,13 @@ def persistently(
     :raises RowLocked: another transaction holds the row
     :raises DatabaseUnavailable: no try succeeded
     """
-    if connection.in_atomic_block:
+    database = connections["default"]
+    if database.in_atomic_block:
         return statement()
     deadline = time.monotonic() + patience
     reconnected, contended = False, 0
     while True:
-        was_connected = connection.connection is not None or hasattr(connection, "briefly")
+        was_connected = database.connection is not None or hasattr(database, "briefly")
         try:
             return statement()
         except (OperationalError, InterfaceError, InternalError) as error:
@@ -225,8 +226,8 @@ def persistently(
                     ) from error
                 _pause(min(CONTENTION_PAUSE, 0.004 * 2**contended))
                 continue
-            died = was_connected and _is_dead()
-            connection.close()
+            died = was_connected and (database.connection is None or database.connection.closed)
+            database.close()
             if died and not reconnected:
                 reconnected = True
             elif time.monotonic() < deadline:
@@ -272,7 +273,3 @@ def was_idle_too_long(error: BaseException) -> bool:
 def _pause(longest: float) -> None:
     # A random time, so that competing processes do not meet again.
     time.sleep(random.uniform(0, longest))  # noqa: S311
-
-
-def _is_dead() -> bool:
-    return connection.connection is None or connection.connection.closed

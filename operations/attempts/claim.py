@@ -235,9 +235,12 @@ class Claim(FencedClaim):
             self._check_errand.send()
             return
         found = self.session.execute(steps.IS_CANCELLED, claim_parameters(self.row)).fetchone()
-        if found is None:
+        self._go_on_unless(None if found is None else found[0])
+
+    def _go_on_unless(self, is_cancelled: bool | None) -> None:
+        if is_cancelled is None:
             raise ClaimLost(self.id)
-        if found[0]:
+        if is_cancelled:
             self._interrupt(Cancelled())
 
     def result_of(self, returned: Any) -> Any:
@@ -351,7 +354,7 @@ class Claim(FencedClaim):
         if self._enter(name, "call"):
             return None
         with self._noting_errors(name):
-            persistently(self.check_cancelled)
+            self._go_on_unless(persistently(partial(steps.is_cancelled, self.row)))
             if not self.effects_began:  # even a call that fails may need compensation
                 persistently(lambda: fence(self.row))
                 self.effects_began = True
@@ -457,10 +460,7 @@ class Claim(FencedClaim):
 
     def _remember(self, step: Checkpoint) -> None:
         self._steps[step.name] = step
-        if (
-            step.is_finished and step.type != steps.ERROR
-        ):  # as the statement has done in the database
-            self.row = replace(self.row, retry_base=self.attempt - 1, bugs=0, deferred_since=None)
+        self.row = steps.after(self.row, step)
 
     def _begin_wait(self, name: str, type: str, seconds: float | None) -> Checkpoint:
         return self._steps.get(name) or self._store(name, type, finished=False, seconds=seconds)

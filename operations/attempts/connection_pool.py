@@ -23,7 +23,7 @@ import psycopg
 from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.postgresql.base import CursorDebugWrapper, DatabaseWrapper
 from django.db.backends.utils import CursorWrapper
-from psycopg.pq import TransactionStatus
+from psycopg.pq import ExecStatus, TransactionStatus
 from psycopg_pool import ConnectionPool
 
 from locks.transactions import close_at_once
@@ -119,7 +119,9 @@ class Pool:
             if loan.is_spoilt or raw.pgconn.transaction_status != TransactionStatus.IDLE:
                 raw.close()
             elif loan.is_dirty:
-                raw.execute(session.reset_statement(raw), prepare=False)
+                reset = session.reset_statement(raw).encode(raw.info.encoding)
+                if raw.pgconn.exec_(reset).status == ExecStatus.FATAL_ERROR:
+                    raw.close()
         except psycopg.Error:
             raw.close()
         finally:

@@ -6,7 +6,7 @@ A waiting operation is an ordinary pending row that is asleep. To wake it is to 
 import json
 import uuid
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any
 
@@ -83,19 +83,9 @@ def load(id: uuid.UUID) -> dict[str, Checkpoint]:
     return {row["name"]: Checkpoint(**row) for row in fetch_all(LOAD, {"id": id})}
 
 
-#: A finished step is progress, so earlier failures no longer count against the limits. What commits
-#: together with effects (a database step, the creation of children) can be stored only once.
-STORE = f"""
-WITH held AS (
-    UPDATE operations_operation
-    SET effects_began = effects_began OR %(effects)s,
-        retry_base = CASE WHEN %(progress)s THEN attempts - 1 ELSE retry_base END,
-        losses = CASE WHEN %(progress)s THEN 0 ELSE losses END,
-        bugs = CASE WHEN %(progress)s THEN 0 ELSE bugs END,
-        deferred_since = CASE WHEN NOT %(progress)s THEN deferred_since END
-    WHERE {CLAIM_IS_HELD}
-    RETURNING id, attempts, cancel_requested
-)
+#: What commits together with effects (a database step, the creation of children) can be stored only
+#: once.
+_INSERT = f"""
 INSERT INTO operations_step
     (operation_id, name, type, result, timed_out, until, attempt, started_at, finished_at)
 SELECT id, %(name)s, %(type)s, %(result)s, %(timed_out)s,
@@ -108,6 +98,43 @@ SET result = excluded.result, timed_out = excluded.timed_out, finished_at = excl
 WHERE excluded.type <> 'step' AND (%(finished)s OR NOT %(effects)s)
 RETURNING {_COLUMNS}, (SELECT cancel_requested FROM held)
 """
+
+#: A finished step is progress, so earlier failures no longer count against the limits.
+STORE = f"""
+WITH held AS (
+    UPDATE operations_operation
+    SET effects_began = effects_began OR %(effects)s,
+        retry_base = CASE WHEN %(progress)s THEN attempts - 1 ELSE retry_base END,
+        losses = CASE WHEN %(progress)s THEN 0 ELSE losses END,
+        bugs = CASE WHEN %(progress)s THEN 0 ELSE bugs END,
+        deferred_since = CASE WHEN NOT %(progress)s THEN deferred_since END
+    WHERE {CLAIM_IS_HELD}
+    RETURNING id, attempts, cancel_requested
+) {_INSERT}
+"""
+
+#: After the first step nothing changes in the operation's row, and a lock costs much less.
+STORE_NEXT = f"""
+WITH held AS (
+    SELECT id, attempts, cancel_requested FROM operations_operation
+    WHERE {CLAIM_IS_HELD} FOR NO KEY UPDATE
+) {_INSERT}
+"""
+
+
+def after(claim: ClaimedRow, step: Checkpoint) -> ClaimedRow:
+    """The row as it is once the step has committed."""
+    return _changed(claim, step.type, finished=step.is_finished)
+
+
+def _changed(claim: ClaimedRow, type: str, *, finished: bool) -> ClaimedRow:
+    """What ``STORE`` makes of the row: the same object if it changes nothing."""
+    changes: Row = {"effects_began": claim.effects_began or type in WITH_EFFECTS}
+    if finished and type != ERROR:
+        changes |= {"retry_base": claim.attempts - 1, "losses": 0, "bugs": 0}
+        changes["deferred_since"] = None
+    is_same = all(getattr(claim, name) == value for name, value in changes.items())
+    return claim if is_same else replace(claim, **changes)
 
 
 def store(
@@ -139,7 +166,8 @@ def store(
         "seconds": seconds,
         "took": took,
     }
-    row = fetch_one(STORE, parameters, prepared=True)
+    statement = STORE_NEXT if _changed(claim, type, finished=finished) is claim else STORE
+    row = fetch_one(statement, parameters, prepared=True)
     if row is None:
         raise ClaimLost(claim.id)
     cancel_requested = row.pop("cancel_requested")
@@ -170,6 +198,13 @@ def forget(claim: ClaimedRow, names: list[str]) -> None:
 
 
 IS_CANCELLED = f"SELECT cancel_requested FROM operations_operation WHERE {CLAIM_IS_HELD}"
+
+
+def is_cancelled(claim: ClaimedRow) -> bool | None:
+    """Whether the operation was asked to cancel; None if the claim is lost."""
+    row = fetch_one(IS_CANCELLED, claim_parameters(claim), prepared=True)
+    return None if row is None else bool(row["cancel_requested"])
+
 
 PROGRESS = f"""
 UPDATE operations_operation SET progress = %(progress)s::jsonb, version = version + 1
