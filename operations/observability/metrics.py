@@ -102,8 +102,7 @@ RUN_LETTERS = _metric(
 DISPATCHER_SILENT = _metric(
     "sekali_dispatcher_silent_seconds",
     "gauge",
-    "Time since a dispatcher last wrote its marker to the broker. On RabbitMQ up to 30 s are "
-    "normal.",
+    "Time since a dispatcher last reached the broker.",
 )
 
 # --- the broker ------------------------------------------------------------------------

@@ -121,8 +121,9 @@ def test_a_message_lost_behind_others_is_sent_again_when_these_are_claimed(clien
         rounds(dispatcher)
         if item := client.rpop(QUEUE):
             id = uuid.UUID(json.loads(item)["headers"]["id"])
-            states.claim(id, QUEUE, claimed_by="n/1.1#a", fifo=False)
-    assert Operation.objects.filter(pk__in=ids, state="running").count() == 3
+            if row := states.claim(id, QUEUE, claimed_by="n/1.1#a", fifo=False):
+                states.settle(row, Done(None), retention=timedelta(hours=1))
+    assert Operation.objects.filter(pk__in=ids, state="done").count() == 3
 
 
 @database_only

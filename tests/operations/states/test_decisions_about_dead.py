@@ -113,7 +113,7 @@ def test_a_row_that_was_locked_during_the_decision_is_found_by_the_sweep() -> No
     finally:
         other.close()
     assert due() == []
-    wait_until(lambda: next_up.sweep() == "" and due() == [second])
+    wait_until(lambda: next_up.sweep() is None and due() == [second])
 
 
 @pytest.mark.parametrize("held", ["paused", "rate"])
