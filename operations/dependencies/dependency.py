@@ -68,7 +68,7 @@ class Dependency:
         share: float = 0.75,
     ) -> None:
         if name in _registered:
-            raise ValueError(f"There is a dependency {name!r} already.")
+            raise ValueError(f"A dependency named {name!r} already exists.")
         if not 0 < share <= 1 or not 0 < connect_timeout <= total_timeout:
             raise ValueError(f"Dependency {name!r}: a share or a time-out is out of range.")
         self.name = name

@@ -35,7 +35,7 @@ class Command(BaseCommand):
                 )
             self.erase(user)
             audit.record(author_of(None), "user.erase", subject, reason=reason)
-        self.stdout.write(f"The data of {subject} is erased.")
+        self.stdout.write(f"The data of {subject} has been erased.")
 
     def erase(self, user: Any) -> None:
         """Erase the data, in a transaction. A project extends this to erase its own."""
