@@ -76,8 +76,8 @@ def in_flight(side, options):
     threads = _size(options, 1000)
 
     def measure(side):
-        """Two jobs for each thread, so that the second ones start while the first ones end."""
-        figures = side.drain_calls(4 * threads, 10)
+        """There are more jobs than threads, so that some start while others end."""
+        figures = side.drain_calls(3 * threads, 10)
         lost = side.count("operations_operation WHERE losses > 0 OR attempts > 1")
         kept = {unit: figures[unit] for unit in ("calls at once", "MiB", "connections")}
         return kept | {"lost claims": lost}
@@ -317,8 +317,8 @@ class Section(NamedTuple):
 
 
 SECTIONS = {
-    "waiting": Section("Jobs that wait half a second for a service", waiting, 150),
-    "in-flight": Section("Jobs that wait ten seconds", in_flight, 45),
+    "waiting": Section("Jobs that wait half a second for a service", waiting, 190),
+    "in-flight": Section("Jobs that wait ten seconds", in_flight, 60),
     "accept": Section("Requests", accept, 75),
     "latency": Section("Latency at half load", latency, 75),
     "enqueue": Section("Enqueueing", enqueue, 55),
@@ -326,6 +326,6 @@ SECTIONS = {
     "no-op": Section("Empty jobs", no_op, 100),
     "steps": Section("Steps and children", steps, 55),
     "timing": Section("Schedules and rates", timing, 60),
-    "drain": Section("Short purchases", drain, 290),
+    "drain": Section("Short purchases", drain, 330),
     "scale": Section("Purchases in a large installation", scale, 180),
 }
