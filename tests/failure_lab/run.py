@@ -57,7 +57,7 @@ class Plan:
     :param threads: those in each process of the two workers; 0: it has none. With threads, there
         are also the faults of ``bad_jobs``
     :param only: names of the faults; empty: all
-    :param first: names of faults that come before all others, so that a short run has them too
+    :param first: names of faults that come before all others, however short the run is
     :param mixed: whether the mixed work runs. It has a kind that shares resources, so that every
         claim on a resource takes a lock. A run without it covers the claim that takes none
     :param calm: the longest pause between two faults, in seconds
@@ -225,6 +225,7 @@ def _wait_for_work(load: Load, plan: Plan) -> None:
         most, _ = kinds.RATES[kinds.SCARCE]
         scarce = Operation.objects.filter(kind=kinds.SCARCE, payload__on="a")
         wait_until(lambda: scarce.exclude(started_at=None).count() >= most, message="no mixed work")
+        wait_until(Operation.objects.filter(kind=kinds.SCHEDULED).exists, message="no stored tick")
 
 
 def _start(stack: Stack, plan: Plan, opened: ExitStack) -> dict[str, Proxy]:
@@ -276,12 +277,14 @@ def _torment(
         if not name.startswith("_") and callable(method) and (not plan.only or name in plan.only)
     }
     deck = [name for name in reversed(plan.first) if name in faults]
+    owed = len(deck)
 
     def now() -> float:
         return round(time.monotonic() - began, 2)
 
     try:
-        while faults and goes_on():
+        while faults and (owed > 0 or goes_on()):
+            owed -= 1
             deck = deck or nemesis.random.sample(sorted(faults), len(faults))
             name, start = deck.pop(), now()
             faults[name]()

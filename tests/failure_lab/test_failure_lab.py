@@ -8,6 +8,7 @@ import pytest
 from deploy.local import TREE
 from tests.failure_lab import report
 from tests.failure_lab.clients import Habits
+from tests.failure_lab.mixed.kinds import DEBOUNCED, LONG, SCARCE, SCHEDULED
 from tests.failure_lab.run import Plan, run
 from tests.operations.broker.conftest import Platform
 
@@ -17,22 +18,29 @@ SEED = int(os.environ.get("CHAOS_SEED", "7") or random.randrange(1_000_000))
 
 #: Each acts every two seconds on average. Only `make chaos` has a machine to itself.
 CLIENTS = 200 if "CHAOS_SECONDS" in os.environ else 50
-WIPES = ("leases_wiped", "cache_wiped", "broker_wiped")
+FIRST = (
+    *("leases_wiped", "cache_wiped"),
+    *("threads_stuck", "pool_exhausted", "job_always_crashes"),
+)
 
 
 @pytest.mark.full
 @pytest.mark.short_timeouts
 @pytest.mark.timeout(SECONDS + 900)
 def test_every_invariant_holds(platform: Platform) -> None:
-    """On each broker. ``make chaos`` runs it longer."""
+    """On each broker, with one worker of each type. ``make chaos`` runs it longer."""
     print(f"CHAOS_SEED={SEED}")  # noqa: T201  (shown when the test fails)
+    # The first worker has the bad network.
+    threads = (8, 0) if (SEED + platform.is_redis) % 2 else (0, 8)
+    first = (*FIRST, "broker_wiped") if platform.is_redis else FIRST  # RabbitMQ must restart for it
     habits = Habits(pause=4)
     plan = Plan(
-        SEED, SECONDS, clients=CLIENTS, habits=habits, children=3, mixed=True, first=WIPES
+        SEED, SECONDS, clients=CLIENTS, habits=habits, threads=threads, mixed=True, first=first
     )
     result = run(platform.stack, platform.server, plan)
     page = report.write(result, TREE / ".local" / "failure-lab" / result.broker)
     assert not result.violations, f"see {page}"
     assert result.faults
     assert result.operations["done"] > len(result.faults)
-    assert {"mixed.scarce cancelled", "mixed.long done"} <= result.kinds.keys()
+    assert {f"{kind} done" for kind in (LONG, DEBOUNCED, SCHEDULED)} <= result.kinds.keys()
+    assert f"{SCARCE} cancelled" in result.kinds
