@@ -92,7 +92,7 @@ class _WaitingPool:
         turns = _turns.get(pool) or _turns.setdefault(pool, _Turns(pool))
         turns.wait(self._timeout)
         try:
-            connection = pool.get_connection(*args, **options)
+            connection: Any = pool.get_connection(*args, **options)
             connection.sekali_turns = turns
         except BaseException:
             turns.free.put(None)

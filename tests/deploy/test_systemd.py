@@ -85,6 +85,27 @@ def test_services_tell_when_they_are_ready(stack: Stack, tmp_path: Path) -> None
             assert systemd.recv(100).splitlines()[0] == b"READY=1"
 
 
+@pytest.mark.full
+def test_the_worker_role_with_threads_is_ready_alive_and_stops(
+    stack: Stack, tmp_path: Path
+) -> None:
+    address, alive = f"@{tmp_path.name}-threads", tmp_path / "alive"
+    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    env = {**stack.env, "PATH": path, "NOTIFY_SOCKET": address, "SEKALI_ALIVE_PATH": str(alive)}
+    options = ["--hostname", "mail@%h", "--concurrency", "1", "--threads", "4"]
+    argv = [str(TREE / "deploy" / "start"), "worker", *options]
+    worker = stack.process(replace(platform_commands.worker(env), argv=argv))
+    stack.workers.append(worker)
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+        systemd.bind(address.replace("@", "\0", 1))
+        systemd.settimeout(180)
+        worker.start()
+        assert systemd.recv(100).splitlines()[0] == b"READY=1"
+    wait_until(alive.exists)
+    assert "mail-1@" in worker.output()
+    assert worker.terminate() == 0
+
+
 def socket_unit(port: int, *command: str) -> list[str]:
     return [sys.executable, "-m", "tests.deploy.socket_unit", str(port), *command]
 
