@@ -170,7 +170,8 @@ class Dispatcher:
 
     def _plan_release(self) -> None:
         wait = rates.next_release(kind for kind in registry.kinds() if kind.rate_key)
-        self._release_at = time.monotonic() + wait
+        # Each wait includes some slack, so frequent refills would put the release off for ever.
+        self._release_at = min(self._release_at, time.monotonic() + wait)
 
     def _plan_retry(self, kind: Kind, *, has_sent: bool) -> None:
         """Come back to a limited kind when its rate has room.

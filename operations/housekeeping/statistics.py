@@ -11,7 +11,13 @@ SELECT oid::regclass::text AS name FROM pg_class
 WHERE oid = ANY(%(tables)s::regclass[]) AND relpages < 100 AND pg_has_role(relowner, 'USAGE')
   AND pg_relation_size(oid) / current_setting('block_size')::int > 2 * relpages + 10
 """
-_TABLES = ["operations_operation", "operations_idempotencyrecord", "operations_attempt"]
+_TABLES = [
+    "operations_operation",
+    "operations_idempotencyrecord",
+    "operations_attempt",
+    "operations_ratestart",
+    "operations_throttledkey",
+]
 
 
 def analyze_outgrown_tables() -> None:

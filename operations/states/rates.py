@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 from operations.database import INDEXES_ONLY, Row, execute, fetch_all, read_committed
 from operations.kinds import Kind, registry
+from operations.states.bookmarks import SENT_SINCE
 from operations.states.shared_sql import IN_LINE, IS_DUE, LINE_ORDER
 
 #: The keys of a kind that one call releases, and the starts that one statement deletes.
@@ -76,8 +77,8 @@ RATE_LETS_CALLER_SEND = f"""
 (%(starts)s::int IS NULL OR (
     SELECT count(*) FROM (
         (SELECT FROM operations_operation AS other
-         WHERE kind = o.kind AND {IN_LINE} AND sent_at IS NOT NULL
-           AND (NOT %(keyed)s OR other.rate_key = o.rate_key) ORDER BY priority)
+         WHERE kind = o.kind AND {IN_LINE} AND sent_at >= {SENT_SINCE}
+           AND (NOT %(keyed)s OR other.rate_key = o.rate_key) ORDER BY sent_at)
         UNION ALL
         (SELECT FROM operations_operation
          WHERE NOT %(keyed)s AND kind = o.kind AND NOT parked AND {IS_DUE} ORDER BY priority * -1)
@@ -96,8 +97,10 @@ RATE_LETS_CALLER_SEND = f"""
 ) IS NULL)
 """
 
+_SINCE = SENT_SINCE.replace("o.kind", "%(kind)s")
 #: A message in the broker takes room too, since it starts soon.
-_SENT = f"operations_operation AS o WHERE kind = %(kind)s AND {IN_LINE} AND sent_at IS NOT NULL"
+_SENT = f"""operations_operation AS o
+    WHERE kind = %(kind)s AND {IN_LINE} AND sent_at >= {_SINCE}"""
 
 _ROOM_OF_KIND = f"""
 SELECT GREATEST(0, starts - started - (SELECT count(*) FROM {_SENT})) AS room, period,
@@ -258,7 +261,8 @@ def release(kinds: Iterable[Kind]) -> set[str]:
         if not kind.rate_key:  # a deploy has removed it
             parameters |= {"starts": BATCH, "period": 0, "rate_of": ""}
         with read_committed():
-            execute(INDEXES_ONLY, {})
+            # What a crash undoes is due again, so the commit need not wait for the disk.
+            execute(f"{INDEXES_ONLY} SET LOCAL synchronous_commit = off", {})
             parameters["keys"] = [row["key"] for row in fetch_all(_TAKE_KEYS, parameters)]
             execute(_RELEASE, parameters)
             execute(_WATCH, parameters)

@@ -16,6 +16,7 @@ from operations.controls import kind_controls, kind_limits, waiting
 from operations.dead_letters import review
 from operations.dispatch import dispatcher as dispatching
 from operations.dispatch.dispatcher import Dispatcher
+from operations.housekeeping.statistics import analyze_outgrown_tables
 from operations.kinds import registry
 from operations.kinds.rate import parse_rate
 from operations.models import Operation, RateStart, ThrottledKey
@@ -316,20 +317,23 @@ def test_throttled_keys_cost_other_work_nearly_nothing(keys):
             dispatcher.round()
             rates.tidy()
             run(ids)
-        return sum(statement.pages for statement in statements)
+        return sorted(((each.pages, each.sql) for each in statements), reverse=True)
 
-    RateStart.objects.update(until=F("until") - timedelta(minutes=1))
+    # The key was throttled before its start was counted, so it would be due again in seconds.
+    ThrottledKey.objects.update(due_at=RateStart.objects.get().until)
     own = ("id", "seq", "rate_key")
     columns = ", ".join(each.column for each in Operation._meta.fields if each.name not in own)
     with connection.cursor() as cursor:
-        cursor.execute("ANALYZE operations_ratestart")  # plans are made while it is small
+        cursor.execute("ANALYZE operations_ratestart, operations_throttledkey")  # while small
         dispatcher.round()
         few = pages("b")
         RateStart.objects.exclude(key="a").delete()
         cursor.execute(MORE_KEYS.format(columns), [keys])
         cursor.execute("ANALYZE operations_operation")
+    analyze_outgrown_tables()
     assert ThrottledKey.objects.count() == keys + 1
-    assert pages("c") < 2 * few
+    found = pages("c")
+    assert sum(count for count, _ in found) < 2 * sum(count for count, _ in few), found[0]
 
 
 @pytest.mark.parametrize("rate_key", ["", "{account}"])
