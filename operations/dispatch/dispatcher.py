@@ -228,8 +228,10 @@ class Dispatcher:
             kinds |= self._release_throttled()
         due = {kind: found for kind, found in outbox.backlogs().items() if kind in kinds}
         if backlogged:
-            running_dry = any(self._windows[kind].is_running_dry(due[kind].sent) for kind in due)
-            pause = self._refill_pause * (0.5 if running_dry else 1.1)
+            shortage = max(
+                (self._windows[kind].shortage(due[kind].sent) for kind in due), default=0
+            )
+            pause = self._refill_pause / shortage if shortage else self._refill_pause * 1.1
             self._refill_pause = max(FASTEST_REFILL, min(pause, conf.SEKALI_DISPATCH_INTERVAL / 2))
         self._fill_windows(self._measure(due))
         if is_releasing or any(registry.get(kind).rate_key for kind in kinds):

@@ -29,8 +29,11 @@ class Window:
     is_full: bool = False
     _full_at: float = 0.0
 
-    def is_running_dry(self, in_broker: int) -> bool:
-        return self.is_full and in_broker < self.size / 3
+    def shortage(self, in_broker: int) -> int:
+        """By what factor the window and its refills fall short of the workers; 0: they do not."""
+        if not self.is_full or in_broker >= self.size / 3:
+            return 0
+        return 2 if in_broker else 4
 
     def adapt(self, in_broker: int, waited: float) -> None:
         """Follow the workers' speed.
@@ -40,8 +43,8 @@ class Window:
         size = self.size
         if waited > LONGEST_WAIT:
             size = min(size, int(in_broker * LONGEST_WAIT / waited))
-        elif self.is_running_dry(in_broker):
-            size *= 2 if in_broker else 4
+        elif shortage := self.shortage(in_broker):
+            size *= shortage
         elif time.monotonic() > self._full_at + FORGOTTEN_AFTER:
             size = 0
         self.size = max(_least(), min(size, conf.SEKALI_OWNER_WINDOW))

@@ -1,10 +1,14 @@
 """The window follows the speed of the workers."""
 
 import pytest
+from django.db.models.functions import Now
 
+from operations.broker import get_broker
 from operations.dispatch import window
+from operations.dispatch.dispatcher import Dispatcher
 from operations.dispatch.window import Window
 from operations.models import Operation
+from tests.lab.accepting import backlog
 from tests.lab.scripted.operations import local
 from tests.lab.waiting import wait_until
 
@@ -29,6 +33,20 @@ def test_the_speed_of_an_earlier_backlog_is_forgotten(monkeypatch):
     found.record(is_full=False)
     monkeypatch.setattr(window, "FORGOTTEN_AFTER", 0)
     assert refill(found, 0) == 6
+
+
+def test_two_thousand_idle_threads_wait_for_few_and_short_pauses(database, broker, settings):
+    settings.SEKALI_DISPATCH_INTERVAL, pauses = 3600, []
+    backlog(2_000)
+    waiting = Operation.objects.filter(state="pending")
+
+    def take_all(pause):
+        pauses.append(pause)
+        waiting.exclude(sent_at=None).update(state="cancelled", finished_at=Now(), due_at=None)
+        return not waiting.exists()
+
+    Dispatcher(get_broker()).run(take_all)
+    assert sum(pauses[:-1]) < 0.2
 
 
 @pytest.mark.full
