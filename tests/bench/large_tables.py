@@ -24,7 +24,9 @@ def throttled_keys(count, side):
     _copy(side, "operations_operation", count, "throttled", id=_new_id(), rate_key="n::text")
     earlier = f"interval '20 minutes' * n / {count}"
     _copy(side, "operations_ratestart", count, key="n::text", until=f"until - {earlier}")
-    _copy(side, "operations_throttledkey", count, key="n::text", due_at=f"due_at - {earlier}")
+    # The original key may be due in seconds, if it was throttled before its first start.
+    lapses = f"(SELECT max(until) FROM operations_ratestart) - {earlier}"
+    _copy(side, "operations_throttledkey", count, key="n::text", due_at=lapses)
 
 
 def stored_schedules(count, side):
