@@ -137,7 +137,11 @@ class Errand:
         self._arguments = arguments
         if self._error is None and not self._is_queued:
             self._is_queued = True
-            future = event_loop.submit(self._run)
+            try:
+                future = event_loop.submit(self._run)
+            except RuntimeError:  # the caller is a task that an earlier attempt has left behind
+                self._is_queued = False
+                raise
             may_wait = self._patience and time.monotonic() > Errand._hurry_until
             if may_wait and not concurrent.futures.wait([future], self._patience).done:
                 Errand._hurry_until = time.monotonic() + 20 * self._patience

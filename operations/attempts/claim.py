@@ -167,8 +167,8 @@ class Claim(FencedClaim):
 
     @overload
     async def acall(self, name: str, function: Callable[[str], Awaitable[T]], /) -> T: ...
-    @overload
-    async def acall(self, name: str, function: Callable[[str], T], /) -> T: ...
+    @overload  # A lambda matches both overloads. Unless they agree on T, mypy infers Any.
+    async def acall(self, name: str, function: Callable[[str], Awaitable[T] | T], /) -> T: ...
     async def acall(self, name: str, function: Callable[[str], Any], /) -> Any:
         """:meth:`call` for async code. The function may return an awaitable.
 

@@ -1,0 +1,1 @@
+"""An app for the guest project, whose handlers are coroutines that share a client."""
