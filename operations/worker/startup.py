@@ -7,6 +7,7 @@ from typing import Any
 
 from celery import Celery, Task, _state, bootsteps, current_app, signals
 from celery.app.amqp import AMQP, Queues
+from celery.fixups.django import DjangoFixup
 from django.db import connections
 from kombu.entity import Queue
 
@@ -48,15 +49,22 @@ class Amqp(AMQP):
 
 def prepare_program(app: Celery) -> None:
     """Called as a worker, beat or Flower starts, before Celery's Django fixup."""
-    # In Celery 5.6, the fixup of every application acts in this worker. It reads this setting as
-    # soon as any of them imports its modules.
-    for each in (app, current_app, *_state._get_active_apps()):
-        each.conf["CELERY_DB_REUSE_MAX"] = CONNECTION_REUSE
     discovery.finish()
+    _reuse_connections(app)
     checks.exit_on_error()
     # The fixup would load all URLs for the other checks, and ignore the result.
     os.environ["CELERY_SKIP_CHECKS"] = "1"
     app.events.dispatcher_cls = "operations.worker.consumer:EventDispatcher"
+
+
+def _reuse_connections(app: Celery) -> None:
+    """In Celery 5.6, the Django fixup of every application acts in this worker."""
+    for each in (app, current_app, *_state._get_active_apps()):
+        each.conf["CELERY_DB_REUSE_MAX"] = CONNECTION_REUSE
+        # A fixup has read the setting already if the project's tasks were imported.
+        for fixup in each._fixups:
+            if isinstance(fixup, DjangoFixup):
+                fixup.worker_fixup = None
 
 
 class Setup(bootsteps.Step):
