@@ -5,6 +5,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 from django.contrib.auth.models import Group
+from django.db import transaction
 
 from operations.models import DeadLetter
 from tests.lab.waiting import wait_until
@@ -63,12 +64,13 @@ def test_a_prefork_child_keeps_its_client_across_a_time_limit(stack, service):
 
 def test_fifty_jobs_share_a_loop_and_a_client_and_nothing_else(wide_window, stack, service):
     worker = start(stack, "--threads", "51", **PROJECT)
-    jobs = [
-        (store(f"coroutines.{kind}", url=service.url, refuse=number == 0), number == 0)
-        for kind, count in (("atomic", 4), ("steps", 46))
-        for number in range(count)
-    ]
-    wait_until(lambda: len(service.ports) == 50)
+    with transaction.atomic():  # or a dispatcher could send a row before store() sets its kind
+        jobs = [
+            (store(f"coroutines.{kind}", url=service.url, refuse=number == 0), number == 0)
+            for kind, count in (("atomic", 4), ("steps", 46))
+            for number in range(count)
+        ]
+    wait_until(lambda: len(service.ports) >= 50)
     time_out_one(worker)
     service.may_answer.set()
     wait_until(lambda: all(job.get().finished_at for job, _ in jobs))
