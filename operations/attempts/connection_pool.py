@@ -24,6 +24,7 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.postgresql.base import CursorDebugWrapper, DatabaseWrapper
 from django.db.backends.utils import CursorWrapper
 from psycopg.pq import ExecStatus, TransactionStatus
+from psycopg.sql import Composable
 from psycopg_pool import ConnectionPool
 
 from locks.transactions import close_at_once
@@ -35,7 +36,7 @@ CONNECT_PATIENCE = 10.0
 
 #: Statements that leave something in the session, on which the handler may rely afterwards.
 _CHANGES_SESSION = re.compile(
-    r"(?:^|;)\s*(?:SET\s+(?!LOCAL|CONSTRAINTS|TRANSACTION)|LISTEN|PREPARE|DECLARE)"
+    r"(?:^|;|\*/|--.*\n)\s*(?:SET\s+(?!LOCAL|CONSTRAINTS|TRANSACTION)|LISTEN|PREPARE|DECLARE)"
     r"|\b(?:set_config\s*\((?![^;]*?,\s*true\s*\))|pg_(?:try_)?advisory_lock|TEMP(?:ORARY)?\s)",
     re.IGNORECASE,
 )
@@ -45,6 +46,9 @@ _CHANGES_SESSION = re.compile(
 class Loan:
     raw: psycopg.Connection[Any]
     for_handler: bool
+    #: Those of psycopg's connection, which no reset of the session restores.
+    options: tuple[Any, ...]
+    pid: int = field(default_factory=os.getpid)
     #: The session needs a reset before anybody else gets it.
     is_dirty: bool = False
     #: The handler keeps it until the attempt ends.
@@ -56,22 +60,33 @@ class Loan:
     settled: threading.Lock = field(default_factory=threading.Lock)
 
 
+def _options(raw: psycopg.Connection[Any]) -> tuple[Any, ...]:
+    return raw.autocommit, raw.isolation_level, raw.read_only, raw.deferrable
+
+
 class Pool:
     def __init__(self, size: int) -> None:
-        # Threads wait for these. So a time-out of psycopg's pool always means an outage.
-        self._places = threading.Semaphore(size)
-        self._places_for_handlers = threading.Semaphore(size - 1)
-        self._resizing = threading.Lock()
+        self._size = size
         #: What the project's ``connection_created`` receivers install.
         self.execute_wrappers: list[Any] = []
         self._class = type("DatabaseWrapper", (Borrower, type(connections[DEFAULT_DB_ALIAS])), {})
         if (logger := logging.getLogger("psycopg.pool")).level == logging.NOTSET:  # noqa: TID251
             logger.setLevel(max(logging.WARNING, logger.getEffectiveLevel()))  # INFO: each loan
         self._last_error = ""
+        #: In a handler's fork: the original's pool, which must be neither used nor closed.
+        self._inherited: list[Any] = []
+        self._start()
+
+    def _start(self) -> None:
+        self._pid = os.getpid()
+        # Threads wait for these. So a time-out of psycopg's pool always means an outage.
+        self._places = threading.Semaphore(self._size)
+        self._places_for_handlers = threading.Semaphore(self._size - 1)
+        self._resizing = threading.Lock()
         self._pool: ConnectionPool[Any] = ConnectionPool(
             connection_class=type("Opener", (), {"connect": self._open}),
             min_size=1,
-            max_size=size,
+            max_size=self._size,
             timeout=CONNECT_PATIENCE,
             reconnect_timeout=CONNECT_PATIENCE,
             max_idle=60,
@@ -101,6 +116,9 @@ class Pool:
 
     def lend(self, *, for_handler: bool) -> Loan:
         """Wait for a connection, as long as others use them all."""
+        if self._pid != os.getpid():
+            self._inherited.append(self._pool)
+            self._start()
         if for_handler:
             self._places_for_handlers.acquire()
         self._places.acquire()
@@ -111,12 +129,15 @@ class Pool:
         except psycopg.Error as error:
             self._free_place(for_handler)
             raise psycopg.OperationalError(self._last_error or str(error)) from error
-        return Loan(raw, for_handler)
+        return Loan(raw, for_handler, _options(raw))
 
     def take_back(self, loan: Loan) -> None:
+        if loan.pid != os.getpid():
+            return
         raw = loan.raw
         try:
-            if loan.is_spoilt or raw.pgconn.transaction_status != TransactionStatus.IDLE:
+            is_idle = raw.pgconn.transaction_status == TransactionStatus.IDLE
+            if loan.is_spoilt or not is_idle or _options(raw) != loan.options:
                 raw.close()
             elif loan.is_dirty:
                 reset = session.reset_statement(raw).encode(raw.info.encoding)
@@ -229,7 +250,9 @@ class Borrower(DatabaseWrapper):
         """A cursor is about to run this statement."""
         if (loan := self.loan) is None:
             return
-        text = sql if isinstance(sql, str) else str(sql)
+        if isinstance(sql, Composable):
+            sql = sql.as_string(loan.raw)
+        text = sql.decode(errors="replace") if isinstance(sql, bytes) else str(sql)
         if text.startswith("SET search_path") and tenants.has_tenant(self):
             loan.is_dirty = True  # the library sets it again on the next connection
         elif self.for_handler:
@@ -324,6 +347,14 @@ class _Cursor(CursorWrapper):
         self.db.note(sql)
         return super().execute(sql, params)
 
+    def executemany(self, sql: Any, param_list: Any) -> Any:
+        self.db.note(sql)
+        return super().executemany(sql, param_list)
+
+    def callproc(self, procname: Any, params: Any = None, kparams: Any = None) -> Any:
+        self.db.note(f"{procname}()")
+        return super().callproc(procname, params, kparams)
+
     def close(self) -> None:
         try:
             self.cursor.close()
@@ -345,6 +376,7 @@ class PooledSession(Session):
     def __init__(self) -> None:
         super().__init__()
         self.db.refusal = None
+        self.is_cut_off = False
 
     def handling(self) -> AbstractContextManager[None]:
         return self.db.handling()
@@ -389,6 +421,6 @@ class PooledSession(Session):
 
     def cut_off(self, refusal: Callable[[], BaseException]) -> None:
         """From another thread: roll back what the handler has begun, and refuse it any query."""
-        self.db.refusal = refusal
+        self.db.refusal, self.is_cut_off = refusal, True
         if (loan := self.db.loan) is not None:
             self.db.lender.write_off(loan)

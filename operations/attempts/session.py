@@ -322,9 +322,10 @@ class Session:
         if raw is None or not raw.lock.acquire(blocking=False):
             return
         try:
-            is_idle = self._status() in (TransactionStatus.INTRANS, TransactionStatus.INERROR)
+            status = raw.pgconn.transaction_status  # among threads, it may be another's by now
+            is_idle = status in (TransactionStatus.INTRANS, TransactionStatus.INERROR)
             with suppress(psycopg.Error):  # a pipeline; or dead, which the handler will notice
-                if is_idle:
+                if is_idle and self.db.connection is raw:
                     with self._libpq:
                         raw.pgconn.exec_(b"")
         finally:

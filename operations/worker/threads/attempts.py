@@ -10,9 +10,11 @@ from datetime import datetime
 
 from operations.attempts import Claim, DeliveryOutcome
 from operations.attempts.connection_pool import PooledSession
+from operations.attempts.endings import AnyEnding
 from operations.attempts.executor import Executor
 from operations.attempts.session import Session
 from operations.database import persistently
+from operations.errors import ClaimLost
 from operations.kinds import Kind
 from operations.states import rescue
 from operations.states.claimed_row import ClaimedRow
@@ -41,6 +43,11 @@ class AmongOthers(Executor):
         if claim is not None:
             self._watch.enter_context(self._watchdog.watching(claim, self.session))
         return claim
+
+    def settle(self, claim: Claim, ending: AnyEnding) -> AnyEnding:
+        if self.session.is_cut_off and claim.ended is None:  # the watchdog stores the ending
+            raise ClaimLost(claim.id)
+        return super().settle(claim, ending)
 
     def park(self, id: uuid.UUID, kind: Kind) -> DeliveryOutcome:
         return DeliveryOutcome.DEFERRED if self._is_passed_on else super().park(id, kind)

@@ -66,6 +66,7 @@ def test_an_atomic_handler_waits_for_a_connection_with_its_claim_and_its_time(wo
     ("sql", "kept"),
     [
         ("SET app.tenant = 'a'", "a"),
+        ("-- who asks\nSET app.tenant = 'a'", "a"),
         ("SELECT set_config('app.tenant', 'a', false)", "a"),
         ("DO $$ BEGIN EXECUTE 'S' || 'ET app.tenant = a'; END $$", ""),  # not recognized
     ],
@@ -79,6 +80,14 @@ def test_a_session_setting_reaches_no_other_attempt(worker, gate, sql, kept):
     assert ended(setter)[0].result == ["", kept]
     after = jobs("setting", 4, gate="/", sql="SELECT 1")
     assert {tuple(row.result) for row in ended(after)} == {("", "")}
+
+
+def test_a_fork_and_the_next_attempt_get_connections_of_their_own(worker):
+    assert len(set(ended(jobs("forking"))[0].result)) == 3
+    assert ended(jobs("manual"))[0].state == "done"
+    after = jobs("plain", 2 * CONNECTIONS, gate="/")
+    ended(after)
+    assert len(labels(after)) == 2 * CONNECTIONS
 
 
 def test_the_soft_limit_interrupts_only_its_own_handler(worker, gate):
@@ -110,6 +119,12 @@ def test_a_stuck_thread_loses_its_attempt_and_its_neighbours_finish(worker, gate
     (row,) = ended(neighbour)
     assert (row.state, row.attempts, row.result) == ("done", 1, pid)
     wait_until(lambda: is_gone(pid))
+
+
+@pytest.mark.full
+def test_a_handler_cannot_end_as_done_after_its_hard_limit(worker):
+    (row,) = ended(jobs("stubborn"))
+    assert Attempt.objects.filter(operation=row).earliest("epoch").error_type == "TimeLimitExceeded"
 
 
 @pytest.mark.full

@@ -1,6 +1,7 @@
 """Kinds for workers with threads. ``gate`` names a file for which the handler waits."""
 
 import ctypes
+import multiprocessing
 import os
 import signal
 import time
@@ -8,6 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from django.db import connection
+from psycopg.sql import SQL
 
 from operations import operation
 from tests.lab.scripted.models import Effect
@@ -18,6 +20,8 @@ def write(claim, label=""):
 
 
 def wait_at(gate, claim):
+    if Path(gate).exists():
+        return
     Path(f"{gate}.{claim.id}").write_text(str(os.getpid()))
     while not Path(gate).exists():
         time.sleep(0.05)
@@ -57,7 +61,7 @@ def setting(claim, gate: str, sql: str) -> list[str]:
     read = "SELECT COALESCE(current_setting('app.tenant', true), '')"
     before = select(read)
     with connection.cursor() as cursor:
-        cursor.execute(sql)
+        cursor.execute(SQL(sql) + SQL(""))
     wait_at(gate, claim)
     return [before, select(read)]
 
@@ -86,6 +90,28 @@ def stuck(claim, gate: str) -> None:
             write(claim, "unfenced")
         finally:
             Path(f"{gate}.over").touch()
+
+
+@operation("threaded.stubborn", soft_time_limit=1, time_limit=2, atomic=False)
+def stubborn(claim) -> None:
+    """Would return as soon as the hard limit closes its connection."""
+    for _ in range(2 if claim.attempt == 1 else 0):
+        with suppress(Exception):
+            select("SELECT pg_sleep(600)")
+
+
+@operation("threaded.forking", atomic=False)
+def forking() -> list[int]:
+    """Return a session of the pool, and those of two forks."""
+    with multiprocessing.get_context("fork").Pool(2, maxtasksperchild=1) as forks:
+        theirs = forks.map(select, ["SELECT pg_backend_pid()"] * 2)
+    return [select("SELECT pg_backend_pid()"), *theirs]
+
+
+@operation("threaded.manual", atomic=False)
+def manual() -> None:
+    connection.ensure_connection()
+    connection.connection.autocommit = False
 
 
 @operation("threaded.crashing", atomic=False)
