@@ -78,7 +78,7 @@ def test_a_rate_is_so_many_starts_in_a_period(text, numbers):
         ({"expires": 60}, "expires"),
         ({"expires": timedelta(0)}, "expires"),
         ({"debounce": timedelta(1)}, "debounce needs unique"),
-        ({"unique": "u", "debounce": 5, "max_delay": timedelta(1)}, "debounce must"),
+        ({"unique": "u", "debounce": 5, "max_delay": timedelta(1)}, "debounce is not"),
         ({"unique": "u", "max_delay": timedelta(1)}, "max_delay"),
         ({"unique": "u", "debounce": timedelta(2), "max_delay": timedelta(1)}, "max_delay"),
     ],
