@@ -124,7 +124,7 @@ _CONTROLS = {
 @pytest.mark.full
 @pytest.mark.short_timeouts
 @pytest.mark.parametrize(
-    "guards", ["key,resource,release,fill", "settle,fence,step,gateway key", "resend"]
+    "guards", ["key,resource,release,fill", "settle,fence", "step,gateway key", "resend"]
 )
 def test_the_lab_names_the_broken_invariant(
     stack: Stack, guards: str, monkeypatch: pytest.MonkeyPatch
