@@ -62,10 +62,14 @@ nav:
           - runbook/stale-cache.md
   - Reference:
       - Python: reference/python.md
+      - Values: reference/values.md
       - REST: reference/rest.md
+      - Browser client: reference/client.md
       - Commands: reference/commands.md
       - Settings: reference/settings.md
       - Metrics: reference/metrics.md
+      - Sandbox: reference/sandbox.md
+      - Hooks into libraries: reference/hooks.md
       - Glossary: reference/glossary.md
       - Stability: stability.md
   - Explanation:
