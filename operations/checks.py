@@ -14,8 +14,8 @@ from django.core.management.base import BaseCommand, SystemCheckError
 from django.db import DEFAULT_DB_ALIAS, connections
 
 from operations.broker.selection import broker_class
+from operations.celery_kinds import NO_LIMIT
 from operations.kinds import registry
-from operations.kinds.celery_kinds import NO_LIMIT
 from operations.middleware import chain
 from operations.observability import logs
 from sekali import discovery, env

@@ -370,7 +370,8 @@ def submit(
 
     def read() -> payload.Input:
         try:
-            payload.check_size(submission.kind, data if isinstance(data, Mapping) else {})
+            sent: object = data  # validation refuses what is no mapping
+            payload.check_size(submission.kind, sent if isinstance(sent, Mapping) else {})
         except (TypeError, ValueError) as error:
             raise ValidationError(str(error)) from error
         return submission.validate(data)

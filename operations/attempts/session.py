@@ -24,9 +24,9 @@ from psycopg.sql import quote
 
 from locks.transactions import close_at_once, commit_hooks, rollback_requests
 from operations.attempts import closing, tenants
+from operations.celery_kinds import NO_LIMIT
 from operations.database import persistently
 from operations.kinds import registry
-from operations.kinds.celery_kinds import NO_LIMIT
 from sekali.conf import conf
 
 T = TypeVar("T")

@@ -15,9 +15,9 @@ from django.core.exceptions import ImproperlyConfigured
 
 from operations.attempts.claim import Claim
 from operations.celery import codec, running
+from operations.celery_kinds import CELERY_PREFIX, NO_LIMIT
 from operations.errors import UnknownKind
 from operations.kinds import Kind, registry
-from operations.kinds.celery_kinds import CELERY_PREFIX, NO_LIMIT
 from operations.kinds.kind import names_in
 from sekali.discovery import is_installed
 

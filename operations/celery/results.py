@@ -14,12 +14,12 @@ from django.db import connection
 
 from operations.celery import blocking, calls, codec
 from operations.celery.running import LAST_NOTE
+from operations.celery_kinds import CELERY_PREFIX
 from operations.choices import OPEN, Category, State
 from operations.database import fetch_one, persistently
 from operations.errors import OperationFailed
 from operations.handles import Handle
 from operations.kinds import invocation
-from operations.kinds.celery_kinds import CELERY_PREFIX
 
 #: The newest call with this task id. Operations that a task enqueues inherit its request id.
 _READ = f"""

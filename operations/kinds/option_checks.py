@@ -6,7 +6,7 @@ from typing import Any
 
 from rest_framework import serializers
 
-from operations.kinds.celery_kinds import NO_LIMIT
+from operations.celery_kinds import NO_LIMIT
 from operations.kinds.kind import Kind, is_kind_name, names_in
 from operations.kinds.rate import MAX_COUNT
 from operations.kinds.serializer_fields import child_of, fields_of, shape_of

@@ -5,10 +5,10 @@ stores the paths, such as ``lines.discount``, that it has set and that its own s
 """
 
 import typing
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from types import UnionType
-from typing import Any
+from typing import Any, cast
 
 import typing_extensions
 from rest_framework import serializers
@@ -84,7 +84,8 @@ def _in_hint(hint: Any, value: Any, prefix: str) -> _Paths:
         yield from ((f"{prefix}{key}", key in hints) for key in value)
         parts = [(hints[key], value[key], f"{prefix}{key}.") for key in value if key in hints]
     elif type(value) is origin and (is_record(origin) or hasattr(origin, "_fields")):
-        parts = [(h, getattr(value, n, None), f"{prefix}{n}.") for n, h in _hints(origin).items()]
+        hints = _hints(cast("Hashable", origin))
+        parts = [(hint, getattr(value, n, None), f"{prefix}{n}.") for n, hint in hints.items()]
     elif arguments and isinstance(value, Mapping | Sequence):
         items = value.values() if isinstance(value, Mapping) else value
         inner = arguments[-1:] if isinstance(value, Mapping) else arguments

@@ -23,8 +23,8 @@ from operations.attempts import DeliveryOutcome, defer_unknown_kind, revoke
 from operations.attempts.executor import Executor
 from operations.attempts.session import Session
 from operations.broker.messages import SENT_AT, sent_at_of
+from operations.celery_kinds import CELERY_PREFIX
 from operations.kinds import registry
-from operations.kinds.celery_kinds import CELERY_PREFIX
 from operations.observability import logs
 from operations.worker import batches, prefork
 from operations.worker.child_watch import ExitReason, kill_child

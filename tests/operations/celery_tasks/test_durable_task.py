@@ -18,9 +18,9 @@ from django.utils import translation
 
 from operations import KeyReused, testing
 from operations.celery import DurableTask, declaration, differences
+from operations.celery_kinds import NO_LIMIT
 from operations.controls import kind_history
 from operations.history import progress_text
-from operations.kinds.celery_kinds import NO_LIMIT
 from operations.models import DeadLetter, Operation
 
 pytestmark = pytest.mark.django_db
