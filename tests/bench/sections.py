@@ -57,9 +57,12 @@ def waiting(side, options):
         "Procrastinate, async": side("procrastinate", workers=procrastinate),
     }
     ours, threads, dbos = "100 in flight", "Celery on threads", "DBOS, three steps"
+    stepless = "100 in flight, without steps"
+    plain_calls = methodcaller("drain_calls", _size(options, 2000), 0.5, "stepless")
     cases = {
         threads: Case(celery("threads"), calls, 2),
         ours: Case(side("sekali", workers=_threads(options)), calls, 2),
+        stepless: Case(side("sekali", workers=_threads(options)), plain_calls, 1),
         dbos: Case(side("dbos", workers=["tests.bench.shop work"] * 2, **_POOL), calls, 1),
         **{name: Case(one, calls, 1) for name, one in others.items()},
     }
@@ -67,6 +70,7 @@ def waiting(side, options):
         Comparison(ours, threads, 0.85, 1.0),
         Comparison(ours, threads, 1.6, 1.2, unit="MiB"),
         Comparison(ours, None, 30, 12, unit="connections"),
+        Comparison(stepless, threads),
         Comparison(ours, dbos, 1.0, 1.5),
         *(Comparison(ours, name) for name in others),
     ]

@@ -58,6 +58,7 @@ _WRITES = {
     "purchase": ("shop_payment", 1),
     "locked": ("shop_payment", 1),
     "waiting": ("shop_order", 2),
+    "stepless": ("shop_order", 2),
     "steps": ("shop_order", STEPS),
 }
 _CANCEL = """
@@ -280,12 +281,12 @@ class Side(ExitStack):
             raise RuntimeError(f"{count} jobs are too few to measure")
         return {RATE: jobs / (ended - began), **peaks, **_per_job(cpu, jobs)}
 
-    def drain_calls(self, count, seconds):
+    def drain_calls(self, count, seconds, job="waiting"):
         """Drain jobs that call a service, which answers after so many seconds."""
         url = f"http://{HOST}:{(port := self.lab.port())}"
         self.env["BENCH_SERVICE"] = f"{url}/{seconds}"
         with self.running([f"{_SERVICE} {port}"], lambda _: answers(f"{url}/peak")):
-            figures = self.drain("waiting", count)
+            figures = self.drain(job, count)
             return figures | {"calls at once": httpx.get(f"{url}/peak", trust_env=False).json()}
 
     @contextmanager

@@ -29,6 +29,14 @@ def waiting(claim, number: int):
     work.count_job()
 
 
+def stepless(number: int):
+    """As on Celery: a retry would repeat both writes."""
+    work.step(number)
+    work.call_service()
+    work.step(number)
+    work.count_job()
+
+
 _request = {"serializer": work.PurchaseRequest}
 JOBS = {
     "purchase": operation("bench.purchase", **_request)(purchase),
@@ -37,6 +45,7 @@ JOBS = {
     "steps": operation("bench.steps", atomic=False)(steps),
     "parent": operation("bench.parent", atomic=False)(parent),
     "waiting": operation("bench.waiting", atomic=False)(waiting),
+    "stepless": operation("bench.stepless", atomic=False)(stepless),
 }
 if "BENCH_RATES" in os.environ:
     JOBS["rated"] = operation("bench.rated", rate=f"{STARTS_PER_SECOND}/s")(work.noop)
