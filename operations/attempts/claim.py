@@ -446,7 +446,8 @@ class Claim(FencedClaim):
             self.reporter.flush()
             now = time.monotonic()
             took = now - self._began.get(name, now)
-            return steps.store(self.row, name, type, took=took, **columns)
+            began = self.effects_began
+            return steps.store(self.row, name, type, took=took, effects_began=began, **columns)
 
         with soft_time_limit.postponed():
             if not self.session.in_transaction:
@@ -460,7 +461,8 @@ class Claim(FencedClaim):
 
     def _remember(self, step: Checkpoint) -> None:
         self._steps[step.name] = step
-        self.row = steps.after(self.row, step)
+        if step.is_finished and step.type != steps.ERROR:
+            self.row = steps.after_progress(self.row)
 
     def _begin_wait(self, name: str, type: str, seconds: float | None) -> Checkpoint:
         return self._steps.get(name) or self._store(name, type, finished=False, seconds=seconds)

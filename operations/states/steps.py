@@ -122,19 +122,11 @@ WITH held AS (
 """
 
 
-def after(claim: ClaimedRow, step: Checkpoint) -> ClaimedRow:
-    """The row as it is once the step has committed."""
-    return _changed(claim, step.type, finished=step.is_finished)
-
-
-def _changed(claim: ClaimedRow, type: str, *, finished: bool) -> ClaimedRow:
-    """What ``STORE`` makes of the row: the same object if it changes nothing."""
-    changes: Row = {"effects_began": claim.effects_began or type in WITH_EFFECTS}
-    if finished and type != ERROR:
-        changes |= {"retry_base": claim.attempts - 1, "losses": 0, "bugs": 0}
-        changes["deferred_since"] = None
-    is_same = all(getattr(claim, name) == value for name, value in changes.items())
-    return claim if is_same else replace(claim, **changes)
+def after_progress(claim: ClaimedRow) -> ClaimedRow:
+    """The counts as ``STORE`` leaves them for a finished step: the same object if they are so."""
+    counts: Row = {"retry_base": claim.attempts - 1, "losses": 0, "bugs": 0, "deferred_since": None}
+    is_same = all(getattr(claim, name) == value for name, value in counts.items())
+    return claim if is_same else replace(claim, **counts)
 
 
 def store(
@@ -147,10 +139,12 @@ def store(
     timed_out: bool = False,
     seconds: float | None = None,
     took: float = 0,
+    effects_began: bool = False,
 ) -> tuple[Checkpoint, bool]:
     """Store a step, or the beginning of a wait of ``seconds``. This is also a fence.
 
     :param took: seconds since the step began
+    :param effects_began: the row is known to say so already
     :returns: the step, and whether the operation was asked to cancel
     :raises ClaimLost: the claim is lost, and the transaction must be rolled back
     """
@@ -166,8 +160,10 @@ def store(
         "seconds": seconds,
         "took": took,
     }
-    statement = STORE_NEXT if _changed(claim, type, finished=finished) is claim else STORE
-    row = fetch_one(statement, parameters, prepared=True)
+    changes_row = (parameters["effects"] and not effects_began) or (
+        parameters["progress"] and after_progress(claim) is not claim
+    )
+    row = fetch_one(STORE if changes_row else STORE_NEXT, parameters, prepared=True)
     if row is None:
         raise ClaimLost(claim.id)
     cancel_requested = row.pop("cancel_requested")
