@@ -21,7 +21,7 @@ from operations.states import Envelope
 from sekali.conf import conf
 
 #: Seconds after which a task takes no further message, so that other queues get their turn.
-LONGEST = 0.1
+LONGEST = 0.25
 #: Set by the main process, never by a sender: it sends events about this task, as for Flower.
 REPORTED = "sekali_reported"
 
