@@ -6,6 +6,7 @@
 import os
 import signal
 import sys
+import threading
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -37,7 +38,7 @@ class Child(asynpool.Worker):
     def on_loop_start(self, pid: int) -> None:
         """``worker_process_init`` is too early: billiard sets its signal handlers after it."""
         signal.signal(SIG_SOFT_TIMEOUT, _on_soft_time_limit)
-        os.register_at_fork(after_in_child=detach_fork)
+        detach_forks()
         # multiprocessing refuses children to a daemon, and cannot pass billiard's key to them.
         process = current_process()
         process.daemon = False
@@ -164,7 +165,21 @@ def interrupt_handler() -> None:
     soft_time_limit.expire()
 
 
-def detach_fork() -> None:
-    signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    for connection in connections.all(initialized_only=True):
-        detach_in_fork(connection)
+def detach_forks() -> None:
+    """A handler's forks leave its connections alone, and end at SIGTERM."""
+    own = threading.local()
+
+    def before() -> None:
+        # Otherwise the inherited handler would swallow a signal that comes at once.
+        own.mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+
+    def after() -> None:
+        signal.pthread_sigmask(signal.SIG_SETMASK, own.mask)
+
+    def in_fork() -> None:
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        after()
+        for connection in connections.all(initialized_only=True):
+            detach_in_fork(connection)
+
+    os.register_at_fork(before=before, after_in_parent=after, after_in_child=in_fork)

@@ -137,7 +137,7 @@ def _own_process() -> Iterator[None]:
     # Terminals and service managers signal every process. Programs would inherit SIG_IGN.
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT, signal.SIGHUP):
         signal.signal(number, lambda *_: None)
-    os.register_at_fork(after_in_child=prefork.detach_fork)
+    prefork.detach_forks()
     # Readiness is the supervisor's to report.
     os.environ.pop("NOTIFY_SOCKET", None)
     code = 1

@@ -100,7 +100,7 @@ def stubborn(claim) -> None:
             select("SELECT pg_sleep(600)")
 
 
-@operation("threaded.forking", atomic=False)
+@operation("threaded.forking", atomic=False, time_limit=600)
 def forking() -> list[int]:
     """Return a session of the pool, and those of two forks."""
     with multiprocessing.get_context("fork").Pool(2, maxtasksperchild=1) as forks:
