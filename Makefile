@@ -18,7 +18,6 @@ export PYTHONDONTWRITEBYTECODE =
 
 # Each test process has its own servers, and spends much of its time waiting for them.
 PROCESSES = 4
-test-slow test-full: PROCESSES = 5
 coverage: PROCESSES = 3
 PARALLEL ?= --numprocesses $(PROCESSES) --dist loadfile --no-loadscope-reorder
 PYTEST = -m pytest $(PARALLEL) $(TESTS)

@@ -4,9 +4,12 @@ import random
 import time
 from dataclasses import dataclass
 
-from operations.database import persistently
+from django.db import Error, connection
+
+from operations import DatabaseUnavailable
 from operations.enqueueing import Enqueuer
 from operations.kinds import registry
+from tests.lab.waiting import wait_until
 
 #: What the threads of each process share.
 CONNECTIONS = 3
@@ -43,4 +46,13 @@ class BadJobs:
 
 def _enqueue(kind: str, payloads: list[dict[str, object]]) -> None:
     enqueuer = Enqueuer(registry.get(kind)).using(priority=1)
-    persistently(lambda: enqueuer.enqueue_many(payloads), patience=60)
+
+    def is_enqueued() -> bool:
+        try:
+            enqueuer.enqueue_many(payloads)
+        except (Error, DatabaseUnavailable):  # another fault is under way
+            connection.close()
+            return False
+        return True
+
+    wait_until(is_enqueued)
