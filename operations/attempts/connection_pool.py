@@ -23,6 +23,7 @@ import psycopg
 from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.postgresql.base import CursorDebugWrapper, DatabaseWrapper
 from django.db.backends.utils import CursorWrapper
+from django.db.transaction import TransactionManagementError
 from psycopg.pq import ExecStatus, TransactionStatus
 from psycopg.sql import Composable
 from psycopg_pool import ConnectionPool
@@ -40,6 +41,8 @@ _CHANGES_SESSION = re.compile(
     r"|\b(?:set_config\s*\((?![^;]*?,\s*true\s*\))|pg_(?:try_)?advisory_lock|TEMP(?:ORARY)?\s)",
     re.IGNORECASE,
 )
+#: On a connection that was just borrowed, these would return the value of another attempt.
+_READS_SESSION = re.compile(r"\b(?:lastval|currval)\s*\(", re.IGNORECASE)
 
 
 @dataclass
@@ -51,6 +54,8 @@ class Loan:
     pid: int = field(default_factory=os.getpid)
     #: The session needs a reset before anybody else gets it.
     is_dirty: bool = False
+    #: It has run a statement of the handler.
+    is_used: bool = False
     #: The handler keeps it until the attempt ends.
     is_kept: bool = False
     #: Nobody else gets it: it had an error, or a request to cancel a query may still arrive.
@@ -256,7 +261,12 @@ class Borrower(DatabaseWrapper):
         if text.startswith("SET search_path") and tenants.has_tenant(self):
             loan.is_dirty = True  # the library sets it again on the next connection
         elif self.for_handler:
-            loan.is_dirty = True
+            if not loan.is_used and _READS_SESSION.search(text):
+                raise TransactionManagementError(
+                    "On a worker with threads, each query may get another connection. Call "
+                    "lastval() or currval() in one transaction with the INSERT, or use RETURNING."
+                )
+            loan.is_dirty = loan.is_used = True
             loan.is_kept = loan.is_kept or _CHANGES_SESSION.search(text) is not None
 
     @contextmanager

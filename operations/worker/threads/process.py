@@ -1,5 +1,6 @@
 """The two kinds of process under the supervisor, with every hook into Celery's thread pool."""
 
+import faulthandler
 import os
 import resource
 import signal
@@ -138,6 +139,8 @@ def _own_process() -> Iterator[None]:
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT, signal.SIGHUP):
         signal.signal(number, lambda *_: None)
     prefork.detach_forks()
+    with suppress(AttributeError, OSError, RuntimeError, ValueError):  # stderr may be no file
+        faulthandler.enable(all_threads=False)  # shows which handler has crashed the process
     # Readiness is the supervisor's to report.
     os.environ.pop("NOTIFY_SOCKET", None)
     code = 1

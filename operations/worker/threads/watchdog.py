@@ -4,8 +4,10 @@ A thread cannot be killed. At the hard limit its attempt is ended in the databas
 is closed. Then the process *retires*: it takes no more work, and ends after its other attempts.
 """
 
+import sys
 import threading
 import time
+import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -100,7 +102,15 @@ class Watchdog:
             self._watched.remove(watched)
             claim.lost.set()
             watched.session.cut_off(partial(ClaimLost, claim.id))
-        fields = {"operation_id": str(claim.id), "kind": claim.kind.name, "reason": reason.name}
+        frame = sys._current_frames().get(watched.thread)
+        place = [f"{each.filename}:{each.lineno}" for each in traceback.extract_stack(frame, 6)]
+        fields = {
+            "operation_id": str(claim.id),
+            "kind": claim.kind.name,
+            "attempt": claim.attempt,
+            "reason": "time_limit" if reason is ExitReason.TIMED_OUT else "remote control",
+            "stack": " > ".join(place) if frame else "",
+        }
         log.error("thread_given_up", extra=fields)
         self._retire("One of its threads is stuck.")
         # The database may be slow, and other attempts have their limits.

@@ -90,6 +90,10 @@ def test_a_fork_and_the_next_attempt_get_connections_of_their_own(worker):
     assert len(labels(after)) == 2 * CONNECTIONS
 
 
+def test_lastval_never_returns_the_value_of_another_attempt(worker):
+    assert "use RETURNING" in ended(jobs("last_id"))[0].result
+
+
 def test_the_soft_limit_interrupts_only_its_own_handler(worker, gate):
     neighbour = jobs("calling", gate=gate)
     (pid,) = at_gate(gate, 1)
@@ -111,6 +115,7 @@ def test_a_stuck_thread_loses_its_attempt_and_its_neighbours_finish(worker, gate
     first = Attempt.objects.filter(operation__in=stuck).earliest("epoch")
     assert (first.category, first.error_type) == ("timeout", "TimeLimitExceeded")
     assert not sessions("state = 'idle in transaction'")
+    assert "threaded/operations.py" in worker.output().partition("thread_given_up")[2]
 
     pipe.write_text("go on")
     wait_until(pipe.with_suffix(".over").exists)

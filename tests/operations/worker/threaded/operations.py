@@ -8,7 +8,8 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from django.db import connection
+from django.db import connection, transaction
+from django.db.transaction import TransactionManagementError
 from psycopg.sql import SQL
 
 from operations import operation
@@ -106,6 +107,17 @@ def forking() -> list[int]:
     with multiprocessing.get_context("fork").Pool(2, maxtasksperchild=1) as forks:
         theirs = forks.map(select, ["SELECT pg_backend_pid()"] * 2)
     return [select("SELECT pg_backend_pid()"), *theirs]
+
+
+@operation("threaded.last_id", atomic=False)
+def last_id(claim) -> str:
+    with transaction.atomic():
+        write(claim)
+        assert select("SELECT lastval()") == Effect.objects.get(operation_id=claim.id).pk
+    try:
+        return str(select("SELECT lastval()"))
+    except TransactionManagementError as error:
+        return str(error)
 
 
 @operation("threaded.manual", atomic=False)
