@@ -11,6 +11,7 @@ import pytest
 import redis
 from celery import current_app
 from django.core.management import CommandError, call_command
+from django.db import transaction
 
 from deploy.local import TREE, platform_commands
 from operations.models import DeadLetter, Operation
@@ -46,8 +47,9 @@ def start(stack, *arguments, **options):
 
 def store(kind, **payload):
     """An unsent operation of a kind that only the project knows."""
-    row = Operation.objects.filter(pk=accept(publish=False))
-    row.update(kind=kind, payload=payload, validated=None)
+    with transaction.atomic():  # or a dispatcher might send it as the kind that it has at first
+        row = Operation.objects.filter(pk=accept(publish=False))
+        row.update(kind=kind, payload=payload, validated=None)
     return row
 
 
