@@ -20,6 +20,8 @@ from tests.bench.shop import TOOL, work
 _base = "operations.celery.DurableTask" if TOOL == "sekali" else None
 app = Celery("shop", broker=os.environ["BROKER_URL"], task_cls=_base)
 app.conf.update(task_ignore_result=True, task_acks_late=True)
+# On gevent each job acknowledges by itself, and fails if kombu's ten connections are in use.
+app.conf.broker_transport_options = {"max_connections": 100}
 app.conf.worker_send_task_events = "BENCH_EVENTS" in os.environ
 if "BENCH_POOL" not in os.environ:
     # Otherwise Celery closes the database connection after each task.
