@@ -19,7 +19,7 @@ from django.db import DEFAULT_DB_ALIAS, Error, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 from django.utils import timezone, translation
-from psycopg.pq import TransactionStatus
+from psycopg.pq import ExecStatus, TransactionStatus
 from psycopg.sql import quote
 
 from locks.transactions import close_at_once, commit_hooks, rollback_requests
@@ -219,7 +219,7 @@ class Session:
 
         def lift(connection: Any = self.db, **_: Any) -> None:
             if connection is self.db:
-                self.execute(LIFT_TIMEOUTS)
+                self._send(LIFT_TIMEOUTS)
 
         persistently(lift)
         connection_created.connect(lift)
@@ -301,7 +301,7 @@ class Session:
 
     def reset(self) -> None:
         if not self._is_clean:
-            self.execute(self._statements().reset)
+            self._send(self._statements().reset)
             if tenants.has_tenant(self.db):
                 tenants.set_search_path(self.db)
 
@@ -335,6 +335,14 @@ class Session:
         """Run a statement past Django's wrappers. This also works from an ``async`` handler."""
         with self.db.wrap_database_errors:
             return self._raw().execute(sql, parameters, prepare=False)
+
+    def _send(self, sql: str) -> None:
+        """Run statements that are safe to repeat, without the cost of a cursor."""
+        raw = self._raw()
+        with self.db.wrap_database_errors, self._libpq:
+            status = raw.pgconn.exec_(sql.encode(raw.info.encoding)).status
+        if status == ExecStatus.FATAL_ERROR:
+            self.execute(sql)  # which raises the cause
 
     def _raw(self) -> psycopg.Connection[Any]:
         if self.db.connection is None:
