@@ -32,6 +32,9 @@ class MixedCaller(threading.Thread):
 
     def run(self):
         try:
+            # These use up a rate before the first fault, however long they wait for a worker.
+            most, _ = kinds.RATES[kinds.SCARCE]
+            of(kinds.SCARCE).using(expires=timedelta(hours=1)).enqueue_many([{"on": "a"}] * most)
             while not self._over.wait(self._random.uniform(0.2, 0.8)):
                 for action in (self._top_up, self._debounce, self._edit_a_schedule):
                     try:
