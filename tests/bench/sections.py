@@ -282,14 +282,16 @@ def timing(side, options):
 
     schedules = side("sekali", prepare=partial(large_tables.stored_schedules, count))
     due, rated = f"{count:,} schedules due at once", f"Backlog with `rate={STARTS_PER_SECOND}/s`"
+    keyed = f"{rated} and `rate_key`"
     cases = {
         due: Case(schedules, ticks, 1),
         rated: Case(side("sekali", BENCH_RATES="1"), _drain(options, "rated", 1000), 1),
+        keyed: Case(side("sekali", BENCH_RATES="1"), _drain(options, "keyed", 1000), 1),
     }
     return cases, [
         Comparison(due, None, 60, unit="seconds"),
         Comparison(due, None, 0, unit="not fired once"),
-        Comparison(rated, None, 0.9 * STARTS_PER_SECOND),
+        *(Comparison(name, None, 0.9 * STARTS_PER_SECOND) for name in (rated, keyed)),
     ]
 
 

@@ -37,6 +37,10 @@ def stepless(number: int):
     work.count_job()
 
 
+def keyed(number: int, account: int = 1):
+    work.count_job()
+
+
 _request = {"serializer": work.PurchaseRequest}
 JOBS = {
     "purchase": operation("bench.purchase", **_request)(purchase),
@@ -49,6 +53,8 @@ JOBS = {
 }
 if "BENCH_RATES" in os.environ:
     JOBS["rated"] = operation("bench.rated", rate=f"{STARTS_PER_SECOND}/s")(work.noop)
+    _per_key = {"rate": f"{STARTS_PER_SECOND}/s", "rate_key": "{account}"}
+    JOBS["keyed"] = operation("bench.keyed", **_per_key)(keyed)
     JOBS["throttled"] = operation("bench.throttled", rate="1/h", rate_key="{number}")(work.noop)
 for _number in range(int(os.environ.get("BENCH_KINDS", "0"))):
     operation(f"bench.idle_{_number}")(work.noop)

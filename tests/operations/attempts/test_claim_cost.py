@@ -31,16 +31,20 @@ def expected_empty(db: None) -> None:
 
 
 def pages_of_a_claim(id: uuid.UUID, kind: str = "scripted.local", *, claimed: bool = True) -> int:
-    """Of the second of two claims. The first one removes what other tests left in the indexes."""
-    fifo = registry.get(kind).fifo
-    for _ in range(2):
+    """Of the cheapest of several claims.
+
+    The first removes what other tests left in the indexes, and one in eight tends the bookmarks.
+    """
+    fifo, pages = registry.get(kind).fifo, []
+    for _ in range(6):
         before = transaction.savepoint()
         with explained() as statements:
             row = states.claim(id, kind, claimed_by="n/1.1#x", fifo=fifo, durable=False)
         transaction.savepoint_rollback(before)
         assert (row is not None) == claimed, "the claim did not end as expected"
-    (statement,) = statements
-    return statement.pages
+        (statement,) = statements
+        pages.append(statement.pages)
+    return min(pages)
 
 
 @pytest.mark.django_db

@@ -161,7 +161,7 @@ def test_flower_can_ask_a_running_worker_for_every_task(stack, job):
 
 @pytest.mark.parametrize(
     ("soft_time_limit", "attempt_takes", "broker_takes", "made"),
-    [(60, 0.03, 0, 4), (10, 0.03, 0, 2), (60, 0, 0.15, 1), (60, 0, 0.25, 0)],
+    [(60, 0.075, 0, 4), (10, 0.03, 0, 2), (60, 0, 0.375, 1), (60, 0, 0.625, 0)],
 )
 def test_attempts_start_only_early_in_a_task(
     broker, monkeypatch, soft_time_limit, attempt_takes, broker_takes, made

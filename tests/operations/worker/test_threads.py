@@ -117,7 +117,7 @@ def test_a_stuck_thread_loses_its_attempt_and_its_neighbours_finish(worker, gate
     assert not sessions("state = 'idle in transaction'")
     assert "threaded/operations.py" in worker.output().partition("thread_given_up")[2]
 
-    pipe.write_text("go on")
+    pipe.open("w").close()  # its reader may leave at once, at the pending soft limit
     wait_until(pipe.with_suffix(".over").exists)
     assert labels(stuck) == []
     gate.touch()
