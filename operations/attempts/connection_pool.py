@@ -24,7 +24,7 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.postgresql.base import CursorDebugWrapper, DatabaseWrapper
 from django.db.backends.utils import CursorWrapper
 from django.db.transaction import TransactionManagementError
-from psycopg.pq import ExecStatus, TransactionStatus
+from psycopg.pq import TransactionStatus
 from psycopg.sql import Composable
 from psycopg_pool import ConnectionPool
 
@@ -142,12 +142,10 @@ class Pool:
         raw = loan.raw
         try:
             is_idle = raw.pgconn.transaction_status == TransactionStatus.IDLE
-            if loan.is_spoilt or not is_idle or _options(raw) != loan.options:
+            if (loan.is_spoilt or not is_idle or _options(raw) != loan.options) or (
+                loan.is_dirty and not session.succeeds(raw, session.reset_statement(raw))
+            ):
                 raw.close()
-            elif loan.is_dirty:
-                reset = session.reset_statement(raw).encode(raw.info.encoding)
-                if raw.pgconn.exec_(reset).status == ExecStatus.FATAL_ERROR:
-                    raw.close()
         except psycopg.Error:
             raw.close()
         finally:
@@ -238,7 +236,7 @@ class Borrower(DatabaseWrapper):
         loan = self.loan
         if loan is None or self._holds or self.in_atomic_block or not self.autocommit:
             return
-        has_begun = loan.raw.pgconn.transaction_status in _IN_TRANSACTION  # by its own SQL
+        has_begun = loan.raw.pgconn.transaction_status in session.IN_TRANSACTION  # by its own SQL
         if not (loan.is_kept or has_begun) and all(cursor.closed for cursor in loan.cursors):
             self.give_back()
 
@@ -339,9 +337,6 @@ class Borrower(DatabaseWrapper):
         if self.loan is not None:
             self.loan.is_dirty = True  # it may undo a reset
         super()._rollback()  # type: ignore[misc]
-
-
-_IN_TRANSACTION = (TransactionStatus.INTRANS, TransactionStatus.INERROR)
 
 
 class _Cursor(CursorWrapper):

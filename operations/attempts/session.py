@@ -55,6 +55,7 @@ WHERE value <> ''
 # DISCARD ALL would also drop the prepared statements, and cannot run in a transaction.
 _RESET = "RESET SESSION AUTHORIZATION; RESET ALL; DISCARD TEMP; UNLISTEN *;"
 LIFT_TIMEOUTS = "RESET lock_timeout; RESET statement_timeout"
+IN_TRANSACTION = (TransactionStatus.INTRANS, TransactionStatus.INERROR)
 #: PgBouncer keeps these for each client; the last two only if it is told to.
 _TRACKED = (
     *("TimeZone", "DateStyle", "client_encoding", "standard_conforming_strings"),
@@ -110,6 +111,11 @@ def open_connection(db: BaseDatabaseWrapper) -> psycopg.Connection[Any]:
 
 def reset_statement(raw: psycopg.Connection[Any]) -> str:
     return _statements[raw].reset
+
+
+def succeeds(raw: psycopg.Connection[Any], sql: str) -> bool:
+    """Run statements without the cost of a cursor, and return whether the server accepted them."""
+    return raw.pgconn.exec_(sql.encode(raw.info.encoding)).status != ExecStatus.FATAL_ERROR
 
 
 def _set_up(connection: BaseDatabaseWrapper, **_: Any) -> None:
@@ -323,7 +329,7 @@ class Session:
             return
         try:
             status = raw.pgconn.transaction_status  # among threads, it may be another's by now
-            is_idle = status in (TransactionStatus.INTRANS, TransactionStatus.INERROR)
+            is_idle = status in IN_TRANSACTION
             with suppress(psycopg.Error):  # a pipeline; or dead, which the handler will notice
                 if is_idle and self.db.connection is raw:
                     with self._libpq:
@@ -337,11 +343,11 @@ class Session:
             return self._raw().execute(sql, parameters, prepare=False)
 
     def _send(self, sql: str) -> None:
-        """Run statements that are safe to repeat, without the cost of a cursor."""
+        """Run statements that are safe to repeat, as :func:`succeeds` does."""
         raw = self._raw()
         with self.db.wrap_database_errors, self._libpq:
-            status = raw.pgconn.exec_(sql.encode(raw.info.encoding)).status
-        if status == ExecStatus.FATAL_ERROR:
+            has_succeeded = succeeds(raw, sql)
+        if not has_succeeded:
             self.execute(sql)  # which raises the cause
 
     def _raw(self) -> psycopg.Connection[Any]:
