@@ -28,6 +28,7 @@ SHORT_TIMEOUTS = {
     "DATABASE_LOCK_TIMEOUT": 1,
     "DATABASE_IDLE_IN_TRANSACTION_TIMEOUT": 2,
     "SEKALI_CLAIM_TTL": 3,
+    "SEKALI_LOST_MESSAGE_AGE": 1,
     "SEKALI_LEASE_TTL": 4,
     "SEKALI_SOFT_TIME_LIMIT": 8,
     "SEKALI_TIME_LIMIT": 10,
@@ -65,6 +66,13 @@ def wide_window(settings, monkeypatch):
     for name, value in WIDE_WINDOW.items():
         monkeypatch.setenv(name, value)
         setattr(settings, name, int(value))
+
+
+@pytest.fixture
+def early_resend(settings, monkeypatch):
+    """For tests that lose messages. On a busy machine it also duplicates some that are not lost."""
+    monkeypatch.setenv("SEKALI_LOST_MESSAGE_AGE", "1")
+    settings.SEKALI_LOST_MESSAGE_AGE = 1.0
 
 
 @pytest.fixture(autouse=True)

@@ -43,7 +43,6 @@ os.environ.update(
         "SEKALI_PARK_DELAY": "0.5",
         "SEKALI_DISPATCH_INTERVAL": "0.2",
         "SEKALI_LOST_MESSAGE_INTERVAL": "0.5",
-        "SEKALI_LOST_MESSAGE_AGE": "1",
         "SEKALI_SHUTDOWN_GRACE": "1",
         # More calls than fail in a test of a single operation.
         "SEKALI_BREAKER_MINIMUM": "25",

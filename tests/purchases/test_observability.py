@@ -45,12 +45,14 @@ class Story:
     received: Receiver
 
     def events(self, **fields: str) -> list[str]:
-        """The events of the platform with these fields."""
+        """The events of the platform with these fields. Any message may arrive twice."""
         own = ("operations", "purchases", "locks")
         return [
             line["event"]
             for line in self.lines
-            if fields.items() <= line.items() and line["logger"].startswith(own)
+            if fields.items() <= line.items()
+            and line["logger"].startswith(own)
+            and line["event"] != "message_without_attempt"
         ]
 
 

@@ -1,5 +1,6 @@
 """Runs the same tests on Redis and on RabbitMQ."""
 
+import os
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import dataclass
@@ -10,7 +11,7 @@ from amqp.exceptions import NotFound
 from django.conf import LazySettings
 
 from deploy.local.server_account import server_account
-from operations.broker import get_broker
+from operations.broker import get_broker, selection
 from operations.broker.queue_names import DEAD_LETTER, HOUSEKEEPING
 from operations.broker.rabbitmq import RabbitBroker
 from operations.kinds import registry
@@ -108,6 +109,9 @@ def platform(
         rabbit: RabbitServer = request.getfixturevalue("rabbit_server")
         empty(rabbit)
         server = rabbit
+        # Its connections remember which queues they have declared in earlier tests.
+        if used := selection._brokers.pop((os.getpid(), rabbit.url), None):
+            used._pool.force_close_all()
     settings.BROKER_URL = server.url
     settings.SEKALI_PUBLISH_TIMEOUT = 15
     name = request.node.name[:60].replace("/", "_")
@@ -117,5 +121,5 @@ def platform(
 
 
 @pytest.fixture(autouse=True)
-def _every_message_is_in_the_broker(wide_window):
+def _every_message_is_in_the_broker(wide_window, early_resend):
     """These tests are about what happens to messages."""
