@@ -4,7 +4,9 @@ import gc
 import json
 import logging.config
 import math
+import os
 import select
+import signal
 import socket
 from contextlib import suppress
 from http import HTTPStatus
@@ -67,6 +69,10 @@ class Server(BaseApplication):  # type: ignore[misc]
             # Gunicorn's highest limit. Without one, an endless URL could fill the memory.
             "limit_request_line": 8190,
             "limit_request_field_size": _LARGEST_HEAD,
+            # A new process would lose this signal until it has its own handlers. It would then
+            # serve for the whole grace period, and be killed in the middle of a request.
+            "pre_fork": lambda _arbiter, _worker: mask_sigterm(signal.SIG_BLOCK),
+            "post_worker_init": lambda _worker: mask_sigterm(signal.SIG_UNBLOCK),
             "pre_request": refuse_large_head,
             "post_request": discard_unread_body,
             # Django's settings decide which headers of a proxy to trust.
@@ -83,7 +89,12 @@ class Server(BaseApplication):  # type: ignore[misc]
         get_resolver().url_patterns  # noqa: B018  (imports the views before the fork)
         # The processes share these objects as long as their garbage collectors leave them alone.
         gc.freeze()
+        os.register_at_fork(after_in_parent=lambda: mask_sigterm(signal.SIG_UNBLOCK))
         return application
+
+
+def mask_sigterm(how: int) -> None:
+    signal.pthread_sigmask(how, {signal.SIGTERM})
 
 
 def refuse_large_head(_worker: object, request: Any) -> None:
