@@ -13,6 +13,7 @@ from django.db.models import Case, Count, Model, QuerySet, When
 from locks import LeaseUnavailable
 from locks.leases.held_leases import held_leases
 from locks.models import InvalidationRecord
+from operations import stored_errors
 from operations.choices import State
 from operations.controls import waiting
 from operations.kinds import UnknownKind, registry
@@ -24,7 +25,6 @@ from operations.models.attempt_log import AttemptLog
 from operations.observability.durations import duration
 from operations.observability.redaction import HIDDEN, hiding, redact, redact_value
 from operations.observability.stored_text import MESSAGE_LIMIT, storable
-from operations.states import stored_errors
 from operations.states.steps import ERROR
 from sekali.conf import conf
 

@@ -9,7 +9,7 @@ import hashlib
 from collections import Counter
 from collections.abc import Iterator, Mapping
 
-from operations.states import stored_errors
+from operations import stored_errors
 from operations.states.steps import Checkpoint
 
 

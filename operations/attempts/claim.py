@@ -13,6 +13,7 @@ from functools import cached_property, partial
 from itertools import islice
 from typing import Any, NoReturn, ParamSpec, TypeVar, cast, overload
 
+from operations import stored_errors
 from operations.attempts import event_loop, soft_time_limit
 from operations.attempts.awaiting import Awaiting, Completed, Errand
 from operations.attempts.caught_errors import CaughtErrors
@@ -24,7 +25,7 @@ from operations.errors import BadResult, Cancelled, ClaimLost
 from operations.handles import Handle
 from operations.kinds import invocation
 from operations.kinds.timetable import TICK
-from operations.states import fence, steps, stored_errors
+from operations.states import fence, steps
 from operations.states.shared_sql import claim_parameters
 from operations.states.steps import Checkpoint, Suspended
 from sekali.conf import conf

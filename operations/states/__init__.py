@@ -19,8 +19,8 @@ faster, and the caller must stop.
 
 In the order of an operation's life: ``acceptance``, ``outbox``, ``claims``, then ``settlement``,
 ``deferral`` or ``rescue``, and perhaps ``cancellation`` or ``dead_letters``. ``next_up`` has the
-rule for what starts next, ``bookmarks`` keeps scans short while vacuum is held back, and
-``shared_sql`` has the parts that several statements use.
+rule for what starts next, with the statement of the claim. ``bookmarks`` keeps scans short while
+vacuum is held back, and ``shared_sql`` has the parts that several statements use.
 
 All times are the database's ``statement_timestamp()``: the clocks of two hosts differ, and
 ``now()`` stands still within a transaction.

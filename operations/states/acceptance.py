@@ -11,11 +11,16 @@ from django.db import connection
 
 from operations.database import Row, execute, fetch_all, fetch_one
 from operations.kinds import registry
+from operations.states.bookmarks import SENT_SINCE
 from operations.states.next_up import wake_on_commit
-from operations.states.rates import RATE_LETS_CALLER_SEND, rate_parameters
+from operations.states.rates import rate_parameters
 from operations.states.shared_sql import (
     EXTRA_RETENTION,
-    LEFT_TO_DISPATCHER,
+    FILLS_WINDOW,
+    IN_LINE,
+    IS_DUE,
+    KIND_IS_LIMITED,
+    LINE_ORDER,
     VISIBLE_COLUMNS,
     send_parameters,
 )
@@ -35,45 +40,84 @@ class Accepted:
     fingerprint_version: int
 
 
-#: Does ``control``, the row of a kind, refuse new operations of the owner? ``array_position`` also
-#: finds NULL, which stands for the operations without an owner.
-REFUSES_OWNER = """
-(NOT control.accepting OR (
-    control.shed_until > statement_timestamp()
-    AND (control.shed_owners IS NULL
-         OR array_position(control.shed_owners, %(owner)s::text) IS NOT NULL)
+#: The row of the kind, if it refuses new operations of the owner. ``array_position`` also finds
+#: NULL, which stands for the operations without an owner.
+_REFUSING = """
+operations_kindcontrol WHERE kind = %(kind)s AND (NOT accepting OR (
+    shed_until > statement_timestamp()
+    AND (shed_owners IS NULL OR array_position(shed_owners, %(owner)s::text) IS NOT NULL)
 ))
 """
 
-_IS_ACCEPTED = f"""
-NOT EXISTS (
-    SELECT FROM operations_kindcontrol AS control WHERE control.kind = %(kind)s AND {REFUSES_OWNER}
-)
-"""
-
-#: ``run_after`` by the clock of the database, or NULL.
-_ASKED_FOR = """
-COALESCE(%(at)s::timestamptz, statement_timestamp() + %(delay)s::float8 * interval '1 second')
-"""
-_QUIET_UNTIL = "statement_timestamp() + %(debounce)s::float8 * interval '1 second'"
-_RUN_AFTER = f"GREATEST({_ASKED_FOR}, {_QUIET_UNTIL})"
-#: The deadline for the first start, or NULL.
-_EXPIRES_AT = f"""
-COALESCE(%(deadline)s::timestamptz,
-    GREATEST({_RUN_AFTER}, statement_timestamp()) + %(lifetime)s::float8 * interval '1 second')
-"""
-
-#: Inserts the operation of ``admitted``. The caller sends the message at once, unless it is
-#: scheduled or only the dispatcher may send it now.
-_INSERT = f"""
-new AS MATERIALIZED (
-    SELECT o.*, %(can_send)s AND o.not_before = statement_timestamp()
-        AND NOT {LEFT_TO_DISPATCHER} AND {RATE_LETS_CALLER_SEND} AS send
+#: The times of this call, by the clock of the database. Only ``start`` is never NULL.
+_TIMES = """(
+    SELECT *, COALESCE(
+        %(deadline)s::timestamptz, start + %(lifetime)s::float8 * interval '1 second'
+    ) AS deadline
     FROM (
-        SELECT kind, %(resource)s::text AS resource, %(rate_key)s::text AS rate_key,
-            GREATEST({_RUN_AFTER}, statement_timestamp()) AS not_before
-        FROM admitted
-    ) AS o
+        SELECT *, GREATEST(asked_for, quiet_until) AS delayed_to,
+            GREATEST(asked_for, quiet_until, statement_timestamp()) AS start
+        FROM (
+            SELECT
+                statement_timestamp() + %(debounce)s::float8 * interval '1 second' AS quiet_until,
+                COALESCE(%(at)s::timestamptz,
+                    statement_timestamp() + %(delay)s::float8 * interval '1 second') AS asked_for
+        ) AS given
+    ) AS latest
+) AS times"""
+
+_IS_UNIQUE = "unique_key IS NOT NULL AND state NOT IN ('done', 'failed', 'dead', 'cancelled')"
+#: A caller leaves its message to the dispatcher when so many operations wait, whatever the rate is.
+CROWD = 100
+
+#: The record of the key comes first. If the key is known, nothing is inserted there, and then
+#: there is no operation either.
+#:
+#: The caller sends the message at once, unless it is scheduled or only the dispatcher may send it
+#: now. A declared rate must have room for it after all that wait, so that it takes nothing from a
+#: backlog. Operations of such a kind keep no place on a resource, so there nothing may wait.
+ACCEPT = f"""
+WITH admitted AS (
+    SELECT %(kind)s::text AS kind, %(resource)s::text AS resource, %(rate_key)s::text AS rate_key
+    WHERE NOT EXISTS (SELECT FROM {_REFUSING})
+), record AS (
+    INSERT INTO operations_idempotencyrecord
+        (owner_id, scope, kind, key, fingerprint, fingerprint_version, operation_id, replays,
+         created_at, expires_at)
+    SELECT %(key_owner)s, %(key_scope)s, kind, %(key)s, %(fingerprint)s, %(fingerprint_version)s,
+        %(id)s, 0, statement_timestamp(),
+        statement_timestamp() + {1 + EXTRA_RETENTION} * %(retention)s::interval
+    FROM admitted WHERE %(has_key)s
+    ON CONFLICT DO NOTHING
+    RETURNING kind
+), new AS MATERIALIZED (
+    SELECT *, %(can_send)s AND start = statement_timestamp()
+        AND NOT {KIND_IS_LIMITED} AND NOT {FILLS_WINDOW}
+        AND (%(starts)s::int IS NULL OR (
+            SELECT count(*) FROM (
+                (SELECT FROM operations_operation
+                 WHERE kind = o.kind AND {IN_LINE} AND sent_at >= {SENT_SINCE}
+                   AND (NOT %(keyed)s OR rate_key = o.rate_key) ORDER BY sent_at)
+                UNION ALL
+                (SELECT FROM operations_operation
+                 WHERE NOT %(keyed)s AND kind = o.kind AND NOT parked AND {IS_DUE}
+                 ORDER BY priority * -1)
+                UNION ALL
+                (SELECT FROM operations_operation
+                 WHERE %(keyed)s AND kind = o.kind AND rate_key = o.rate_key
+                   AND throttled AND finished_at IS NULL ORDER BY {LINE_ORDER})
+                LIMIT {CROWD}
+            ) AS ahead
+        ) < (
+            SELECT LEAST({CROWD}, %(starts)s::int - started) FROM operations_starts(%(rate_of)s,
+                COALESCE(CASE WHEN %(keyed)s THEN o.rate_key END, ''), %(period)s, false)
+        ) AND (
+            SELECT seq FROM operations_operation
+            WHERE resource = o.resource AND resource <> '' AND {IN_LINE}
+            ORDER BY {LINE_ORDER} LIMIT 1
+        ) IS NULL) AS send
+    FROM admitted AS o, {_TIMES}
+    WHERE NOT %(has_key)s OR EXISTS (SELECT FROM record)
 )
 INSERT INTO operations_operation AS o
     (id, owner_id, scope, priority, kind, payload, validated, payload_revision, resource,
@@ -82,47 +126,22 @@ INSERT INTO operations_operation AS o
      captured, on_failure, expires_at, rate_key)
 SELECT %(id)s, %(owner_id)s, %(scope)s, %(priority)s, kind, %(payload)s::jsonb, %(validated)s::text,
     %(payload_revision)s, resource, %(unique_key)s::text, 'pending', '',
-    {_RUN_AFTER}, not_before, not_before > statement_timestamp(),
-    not_before + CASE WHEN send THEN %(lost_after)s ELSE 0 END * interval '1 second',
+    delayed_to, start, start > statement_timestamp(),
+    start + CASE WHEN send THEN %(lost_after)s ELSE 0 END * interval '1 second',
     CASE WHEN send THEN statement_timestamp() END,
     false, 0, 0, 0, 0, %(precondition)s::jsonb, %(request_id)s, %(traceparent)s,
-    statement_timestamp(), 1, %(captured)s::jsonb, %(on_failure)s::boolean, {_EXPIRES_AT},
-    rate_key
+    statement_timestamp(), 1, %(captured)s::jsonb, %(on_failure)s::boolean, deadline, rate_key
 FROM new
-"""
-_NEW_ROW = f"{VISIBLE_COLUMNS}, o.sent_at IS NOT NULL AS sent"
-
-#: The record of the key comes first. If the key is known, nothing is inserted there, and then
-#: there is no operation either.
-ACCEPT = f"""
-WITH admitted AS (
-    INSERT INTO operations_idempotencyrecord
-        (owner_id, scope, kind, key, fingerprint, fingerprint_version, operation_id, replays,
-         created_at, expires_at)
-    SELECT %(key_owner)s, %(key_scope)s, %(kind)s, %(key)s, %(fingerprint)s,
-        %(fingerprint_version)s, %(id)s, 0,
-        statement_timestamp(), statement_timestamp() + {1 + EXTRA_RETENTION} * %(retention)s
-    WHERE {_IS_ACCEPTED}
-    ON CONFLICT DO NOTHING
-    RETURNING kind
-), {_INSERT}
-RETURNING {_NEW_ROW}
-"""
-
-_WITHOUT_KEY = f"WITH admitted AS (SELECT %(kind)s::text AS kind WHERE {_IS_ACCEPTED}), {_INSERT}"
-ACCEPT_WITHOUT_KEY = f"{_WITHOUT_KEY} RETURNING {_NEW_ROW}"
-
-_IS_UNIQUE = "unique_key IS NOT NULL AND state NOT IN ('done', 'failed', 'dead', 'cancelled')"
-ACCEPT_UNIQUE = f"""{_WITHOUT_KEY}
 ON CONFLICT (kind, unique_key) WHERE {_IS_UNIQUE} DO NOTHING
-RETURNING {_NEW_ROW}
+RETURNING {VISIBLE_COLUMNS}, o.sent_at IS NOT NULL AS sent
 """
 
 #: The weakest lock. Until the caller commits, it keeps the handler from starting, which must see
 #: what the caller has changed. Other callers, claims and the dispatcher do not wait for it.
 JOIN_UNIQUE = f"""
-SELECT {_NEW_ROW}, o.expires_at FROM operations_operation AS o
-WHERE kind = %(kind)s AND unique_key = %(unique_key)s AND {_IS_UNIQUE} AND {_IS_ACCEPTED}
+SELECT {VISIBLE_COLUMNS}, o.sent_at IS NOT NULL AS sent, o.expires_at FROM operations_operation AS o
+WHERE kind = %(kind)s AND unique_key = %(unique_key)s AND {_IS_UNIQUE}
+  AND NOT EXISTS (SELECT FROM {_REFUSING})
 FOR KEY SHARE OF o
 """
 
@@ -130,15 +149,15 @@ START_EARLIER = f"""
 UPDATE operations_operation AS o
 SET run_after = start, not_before = start, due_at = start, asleep = start > statement_timestamp(),
     version = version + 1
-FROM (SELECT GREATEST({_RUN_AFTER}, statement_timestamp()) AS start) AS asked
+FROM {_TIMES}
 WHERE o.id = %(joined)s AND (asleep AND state = 'pending' AND not_before > start) IS TRUE
-RETURNING {_NEW_ROW}
+RETURNING {VISIBLE_COLUMNS}, o.sent_at IS NOT NULL AS sent
 """
 
 #: The operation stands for both calls, so it expires only when both have.
 EXPIRE_LATER = f"""
-UPDATE operations_operation SET expires_at = {_EXPIRES_AT}
-WHERE id = %(joined)s AND expires_at < COALESCE({_EXPIRES_AT}, 'infinity')
+UPDATE operations_operation SET expires_at = deadline FROM {_TIMES}
+WHERE id = %(joined)s AND expires_at < COALESCE(deadline, 'infinity')
 """
 
 #: The waiting operation becomes that of the latest call. The lock keeps claims away until the
@@ -158,16 +177,15 @@ SET payload = %(payload)s::jsonb, validated = %(validated)s::text,
         GREATEST(start, statement_timestamp()) + %(lifetime)s::float8 * interval '1 second')
 FROM (
     SELECT id, CASE WHEN asleep THEN '' ELSE resource END AS left_resource, GREATEST(
-        {_ASKED_FOR},
-        LEAST({_QUIET_UNTIL}, created_at + %(max_delay)s::float8 * interval '1 second')
+        asked_for, LEAST(quiet_until, created_at + %(max_delay)s::float8 * interval '1 second')
     ) AS start
-    FROM operations_operation
-    WHERE kind = %(kind)s AND unique_key = %(unique_key)s AND {_IS_UNIQUE} AND {_IS_ACCEPTED}
-      AND state IS NOT DISTINCT FROM 'pending'
-    FOR NO KEY UPDATE
+    FROM operations_operation AS waiting, {_TIMES}
+    WHERE kind = %(kind)s AND unique_key = %(unique_key)s AND {_IS_UNIQUE}
+      AND state IS NOT DISTINCT FROM 'pending' AND NOT EXISTS (SELECT FROM {_REFUSING})
+    FOR NO KEY UPDATE OF waiting
 ) AS prior
 WHERE o.id = prior.id
-RETURNING {_NEW_ROW}, left_resource
+RETURNING {VISIBLE_COLUMNS}, o.sent_at IS NOT NULL AS sent, left_resource
 """
 
 
@@ -205,6 +223,7 @@ def accept(
         "captured": None,
         "on_failure": None,
         "rate_key": None,
+        **dict.fromkeys(("fingerprint", "fingerprint_version", "retention")),
         **columns,
         **_key_parameters(owner, scope, key),
         **_time_parameters(run_after, expires),
@@ -212,22 +231,23 @@ def accept(
         "max_delay": max_delay.total_seconds() if max_delay else None,
         **send_parameters(),
         **rate_parameters(registry.get(columns["kind"]) if is_rated else None),
-        "rated_kinds": None,  # ``RATE_LETS_CALLER_SEND`` decides about these
+        "rated_kinds": None,  # the statement looks at the room of its own rate
         "owner": owner,
         "owner_id": owner,  # a parameter of its own, so that None gets the type of the column
         "scope": scope,
         "unique_key": None if key else unique_key,
         "payload": payload if isinstance(payload, str) else json.dumps(payload),
         "precondition": None if precondition is None else json.dumps(precondition),
+        "has_key": bool(key),
         "can_send": send,
         "lost_after": conf.SEKALI_LOST_MESSAGE_AGE,
     }
     if key or unique_key is None:
-        return fetch_one(ACCEPT if key else ACCEPT_WITHOUT_KEY, parameters, prepared=True)
+        return fetch_one(ACCEPT, parameters, prepared=True)
     join = _debounce if debounce else _join
     return (
         join(parameters)
-        or fetch_one(ACCEPT_UNIQUE, parameters, prepared=True)
+        or fetch_one(ACCEPT, parameters, prepared=True)
         or join(parameters)  # another caller was faster
     )
 
@@ -267,42 +287,50 @@ def _time_or_seconds(when: timedelta | datetime | None) -> tuple[datetime | None
     return (None, when.total_seconds()) if isinstance(when, timedelta) else (when, None)
 
 
-def find_new(id: uuid.UUID) -> dict[str, Any] | None:
-    """What :func:`accept` has returned for this id, if it has committed."""
-    sql = f"SELECT {_NEW_ROW} FROM operations_operation AS o WHERE o.id = %(id)s"
-    return fetch_one(sql, {"id": id})
-
-
-def _insert_items(own: str, rest: str) -> str:
-    """
-    :param own: the owner, scope, priority, captured context and unique key of an ``item``
-    """
-    return f"""
-INSERT INTO operations_operation
-    (id, payload, validated, resource, rate_key, owner_id, scope, priority, captured, unique_key,
-     kind, payload_revision, parent_step, state, claimed_by, run_after, not_before, due_at, asleep,
-     effects_began, attempts, losses, bugs, deferrals, request_id, traceparent, created_at, version,
-     on_failure, expires_at)
-SELECT (item->>0)::uuid, item->1, item->>2, item->>3, item->>4, {own}, %(kind)s,
-    %(payload_revision)s, %(parent_step)s, 'pending', '', {_RUN_AFTER}, start, start,
-    start > statement_timestamp(), false, 0, 0, 0, 0, %(request_id)s, %(traceparent)s,
-    statement_timestamp(), 1, %(on_failure)s::boolean, {_EXPIRES_AT}
-FROM jsonb_array_elements(%(items)s::jsonb) WITH ORDINALITY AS items (item, number),
-    (SELECT GREATEST({_RUN_AFTER}, statement_timestamp()) AS start) AS shared
-{rest}
+FIND_NEW = f"""
+SELECT {VISIBLE_COLUMNS}, o.sent_at IS NOT NULL AS sent FROM operations_operation AS o
+WHERE o.id = %(id)s
 """
 
 
-ACCEPT_MANY = _insert_items(
-    "%(owner)s, %(scope)s, %(priority)s, %(captured)s::jsonb, NULL", "ORDER BY number"
-)
+def find_new(id: uuid.UUID) -> dict[str, Any] | None:
+    """What :func:`accept` has returned for this id, if it has committed."""
+    return fetch_one(FIND_NEW, {"id": id})
+
+
+ACCEPT_MANY = f"""
+INSERT INTO operations_operation
+    (id, payload, validated, resource, rate_key, owner_id, scope, priority, captured, parent_step,
+     kind, payload_revision, state, claimed_by, run_after, not_before, due_at, asleep, expires_at,
+     effects_began, attempts, losses, bugs, deferrals, request_id, traceparent, created_at, version,
+     on_failure)
+SELECT (item->>0)::uuid, item->1, item->>2, item->>3, item->>4,
+    %(owner)s, %(scope)s, %(priority)s, %(captured)s::jsonb, %(parent_step)s,
+    %(kind)s, %(payload_revision)s, 'pending', '', delayed_to, start, start,
+    start > statement_timestamp(), deadline, false, 0, 0, 0, 0, %(request_id)s, %(traceparent)s,
+    statement_timestamp(), 1, %(on_failure)s::boolean
+FROM jsonb_array_elements(%(items)s::jsonb) WITH ORDINALITY AS items (item, number), {_TIMES}
+ORDER BY number
+"""
 #: The record gives the owner the type of its column, which depends on the project's users.
-ACCEPT_EACH = _insert_items(
-    "own.owner_id, own.scope, own.priority, NULLIF(item->6, 'null'), own.unique_key",
-    f"""CROSS JOIN jsonb_populate_record(NULL::operations_operation, item->5) AS own
-    WHERE {_IS_ACCEPTED.replace("%(owner)s", "own.owner_id")} ORDER BY number
-    ON CONFLICT (kind, unique_key) WHERE {_IS_UNIQUE} DO NOTHING RETURNING id""",
-)
+ACCEPT_EACH = f"""
+INSERT INTO operations_operation
+    (id, payload, validated, resource, rate_key, owner_id, scope, priority, captured, unique_key,
+     kind, payload_revision, state, claimed_by, run_after, not_before, due_at, asleep, expires_at,
+     effects_began, attempts, losses, bugs, deferrals, request_id, traceparent, created_at, version,
+     on_failure)
+SELECT (item->>0)::uuid, item->1, item->>2, item->>3, item->>4,
+    own.owner_id, own.scope, own.priority, NULLIF(item->6, 'null'), own.unique_key,
+    %(kind)s, %(payload_revision)s, 'pending', '', delayed_to, start, start,
+    start > statement_timestamp(), deadline, false, 0, 0, 0, 0, %(request_id)s, %(traceparent)s,
+    statement_timestamp(), 1, %(on_failure)s::boolean
+FROM jsonb_array_elements(%(items)s::jsonb) WITH ORDINALITY AS items (item, number), {_TIMES},
+    jsonb_populate_record(NULL::operations_operation, item->5) AS own
+WHERE NOT EXISTS (SELECT FROM {_REFUSING.replace("%(owner)s", "own.owner_id")})
+ORDER BY number
+ON CONFLICT (kind, unique_key) WHERE {_IS_UNIQUE} DO NOTHING
+RETURNING id
+"""
 
 
 def accept_many(
@@ -341,16 +369,13 @@ def accept_each(rows: Sequence[Row], debounce: timedelta | None) -> set[uuid.UUI
         return f'["{row["id"]}",{row["payload"]},{middle},{row["captured"] or "null"}]'
 
     parameters = rows[0] | _time_parameters(rows[0]["run_after"], rows[0]["expires"])
-    parameters |= {"items": f"[{','.join(map(item, rows))}]", "parent_step": None}
+    parameters["items"] = f"[{','.join(map(item, rows))}]"
     parameters["debounce"] = debounce.total_seconds() if debounce else None
     return {row["id"] for row in fetch_all(ACCEPT_EACH, parameters)}
 
 
 #: Refused although the kind accepts operations: then it sheds load.
-REFUSAL = f"""
-SELECT accepting AS overloaded, wait FROM operations_kindcontrol AS control
-WHERE kind = %(kind)s AND {REFUSES_OWNER}
-"""
+REFUSAL = f"SELECT accepting AS overloaded, wait FROM {_REFUSING}"
 
 
 def refusal(kind: str, owner: Any) -> tuple[bool, int] | None:

@@ -45,17 +45,19 @@ SELECT * FROM freed
 """
 #: A compensation must run to its end, so nobody can cancel it.
 _CHOSEN = f"o.id = ANY(%(ids)s::uuid[]) AND o.kind NOT LIKE '%%{COMPENSATION_SUFFIX}'"
-_NEVER_CLAIMED = f"{_CHOSEN} AND o.state IS NOT DISTINCT FROM 'pending' AND o.epoch IS NULL"
+_NEVER_CLAIMED = "o.state IS NOT DISTINCT FROM 'pending' AND o.epoch IS NULL"
 #: A child is part of work that has begun, and so is what follows a failure.
-_AS_THE_OWNER_EXPECTS = f"""{_NEVER_CLAIMED} AND {IS_OWNED} AND o.parent_step IS NULL
-    AND o.captured -> '{FAILURE}' IS NULL
+_AS_THE_OWNER_EXPECTS = f"""o.parent_step IS NULL AND o.captured -> '{FAILURE}' IS NULL
     AND (%(versions)s::int[] IS NULL OR o.version = ANY(%(versions)s::int[]))
 """
 
 
-def cancel_where(which: str, *, indexed: bool = False, **parameters: Any) -> list[dict[str, Any]]:
-    """End the operations ``o`` that meet a condition as ``cancelled``, and return them."""
-    return fetch_all(_CANCEL.format(which=which), {"error": None, **parameters}, indexed=indexed)
+def cancel_where(
+    *conditions: str, indexed: bool = False, **parameters: Any
+) -> list[dict[str, Any]]:
+    """End the operations ``o`` that meet all conditions as ``cancelled``, and return them."""
+    sql = _CANCEL.format(which=" AND ".join(conditions))
+    return fetch_all(sql, {"error": None, **parameters}, indexed=indexed)
 
 
 def cancel(
@@ -66,7 +68,8 @@ def cancel(
     :param versions: cancel only if its version is one of these
     :returns: the operation, and messages to publish; or None if it cannot be cancelled
     """
-    rows = cancel_where(_AS_THE_OWNER_EXPECTS, ids=[id], owner=owner, versions=versions)
+    conditions = _CHOSEN, _NEVER_CLAIMED, IS_OWNED, _AS_THE_OWNER_EXPECTS
+    rows = cancel_where(*conditions, ids=[id], owner=owner, versions=versions)
     return (rows[0], wake_on_commit([rows[0]["resource"]])) if rows else None
 
 
@@ -76,7 +79,7 @@ def revoke(id: uuid.UUID) -> list[Envelope] | None:
     :returns: messages to publish; or None if it cannot be cancelled, since it may have had effects
     """
     rows = cancel_where(
-        _NEVER_CLAIMED, ids=[id], error=json.dumps(operation_errors.of_revocation())
+        _CHOSEN, _NEVER_CLAIMED, ids=[id], error=json.dumps(operation_errors.of_revocation())
     )
     return wake_on_commit([rows[0]["resource"]]) if rows else None
 
@@ -113,7 +116,7 @@ def request_cancel(
 def _request_cancel(ids: Sequence[uuid.UUID], or_dead: bool, freed: set[str]) -> list[uuid.UUID]:
     """Add the resources to ``freed``, so that each is woken once however many children share it."""
     with transaction.atomic():
-        rows = cancel_where(_NEVER_CLAIMED, ids=list(ids))
+        rows = cancel_where(_CHOSEN, _NEVER_CLAIMED, ids=list(ids))
         asked = [row["id"] for row in fetch_all(ASK, {"ids": list(ids), "or_dead": or_dead})]
         steps.wake(asked)
     freed.update(row["resource"] for row in rows)

@@ -6,93 +6,27 @@ from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
 
-from locks.cache.invalidation_records import insert_statement, repair_delay
+from locks.cache.invalidation_records import repair_delay
 from operations.database import Row, execute, fetch_one, read_committed
 from operations.errors import ClaimLost, UnknownKind
 from operations.kinds import registry
 from operations.states import next_up, rates
-from operations.states.bookmarks import FIRST_SLOT, SLOTS
 from operations.states.claimed_row import ClaimedRow
-from operations.states.next_up import ADMITTED, KIND_HAS_ROOM
-from operations.states.rates import RATES_HAVE_ROOM, RECORD_START
 from operations.states.shared_sql import (
     CLAIM_IS_ALIVE,
     CLAIM_IS_HELD,
-    HAS_LIMITS,
-    IS_EXPIRED,
+    CLAIMED_COLUMNS,
+    INVALIDATE,
     claim_parameters,
+    with_parts,
 )
 from sekali.conf import conf
 
-#: What the worker does not know already.
-_CLAIMED_COLUMNS = """
-    o.owner_id, o.payload, o.payload_revision, o.resource, o.epoch, o.attempts, o.losses, o.bugs,
-    o.effects_began, o.deferred_since, o.precondition, o.request_id, o.traceparent,
-    o.sent_at AS queued_at, o.started_at, o.created_at, o.validated, o.scope, o.priority,
-    o.cancel_requested, o.retry_base, o.parent_step, o.captured, o.unique_key,
-    (SELECT key FROM operations_idempotencyrecord WHERE operation_id = o.id) AS idempotency_key
-"""
-
-#: The epoch is the fencing token: every later statement of the worker names it, and ``claimed_by``.
-#:
-#: The unique index on (resource, slot) of running rows settles simultaneous claims. A trigger
-#: adds ``FIRST_SLOT`` to the slot.
-#:
-#: Time in the queue is not deferred time, so ``deferred_since`` moves forward by it. The first
-#: second does count, so that deferrals without a delay reach the limit too.
-#:
-#: ``set_config`` lasts for this transaction, which is this statement. Without ``durable`` the claim
-#: does not wait for the disk, see :func:`claim`.
-#:
-#: A debounced operation gives up its unique key at once, since the claim reads its arguments.
-#:
-#: The id is named twice, or on a young table the planner would start from all open operations.
-#: ``IS NOT DISTINCT FROM``: see ``CLAIM_IS_HELD``.
-CLAIM = f"""
-UPDATE operations_operation AS o
-SET state = 'running',
-    epoch = nextval('operations_epoch'),
-    attempts = o.attempts + 1,
-    claimed_by = %(claimed_by)s,
-    started_at = statement_timestamp(),
-    due_at = statement_timestamp() + %(ttl)s * interval '1 second',
-    sent_at = LEAST(o.sent_at, %(sent_at)s::timestamptz),
-    deferred_since = o.deferred_since
-        + GREATEST(interval '0', statement_timestamp() - o.not_before - interval '1 second'),
-    slot = CASE WHEN %(shares)s THEN (
-        SELECT min(free) FROM (
-            SELECT count(*), array_agg(mod(slot, {SLOTS})) AS slots FROM operations_operation
-            WHERE resource = o.resource AND resource <> '' AND state = 'running'
-              AND slot >= {FIRST_SLOT}
-        ) AS taken, generate_series(0, count) AS free WHERE (free = ANY(slots)) IS NOT TRUE
-    ) ELSE 0 END,
-    asleep = false, parked = false, waiting = NULL, throttled = NULL,
-    unique_key = CASE WHEN NOT %(debounced)s THEN o.unique_key END,
-    on_failure = CASE WHEN NOT o.on_failure THEN false ELSE %(on_failure)s::boolean END,
-    version = o.version + 1
-FROM (
-    SELECT id, epoch, started_at, set_config('synchronous_commit',
-        CASE WHEN %(durable)s THEN current_setting('synchronous_commit') ELSE 'off' END, true)
-    FROM operations_operation
-    WHERE id = %(id)s AND state IS NOT DISTINCT FROM 'pending' FOR NO KEY UPDATE SKIP LOCKED
-) AS prior
-WHERE o.id = %(id)s AND o.id = prior.id AND o.state IS NOT DISTINCT FROM 'pending'
-  AND o.kind IS NOT DISTINCT FROM %(kind)s
-  AND o.not_before <= statement_timestamp()
-  AND {IS_EXPIRED} IS NOT TRUE
-  AND {KIND_HAS_ROOM} AND {RATES_HAVE_ROOM}
-  AND (o.resource = '' OR ((%(locked)s OR NOT %(can_share)s) AND o.id IN ({ADMITTED})))
-RETURNING {_CLAIMED_COLUMNS}, prior.epoch AS prior_epoch, prior.started_at AS prior_started_at
-"""
-COUNTED_CLAIM = f"""
-WITH claimed AS ({CLAIM}, o.rate_key), start AS ({RECORD_START}) SELECT * FROM claimed
-"""
-
 #: No index can hold a limit, or keep sharing and exclusive kinds apart. Such claims take turns.
 #: Only claims take the lock of a resource, and each holds it for one statement.
-IS_LIMITED = f"""
+IS_LIMITED = """
 SELECT FROM operations_kindcontrol
-WHERE kind = %(kind)s AND NOT paused AND {HAS_LIMITS}
+WHERE kind = %(kind)s AND NOT paused AND (rate IS NOT NULL OR max_running IS NOT NULL)
 """
 LOCK_RESOURCE = """
 SELECT pg_advisory_xact_lock(hashtext('sekali.resource'), hashtext(resource))
@@ -110,7 +44,7 @@ def claim(
     sent_at: datetime | None = None,
     limited: bool = True,
 ) -> ClaimedRow | None:
-    """Start an attempt at a pending operation, under a new epoch.
+    """Start an attempt at a pending operation, under a new epoch, if ``next_up.CLAIM`` allows.
 
     A claim that is not durable commits without waiting for the disk. The next commit that does wait
     stores it too, so the claim is stored before any effect in the database. If PostgreSQL crashes
@@ -151,7 +85,8 @@ def claim(
     def try_claim(*, locked: bool, controlled: bool = False) -> Row | None:
         counted = controlled or rated is not None
         switches = {"locked": locked, "controlled": controlled, "counted": counted}
-        return fetch_one(COUNTED_CLAIM if counted else CLAIM, parameters | switches, prepared=True)
+        sql = with_parts(next_up.CLAIM, start=counted)
+        return fetch_one(sql, parameters | switches, prepared=True)
 
     row = None
     if not (parameters["can_share"] and known and known.resource):
@@ -164,7 +99,7 @@ def claim(
             execute(LOCK_RESOURCE, {"id": id}, prepared=True)
             row = try_claim(locked=True, controlled=limited and bool(is_limited))
     if row:
-        row.pop("rate_key", None)
+        del row["rate_key"]
     return None if row is None else ClaimedRow(id=id, kind=kind, claimed_by=claimed_by, **row)
 
 
@@ -187,7 +122,7 @@ def release_unique_key(claim: ClaimedRow) -> bool:
 
 
 FIND_CLAIM = f"""
-SELECT {_CLAIMED_COLUMNS}, o.epoch AS prior_epoch, o.started_at AS prior_started_at
+SELECT {CLAIMED_COLUMNS}, o.epoch AS prior_epoch, o.started_at AS prior_started_at
 FROM operations_operation AS o
 WHERE o.id = %(id)s AND o.state = 'running' AND o.claimed_by = %(claimed_by)s
 """
@@ -241,19 +176,13 @@ def is_running(id: uuid.UUID, claimed_by: str) -> bool:
     return fetch_one(IS_RUNNING, {"id": id, "claimed_by": claimed_by}) is not None
 
 
-_HELD = f"""
-WITH held AS (
+FENCE = f"""
+WITH freed AS (
     UPDATE operations_operation SET effects_began = true WHERE {CLAIM_IS_HELD} RETURNING id
-)"""
-
-FENCE = f"""{_HELD}
-SELECT id FROM held
-"""
-
-FENCE_AND_INVALIDATE = f"""{_HELD}, invalidation AS (
-    {insert_statement("%(invalidated)s", "%(repair_delay)s", "held")}
+), invalidation AS (
+    {INVALIDATE}
 )
-SELECT id FROM held
+SELECT id FROM freed
 """
 
 
@@ -265,9 +194,7 @@ def fence(claim: ClaimedRow, invalidated: Sequence[str] = (), *, commit: bool = 
     :raises ClaimLost: the claim is lost, and the transaction must be rolled back
     """
     parameters = claim_parameters(claim)
-    statement = FENCE
     if invalidated:
-        statement = FENCE_AND_INVALIDATE
         parameters |= {"invalidated": list(invalidated), "repair_delay": repair_delay()}
-    if not execute(statement, parameters, prepared=True):
+    if not execute(with_parts(FENCE, invalidation=bool(invalidated)), parameters, prepared=True):
         raise ClaimLost(claim.id)

@@ -4,7 +4,7 @@ import json
 import uuid
 
 from operations.choices import Category
-from operations.database import execute, fetch_all, fetch_one
+from operations.database import Row, execute, fetch_all, fetch_one
 from operations.errors import ClaimLost
 from operations.kinds import registry
 from operations.observability.signature import signature
@@ -133,21 +133,27 @@ def defer_unknown_kind(id: uuid.UUID, kind: str) -> bool | None:
     return None if row is None else bool(row["too_long"])
 
 
-_EXPIRE = f"""
+#: One operation that was deferred for too long, or without an ``id``, those of an unknown kind.
+GIVE_UP = f"""
 WITH freed AS (
     UPDATE operations_operation AS o
     SET state = 'dead', due_at = NULL, finished_at = statement_timestamp(),
         version = o.version + 1, error = %(error)s::jsonb, unique_key = NULL
-    WHERE o.state IS NOT DISTINCT FROM 'pending' AND {{}}
+    WHERE o.state IS NOT DISTINCT FROM 'pending' AND (
+        o.id = %(id)s AND NOT {BLOCKED_BY_DEAD}
+            AND o.deferred_since < statement_timestamp() - %(limit)s * interval '1 second'
+        OR %(id)s IS NULL AND o.id = ANY(ARRAY(
+            SELECT id FROM {BACKLOG} AS o WHERE kind = %(kind)s
+              AND not_before < statement_timestamp() - %(limit)s * interval '1 second' LIMIT 5000
+        ))
+    )
     RETURNING o.id, o.kind, o.resource, o.seq, o.state, o.attempts, o.started_at,
         o.started_at AS last_processed_at
 ), letter AS (
     {INSERT_DEAD_LETTERS}
-)"""
-_TOO_LONG_AGO = "statement_timestamp() - %(limit)s * interval '1 second'"
-_WAITED = f"o.id = %(id)s AND NOT {BLOCKED_BY_DEAD} AND o.deferred_since < {_TOO_LONG_AGO}"
-
-EXPIRE_WAITING = f"{_EXPIRE.format(_WAITED)} SELECT resource FROM freed"
+)
+SELECT resource FROM freed
+"""
 
 
 def expire_waiting(id: uuid.UUID, failure: Failure) -> list[Envelope]:
@@ -155,13 +161,19 @@ def expire_waiting(id: uuid.UUID, failure: Failure) -> list[Envelope]:
 
     :returns: messages to publish
     """
-    parameters = {"id": id, "blockable_kinds": registry.blockable(), **_expiry_parameters(failure)}
-    return wake_on_commit(row["resource"] for row in fetch_all(EXPIRE_WAITING, parameters))
+    return wake_on_commit(row["resource"] for row in _give_up(failure, id=id))
 
 
-def _expiry_parameters(failure: Failure) -> dict[str, object]:
-    error = json.dumps(operation_errors.of_failure(failure))
-    return {"limit": conf.SEKALI_DEFER_LIMIT, "error": error, **failure_parameters(failure)}
+def _give_up(failure: Failure, *, id: uuid.UUID | None = None, kind: str = "") -> list[Row]:
+    parameters = {
+        **failure_parameters(failure),
+        "id": id,
+        "kind": kind,
+        "blockable_kinds": registry.blockable(),
+        "limit": conf.SEKALI_DEFER_LIMIT,
+        "error": json.dumps(operation_errors.of_failure(failure)),
+    }
+    return fetch_all(GIVE_UP, parameters, indexed=True)
 
 
 #: A dispatcher that does not know a kind starts its clock, and any that knows it stops the clock.
@@ -175,12 +187,8 @@ SELECT DISTINCT kind, true, false, statement_timestamp() FROM {BACKLOG} AS o
 WHERE kind <> ALL(%(known)s::text[]) ORDER BY kind
 ON CONFLICT (kind) DO UPDATE
 SET unknown_since = COALESCE(control.unknown_since, excluded.unknown_since)
-RETURNING kind, unknown_since < {_TOO_LONG_AGO} AS too_long
+RETURNING kind, unknown_since < statement_timestamp() - %(limit)s * interval '1 second' AS too_long
 """
-_FORGOTTEN = f"""o.id = ANY(ARRAY(
-    SELECT id FROM {BACKLOG} AS o WHERE kind = %(kind)s AND not_before < {_TOO_LONG_AGO} LIMIT 5000
-))"""
-EXPIRE_UNKNOWN = f"{_EXPIRE.format(_FORGOTTEN)} SELECT FROM freed"
 
 
 def expire_unknown_kinds() -> int:
@@ -194,5 +202,5 @@ def expire_unknown_kinds() -> int:
         if row["too_long"]:
             cause = Category.UNROUTABLE, "UnknownKind", f"No worker knows the kind {row['kind']!r}."
             failure = Failure(*cause, signature=signature(*cause, ""))
-            expired += execute(EXPIRE_UNKNOWN, row | _expiry_parameters(failure), indexed=True)
+            expired += len(_give_up(failure, kind=row["kind"]))
     return expired

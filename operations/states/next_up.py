@@ -2,10 +2,10 @@
 
 Among the operations that can start, the highest priority goes first. Then *lanes* take turns: a
 lane is one owner and scope. Then the oldest goes first. An operation can start when its time has
-come, it has not expired, its kind has room (``KIND_HAS_ROOM``, ``rates.RATES_HAVE_ROOM``) and its
-resource admits it (``ADMITTED``).
+come, it has not expired, its kind and its rates have room, and its resource admits it
+(``ADMITTED``).
 
-The claim applies all conditions, and only the claim decides. The dispatcher (:func:`choose`) and
+``CLAIM`` applies all conditions, and only the claim decides. The dispatcher (:func:`choose`) and
 whatever frees a resource (:func:`wake`) use the same SQL to offer messages that will be claimed.
 
 An operation that its resource does not admit is *parked*, and the dispatcher no longer sees it.
@@ -23,16 +23,17 @@ from django.db import transaction
 from operations.database import Row, fetch_all, persistently
 from operations.kinds import Kind, registry
 from operations.states import bookmarks, rates
-from operations.states.bookmarks import FIRST_SEQ, FIRST_SLOT
+from operations.states.bookmarks import FIRST_SEQ, FIRST_SLOT, SLOTS
 from operations.states.messages import Envelope, messages
+from operations.states.rates import RATES
 from operations.states.shared_sql import (
     BLOCKED_BY_DEAD,
-    FIRST_DEAD,
-    HAS_LIMITS,
+    CLAIMED_COLUMNS,
+    FILLS_WINDOW,
     IN_LINE,
     IS_DUE,
+    IS_EXPIRED,
     KIND_IS_LIMITED,
-    LEFT_TO_DISPATCHER,
     LINE_ORDER,
     limit_parameters,
     send_parameters,
@@ -47,23 +48,6 @@ SWEEP = 200
 #: kind that has no worker, or whose dependency is down, does not stop the others.
 PLACE_KEPT = 10
 
-#: May one more operation of the kind of ``o`` start? Limits count only while the row of the control
-#: is ``locked``, and ``rates`` checks the rate.
-KIND_HAS_ROOM = f"""
-NOT EXISTS (
-    SELECT FROM operations_kindcontrol AS control
-    WHERE control.kind = o.kind AND (paused OR (
-        %(limited)s AND {HAS_LIMITS} AND (
-            NOT %(locked)s
-            OR max_running <= (
-                SELECT count(*) FROM operations_operation
-                WHERE kind = control.kind AND state = 'running' AND due_at IS NOT NULL
-            )
-        )
-    ))
-)
-"""
-
 #: The operations that may start now on the resource of ``o``: the first contenders, as many as fit.
 #: Kinds with ``concurrency`` run beside each other; any other kind runs alone.
 #:
@@ -74,12 +58,18 @@ NOT EXISTS (
 #:
 #: Each ``ORDER BY`` keeps the planner on an index, also in a plan made while the table is empty.
 #: ``COALESCE`` hides the conditions from it: if it expected no row to pass, it would sort the line.
-ADMITTED = f"""
+ADMITTED = """
 WITH line AS NOT MATERIALIZED (
     SELECT * FROM operations_operation
-    WHERE resource = o.resource AND resource <> '' AND {IN_LINE} AND seq >= {FIRST_SEQ}
-      AND COALESCE(kind <> ALL(%(blockable_kinds)s::text[]) OR cancel_requested
-          OR ({FIRST_DEAD}) >= seq, true)
+    WHERE resource = o.resource AND resource <> ''
+      AND finished_at IS NULL AND state <> 'running' AND NOT asleep
+      AND seq >= COALESCE(
+          (SELECT first_seq FROM operations_resourcebookmark WHERE resource = o.resource), 0)
+      AND COALESCE(kind <> ALL(%(blockable_kinds)s::text[]) OR cancel_requested OR (
+          SELECT dead.seq FROM operations_operation AS dead
+          WHERE dead.resource = o.resource AND dead.resource <> '' AND dead.state = 'dead'
+          ORDER BY dead.seq LIMIT 1
+      ) >= seq, true)
 ), contender AS NOT MATERIALIZED (
     SELECT id, priority, seq, COALESCE(
         (%(concurrencies)s::int[])[array_position(%(sharing_kinds)s::text[], kind::text)], 1
@@ -88,27 +78,31 @@ WITH line AS NOT MATERIALIZED (
     WHERE COALESCE(
         not_before <= statement_timestamp()
         AND (parked OR id = ANY(%(asking)s::uuid[]) OR (
-            COALESCE(sent_at, due_at) > statement_timestamp() - interval '{PLACE_KEPT} seconds'
-            AND NOT {KIND_IS_LIMITED}
+            COALESCE(sent_at, due_at) > statement_timestamp() - %(kept)s * interval '1 second'
+            AND NOT ((kind = ANY(%(rated_kinds)s::text[])) IS TRUE OR kind = ANY(ARRAY(
+                SELECT kind FROM operations_kindcontrol
+                WHERE paused OR rate IS NOT NULL OR max_running IS NOT NULL
+            )))
         ))
         AND (kind <> ALL(%(fifo_kinds)s::text[]) OR cancel_requested
-            OR id = (SELECT id FROM line ORDER BY {LINE_ORDER} LIMIT 1)),
+            OR id = (SELECT id FROM line ORDER BY priority * -1, seq LIMIT 1)),
         false
     )
 ), head AS (
-    SELECT * FROM contender ORDER BY {LINE_ORDER} LIMIT CASE WHEN %(can_share)s
-        THEN (SELECT concurrency FROM contender ORDER BY {LINE_ORDER} LIMIT 1) ELSE 1 END
+    SELECT * FROM contender ORDER BY priority * -1, seq LIMIT CASE WHEN %(can_share)s
+        THEN (SELECT concurrency FROM contender ORDER BY priority * -1, seq LIMIT 1) ELSE 1 END
 ), running AS (
     SELECT count(*) AS taken, bool_and(kind = ANY(%(sharing_kinds)s::text[])) AS shares FROM (
         SELECT kind FROM operations_operation AS other
         WHERE other.resource = o.resource AND other.resource <> '' AND other.state = 'running'
-          AND other.slot >= {FIRST_SLOT}
+          AND other.slot >= COALESCE(
+              (SELECT first_slot FROM operations_resourcebookmark WHERE resource = o.resource), 0)
         ORDER BY other.slot
     ) AS holder
 )
 SELECT id FROM running, (
     SELECT *, row_number() OVER ahead AS place, min(concurrency) OVER ahead > 1 AS all_share
-    FROM head WINDOW ahead AS (ORDER BY {LINE_ORDER})
+    FROM head WINDOW ahead AS (ORDER BY priority * -1, seq)
 ) AS placed
 WHERE taken + place = 1 OR (taken + place <= concurrency AND all_share AND shares IS NOT FALSE)
 """
@@ -120,6 +114,7 @@ def rule_parameters(asking: Iterable[uuid.UUID] = ()) -> dict[str, Any]:
     return {
         **limit_parameters(),
         "asking": list(asking),
+        "kept": PLACE_KEPT,
         "blockable_kinds": registry.blockable(),
         "fifo_kinds": registry.fifo(),
         "can_share": bool(sharing),
@@ -128,12 +123,89 @@ def rule_parameters(asking: Iterable[uuid.UUID] = ()) -> dict[str, Any]:
     }
 
 
+#: The epoch is the fencing token: every later statement of the worker names it, and ``claimed_by``.
+#:
+#: The unique index on (resource, slot) of running rows settles simultaneous claims. A trigger
+#: adds ``FIRST_SLOT`` to the slot.
+#:
+#: An operator's limits count only while the row of the control is ``locked``. ``operations_starts``
+#: locks a rate's key until the commit, and counts what was committed before it got the lock. It
+#: cannot above READ COMMITTED, and returns NULL there.
+#:
+#: Time in the queue is not deferred time, so ``deferred_since`` moves forward by it. The first
+#: second does count, so that deferrals without a delay reach the limit too.
+#:
+#: ``set_config`` lasts for this transaction, which is this statement. Without ``durable`` the claim
+#: does not wait for the disk, see ``claims.claim``.
+#:
+#: A debounced operation gives up its unique key at once, since the claim reads its arguments.
+#:
+#: The id is named twice, or on a young table the planner would start from all open operations.
+#: ``IS NOT DISTINCT FROM``: see ``CLAIM_IS_HELD``.
+CLAIM = f"""
+WITH claimed AS (
+    UPDATE operations_operation AS o
+    SET state = 'running',
+        epoch = nextval('operations_epoch'),
+        attempts = o.attempts + 1,
+        claimed_by = %(claimed_by)s,
+        started_at = statement_timestamp(),
+        due_at = statement_timestamp() + %(ttl)s * interval '1 second',
+        sent_at = LEAST(o.sent_at, %(sent_at)s::timestamptz),
+        deferred_since = o.deferred_since
+            + GREATEST(interval '0', statement_timestamp() - o.not_before - interval '1 second'),
+        slot = CASE WHEN %(shares)s THEN (
+            SELECT min(free) FROM (
+                SELECT count(*), array_agg(mod(slot, {SLOTS})) AS slots FROM operations_operation
+                WHERE resource = o.resource AND resource <> '' AND state = 'running'
+                  AND slot >= {FIRST_SLOT}
+            ) AS taken, generate_series(0, count) AS free WHERE (free = ANY(slots)) IS NOT TRUE
+        ) ELSE 0 END,
+        asleep = false, parked = false, waiting = NULL, throttled = NULL,
+        unique_key = CASE WHEN NOT %(debounced)s THEN o.unique_key END,
+        on_failure = CASE WHEN NOT o.on_failure THEN false ELSE %(on_failure)s::boolean END,
+        version = o.version + 1
+    FROM (
+        SELECT id, epoch, started_at, set_config('synchronous_commit',
+            CASE WHEN %(durable)s THEN current_setting('synchronous_commit') ELSE 'off' END, true)
+        FROM operations_operation
+        WHERE id = %(id)s AND state IS NOT DISTINCT FROM 'pending' FOR NO KEY UPDATE SKIP LOCKED
+    ) AS prior
+    WHERE o.id = %(id)s AND o.id = prior.id AND o.state IS NOT DISTINCT FROM 'pending'
+      AND o.kind IS NOT DISTINCT FROM %(kind)s
+      AND o.not_before <= statement_timestamp()
+      AND {IS_EXPIRED} IS NOT TRUE
+      AND NOT EXISTS (
+          SELECT FROM operations_kindcontrol AS control
+          WHERE control.kind = o.kind AND (paused OR (
+              %(limited)s AND (rate IS NOT NULL OR max_running IS NOT NULL)
+              AND (NOT %(locked)s OR max_running <= (
+                  SELECT count(*) FROM operations_operation
+                  WHERE kind = control.kind AND state = 'running' AND due_at IS NOT NULL
+              ))
+          ))
+      )
+      AND (NOT %(counted)s OR NOT EXISTS (
+          SELECT FROM {RATES}, operations_starts(rate.kind, rate.key, rate.period, true)
+          WHERE (started < starts) IS NOT TRUE
+      ))
+      AND (o.resource = '' OR ((%(locked)s OR NOT %(can_share)s) AND o.id IN ({ADMITTED})))
+    RETURNING {CLAIMED_COLUMNS}, o.rate_key,
+        prior.epoch AS prior_epoch, prior.started_at AS prior_started_at
+), start AS (
+    INSERT INTO operations_ratestart (kind, key, until)
+    SELECT rate.kind, rate.key, o.started_at + period * interval '1 second'
+    FROM claimed AS o, LATERAL {RATES}
+)
+SELECT * FROM claimed
+"""
+
 #: What is left to the dispatcher only comes back into its sight. A locked row is being claimed,
 #: parked or cancelled, and whoever does that wakes the resource afterwards. The subquery hides
 #: the number of resources from the planner, which would otherwise plan each call anew.
 WAKE = f"""
 WITH next AS MATERIALIZED (
-    SELECT o.id, %(can_send)s AND NOT {LEFT_TO_DISPATCHER} AS send,
+    SELECT o.id, %(can_send)s AND NOT {KIND_IS_LIMITED} AND NOT {FILLS_WINDOW} AS send,
         o.parked OR o.due_at > statement_timestamp() AS is_hidden
     FROM operations_operation AS o
     WHERE o.id = ANY(ARRAY(
@@ -202,7 +274,11 @@ WITH RECURSIVE walk(resource, kind, cancel_requested, seq) AS (
 )
 SELECT resource, kind, cancel_requested OR (NOT {BLOCKED_BY_DEAD} AND (
     kind <> ALL(%(fifo_kinds)s::text[]) OR (
-        SELECT parked OR ({FIRST_DEAD}) < seq FROM operations_operation
+        SELECT parked OR (
+            SELECT dead.seq FROM operations_operation AS dead
+            WHERE dead.resource = o.resource AND dead.resource <> '' AND dead.state = 'dead'
+            ORDER BY dead.seq LIMIT 1
+        ) < seq FROM operations_operation
         WHERE resource = o.resource AND resource <> '' AND {IN_LINE} AND seq >= {FIRST_SEQ}
         ORDER BY {LINE_ORDER} LIMIT 1
     )
@@ -221,10 +297,10 @@ def sweep(after: Row | None = None) -> Row | None:
 
 
 _LANE = "COALESCE(owner_id::text, '') || ':' || scope"
-_OF_KIND = f"operations_operation WHERE kind = %(kind)s AND NOT parked AND {IS_DUE}"
 
 _NEXT_PAGE = f"""
-SELECT id, resource, priority * -1 AS rank, {_LANE} AS lane, seq FROM {_OF_KIND}
+SELECT id, resource, priority * -1 AS rank, {_LANE} AS lane, seq FROM operations_operation
+WHERE kind = %(kind)s AND NOT parked AND {IS_DUE}
   AND (priority * -1, {_LANE}, seq) > (%(rank)s, %(lane)s, %(seq)s)
   AND resource <> ALL(%(seen)s::text[])
 ORDER BY rank, lane, seq LIMIT %(size)s
@@ -233,7 +309,8 @@ ORDER BY rank, lane, seq LIMIT %(size)s
 #: An equal share from each of the next lanes. ``UNION`` ends the walk when it has come full circle.
 _IN_TURN = f"""
 WITH RECURSIVE due AS NOT MATERIALIZED (
-    SELECT id, resource, seq, {_LANE} AS lane FROM {_OF_KIND} AND priority * -1 = %(rank)s
+    SELECT id, resource, seq, {_LANE} AS lane FROM operations_operation
+    WHERE kind = %(kind)s AND NOT parked AND {IS_DUE} AND priority * -1 = %(rank)s
 ), circle(name, is_start) AS (
     SELECT %(lane)s::text, true
     UNION

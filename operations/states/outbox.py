@@ -149,16 +149,15 @@ def enqueue_due(
 _IS_OVERDUE = """
 due_at <= statement_timestamp() AND sent_at <= statement_timestamp() - %(age)s * interval '1 second'
 """
-_UNCLAIMED = f"""
-operations_operation WHERE kind = ANY(%(kinds)s::text[]) AND {IN_LINE} AND sent_at IS NOT NULL
-"""
 UNCLAIMED = f"""
-SELECT kind, count(*) AS sent, bool_or({_IS_OVERDUE}) AS is_overdue FROM {_UNCLAIMED} GROUP BY kind
+SELECT kind, count(*) AS sent, bool_or({_IS_OVERDUE}) AS is_overdue FROM operations_operation
+WHERE kind = ANY(%(kinds)s::text[]) AND {IN_LINE} AND sent_at IS NOT NULL GROUP BY kind
 """
 FORGET = f"""
 UPDATE operations_operation SET sent_at = NULL, due_at = statement_timestamp()
 WHERE id = ANY(ARRAY(
-    SELECT id FROM {_UNCLAIMED} AND {_IS_OVERDUE}
+    SELECT id FROM operations_operation
+    WHERE kind = ANY(%(kinds)s::text[]) AND {IN_LINE} AND sent_at IS NOT NULL AND {_IS_OVERDUE}
     ORDER BY sent_at, seq LIMIT %(limit)s FOR NO KEY UPDATE SKIP LOCKED
 ))
 RETURNING kind

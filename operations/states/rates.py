@@ -1,8 +1,7 @@
 """The part of ``next_up`` for rates: the one that a kind declares, and an operator's.
 
-Each start is a row that counts for one period. The claim checks ``RATES_HAVE_ROOM`` and adds that
-row under the lock of its key, so only the claim decides. The rest saves messages that would be
-refused.
+Each start is a row that counts for one period. The claim checks ``RATES`` and adds that row
+under the lock of its key, so only the claim decides. The rest saves messages that would be refused.
 
 The backlog of a kind without ``rate_key`` stays in line. With ``rate_key``, operations for which
 their key has no room are *throttled*: the dispatcher no longer sees them. It sees one row for the
@@ -17,7 +16,7 @@ from typing import Any, NamedTuple
 from operations.database import INDEXES_ONLY, Row, execute, fetch_all, read_committed
 from operations.kinds import Kind, registry
 from operations.states.bookmarks import SENT_SINCE
-from operations.states.shared_sql import IN_LINE, IS_DUE, LINE_ORDER
+from operations.states.shared_sql import IN_LINE, IS_DUE
 
 #: The keys of a kind that one call releases, and the starts that one statement deletes.
 BATCH = 2_000
@@ -26,37 +25,18 @@ BATCH = 2_000
 RECHECK = 5
 #: The part of a period for which room may stay unused, so that it is handed out in batches.
 SLACK = 0.03
-#: A caller leaves its message to the dispatcher when so many operations wait, whatever the room is.
-CROWD = 100
-
-#: Operations that were accepted before their kind had a ``rate_key`` share one key.
-_KEY = "CASE WHEN %(keyed)s THEN COALESCE(o.rate_key, '') ELSE '' END"
 
 #: Each rate that applies to ``o``: no ``period`` has more than so many ``starts`` of its key. An
-#: operator's rate allows ``ceil(rate)`` starts in the time that these take at that rate.
-_RATES = f"""(
-    SELECT %(rate_of)s::text AS kind, {_KEY} AS key, %(starts)s::int AS starts,
-        %(period)s::float8 AS period
+#: operator's rate allows ``ceil(rate)`` starts in the time that these take at that rate. Operations
+#: that were accepted before their kind had a ``rate_key`` share one key.
+RATES = """(
+    SELECT %(rate_of)s::text AS kind, COALESCE(CASE WHEN %(keyed)s THEN o.rate_key END, '') AS key,
+        %(starts)s::int AS starts, %(period)s::float8 AS period
     WHERE %(starts)s::int IS NOT NULL
     UNION ALL
     SELECT kind, '(operator)', ceil(rate)::int, ceil(rate) / rate FROM operations_kindcontrol
     WHERE %(controlled)s AND kind = %(kind)s AND rate IS NOT NULL
 ) AS rate"""
-
-#: May ``o`` start? ``operations_starts`` locks the key until the commit, and counts what was
-#: committed before it got the lock. It cannot above READ COMMITTED, and returns NULL there.
-RATES_HAVE_ROOM = f"""
-(NOT %(counted)s OR NOT EXISTS (
-    SELECT FROM {_RATES}, operations_starts(rate.kind, rate.key, rate.period, true)
-    WHERE (started < starts) IS NOT TRUE
-))
-"""
-#: Counts the operation in ``claimed`` (rate_key, started_at) against its rates.
-RECORD_START = f"""
-INSERT INTO operations_ratestart (kind, key, until)
-SELECT rate.kind, rate.key, o.started_at + period * interval '1 second'
-FROM claimed AS o, LATERAL {_RATES}
-"""
 
 
 def rate_parameters(kind: Kind | None) -> dict[str, Any]:
@@ -70,42 +50,13 @@ def rate_parameters(kind: Kind | None) -> dict[str, Any]:
     }
 
 
-#: May the caller publish the new ``o`` (kind, resource, rate_key)? Only if the declared rate has
-#: room for it after all that wait, so that it takes nothing from a backlog. The dispatcher keeps
-#: the order on a resource, since operations of such a kind keep no place there.
-RATE_LETS_CALLER_SEND = f"""
-(%(starts)s::int IS NULL OR (
-    SELECT count(*) FROM (
-        (SELECT FROM operations_operation AS other
-         WHERE kind = o.kind AND {IN_LINE} AND sent_at >= {SENT_SINCE}
-           AND (NOT %(keyed)s OR other.rate_key = o.rate_key) ORDER BY sent_at)
-        UNION ALL
-        (SELECT FROM operations_operation
-         WHERE NOT %(keyed)s AND kind = o.kind AND NOT parked AND {IS_DUE} ORDER BY priority * -1)
-        UNION ALL
-        (SELECT FROM operations_operation
-         WHERE %(keyed)s AND kind = o.kind AND rate_key = o.rate_key
-           AND throttled AND finished_at IS NULL ORDER BY {LINE_ORDER})
-        LIMIT {CROWD}
-    ) AS ahead
-) < (
-    SELECT LEAST({CROWD}, %(starts)s::int - started)
-    FROM operations_starts(%(rate_of)s, {_KEY}, %(period)s, false)
-) AND (
-    SELECT seq FROM operations_operation
-    WHERE resource = o.resource AND resource <> '' AND {IN_LINE} ORDER BY {LINE_ORDER} LIMIT 1
-) IS NULL)
-"""
-
-_SINCE = SENT_SINCE.replace("o.kind", "%(kind)s")
 #: A message in the broker takes room too, since it starts soon.
-_SENT = f"""operations_operation AS o
-    WHERE kind = %(kind)s AND {IN_LINE} AND sent_at >= {_SINCE}"""
-
 _ROOM_OF_KIND = f"""
-SELECT GREATEST(0, starts - started - (SELECT count(*) FROM {_SENT})) AS room, period,
-    extract(epoch FROM lapses_at - statement_timestamp())::float8 AS lapses_in
-FROM (SELECT '' AS rate_key) AS o, LATERAL {_RATES},
+SELECT GREATEST(0, starts - started - (
+    SELECT count(*) FROM operations_operation
+    WHERE kind = %(kind)s AND {IN_LINE} AND sent_at >= {SENT_SINCE}
+)) AS room, period, extract(epoch FROM lapses_at - statement_timestamp())::float8 AS lapses_in
+FROM (SELECT %(kind)s::text AS kind, '' AS rate_key) AS o, LATERAL {RATES},
     operations_starts(rate.kind, rate.key, rate.period, false)
 """
 
@@ -130,14 +81,21 @@ def room_of_kind(kind: Kind) -> Room | None:
 
 
 #: The room of each of ``keys``.
-_ROOM = f"""
+_ROOM = """
 room AS MATERIALIZED (
     SELECT asked.key, started, lapses_at,
         GREATEST(0, %(starts)s::int - started - COALESCE(sent, 0)) AS room
     FROM unnest(%(keys)s::text[]) AS asked(key)
     CROSS JOIN operations_starts(%(rate_of)s, asked.key, %(period)s, false)
     LEFT JOIN (
-        SELECT {_KEY} AS key, count(*) AS sent FROM {_SENT} GROUP BY 1
+        SELECT COALESCE(CASE WHEN %(keyed)s THEN rate_key END, '') AS key, count(*) AS sent
+        FROM operations_operation
+        WHERE kind = %(kind)s AND finished_at IS NULL AND state <> 'running' AND NOT asleep
+          AND sent_at >= COALESCE((
+              SELECT first_sent_at FROM operations_kindbookmark
+              WHERE kind = %(kind)s AND first_sent_at <= statement_timestamp()
+          ), '-infinity')
+        GROUP BY 1
     ) AS in_broker ON in_broker.key = asked.key
 )"""
 
@@ -163,11 +121,11 @@ WHERE id = ANY(ARRAY(
     FOR NO KEY UPDATE SKIP LOCKED
 ))
 """
-_THROTTLED = f"""
+_THROTTLED = """
 SELECT id FROM operations_operation
 WHERE kind = %(kind)s AND rate_key = room.key AND throttled AND finished_at IS NULL
   AND (state = 'pending' AND sent_at IS NULL AND not_before <= statement_timestamp()) IS TRUE
-ORDER BY {LINE_ORDER}"""
+ORDER BY priority * -1, seq"""
 
 #: ``DO UPDATE`` locks the row, so :func:`release` cannot drop it before it sees the new sleepers.
 _WATCH = f"""

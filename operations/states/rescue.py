@@ -59,16 +59,27 @@ _TIMED_OUT = _failure(
     "The attempt did not end within the operation's time_limit, and its process was killed.",
 )
 
+#: What ``Rescued`` holds.
 _RESCUED = """
-SELECT freed.id, freed.kind, freed.resource, freed.worker, freed.state, freed.request_id,
-    (SELECT key FROM operations_idempotencyrecord WHERE operation_id = freed.id) AS key
+SELECT id, kind, resource, worker AS claimed_by, state, request_id, COALESCE(
+    (SELECT key FROM operations_idempotencyrecord WHERE operation_id = freed.id), ''
+) AS idempotency_key
 FROM freed
 """
 
 #: In a shared process a neighbour may be to blame. Such a loss makes nothing dead and uses up no
 #: retry. The neighbours start again at different times, so that few meet the culprit twice.
-_END_LOST_ATTEMPTS = f"""
-judged AS MATERIALIZED (
+#:
+#: It takes the claims of a ``process``, or without one, those that have expired.
+RESCUE = f"""
+WITH lost AS (
+    SELECT id, claimed_by, sent_at, epoch, not_before, losses FROM operations_operation AS o
+    WHERE state = 'running' AND due_at IS NOT NULL AND (
+        starts_with(claimed_by, %(process)s)
+        OR %(process)s::text IS NULL AND due_at <= statement_timestamp() AND NOT {CLAIM_IS_ALIVE}
+    )
+    ORDER BY due_at LIMIT %(limit)s FOR NO KEY UPDATE SKIP LOCKED
+), judged AS MATERIALIZED (
     SELECT lost.*, is_shared, NOT is_shared AND losses + 1 >= %(max_losses)s AS is_last,
         statement_timestamp() + is_shared::int * random() * %(spread)s * interval '1 second' AS next
     FROM lost, LATERAL (
@@ -98,12 +109,11 @@ judged AS MATERIALIZED (
 {_RESCUED}
 """
 
-_EXPIRED = f"""
-SELECT id, claimed_by, sent_at, epoch, not_before, losses FROM operations_operation AS o
+ANY_EXPIRED = f"""
+SELECT FROM operations_operation AS o
 WHERE state = 'running' AND due_at <= statement_timestamp() AND NOT {CLAIM_IS_ALIVE}
-ORDER BY due_at LIMIT 500
+ORDER BY due_at LIMIT 1
 """
-RESCUE_EXPIRED = f"WITH lost AS ({_EXPIRED} FOR NO KEY UPDATE SKIP LOCKED), {_END_LOST_ATTEMPTS}"
 
 
 def rescue_expired() -> tuple[list[Rescued], list[Envelope]]:
@@ -111,18 +121,9 @@ def rescue_expired() -> tuple[list[Rescued], list[Envelope]]:
 
     :returns: the operations, and messages to publish
     """
-    if not fetch_all(_EXPIRED, {}, indexed=True):
+    if not execute(ANY_EXPIRED, {}, indexed=True):
         return [], []  # nearly always, and the whole statement takes milliseconds to plan
-    return _rescue(RESCUE_EXPIRED, {}, _WORKER_LOST)
-
-
-RESCUE_CLAIMS_OF_PROCESS = f"""
-WITH lost AS (
-    SELECT id, claimed_by, sent_at, epoch, not_before, losses FROM operations_operation
-    WHERE state = 'running' AND due_at IS NOT NULL AND starts_with(claimed_by, %(process)s)
-    ORDER BY due_at LIMIT 10000 FOR NO KEY UPDATE SKIP LOCKED
-), {_END_LOST_ATTEMPTS}
-"""
+    return _rescue(None, 500, _WORKER_LOST)
 
 
 def rescue_claims_of(
@@ -135,8 +136,7 @@ def rescue_claims_of(
     :param timed_out: the process was killed because an attempt exceeded its time limit
     :returns: the operations, and messages to publish
     """
-    failure = _TIMED_OUT if timed_out else _WORKER_LOST
-    return _rescue(RESCUE_CLAIMS_OF_PROCESS, {"process": _prefix(process)}, failure)
+    return _rescue(_prefix(process), 10_000, _TIMED_OUT if timed_out else _WORKER_LOST)
 
 
 #: Without history, unless remote control has ended the process because of its operation.
@@ -209,12 +209,13 @@ def _prefix(process: str) -> str:
 
 
 def _rescue(
-    sql: str, process: dict[str, Any], failure: Failure
+    process: str | None, limit: int, failure: Failure
 ) -> tuple[list[Rescued], list[Envelope]]:
     rows = fetch_all(
-        sql,
+        RESCUE,
         {
-            **process,
+            "process": process,
+            "limit": limit,
             "max_losses": conf.SEKALI_MAX_LOSSES,
             "timed_out": failure is _TIMED_OUT,
             "spread": conf.SEKALI_PARK_DELAY,
@@ -230,15 +231,4 @@ def _rescue(
 
 
 def _rescued(rows: list[dict[str, Any]]) -> list[Rescued]:
-    return [
-        Rescued(
-            id=row["id"],
-            kind=row["kind"],
-            resource=row["resource"],
-            claimed_by=row["worker"],
-            state=State(row["state"]),
-            request_id=row["request_id"],
-            idempotency_key=row["key"] or "",
-        )
-        for row in rows
-    ]
+    return [Rescued(**{**row, "state": State(row["state"])}) for row in rows]

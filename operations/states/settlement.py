@@ -3,10 +3,9 @@
 import json
 from collections.abc import Sequence
 from datetime import timedelta
-from functools import cache
 from typing import Any
 
-from locks.cache.invalidation_records import insert_statement, repair_delay
+from locks.cache.invalidation_records import repair_delay
 from operations.choices import Category, Outcome, State
 from operations.database import execute
 from operations.errors import ClaimLost
@@ -22,13 +21,15 @@ from operations.states.shared_sql import (
     EXTRA_RETENTION,
     INSERT_ATTEMPTS,
     INSERT_DEAD_LETTERS,
+    INVALIDATE,
     KEEP_KEYS,
     claim_parameters,
     failure_parameters,
+    with_parts,
 )
 
 #: The subquery sees the operation as it was before this statement.
-_END_ATTEMPT = f"""
+SETTLE = f"""
 WITH freed AS (
     UPDATE operations_operation
     SET state = %(state)s,
@@ -52,32 +53,15 @@ WITH freed AS (
             ELSE (SELECT not_before FROM operations_operation WHERE id = %(id)s) END AS ready_at
 ), attempt AS (
     {INSERT_ATTEMPTS}
-)"""
-
-_KEEP_KEY = f"""
-, kept_key AS ({KEEP_KEYS})"""
-
-_WRITE_LETTER = f"""
-, letter AS ({INSERT_DEAD_LETTERS})"""
-
-_INVALIDATE = f"""
-, invalidation AS ({insert_statement("%(invalidated)s", "%(repair_delay)s", "freed")})"""
-
-
-@cache
-def statement(*, is_dead: bool, invalidates: bool, is_old: bool = True) -> str:
-    """The statement that ends an attempt, with those parts that this end needs.
-
-    PostgreSQL prepares each part of a statement whenever it runs. The whole one costs half as much
-    again as the one for an operation that is done.
-    """
-    return (
-        _END_ATTEMPT
-        + (_KEEP_KEY if is_old else "")
-        + (_WRITE_LETTER if is_dead else "")
-        + (_INVALIDATE if invalidates else "")
-        + " SELECT FROM freed"
-    )
+), kept_key AS (
+    {KEEP_KEYS}
+), letter AS (
+    {INSERT_DEAD_LETTERS}
+), invalidation AS (
+    {INVALIDATE}
+)
+SELECT FROM freed
+"""
 
 
 def settle(
@@ -112,11 +96,12 @@ def settle(
     }
     if invalidated:
         parameters |= {"invalidated": list(invalidated), "repair_delay": repair_delay()}
-    sql = statement(
-        is_dead=isinstance(ending, Dead),
-        invalidates=bool(invalidated),
+    sql = with_parts(
+        SETTLE,
+        letter=isinstance(ending, Dead),
+        invalidation=bool(invalidated),
         # The statement decides exactly. Half the time is a margin for its way to the server.
-        is_old=bool(claim.idempotency_key) and claim.age > retention * (EXTRA_RETENTION / 2),
+        kept_key=bool(claim.idempotency_key) and claim.age > retention * (EXTRA_RETENTION / 2),
     )
     if not execute(sql, parameters, prepared=True):
         raise ClaimLost(claim.id)

@@ -1,8 +1,8 @@
-"""SQL that several statements share. Each part is written here once.
+"""SQL that several statements share.
 
-The parts are constants, and a statement names them where they stand: whole expressions
-(``AND NOT {BLOCKED_BY_DEAD}``) or whole parts of its WITH clause (``{KEEP_KEYS}``). All of them
-use the same two names:
+A statement is written whole, and names these parts where they stand: an expression
+(``AND NOT {BLOCKED_BY_DEAD}``) or a part of its WITH clause (``{KEEP_KEYS}``). A part is plain
+text, and names no other part. All of them use the same two names:
 
 ``o``      the operation that the statement is about
 ``freed``  the part of the WITH clause that has just changed operations and returns them; each of
@@ -11,13 +11,28 @@ use the same two names:
 ``%(...)s`` is a parameter. Where a part needs several, a function below it returns them.
 """
 
+import re
+from functools import cache
 from typing import Any
 
+from locks.cache.invalidation_records import insert_statement
 from operations.kinds import registry
-from operations.states.bookmarks import SENT_SINCE
 from operations.states.claimed_row import ClaimedRow
 from operations.states.ending_types import Failure
 from sekali.conf import conf
+
+
+@cache
+def with_parts(statement: str, **wanted: bool) -> str:
+    """The statement without those parts of its WITH clause that are not wanted.
+
+    PostgreSQL sets up each part that writes whenever the statement runs, also if it gets no row.
+    A part ends at the first line that is ``)`` or begins with ``),``.
+    """
+    for name in (name for name, is_wanted in wanted.items() if not is_wanted):
+        statement = re.sub(rf"(?ms)^\), {name} AS \($.*?^(?=\)(,|$))", "", statement)
+    return statement
+
 
 #: Does the worker still hold its claim? Behind ``WHERE``. The epoch alone does not tell: PostgreSQL
 #: may hand it out again after a crash, see :func:`operations.states.claims.claim`.
@@ -55,16 +70,29 @@ IN_LINE = "finished_at IS NULL AND state <> 'running' AND NOT asleep"
 #: The order of those in line, as these indexes have it.
 LINE_ORDER = "priority * -1, seq"
 #: In line, without a message, and its time has come.
-IS_DUE = f"""{IN_LINE} AND sent_at IS NULL
+IS_DUE = """finished_at IS NULL AND state <> 'running' AND NOT asleep AND sent_at IS NULL
     AND due_at <= statement_timestamp() AND not_before <= statement_timestamp()"""
 
 #: Has ``o`` missed the deadline for its first start? NULL if it has none.
 IS_EXPIRED = "(o.expires_at <= statement_timestamp() AND o.epoch IS NULL)"
 
-_IN_LINE = f"""
-SELECT *, GREATEST(created_at, run_after) AS ready_at FROM operations_operation WHERE {IN_LINE}"""
 #: All operations in line, read from their two indexes. Their age counts from ``ready_at``.
-BACKLOG = f"({_IN_LINE} AND sent_at IS NULL UNION ALL {_IN_LINE} AND sent_at IS NOT NULL)"
+BACKLOG = """(
+    SELECT *, GREATEST(created_at, run_after) AS ready_at FROM operations_operation
+    WHERE finished_at IS NULL AND state <> 'running' AND NOT asleep AND sent_at IS NULL
+    UNION ALL
+    SELECT *, GREATEST(created_at, run_after) AS ready_at FROM operations_operation
+    WHERE finished_at IS NULL AND state <> 'running' AND NOT asleep AND sent_at IS NOT NULL
+)"""
+
+#: What a worker does not know already of the ``o`` that it has claimed.
+CLAIMED_COLUMNS = """
+    o.owner_id, o.payload, o.payload_revision, o.resource, o.epoch, o.attempts, o.losses, o.bugs,
+    o.effects_began, o.deferred_since, o.precondition, o.request_id, o.traceparent,
+    o.sent_at AS queued_at, o.started_at, o.created_at, o.validated, o.scope, o.priority,
+    o.cancel_requested, o.retry_base, o.parent_step, o.captured, o.unique_key,
+    (SELECT key FROM operations_idempotencyrecord WHERE operation_id = o.id) AS idempotency_key
+"""
 
 #: What a client may see of an operation. ``wait``: the seconds until it may start.
 VISIBLE_COLUMNS = (
@@ -79,14 +107,13 @@ VISIBLE_COLUMNS = (
 #: the table is empty would read the whole of one later.
 IS_OWNED = "COALESCE(o.owner_id = %(owner)s, false)"
 
-#: Has an operator set a limit in this row of ``operations_kindcontrol``?
-HAS_LIMITS = "(rate IS NOT NULL OR max_running IS NOT NULL)"
-
 #: Does the ``kind`` declare a rate, or has an operator paused or limited it? Then only the
 #: dispatcher sends its messages, since only the dispatcher counts them.
-KIND_IS_LIMITED = f"""
-((kind = ANY(%(rated_kinds)s::text[])) IS TRUE
-    OR kind = ANY(ARRAY(SELECT kind FROM operations_kindcontrol WHERE paused OR {HAS_LIMITS})))
+KIND_IS_LIMITED = """
+((kind = ANY(%(rated_kinds)s::text[])) IS TRUE OR kind = ANY(ARRAY(
+    SELECT kind FROM operations_kindcontrol
+    WHERE paused OR rate IS NOT NULL OR max_running IS NOT NULL
+)))
 """
 
 
@@ -95,38 +122,43 @@ def limit_parameters() -> dict[str, Any]:
     return {"rated_kinds": registry.rated() or None}
 
 
-#: Must the dispatcher send the message of ``o``? It must if the kind is limited or has a backlog
-#: in the broker, since nothing can overtake a message there. The two limits and the order make a
-#: kept plan use the index, whatever the parameter is.
-LEFT_TO_DISPATCHER = f"""
-({KIND_IS_LIMITED} OR EXISTS (
+#: Has the kind of ``o`` a backlog in the broker? Then only the dispatcher sends its messages, since
+#: nothing can overtake a message there. The two limits and the order make a kept plan use the
+#: index, whatever the parameter is.
+FILLS_WINDOW = """
+EXISTS (
     SELECT FROM (
         SELECT FROM operations_operation
-        WHERE kind = o.kind AND {IN_LINE} AND sent_at >= {SENT_SINCE} ORDER BY sent_at LIMIT 1000
+        WHERE kind = o.kind AND finished_at IS NULL AND state <> 'running' AND NOT asleep
+          AND sent_at >= COALESCE((
+              SELECT first_sent_at FROM operations_kindbookmark
+              WHERE kind = o.kind AND first_sent_at <= statement_timestamp()
+          ), '-infinity')
+        ORDER BY sent_at LIMIT 1000
     ) AS in_broker OFFSET (SELECT %(burst)s::int)
-))
+)
 """
 
 
 def send_parameters() -> dict[str, Any]:
-    """The parameters of ``LEFT_TO_DISPATCHER``. A third of the window stays the dispatcher's."""
+    """Also those of ``KIND_IS_LIMITED``. A third of the window stays the dispatcher's."""
     burst = min(conf.SEKALI_OWNER_BURST, conf.SEKALI_OWNER_WINDOW * 2 // 3)
     return {"burst": burst, **limit_parameters()}
 
 
-#: The ``seq`` of the first dead operation on the resource of ``o``. ``ORDER BY`` with ``LIMIT``
-#: keeps the planner on the index; with ``EXISTS`` it may read the whole table.
-FIRST_DEAD = """
+#: Does ``o`` wait for a decision of an operator? It does when its kind has ``on_dead="block"`` and
+#: an earlier operation on its resource is dead. ``ORDER BY`` with ``LIMIT`` keeps the planner on
+#: the index; with ``EXISTS`` it may read the whole table.
+BLOCKED_BY_DEAD = """
+(o.kind = ANY(%(blockable_kinds)s::text[]) AND COALESCE((
     SELECT dead.seq FROM operations_operation AS dead
     WHERE dead.resource = o.resource AND dead.resource <> '' AND dead.state = 'dead'
     ORDER BY dead.seq LIMIT 1
+) < o.seq, false))
 """
 
-#: Does ``o`` wait for a decision of an operator? It does when its kind has ``on_dead="block"`` and
-#: an earlier operation on its resource is dead.
-BLOCKED_BY_DEAD = f"""
-(o.kind = ANY(%(blockable_kinds)s::text[]) AND COALESCE(({FIRST_DEAD}) < o.seq, false))
-"""
+#: Records the keys of the cache as invalidated, if ``freed`` has its one row.
+INVALIDATE = insert_statement("%(invalidated)s", "%(repair_delay)s", "freed").strip()
 
 #: Writes the history: one row for each attempt in ``freed`` (id, kind, epoch, state, worker,
 #: ready_at, queued_at, started_at).

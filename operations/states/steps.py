@@ -22,6 +22,7 @@ from operations.states.shared_sql import (
     CLAIM_IS_HELD,
     VISIBLE_COLUMNS,
     claim_parameters,
+    with_parts,
 )
 
 #: Of one operation. Every run after a wait or a retry reads them all.
@@ -83,9 +84,24 @@ def load(id: uuid.UUID) -> dict[str, Checkpoint]:
     return {row["name"]: Checkpoint(**row) for row in fetch_all(LOAD, {"id": id})}
 
 
+#: A finished step is progress, so earlier failures no longer count against the limits. After the
+#: first step nothing changes in the operation's row, and the lock alone costs much less.
+#:
 #: What commits together with effects (a database step, the creation of children) can be stored only
 #: once.
-_INSERT = f"""
+STORE = f"""
+WITH held AS (
+    SELECT id, attempts, cancel_requested FROM operations_operation
+    WHERE {CLAIM_IS_HELD} FOR NO KEY UPDATE
+), counts AS (
+    UPDATE operations_operation
+    SET effects_began = effects_began OR %(effects)s,
+        retry_base = CASE WHEN %(progress)s THEN attempts - 1 ELSE retry_base END,
+        losses = CASE WHEN %(progress)s THEN 0 ELSE losses END,
+        bugs = CASE WHEN %(progress)s THEN 0 ELSE bugs END,
+        deferred_since = CASE WHEN NOT %(progress)s THEN deferred_since END
+    WHERE id = (SELECT id FROM held)
+)
 INSERT INTO operations_step
     (operation_id, name, type, result, timed_out, until, attempt, started_at, finished_at)
 SELECT id, %(name)s, %(type)s, %(result)s, %(timed_out)s,
@@ -97,28 +113,6 @@ ON CONFLICT (operation_id, name) DO UPDATE
 SET result = excluded.result, timed_out = excluded.timed_out, finished_at = excluded.finished_at
 WHERE excluded.type <> 'step' AND (%(finished)s OR NOT %(effects)s)
 RETURNING {_COLUMNS}, (SELECT cancel_requested FROM held)
-"""
-
-#: A finished step is progress, so earlier failures no longer count against the limits.
-STORE = f"""
-WITH held AS (
-    UPDATE operations_operation
-    SET effects_began = effects_began OR %(effects)s,
-        retry_base = CASE WHEN %(progress)s THEN attempts - 1 ELSE retry_base END,
-        losses = CASE WHEN %(progress)s THEN 0 ELSE losses END,
-        bugs = CASE WHEN %(progress)s THEN 0 ELSE bugs END,
-        deferred_since = CASE WHEN NOT %(progress)s THEN deferred_since END
-    WHERE {CLAIM_IS_HELD}
-    RETURNING id, attempts, cancel_requested
-) {_INSERT}
-"""
-
-#: After the first step nothing changes in the operation's row, and a lock costs much less.
-STORE_NEXT = f"""
-WITH held AS (
-    SELECT id, attempts, cancel_requested FROM operations_operation
-    WHERE {CLAIM_IS_HELD} FOR NO KEY UPDATE
-) {_INSERT}
 """
 
 
@@ -163,7 +157,7 @@ def store(
     changes_row = (parameters["effects"] and not effects_began) or (
         parameters["progress"] and after_progress(claim) is not claim
     )
-    row = fetch_one(STORE if changes_row else STORE_NEXT, parameters, prepared=True)
+    row = fetch_one(with_parts(STORE, counts=changes_row), parameters, prepared=True)
     if row is None:
         raise ClaimLost(claim.id)
     cancel_requested = row.pop("cancel_requested")

@@ -72,7 +72,7 @@ def test_a_crowded_resource_is_found(mixed, cut):
     assert claim_all() == 1 + 3
     assert found(invariants.an_exclusive_kind_runs_alone) == []
     assert found(invariants.concurrency_is_not_exceeded) == []
-    cut(claims, "CLAIM", "o.resource = '' OR", "true OR")
+    cut(next_up, "CLAIM", "o.resource = '' OR", "true OR")
     assert claim_all() == 2
     (together,) = found(invariants.an_exclusive_kind_runs_alone)
     (too_many,) = found(invariants.concurrency_is_not_exceeded)
@@ -170,7 +170,7 @@ def test_a_late_start_and_an_early_expiry_are_found(mixed, cut):
         return found(invariants.only_what_is_late_expires)
 
     assert wrong_with_one_late_and_one_in_time() == []
-    cut(claims, "CLAIM", IS_EXPIRED, "false")
+    cut(next_up, "CLAIM", IS_EXPIRED, "false")
     cut(expiry, "_OVERDUE", IS_EXPIRED, "o.epoch IS NULL")
     wrong = wrong_with_one_late_and_one_in_time()
     assert sum("after its deadline" in line for line in wrong) == 1

@@ -37,7 +37,7 @@ def _settle() -> None:
     """End an attempt although another process has the operation now."""
     from operations.states import settlement
 
-    _cut(settlement, "_END_ATTEMPT", _EPOCH)
+    _cut(settlement, "SETTLE", _EPOCH)
     _heartbeat()
 
 
@@ -45,8 +45,7 @@ def _fence() -> None:
     """Commit an effect that is not the last one although another process has the operation now."""
     from operations.states import claims
 
-    for name in ("FENCE", "FENCE_AND_INVALIDATE"):
-        _cut(claims, name, _EPOCH)
+    _cut(claims, "FENCE", _EPOCH)
     _heartbeat()
 
 
@@ -72,9 +71,9 @@ def _step() -> None:
 def _resource() -> None:
     """Run two operations on one resource at the same time. The database must allow it too."""
     from operations.attempts import executor
-    from operations.states import claims
+    from operations.states import next_up
 
-    _cut(claims, "CLAIM", "o.resource = '' OR", "true OR")
+    _cut(next_up, "CLAIM", "o.resource = '' OR", "true OR")
     _replace(executor.Executor, "lease", lambda *_: None)
 
 

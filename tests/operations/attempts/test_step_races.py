@@ -17,8 +17,8 @@ pytestmark = pytest.mark.usefixtures("database", "broker")
 
 
 @pytest.mark.parametrize("guarded", [True, False])
-@pytest.mark.parametrize(("statement", "earlier"), [("STORE", 0), ("STORE_NEXT", 1)])
-def test_a_worker_that_lost_its_claim_cannot_store_a_step(guarded, statement, earlier, monkeypatch):
+@pytest.mark.parametrize("earlier", [0, 1])
+def test_a_worker_that_lost_its_claim_cannot_store_a_step(guarded, earlier, monkeypatch):
     @operation("t.slow", atomic=False)
     def slow(claim):
         if earlier:
@@ -26,8 +26,8 @@ def test_a_worker_that_lost_its_claim_cannot_store_a_step(guarded, statement, ea
         claim.step("a", lambda: write(claim) + str(elsewhere(lambda: states.release("test:1"))))
 
     if not guarded:
-        unguarded = getattr(steps, statement).replace(steps.CLAIM_IS_HELD, "id = %(id)s")
-        monkeypatch.setattr(steps, statement, unguarded.replace("attempts - 1", "0"))
+        unguarded = steps.STORE.replace(steps.CLAIM_IS_HELD, "id = %(id)s")
+        monkeypatch.setattr(steps, "STORE", unguarded.replace("attempts - 1", "0"))
     attempt(slow.enqueue())
     assert (Step.objects.count() - earlier, written()) == ((0, []) if guarded else (1, ["x"]))
 

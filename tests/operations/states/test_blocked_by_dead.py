@@ -13,9 +13,8 @@ from operations.controls.load_shedding import LoadShedding
 from operations.dead_letters.blocked_operations import with_blocked
 from operations.kinds import registry
 from operations.models import DeadLetter, Operation
-from operations.states import claims
+from operations.states import next_up
 from operations.states.ending_types import Done
-from operations.states.shared_sql import FIRST_DEAD
 from tests.lab.accepting import accept, owner
 from tests.operations.states.steps import FAILURE, RETENTION
 from tests.operations.states.strict_kind import (
@@ -52,9 +51,9 @@ def test_control_without_its_guard_the_claim_breaks_the_order(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """This guard keeps the order; those of the other statements only save messages."""
-    assert FIRST_DEAD in claims.CLAIM
-    unguarded = claims.CLAIM.replace(FIRST_DEAD, "NULL::bigint")
-    monkeypatch.setattr(claims, "CLAIM", unguarded)
+    guard = "dead.state = 'dead'"
+    assert guard in next_up.CLAIM
+    monkeypatch.setattr(next_up, "CLAIM", next_up.CLAIM.replace(guard, "false"))
     first, second = accept_one(), accept_one()
     kill(first)
     assert claim(second) is not None

@@ -292,10 +292,7 @@ def run_machine(database, broker, monkeypatch):
     for name, options in KINDS.items():
         DECLARED[name] = operation(name, resource="{on}", **options)(handler)
     # The model has no clock, and a slow machine must not change the result.
-    statements = (claims, "CLAIM"), (claims, "COUNTED_CLAIM"), (next_up, "WAKE")
-    for owner, name in (*statements, (next_up, "_SORT_OUT")):
-        kept = f"'{next_up.PLACE_KEPT} seconds'"
-        monkeypatch.setattr(owner, name, getattr(owner, name).replace(kept, "'1 day'"))
+    monkeypatch.setattr(next_up, "PLACE_KEPT", 24 * 3600)
     return lambda examples: run_state_machine_as_test(
         NextUp,
         settings=settings(

@@ -20,7 +20,7 @@ from operations.housekeeping.statistics import analyze_outgrown_tables
 from operations.kinds import registry
 from operations.kinds.rate import parse_rate
 from operations.models import Operation, RateStart, ThrottledKey
-from operations.states import claims, deferral, rates
+from operations.states import deferral, next_up, rates
 from operations.states.ending_types import Done, Retry
 from operations.testing import drain
 from tests.lab.accepting import operator
@@ -107,8 +107,8 @@ def isolation(request):
 )
 def test_a_claim_sees_one_that_was_under_way(guarded, isolation, monkeypatch):
     if not guarded:
-        unlocked = claims.COUNTED_CLAIM.replace("rate.period, true)", "rate.period, false)")
-        monkeypatch.setattr(claims, "COUNTED_CLAIM", unlocked)
+        unlocked = next_up.CLAIM.replace("rate.period, true)", "rate.period, false)")
+        monkeypatch.setattr(next_up, "CLAIM", unlocked)
     first, second = many(declare(rate="1/h"), "ab")
     with transaction.atomic():
         assert claim(first, KIND)

@@ -5,7 +5,6 @@ machine says so. The invariants are those of the failure lab (``tests/failure_la
 """
 
 import uuid
-from collections.abc import Iterator
 from datetime import datetime
 
 import pytest
@@ -263,13 +262,10 @@ def test_every_order_of_events_ends_well(examples: int) -> None:
 
 
 @pytest.fixture
-def unguarded(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+def unguarded(monkeypatch: pytest.MonkeyPatch) -> None:
     """Workers settle without a look at their claim."""
-    guarded = settlement._END_ATTEMPT
-    monkeypatch.setattr(settlement, "_END_ATTEMPT", guarded.replace(CLAIM_IS_HELD, "id = %(id)s"))
-    settlement.statement.cache_clear()
-    yield
-    settlement.statement.cache_clear()
+    unguarded = settlement.SETTLE.replace(CLAIM_IS_HELD, "id = %(id)s")
+    monkeypatch.setattr(settlement, "SETTLE", unguarded)
 
 
 @pytest.mark.full
