@@ -2,13 +2,16 @@
 
 import os
 import signal
+import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from dataclasses import replace
 
 import pytest
 
+from deploy.local import platform_commands
 from operations.models import Operation
 from tests.config.nginx import listens
 from tests.config.wire import Wire
@@ -55,6 +58,29 @@ def refuses_to_start(stack: Stack, env: dict[str, str], told: str) -> None:
     assert told in api.output()
     assert "Traceback" not in api.output()
     assert not listened
+
+
+STOPPED_WHILE_STARTING = """
+import os, signal, sys
+from django.core.management import execute_from_command_line
+from gunicorn.workers.base import Worker
+
+def init_signals(worker, install=Worker.init_signals):
+    os.kill(os.getpid(), signal.SIGTERM)
+    install(worker)
+
+Worker.init_signals = init_signals
+execute_from_command_line(sys.argv)
+"""
+
+
+def test_a_process_that_is_still_starting_does_not_lose_sigterm(stack):
+    env = {**stack.env, "DJANGO_SETTINGS_MODULE": "config.settings"}
+    command = platform_commands.api(env, stack.lab.port(), processes=1)
+    options = command.argv[command.argv.index("serve") :]
+    argv = [sys.executable, "-c", STOPPED_WHILE_STARTING, *options]
+    stack.apis.append(api := stack.process(replace(command, argv=argv)).start())
+    wait_until(lambda: "Worker exiting" in api.output())
 
 
 def test_a_used_port_is_told(stack: Stack) -> None:
