@@ -1,4 +1,7 @@
-"""``make up`` on a copy of this tree in which nothing is installed."""
+"""``make up`` on a copy of this tree in which nothing is installed.
+
+A start of the whole platform is costly. In the order of this file, the tests need only two.
+"""
 
 import json
 import os
@@ -8,6 +11,7 @@ import shutil
 import signal
 import subprocess
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -21,6 +25,7 @@ from deploy.local.ports import Ports
 from tests.deploy.small_programs import has_ended
 from tests.lab.receiver import receiver
 from tests.lab.waiting import wait_until
+from tests.lab.without_tls import WITHOUT_TLS
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(1800)]
 
@@ -33,6 +38,13 @@ _ENVIRONMENT = {
 }
 # pip would compile thousands of modules that no process imports.
 _ENVIRONMENT["PIP_COMPILE"] = "0"
+
+#: What ``make up`` prints when the servers run, and when everything does.
+SERVERS_RUN, READY = "Migrating the database", "Ctrl-C stops"
+
+
+def get(url: str, **options) -> httpx.Response:
+    return httpx.get(url, timeout=300, verify=WITHOUT_TLS, **options)
 
 
 class Tree:
@@ -53,8 +65,8 @@ class Tree:
                 (path / name).parent.mkdir(parents=True, exist_ok=True)
                 shutil.copy2(TREE / name, path / name)
 
-    def up(self, **environment: str) -> None:
-        """Run ``make up`` until it is ready."""
+    def up(self, until: str = READY, **environment: str) -> None:
+        """Start ``make up``, and wait until it has printed this text."""
         with self.log.open("wb") as log:
             self._make = subprocess.Popen(
                 ["make", "up"],
@@ -66,9 +78,10 @@ class Tree:
             )
         make = self._make
         wait_until(
-            lambda: self._says_ready() or make.poll() is not None,
+            lambda: until.encode() in self.log.read_bytes() or make.poll() is not None,
             timeout=1500,
             message="make up is not ready",
+            every=0.25,
         )
         assert make.poll() is None, self.log.read_text()[-4000:]
 
@@ -87,9 +100,9 @@ class Tree:
         if self._make:
             self._make.wait(timeout=300)
 
-    def ensure_up(self) -> None:
+    def ensure_up(self, until: str = READY) -> None:
         if self._make is None or self._make.poll() is not None:
-            self.up()
+            self.up(until)
 
     def make(self, target):
         return self.run("make", target)
@@ -122,19 +135,14 @@ class Tree:
             headers={"Authorization": f"Bearer {given['USER_TOKEN']}", "Idempotency-Key": key},
             json={"sku": "sku-1", "quantity": 1},
             timeout=300,
+            verify=WITHOUT_TLS,
         )
 
-    def state(self, operation: str) -> str:
+    def wait_done(self, operation: str) -> None:
         given = self.addresses
-        answer = httpx.get(
-            f"{given['API_URL']}/api/v1/operations/{operation}",
-            headers={"Authorization": f"Bearer {given['USER_TOKEN']}"},
-            timeout=300,
-        )
-        return str(answer.json()["state"])
-
-    def _says_ready(self) -> bool:
-        return b"Ctrl-C stops" in self.log.read_bytes()
+        url = f"{given['API_URL']}/api/v1/operations/{operation}"
+        headers = {"Authorization": f"Bearer {given['USER_TOKEN']}"}
+        wait_until(lambda: get(url, headers=headers).json().get("state") == "done", every=0.25)
 
 
 @pytest.fixture(scope="module")
@@ -162,8 +170,8 @@ def test_on_a_fresh_clone_ten_requests_make_one_charge_and_report_to_sentry(tree
 
     assert answers[0].status_code == 202, answers[0].text
     (operation,) = {answer.json()["id"] for answer in answers}
-    wait_until(lambda: tree.state(operation) == "done", timeout=30)
-    ledger = httpx.get(f"{tree.addresses['SANDBOX_URL']}/ledger", timeout=300).json()
+    tree.wait_done(operation)
+    ledger = get(f"{tree.addresses['SANDBOX_URL']}/ledger").json()
     charges = [charge for charge in ledger["charges"] if charge["key"].startswith(operation)]
     assert [charge["status"] for charge in charges] == ["succeeded"]
     wait_until(
@@ -186,9 +194,9 @@ def test_the_output_is_one_screen_with_a_command_that_works(tree):
     assert tree.addresses["ADMIN_PASSWORD"] in screen
     assert "ready." in (tree.path / ".local/logs/worker-1.log").read_text()
     curl = re.search(r"curl .*?\n\n", screen, re.DOTALL)[0]
-    wait_until(lambda: json.loads(tree.run("sh", "-c", curl).stdout)["state"] == "done")
+    wait_until(lambda: json.loads(tree.run("sh", "-c", curl).stdout)["state"] == "done", every=0.5)
     for url in re.findall(r"^  (?:Shop|API docs|Admin|Charges) +(\S+)", screen, re.MULTILINE):
-        assert httpx.get(url, follow_redirects=True, timeout=300).status_code == 200, url
+        assert get(url, follow_redirects=True).status_code == 200, url
 
 
 def test_manage_py_needs_nothing_exported(tree):
@@ -208,22 +216,20 @@ def test_run_env_is_private_and_complete(tree: Tree) -> None:
         *("SANDBOX_URL", "FLOWER_URL", "DATABASE_URL", "BROKER_URL", "CACHE_URL", "LOCKS_URL"),
         *("CORS_ORIGIN", "FLOWER_BASIC_AUTH", "METRICS_URL"),
     }
-    assert httpx.get(tree.addresses["FLOWER_URL"], timeout=300).status_code == 401
+    assert get(tree.addresses["FLOWER_URL"]).status_code == 401
     user, password = tree.addresses["FLOWER_BASIC_AUTH"].split(":")
-    assert (
-        httpx.get(tree.addresses["FLOWER_URL"], timeout=300, auth=(user, password)).status_code
-        == 200
-    )
-    assert (
-        "sekali_operations_pending{" in httpx.get(tree.addresses["METRICS_URL"], timeout=300).text
-    )
+    assert get(tree.addresses["FLOWER_URL"], auth=(user, password)).status_code == 200
+    wait_until(lambda: "sekali_operations_pending{" in get(tree.addresses["METRICS_URL"]).text)
 
 
 def test_its_processes_have_few_rights_and_hide_their_passwords(tree: Tree) -> None:
     """Other users of the machine see all command lines. The tables belong to another role."""
     tree.ensure_up()
     given = tree.addresses
-    shown = "\n".join(word for process in tree.processes for word in process.cmdline())
+    shown = ""
+    for process in tree.processes:
+        with suppress(psutil.NoSuchProcess):  # such as that of a database session
+            shown += "\n".join([*process.cmdline(), ""])
     assert "serve" in shown
     for name in ("DATABASE_URL", "BROKER_URL", "CACHE_URL", "LOCKS_URL"):
         password = urlsplit(given[name]).password
@@ -258,7 +264,7 @@ def test_a_second_make_up_prints_the_addresses_of_the_first(tree: Tree) -> None:
 def test_the_next_start_recovers_from_killed_supervisors_without_a_network(tree):
     tree.ensure_up()
     operation = tree.buy("before-the-kill").json()["id"]
-    wait_until(lambda: tree.state(operation) == "done")
+    tree.wait_done(operation)
     before, token = tree.processes, tree.addresses["USER_TOKEN"]
     make_up, supervisord = psutil.Process(tree.pid), before[0]
 
@@ -273,13 +279,19 @@ def test_the_next_start_recovers_from_killed_supervisors_without_a_network(tree)
     assert tree.addresses["USER_TOKEN"] == token
     assert tree.buy("before-the-kill").json()["id"] == operation
     later = tree.buy("after-the-kill").json()["id"]
-    wait_until(lambda: tree.state(later) == "done")
+    tree.wait_done(later)
 
 
-@pytest.mark.parametrize("how", ["Ctrl-C", "kill -9", "make down"])
-def test_nothing_is_left_running(tree, how):
-    tree.ensure_up()
+@pytest.mark.parametrize(
+    ("how", "when"),
+    [("Ctrl-C", READY), ("kill -9", SERVERS_RUN), ("make down", SERVERS_RUN)],
+    ids=["Ctrl-C", "kill -9", "make down"],
+)
+def test_nothing_is_left_running(tree, how, when):
+    """In each case supervisord stops the programs, so one case with all of them is enough."""
+    tree.ensure_up(when)
     processes = tree.processes
+    assert processes
 
     if how == "kill -9":
         os.kill(tree.pid, signal.SIGKILL)
