@@ -1,37 +1,31 @@
 """The storefront and the JavaScript client in Chromium, on the running platform."""
 
-import os
-import shutil
-
 import pytest
-from django.db import connections
-from playwright.sync_api import expect, sync_playwright
+from playwright.sync_api import expect
 
 from inventory.models import Product
 from operations.models import Attempt, Operation
-from tests.lab.waiting import PATIENCE, wait_until
+from tests.lab.chromium import browser, new_context, picture
+from tests.lab.waiting import wait_until
 from tests.purchases.market import KIND, Market
 from tests.sandbox.controls import SandboxControls
 
-CHROMIUM = shutil.which("chromium")
-pytestmark = [
-    pytest.mark.full,
-    pytest.mark.skipif(not CHROMIUM, reason="no Chromium here: make system-tools"),
-]
+__all__ = ["browser"]
+
+pytestmark = pytest.mark.full
 PURCHASES = "**/api/v1/purchases"
 
 
 @pytest.fixture(scope="module")
-def browser():
-    with pytest.MonkeyPatch.context() as patch, sync_playwright() as playwright:
-        # Playwright runs an event loop in this thread, where Django would refuse queries.
-        patch.setenv("DJANGO_ALLOW_ASYNC_UNSAFE", "1")
-        yield playwright.chromium.launch(executable_path=CHROMIUM, args=["--no-sandbox"])
-        connections.close_all()
+def window(browser):
+    """Each test opens a tab in it. An empty one keeps it open in between."""
+    with new_context(browser) as context:
+        context.new_page()
+        yield context
 
 
 @pytest.fixture
-def page(browser, shared_stack):
+def page(window, shared_stack):
     """The storefront. Whatever the test does there must end as one operation and one charge."""
     shared_stack.env |= {"STOREFRONT": "1", "SEKALI_RETRY_BACKOFF": "1,2,4,8,16,32"}
     shared_stack.start()
@@ -41,9 +35,11 @@ def page(browser, shared_stack):
         Market.opened(sandbox, pieces=100)
     purchases = Operation.objects.filter(kind=KIND)
     before, errors = purchases.count(), []
-    with browser.new_context() as context:
-        context.set_default_timeout(PATIENCE * 1000)
-        page = context.new_page()
+    window.set_offline(False)
+    with window.new_page() as page:
+        # An order that a failed test has left there would be resumed.
+        stored = {"origin": shared_stack.api_url, "storageTypes": "local_storage"}
+        window.new_cdp_session(page).send("Storage.clearDataForOrigin", stored)
         page.on("pageerror", lambda error: errors.append(error.message))
         page.goto(f"{shared_stack.api_url}/shop/")
         yield page
@@ -54,7 +50,7 @@ def page(browser, shared_stack):
 
 
 def shows(page, selector, text):
-    expect(page.locator(selector)).to_contain_text(text, timeout=PATIENCE * 1000)
+    expect(page.locator(selector)).to_contain_text(text)
 
 
 def is_paid(page):
@@ -126,7 +122,7 @@ def test_a_reload_keeps_the_requests_and_the_faults(page):
 
     assert sent() >= 3
     expect(page.locator("#lose")).to_be_checked()
-    expect(page.locator("#down")).to_be_checked(timeout=PATIENCE * 1000)
+    expect(page.locator("#down")).to_be_checked()
     page.uncheck("#lose")
     page.uncheck("#down")
     assert is_paid(page)
@@ -148,8 +144,7 @@ def test_3d_secure_across_a_reload(page):
         page.emulate_media(color_scheme=name)
         page.set_viewport_size({"width": width, "height": 800})
         assert page.evaluate("document.documentElement.scrollWidth") <= width
-        if directory := os.environ.get("SCREENSHOTS"):
-            page.screenshot(path=f"{directory}/storefront-{name}.png", full_page=True)
+        picture(page, f"storefront-{name}")
 
     page.click("#approve")
     assert is_paid(page)

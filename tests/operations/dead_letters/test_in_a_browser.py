@@ -1,31 +1,28 @@
 """A new operator reviews dead letters in Chromium, on the running platform.
 
-Screenshots go into the directory ``SCREENSHOTS``, or into one of the test run.
+Screenshots go into the directory ``SCREENSHOTS``, if that variable is set.
 """
 
-import os
 import re
-import shutil
-from collections.abc import Callable, Iterator
-from pathlib import Path
+from collections.abc import Iterator
 
 import pytest
 from django.contrib.auth.models import Group, User
 from django.contrib.sessions.models import Session
-from django.db import connections
-from playwright.sync_api import Browser, ConsoleMessage, Page, Request, expect, sync_playwright
+from playwright.sync_api import Browser, ConsoleMessage, Page, Request, expect
 
 from operations.controls import kind_controls
 from operations.models import KindControl, Operation, ReplayRun
 from tests.lab.accepting import accept, backlog, operator, owner
+from tests.lab.chromium import browser, new_context, picture
 from tests.lab.processes import Stack
-from tests.lab.waiting import wait_until
 from tests.operations.dead_letters.dead import die, failure, succeed
 from tests.operations.dead_letters.runs import start
 
-CHROMIUM = shutil.which("chromium")
+__all__ = ["browser"]
+
 KIND = "scripted.local"
-LETTERS = 40
+LETTERS = 25
 
 #: What can be moved sideways, since it is too wide.
 HIDDEN_AT_THE_SIDE = """
@@ -35,39 +32,18 @@ HIDDEN_AT_THE_SIDE = """
     .map((one) => `${one.tagName} ${one.className}: ${one.scrollWidth}`)
 """
 
-pytestmark = [
-    pytest.mark.full,
-    pytest.mark.timeout(900),
-    pytest.mark.skipif(not CHROMIUM, reason="no Chromium here: make system-tools"),
-]
-expect.set_options(timeout=120_000)
+pytestmark = pytest.mark.full
 
 
 @pytest.fixture
-def browser(monkeypatch: pytest.MonkeyPatch) -> Iterator[Browser]:
-    # Playwright runs an event loop in this thread, where Django would refuse its statements.
-    monkeypatch.setenv("DJANGO_ALLOW_ASYNC_UNSAFE", "1")
-    with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=CHROMIUM, args=["--no-sandbox"])
-        yield browser
-        browser.close()
-        # Django's connections inside the loop are others than outside of it.
-        connections.close_all()
-
-
-@pytest.fixture
-def picture(stack: Stack) -> Callable[[Page, str], None]:
-    directory = Path(os.environ.get("SCREENSHOTS", stack.directory))
-
-    def take(page: Page, name: str) -> None:
-        page.screenshot(path=directory / f"{name}.png", full_page=True)
-
-    return take
+def page(browser: Browser, stack: Stack) -> Iterator[Page]:
+    """It is closed before the platform ends."""
+    with new_context(browser) as context:
+        yield context.new_page()
 
 
 def log_in(page: Page, stack: Stack) -> None:
     """As a new member of the group "operator", which the migration has made."""
-    page.context.set_default_timeout(120_000)
     user = User.objects.create_user("ada", password="first-program", is_staff=True)
     user.groups.add(Group.objects.get(name="operator"))
     page.goto(f"{stack.api_url}/admin/")
@@ -108,15 +84,12 @@ def all_die(count: int, signature: str, message: str) -> None:
         die(id, KIND, failure(signature, message))
 
 
-def test_an_operator_replays_the_worst_cause(
-    stack: Stack, browser: Browser, picture: Callable[[Page, str], None]
-) -> None:
+def test_an_operator_replays_the_worst_cause(stack: Stack, page: Page) -> None:
     """The run pauses itself. After the cause is mended it goes on to its end."""
     stack.env["SEKALI_UNDO_TIME"] = "0.1"
     all_die(2, "b" * 64, "Out of paper")
     all_die(LETTERS, "a" * 64, "The supplier sent an empty answer")
     stack.start(sandbox=False)
-    page = browser.new_page(viewport={"width": 1280, "height": 800})
     forbidden = watch(page, stack)
     log_in(page, stack)
 
@@ -163,20 +136,19 @@ def test_an_operator_replays_the_worst_cause(
     assert forbidden == []
 
 
-def test_a_log_in_elsewhere_does_not_lose_what_was_typed(stack: Stack, browser: Browser) -> None:
+def test_a_log_in_elsewhere_does_not_lose_what_was_typed(stack: Stack, page: Page) -> None:
     """Django refuses the form, whose token is of the old session. What another operator has changed
     since the page was loaded stays."""
     stack.start(sandbox=False, workers=0, dispatchers=0)
-    context = browser.new_context()
-    page = context.new_page()
     log_in(page, stack)
     page.goto(f"{stack.api_url}/admin/operations/kindcontrol/{KIND}/change/")
     page.get_by_label("Paused").check()
     page.get_by_label("Reason").fill("too much")
-    context.clear_cookies()
-    other = context.new_page()
+    page.context.clear_cookies()
+    other = page.context.new_page()
     other.goto(f"{stack.api_url}/admin/")
     send_password(other)
+    expect(other.get_by_role("link", name="Overview", exact=True)).to_be_visible()
     kind_controls.change(KIND, operator("bob"), "too much", accepting=False)
     page.get_by_role("button", name="Save").click()
     page.get_by_role("link", name="Show the page again").click()
@@ -188,10 +160,9 @@ def test_a_log_in_elsewhere_does_not_lose_what_was_typed(stack: Stack, browser: 
     assert (control.paused, control.accepting) == (True, False)
 
 
-def test_an_operator_follows_the_overview_searches_and_cancels(stack, browser):
+def test_an_operator_follows_the_overview_searches_and_cancels(stack, page):
     succeed(accept(KIND, publish=False, user=owner("customer")))
     stack.start(sandbox=False, workers=0, dispatchers=0)
-    page = browser.new_page(viewport={"width": 1280, "height": 800})
     page.clock.install()
     forbidden = watch(page, stack)
     log_in(page, stack)
@@ -224,20 +195,17 @@ def test_an_operator_follows_the_overview_searches_and_cancels(stack, browser):
     assert forbidden == []
 
 
-def test_every_page_fits_a_telephone_and_a_desktop(
-    stack: Stack, browser: Browser, picture: Callable[[Page, str], None]
-) -> None:
+def test_every_page_fits_a_telephone_and_a_desktop(stack: Stack, page: Page) -> None:
     """390 and 1,280 pixels wide, nothing has to be moved sideways. Also in the dark."""
     stack.start(sandbox=False, workers=0, dispatchers=0)
     all_die(3, "a" * 64, "The supplier sent an empty answer: " + "x" * 300)
-    context = browser.new_context(viewport={"width": 390, "height": 800}, color_scheme="dark")
-    page = context.new_page()
+    page.emulate_media(color_scheme="dark")
     forbidden = watch(page, stack)
     log_in(page, stack)
-    letter = wait_until(lambda: Operation.objects.filter(state="dead").first())
-    assert letter is not None
+    letter = Operation.objects.filter(state="dead").earliest("pk")
     pk = letter.letters.get().pk
     run = start()
+    page.set_viewport_size({"width": 390, "height": 800})
     for name, address in {
         "overview": "overview/",
         "workers": "worker/",
