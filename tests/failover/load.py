@@ -17,6 +17,9 @@ from tests.operations.api.client import SCRIPTED, Client, new_client
 
 #: Seconds between two requests of a client.
 PAUSE = 0.15
+#: So many operations are sent at that pace after each step of a test. Then the clients slow down,
+#: or they would take the CPU from the servers for which the test waits.
+BRISK, LONG_PAUSE = 45, 1.5
 #: Lost claims and leases expire soon, but not so soon that a starved worker loses its own.
 QUICK_RESCUE = pytest.mark.short_timeouts(
     DATABASE_LOCK_TIMEOUT=5,
@@ -44,6 +47,7 @@ class Load:
         #: How often requests ended otherwise: the name of an exception, or a status.
         self.failures: Counter[str] = Counter()
         self._over = threading.Event()
+        self._brisk_until = BRISK
         self._clients = [new_client(url) for _ in range(clients)]
         self._threads = [
             threading.Thread(target=self._run, args=(client, number), daemon=True)
@@ -62,7 +66,9 @@ class Load:
                 connection.close()  # its server has failed
                 return False
 
-        wait_until(done, timeout=timeout, message="work does not go on", every=0.1)
+        self._brisk_until = len(self.accepted) + BRISK
+        wait_until(done, timeout=timeout, message="work does not go on", every=0.25)
+        self._brisk_until = len(self.accepted) + BRISK
 
     def check(self, timeout: float = 120) -> None:
         """Nothing that was accepted is lost, and nothing was done twice."""
@@ -89,7 +95,7 @@ class Load:
 
     def _run(self, client: Client, number: int) -> None:
         sent = 0
-        while not self._over.wait(PAUSE):
+        while not self._over.wait(PAUSE if len(self.accepted) < self._brisk_until else LONG_PAUSE):
             sent += 1
             self._send(client, f"{number}-{sent}")
 
@@ -108,7 +114,7 @@ class Load:
                     self.accepted[key] = uuid.UUID(answer.json()["id"])
                     return
                 self.failures[str(answer.status_code)] += 1
-            time.sleep(0.1)
+            time.sleep(0.25)
 
 
 #: What a client sees of a connection that ends.

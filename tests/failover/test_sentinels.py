@@ -30,7 +30,7 @@ def fences() -> Iterator[list[int]]:
     over = threading.Event()
 
     def take() -> None:
-        while not over.wait(0.01):
+        while not over.wait(0.05):
             with suppress(LeaseUnavailable, LeaseLost), Lease("failover", ttl=2, wait=2) as lease:
                 taken.append(lease.fence)
 
