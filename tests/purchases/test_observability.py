@@ -89,17 +89,20 @@ def _make(stack: Stack, received: Receiver) -> Story:
         client.post(path, body, key="order-1", headers={"X-Request-ID": "second"})
     crash.wait("purchase.answered")
     (worker,) = stack.workers
-    wait_until(lambda: worker.events("attempt_finished", operation_id=purchase))
+    wait_until(lambda: worker.events("attempt_finished", operation_id=purchase, outcome="done"))
     failed = str(
         accept("scripted.local", script=["tell"], extra="\n".join(text for text, _ in SECRETS))
     )
     accept("scripted.personal", label="Alice")
     wait_until(lambda: DeadLetter.objects.count() == 2)
-    wait_until(lambda: {KIND, "payments"} <= {span.name for span in received.spans()})
-    # A thread sends them, which ends with its process.
-    wait_until(lambda: "cannot be paid" in str(received.sentry_items("event")))
+    # Threads send them, which end with their processes.
+    traced = {KIND, "payments", "scripted.local", "POST api/v1/purchases"}
+    wait_until(lambda: traced <= {span.name for span in received.spans()}, every=0.2)
+    for text in (failed, "cannot be paid"):
+        wait_until(lambda text=text: text in str(received.sentry_items("event")), every=0.2)
     wait_until(
-        lambda: {KIND, "POST api/v1/purchases"} <= {s["name"] for s in received.sentry_spans()}
+        lambda: {KIND, "POST api/v1/purchases"} <= {s["name"] for s in received.sentry_spans()},
+        every=0.2,
     )
     worker.terminate()
     stack.apis[0].terminate()
