@@ -1,7 +1,6 @@
 """Reading settings from the environment."""
 
 import os
-import subprocess
 import sys
 import traceback
 from collections.abc import Iterator
@@ -14,9 +13,10 @@ from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import call_command
 
-from deploy.local import TREE
+from deploy.local.command import Command
 from operations import checks
 from sekali import env
+from tests.lab.services import Lab
 
 
 @pytest.fixture(autouse=True)
@@ -104,16 +104,12 @@ def test_the_command_shows_what_is_in_force_and_no_secret() -> None:
     + [f"-m celery -A config {name}" for name in ("worker", "beat --pidfile=", "flower")],
 )
 @pytest.mark.full
-def test_a_process_does_not_start_with_a_misspelt_variable(command: str, tmp_path: Path) -> None:
+def test_a_process_does_not_start_with_a_misspelt_variable(
+    command: str, lab: Lab, tmp_path: Path
+) -> None:
     schedule = [f"--schedule={tmp_path / 'beat'}"] if " beat " in command else []
-    done = subprocess.run(
-        [sys.executable, *command.split(), *schedule],
-        cwd=TREE,
-        env={**os.environ, "SEKALI_DISPATCH_INTERVALL": "1"},
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-    )
+    argv = [sys.executable, "-u", *command.split(), *schedule]
+    misspelt = {**os.environ, "SEKALI_DISPATCH_INTERVALL": "1"}
+    done = lab.launcher.run(Command(name="misspelt", argv=argv, env=misspelt), timeout=240)
     assert done.returncode == 1
     assert "Did you mean SEKALI_DISPATCH_INTERVAL?" in done.stderr

@@ -1,5 +1,6 @@
 """What a Containerfile builds, without a container runtime."""
 
+import compileall
 import json
 import re
 import shlex
@@ -24,6 +25,8 @@ class Image:
     env: dict[str, str] = field(default_factory=dict)
     copied: list[tuple[str, str]] = field(default_factory=list)
     from_stages: list[tuple[str, str]] = field(default_factory=list)
+    #: The directory whose Python files are compiled; empty: none.
+    compiled: str = ""
     directory: str = "/"
     user: str = "root"
     entrypoint: list[str] = field(default_factory=list)
@@ -44,6 +47,8 @@ class Image:
                 shutil.copytree(TREE / source, place, ignore=ignore)
             else:
                 shutil.copy(TREE / source, place)
+        if self.compiled:
+            compileall.compile_dir(self.path(root, self.compiled), quiet=1)
         for _, target in self.from_stages:
             place = self.path(root, target)
             place.parent.mkdir(parents=True, exist_ok=True)
@@ -62,7 +67,7 @@ class Image:
         return {**self.env, "PATH": ":".join(path)}
 
 
-def read_image() -> Image:  # noqa: C901  (one case for each instruction)
+def read_image() -> Image:  # noqa: C901, PLR0912  (one case for each instruction)
     """
     :raises ValueError: an instruction that this reader does not know
     """
@@ -93,6 +98,8 @@ def read_image() -> Image:  # noqa: C901  (one case for each instruction)
                 image.entrypoint = json.loads(rest)
             case "CMD":
                 image.command = json.loads(rest)
+            case "RUN" if "compileall" in rest:
+                image.compiled = rest.split()[-1]
             case "RUN" | "STOPSIGNAL":
                 pass
             case _:

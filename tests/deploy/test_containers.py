@@ -227,7 +227,7 @@ def test_each_role_starts_is_healthy_and_stops(containers: Containers, lab: Lab)
                     lambda name=name: containers.is_healthy(name, ports.get(name, 0)),  # type: ignore[misc]
                     timeout=240,
                     message=f"{name} is not healthy:\n{running[name].output()}",
-                    every=0.5,
+                    every=2,  # a check may start Python
                 )
         for process in running.values():
             assert process.is_running, process.output()

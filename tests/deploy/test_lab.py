@@ -121,7 +121,7 @@ def test_ci_accepts_only_known_skips(tmp_path: Path, ci: str, code: int) -> None
     (tmp_path / "test_skipping.py").write_text(
         "import pytest\ndef test_it():\n    pytest.skip('no such tool here')\n"
     )
-    command = [sys.executable, "-m", "pytest", "-c", "/dev/null", "-p", "no:django"]
+    command = [sys.executable, "-m", "pytest", "-c", "/dev/null", "--disable-plugin-autoload"]
     done = subprocess.run(
         [*command, "-p", "tests.lab.skips", "-p", "no:cacheprovider", str(tmp_path)],
         cwd=TREE,
@@ -151,6 +151,7 @@ def test_no_time_out_ends_the_run_while_a_failure_is_reported(tmp_path: Path) ->
     )
     (tmp_path / "test_failing.py").write_text("def test_it():\n    assert False\n")
     command = [sys.executable, "-m", "pytest", "-c", "pyproject.toml", "-p", "no:cacheprovider"]
+    command += ["--disable-plugin-autoload", "-p", "pytest_django.plugin", "-p", "pytest_timeout"]
     done = subprocess.run(
         [*command, "--timeout", "5", str(tmp_path)],
         cwd=TREE,

@@ -8,7 +8,6 @@ import socket
 import subprocess
 import sys
 import threading
-import time
 from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -27,6 +26,7 @@ from sekali import env
 from tests.lab.process import Process
 from tests.lab.processes import Stack
 from tests.lab.waiting import wait_until
+from tests.lab.without_tls import WITHOUT_TLS
 from tests.operations.broker.test_tls_and_sentinel import certificate
 
 FOLDER = TREE / "deploy" / "systemd"
@@ -137,22 +137,24 @@ def refused_while(url: str, happens: Callable[[], object]) -> int:
     its own. All others are answered."""
     over = threading.Event()
 
+    def status() -> int:
+        return httpx.get(f"{url}/healthz", timeout=240, verify=WITHOUT_TLS).status_code
+
     def ask(_: int) -> Counter[str]:
         answers = Counter[str]()
-        while not over.is_set():
+        while not over.wait(0.05):
             try:
-                answers[str(httpx.get(f"{url}/healthz", timeout=240).status_code)] += 1
-            except httpx.NetworkError:
+                answers[str(status())] += 1
+            except (httpx.NetworkError, httpx.RemoteProtocolError):
                 answers["refused"] += 1
-                time.sleep(0.01)
         return answers
 
     with ThreadPoolExecutor(4) as pool:
         asking = [pool.submit(ask, number) for number in range(4)]
         try:
-            assert httpx.get(f"{url}/healthz", timeout=240).status_code == 200
+            assert status() == 200
             happens()
-            assert httpx.get(f"{url}/healthz", timeout=240).status_code == 200
+            assert status() == 200
         finally:
             over.set()
         answers = sum((done.result() for done in asking), Counter[str]())

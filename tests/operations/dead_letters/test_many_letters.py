@@ -1,5 +1,7 @@
 """Large tables. ``tests.bench.admin_pages`` times the same pages."""
 
+import re
+
 import pytest
 from django.contrib.auth.models import User
 from django.db import connection
@@ -17,9 +19,13 @@ pytestmark = pytest.mark.usefixtures("database", "locks")
 
 @pytest.mark.full
 def test_no_page_runs_a_query_per_row(client):
-    admin_pages.load(20_000)
+    """The smallest list, that of the dead letters, has a hundred rows."""
+    admin_pages.load(5_000)
     client.force_login(User.objects.create_superuser("root"))
-    for page in admin_pages.pages(20_000):
+    for page in admin_pages.pages(5_000):
+        # Each filter alone is enough, and a GET of ``URL#action`` only repeats the list.
+        if re.search(r"state=\w+&\w|#", page):
+            continue
         with CaptureQueriesContext(connection) as queries:
             assert client.get(f"/admin/operations/{page}").status_code == 200, page
         assert len(queries) <= 35, page

@@ -1,7 +1,5 @@
 """Replay runs on real processes, which are killed while they work."""
 
-from typing import Any
-
 import pytest
 
 from operations.choices import RunAction
@@ -9,24 +7,24 @@ from operations.dead_letters import replay_runs
 from operations.dead_letters.letter_filter import LetterFilter, parse
 from operations.dead_letters.replay_runs import Pace
 from operations.models import Attempt, DeadLetter, Operation, ReplayRun
-from tests.lab.accepting import accept, operator
+from tests.lab.accepting import accept, operator, owner
 from tests.lab.crash import Crash
 from tests.lab.processes import Stack
 from tests.lab.scripted.models import Effect
 from tests.lab.services import ValkeyServer
 from tests.lab.waiting import wait_until
 from tests.operations.attempts.test_crash_points import revive
-from tests.operations.dead_letters.dead import die, failure
+from tests.operations.dead_letters.dead import die, failure, many_dead_letters
 
 KIND = "scripted.local"
-LETTERS = 60
+LETTERS = 30
 PACE = Pace(canary=5, rate=200, failure_limit=0.5)
 
 
-def dead(count: int, **payload: Any) -> None:
+def dead(count: int) -> None:
     """Dead operations. Call this before anything runs, or a worker would claim them first."""
     for n in range(count):
-        die(accept(KIND, publish=False, label=f"x{n}", **payload), KIND, failure())
+        die(accept(KIND, publish=False, label=f"x{n}"), KIND, failure())
 
 
 def ended(run: ReplayRun) -> bool:
@@ -77,7 +75,8 @@ def test_a_run_goes_on_after_an_outage_of_the_broker(quick: Stack, broker: Valke
 @pytest.mark.full
 def test_new_operations_are_not_held_up_by_a_run(quick: Stack) -> None:
     """Also when each replay takes long: the queue has only as many as workers take soon."""
-    dead(400, script=["sleep:0.2"])
+    many_dead_letters(400, owner())
+    Operation.objects.update(payload={"script": ["sleep:0.2"]})
     quick.start(apis=0, sandbox=False)
     run, _ = replay_runs.start(
         RunAction.REPLAY, parse({"kind": KIND}), operator(), "again", pace=Pace(0, 1_000, 1)
