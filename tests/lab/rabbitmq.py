@@ -31,8 +31,11 @@ from tests.lab.waiting import wait_until
 _SCRIPTS = Path("/usr/lib/rabbitmq/bin")
 _EPMD = Path("/usr/bin/epmd")
 _SYSTEM_PATH = "/usr/local/bin:/usr/bin:/bin"
-#: Options of Erlang's schedulers, because the tests share the machine.
-_NO_BUSY_WAITING = "+sbwt none +sbwtdcpu none +sbwtdio none"
+#: The tests share the machine: few schedulers, which are bound to no core and do not wait busily,
+#: and small tables. This saves a third of the processor time of a start.
+_ERLANG = (
+    "+S 1:1 +SDcpu 1:1 +SDio 2 +stbt u +sbwt none +sbwtdcpu none +sbwtdio none +P 65536 +t 500000"
+)
 
 _CONFIGURATION = """\
 listeners.tcp.local = {host}:{port}
@@ -131,9 +134,8 @@ class Node:
             "RABBITMQ_LOG_BASE": str(self.data / "log"),
             "RABBITMQ_PID_FILE": str(self.data / "pid"),
             "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": (
-                f"+S 2:2 {_NO_BUSY_WAITING} -kernel inet_dist_use_interface {{127,0,0,1}}"
+                f"{_ERLANG} -kernel inet_dist_use_interface {{127,0,0,1}}"
             ),
-            "RABBITMQ_CTL_ERL_ARGS": _NO_BUSY_WAITING,
         }
 
     def is_ready(self) -> bool:
@@ -189,9 +191,7 @@ class RabbitServer(Server):
 
     def wipe(self) -> None:
         """Delete all queues, exchanges and messages, and close all connections."""
-        # In one call, because each starts an Erlang machine of its own.
-        self.ctl(
-            "eval",
+        self.evaluate(
             'Host = <<"/">>, User = <<"tests">>, All = <<".*">>, '
             "rabbit_vhost:delete(Host, User), rabbit_vhost:add(Host, User), "
             "rabbit_auth_backend_internal:set_permissions(User, Host, All, All, All, User).",
@@ -218,40 +218,39 @@ class RabbitServer(Server):
         before, these queues do not work after its restart.
         """
         if isinstance(self._node, Node):
-            self.ctl("eval", "[dets:sync(Table) || Table <- dets:all()].")
+            self.evaluate("[dets:sync(Table) || Table <- dets:all()].")
 
-    def queues(self) -> list[str]:
-        """The names of all queues."""
-        return [
-            line
-            for line in self.ctl("--no-table-headers", "list_queues", "name").splitlines()
-            if line.strip()
-        ]
+    def close_connections(self) -> None:
+        """Those of all clients."""
+        self.evaluate('rabbit_networking:close_all_connections("a test").')
 
     def has_consumers(self) -> bool:
-        return bool(self.ctl("--no-table-headers", "list_consumers", "queue_name").strip())
+        return self.evaluate('length(rabbit_amqqueue:consumers_all(<<"/">>)).') != "0"
 
     def unacknowledged(self) -> int:
         """Messages that workers have taken and not acknowledged."""
-        counts = self.ctl("--no-table-headers", "list_queues", "messages_unacknowledged")
-        return sum(int(line) for line in counts.split())
+        queues = 'rabbit_amqqueue:info_all(<<"/">>, [messages_unacknowledged])'
+        return int(self.evaluate(f"lists:sum([N || [{{_, N}}] <- {queues}, is_integer(N)])."))
 
-    def ctl(self, *arguments: str) -> str:
-        """Run ``rabbitmqctl``; return its output."""
+    def evaluate(self, expressions: str) -> str:
+        """Have the node evaluate Erlang; return the value as text.
+
+        Unlike ``rabbitmqctl``, ``erl_call`` starts no Erlang machine of its own.
+        """
         if isinstance(self._node, str):
             pytest.skip("a server given by its URL cannot be controlled")
         done = subprocess.run(
-            [str(self._node.scripts / "rabbitmqctl"), "--quiet", *arguments],
-            env=self._node.environment(),
+            ["erl_call", "-address", f"{HOST}:{self._node.dist_port}", "-r", "-e"],
+            input=f"{expressions}\n",
+            env=self._node.environment(),  # it finds the cookie in HOME
             capture_output=True,
             text=True,
             timeout=300,
-            check=True,
-            user=self._node.account.uid if self._node.account else None,
-            group=self._node.account.gid if self._node.account else None,
-            cwd="/",
+            check=False,
         )
-        return done.stdout
+        if done.returncode or not done.stdout.startswith("{ok, "):
+            raise RuntimeError(f"RabbitMQ failed to evaluate it: {done.stdout}{done.stderr}")
+        return done.stdout.strip().removeprefix("{ok, ").removesuffix("}")
 
 
 def connect(url: str, *, timeout_s: float = 60) -> amqp.Connection:

@@ -76,13 +76,16 @@ class Cluster:
 
     def running(self, server: RabbitServer) -> int:
         """How many nodes run, as this one sees it."""
-        return int(server.ctl("eval", "length(rabbit_nodes:all_running())."))
+        return int(server.evaluate("length(rabbit_nodes:all_running())."))
 
     def leader(self, queue: str) -> RabbitServer:
         """The node whose copy of the queue leads."""
-        told = self.servers[0].ctl("--no-table-headers", "list_queues", "name", "leader")
-        ((_, name),) = [line.split() for line in told.splitlines() if line.split()[0] == queue]
-        return self.servers[[node.node_name for node in self._nodes].index(name)]
+        resource = f'rabbit_misc:r(<<"/">>, queue, <<"{queue}">>)'
+        name = self.servers[0].evaluate(
+            f"{{ok, Queue}} = rabbit_amqqueue:lookup({resource}), "
+            "{ok, _, {_, Leader}} = ra:members(amqqueue:get_pid(Queue), 120000), Leader."
+        )
+        return self.servers[[node.node_name for node in self._nodes].index(name.strip("'"))]
 
     @contextmanager
     def parted(self, server: RabbitServer) -> Iterator[None]:
@@ -91,16 +94,14 @@ class Cluster:
         others = [f"'{other.node_name}'" for other in self._nodes if other != node]
         peers = f"[{', '.join(others)}]"
         # Both sides refuse each other while they do not share this secret.
-        server.ctl(
-            "eval",
+        server.evaluate(
             f"[begin erlang:set_cookie(Node, parted), erlang:disconnect_node(Node) end"
             f" || Node <- {peers}].",
         )
         try:
             yield
         finally:
-            server.ctl(
-                "eval",
+            server.evaluate(
                 f"[begin erlang:set_cookie(Node, '{self._cookie}'), net_kernel:connect_node(Node)"
                 f" end || Node <- {peers}].",
             )

@@ -75,8 +75,10 @@ class Sentinels:
             home = private_directory(self._lab.directory / f"valkey-{port}", account)
             of = ("--replicaof", f"{HOST} {self._ports[0]}") if self.servers else ()
             plain = ("--bind", HOST, "--save", "", "--dir", str(home), "--protected-mode", "no")
-            argv = (program, "--port", str(port), *of, *plain)
+            argv = (program, "--port", str(port), *of, *plain, "--repl-diskless-sync-delay", "0")
             self.servers.append(self._run(f"valkey-{port}", *argv))
+        # A sentinel asks the master for its replicas at once, and then only every ten seconds.
+        wait_until(self._replica_follows, message="the replica does not follow")
         for port in self._sentinel_ports:
             home = private_directory(self._lab.directory / f"sentinel-{port}", account)
             text = _SENTINEL.format(port=port, host=HOST, directory=home, master=self._ports[0])
@@ -91,6 +93,13 @@ class Sentinels:
 
     def _run(self, name: str, *argv: str) -> Process:
         return self._running.enter_context(server(self._lab, name, *argv))
+
+    def _replica_follows(self) -> bool:
+        try:
+            with redis.Redis(host=HOST, port=self._ports[1]) as client:
+                return bool(client.info("replication")["master_link_status"] == "up")
+        except redis.RedisError:
+            return False
 
     def _is_complete(self) -> bool:
         try:

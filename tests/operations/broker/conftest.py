@@ -80,6 +80,9 @@ def rabbit_server(lab: Lab) -> Iterator[RabbitServer]:
 def empty(server: RabbitServer) -> None:
     """Make the server run with all queues, and no messages in them."""
     server.recover()
+    # The connections of this process remember which queues they have declared in earlier tests.
+    if used := selection._brokers.pop((os.getpid(), server.url), None):
+        used._pool.force_close_all()
     queues = [*task_queues(), DEAD_LETTER]
     try:
         server.flush(queues)
@@ -109,9 +112,6 @@ def platform(
         rabbit: RabbitServer = request.getfixturevalue("rabbit_server")
         empty(rabbit)
         server = rabbit
-        # Its connections remember which queues they have declared in earlier tests.
-        if used := selection._brokers.pop((os.getpid(), rabbit.url), None):
-            used._pool.force_close_all()
     settings.BROKER_URL = server.url
     settings.SEKALI_PUBLISH_TIMEOUT = 15
     name = request.node.name[:60].replace("/", "_")

@@ -1,8 +1,11 @@
 """Somebody changes the password of a server while the platform runs."""
 
 import json
+import math
 import re
 import secrets
+import time
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any
@@ -11,6 +14,7 @@ from urllib.parse import urlsplit
 import pytest
 from psycopg import sql
 
+from operations.observability.repeated_lines import FIRST_PAUSE
 from tests.lab.process import Process
 from tests.lab.processes import Stack
 from tests.lab.rabbitmq import RabbitServer
@@ -21,8 +25,10 @@ from tests.operations.broker.conftest import Platform
 
 pytestmark = pytest.mark.full
 
-#: Lines about the outage that one process may write within some seconds.
+#: Different lines about the outage that one process may write.
 FEW = 4
+#: The main process of a worker, and its children.
+PROCESSES = 3
 
 
 @contextmanager
@@ -56,18 +62,26 @@ def changed_in_postgresql(server: PostgresServer) -> Iterator[None]:
 @contextmanager
 def changed_in_rabbitmq(server: RabbitServer) -> Iterator[None]:
     user = urlsplit(server.url).username or ""
-    server.ctl("change_password", user, secrets.token_hex(8))
-    server.ctl("close_all_connections", "test")
+
+    def change(password: str) -> None:
+        arguments = f'<<"{user}">>, <<"{password}">>, <<"{user}">>'
+        server.evaluate(f"ok = rabbit_auth_backend_internal:change_password({arguments}).")
+
+    change(secrets.token_hex(8))
     try:
+        server.close_connections()
         yield
     finally:
-        server.ctl("change_password", user, urlsplit(server.url).password or "")
+        change(urlsplit(server.url).password or "")
 
 
 def complaints(process: Process, start: int) -> list[dict[str, Any]]:
-    """What a process has logged as a warning or worse after the first ``start`` characters."""
-    lines = [json.loads(line) for line in process.output()[start:].splitlines()]
-    return [line for line in lines if line["level"] != "info"]
+    """What a process has logged as a warning or worse after its first ``start`` lines.
+
+    A slow worker makes messages count as lost, with or without an outage.
+    """
+    lines = process.log_lines()[start:]
+    return [line for line in lines if line["level"] != "info" and line["event"] != "messages_lost"]
 
 
 def is_done(client: Client, key: str) -> Callable[[], bool]:
@@ -86,23 +100,30 @@ def goes_on(stack: Stack, url: str, change: AbstractContextManager[None]) -> Non
     running = [*stack.apis, *stack.workers, *stack.dispatchers]
     ids = [process.pid for process in running]
     with new_client(stack.api_url) as client:
-        wait_until(is_done(client, "before"), 20)
-        starts = [len(process.output()) for process in running]
+        wait_until(is_done(client, "before"), every=0.2)
+        starts = [len(process.log_lines()) for process in running]
 
         def logged() -> list[list[dict[str, Any]]]:
             client.post()
             return [complaints(*each) for each in zip(running, starts, strict=True)]
 
+        began = time.monotonic()
         with change:
-            wait_until(lambda: "repeated" in json.dumps(logged()), 30, every=0.2)
+            wait_until(lambda: "repeated" in json.dumps(logged()), every=0.5)
             found = logged()
-            ready = client.get("/readyz").text
-        wait_until(is_done(client, "after"), 30)
+            # Each pause is twice as long as the one before.
+            pauses = int(math.log2(1 + (time.monotonic() - began) / FIRST_PAUSE))
+            said = "".join(each.output() for each in running) + client.get("/readyz").text
+        wait_until(is_done(client, "after"), every=0.2)
     told = [line for lines in found for line in lines if str(address.port) in json.dumps(line)]
     assert any(re.search("password|refused", line["reason"]) for line in told), found
-    assert max(map(len, found)) <= FEW, found
-    assert str(address.password) not in json.dumps(found) + ready
-    assert "Traceback" not in json.dumps(found)
+    for lines in found:
+        times = Counter((line["logger"], line["event"], line.get("reason")) for line in lines)
+        assert len(times) <= FEW, found
+        # Each process of a worker keeps its own pauses.
+        assert all(count <= PROCESSES * (1 + pauses) for count in times.values()), found
+    assert str(address.password) not in said
+    assert "Traceback" not in said
     assert [process.pid for process in running] == ids
     assert all(process.is_running for process in running)
 

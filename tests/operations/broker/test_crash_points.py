@@ -1,13 +1,14 @@
 """Kills each process at each crash point, on each broker. Each effect must happen once."""
 
-import os
-import signal
 import time
 import uuid
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import timedelta
+from itertools import zip_longest
 
 import httpx
+import psutil
 import pytest
 from django.contrib.auth import get_user_model
 from django.db import connection
@@ -19,7 +20,7 @@ from tests.lab.accepting import accept
 from tests.lab.crash import Crash
 from tests.lab.outcome import expect_done_once
 from tests.lab.process import Process
-from tests.lab.waiting import wait_until
+from tests.lab.waiting import PATIENCE, wait_until
 from tests.lab.without_tls import WITHOUT_TLS
 from tests.operations.broker.bad_messages import KIND, Bad
 from tests.operations.broker.conftest import Platform
@@ -30,6 +31,9 @@ CHILD = ("claim.made", "lease.acquired", "handler.returned", "settle.committed",
 DISPATCHER = ("dispatch.taken", "dispatch.published")
 API = ("accept.stored", "accept.published")
 RECORDER = ("letters.read", "letters.stored")
+#: The broker knows no more of an attempt than that its message is not acknowledged. So RabbitMQ,
+#: whose tests cost most, gets only the first and the last point.
+ENDS = (CHILD[0], CHILD[-1])
 
 
 def revive(process: Process) -> None:
@@ -49,12 +53,13 @@ def test_workers_are_killed(platform: Platform) -> None:
     platform.stack.start(apis=0, sandbox=False, workers=0)
     worker = platform.stack.add_worker(concurrency=4)
     ids = []
-    for point in CHILD:
+    points = CHILD if platform.is_redis else ENDS
+    for point in points:
         crash.arm(point)
         ids.append(accept(KIND, on=f"c-{point}", label="x"))
         crash.wait(point)
         expect_done_once(ids)
-    for point in ("message.taken", *CHILD):
+    for point in ("message.taken", *points):
         crash.arm(point, "kill" if point == "message.taken" else "kill-parent")
         ids.append(accept(KIND, on=f"m-{point}", label="x"))
         crash.wait(point)
@@ -81,10 +86,10 @@ def test_dispatchers_are_killed(platform: Platform) -> None:
         crash.wait(point)
         revive(dispatcher)
         wait_until(lambda n=n: DeadLetter.objects.count() == n + 1, timeout=20)  # type: ignore[misc]
+    crash.arm("rescue.committed")
     crash.arm("lease.acquired", "kill-parent")
     ids.append(accept(KIND, on="r", label="x"))
     crash.wait("lease.acquired")
-    crash.arm("rescue.committed")
     crash.wait("rescue.committed")
     revive(dispatcher)
     revive(platform.stack.workers[0])
@@ -118,7 +123,7 @@ def _client(platform: Platform, token: str, key: str) -> Callable[[], httpx.Resp
             f"{platform.stack.api_url}/api/v1/scripted",
             json={"label": "x"},
             headers={"Authorization": f"Bearer {token}", "Idempotency-Key": key},
-            timeout=20,
+            timeout=PATIENCE,
             verify=WITHOUT_TLS,
         )
 
@@ -126,26 +131,41 @@ def _client(platform: Platform, token: str, key: str) -> Callable[[], httpx.Resp
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("victim", ["broker", "database"])
+@pytest.mark.parametrize(
+    ("platform", "victim"),
+    [("redis", "broker"), ("redis", "database"), ("rabbitmq", "broker")],
+    indirect=["platform"],
+)
 def test_servers_are_killed(platform: Platform, victim: str) -> None:
-    """While a process is stopped at a crash point."""
+    """While processes are stopped at crash points: a worker, and at first the dispatcher too."""
     server = platform.server if victim == "broker" else platform.stack.lab.postgres
     crash = Crash(platform.stack)
     platform.stack.start(apis=0, sandbox=False)
     ids = []
-    # RabbitMQ starts slowly, so it is killed at two points only.
-    step = 6 if victim == "broker" and not platform.is_redis else 1
-    for point in ("message.taken", *CHILD, *DISPATCHER)[::step]:
-        crash.arm(point, "stop")
-        ids.append(accept(KIND, publish=point not in DISPATCHER, on=point, label="x"))
-        stopped = crash.wait(point)
+    rounds = list(zip_longest(DISPATCHER, ("message.taken", *CHILD)))
+    # RabbitMQ starts slowly, so it is killed once.
+    for points in rounds if platform.is_redis else rounds[:1]:
+        stopped = []
+        for point in filter(None, points):
+            crash.arm(point, "stop")
+            ids.append(accept(KIND, publish=point not in DISPATCHER, on=point, label="x"))
+            stopped.append(_stopped_at(crash, point))
         server.kill()
         server.start()
         connection.close()
-        os.kill(stopped, signal.SIGCONT)
+        for process in stopped:
+            with suppress(psutil.NoSuchProcess):  # its time limit has ended it
+                process.resume()
         expect_done_once(ids)
     assert platform.stack.workers[0].is_running
     wait_until(lambda: _ready(platform) == 0, timeout=30)
+
+
+def _stopped_at(crash: Crash, point: str) -> psutil.Process:
+    """A process tells that it has reached a point before it stops itself."""
+    process = psutil.Process(crash.wait(point))
+    wait_until(lambda: process.status() == psutil.STATUS_STOPPED)
+    return process
 
 
 def _ready(platform: Platform) -> int:

@@ -32,7 +32,8 @@ def test_flower_shows_the_length_of_each_queue(platform: Platform) -> None:
 def test_flower_shows_workers_and_tasks_under_the_operations_id(platform):
     stack, port = platform.stack, platform.stack.lab.port()
     env = {"GUEST_REDIS_URL": stack.locks_url, "SEKALI_BROKER_URL": stack.broker_url}
-    env |= {"SEKALI_PUBLISH_TIMEOUT": "30"}
+    # A second message of the failed operation would be a task that succeeds, under the same id.
+    env |= {"SEKALI_PUBLISH_TIMEOUT": "30", "SEKALI_LOST_MESSAGE_AGE": "120"}
     django(stack, "sekali_flower", f"--port={port}", FLOWER_BASIC_AUTH="a:b", **env)
     workers = [start(stack, **env) for _ in range(2)]
     wait_until(lambda: answers(f"http://{HOST}:{port}/healthcheck"))

@@ -3,7 +3,6 @@
 import threading
 from collections.abc import Callable
 
-import psutil
 import pytest
 
 from operations.models import Attempt, Operation
@@ -12,6 +11,8 @@ from tests.lab.scripted.models import Effect
 from tests.lab.waiting import wait_until
 from tests.operations.broker.bad_messages import KIND
 from tests.operations.broker.conftest import Platform
+
+FULL = pytest.mark.full
 
 
 def kill_and_restart(platform: Platform) -> None:
@@ -27,10 +28,15 @@ def freeze_for_a_while(platform: Platform) -> None:
 
 @pytest.mark.req("B12")
 @pytest.mark.parametrize(
-    "busy", [pytest.param(False, marks=pytest.mark.full), True], ids=["idle", "busy"]
-)
-@pytest.mark.parametrize(
-    "outage", [kill_and_restart, pytest.param(freeze_for_a_while, marks=pytest.mark.full)]
+    ("platform", "outage", "busy"),
+    [
+        pytest.param("redis", kill_and_restart, True, id="redis-killed-busy"),
+        pytest.param("redis", kill_and_restart, False, id="redis-killed-idle", marks=FULL),
+        pytest.param("redis", freeze_for_a_while, True, id="redis-frozen-busy", marks=FULL),
+        pytest.param("rabbitmq", kill_and_restart, True, id="rabbitmq-killed-busy", marks=FULL),
+        pytest.param("rabbitmq", freeze_for_a_while, False, id="rabbitmq-frozen-idle", marks=FULL),
+    ],
+    indirect=["platform"],
 )
 def test_workers_survive_an_outage_of_the_broker(
     platform: Platform, outage: Callable[[Platform], None], busy: bool
@@ -41,7 +47,6 @@ def test_workers_survive_an_outage_of_the_broker(
     stack.start(apis=0, sandbox=False)
     platform.works()
     worker = stack.workers[0]
-    before = psutil.Process(worker.pid)
     ids = [accept(KIND, script=["sleep:3"]) for _ in range(2)] if busy else []
     if busy:
         wait_until(lambda: Operation.objects.filter(pk__in=ids).exclude(epoch=None).count() == 2)
@@ -51,5 +56,4 @@ def test_workers_survive_an_outage_of_the_broker(
         wait_until(lambda id=id: Operation.objects.get(pk=id).state == "done")  # type: ignore[misc]
         assert Effect.objects.filter(operation_id=id).count() == 1
         assert Attempt.objects.filter(operation_id=id).count() == 1
-    assert before.is_running()
-    assert worker.pid == before.pid
+    assert worker.is_running

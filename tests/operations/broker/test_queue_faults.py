@@ -29,6 +29,7 @@ def test_a_wrong_queue_is_found_and_the_advice_mends_it(platform: Platform) -> N
             channel.queue_delete(KIND)
             for name in (KIND, DEAD_LETTER):
                 get_broker().declare(channel, name)
+        platform.server.settle()
     else:
         with redis.Redis.from_url(platform.server.url) as client:
             client.hset(KIND, "a", "b")

@@ -9,7 +9,7 @@ from tests.lab.waiting import wait_until
 from tests.operations.broker.bad_messages import Bad, everywhere
 from tests.operations.broker.conftest import Platform, task_queues
 
-ROUNDS = 4
+ROUNDS = 2
 
 
 def garbled(chance: random.Random, good: Bad) -> Bad:

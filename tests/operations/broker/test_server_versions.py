@@ -37,6 +37,8 @@ class Servers:
     postgres: PostgresServer
     valkey: ValkeyServer
     rabbit: RabbitServer | None = None
+    #: A database of this PostgreSQL that is migrated already.
+    template: str = ""
 
 
 @pytest.fixture(scope="module")
@@ -94,7 +96,8 @@ def rabbit_4(lab):
 def servers(request: pytest.FixtureRequest) -> Servers:
     if request.param == "system":
         return request.getfixturevalue("system_servers")
-    return Servers(*map(request.getfixturevalue, ("postgres", "broker", "rabbit_4")))
+    fixtures = "postgres", "broker", "rabbit_4", "migrated_template"
+    return Servers(*map(request.getfixturevalue, fixtures))
 
 
 class Shop:
@@ -121,7 +124,7 @@ class Shop:
             found = self.ask("GET", f"operations/{operation['id']}")
             return None if found["state"] in {"pending", "running"} else found
 
-        return wait_until(ended, timeout=30, message="it does not end") or {}
+        return wait_until(ended, message="it does not end", every=0.2) or {}
 
 
 @pytest.mark.full
@@ -129,7 +132,7 @@ class Shop:
 @pytest.mark.timeout(900)
 def test_purchases_and_synchronisations(lab: Lab, servers: Servers) -> None:
     """Repeated requests, a decline, a worker that dies, a gateway that loses answers, caches."""
-    database = servers.postgres.create("versions")
+    database = servers.postgres.create("versions", servers.template)
     url = servers.valkey.url
     with Stack(
         lab,
@@ -140,7 +143,8 @@ def test_purchases_and_synchronisations(lab: Lab, servers: Servers) -> None:
         name=f"versions-{os.urandom(4).hex()}",
     ) as stack:
         crash = Crash(stack)
-        stack.manage("migrate", "--noinput", timeout=100)
+        if not servers.template:
+            stack.manage("migrate", "--noinput", timeout=300)
         stack.start()
         shop, sandbox = Shop(stack), SandboxControls(stack.sandbox_url)
         sandbox.faults(gateway={"mode": "drop_reply", "count": 2})
@@ -158,7 +162,9 @@ def test_purchases_and_synchronisations(lab: Lab, servers: Servers) -> None:
         assert shop.ask("GET", "inventory")["items"] == [{"sku": "sku-1", "quantity": 5}]
         synchronised = shop.end_of(shop.ask("POST", "inventory/sync", "sync"))
         assert synchronised["state"] == "done"
-        assert {"sku": "sku-scarce", "quantity": 1} in shop.ask("GET", "inventory")["items"]
+        # The cached inventory is dropped after the commit.
+        scarce = {"sku": "sku-scarce", "quantity": 1}
+        wait_until(lambda: scarce in shop.ask("GET", "inventory")["items"], every=0.2)
         paid = [row["key"] for row in sandbox.charges() if row["status"] == "succeeded"]
         assert sorted(key.partition(":")[0] for key in paid) == sorted(
             each["id"] for each in bought
