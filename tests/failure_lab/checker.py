@@ -28,6 +28,7 @@ from tests.failure_lab.mixed.witness import Records
 from tests.lab.outcome import overlapping_attempts
 from tests.lab.scripted.models import Effect
 from tests.lab.usage import Series, growth
+from tests.lab.waiting import poll
 
 FINAL = frozenset({"done", "failed", "cancelled"})
 #: How much may come and go in a run without being a leak. Memory in MB.
@@ -256,6 +257,8 @@ def nothing_is_left_over(run: Evidence) -> Iterator[str]:
     """No lease, no invalidation, no message at a worker, and no transaction that was left open."""
     if run.unacknowledged:
         yield f"{run.unacknowledged} messages are not acknowledged"
+    # An attempt ends before it releases its lease, and that of a killed process must expire.
+    poll(lambda: not held_leases(), 30, every=0.2)
     for lease in held_leases():
         yield f"{lease.owner} still holds {lease.key}"
     if late := InvalidationRecord.objects.count():

@@ -3,6 +3,7 @@
 import uuid
 
 import pytest
+from django.db import transaction
 from django.utils import timezone
 
 from operations.choices import RunAction
@@ -23,6 +24,7 @@ from tests.sandbox.controls import SandboxControls
 
 
 @pytest.mark.full
+@pytest.mark.usefixtures("early_resend")
 def test_every_crash_point_is_reached(stack: Stack) -> None:
     """A point at which no process ever arrives would prove nothing."""
     crash = Crash(stack)
@@ -36,8 +38,9 @@ def test_every_crash_point_is_reached(stack: Stack) -> None:
     stack.start()
     for point in POINTS:
         crash.arm(point, "visit")
-    for _ in range(3):
-        accept("scripted.fifo", script=["sleep:0.2"], on="busy")
+    with transaction.atomic():  # so that the first one does not end before the others wait for it
+        for _ in range(3):
+            accept("scripted.fifo", publish=False, script=["sleep:0.2"], on="busy")
     crash.wait("woken.chosen")
     with new_client(stack.api_url) as api:
         api.post("/api/v1/purchases", {"sku": market.product.sku})

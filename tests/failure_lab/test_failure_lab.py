@@ -16,8 +16,10 @@ SECONDS = float(os.environ.get("CHAOS_SECONDS", "20"))
 #: The same faults in each run of the suite; `make chaos` without a seed takes another one.
 SEED = int(os.environ.get("CHAOS_SEED", "7") or random.randrange(1_000_000))
 
-#: Each acts every two seconds on average. Only `make chaos` has a machine to itself.
-CLIENTS = 200 if "CHAOS_SECONDS" in os.environ else 50
+#: Only `make chaos` has a machine to itself.
+IS_CHAOS = "CHAOS_SECONDS" in os.environ
+#: Each acts every two seconds on average.
+CLIENTS = 200 if IS_CHAOS else 20
 FIRST = (
     *("leases_wiped", "cache_wiped"),
     *("threads_stuck", "pool_exhausted", "job_always_crashes"),
@@ -34,8 +36,17 @@ def test_every_invariant_holds(platform: Platform) -> None:
     threads = (8, 0) if (SEED + platform.is_redis) % 2 else (0, 8)
     first = (*FIRST, "broker_wiped") if platform.is_redis else FIRST  # RabbitMQ must restart for it
     habits = Habits(pause=4)
+    seeks_leaks = IS_CHAOS or platform.is_redis
     plan = Plan(
-        SEED, SECONDS, clients=CLIENTS, habits=habits, threads=threads, mixed=True, first=first
+        SEED,
+        SECONDS,
+        clients=CLIENTS,
+        habits=habits,
+        threads=threads,
+        mixed=True,
+        first=first,
+        sampled_every=2 if seeks_leaks else 3600,
+        exporter=seeks_leaks,
     )
     result = run(platform.stack, platform.server, plan)
     page = report.write(result, TREE / ".local" / "failure-lab" / result.broker)

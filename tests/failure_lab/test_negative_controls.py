@@ -143,6 +143,8 @@ def test_the_lab_names_the_broken_invariant(
     stack.env["CACHE_AUDIT_INTERVAL"] = "3600"  # It would repair the damage.
     stack.env["WITHOUT_GUARD"] = guards
     mix = {control.request: 1 for control in controls.values()}
+    # Only the cache needs readers. Without them, the same number of requests takes fewer actions.
+    submits, pause = (2, 0.4) if "fill" in controls else (20, 1.1)
     plan = Plan(
         seed=1,
         seconds=1,
@@ -150,8 +152,9 @@ def test_the_lab_names_the_broken_invariant(
         limit=300,
         clients=8,
         children=4,  # so that another worker soon takes over what a paused one has
-        habits=Habits(mix=mix, pause=0.4, poison=0, cancel=0),
+        habits=Habits(mix=mix, submits=submits, pause=pause, poison=0, cancel=0),
         only=faults,
+        sampled_every=3600,
         exporter=False,
         bad_network="messages_lost" in faults,
         drain_limit=3,

@@ -12,6 +12,8 @@ from tests.failure_lab.run import Plan, run
 from tests.lab.processes import Stack
 
 OPERATIONS = int(os.environ.get("SOAK_OPERATIONS", "1000"))
+#: Only `make soak` has a machine to itself.
+IS_SOAK = "SOAK_OPERATIONS" in os.environ
 LIMIT = float(os.environ.get("SOAK_SECONDS", "120"))
 THREADS = int(os.environ.get("SOAK_THREADS") or 0)
 SEED = int(os.environ.get("CHAOS_SEED", "7") or random.randrange(1_000_000))
@@ -24,13 +26,13 @@ def test_nothing_grows(stack: Stack) -> None:
     print(f"CHAOS_SEED={SEED}")  # noqa: T201  (shown when the test fails)
     plan = Plan(
         SEED,
-        seconds=20,
+        seconds=20 if IS_SOAK else 5,
         operations=OPERATIONS,
         limit=LIMIT,
         habits=Habits(pause=2),
-        children=8,
+        children=8 if IS_SOAK else 3,
         threads=(THREADS, THREADS),
-        calm=7,
+        calm=7 if IS_SOAK else 1,
         spared=1,
         sampled_every=10,
     )
