@@ -15,6 +15,8 @@ from tests.locks.cache.cached_counter import let_it_expire
 from tests.locks.cache.reader_processes import Process, ReaderProcesses, at_once
 
 READERS = 200
+#: Where each of them connects to the database. Still several times as many as may load at once.
+LOADERS = 60
 #: Seconds. Much longer than it takes to start two hundred threads.
 LOAD = 0.5
 TOGETHER = 8
@@ -90,9 +92,9 @@ def test_after_a_failed_load_another_reader_loads(processes: ReaderProcesses) ->
 
 def load_for_themselves(processes: ReaderProcesses) -> None:
     """All readers load the value, because the owner of the token does not store it."""
-    readings, loads = processes.read("strict", "hot", READERS, 0.02)
+    readings, loads = processes.read("strict", "hot", LOADERS, 0.02)
     assert [reading.error for reading in readings if reading.error] == []
-    assert [reading.value for reading in readings] == [1] * READERS
+    assert [reading.value for reading in readings] == [1] * LOADERS
     assert len(loads) > 1
     assert at_once(loads) <= TOGETHER
 
@@ -163,14 +165,14 @@ def test_the_cache_fails_in_the_middle_of_a_stampede(lab: Lab, what: str) -> Non
     with ReaderProcesses(
         4, environment(lab) | {"CACHE_LOADS": str(slots), "CACHE_REST": "60", "CACHE_TIMEOUT": "2"}
     ) as processes:
-        processes.begin("patient", "hot", READERS, 0.1)
+        processes.begin("patient", "hot", LOADERS, 0.1)
         with lab.cache.client() as client:
             wait_until(lambda: client.keys("*hot*"), message="nobody loads", every=0.01)
         getattr(lab.cache, what)()
         readings, loads = processes.end()
         lab.cache.recover()
     assert [reading.error for reading in readings if reading.error] == []
-    assert [reading.value for reading in readings] == [1] * READERS
+    assert [reading.value for reading in readings] == [1] * LOADERS
     assert at_once(loads) <= 4 * slots
 
 

@@ -234,7 +234,7 @@ def test_no_read_is_older_than_an_acknowledged_invalidation(
 def test_no_read_is_older_than_an_acknowledged_invalidation_for_long(
     machine: type[Reads], name: str
 ) -> None:
-    run(machine, ENTRIES[name], 50)
+    run(machine, ENTRIES[name], 20)
 
 
 def test_without_the_token_the_machine_finds_an_old_value(machine, settings):

@@ -11,7 +11,7 @@ from celery import Celery
 from django.conf import settings
 
 if not settings.configured:
-    settings.configure(LOCKS_URL=os.environ["LOCKS_URL"])
+    settings.configure(LOCKS_URL=os.environ["LOCKS_URL"], LOCKS_TIMEOUT=10)
 
 from locks import Lease, LeaseHeld, LeaseUnavailable, leased
 
@@ -20,13 +20,19 @@ app.conf.update(task_default_queue="leased", broker_connection_retry_on_startup=
 
 
 @app.task(  # type: ignore[untyped-decorator]
-    autoretry_for=(LeaseHeld, LeaseUnavailable), max_retries=50, default_retry_delay=0.1
+    autoretry_for=(LeaseHeld, LeaseUnavailable), max_retries=None, default_retry_delay=0.1
 )
-@leased("report:{report_id}", ttl=2, fenced=False)
+@leased("report:{report_id}", ttl=60, fenced=False)
 def build_report(report_id: int, log: str, *, lease: Lease) -> None:
-    """Append its begin and its end to the list ``log`` on the lease server."""
+    """Append its begin and its end to the list ``log`` on the lease server.
+
+    It ends only when calls for two reports have begun.
+    """
     with redis.Redis.from_url(os.environ["LOCKS_URL"]) as client:
         client.rpush(log, f"begin {report_id}")
+        client.sadd(f"{log}:begun", report_id)
         time.sleep(0.2)
+        while client.scard(f"{log}:begun") < 2:
+            time.sleep(0.05)
         lease.check()
         client.rpush(log, f"end {report_id}")

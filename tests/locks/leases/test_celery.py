@@ -58,7 +58,7 @@ def test_calls_for_one_key_run_one_after_the_other(build_report: Task, locks: Va
         lines = [line.decode() for line in client.lrange("log", 0, -1)]
     ones = [line for line in lines if line.endswith("1")]
     assert ones == ["begin 1", "end 1"] * 3
-    assert lines.index("begin 2") < 3
+    assert lines.index("begin 2") < lines.index("end 1")
 
 
 def test_a_call_with_wrong_arguments_is_refused_by_the_caller(build_report: Task) -> None:

@@ -87,7 +87,7 @@ def test_lost_leases_are_noticed_behind_the_pooler(pooled: PoolerServer) -> None
     lease = Lease("a", ttl=2)
     assert lease.acquire()
     assert not Lease("a", ttl=5).acquire()
-    successor = Lease("a", ttl=5)
+    successor = Lease("a", ttl=60)
     wait_until(successor.acquire)
     with pytest.raises(LeaseLost):
         lease.renew()

@@ -33,16 +33,18 @@ def test_a_process_paused_for_longer_than_its_ttl_knows_that_it_lost_the_lease(
 
 
 @pytest.mark.full
-def test_a_process_paused_between_request_and_answer_does_not_hold_the_lease(proxy: Proxy) -> None:
+def test_a_process_paused_between_request_and_answer_does_not_hold_the_lease(
+    proxy: Proxy, locks: ValkeyServer
+) -> None:
     """The answer says that the lease was granted, but it has expired before the process reads
     it.
     """
-    with HolderProcess(proxy.url) as process:
+    with HolderProcess(proxy.url, timeout=10) as process, locks.client() as client:
         process.ask("acquire", key="warm", ttl=60)
         proxy.keep_reply(b"locks:lease:a")
-        sent = len(proxy.requests)
-        process.tell("acquire", key="a", ttl=2)
-        wait_until(lambda: len(proxy.requests) > sent)
+        # It must be paused before it tries again, after a quarter of the TTL.
+        process.tell("acquire", key="a", ttl=6)
+        wait_until(lambda: client.exists("locks:lease:a"))
         process.stop()
         proxy.heal()
         successor = Lease("a", ttl=20, owner="successor")
@@ -71,9 +73,9 @@ def test_a_process_whose_interpreter_was_blocked_for_less_keeps_the_lease(
     holder: StartHolder,
 ) -> None:
     process = holder()
-    process.ask("enter", key="a", ttl=4)
+    process.ask("enter", key="a", ttl=6)
     for _ in range(3):
-        process.ask("hold the gil", seconds=1.5)
+        process.ask("hold the gil", seconds=2.1)
         assert process.ask("lost") is False
     assert process.ask("exit") is None
 
