@@ -1,6 +1,8 @@
 """A project in an environment that has Sekali installed, but not this tree."""
 
+import fcntl
 import os
+import shlex
 import shutil
 import subprocess
 import sys
@@ -10,6 +12,7 @@ from urllib.parse import urlsplit
 
 from deploy.local import TREE
 from deploy.local.command import Command
+from deploy.local.servers.conda_forge import ensure_installed
 from tests.lab.process import Process
 from tests.lab.processes import answers
 
@@ -24,6 +27,30 @@ def run(*arguments, **options):
     return done.stdout
 
 
+def commands(*lines):
+    """Code for ``Project.shell`` that runs these commands, which spares each a start of Django."""
+    return f"""
+import importlib, django.core.management
+for arguments in {[shlex.split(line) for line in lines]!r}:
+    importlib.invalidate_caches()  # an earlier one may have written migrations
+    django.core.management.execute_from_command_line(["manage.py", *arguments])
+"""
+
+
+def built_once(tmp_path_factory, name, build):
+    """A directory that ``build(directory)`` fills once for all processes of this test run."""
+    base = tmp_path_factory.getbasetemp()
+    directory = (base.parent if "PYTEST_XDIST_WORKER" in os.environ else base) / f"shared-{name}"
+    with directory.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not (directory / "built").exists():
+            shutil.rmtree(directory, ignore_errors=True)
+            directory.mkdir()
+            build(directory)
+            (directory / "built").touch()
+    return directory
+
+
 def copy_source(directory):
     source = directory / "source"
     for folder in (*WHEEL, "docs"):
@@ -35,35 +62,53 @@ def copy_source(directory):
     return source
 
 
-def build_wheel(directory):
-    run(*PIP, "wheel", "--no-deps", "--no-build-isolation", "-w", directory, copy_source(directory))
-    return next(directory.glob("*.whl"))
+def wheel(tmp_path_factory):
+    def build(directory):
+        source = copy_source(directory)
+        run(*PIP, "wheel", "--no-deps", "--no-build-isolation", "-w", directory, source)
+
+    return next(built_once(tmp_path_factory, "wheel", build).glob("*.whl"))
 
 
-def from_wheel(directory):
-    """Install the wheel beside the packages that these tests run with; return its Python."""
-    python = directory / "environment" / "bin" / "python"
-    run(sys.executable, "-m", "venv", "--without-pip", python.parents[1])
-    packages = run(python, "-c", "import sysconfig; print(sysconfig.get_path('purelib'))").strip()
-    shared = f"import site; site.addsitedir({sysconfig.get_path('purelib')!r})"
-    Path(packages, "shared.pth").write_text(shared)
-    run(*PIP, f"--python={python}", "install", "--no-deps", "--no-index", build_wheel(directory))
-    return python
-
-
-def from_git(directory, base, pins):
-    """Install from a git URL into an empty environment of the Python ``base``; return its own."""
-    python, source = directory / "environment" / "bin" / "python", copy_source(directory)
+def git_url(directory):
+    source = copy_source(directory)
     for command in (
         "init",
         "add .",
         "-c user.name=test -c user.email=test@shop.test commit -m all",
     ):
         run("git", *command.split(), cwd=source)
-    run(base, "-m", "venv", "--without-pip", python.parents[1])
-    install = (sys.executable, "-m", "uv", "pip", "install", f"--python={python}")
-    run(*install, f"git+{source.as_uri()}", "gunicorn", "uvicorn", *pins, cwd=directory)
-    return python
+    return f"git+{source.as_uri()}"
+
+
+def from_wheel(tmp_path_factory):
+    """The Python of a shared environment: the wheel, and the packages that these tests run with."""
+
+    def build(directory):
+        python = empty_environment(directory)
+        code = "import sysconfig; print(sysconfig.get_path('purelib'))"
+        shared = f"import site; site.addsitedir({sysconfig.get_path('purelib')!r})"
+        Path(run(python, "-c", code).strip(), "shared.pth").write_text(shared)
+        options = ("--no-deps", "--no-index", "--no-compile")
+        run(*PIP, f"--python={python}", "install", *options, wheel(tmp_path_factory))
+
+    return built_once(tmp_path_factory, "environment", build) / "bin" / "python"
+
+
+def empty_environment(directory, version=None):
+    """Return its Python. Another version than ours comes from conda-forge."""
+    base = sys.executable
+    if version not in (None, sysconfig.get_python_version()):
+        prefix = TREE / ".local" / f"python{version.replace('.', '')}"
+        ensure_installed(prefix, [f"python {version}.*", "python-gil"])
+        base = prefix / "bin" / "python"
+    run(base, "-m", "venv", "--without-pip", directory)
+    return directory / "bin" / "python"
+
+
+def install(python, *arguments):
+    uv = (sys.executable, "-m", "uv")
+    run(*uv, "pip", "install", f"--python={python}", *arguments, cwd=python.parent)
 
 
 class Project:

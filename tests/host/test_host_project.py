@@ -1,30 +1,47 @@
 """A project with its own Celery, cache, users and tests, before and after the install."""
 
+import functools
 import json
+import os
 import re
 import shutil
+import tomllib
 from pathlib import Path
+from types import SimpleNamespace
 
 import httpx
 import pytest
 
 from deploy.local import TREE
 from deploy.local.ports import HOST
-from deploy.local.servers.conda_forge import ensure_installed
-from tests.host.installation import Project, from_git, from_wheel
-from tests.lab.services import ROLE
-from tests.lab.waiting import wait_until
+from tests.host.installation import (
+    Project,
+    commands,
+    empty_environment,
+    from_wheel,
+    git_url,
+    install,
+    wheel,
+)
+from tests.lab.receiver import receiver
+from tests.lab.waiting import PATIENCE, wait_until
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(600)]
 
-ENVIRONMENTS = {
-    "replica": from_wheel,  # with the locked versions
-    "oldest": lambda directory: from_git(
-        directory,
-        python("3.11"),
-        ["Django==5.2.*", "celery==5.6.0", "kombu==5.6.0", "redis==4.5.2"],
-    ),
-    "newest": lambda directory: from_git(directory, python("3.14"), ["Django==6.1.*"]),
+PROJECT = tomllib.loads((TREE / "pyproject.toml").read_text())["project"]
+EXTRAS = PROJECT["optional-dependencies"]
+OPTIONAL = [requirement for extra in EXTRAS.values() for requirement in extra]
+BOUNDED = [requirement for requirement in PROJECT["dependencies"] if ">=" in requirement]
+#: The Python, and more arguments of the installer. Only what is named there counts as direct.
+VERSIONS = {
+    "oldest": ("3.11", ["--resolution=lowest-direct", *BOUNDED]),
+    "newest": ("3.14", ["--refresh", "Django>=6.1", "uvicorn"]),
+}
+#: Each environment with its web server. "replica" has the locked versions.
+SERVERS = {
+    "replica": "-m gunicorn shop.wsgi --bind 127.0.0.1:{port}",
+    "oldest": "manage.py runserver --noreload {port}",
+    "newest": "-m uvicorn shop.asgi:application --port {port}",
 }
 #: With this, the project's TestCase also fails on any query that reaches the replica.
 REPLICA_SETTINGS = """
@@ -34,11 +51,6 @@ DATABASES["replica"] = {
 }
 DATABASE_ROUTERS = ["shop.routers.Replica"]
 """
-SERVERS = (
-    "manage.py runserver --noreload {port}",
-    "-m gunicorn shop.wsgi --bind 127.0.0.1:{port}",
-    "-m uvicorn shop.asgi:application --port {port}",
-)
 HOST_WORKER = "-m celery -A shop worker --pool=threads -n host@here -l INFO --without-mingle"
 OPERATOR = """
 from django.contrib.auth.hashers import make_password
@@ -58,66 +70,211 @@ from shop import app
 app.AsyncResult(notify.enqueue("from-a-handler").wait(timeout=60)).get(60)
 assert cache.get("from-a-handler") == "host@here"
 operator = Person.objects.get()
-assert operator.parcels == 3, operator.parcels
+assert operator.parcels == 1, operator.parcels
 call_command("export_user", operator.email)
 call_command("kinds", "pause", "parcels.send", "--by", operator.email, "--reason", "a test")
 operator.delete()
 assert AuditEntry.objects.get().reason == "a test"
 """
+OPERATING = """
+import time
+from decimal import Decimal
+from django.apps import apps
+from django.core.management import call_command
+from django.db import connections, router
+from operations import testing
+from operations.dead_letters.run_progress import advance_runs
+from operations.housekeeping.prune import prune
+from operations.models import DeadLetter, Operation, ReplayRun
+from parcels.operations import send
+from people.models import Person
+
+def refuse(execute, sql, *rest):
+    raise AssertionError(f"The replica was asked: {sql}")
+
+assert router.db_for_read(Operation) == "replica"
+connections["replica"].execute_wrappers.append(refuse)
+ann = Person.objects.create(email="ann@shop.test", is_superuser=True)
+send.using(owner=ann).enqueue(Decimal(0))
+testing.drain()
+assert DeadLetter.objects.get().operation.history.count() == 1
+by = ("--by", ann.email, "--reason", "a test")
+for action, state in (("replay", "replayed"), ("discard", "discarded")):
+    letter = DeadLetter.objects.get(state="open")
+    call_command("dead_letters", action, "--kind", "parcels.send", *by)
+    while ReplayRun.objects.filter(finished_at=None).exists():
+        advance_runs()
+        testing.drain()
+        time.sleep(0.05)
+    letter.refresh_from_db()
+    assert letter.state == state, letter.state
+call_command("tokens", "issue", ann.email)
+assert ann.api_tokens.count() == ann.sekali_api_tokens.count() == 1
+assert Person.objects.using("default").get(api_tokens__revoked_at=None) == ann
+call_command("export_user", ann.email)
+for _ in range(2):
+    prune()
+for app in ("operations", "locks"):
+    for model in apps.get_app_config(app).get_models():
+        model.objects.exists(), model._base_manager.exists()
+"""
+EXTRAS_SETTINGS = """
+import sentry_sdk
+from opentelemetry import trace
+from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
+from opentelemetry.sdk.trace import TracerProvider, export
+
+TASKS = {"default": {"BACKEND": "operations.django_tasks.Backend"}}
+sentry_sdk.init(traces_sample_rate=1)
+trace.set_tracer_provider(TracerProvider())
+trace.get_tracer_provider().add_span_processor(export.BatchSpanProcessor(OTLPSpanExporter()))
+"""
+TASKS = """
+try:
+    from django.tasks import task
+except ImportError:
+    from django_tasks import task
+
+@task
+def double(number):
+    return 2 * number
+"""
+JOBS = """
+import time
+from parcels.operations import notify
+from parcels.tasks import double
+
+assert notify.enqueue("a-job").wait(timeout=60)
+result = double.enqueue(21)
+while not result.is_finished:
+    time.sleep(0.1)
+    result.refresh()
+assert result.return_value == 42
+"""
 
 
-def python(version):
-    prefix = TREE / ".local" / f"python{version.replace('.', '')}"
-    ensure_installed(prefix, [f"python {version}.*", "python-gil"])
-    return prefix / "bin" / "python"
+@pytest.fixture(scope="module")
+def installed(lab, tmp_path_factory):
+    """Installs Sekali into the project and migrates, once for each environment."""
+
+    @functools.cache
+    def make(name):
+        directory, source = tmp_path_factory.mktemp(name), None
+        if name in VERSIONS:
+            version, arguments = VERSIONS[name]
+            python = empty_environment(directory / "environment", version)
+            source = git_url(directory) if name == "newest" else wheel(tmp_path_factory).as_uri()
+            install(python, f"sekali @ {source}", *arguments)
+        else:
+            python = from_wheel(tmp_path_factory)
+        path = shutil.copytree(Path(__file__).parent / "project", directory / "project")
+        env = {"REDIS_URL": lab.broker.url, "CACHE_URL": "locmem://"}
+        host = Project(lab, python, path, lab.postgres.create("host"), **env)
+        if name == "replica":
+            host.append("shop/settings.py", REPLICA_SETTINGS)
+        before = host.shell(commands("makemigrations people -v0") + "import snapshot")
+
+        host.append("shop/settings.py", 'INSTALLED_APPS += ["operations", "locks", "parcels"]')
+        host.append("shop/urls.py", "from django.urls import include")
+        host.append("shop/urls.py", 'urlpatterns += [path("api/", include("parcels.urls"))]')
+        host.shell(commands("check --fail-level=WARNING", "migrate", "makemigrations --check"))
+        template = f"host_{name}"
+        lab.postgres.create(template, "host")
+        return SimpleNamespace(
+            python=python, source=source, path=path, env=env, template=template, before=before
+        )
+
+    return make
 
 
-@pytest.fixture(params=ENVIRONMENTS)
-def host(request, lab, postgres, broker, tmp_path):
-    interpreter = ENVIRONMENTS[request.param](tmp_path)
-    path = shutil.copytree(Path(__file__).parent / "project", tmp_path / "project")
-    database = postgres.create(f"host_{request.param}")
-    with (
-        Project(
-            lab, interpreter, path, database, REDIS_URL=broker.url, CACHE_URL="locmem://"
-        ) as project,
-        postgres.connect() as admin,
-    ):
-        if request.param == "replica":
-            project.append("shop/settings.py", REPLICA_SETTINGS)
-        admin.execute(f"ALTER ROLE {ROLE} CREATEDB")  # for the host's test runner
+@pytest.fixture
+def original(name, installed, postgres, broker):
+    return installed(name)
+
+
+@pytest.fixture
+def host(original, lab, postgres, tmp_path):
+    """A copy of the migrated project."""
+    path = shutil.copytree(original.path, tmp_path / "project")
+    database = postgres.create("host", original.template)
+    with Project(lab, original.python, path, database, **original.env) as project:
         yield project
-        admin.execute(f"ALTER ROLE {ROLE} NOCREATEDB")
 
 
-def test_the_install_changes_nothing_and_operations_run(host, lab):
-    host.manage("makemigrations", "people")
-    worker = host.start(HOST_WORKER, ready="ready.")
-    host.manage("test", "people", "--noinput")
-    before = json.loads(host.shell("import snapshot"))
-    worker.discard()
+@pytest.mark.parametrize("name", SERVERS)
+def test_the_install_changes_nothing_and_operations_run(name, host, original, lab, postgres):
+    after = host.shell("import snapshot" + OPERATOR)
+    assert json.loads(after) == json.loads(original.before)
 
-    host.append("shop/settings.py", 'INSTALLED_APPS += ["operations", "locks", "parcels"]')
-    host.manage("check", "--fail-level=WARNING")
-    host.append("shop/urls.py", "from django.urls import include")
-    host.append("shop/urls.py", 'urlpatterns += [path("api/", include("parcels.urls"))]')
-    host.manage("migrate")
-    host.manage("makemigrations", "--check")
-    assert json.loads(host.shell("import snapshot")) == before
-
-    sekali = host.start("manage.py sekali_worker --concurrency 1")
+    sekali = host.start("manage.py sekali_worker --concurrency 1", ready="ready.")
     host.start(HOST_WORKER, ready="ready.")
-    host.manage("test", "--noinput")
-    host.shell(OPERATOR)
-    for server in SERVERS:
-        port = lab.port()
-        url = f"http://{HOST}:{port}"
-        host.start(server.format(port=port), url=url)
-        with httpx.Client(base_url=url, timeout=60) as client:
-            use_the_api(client, key=str(port))
-            visit_the_admin(client)
+    # The replica's settings ask for a test database without migrations.
+    postgres.create("test_host", "" if name == "replica" else original.template)
+    host.manage("test", "--noinput", "--keepdb")
+    port = lab.port()
+    url = f"http://{HOST}:{port}"
+    host.start(SERVERS[name].format(port=port), url=url)
+    with httpx.Client(base_url=url, timeout=PATIENCE) as client:
+        use_the_api(client, key="order")
+        visit_the_admin(client)
     assert "parcels.send" in host.shell(AT_THE_END)
     assert sekali.terminate() == 0
+
+
+@pytest.mark.parametrize("name", ["replica"])
+def test_operating_with_a_replica_router_and_server_side_binding(host):
+    host.shell(OPERATING)
+
+
+def test_every_extra_declares_its_oldest_version():
+    assert [requirement for requirement in OPTIONAL if ">=" not in requirement] == []
+
+
+@pytest.mark.parametrize("name", VERSIONS)
+def test_a_post_and_a_job_reach_every_extra(name, host, original, lab, tmp_path):
+    # A copy of the environment brings the bytecode along.
+    environment = tmp_path / "environment"
+    shutil.copytree(original.python.parents[1], environment, symlinks=True, copy_function=os.link)
+    host.python = environment / "bin" / "python"
+    everything = f"sekali[{','.join(EXTRAS)}] @ {original.source}"
+    install(host.python, everything, *VERSIONS[name][1], *OPTIONAL)
+    host.append("shop/settings.py", EXTRAS_SETTINGS)
+    host.append("parcels/tasks.py", TASKS)
+    with receiver(lab.port()) as received, host:
+        host.env |= {"FLOWER_BASIC_AUTH": "ops:secret", **received.env}
+        host.shell(OPERATOR)
+        api, flower = lab.port(), lab.port()
+        host.start("manage.py sekali_worker --concurrency 1")
+        host.start(f"manage.py runserver --noreload {api}", url=f"http://{HOST}:{api}")
+        host.start(
+            f"manage.py sekali_flower --port {flower}", url=f"http://{HOST}:{flower}/healthcheck"
+        )
+        with httpx.Client(base_url=f"http://{HOST}:{api}", timeout=PATIENCE) as client:
+            use_the_api(client, key="order")
+        host.shell(JOBS)
+
+        page = f"http://{HOST}:{flower}/tasks"
+        assert httpx.get(page, timeout=PATIENCE).status_code == 401
+        assert httpx.get(page, auth=("ops", "secret"), timeout=PATIENCE).status_code == 200
+
+        names = {"POST api/parcels", "parcels.send", "parcels.operations.notify"}
+        wait_until(lambda: names <= {span.name for span in received.spans()})
+        wait_until(lambda: names <= spans_in_sentry(received))
+        wait_until(lambda: received.sentry_items("event"))
+        (error,) = received.sentry_items("event")
+        assert (error["tags"]["kind"], len(error["fingerprint"])) == ("parcels.send", 1)
+        assert "It has no price." in json.dumps(error["exception"])
+        assert not any("reporting_failed" in process.output() for process in host.started)
+
+
+def spans_in_sentry(received):
+    """Their names. Version 2 sends them inside transactions."""
+    transactions = received.sentry_items("transaction")
+    return {
+        *(span["name"] for span in received.sentry_spans()),
+        *(sent["transaction"] for sent in transactions),
+        *(span["description"] for sent in transactions for span in sent["spans"]),
+    }
 
 
 def use_the_api(client, key):

@@ -8,16 +8,10 @@ from pathlib import Path
 import pytest
 
 from deploy.local import TREE
-from tests.host.installation import Project
-from tests.lab.services import ROLE
+from tests.host.installation import Project, commands
 
 SQLITE = 'DATABASES["default"] = {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite3"}'
 NO_MIGRATIONS = 'for each in DATABASES.values(): each["TEST"] = {"MIGRATE": False}'
-REPLICA = """
-DATABASES["replica"] = {**DATABASES["default"], "ATOMIC_REQUESTS": False}
-DATABASE_ROUTERS = ["shop.routers.Replica"]
-"""
-BINDING = 'DATABASES["default"]["OPTIONS"] = {"server_side_binding": True}'
 RECEIPT = """
 class Receipt(models.Model):
     operation = models.ForeignKey("operations.Operation", models.SET_NULL, null=True)
@@ -46,14 +40,9 @@ def schema():
 def host(lab, postgres, broker, tmp_path):
     path = shutil.copytree(Path(__file__).parent / "project", tmp_path / "project")
     env = {"REDIS_URL": broker.url, "PYTHONPATH": str(TREE)}
-    with (
-        Project(lab, sys.executable, path, postgres.create("host_kinds"), **env) as project,
-        postgres.connect() as admin,
-    ):
+    with Project(lab, sys.executable, path, postgres.create("host_kinds"), **env) as project:
         project.append("shop/settings.py", 'INSTALLED_APPS += ["operations", "locks", "parcels"]')
-        admin.execute(f"ALTER ROLE {ROLE} CREATEDB")
         yield project
-        admin.execute(f"ALTER ROLE {ROLE} NOCREATEDB")
 
 
 def outcome(host, *arguments):
@@ -70,12 +59,11 @@ def outcome(host, *arguments):
 
 
 @pytest.mark.full
-def test_a_test_database_without_migrations_equals_a_migrated_one(host):
+def test_a_test_database_without_migrations_equals_a_migrated_one(host, postgres):
     host.append("parcels/models.py", "from django.db import models" + RECEIPT)
     host.append("schema.py", SCHEMA)
-    host.manage("makemigrations", "people", "parcels")
-    host.manage("migrate")
-    migrated = host.shell("from schema import schema; print(schema(), end='')")
+    migrate = commands("makemigrations people parcels -v0", "migrate -v0")
+    migrated = host.shell(migrate + "from schema import schema; print(schema(), end='')")
     assert "operations_fits_state" in migrated
     host.append(
         "parcels/tests.py",
@@ -85,6 +73,7 @@ def test_a_test_database_without_migrations_equals_a_migrated_one(host):
         self.assertEqual(schema(), {migrated!r})
 """,
     )
+    postgres.create("test_host_kinds")
     flags = ("--ds=shop.settings", "--nomigrations", "--reuse-db", "-p", "no:schemathesis")
     assert "2 passed" in host.run("-m", "pytest", *flags, "parcels/tests.py")
     host.append("shop/settings.py", NO_MIGRATIONS)
@@ -131,13 +120,13 @@ class OnSqlite(TransactionTestCase):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("migrations", ["", NO_MIGRATIONS], ids=["migrated", "unmigrated"])
-def test_a_project_on_sqlite_migrates_and_passes_its_tests(host, migrations):
-    host.append("shop/settings.py", f"{SQLITE}\n{migrations}")
+def test_a_project_on_sqlite_migrates_and_passes_its_tests(host):
+    host.append("shop/settings.py", SQLITE)
     host.append("parcels/models.py", "from django.db import models" + RECEIPT)
     host.append("on_sqlite.py", ON_SQLITE)
-    host.manage("makemigrations", "people", "parcels")
-    host.manage("migrate")
+    host.shell(commands("makemigrations people parcels", "migrate"))
+    host.manage("test", "on_sqlite")
+    host.append("shop/settings.py", NO_MIGRATIONS)
     host.manage("test", "on_sqlite")
 
 
@@ -149,59 +138,6 @@ def test_nothing_is_deployed_on_sqlite(host, command):
     assert code == 1
     assert "(operations.E015) Sekali needs PostgreSQL" in said
     assert "Traceback" not in said
-
-
-OPERATING = """
-import time
-from decimal import Decimal
-from django.apps import apps
-from django.core.management import call_command
-from django.db import connections, router
-from operations import testing
-from operations.dead_letters.run_progress import advance_runs
-from operations.housekeeping.prune import prune
-from operations.models import DeadLetter, Operation, ReplayRun
-from parcels.operations import send
-from people.models import Person
-
-def refuse(execute, sql, *rest):
-    raise AssertionError(f"The replica was asked: {sql}")
-
-assert router.db_for_read(Operation) == "replica"
-connections["replica"].execute_wrappers.append(refuse)
-ann = Person.objects.create(email="ann@shop.test", is_superuser=True)
-send.using(owner=ann).enqueue(Decimal(0))
-testing.drain()
-assert DeadLetter.objects.get().operation.history.count() == 1
-by = ("--by", ann.email, "--reason", "a test")
-for action, state in (("replay", "replayed"), ("discard", "discarded")):
-    letter = DeadLetter.objects.get(state="open")
-    call_command("dead_letters", action, "--kind", "parcels.send", *by)
-    while ReplayRun.objects.filter(finished_at=None).exists():
-        advance_runs()
-        testing.drain()
-        time.sleep(0.05)
-    letter.refresh_from_db()
-    assert letter.state == state, letter.state
-call_command("tokens", "issue", ann.email)
-assert ann.api_tokens.count() == ann.sekali_api_tokens.count() == 1
-assert Person.objects.using("default").get(api_tokens__revoked_at=None) == ann
-call_command("export_user", ann.email)
-for _ in range(2):
-    prune()
-for app in ("operations", "locks"):
-    for model in apps.get_app_config(app).get_models():
-        model.objects.exists(), model._base_manager.exists()
-"""
-
-
-@pytest.mark.full
-@pytest.mark.timeout(240)
-def test_operating_with_a_replica_router_and_server_side_binding(host):
-    host.append("shop/settings.py", BINDING + REPLICA)
-    host.manage("makemigrations", "people")
-    host.manage("migrate")
-    host.shell(OPERATING)
 
 
 NAMESAKES = """
@@ -241,9 +177,9 @@ def test_the_project_keeps_its_names(host):
     host.append("parcels/models.py", NAMESAKES)
     host.append("people/admin.py", REGISTER_ALL)
     add_command(host, "people", "settings")
-    host.manage("check", "--fail-level=WARNING")
-    assert host.shell(WHOSE).split() == ["Token", "ApiToken", "OperationAdmin"]
-    assert host.manage("settings") == "the project's own\n"
+    said = host.shell(WHOSE + commands("check --fail-level=WARNING", "settings"))
+    assert said.split()[:3] == ["Token", "ApiToken", "OperationAdmin"]
+    assert said.endswith("\nthe project's own\n")
     assert "SEKALI_CLAIM_TTL" in host.manage("sekali", "settings", "--list")
 
     add_command(host, "parcels", "doctor")

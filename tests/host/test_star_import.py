@@ -9,7 +9,7 @@ import pytest
 
 from deploy.local import TREE
 from deploy.local.ports import HOST
-from tests.host.installation import Project, from_wheel, run
+from tests.host.installation import Project, commands, from_wheel, run
 from tests.lab.services import Lab
 from tests.lab.waiting import wait_until
 
@@ -93,13 +93,14 @@ call_command("dead_letters", "discard", "--owner", "{ANN}", "--by", "{ANN}", "--
 
 
 @pytest.fixture
-def project(lab, tmp_path, postgres, broker, locks, cache_server):
+def project(lab, tmp_path, tmp_path_factory, postgres, broker, locks, cache_server):
     page = run("git", "show", "2fe9b33:docs/install.md", cwd=TREE)
     code = dict(re.findall(r"<!-- (.+?) -->\n```python\n(.*?)```", page, re.DOTALL))
     env = {"BROKER_URL": broker.url, "LOCKS_URL": locks.url, "CACHE_URL": cache_server.url}
     path = tmp_path / "project"
     path.mkdir()
-    with Project(lab, from_wheel(tmp_path), path, postgres.create("a_shop"), **env) as project:
+    python = from_wheel(tmp_path_factory)
+    with Project(lab, python, path, postgres.create("a_shop"), **env) as project:
         project.run("-m", "django", "startproject", "shop", ".")
         top, end = code.pop("settings, at the top"), code.pop("settings, at the end")
         settings = (path / "shop/settings.py").read_text()
@@ -122,11 +123,8 @@ def test_a_new_project_accepts_works_retries_and_shows_the_admin(
     project: Project, lab: Lab
 ) -> None:
     """With users who have UUIDs as keys and no user names, its own authentication and addresses."""
-    assert "site-packages/operations" in project.run("-c", "import operations as o; print(o)")
-    project.manage("makemigrations", "people", "--verbosity=0")
-    project.manage("migrate", "--verbosity=0")
-    project.manage("check")
-    project.manage("shell", "--command", _ANN)
+    prepare = commands("makemigrations people", "migrate", "check")
+    assert "site-packages/operations" in project.shell(f"{prepare}{_ANN}print(states)")
     port = lab.port()
     url = f"http://{HOST}:{port}"
     project.start("-m celery -A shop worker -c1 -lINFO", ready="ready.")
