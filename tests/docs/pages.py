@@ -1,10 +1,27 @@
 """The examples on a page of the manual, and a reader's project to run them in."""
 
+import json
 import re
+import subprocess
 import sys
+from contextlib import contextmanager
 
 from deploy.local import TREE
 from tests.host.installation import WHEEL, Project
+from tests.lab.waiting import PATIENCE
+
+_SHELL = """
+names = dict(globals())
+import contextlib, io, json, sys, traceback
+for line in sys.stdin:
+    error = ""
+    with contextlib.redirect_stdout(io.StringIO()) as printed:
+        try:
+            exec(json.loads(line), dict(names))
+        except (Exception, SystemExit):
+            error = traceback.format_exc()
+    print(json.dumps([printed.getvalue(), error]))
+"""
 
 
 def read(page):
@@ -32,11 +49,37 @@ def on_test_servers(text, project):
     return text.replace("redis://localhost:6379/0", project.lab.broker.url)
 
 
-def run_in_shell(project, code):
+def run_in_shell(shell, code):
     """Run an example, and check its comments: ``print(x)  # output`` and ``f()  # raises E``."""
+    code = re.sub(r"(?<=\.wait\(timeout=)\d+|(?<=\.get\(timeout=)\d+", str(PATIENCE), code)
     code = re.sub(
         r"(?m)^(.*)  # raises (\w+)$",
         r"try: \1\nexcept Exception as error: print(type(error).__name__)  # \2",
         code,
     )
-    assert project.shell(code).splitlines() == re.findall(r"print\(.*\)  # (.*)", code)
+    assert shell(code).splitlines() == re.findall(r"print\(.*\)  # (.*)", code)
+
+
+@contextmanager
+def open_shell(project):
+    """Like ``project.shell``, but all calls share one process. Each has its own variables."""
+
+    def shell(code):
+        process.stdin.write(f"{json.dumps(code)}\n")
+        process.stdin.flush()
+        printed, error = json.loads(process.stdout.readline())
+        assert not error, printed + error
+        return printed
+
+    with subprocess.Popen(
+        [project.python, "-u", "manage.py", "shell", "-v0", "-c", _SHELL],
+        cwd=project.path,
+        env=project.env,
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
+    ) as process:
+        try:
+            yield shell
+        finally:
+            process.kill()

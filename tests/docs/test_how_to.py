@@ -1,12 +1,11 @@
-"""The how-to examples share one new project and one worker. Each page's ``shop`` is its own app."""
+"""The how-to examples share a new project, a worker and a shell. Each ``shop`` is its own app."""
 
 import re
 
 import pytest
 
-from tests.docs.pages import blocks, new_project, on_test_servers, read, run_in_shell
-from tests.host.installation import run
-from tests.lab.services import ROLE
+from tests.docs.pages import blocks, new_project, on_test_servers, open_shell, read, run_in_shell
+from tests.host.installation import commands, run
 
 pytestmark = pytest.mark.full
 
@@ -58,6 +57,7 @@ SETTINGS = """
 DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": "mysite"}}
 EMAIL_BACKEND = "django.core.mail.backends.locmem.EmailBackend"
 SEKALI_RETRY_BACKOFF = [0.1, 0.1]
+PASSWORD_HASHERS = ["django.contrib.auth.hashers.MD5PasswordHasher"]
 """
 
 
@@ -71,11 +71,11 @@ def examples(page, project):
 
 
 @pytest.fixture(scope="module")
-def project(lab, tmp_path_factory):
+def project(lab, migrated_template, tmp_path_factory):
     lab.postgres.start()
     lab.broker.start()
     lab.broker.flush()
-    database = lab.postgres.create("how_to")
+    database = lab.postgres.create("how_to", migrated_template)
     with new_project(lab, tmp_path_factory.mktemp("how_to"), database) as project:
         project.host = f"127.0.0.1:{lab.port()}"
         project.run("-m", "django", "startproject", "mysite", ".")
@@ -83,13 +83,18 @@ def project(lab, tmp_path_factory):
         project.append("mysite/settings.py", on_test_servers(install + SETTINGS, project))
         for page in PAGES:
             add_app(project, page)
-        project.manage("makemigrations", *map(app_of, PAGES))
-        project.manage("migrate")
-        project.shell("User.objects.create_user('admin', password='password')")
+        migrate = commands(f"makemigrations {' '.join(map(app_of, PAGES))}", "migrate")
+        project.shell(migrate + "User.objects.create_user('admin', password='password')")
         project.start("manage.py sekali_worker --concurrency 1", ready="ready")
         server = f"manage.py runserver --noreload {project.host}"
         project.start(server, url=f"http://{project.host}")
         yield project
+
+
+@pytest.fixture(scope="module")
+def shell(project):
+    with open_shell(project) as shell:
+        yield shell
 
 
 def add_app(project, page):
@@ -105,7 +110,7 @@ def add_app(project, page):
 
 
 @pytest.mark.parametrize("page", [page for page, outcome in PAGES.items() if outcome])
-def test_the_examples_do_what_the_page_says(project, page):
+def test_the_examples_do_what_the_page_says(project, shell, page):
     session = [
         "from operations import Handle",
         f"operations = Operation.objects.filter(kind__startswith={app_of(page)!r})",
@@ -116,13 +121,9 @@ def test_the_examples_do_what_the_page_says(project, page):
         elif "curl" in code:
             assert "202 Accepted" in run("sh", "-ec", code, env=project.env)
             assert "Idempotent-Replayed: true" in run("sh", "-ec", code, env=project.env)
-    run_in_shell(project, "\n".join([*session, PAGES[page]]))
+    run_in_shell(shell, "\n".join([*session, PAGES[page]]))
 
 
 def test_the_example_tests_pass(project, lab):
-    with lab.postgres.connect() as admin:
-        admin.execute(f"ALTER ROLE {ROLE} CREATEDB")
-        try:
-            assert "Found 3 test(s)" in project.manage("test", "--noinput", app_of("testing"))
-        finally:
-            admin.execute(f"ALTER ROLE {ROLE} NOCREATEDB")
+    lab.postgres.create("test_how_to")  # empty, so the test runner migrates it
+    assert "Found 3 test(s)" in project.manage("test", "--noinput", "--keepdb", app_of("testing"))

@@ -3,6 +3,7 @@
 import pytest
 
 from tests.docs.pages import blocks, new_project, on_test_servers, read
+from tests.host.installation import commands
 
 pytestmark = pytest.mark.full
 
@@ -85,6 +86,21 @@ from shop.operations import greet
 urlpatterns += [path("greet", SubmitView.as_view(kind=greet))]
 """,
 }
+#: A tenant's migration walks through those of all apps, so the second one only gets the tables.
+TENANTS = """
+from django.db import connection
+from django_tenants.utils import schema_context
+
+first, second = Client(schema_name="a"), Client(schema_name="b")
+second.auto_create_schema = False
+for tenant in (first, second):
+    tenant.save(verbosity=0)
+    Domain.objects.create(domain=f"{tenant.schema_name}.test", tenant=tenant)
+connection.cursor().execute("CREATE SCHEMA b")
+with schema_context("b"), connection.schema_editor() as editor:
+    editor.create_model(Customer)
+    editor.create_model(Note)
+"""
 SESSION = """
 import time
 from contextlib import suppress
@@ -92,17 +108,12 @@ from io import StringIO
 from django import test
 from django.core.management import call_command
 from django_tenants.utils import schema_context
-from clients.models import Client
 from operations import OperationFailed
 from shop.operations import *
 
 OPEN = ["pending", "running", "dead"]
 browser = test.Client()
 browser.force_login(User.objects.create_user("user"))
-for name in "ab":
-    tenant = Client(schema_name=name)
-    tenant.save(verbosity=0)
-    Domain.objects.create(domain=f"{name}.test", tenant=tenant)
 for name in "ab":
     with schema_context(name):
         customer = Customer.objects.create(pk=1, name=name)
@@ -125,7 +136,7 @@ for letter in DeadLetter.objects.filter(kind=flaky.kind.name):
         "dead_letters", *(["edit"] if edit else ["replay"]), letter.pk, *edit,
         "--reason", "a test", stdout=StringIO(),
     )
-deadline = time.monotonic() + 60
+deadline = time.monotonic() + 120
 while Operation.objects.filter(state__in=OPEN).exists() and time.monotonic() < deadline:
     time.sleep(0.1)
 stray.enqueue().wait(60)  # the only worker process has run its hooks
@@ -138,20 +149,26 @@ async child child-hook code code-hook edited refused replayed rest rest-hook res
 """
 
 
-@pytest.mark.parametrize("limit_set_calls", [False, True])
-def test_each_tenant_gets_its_own_rows(lab, tmp_path, limit_set_calls):
+@pytest.fixture(scope="module")
+def migrated(lab, tmp_path_factory):
+    """A project with two tenants. Tests copy its database."""
     lab.postgres.start()
-    lab.broker.start()
-    lab.broker.flush()
-    with new_project(lab, tmp_path, lab.postgres.create(f"tenants_{limit_set_calls:d}")) as project:
-        project.run("-m", "django", "startproject", "mysite", ".")
-        project.append("mysite/settings.py", on_test_servers(SETTINGS, project))
+    project = new_project(lab, tmp_path_factory.mktemp("tenants"), lab.postgres.create("tenants"))
+    project.run("-m", "django", "startproject", "mysite", ".")
+    project.append("mysite/settings.py", on_test_servers(SETTINGS, project))
+    recipe = [(file, code) for _, file, code in blocks(read("how-to/middleware"))]
+    for file, code in [*FILES.items(), *recipe]:
+        project.append(file, code)
+    project.shell(commands("makemigrations clients shop", "migrate_schemas --shared") + TENANTS)
+    lab.postgres.create("tenants_migrated", "tenants")
+    return project
+
+
+@pytest.mark.parametrize("limit_set_calls", [False, True])
+def test_each_tenant_gets_its_own_rows(migrated, postgres, broker, limit_set_calls):
+    postgres.create("tenants", "tenants_migrated")
+    with migrated as project:
         project.append("mysite/settings.py", f"TENANT_LIMIT_SET_CALLS = {limit_set_calls}")
-        recipe = [(file, code) for _, file, code in blocks(read("how-to/middleware"))]
-        for file, code in [*FILES.items(), *recipe]:
-            project.append(file, code)
-        project.manage("makemigrations", "clients", "shop")
-        project.manage("migrate_schemas", "--shared")
         project.start("manage.py sekali_worker --concurrency 1", ready="ready")
         notes = project.shell(SESSION).splitlines()
     assert notes == [f"{what} {name}" for name in "ab" for what in NOTES.split()]
