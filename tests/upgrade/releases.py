@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from deploy.local import TREE
-from tests.host.installation import run
+from tests.host.installation import built_once, run
 
 COMMITS = {"0.1.0": "d5691fe", "0.2.0": "2fe9b33", "0.3.0": "71df2b6"}
 PREVIOUS = [*COMMITS.values()][-1]
@@ -11,7 +11,11 @@ PREVIOUS = [*COMMITS.values()][-1]
 APPS = Path(__file__).parent / "released"
 
 
-def check_out(commit, directory):
-    run("git", "archive", "--output", directory / "release.tar", commit, cwd=TREE)
-    run("tar", "xf", "release.tar", cwd=directory)
-    return directory
+def check_out(commit, tmp_path_factory):
+    """Its files, which tests share with their bytecode."""
+
+    def export(directory):
+        run("git", "archive", "--output", directory / "release.tar", commit, cwd=TREE)
+        run("tar", "xf", "release.tar", cwd=directory)
+
+    return built_once(tmp_path_factory, commit, export)

@@ -82,14 +82,14 @@ class Release:
 
 
 def test_each_release_continues_the_work_of_the_other(
-    lab, postgres, broker, locks, cache_server, tmp_path
+    lab, postgres, broker, locks, cache_server, tmp_path_factory
 ):
     url = postgres.create("rolling_deploy")
     env = {"EXTRA_APPS": "journeys", "PYTHONPATH": str(APPS)}
     with (
         Stack(lab, url, env=env, name="rolling") as stack,
         psycopg.connect(url, autocommit=True) as database,
-        Release(stack, "old", check_out(PREVIOUS, tmp_path)) as old,
+        Release(stack, "old", check_out(PREVIOUS, tmp_path_factory)) as old,
         Release(stack, "new") as new,
     ):
 

@@ -1,6 +1,8 @@
 """What an earlier release stored, with its own code, opens whole and runs to its end."""
 
 import sys
+from contextlib import closing
+from types import SimpleNamespace
 
 import httpx
 import psycopg
@@ -9,6 +11,7 @@ import pytest
 from tests.host.installation import run
 from tests.lab.processes import Stack
 from tests.lab.waiting import wait_until
+from tests.sandbox.controls import SandboxControls
 from tests.upgrade.releases import APPS, COMMITS, check_out
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(400)]
@@ -26,11 +29,21 @@ STATES = {
     "cancelled": ("cancelled", "cancelled"),
     "discarding": ("dead", "cancelled"),
 }
+FILL = """
+from django.core.management import call_command
+call_command("migrate", verbosity=0)
+import buy, fill
+"""
 
 
 def states(database):
     query = "SELECT payload->>'state', state FROM operations_operation WHERE kind = 'parcels.send'"
     return dict(database.execute(query).fetchall())
+
+
+def purchases(database):
+    query = "SELECT id::text, state FROM operations_operation WHERE kind = %s ORDER BY seq"
+    return dict(database.execute(query, ["purchases.purchase"]).fetchall())
 
 
 def rows(database):
@@ -41,54 +54,87 @@ def rows(database):
     ]
 
 
-@pytest.mark.parametrize("release", COMMITS.values())
-def test_every_state_runs_to_its_end(release, lab, postgres, broker, locks, cache_server, tmp_path):
-    check_out(release, tmp_path)
-    url = postgres.create(f"release_{release}")
-    env = {"EXTRA_APPS": "parcels", "PYTHONPATH": str(APPS)}
+@pytest.fixture(scope="module", params=COMMITS.values())
+def upgraded(request, lab, tmp_path_factory):
+    """This release, running on a database that an earlier one has created and filled."""
+    release = request.param
+    for server in lab.servers:
+        server.start()
+    for server in (lab.broker, lab.locks, lab.cache):
+        server.flush()
+    url = lab.postgres.create(f"release_{release}")
+    # With a PYTHONPATH of their own, the processes could not start as forks.
+    env = {"EXTRA_APPS": "tests.upgrade.released.parcels"}
     with (
         Stack(lab, url, env=env, name=release) as stack,
         psycopg.connect(url, autocommit=True) as database,
+        closing(SandboxControls(stack.sandbox_url)) as sandbox,
     ):
+        stack.sandbox.start()
         old = {name: value for name, value in stack.env.items() if not name.startswith("SEKALI_")}
-        options = {"cwd": tmp_path, "env": old | {"BEFORE_UPGRADE": "1"}}
-        run(sys.executable, "manage.py", "migrate", **options)
-        token = run(sys.executable, "manage.py", "shell", "-v0", "-c", "import fill", **options)
+        old |= {"EXTRA_APPS": "parcels", "PYTHONPATH": str(APPS), "BEFORE_UPGRADE": "1"}
+        tree = check_out(release, tmp_path_factory)
+        token = run(sys.executable, "manage.py", "shell", "-v0", "-c", FILL, cwd=tree, env=old)
         assert states(database) == {key: state for key, (state, _) in STATES.items()}
+        assert list(purchases(database).values()) == ["pending", "dead"] * 2
+
+        stack.env["SEKALI_UNDO_TIME"] = "0.1"
         before = rows(database)
-
         stack.manage("migrate")
-        for old_row, row in zip(before, rows(database), strict=True):
-            assert old_row.items() <= row.items()
-
+        after = rows(database)
+        sandbox.faults()
         database.execute(
             "UPDATE operations_operation SET due_at = now(), not_before = now() "
-            "WHERE due_at IS NOT NULL"
+            "WHERE due_at IS NOT NULL AND kind = 'parcels.send'"
         )
-        stack.env["SEKALI_UNDO_TIME"] = "0.1"
-        stack.start(sandbox=False)
-        stack.manage(
-            "dead_letters", "replay", "--kind=parcels.send", "--by=operator", "--reason=fixed"
+        with lab.locks.client() as client:
+            for key in client.scan_iter():
+                if 0 < client.ttl(key) <= 30:  # the lease of the process that was killed
+                    client.expire(key, 2)
+        stack.start()
+        yield SimpleNamespace(
+            stack=stack, database=database, sandbox=sandbox, token=token, before=before, after=after
         )
-        wait_until(lambda: states(database) == {key: end for key, (_, end) in STATES.items()})
 
-        login = {"Authorization": f"Bearer {token}"}
-        with httpx.Client(base_url=stack.api_url, headers=login, timeout=60) as client:
-            for key, (_, end) in STATES.items():
-                body = {"state": key, "price": "9.5", "day": "2026-01-02"}
-                same, other = (
-                    client.post("/api/v1/parcels", json=sent, headers={"Idempotency-Key": key})
-                    for sent in (body, body | {"pieces": 2})
-                )
-                assert (same.status_code, same.json()["state"], other.status_code) == (
-                    200,
-                    end,
-                    422,
-                )
-                assert same.json()["result"] == ({"sent": key} if end == "done" else None)
-        effects = database.execute(
-            "SELECT split_part(name, ' ', 1) FROM auth_group WHERE name ~ ' [0-9a-f-]{36}$'"
-        )
-        assert sorted(name for (name,) in effects) == sorted(
-            {*STATES, "recalled"} - {"failed", "cancelled"}
-        )
+
+def replay(stack, kind):
+    stack.manage("dead_letters", "replay", f"--kind={kind}", "--by=operator", "--reason=fixed")
+
+
+def test_the_migrations_keep_every_value(upgraded):
+    for old_row, row in zip(upgraded.before, upgraded.after, strict=True):
+        assert old_row.items() <= row.items()
+
+
+def test_every_state_runs_to_its_end(upgraded):
+    stack, database = upgraded.stack, upgraded.database
+    replay(stack, "parcels.send")
+    wait_until(lambda: states(database) == {key: end for key, (_, end) in STATES.items()})
+
+    login = {"Authorization": f"Bearer {upgraded.token}"}
+    with httpx.Client(base_url=stack.api_url, headers=login, timeout=60) as client:
+        for key, (_, end) in STATES.items():
+            body = {"state": key, "price": "9.5", "day": "2026-01-02"}
+            same, other = (
+                client.post("/api/v1/parcels", json=sent, headers={"Idempotency-Key": key})
+                for sent in (body, body | {"pieces": 2})
+            )
+            assert (same.status_code, same.json()["state"], other.status_code) == (
+                200,
+                end,
+                422,
+            )
+            assert same.json()["result"] == ({"sent": key} if end == "done" else None)
+    effects = database.execute(
+        "SELECT split_part(name, ' ', 1) FROM auth_group WHERE name ~ ' [0-9a-f-]{36}$'"
+    )
+    assert sorted(name for (name,) in effects) == sorted(
+        {*STATES, "recalled"} - {"failed", "cancelled"}
+    )
+
+
+def test_each_purchase_is_charged_once(upgraded):
+    replay(upgraded.stack, "purchases.purchase")
+    wait_until(lambda: set(purchases(upgraded.database).values()) == {"done"})
+    charged = [charge["key"].partition(":")[0] for charge in upgraded.sandbox.charges()]
+    assert sorted(charged) == sorted(purchases(upgraded.database))
