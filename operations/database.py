@@ -88,7 +88,7 @@ _is_direct: WeakKeyDictionary[psycopg.Connection[Any], bool] = WeakKeyDictionary
 def _run(sql: str, parameters: Row, prepared: bool, indexed: bool) -> tuple[list[Row], int]:
     database = connections["default"]
     require_postgres(database)
-    # Among threads, ``attempts.connection_pool`` lends the connection.
+    # Among threads, ``attempts.borrower`` borrows the connection.
     with getattr(database, "briefly", nullcontext)(), database.wrap_database_errors:
         if prepared and _can_prepare(database):
             return _run_prepared(database, *_specialized(sql, parameters))

@@ -11,7 +11,7 @@ import time
 from typing import Any
 
 from celery import bootsteps, signals
-from django.db import Error, connection
+from django.db import Error, connections
 
 from operations import states
 from operations.attempts import complete_rescue, publish_woken
@@ -42,13 +42,23 @@ def kill_child(pid: int | None, reason: ExitReason) -> None:
             prefork.kill_with_descendants(pid)
 
 
-def take_back(process: str, reason: ExitReason | None) -> None:
-    """End the attempts of a process, or one attempt. Without a reason they count as lost."""
-    if reason in (None, ExitReason.TIMED_OUT):
-        taken = states.rescue_claims_of(process, timed_out=reason is not None)
-    else:
-        taken = states.release(process, revoked=reason is ExitReason.REVOKED)
-    complete_rescue(*taken, publish_woken)
+def take_back(process: str, reason: ExitReason | None) -> bool:
+    """End the attempts of a process, or one attempt. Without a reason they count as lost.
+
+    :returns: False if the database failed. The dispatcher rescues them once their claims expire
+    """
+    try:
+        if reason in (None, ExitReason.TIMED_OUT):
+            taken = states.rescue_claims_of(process, timed_out=reason is not None)
+        else:
+            taken = states.release(process, revoked=reason is ExitReason.REVOKED)
+        complete_rescue(*taken, publish_woken)
+    except Error as error:
+        log.warning("claims_not_rescued", extra={"child": process, "reason": str(error)})
+        return False
+    finally:
+        connections.close_all()
+    return True
 
 
 class ChildWatch(bootsteps.StartStopStep):
@@ -86,12 +96,5 @@ class ChildWatch(bootsteps.StartStopStep):
 
     def _take_back(self, child: Any) -> None:
         name, reason = prefork.name_of(child, self._node), child.exit_reason
-        try:
-            take_back(name, reason or (ExitReason.SHUTDOWN if self._deadline < math.inf else None))
-        except Error as error:
-            # Tried again. The dispatcher also rescues, once the claim has expired.
-            log.warning("claims_not_rescued", extra={"child": name, "reason": str(error)})
-        else:
+        if take_back(name, reason or (ExitReason.SHUTDOWN if self._deadline < math.inf else None)):
             prefork.children.remove(child)
-        finally:
-            connection.close()

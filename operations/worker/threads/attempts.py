@@ -9,9 +9,9 @@ from contextlib import ExitStack
 from datetime import datetime
 
 from operations.attempts import Claim, DeliveryOutcome
-from operations.attempts.connection_pool import PooledSession
 from operations.attempts.endings import AnyEnding
 from operations.attempts.executor import Executor
+from operations.attempts.pooled_session import PooledSession
 from operations.attempts.session import Session
 from operations.database import persistently
 from operations.errors import ClaimLost

@@ -20,7 +20,8 @@ from celery.concurrency import thread
 from celery.worker import state
 from django.db import DEFAULT_DB_ALIAS, connections
 
-from operations.attempts.connection_pool import Borrower, Pool
+from operations.attempts.borrower import Borrower, join
+from operations.attempts.connection_pool import Pool
 from operations.kinds import registry
 from operations.observability import logs
 from operations.states.claimed_row import ClaimedRow
@@ -43,7 +44,7 @@ class TaskPool(thread.TaskPool):
 
     def on_start(self) -> None:
         self._busy: set[int] = set()
-        self.executor = ThreadPoolExecutor(self.limit, "attempt", self.connections.join)
+        self.executor = ThreadPoolExecutor(self.limit, "attempt", join, (self.connections,))
 
     def register_with_event_loop(self, loop: Any) -> None:
         if kombu.VERSION < (5, 7):  # its loop sleeps on while acknowledgements wait

@@ -214,15 +214,8 @@ class Supervisor:
                 self._stop(0)
         child.place, child.is_retiring = child.place and 0, False  # its place is free
         reason = child.exit_reason or (ExitReason.SHUTDOWN if self._is_stopping else None)
-        try:
-            take_back(child.name, reason)
-        except Error as error:
-            # Tried again. The dispatcher also rescues, once the claims have expired.
-            log.warning("claims_not_rescued", extra={"child": child.name, "reason": str(error)})
-        else:
+        if take_back(child.name, reason):
             self._children.remove(child)
-        finally:
-            connections.close_all()
 
 
 def _close_pipe(child: Child) -> None:

@@ -14,10 +14,9 @@ from dataclasses import dataclass
 from functools import partial
 
 import psutil
-from django.db import Error, connection
 
 from operations.attempts import Claim, soft_time_limit
-from operations.attempts.connection_pool import PooledSession
+from operations.attempts.pooled_session import PooledSession
 from operations.errors import ClaimLost
 from operations.observability import logs
 from operations.worker.child_watch import ExitReason, take_back
@@ -119,11 +118,8 @@ class Watchdog:
     def _end_attempt(self, watched: _Watched, reason: ExitReason) -> None:
         try:
             take_back(watched.claim.row.claimed_by, reason)
-        except Error as error:  # the dispatcher does it, once the claim has expired
-            log.warning("claims_not_rescued", extra={"reason": str(error)})
         finally:
             self.given_up.add(watched.thread)
-            connection.close()
 
     def _retire(self, why: str) -> None:
         if not self._is_retiring:

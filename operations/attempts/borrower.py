@@ -1,0 +1,245 @@
+"""Django's connection object for a thread that shares a pool with others.
+
+The thread borrows a connection when Django needs one, and returns it as soon as no cursor and no
+transaction is open. Django's own pool would lend it until the end of the attempt.
+"""
+
+import re
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from copy import deepcopy
+from functools import cache, lru_cache
+from typing import Any
+
+from django.db import DEFAULT_DB_ALIAS, connections
+from django.db.backends.postgresql.base import CursorDebugWrapper, DatabaseWrapper
+from django.db.backends.utils import CursorWrapper
+from django.db.transaction import TransactionManagementError
+from django.db.utils import load_backend
+from psycopg.sql import Composable
+
+from locks.transactions import close_at_once
+from operations.attempts import session, soft_time_limit, tenants
+from operations.attempts.connection_pool import Loan, Pool
+
+#: Statements that leave something in the session, on which the handler may rely afterwards.
+_CHANGES_SESSION = re.compile(
+    r"(?:^|;|\*/|--.*\n)\s*(?:SET\s+(?!LOCAL|CONSTRAINTS|TRANSACTION)|LISTEN|PREPARE|DECLARE)"
+    r"|\b(?:set_config\s*\((?![^;]*?,\s*true\s*\))|pg_(?:try_)?advisory_lock|TEMP(?:ORARY)?\s)",
+    re.IGNORECASE,
+)
+#: On a connection that was just borrowed, these would return the value of another attempt.
+_READS_SESSION = re.compile(r"\b(?:lastval|currval)\s*\(", re.IGNORECASE)
+_remembered_search = lru_cache(500)(_CHANGES_SESSION.search)
+
+
+def _changes_session(sql: str) -> bool:
+    """The ORM repeats its statements, so most were searched before."""
+    return (_remembered_search if len(sql) < 4000 else _CHANGES_SESSION.search)(sql) is not None
+
+
+def join(pool: Pool) -> None:
+    """From now on the calling thread borrows its connection to the default database."""
+    settings = connections.settings[DEFAULT_DB_ALIAS]
+    db = _borrower_class(settings["ENGINE"])(settings, DEFAULT_DB_ALIAS)
+    db.lender, db.thread, db.autocommit = pool, threading.get_ident(), True
+    connections[DEFAULT_DB_ALIAS] = db
+
+
+@cache
+def _borrower_class(engine: str) -> Any:
+    return type("DatabaseWrapper", (Borrower, load_backend(engine).DatabaseWrapper), {})
+
+
+class Borrower(DatabaseWrapper):
+    """Django's connection object of one thread. It comes before the project's own backend."""
+
+    lender: Pool
+    thread: int
+    loan: Loan | None = None
+    #: The statements come from a handler, not from Sekali.
+    for_handler = False
+    #: Inside :meth:`briefly`.
+    is_brief = False
+    #: Runs on each connection that the handler gets.
+    preamble = ""
+    #: What every further use raises, after the attempt was ended from outside.
+    refusal: Callable[[], BaseException] | None = None
+    _holds = 0
+    _has_wrappers = False
+
+    @contextmanager
+    def briefly(self) -> Iterator[None]:
+        """Hold a connection for one of Sekali's own statements."""
+        before = self.for_handler, self.is_brief
+        self.for_handler, self.is_brief = False, True
+        self._holds += 1
+        try:
+            self._borrow()
+            yield
+        finally:
+            self._holds -= 1
+            self.for_handler, self.is_brief = before
+            self.return_if_idle()
+
+    def _borrow(self) -> None:
+        if self.connection is not None or self.in_atomic_block:
+            return
+        with soft_time_limit.postponed(), soft_time_limit.timer().stopped():
+            with self.wrap_database_errors:
+                loan = self.loan = self.lender.lend(for_handler=self.for_handler)
+            self.connection, self.autocommit = loan.raw, True
+            self.closed_in_transaction = self.needs_rollback = self.errors_occurred = False
+            if self.refusal is not None:
+                self.give_back()
+                raise self.refusal()
+            if not self._has_wrappers:
+                self._has_wrappers = True
+                self.execute_wrappers[:0] = self.lender.execute_wrappers
+            if tenants.has_tenant(self):
+                tenants.forget_search_path(self)
+            if self.preamble and self.for_handler:
+                loan.is_dirty = True
+                with self.wrap_database_errors:
+                    loan.raw.execute(self.preamble, prepare=False)
+
+    def return_if_idle(self) -> None:
+        loan = self.loan
+        if loan is None or self._holds or self.in_atomic_block or not self.autocommit:
+            return
+        has_begun = loan.raw.pgconn.transaction_status in session.IN_TRANSACTION  # by its own SQL
+        if not (loan.is_kept or has_begun) and all(cursor.closed for cursor in loan.cursors):
+            self.give_back()
+
+    def give_back(self) -> None:
+        with soft_time_limit.postponed():
+            loan, self.loan, self.connection, self.autocommit = self.loan, None, None, True
+            if loan is not None:
+                # An open cursor on the server would be closed later, in another's transaction.
+                has_cursor = any(hasattr(each, "name") and not each.closed for each in loan.cursors)
+                loan.is_spoilt = loan.is_spoilt or self.errors_occurred or has_cursor
+                self.lender.take_back(loan)
+
+    def note(self, sql: object) -> None:
+        """A cursor is about to run this statement."""
+        if (loan := self.loan) is None:
+            return
+        if isinstance(sql, Composable):
+            sql = sql.as_string(loan.raw)
+        text = sql.decode(errors="replace") if isinstance(sql, bytes) else str(sql)
+        if text.startswith("SET search_path") and tenants.has_tenant(self):
+            loan.is_dirty = True  # the library sets it again on the next connection
+        elif self.for_handler:
+            if not loan.is_used and _READS_SESSION.search(text):
+                raise TransactionManagementError(
+                    "On a worker with threads, each query may get another connection. Call "
+                    "lastval() or currval() in one transaction with the INSERT, or use RETURNING."
+                )
+            loan.is_dirty = loan.is_used = True
+            loan.is_kept = loan.is_kept or _changes_session(text)
+
+    @contextmanager
+    def handling(self) -> Iterator[None]:
+        """Surrounds code of the project. Whatever it leaves open ends with the block."""
+        self.for_handler = True
+        try:
+            yield
+        finally:
+            self.for_handler = self.is_brief = False
+            self.preamble, self.refusal, self._holds = "", None, 0
+            if self.in_atomic_block or not self.autocommit:
+                close_at_once(self)
+            self.give_back()
+
+    # --- Django's methods -------------------------------------------------------------
+
+    def copy(self, alias: str | None = None) -> Any:
+        """A connection of its own, outside the pool."""
+        return type(self).__bases__[1](deepcopy(self.settings_dict), alias or self.alias)
+
+    def connect(self) -> None:
+        """Whoever asks for the connection itself may keep a reference to it."""
+        self.in_atomic_block = False
+        self._borrow()
+        if self.loan is not None and self.for_handler:
+            self.loan.is_kept = self.loan.is_dirty = True
+
+    def _close(self) -> None:
+        """Inside a transaction, Django expects to keep a closed connection until the end."""
+        with soft_time_limit.postponed():
+            loan, self.loan = self.loan, None
+            if loan is not None:
+                # As in a process of its own, this ends the session with its locks and cursors.
+                loan.is_spoilt = True
+                self.lender.take_back(loan)
+            if not self.in_atomic_block:
+                self.autocommit, self.savepoint_ids, self.atomic_blocks = True, [], []
+
+    def _cursor(self, name: str | None = None) -> Any:
+        self._holds += 1
+        try:
+            self._borrow()
+            return super()._cursor(name)  # type: ignore[misc]
+        finally:
+            self._holds -= 1
+
+    def make_cursor(self, cursor: Any) -> Any:
+        return _Cursor(cursor, self)
+
+    def make_debug_cursor(self, cursor: Any) -> Any:
+        return _DebugCursor(cursor, self)
+
+    def get_autocommit(self) -> bool:
+        return self.autocommit or (self.connection is None and not self.in_atomic_block)
+
+    def set_autocommit(self, autocommit: bool, *args: Any, **kwargs: Any) -> None:
+        self._borrow()
+        super().set_autocommit(autocommit, *args, **kwargs)
+        if self.loan is not None and self.for_handler and not autocommit:
+            self.loan.is_dirty = True  # also without a cursor: it can use psycopg directly now
+        if autocommit:
+            self.return_if_idle()
+
+    def run_and_clear_commit_hooks(self) -> None:
+        self.return_if_idle()  # a hook may wait for another service
+        super().run_and_clear_commit_hooks()
+
+    def _rollback(self) -> None:
+        if self.loan is not None:
+            self.loan.is_dirty = True  # it may undo a reset
+        super()._rollback()  # type: ignore[misc]
+
+
+class _Cursor(CursorWrapper):
+    db: Borrower
+
+    def __init__(self, cursor: Any, db: Borrower) -> None:
+        super().__init__(cursor, db)
+        if db.loan is not None and not db.is_brief:
+            db.loan.cursors.add(cursor)
+            db.loan.is_dirty = db.loan.is_dirty or db.for_handler
+
+    def execute(self, sql: Any, params: Any = None) -> Any:
+        self.db.note(sql)
+        return super().execute(sql, params)
+
+    def executemany(self, sql: Any, param_list: Any) -> Any:
+        self.db.note(sql)
+        return super().executemany(sql, param_list)
+
+    def callproc(self, procname: Any, params: Any = None, kparams: Any = None) -> Any:
+        self.db.note(f"{procname}()")
+        return super().callproc(procname, params, kparams)
+
+    def close(self) -> None:
+        try:
+            self.cursor.close()
+        finally:
+            # The garbage collector closes the cursor of an abandoned iterator, in any thread.
+            if threading.get_ident() == self.db.thread:
+                self.db.return_if_idle()
+
+
+class _DebugCursor(_Cursor, CursorDebugWrapper):
+    pass

@@ -1,0 +1,72 @@
+"""The session of an attempt on a thread."""
+
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
+from typing import Any
+
+import psycopg
+from django.db import connections
+from psycopg.pq import TransactionStatus
+
+from locks.transactions import close_at_once
+from operations.attempts import session, soft_time_limit
+from operations.attempts.borrower import Borrower
+from operations.attempts.session import Session
+
+
+class PooledSession(Session):
+    """The session of an attempt whose thread borrows its connections."""
+
+    db: Borrower
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.db.refusal = None
+        self.is_cut_off = False
+
+    def handling(self) -> AbstractContextManager[None]:
+        return self.db.handling()
+
+    def clean_up(self) -> None:
+        """A connection to another database would stay open in each of the threads."""
+        for db in connections.all(initialized_only=True):
+            db.queries_log.clear()
+            if db is not self.db and db.connection is not None:
+                close_at_once(db)
+
+    def was_reset(self, *, is_last: bool) -> None:  # noqa: ARG002
+        if self.db.loan is not None:
+            self.db.loan.is_dirty = self.db.loan.is_kept = False
+
+    @contextmanager
+    def without_timeouts(self) -> Iterator[None]:
+        if self.db.loan is not None:  # middleware has kept it
+            self.db.loan.is_dirty = True
+            self.execute(session.LIFT_TIMEOUTS)
+        self.db.preamble = session.LIFT_TIMEOUTS
+        yield
+
+    def execute(self, sql: str, parameters: Any = None) -> psycopg.Cursor[Any]:
+        if self.db.connection is not None:
+            return super().execute(sql, parameters)
+        # Not through Django's object: an ``async`` handler calls this from another thread.
+        with soft_time_limit.postponed(), self.db.wrap_database_errors:
+            loan = self.db.lender.lend(for_handler=False)
+            try:
+                return loan.raw.execute(sql, parameters, prepare=False)
+            finally:
+                self.db.lender.take_back(loan)
+
+    def cancel_query(self) -> None:
+        """From another thread, while the handler cannot return its connection."""
+        loan = self.db.loan
+        if loan is not None and loan.raw.pgconn.transaction_status == TransactionStatus.ACTIVE:
+            loan.is_spoilt = True
+            with suppress(psycopg.Error):
+                loan.raw.cancel_safe(timeout=1)
+
+    def cut_off(self, refusal: Callable[[], BaseException]) -> None:
+        """From another thread: roll back what the handler has begun, and refuse it any query."""
+        self.db.refusal, self.is_cut_off = refusal, True
+        if (loan := self.db.loan) is not None:
+            self.db.lender.write_off(loan)
