@@ -18,7 +18,6 @@ LONGEST = (
     "tests/failure_lab/test_failure_lab.py",
     "tests/operations/broker/test_crash_points.py",
     "tests/host/test_kinds_of_project.py",
-    "tests/host/test_extras.py",
     "tests/upgrade/test_stored_data.py",
     "tests/failure_lab/test_every_call.py",
     "tests/docs/test_how_to.py",
@@ -33,7 +32,6 @@ LONGEST = (
     "tests/locks/cache/test_stampede.py",
     "tests/operations/broker/test_rabbitmq.py",
     "tests/purchases/test_restore.py",
-    "tests/purchases/test_upgrade.py",
 )
 #: Roughly the seconds that a test with such a fixture takes.
 _COSTS = {"stack": 3, "platform": 3, "database": 0.3}
