@@ -26,6 +26,8 @@ log = logs.get_logger(__name__)
 
 #: Seconds between two tries to connect, at most.
 LONGEST_PAUSE = 5
+#: Seconds for which task events are collected. Celery would publish nearly each one by itself.
+EVENT_INTERVAL = 0.1
 
 
 class Consumer(stock.Consumer):
@@ -43,6 +45,7 @@ class Consumer(stock.Consumer):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **{**kwargs, "without_mingle": True, "without_gossip": True})
         self._unusable: set[str] = set()
+        self._collects_events = self._has_events = False
         # After a lost connection Celery warns about the default of a setting that we have set.
         warnings.filterwarnings(
             "ignore", category=CPendingDeprecationWarning, module=stock.__name__
@@ -57,7 +60,9 @@ class Consumer(stock.Consumer):
             self.timer.call_repeatedly(LONGEST_PAUSE, self._resume_repaired_queues),
             # By itself Celery may take five seconds to give a dead child's place to another one.
             self.timer.call_repeatedly(0.5, self.pool.maintain_pool),
+            self.timer.call_repeatedly(EVENT_INTERVAL, self._publish_events),
         ]
+        self._collects_events = True
         try:
             broker = get_broker()
             self._unusable = broker.prepare_consuming(self._queues())
@@ -74,6 +79,18 @@ class Consumer(stock.Consumer):
         finally:
             for timer in timers:
                 timer.cancel()
+            self._collects_events = False
+            self._publish_events()
+
+    def on_send_event_buffered(self) -> None:
+        self._has_events = True
+        if not self._collects_events:
+            self._publish_events()
+
+    def _publish_events(self) -> None:
+        if self._has_events:
+            self._has_events = False
+            super().on_send_event_buffered()
 
     def _queues(self) -> list[str]:
         queues = self.task_consumer.queues if self.task_consumer else []
