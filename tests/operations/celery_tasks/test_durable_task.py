@@ -3,6 +3,7 @@
 import asyncio
 import copy
 import math
+from contextlib import nullcontext
 from datetime import timedelta
 from unittest import mock
 
@@ -16,10 +17,11 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import connection, transaction
 from django.utils import translation
 
-from operations import KeyReused, testing
+from operations import KeyReused, NotAccepting, testing
 from operations.celery import DurableTask, declaration, differences
 from operations.celery_kinds import NO_LIMIT
 from operations.controls import kind_history
+from operations.controls.load_shedding import LoadShedding
 from operations.history import progress_text
 from operations.models import DeadLetter, Operation
 
@@ -70,6 +72,17 @@ def test_a_call_commits_with_its_caller(add):
         result.get(timeout=1)
     testing.drain()
     assert (result.get(), copy.copy(result).state) == (3, "SUCCESS")
+
+
+@pytest.mark.parametrize(("options", "refuses"), [({}, False), ({"critical": False}, True)])
+def test_a_backlog_refuses_calls_only_if_the_task_asks_for_it(task, settings, options, refuses):
+    settings.SEKALI_SHED_DEPTH, add = 2, task(sekali=options)(plus)
+    for number in range(3):
+        add.delay(number)
+    LoadShedding().update()
+    with pytest.raises(NotAccepting) if refuses else nullcontext():
+        add.delay(3)
+    assert Operation.objects.count() == (3 if refuses else 4)
 
 
 def test_wrong_arguments_are_refused_as_by_celery(add):
