@@ -11,6 +11,7 @@ from django.db import connections
 from pytest_django import DjangoDbBlocker
 
 from deploy.local.server_account import server_account
+from locks.cache import entries
 from operations import submission
 from operations.broker import selection
 from operations.dependencies import circuit_breaker_shared
@@ -82,9 +83,13 @@ def _forget_content_types() -> None:
 
 
 @pytest.fixture(autouse=True)
-def _forget_kinds(monkeypatch: pytest.MonkeyPatch) -> None:
+def _forget_kinds(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """What a test registers is not known to the next one, whose workers do not know it either."""
     monkeypatch.setattr(registry, "_kinds", dict(registry._kinds))
+    before = [(entry.invalidated_by, list(entry.invalidated_by)) for entry in entries()]
+    yield
+    for kinds, earlier in before:
+        kinds[:] = earlier
 
 
 @pytest.fixture(autouse=True)
