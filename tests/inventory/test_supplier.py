@@ -1,6 +1,7 @@
 """The client of the supplier, with the sandbox."""
 
 import threading
+from contextlib import suppress
 from itertools import count
 from urllib.parse import quote
 
@@ -53,25 +54,26 @@ def test_two_snapshots_are_never_mixed(sandbox: SandboxProcess) -> None:
     def replace_again_and_again() -> None:
         for revision in count(1):
             put(sandbox, "3", revision, dict.fromkeys(skus, revision))
-            if ended.wait(0.03):
+            if ended.wait(0.03 + revision / 1000):  # at last, long enough for the slowest fetch
                 return
+
+    def fetch():
+        with suppress(supplier.SnapshotChanging):
+            snapshot = supplier.fetch("3")
+            assert set(snapshot.items.values()) == {snapshot.revision}
+            return True
+        return False
 
     put(sandbox, "3", 0, dict.fromkeys(skus, 0))
     writer = threading.Thread(target=replace_again_and_again)
     writer.start()
-    fetched = 0
     try:
         for _ in range(40):
-            try:
-                snapshot = supplier.fetch("3")
-            except supplier.SnapshotChanging:
-                continue
-            fetched += 1
-            assert set(snapshot.items.values()) == {snapshot.revision}
+            fetch()
+        wait_until(fetch)
     finally:
         ended.set()
         writer.join()
-    assert fetched > 0
 
 
 @pytest.mark.parametrize("user", ["a/../b?c=d#e", "zoë@example.org", "%2F", "..", "."])

@@ -8,9 +8,10 @@ from pathlib import Path
 import pytest
 from django.conf import settings
 
+from operations.broker import get_broker
 from operations.crashpoints import crash_point
 from operations.models import Attempt, Operation
-from operations.states import steps
+from operations.states import Envelope, steps
 from tests.lab.accepting import accept
 from tests.lab.crash import Crash
 from tests.lab.process import Process
@@ -27,6 +28,10 @@ WORKER_POINTS = (
     "attempt.over",
 )
 KINDS = ("scripted.local", "scripted.split")
+
+short_ttls = pytest.mark.short_timeouts(
+    SEKALI_SOFT_TIME_LIMIT=60, SEKALI_TIME_LIMIT=90, SEKALI_VISIBILITY_TIMEOUT=300
+)
 
 
 def done_once(id: uuid.UUID) -> None:
@@ -68,11 +73,13 @@ def test_a_worker_child_dies_between_two_commits_and_before_it_wakes_the_next(
 ) -> None:
     """The first effect is found again, and the next operation on the resource runs all the same."""
     crash = Crash(stack)
-    stack.start(apis=0, sandbox=False, workers=0)
     stack.add_worker(concurrency=4)
     crash.arm("woken.chosen")
-    ids = [accept("scripted.split", on="r", label="x", script=["sleep:0.5"]) for _ in range(2)]
+    # Only an operation without a message is woken, so nobody else may send the second one.
+    ids = [accept("scripted.split", on="r", label="x", publish=False) for _ in range(2)]
+    get_broker().publish([Envelope(ids[0], "scripted.split")])
     crash.wait("woken.chosen")
+    stack.add_dispatcher()
     crash.arm("fence.committed")
     ids.append(accept("scripted.split", label="x"))
     crash.wait("fence.committed")
@@ -122,9 +129,9 @@ def test_a_dispatcher_dies_at_every_point(stack: Stack) -> None:
         done_once(id)
     # Rescued, but the lease of the lost attempt is still held.
     crash.arm("lease.acquired", "kill-parent")
+    crash.arm("rescue.committed")
     id = accept(on="r", label="x")
     crash.wait("lease.acquired")
-    crash.arm("rescue.committed")
     crash.wait("rescue.committed")
     revive(dispatcher)
     revive(stack.workers[0])
@@ -143,7 +150,7 @@ def test_a_dispatcher_dies_at_every_point(stack: Stack) -> None:
 
 @pytest.mark.req("D2")
 @pytest.mark.full
-@pytest.mark.short_timeouts
+@short_ttls
 def test_a_worker_stopped_past_its_ttl_comes_back_and_changes_nothing(stack: Stack) -> None:
     """Another worker has finished the operation by then."""
     crash = Crash(stack)
@@ -167,7 +174,7 @@ def test_a_worker_stopped_past_its_ttl_comes_back_and_changes_nothing(stack: Sta
 
 @pytest.mark.req("B4")
 @pytest.mark.full
-@pytest.mark.short_timeouts
+@short_ttls
 def test_a_long_attempt_keeps_its_claim_and_lease(stack: Stack) -> None:
     """It runs longer than the TTL of both, and is not rescued."""
     stack.start(apis=0, sandbox=False)

@@ -4,7 +4,9 @@ import os
 import signal
 import uuid
 from collections.abc import Iterator
+from contextlib import suppress
 
+import psutil
 import pytest
 from django.db import connection
 
@@ -23,15 +25,26 @@ pytestmark = pytest.mark.full
 
 
 @pytest.fixture
-def lazy_disk(postgres: PostgresServer) -> Iterator[None]:
-    """PostgreSQL writes a commit that does not wait after ten seconds, and not after 0.2."""
+def lazy_disk(postgres: PostgresServer, database: str) -> Iterator[None]:
+    """Stop the process that writes the commits for which nobody waits."""
+    find = "SELECT pid, wait_event FROM pg_stat_activity WHERE backend_type = 'walwriter'"
     with postgres.connect() as session:
-        session.execute("ALTER SYSTEM SET wal_writer_delay = '10s'")
-        session.execute("SELECT pg_reload_conf()")
+        pid, _ = wait_until(lambda: session.execute(find).fetchone())
+        writer = psutil.Process(pid)
+
+        def stop_if_idle():
+            """In the middle of a write it has a lock that every commit needs."""
+            writer.suspend()
+            wait_until(lambda: writer.status() == psutil.STATUS_STOPPED)
+            is_idle = session.execute(find).fetchone()[1].lower() == "walwritermain"
+            if not is_idle:
+                writer.resume()
+            return is_idle
+
+        wait_until(stop_if_idle)
     yield
-    with postgres.connect() as session:
-        session.execute("ALTER SYSTEM RESET wal_writer_delay")
-        session.execute("SELECT pg_reload_conf()")
+    with suppress(psutil.NoSuchProcess):
+        writer.resume()
 
 
 def lose_claim(stack: Stack, id: uuid.UUID, crash: Crash) -> tuple[int, int]:

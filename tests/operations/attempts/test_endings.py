@@ -59,10 +59,11 @@ def test_every_script_ends_as_the_table_says(shared_stack: Stack) -> None:
 
 
 def logged(worker: Process, id: uuid.UUID) -> list[dict[str, object]]:
-    """All log lines about an operation, once it is done."""
+    """All log lines about an operation, once it is done, except those of duplicate messages."""
     done = {"operation_id": str(id), "outcome": "done"}
     wait_until(lambda: worker.events("attempt_finished", **done))
-    return [line for line in worker.log_lines() if str(id) in str(line)]
+    lines = [line for line in worker.log_lines() if str(id) in str(line)]
+    return [line for line in lines if line["event"] != "message_without_attempt"]
 
 
 def test_a_normal_attempt_has_one_line_and_a_retry_its_reason(shared_stack: Stack) -> None:

@@ -21,16 +21,15 @@ from tests.lab.proxy import Proxy
 from tests.lab.scripted.caches import COUNTER
 from tests.lab.scripted.models import Counter
 from tests.lab.scripted.operations import Script
-from tests.lab.services import Lab, ValkeyServer
+from tests.lab.services import Lab
 from tests.lab.waiting import wait_until
 from tests.operations.api.client import new_client
 
 
 @pytest.fixture
-def counter(
-    database: str, cache_server: ValkeyServer, locks: ValkeyServer, broker: ValkeyServer
-) -> None:
+def counter(database, cache_server, locks, broker, settings):
     """A counter at 1, cached."""
+    settings.CACHE_TIMEOUT = 10  # after a time-out the old value would stay in the cache
     Counter.objects.create(name="a", value=1)
     assert COUNTER.get(name="a") == 1
 

@@ -139,8 +139,9 @@ def test_a_plain_number_is_a_rate(text: str, rate: float | None) -> None:
 def test_no_more_than_the_limit_run_at_once(stack: Stack, client: Client) -> None:
     """Though there are twice as many processes."""
     stack.scale_workers(2)
-    change(max_running=2)
+    change(max_running=2, paused=True)  # slow requests would never make two wait at once
     ids = [client.post(body={"script": ["sleep:0.3"]}).json()["id"] for _ in range(10)]
+    change(paused=False)
     most = 0
 
     def all_done() -> bool:

@@ -63,7 +63,7 @@ def main() -> None:
 
     settings.configure(
         SUPPLIER_URL=f"http://{NAME}",
-        SUPPLIER_TIMEOUT=1,
+        SUPPLIER_TIMEOUT=4,  # which includes loading the certificates
         STRIPE_API_KEY="sk_test_x",
         STRIPE_API_BASE=f"https://{NAME}",
         STRIPE_TIMEOUT=0.5,

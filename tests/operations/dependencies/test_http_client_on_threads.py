@@ -54,8 +54,9 @@ def test_a_silent_name_server_occupies_one_thread(monkeypatch):
         raise socket.gaierror
 
     def call(_):
-        with pytest.raises(httpx.ConnectTimeout), within(0.5):
-            client.of_this_process().get("http://silent.invalid/")
+        http = client.of_this_process()  # loading certificates might use up the deadline
+        with pytest.raises(httpx.ConnectTimeout), within(1):
+            http.get("http://silent.invalid/")
 
     client = BoundedClient(timeout=None, trust_env=False)
     monkeypatch.setattr(socket, "getaddrinfo", look_up)

@@ -1,9 +1,25 @@
 """Reads what an exporter answers."""
 
+from urllib.parse import urlsplit
+
 import httpx
+import redis
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.lab.without_tls import WITHOUT_TLS
+
+
+def count_apart(stack):
+    """Give the stack a database of its own on the lease server, and return its URL.
+
+    The test's process and the shared API send the counts of earlier tests up to seconds later.
+    """
+    url = stack.env["LOCKS_URL"] = urlsplit(stack.locks_url)._replace(path="/1").geturl()
+    with redis.Redis.from_url(url) as client:
+        client.flushdb()
+    # A source that times out is left out of a scrape, and counts may be sent twice.
+    stack.env |= {"LOCKS_TIMEOUT": "5", "CACHE_TIMEOUT": "5"}
+    return url
 
 
 class Scrape:

@@ -10,7 +10,7 @@ from operations.observability.metrics import METRICS
 from tests.lab.processes import Stack
 from tests.lab.waiting import wait_until
 from tests.operations.api.client import Client, new_client
-from tests.operations.exporter.scrape import Scrape
+from tests.operations.exporter.scrape import Scrape, count_apart
 
 LOCAL, SPLIT = "scripted.local", "scripted.split"
 
@@ -32,6 +32,7 @@ def submit_one_of_each(client: Client) -> None:
 @pytest.mark.req("H1")
 def test_every_metric_tells_what_happened(stack: Stack) -> None:
     """Over HTTP, workers that are killed, and a restart of the exporter."""
+    count_apart(stack)
     stack.start(sandbox=False)
     url = stack.add_exporter()
     with new_client(stack.api_url) as client:

@@ -13,7 +13,7 @@ from operations.dead_letters import drift
 from tests.lab.accepting import accept
 from tests.lab.processes import Stack
 from tests.lab.waiting import wait_until
-from tests.operations.exporter.scrape import Scrape
+from tests.operations.exporter.scrape import Scrape, count_apart
 
 LOCAL, SPLIT = "scripted.local", "scripted.split"
 _RULES = (TREE / "deploy" / "prometheus" / "rules.yml").read_text()
@@ -49,6 +49,7 @@ def _matches(matchers: str, labels: dict[str, str]) -> bool:
 @pytest.mark.full
 def test_no_series_of_an_alert_begins_with_its_first_events(stack: Stack) -> None:
     """Each has been there with 0 before."""
+    count_apart(stack)
     stack.start(apis=0, sandbox=False)
     url = stack.add_exporter()
     new = Scrape(url)

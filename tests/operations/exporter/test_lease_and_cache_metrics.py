@@ -7,6 +7,7 @@ from django.conf import LazySettings
 
 from locks import Lease, LeaseLost
 from locks.cache import counters as cache_counters
+from locks.cache.breaker import breaker_for
 from locks.cache.consistency_audit import audit
 from locks.leases import counters as lease_counters
 from locks.leases.fenced_update import fenced_update
@@ -65,6 +66,7 @@ def test_the_metrics_of_leases(locks: ValkeyServer) -> None:
 @pytest.mark.full
 def test_leases_in_rows_are_counted_too(stack: Stack, settings: LazySettings) -> None:
     """The rows have no counters, so the workers send theirs."""
+    lease_counters.take()  # this process would send those of earlier tests
     stack.env["LOCKS_BACKEND"] = settings.LOCKS_BACKEND = "postgres"
     stack.start(apis=0, sandbox=False)
     accept(on="r")
@@ -72,8 +74,10 @@ def test_leases_in_rows_are_counted_too(stack: Stack, settings: LazySettings) ->
 
 
 @pytest.mark.django_db(transaction=True)
-def test_the_metrics_of_the_cache(cache_server: ValkeyServer) -> None:
+def test_the_metrics_of_the_cache(cache_server: ValkeyServer, settings: LazySettings) -> None:
     """Hits, misses, loads, invalidations, wrong values."""
+    settings.CACHE_TIMEOUT = 10
+    breaker_for(cache_server.url).succeeded()
     cache_counters._unsent.take()
     cached = CachedCounter()
     name = cached.entry.name

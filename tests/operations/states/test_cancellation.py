@@ -31,5 +31,5 @@ def test_cancel_and_claim_of_one_operation_have_one_winner() -> None:
         taking = partial(states.claim, id, "scripted.local", claimed_by="n/1.1#x", fifo=False)
         thread, answers = in_thread(taking)
         cancelled = states.cancel(id, owner=user, versions=None)
-        thread.join(5)
+        thread.join()
         assert (cancelled is None) == (answers[0] is not None)

@@ -87,7 +87,7 @@ def test_control_without_the_index_two_run_at_once(database: str) -> None:
     with transaction.atomic():
         claim(first)
         thread, answers = in_thread(lambda: overtake(second))
-        thread.join(5)
+        thread.join()
     assert isinstance(answers[0], Claim)
     assert Operation.objects.filter(state="running").count() == 2
 

@@ -4,6 +4,7 @@ import os
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 import psycopg
@@ -92,8 +93,13 @@ def costs(observer: psycopg.Connection[tuple[Any, ...]]) -> dict[str, float]:
 @pytest.mark.full
 @pytest.mark.timeout(1800)
 @pytest.mark.usefixtures("database", "broker", "locks", "cache_server")
-def test_each_step_costs_about_the_same_with_many_rows(lab: Lab) -> None:
+def test_each_step_costs_about_the_same_with_many_rows(
+    lab: Lab, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """At most a fifth more pages, and one for an index that is deeper now."""
+    # Otherwise slower rounds would include more of the periodic steps.
+    for module in ("operations.dispatch.dispatcher", "operations.controls.load_shedding"):
+        monkeypatch.setattr(f"{module}.time", SimpleNamespace(monotonic=lambda: 1.0))
     with lab.postgres.connect(f"{DATABASE}_one") as observer:
         store(observer, 1, FEW)
         few = costs(observer)

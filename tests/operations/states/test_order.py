@@ -6,6 +6,7 @@ from datetime import timedelta
 import pytest
 from django.db.models.functions import Now
 
+from operations import states
 from operations.dead_letters import review
 from operations.models import DeadLetter, Operation
 from tests.lab.accepting import accept, operator
@@ -78,13 +79,13 @@ def test_fifo_keeps_the_order_over_retries_and_lost_workers(stack: Stack) -> Non
 
 def test_without_fifo_a_later_one_may_go_first(stack: Stack) -> None:
     """The default; an operation that waits for its retry does not delay the others."""
+    stack.env["SEKALI_RETRY_BACKOFF"] = "600"
     stack.start(apis=0, sandbox=False)
     first = accept(on="r", label="first", script=["dependency", "ok"])
     wait_until(Operation.objects.get(pk=first).history.exists)
-    later = Now() + timedelta(seconds=3)
-    Operation.objects.filter(pk=first, state="pending").update(not_before=later, due_at=later)
-    others = [accept(on="r", label=label) for label in ("second", "third")]
-    wait_for_end_of(first, *others)
+    wait_for_end_of(*(accept(on="r", label=label) for label in ("second", "third")))
+    assert states.run_now([first]) == [first]
+    wait_for_end_of(first)
     assert labels()[-1] == "first"
 
 
@@ -97,13 +98,17 @@ def test_with_on_dead_continue_the_next_one_runs(stack: Stack) -> None:
     assert Operation.objects.get(pk=ids[0]).state == "dead"
 
 
+@pytest.mark.short_timeouts(
+    SEKALI_SOFT_TIME_LIMIT=600, SEKALI_TIME_LIMIT=610, SEKALI_VISIBILITY_TIMEOUT=1300
+)
 def test_a_busy_resource_does_not_delay_others(stack: Stack) -> None:
     """Its operations leave the queue and do not occupy a worker."""
     stack.start(apis=0, sandbox=False)
-    busy = [accept(on="busy", label="busy", script=["sleep:0.3"]) for _ in range(20)]
+    busy = [accept(on="busy", label="busy", script=["sleep:500"]) for _ in range(20)]
+    wait_until(Operation.objects.filter(state="running").exists)
     other = accept(on="other", label="other")
     wait_for_end_of(other, timeout=5)
-    assert Operation.objects.filter(id__in=busy, state="done").count() < 10
+    assert not Operation.objects.filter(id__in=busy).exclude(finished_at=None).exists()
 
 
 def test_with_on_dead_block_the_order_is_kept_over_a_replay(stack: Stack) -> None:
@@ -172,6 +177,8 @@ def test_the_order_of_many_over_deaths_and_decisions(stack: Stack, kind: str, ke
         for n in range(8)
         for on in range(3)
     ]
+    if not kept:
+        wait_for_end_of(*ids)  # a replay before the next one is claimed would keep the order
 
     def all_decided() -> bool:
         for letter in DeadLetter.objects.filter(state="open").select_related("operation"):

@@ -69,9 +69,9 @@ def test_revoking_what_was_begun_before_is_not_possible(stack: Stack, control: R
     id = accept(script=["later:1", "later:1", "ok"])
     wait_until(lambda: Operation.objects.get(pk=id).epoch is not None)
     control("revoke", task_id=str(id))
+    wait_until(lambda: stack.workers[0].events("task_revoked", cancelled=False))
     Operation.objects.filter(pk=id).update(payload={"script": ["ok"], "label": ""})
     wait_until(lambda: state(id) == "done")
-    assert any(worker.events("task_revoked", cancelled=False) for worker in stack.workers)
 
 
 @pytest.mark.full

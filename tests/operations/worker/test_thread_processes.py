@@ -49,7 +49,9 @@ def test_no_process_outlives_its_supervisor(stack):
 
 
 @pytest.mark.full
-@pytest.mark.short_timeouts(SEKALI_CLAIM_TTL=6, SEKALI_LEASE_TTL=8)
+@pytest.mark.short_timeouts(
+    DATABASE_IDLE_IN_TRANSACTION_TIMEOUT=5, SEKALI_CLAIM_TTL=6, SEKALI_LEASE_TTL=8
+)
 def test_claims_are_renewed_together_while_the_pool_is_exhausted(stack, tmp_path):
     start(stack, "--threads", "6", "--connections", "2")
     rows = jobs("atomic", 5, gate=(gate := tmp_path / "gate"))
@@ -64,8 +66,9 @@ def test_claims_are_renewed_together_while_the_pool_is_exhausted(stack, tmp_path
 
 
 @pytest.mark.full
-@pytest.mark.short_timeouts
+@pytest.mark.short_timeouts(SEKALI_CLAIM_TTL=8, SEKALI_LEASE_TTL=8)
 def test_a_job_that_freezes_its_process_ends_alone_at_its_time_limit(stack):
+    """Nothing renews its claim, which must outlast the time limit."""
     worker = start(stack, "--threads", "2", SEKALI_MAX_LOSSES="2")
     assert ended(jobs("freezing"))[0].state == "dead"
     assert DeadLetter.objects.get().error_type == "TimeLimitExceeded"

@@ -39,7 +39,7 @@ def test_waiting_jobs_hold_no_connection(worker, gate):
     calling, plain = jobs("calling", 7, gate=gate), jobs("plain", 7, gate=gate)
     assert len(set(at_gate(gate, 14))) == 1
     assert sessions() <= CONNECTIONS + 2  # the heartbeat and the dispatcher have their own
-    assert ended(jobs("hasty", how="return"))[0].state == "done"
+    assert ended(jobs("atomic", gate="/"))[0].state == "done"
     gate.touch()
     assert {row.state for row in ended(calling)} == {"done"}
     assert labels(calling) == ["after"] * 7 + ["before"] * 7
@@ -49,15 +49,16 @@ def test_waiting_jobs_hold_no_connection(worker, gate):
 def test_an_atomic_handler_waits_for_a_connection_with_its_claim_and_its_time(worker, gate):
     holding = jobs("atomic", CONNECTIONS - 1, gate=gate)
     at_gate(gate, CONNECTIONS - 1)
-    waiting = jobs("hasty", 3, how="return")
+    waiting = jobs("brief", 3)
     with connection.cursor() as cursor:  # running for twice their soft limit
 
         def have_waited():
-            cursor.execute("SELECT now() - interval '2 seconds'")
+            cursor.execute("SELECT now() - interval '6 seconds'")
             return waiting.filter(state="running", started_at__lt=cursor.fetchone()[0]).count() == 3
 
         wait_until(have_waited)
-    assert sessions("state = 'idle in transaction'") == CONNECTIONS - 1
+    # The dispatcher has transactions too, but short ones.
+    assert sessions("xact_start < now() - interval '3 seconds'") == CONNECTIONS - 1
     gate.touch()
     assert {(row.state, row.attempts) for row in ended(holding | waiting)} == {("done", 1)}
 
@@ -114,7 +115,7 @@ def test_a_stuck_thread_loses_its_attempt_and_its_neighbours_finish(worker, gate
     assert ended(stuck)[0].state == "done"  # in the process that replaces it
     first = Attempt.objects.filter(operation__in=stuck).earliest("epoch")
     assert (first.category, first.error_type) == ("timeout", "TimeLimitExceeded")
-    assert not sessions("state = 'idle in transaction'")
+    assert not sessions(f"xact_start < '{first.finished_at}'")
     assert "threaded/operations.py" in worker.output().partition("thread_given_up")[2]
 
     pipe.open("w").close()  # its reader may leave at once, at the pending soft limit

@@ -4,6 +4,7 @@ import json
 import uuid
 
 import pytest
+from django.db import transaction
 
 from operations.models import DeadLetter, Operation
 from tests.lab.accepting import accept, owner
@@ -73,8 +74,9 @@ def test_a_decision_waits_for_the_newer_version(stack: Stack) -> None:
 def test_a_payload_of_a_newer_revision_waits_for_a_newer_worker(stack: Stack) -> None:
     """Deferred before the handler starts, so not counted, and it can still be cancelled."""
     stack.start(apis=0, sandbox=False)
-    id = accept(publish=False)
-    Operation.objects.filter(pk=id).update(payload_revision=2)
+    with transaction.atomic():  # or the worker might get it with its first revision
+        id = accept(publish=False)
+        Operation.objects.filter(pk=id).update(payload_revision=2)
     wait_until(lambda: row(id).deferrals >= 2, timeout=15)
     waiting = wait_until(Operation.objects.filter(pk=id, state="pending").first)
     assert (waiting.attempts, waiting.epoch) == (0, None)

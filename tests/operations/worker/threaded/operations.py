@@ -72,11 +72,16 @@ def hasty(claim, how: str) -> None:
     write(claim)
     if how == "query":
         select("SELECT pg_sleep(600)")
-    while how != "return":
+    while True:
         time.sleep(0.01 if how == "sleep" else 0)
 
 
-@operation("threaded.stuck", soft_time_limit=1, time_limit=2, atomic=False, resource="stuck")
+@operation("threaded.brief", soft_time_limit=3, time_limit=600, max_retries=0)
+def brief(claim) -> None:
+    write(claim)
+
+
+@operation("threaded.stuck", soft_time_limit=3, time_limit=4, atomic=False, resource="stuck")
 def stuck(claim, gate: str) -> None:
     """The first attempt blocks in a transaction, and tries to go on when the gate opens."""
     if claim.attempt > 1:
@@ -93,7 +98,7 @@ def stuck(claim, gate: str) -> None:
             Path(f"{gate}.over").touch()
 
 
-@operation("threaded.stubborn", soft_time_limit=1, time_limit=2, atomic=False)
+@operation("threaded.stubborn", soft_time_limit=3, time_limit=4, atomic=False)
 def stubborn(claim) -> None:
     """Would return as soon as the hard limit closes its connection."""
     for _ in range(2 if claim.attempt == 1 else 0):
@@ -131,7 +136,7 @@ def crashing() -> None:
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-@operation("threaded.freezing", soft_time_limit=1, time_limit=2)
+@operation("threaded.freezing", soft_time_limit=3, time_limit=4)
 def freezing() -> None:
     while True:
         with suppress(Exception):

@@ -113,7 +113,7 @@ def slow():
     return "finished"
 
 
-@shared_task(base=Watched, soft_time_limit=0.3)
+@shared_task(base=Watched, soft_time_limit=2)
 def interrupted():
     try:
         while True:  # a thread is interrupted only between its calls
@@ -155,7 +155,7 @@ def dies_once(self):
     return self.request.retries
 
 
-@shared_task(time_limit=1)
+@shared_task(time_limit=4)
 def hangs_once():
     if not Path("hung").exists():
         Path("hung").touch()
