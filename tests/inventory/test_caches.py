@@ -16,7 +16,6 @@ from pytest_django import Settings
 from inventory.caches import INVENTORY, PRODUCT, PRODUCT_PAGE
 from inventory.models import Product
 from locks.cache import invalidation_records, load_limits
-from locks.cache.breaker import breaker_for
 from locks.models import InvalidationRecord
 from tests.inventory.client import Api
 from tests.inventory.test_sync import sync, tell
@@ -31,9 +30,8 @@ from tests.sandbox.process import SandboxProcess
 @pytest.fixture
 def api(database, broker, locks, cache_server, settings):
     """A client of the API. There are three products, in a database that commits."""
-    # After a time-out, also one in an earlier test, this process avoids the cache for a while.
+    # After a time-out this process avoids the cache for a while.
     settings.CACHE_TIMEOUT = 10
-    breaker_for(cache_server.url).succeeded()
     for sku in ("a", "b", "c"):
         Product.objects.create(
             sku=sku, name=f"Thing {sku}", price_minor=250, currency="eur", available=10

@@ -12,6 +12,7 @@ from pytest_django import DjangoDbBlocker
 
 from deploy.local.server_account import server_account
 from locks.cache import entries
+from locks.cache.breaker import _breakers
 from operations import submission
 from operations.broker import selection
 from operations.dependencies import circuit_breaker_shared
@@ -99,6 +100,8 @@ def _forget_outages():
     submission._refused_until.clear()
     for broker in selection._brokers.values():
         broker._paused_until = 0
+    for breaker in _breakers.values():
+        breaker.succeeded()
 
 
 @pytest.fixture(scope="session")

@@ -7,7 +7,6 @@ from django.conf import LazySettings
 
 from locks import Lease, LeaseLost
 from locks.cache import counters as cache_counters
-from locks.cache.breaker import breaker_for
 from locks.cache.consistency_audit import audit
 from locks.leases import counters as lease_counters
 from locks.leases.fenced_update import fenced_update
@@ -77,7 +76,6 @@ def test_leases_in_rows_are_counted_too(stack: Stack, settings: LazySettings) ->
 def test_the_metrics_of_the_cache(cache_server: ValkeyServer, settings: LazySettings) -> None:
     """Hits, misses, loads, invalidations, wrong values."""
     settings.CACHE_TIMEOUT = 10
-    breaker_for(cache_server.url).succeeded()
     cache_counters._unsent.take()
     cached = CachedCounter()
     name = cached.entry.name
