@@ -8,6 +8,7 @@ import json
 from contextlib import ExitStack, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass
+from functools import cache
 from typing import Any
 
 from celery import states
@@ -27,6 +28,7 @@ from operations.kinds import invocation
 from operations.observability import logs, tracebacks
 from operations.observability.redaction import redact
 from operations.observability.stored_text import TRACEBACK_LIMIT
+from sekali.conf import conf
 
 log = logs.get_logger(__name__)
 
@@ -46,6 +48,8 @@ class Run:
     #: Set by ``retry()``: the payload of the next attempt, and the seconds until then.
     next_call: dict[str, Any] | None = None
     delay: float = 0
+    #: Holds the changes of an atomic task.
+    savepoint: ExitStack | None = None
 
     def report(self, state: str | None, meta: Any) -> None:
         """Show ``update_state()`` as progress."""
@@ -97,21 +101,13 @@ def run(task: Any, claim: Claim, call: dict[str, Any], *, atomic: bool) -> Any:
 
 
 def _trace(this: Run, args: Any, kwargs: Any, *, atomic: bool) -> Any:
-    task, savepoint = this.task, ExitStack()
-
-    def on_error(state: str, error: BaseException) -> Any:
-        """The tracer calls this before the hooks and ``link_error``, whose effects must stay."""
-        if atomic and this.error is None and state != states.IGNORED:
-            transaction.set_rollback(True)
-            savepoint.close()
-        this.state, this.error = state, error
-        return TraceInfo(state, error)
-
-    trace = build_tracer(task.name, task, app=task.app, Info=on_error)
+    # A worker keeps its tracers, as Celery's does. Tests patch their tasks between calls.
+    trace = (_kept_tracer if conf.SEKALI_ROLE == "worker" else _tracer)(this.task)
     token = current.set(this)
     try:
-        with savepoint:
+        with ExitStack() as savepoint:
             if atomic:
+                this.savepoint = savepoint
                 savepoint.enter_context(transaction.atomic())
             return trace(this.request["id"], args, kwargs, this.request).retval
     except Exception as error:
@@ -119,6 +115,24 @@ def _trace(this: Run, args: Any, kwargs: Any, *, atomic: bool) -> Any:
         raise Decided(error) from error
     finally:
         current.reset(token)
+
+
+def _tracer(task: Any) -> Any:
+    return build_tracer(task.name, task, app=task.app, Info=_on_error)
+
+
+_kept_tracer = cache(_tracer)
+
+
+def _on_error(state: str, error: BaseException) -> Any:
+    """The tracer calls this before the hooks and ``link_error``, whose effects must stay."""
+    this = current.get()
+    assert this is not None
+    if this.savepoint is not None and this.error is None and state != states.IGNORED:
+        transaction.set_rollback(True)
+        this.savepoint.close()
+    this.state, this.error = state, error
+    return TraceInfo(state, error)
 
 
 def _cause(this: Run) -> Any:
