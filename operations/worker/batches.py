@@ -12,6 +12,7 @@ from collections.abc import Callable
 from contextlib import closing
 
 from celery import Task, signals
+from celery.worker import state
 
 from operations.attempts import DeliveryOutcome
 from operations.broker import get_broker
@@ -22,7 +23,9 @@ from sekali.conf import conf
 
 #: Seconds after which a task takes no further message, so that other queues get their turn.
 LONGEST = 0.25
-#: Set by the main process, never by a sender: it sends events about this task, as for Flower.
+#: The same on threads, where an attempt also waits for a connection, and more tasks take turns.
+LONGEST_ON_THREADS = 1.0
+#: Set by the main process, never by a sender: only it can send the events that Flower wants.
 REPORTED = "sekali_reported"
 
 _TASK_SIGNALS = (
@@ -45,10 +48,16 @@ def continue_task(
     # The kind may have moved to a queue that this worker does not consume.
     if task.request.delivery_info.get("routing_key") != task.queue:
         return
-    # Celery's time limits count from the task's start. No attempt loses more than 1% of its own.
-    allowed = min(LONGEST, task.soft_time_limit / 200, task.time_limit / 200)
+    if task.on_threads:
+        allowed = LONGEST_ON_THREADS
+    else:  # Celery's limits count from the task's start. No attempt loses more than 1% of its own.
+        allowed = min(LONGEST, task.soft_time_limit / 200, task.time_limit / 200)
+
+    def may_continue() -> bool:
+        return state.should_stop is None and time.monotonic() < started + allowed
+
     with closing(broker.take(task.name)) as messages:
-        while time.monotonic() < started + allowed and (message := next(messages, None)):
+        while may_continue() and (message := next(messages, None)):
             crash_point("batch.taken")
             id = uuid.UUID(message.id)
             task.request.update(message.headers, args=[message.id])

@@ -8,6 +8,7 @@ import signal as signals
 import time
 import uuid
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from billiard import current_process
@@ -28,6 +29,7 @@ from operations.kinds import registry
 from operations.observability import logs
 from operations.worker import batches, prefork
 from operations.worker.child_watch import ExitReason, kill_child
+from operations.worker.task_events import EVENTS, AttemptEvents
 from sekali.celery_settings import name_prefix
 from sekali.conf import conf
 
@@ -35,19 +37,14 @@ from sekali.conf import conf
 DEFER_UNKNOWN_KIND, UNKNOWN_TASK = "operations.defer_unknown_kind", "sekali_unknown_task"
 #: Set by the main process, never by a sender: remote control has revoked the task.
 REVOKED = "sekali_revoked"
+#: Likewise: the ``AttemptEvents`` of a task on a thread.
+OWN_EVENTS = "sekali_events"
 
 #: Signals that end a child, as remote control may name them. None stands for SIGTERM.
 _DEADLY = (
     *(None, "SIGTERM", "SIGKILL", "SIGQUIT", "TERM", "KILL", "QUIT"),
     *(signals.SIGTERM, signals.SIGKILL, signals.SIGQUIT),
 )
-#: The event that Flower gets for an outcome. Other outcomes leave the task's state as it is.
-_EVENTS = {
-    "done": "task-succeeded",
-    **dict.fromkeys(("retry", "deferred", "waiting"), "task-retried"),
-    **dict.fromkeys(("refused", "dead"), "task-failed"),
-    "cancelled": "task-revoked",
-}
 
 
 class PlainRequest(Request):
@@ -74,7 +71,9 @@ class OperationRequest(PlainRequest):
         # Flower can switch events on at any time. Without groups, all of them are sent.
         events = self.eventer
         is_reported = events and events.enabled and "task" in (events.groups or {"task"})
-        self.request_dict[batches.REPORTED] = bool(is_reported)
+        if is_reported and KindTask.on_threads:
+            self.request_dict[OWN_EVENTS] = AttemptEvents(events, self.name)
+        self.request_dict[batches.REPORTED] = bool(is_reported) and not KindTask.on_threads
 
     def revoked(self) -> bool:
         """Let the task cancel its operation. Celery would drop the message and leave the row."""
@@ -99,9 +98,11 @@ class OperationRequest(PlainRequest):
 
     def send_event(self, type: str, **fields: Any) -> None:
         """The task returns every outcome, since billiard copies 0.3 MB for each exception."""
+        if (own := self.request_dict.get(OWN_EVENTS)) and own.has_reported:
+            return
         if type != "task-succeeded":
             super().send_event(type, **fields)
-        elif event := _EVENTS.get(str(fields["result"]).strip("'")):
+        elif event := EVENTS.get(str(fields["result"]).strip("'")):
             super().send_event(event, **fields)
 
 
@@ -113,9 +114,9 @@ def _executor(node: str) -> Executor:
     return Executor(prefork.name_of(current_process(), node), Session())
 
 
-def use_executor(executor: Callable[[str], Executor]) -> None:
-    """In a process that is no child of the prefork pool. It gets the name of the node."""
-    KindTask.executor = staticmethod(executor)
+def use_threads(executor: Callable[[str], Executor]) -> None:
+    """This process runs its tasks itself. The executor gets the name of the node."""
+    KindTask.executor, KindTask.on_threads = staticmethod(executor), True
 
 
 class KindTask(Task):
@@ -125,7 +126,7 @@ class KindTask(Task):
     is_operation = acks_late = acks_on_failure = ignore_result = True
     reject_on_worker_lost = False
     throws = (OperationFailed,)
-    sends_signals = True
+    sends_signals, on_threads = True, False
     executor: Any = staticmethod(_executor)
 
     def run(self, /, *args: Any, **kwargs: Any) -> str:
@@ -144,13 +145,17 @@ class KindTask(Task):
         if outcome is DeliveryOutcome.UNKNOWN:
             raise Reject("there is no such operation of this kind")
         if self.name != DEFER_UNKNOWN_KIND:
-            batches.continue_task(self, started, self._attempt)
+            attempt = self._attempt
+            if events := request.get(OWN_EVENTS):
+                events.report_end(id, outcome, started)
+                attempt = partial(events.report, self._attempt)
+            batches.continue_task(self, started, attempt)
         # A project that shares this application may watch operations through Celery's signals.
         is_watched = task_failure.receivers or task_retry.receivers or task_success.receivers
         is_watched = is_watched and self.sends_signals
         if is_watched and self.app.has_project_tasks and outcome is not DeliveryOutcome.DONE:
             errors = {"task-retried": Retry, "task-failed": OperationFailed}
-            raise errors.get(_EVENTS.get(outcome.value, ""), Ignore)(outcome.value)
+            raise errors.get(EVENTS.get(outcome.value, ""), Ignore)(outcome.value)
         return str(outcome.value)
 
     def _attempt(self, id: uuid.UUID) -> DeliveryOutcome:

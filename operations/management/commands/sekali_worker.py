@@ -35,8 +35,8 @@ from sekali.conf import conf
 
 #: In the environment of the worker that ``--reload`` starts.
 _RELOADED = "RUN_SEKALI_WORKER"
-#: The default of ``--connections``.
-CONNECTIONS = 10
+#: The default of ``--connections``. With more, busy threads mostly compete for the GIL.
+CONNECTIONS = 5
 MOST_THREADS = 10_000
 
 

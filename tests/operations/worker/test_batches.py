@@ -4,12 +4,14 @@ import uuid
 from dataclasses import replace
 from types import SimpleNamespace
 
+import httpx
 import pytest
 from celery import Celery
 from celery.app.task import Context
 from django.contrib.auth.models import Group
 
 from deploy.local import platform_commands
+from deploy.local.ports import HOST
 from operations import operation
 from operations.broker import get_broker
 from operations.broker.messages import Outgoing
@@ -18,9 +20,10 @@ from operations.models import DeadLetter, Operation
 from operations.states import Envelope
 from operations.worker import batches
 from tests.lab.crash import Crash
+from tests.lab.processes import answers
 from tests.lab.waiting import wait_until
 from tests.operations.broker.bad_messages import KIND, message_of
-from tests.operations.worker.test_sekali_worker import start
+from tests.operations.worker.test_sekali_worker import django, start
 
 PROJECT = {"DJANGO_SETTINGS_MODULE": "tests.operations.worker.batching.settings"}
 
@@ -159,6 +162,34 @@ def test_flower_can_ask_a_running_worker_for_every_task(stack, job):
     assert count_tasks() == 3
 
 
+@pytest.mark.full
+def test_on_threads_flower_sees_each_attempt_of_a_shared_task(stack, job):
+    port = stack.lab.port()
+    django(stack, "sekali_flower", f"--port={port}", FLOWER_BASIC_AUTH="a:b", **PROJECT)
+    worker = start(stack, "--no-dispatcher", "--threads=1", **PROJECT)
+    wait_until(lambda: "Events of group {task} enabled" in worker.output())
+    handles = job.enqueue_many({"action": action} for action in ("", "refuse", "", "hang"))
+    get_broker().publish([Envelope(handle.id, "batching.job") for handle in handles])
+    states = "SUCCESS", "FAILURE", "SUCCESS", "STARTED"
+    expected = {str(h.id): ("batching.job", s) for h, s in zip(handles, states, strict=True)}
+
+    def shown():
+        tasks = httpx.get(f"http://{HOST}:{port}/api/tasks", auth=("a", "b"), timeout=60).json()
+        return {id: (task["name"], task["state"]) for id, task in tasks.items()}
+
+    wait_until(lambda: answers(f"http://{HOST}:{port}/healthcheck") and shown() == expected)
+    assert {row.result["task"] for row in jobs() if row.result} == {str(handles[0].id)}
+
+
+@pytest.mark.full
+def test_a_thread_takes_no_message_once_its_process_is_stopping(stack, job):
+    for action in ("", "stop", ""):
+        job.enqueue(action)
+    start(stack, "--no-dispatcher", "--threads=1", **PROJECT)
+    first, stopping, last = (row.result["task"] for row in ended())
+    assert first == stopping != last
+
+
 @pytest.mark.parametrize(
     ("soft_time_limit", "attempt_takes", "broker_takes", "made"),
     [(60, 0.075, 0, 4), (10, 0.03, 0, 2), (60, 0, 0.375, 1), (60, 0, 0.625, 0)],
@@ -179,7 +210,7 @@ def test_attempts_start_only_early_in_a_task(
     ids = [uuid.uuid4() for _ in range(10)]
     get_broker().publish([Envelope(id, KIND) for id in ids])
     limits = {"soft_time_limit": soft_time_limit, "time_limit": 2 * soft_time_limit}
-    task = SimpleNamespace(name=KIND, queue=KIND, **limits)
+    task = SimpleNamespace(name=KIND, queue=KIND, on_threads=False, **limits)
     task.request = Context(delivery_info={"routing_key": KIND})
     batches.continue_task(task, 0, attempts.append)
     assert attempts == ids[:made]

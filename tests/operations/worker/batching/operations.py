@@ -3,14 +3,16 @@ import signal
 import time
 
 from celery import current_task, signals
+from celery.worker import state
 from django.conf import settings
 from django.contrib.auth.models import Group
 
 from operations import Refused, operation
 from operations.worker import batches
 from operations.worker.kind_tasks import KindTask
+from tests.lab.waiting import wait_until
 
-batches.LONGEST = 600
+batches.LONGEST = batches.LONGEST_ON_THREADS = 600
 
 match os.environ.get("BATCH_OBSTACLE", "").split():
     case ["signal", name]:
@@ -30,5 +32,8 @@ def job(claim, action: str = ""):
         os.kill(os.getpid(), signal.SIGKILL)
     if action == "hang":
         time.sleep(1000)
+    if action == "stop":
+        os.kill(os.getpid(), signal.SIGTERM)
+        wait_until(lambda: state.should_stop is not None)
     request = current_task.request
     return {"id": request.id, "task": vars(request).setdefault("first_id", request.id)}
