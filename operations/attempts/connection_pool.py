@@ -123,10 +123,10 @@ class Pool:
         raw = loan.raw
         try:
             is_idle = raw.pgconn.transaction_status == TransactionStatus.IDLE
-            if (loan.is_spoilt or not is_idle or _options(raw) != loan.options) or (
-                loan.is_dirty and not session.succeeds(raw, session.reset_statement(raw))
-            ):
+            if loan.is_spoilt or not is_idle or _options(raw) != loan.options:
                 raw.close()
+            elif loan.is_dirty:
+                session.send(raw, session.reset_statement(raw))
         except psycopg.Error:
             raw.close()
         finally:

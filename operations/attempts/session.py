@@ -113,9 +113,13 @@ def reset_statement(raw: psycopg.Connection[Any]) -> str:
     return _statements[raw].reset
 
 
-def succeeds(raw: psycopg.Connection[Any], sql: str) -> bool:
-    """Run statements without the cost of a cursor, and return whether the server accepted them."""
-    return raw.pgconn.exec_(sql.encode(raw.info.encoding)).status != ExecStatus.FATAL_ERROR
+def send(raw: psycopg.Connection[Any], sql: str) -> None:
+    """Run statements without the cost of a cursor, which would read the result of each."""
+    encoding = raw.info.encoding
+    result = raw.pgconn.exec_(sql.encode(encoding))
+    if result.status == ExecStatus.FATAL_ERROR:
+        error = psycopg.errors.error_from_result(result, encoding)
+        raise psycopg.OperationalError(str(error)) if raw.closed else error
 
 
 def _set_up(connection: BaseDatabaseWrapper, **_: Any) -> None:
@@ -266,8 +270,9 @@ class Session:
         self.db.validate_no_broken_transaction()
         reset, begin = self._statements()
         if is_last or begin:
-            if not self._begin_with(reset + begin):
-                self.execute(f"SET CONSTRAINTS ALL IMMEDIATE; {reset} {begin}")
+            # If the handler made no query, this saves the round trip that psycopg takes for BEGIN.
+            is_open = self._status() != TransactionStatus.IDLE
+            self._send(f"{'SET CONSTRAINTS ALL IMMEDIATE' if is_open else 'BEGIN'}; {reset}{begin}")
             if tenants.has_tenant(self.db):
                 tenants.set_search_path(self.db, with_public=is_last)
             else:
@@ -278,17 +283,6 @@ class Session:
         # The first hook is the fence's own. Any other, or middleware, may change the session.
         if is_last and len(commit_hooks(self.db)) == 1 and not conf.SEKALI_MIDDLEWARE:
             transaction.on_commit(lambda: setattr(self, "_is_clean", True))
-
-    def _begin_with(self, sql: str) -> bool:
-        """If the handler made no query, save the round trip that psycopg would take for BEGIN."""
-        if self._status() != TransactionStatus.IDLE:
-            return False
-        raw = self._raw()
-        with self.db.wrap_database_errors, self._libpq:
-            raw.pgconn.exec_(f"BEGIN; {sql}".encode(raw.info.encoding))
-        if self._status() == TransactionStatus.INERROR:
-            self.execute("ROLLBACK")  # so that the caller's own try reports the cause
-        return self._status() == TransactionStatus.INTRANS
 
     def clean_up(self) -> None:
         """Reset the default connection, and close all that a handler may have left unusable."""
@@ -343,12 +337,9 @@ class Session:
             return self._raw().execute(sql, parameters, prepare=False)
 
     def _send(self, sql: str) -> None:
-        """Run statements that are safe to repeat, as :func:`succeeds` does."""
         raw = self._raw()
         with self.db.wrap_database_errors, self._libpq:
-            has_succeeded = succeeds(raw, sql)
-        if not has_succeeded:
-            self.execute(sql)  # which raises the cause
+            send(raw, sql)
 
     def _raw(self) -> psycopg.Connection[Any]:
         if self.db.connection is None:
