@@ -23,8 +23,9 @@ from sekali.conf import conf
 
 #: Seconds after which a task takes no further message, so that other queues get their turn.
 LONGEST = 0.25
-#: The same on threads, where an attempt also waits for a connection, and more tasks take turns.
-LONGEST_ON_THREADS = 1.0
+#: Threads also wait for connections, so they get that time for each thread that shares one, but
+#: no more than this.
+LONGEST_ON_THREADS = 2.0
 #: Set by the main process, never by a sender: only it can send the events that Flower wants.
 REPORTED = "sekali_reported"
 
@@ -48,8 +49,8 @@ def continue_task(
     # The kind may have moved to a queue that this worker does not consume.
     if task.request.delivery_info.get("routing_key") != task.queue:
         return
-    if task.on_threads:
-        allowed = LONGEST_ON_THREADS
+    if task.threads_per_connection:
+        allowed = min(LONGEST * max(task.threads_per_connection, 1), LONGEST_ON_THREADS)
     else:  # Celery's limits count from the task's start. No attempt loses more than 1% of its own.
         allowed = min(LONGEST, task.soft_time_limit / 200, task.time_limit / 200)
 

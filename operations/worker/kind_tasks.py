@@ -71,9 +71,9 @@ class OperationRequest(PlainRequest):
         # Flower can switch events on at any time. Without groups, all of them are sent.
         events = self.eventer
         is_reported = events and events.enabled and "task" in (events.groups or {"task"})
-        if is_reported and KindTask.on_threads:
-            self.request_dict[OWN_EVENTS] = AttemptEvents(events, self.name)
-        self.request_dict[batches.REPORTED] = bool(is_reported) and not KindTask.on_threads
+        if is_reported and KindTask.threads_per_connection:
+            self.request_dict[OWN_EVENTS], is_reported = AttemptEvents(events, self.name), False
+        self.request_dict[batches.REPORTED] = bool(is_reported)
 
     def revoked(self) -> bool:
         """Let the task cancel its operation. Celery would drop the message and leave the row."""
@@ -114,9 +114,9 @@ def _executor(node: str) -> Executor:
     return Executor(prefork.name_of(current_process(), node), Session())
 
 
-def use_threads(executor: Callable[[str], Executor]) -> None:
+def use_threads(executor: Callable[[str], Executor], per_connection: float) -> None:
     """This process runs its tasks itself. The executor gets the name of the node."""
-    KindTask.executor, KindTask.on_threads = staticmethod(executor), True
+    KindTask.executor, KindTask.threads_per_connection = staticmethod(executor), per_connection
 
 
 class KindTask(Task):
@@ -126,7 +126,9 @@ class KindTask(Task):
     is_operation = acks_late = acks_on_failure = ignore_result = True
     reject_on_worker_lost = False
     throws = (OperationFailed,)
-    sends_signals, on_threads = True, False
+    sends_signals = True
+    #: Zero in a child of the prefork pool.
+    threads_per_connection = 0.0
     executor: Any = staticmethod(_executor)
 
     def run(self, /, *args: Any, **kwargs: Any) -> str:

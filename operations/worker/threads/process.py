@@ -99,7 +99,9 @@ def run_threads(
         signals.worker_process_init.send(sender=None)
         worker.pool.connections = Pool(connections)
         watchdog = worker.pool.watchdog = Watchdog(channel, _stop)
-        kind_tasks.use_threads(lambda _node: AmongOthers(name, watchdog, channel))
+        kind_tasks.use_threads(
+            lambda _: AmongOthers(name, watchdog, channel), threads / connections
+        )
         signals.worker_ready.connect(lambda **_: channel.tell(News.READY), weak=False)
         worker.start()
         if watchdog.given_up:  # it may be waiting for a program

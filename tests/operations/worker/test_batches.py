@@ -191,11 +191,14 @@ def test_a_thread_takes_no_message_once_its_process_is_stopping(stack, job):
 
 
 @pytest.mark.parametrize(
-    ("soft_time_limit", "attempt_takes", "broker_takes", "made"),
-    [(60, 0.075, 0, 4), (10, 0.03, 0, 2), (60, 0, 0.375, 1), (60, 0, 0.625, 0)],
+    ("per_connection", "soft_time_limit", "attempt_takes", "broker_takes", "made"),
+    [
+        *((0, 60, 0.075, 0, 4), (0, 10, 0.03, 0, 2), (0, 60, 0, 0.375, 1), (0, 60, 0, 0.625, 0)),
+        *((0.5, 10, 0.075, 0, 4), (4, 10, 0.3, 0, 4), (100, 10, 0.3, 0, 7)),
+    ],
 )
 def test_attempts_start_only_early_in_a_task(
-    broker, monkeypatch, soft_time_limit, attempt_takes, broker_takes, made
+    broker, monkeypatch, per_connection, soft_time_limit, attempt_takes, broker_takes, made
 ):
     """By a simulated clock. A message that comes too late goes back to the queue."""
     attempts, takes, take = [], [], get_broker().take
@@ -210,7 +213,7 @@ def test_attempts_start_only_early_in_a_task(
     ids = [uuid.uuid4() for _ in range(10)]
     get_broker().publish([Envelope(id, KIND) for id in ids])
     limits = {"soft_time_limit": soft_time_limit, "time_limit": 2 * soft_time_limit}
-    task = SimpleNamespace(name=KIND, queue=KIND, on_threads=False, **limits)
+    task = SimpleNamespace(name=KIND, queue=KIND, threads_per_connection=per_connection, **limits)
     task.request = Context(delivery_info={"routing_key": KIND})
     batches.continue_task(task, 0, attempts.append)
     assert attempts == ids[:made]
