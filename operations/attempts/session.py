@@ -9,7 +9,7 @@ import decimal
 import re
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from typing import Any, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
 
@@ -316,20 +316,19 @@ class Session:
         So a live handler may wait as long as it likes, while a frozen process loses its locks.
         An empty query takes no snapshot, and Django and its wrappers never see it.
         """
-        raw = self.db.connection
-        # Psycopg holds this lock during a query or a commit. Its execute() would wait for that,
-        # and might then begin a new transaction.
-        if raw is None or not raw.lock.acquire(blocking=False):
+        if (raw := self.db.connection) is None:
             return
-        try:
-            status = raw.pgconn.transaction_status  # among threads, it may be another's by now
-            is_idle = status in IN_TRANSACTION
+        # Psycopg holds its lock during a query or a commit. Its execute() would wait for that,
+        # and might then begin a new transaction.
+        with ExitStack() as held:
+            for lock in (raw.lock, self._libpq):
+                if not lock.acquire(blocking=False):
+                    return
+                held.callback(lock.release)
+            is_idle = raw.pgconn.transaction_status in IN_TRANSACTION
             with suppress(psycopg.Error):  # a pipeline; or dead, which the handler will notice
-                if is_idle and self.db.connection is raw:
-                    with self._libpq:
-                        raw.pgconn.exec_(b"")
-        finally:
-            raw.lock.release()
+                if is_idle and self.db.connection is raw:  # among threads, it may be another's
+                    raw.pgconn.exec_(b"")
 
     def execute(self, sql: str, parameters: Any = None) -> psycopg.Cursor[Any]:
         """Run a statement past Django's wrappers. This also works from an ``async`` handler."""
