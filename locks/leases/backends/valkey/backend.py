@@ -66,7 +66,7 @@ class ValkeyBackend:
             answer = self._ask(claim, fenced, wait, "", counts)
             if answer[0] == b"block":
                 ask = partial(self._ask, claim, fenced, wait, counts=counts)
-                answer = _with_new_fences(ask, answer, patience=claim.ttl)
+                answer = _with_new_fences(ask, patience=claim.ttl)
         if answer[0] == b"granted":
             return Granted(int(answer[1]))
         return Refused(remaining=answer[1] / 1000, waiting=answer[2])
@@ -146,14 +146,13 @@ class ValkeyBackend:
         }
 
 
-def _with_new_fences(ask: Callable[[str], Any], answer: Any, patience: float) -> Any:
+def _with_new_fences(ask: Callable[[str], Any], patience: float) -> Any:
     """Ask again with a block of fences, unless another thread brings one first."""
     fetching = _limits.fetching
-    is_first = fetching.acquire(blocking=False)
-    if not is_first and not fetching.acquire(timeout=patience):
+    if not fetching.acquire(timeout=patience):
         raise LeaseUnavailable("No fences from the database in time.", answered=True)
     try:
-        answer = answer if is_first else ask("")
+        answer = ask("")
         for _ in range(_MAX_BLOCKS):
             if answer[0] == b"block":
                 answer = ask("{} {} {}".format(*next_block(), answer[1].decode()))
