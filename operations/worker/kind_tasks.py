@@ -72,7 +72,7 @@ class OperationRequest(PlainRequest):
         events = self.eventer
         is_reported = events and events.enabled and "task" in (events.groups or {"task"})
         if is_reported and KindTask.threads_per_connection:
-            self.request_dict[OWN_EVENTS], is_reported = AttemptEvents(events, self.name), False
+            self.request_dict[OWN_EVENTS], is_reported = AttemptEvents(self), False
         self.request_dict[batches.REPORTED] = bool(is_reported)
 
     def revoked(self) -> bool:

@@ -2,6 +2,7 @@
 
 import time
 import uuid
+import weakref
 from collections.abc import Callable
 from typing import Any
 
@@ -22,8 +23,8 @@ class AttemptEvents:
     Only a thread can do that, since it is in the process that has Celery's dispatcher of events.
     """
 
-    def __init__(self, dispatcher: Any, kind: str) -> None:
-        self._send, self._kind = dispatcher.send, kind
+    def __init__(self, request: Any) -> None:
+        self._request, self._kind = weakref.ref(request), request.name
         #: The end of the task's first attempt is reported, so Celery must not report the task's.
         self.has_reported = False
 
@@ -40,6 +41,14 @@ class AttemptEvents:
         self._send("task-received", uuid=str(id), name=self._kind, args=repr([str(id)]), retries=0)
         self._send("task-started", uuid=str(id))
         started = time.monotonic()
-        outcome = attempt(id)
+        try:
+            outcome = attempt(id)
+        except Exception as error:
+            self._send("task-failed", uuid=str(id), exception=type(error).__name__)
+            raise
         self.report_end(id, outcome, started)
         return outcome
+
+    def _send(self, event: str, **fields: Any) -> None:
+        if request := self._request():
+            request.eventer.send(event, **fields)  # another dispatcher after a lost connection
