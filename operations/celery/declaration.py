@@ -74,7 +74,7 @@ def declare(task: Any) -> Kind:
     """
     if problem := next(problems_with(task), None):
         raise ImproperlyConfigured(f"Celery task {task.name!r}: {problem}")
-    options: Any = {"critical": True, **options_of(task)}  # Celery sheds no load
+    options: Any = dict(options_of(task))
     atomic, others = options.pop("atomic", False), options.pop("queues", ())
     hard, soft = time_limits(task)
     options |= {

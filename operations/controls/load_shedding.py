@@ -15,8 +15,9 @@ the load, so it does not count.
 
 import time
 
+from operations.celery_kinds import CELERY_PREFIX
 from operations.database import execute, fetch_all
-from operations.kinds import registry
+from operations.kinds import Kind, registry
 from operations.observability import logs
 from operations.states.shared_sql import BACKLOG, BLOCKED_BY_DEAD
 from sekali.conf import conf
@@ -119,7 +120,7 @@ class LoadShedding:
             "kinds": [kind.name for kind in kinds],
             "blockable_kinds": registry.blockable(),
             # Clients never submit a compensation, so there is nobody to refuse.
-            "critical": [kind.name for kind in kinds if kind.critical or kind.compensates],
+            "critical": [kind.name for kind in kinds if _is_never_shed(kind)],
             "depth": conf.SEKALI_SHED_DEPTH,
             "age": conf.SEKALI_SHED_AGE,
             "shortest": SHORTEST_WAIT,
@@ -134,3 +135,8 @@ class LoadShedding:
         for kind in sorted(shedding - self._shedding):
             log.warning("load_shedding_started", extra={"kind": kind})
         self._shedding = shedding
+
+
+def _is_never_shed(kind: Kind) -> bool:
+    """A Celery task's caller expects no refusal."""
+    return kind.critical or bool(kind.compensates) or kind.name.startswith(CELERY_PREFIX)

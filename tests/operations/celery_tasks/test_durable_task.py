@@ -3,7 +3,6 @@
 import asyncio
 import copy
 import math
-from contextlib import nullcontext
 from datetime import timedelta
 from unittest import mock
 
@@ -17,7 +16,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import connection, transaction
 from django.utils import translation
 
-from operations import KeyReused, NotAccepting, testing
+from operations import KeyReused, NotAccepting, operation, testing
 from operations.celery import DurableTask, declaration, differences
 from operations.celery_kinds import NO_LIMIT
 from operations.controls import kind_history
@@ -74,15 +73,15 @@ def test_a_call_commits_with_its_caller(add):
     assert (result.get(), copy.copy(result).state) == (3, "SUCCESS")
 
 
-@pytest.mark.parametrize(("options", "refuses"), [({}, False), ({"critical": False}, True)])
-def test_a_backlog_refuses_calls_only_if_the_task_asks_for_it(task, settings, options, refuses):
-    settings.SEKALI_SHED_DEPTH, add = 2, task(sekali=options)(plus)
+def test_a_backlog_refuses_operations_but_no_tasks(add, settings):
+    settings.SEKALI_SHED_DEPTH, control = 2, operation("t.add")(plus)
     for number in range(3):
         add.delay(number)
+        control.enqueue(number)
     LoadShedding().update()
-    with pytest.raises(NotAccepting) if refuses else nullcontext():
-        add.delay(3)
-    assert Operation.objects.count() == (3 if refuses else 4)
+    with pytest.raises(NotAccepting):
+        control.enqueue(3)
+    assert add.delay(3).state == "PENDING"
 
 
 def test_wrong_arguments_are_refused_as_by_celery(add):
