@@ -4,6 +4,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 import httpx
+import pytest
 
 from operations.models import Operation
 from tests.lab.accepting import accept
@@ -19,6 +20,7 @@ _STATES = {
 }
 
 
+@pytest.mark.full
 def test_flower_wants_a_password_and_shows_none(stack: Stack) -> None:
     """Not in the settings of a worker either, where the URLs of all servers are."""
     stack.env |= {"WORKER_EVENTS": "1", "ALLOWED_HOSTS": "api.example.org"}

@@ -37,6 +37,7 @@ def running(local, *programs):
         yield supervisor
 
 
+@pytest.mark.full
 def test_a_killed_program_is_restarted_without_its_old_children(local):
     source = "import os, signal\nif child := os.fork(): print(os.getpid(), child, 'up')\n"
     with running(local, script(local, f"{source}signal.pause()")) as supervisor:

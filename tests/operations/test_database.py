@@ -35,6 +35,7 @@ def fresh(database: str) -> None:
 
 
 @pytest.mark.parametrize("code", ["40001", "40P01"])
+@pytest.mark.full
 def test_a_conflict_is_tried_again_a_limited_number_of_times(code: str) -> None:
     assert persistently(Statement(code, CONTENTION_TRIES - 1)) == 42
     hopeless = Statement(code, 10_000)

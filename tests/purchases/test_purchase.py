@@ -109,6 +109,7 @@ def test_an_amount_that_became_too_large_is_refused(market: Market) -> None:
     assert market.stock() == (10, 0)
 
 
+@pytest.mark.full
 def test_of_sixty_buyers_ten_get_the_ten_pieces(market: Market) -> None:
     """Eight attempts at a time, each with its own connection."""
     ids = [market.order() for _ in range(60)]

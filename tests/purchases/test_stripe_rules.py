@@ -44,6 +44,7 @@ def test_reconciliation_looks_back(market):
     assert (reported, open_drifts()) == ([1, 0, 0], ["DoneButNotPaid"])
 
 
+@pytest.mark.full
 def test_the_cost_of_a_refund_does_not_depend_on_other_payments(market):
     def requests_to_discard(id):
         market.sandbox.faults(gateway={"mode": "slow", "reads": True})

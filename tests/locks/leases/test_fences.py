@@ -126,6 +126,7 @@ def test_fences_grow_after_a_failover_to_a_lagging_replica(
     assert grows(fences + take(2))
 
 
+@pytest.mark.full
 def test_fences_grow_when_the_old_primary_returns_with_the_data_of_the_replica(
     lagging: tuple[ValkeyServer, ValkeyServer, list[int]], settings: Settings
 ) -> None:

@@ -223,6 +223,7 @@ def test_a_with_block_runs_only_while_the_lease_is_held(store: str) -> None:
         pass
 
 
+@pytest.mark.full
 def test_a_with_block_keeps_the_lease_for_longer_than_its_ttl(store):
     with Lease("a", ttl=4) as lease:
         assert not poll(Lease("a", ttl=60).acquire, 4.5)

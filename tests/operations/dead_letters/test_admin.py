@@ -258,6 +258,7 @@ def test_who_looks_after_a_group_is_stored(admin: Client, staff: Login) -> None:
         assert text in muted
 
 
+@pytest.mark.full
 def test_pages_cost_the_same_with_many_letters(admin: Client) -> None:
     """The number of statements is bounded; ``test_many_letters`` has a hundred thousand."""
     many_dead_letters(2_000, owner(), groups=200)

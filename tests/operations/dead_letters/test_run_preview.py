@@ -42,6 +42,7 @@ def answer_of_the_api() -> dict[str, object]:
     return dict(answer.json())
 
 
+@pytest.mark.full
 def test_the_preview_says_that_more_match_than_it_counts(admin: Client) -> None:
     """Also of each kind there are more."""
     many_dead_letters(COUNTED + 1, owner())

@@ -89,6 +89,7 @@ def test_the_status_shows_each_state_of_the_breaker(dependency: Dependency, pass
     assert state.recovery_rate >= 3
 
 
+@pytest.mark.full
 def test_calls_under_way_are_counted_for_each_worker(dependency: Dependency) -> None:
     """A call whose process was killed is forgotten after a time."""
     with a_pool(4), dependency.call():

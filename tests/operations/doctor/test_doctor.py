@@ -87,6 +87,7 @@ def test_it_does_not_wait_long_for_servers_that_do_not_answer(stack: Stack) -> N
 
 
 @pytest.mark.usefixtures("broker", "locks")
+@pytest.mark.full
 def test_an_operation_tells_its_whole_life(stack: Stack) -> None:
     """By its id and by its key, without personal values."""
     stack.start(apis=0, sandbox=False)

@@ -30,6 +30,7 @@ def submit_one_of_each(client: Client) -> None:
 
 
 @pytest.mark.req("H1")
+@pytest.mark.full
 def test_every_metric_tells_what_happened(stack: Stack) -> None:
     """Over HTTP, workers that are killed, and a restart of the exporter."""
     count_apart(stack)

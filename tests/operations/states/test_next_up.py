@@ -85,6 +85,7 @@ def test_limits_hold_for_messages_that_piled_up(limit, starts):
     assert Operation.objects.filter(state="running").count() == starts
 
 
+@pytest.mark.full
 def test_no_second_has_more_starts_than_the_rate():
     backlog(12, sent=True)
     KindControl.objects.create(kind=LOCAL, rate=5)

@@ -70,6 +70,7 @@ def effects(id: uuid.UUID) -> int:
     return Effect.objects.filter(operation_id=id).count()
 
 
+@pytest.mark.full
 def test_a_late_signal_of_the_soft_time_limit_is_ignored(stack: Stack) -> None:
     """The signal belongs to an attempt that has ended. The child waits for work, or works on
     another operation."""

@@ -65,6 +65,7 @@ def is_gone(pid):
         return True
 
 
+@pytest.mark.full
 def test_it_runs_beside_the_projects_celery(stack):
     """On one Redis database that forbids INFO and CONFIG, with one kept database session."""
     with stack.lab.broker.client() as ours, stack.lab.cache.client() as theirs:

@@ -9,6 +9,7 @@ from tests.lab.scripted.models import Effect
 from tests.lab.waiting import wait_until
 
 
+@pytest.mark.full
 def test_a_worker_finishes_short_attempts_and_releases_long_ones(stack: Stack) -> None:
     """After SIGTERM, attempts that end within the grace are done. The others are released,
     uncounted."""

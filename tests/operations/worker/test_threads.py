@@ -46,6 +46,7 @@ def test_waiting_jobs_hold_no_connection(worker, gate):
     assert [row.result for row in ended(plain)] == [1] * 7
 
 
+@pytest.mark.full
 def test_an_atomic_handler_waits_for_a_connection_with_its_claim_and_its_time(worker, gate):
     holding = jobs("atomic", CONNECTIONS - 1, gate=gate)
     at_gate(gate, CONNECTIONS - 1)
@@ -108,6 +109,7 @@ def test_the_soft_limit_interrupts_only_its_own_handler(worker, gate):
     assert ended(neighbour)[0].result == pid
 
 
+@pytest.mark.full
 def test_a_stuck_thread_loses_its_attempt_and_its_neighbours_finish(worker, gate, tmp_path):
     neighbour, pipe = jobs("calling", gate=gate), tmp_path / "pipe"
     (pid,) = at_gate(gate, 1)

@@ -160,6 +160,7 @@ def test_reserved_pieces_without_a_purchase_are_reported(market: Market) -> None
     assert open_drifts() == ["HeldForNobody"]
 
 
+@pytest.mark.full
 def test_a_run_continues_where_the_last_one_ended(
     market: Market, monkeypatch: pytest.MonkeyPatch
 ) -> None:
