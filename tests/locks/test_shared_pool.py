@@ -103,11 +103,18 @@ def test_threads_do_not_try_a_silent_server_one_after_the_other(spare):
 
 
 def test_threads_wait_for_a_small_pool_of_the_project(spare):
-    pool = redis.ConnectionPool.from_url(spare("small").url, max_connections=4)
+    server = spare("small")
+    pool = redis.ConnectionPool.from_url(server.url, max_connections=4, socket_timeout=2 * LONG)
+    patient, plain = (redis.Redis(connection_pool=one) for one in (in_turns(pool, LONG), pool))
+    together(8, lambda _: patient.blpop("nothing", 0.1))
 
-    def call_with(client):
-        together(8, lambda _: client.blpop("nothing", 0.1))
+    def block_until_one_is_refused(_):
+        try:
+            plain.blpop("refused", LONG)
+        except redis.ConnectionError:
+            with server.client() as client:
+                client.rpush("refused", *range(8))
+            raise
 
-    call_with(redis.Redis(connection_pool=in_turns(pool, LONG)))
     with pytest.raises(redis.ConnectionError, match="Too many connections"):
-        call_with(redis.Redis(connection_pool=pool))
+        together(8, block_until_one_is_refused)

@@ -4,7 +4,7 @@ from functools import partial
 
 import pytest
 from django.db import connection
-from pytest_django import DjangoAssertNumQueries
+from pytest_django import DjangoAssertNumQueries, Settings
 
 from locks.cache import invalidation_records
 from locks.cache.breaker import breaker_for
@@ -59,8 +59,9 @@ def test_records_of_a_key_are_applied_together(cached: CachedCounter, wire: Prox
     cached.put(value=0)
     for _ in range(20):
         cached.count_up()
-    dues = set(InvalidationRecord.objects.values_list("due_at", flat=True))
-    assert len(dues) <= 2
+    records = InvalidationRecord.objects.all()
+    seconds = {record.recorded_at.replace(microsecond=0) for record in records}
+    assert len({record.due_at for record in records}) == len(seconds)
     make_due()
     wire.requests.clear()
     assert invalidation_records.apply_due() == 20
@@ -87,8 +88,9 @@ def test_while_the_breaker_is_open_records_need_no_statement(
     cached: CachedCounter,
     wire: Proxy,
     django_assert_num_queries: DjangoAssertNumQueries,
-    settings: object,
+    settings: Settings,
 ) -> None:
+    settings.CACHE_REST = 600
     cached.put()
     wire.black_hole()
     cached.count_up()
