@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterable
 from contextlib import suppress
 from itertools import groupby
+from pathlib import Path
 
 import psutil
 
@@ -100,9 +101,24 @@ def kill(processes: Iterable[psutil.Process]) -> None:
 
 
 def send_signal(processes: Iterable[psutil.Process], number: int) -> None:
-    """Send a signal to each process that still runs."""
-    for process in processes:
-        _send(process.pid, number)
+    """Send a signal to each process that still runs. SIGSTOP has taken effect on return."""
+    pids = [process.pid for process in processes]
+    for pid in pids:
+        _send(pid, number)
+    # One thread gets the signal, and the others keep working until that one has had a turn.
+    deadline = time.monotonic() + 10
+    while number == signal.SIGSTOP and any(map(_is_active, pids)) and time.monotonic() < deadline:
+        time.sleep(0.002)
+
+
+def _is_active(pid: int) -> bool:
+    """A thread that waits for the disk or for a stopped child stops before it does more."""
+    with suppress(OSError):
+        for path in Path(f"/proc/{pid}/task").glob("*/stat"):
+            with suppress(OSError):
+                if path.read_text().rpartition(") ")[2][:1] in ("R", "S"):
+                    return True
+    return False
 
 
 def _is_same(process: psutil.Process, record: ProcessRecord) -> bool:
