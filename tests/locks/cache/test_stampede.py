@@ -46,6 +46,7 @@ def environment(lab: Lab) -> dict[str, str]:
 @pytest.fixture(autouse=True)
 def counters(source: None, lab: Lab) -> None:
     use_database(DATABASE)
+    lab.cache.start()
     lab.cache.flush()
     Counter.objects.create(name="hot", value=1)
 
