@@ -11,6 +11,7 @@ from pathlib import Path
 import psutil
 
 from tests.lab.launching.process_file import ProcessRecord
+from tests.lab.waiting import poll
 
 #: A start time may differ by this many seconds after the clock of the system was set.
 _CLOCK_ERROR_S = 5.0
@@ -105,10 +106,9 @@ def send_signal(processes: Iterable[psutil.Process], number: int) -> None:
     pids = [process.pid for process in processes]
     for pid in pids:
         _send(pid, number)
-    # One thread gets the signal, and the others keep working until that one has had a turn.
-    deadline = time.monotonic() + 10
-    while number == signal.SIGSTOP and any(map(_is_active, pids)) and time.monotonic() < deadline:
-        time.sleep(0.002)
+    if number == signal.SIGSTOP:
+        # One thread gets the signal, and the others keep working until that one has had a turn.
+        poll(lambda: not any(map(_is_active, pids)), 10, every=0.002)
 
 
 def _is_active(pid: int) -> bool:
