@@ -2,11 +2,12 @@
 
 import pytest
 
-from operations.states import bookmarks, next_up, rates, shared_sql
+from operations.states import acceptance, bookmarks, claims, next_up, rates, shared_sql
 from operations.states.shared_sql import with_parts
 
 DEAD = shared_sql.BLOCKED_BY_DEAD.partition("COALESCE(")[2].partition(" < o.seq")[0]
 OF_KIND = bookmarks.SENT_SINCE.replace("o.kind", "%(kind)s")
+OWN_PART_OF_CLAIM = next_up.CLAIM.replace(next_up.ADMITTED, "")
 
 REPEATED = {
     "IN_LINE": (
@@ -18,7 +19,18 @@ REPEATED = {
     ),
     "LINE_ORDER": (shared_sql.LINE_ORDER, [next_up.ADMITTED, rates._THROTTLED]),
     "KIND_IS_LIMITED": (shared_sql.KIND_IS_LIMITED, [next_up.ADMITTED]),
-    "the first dead": (DEAD, [next_up.ADMITTED]),
+    "an operator's limits": (
+        "rate IS NOT NULL OR max_running IS NOT NULL",
+        [shared_sql.KIND_IS_LIMITED, claims.IS_LIMITED, OWN_PART_OF_CLAIM],
+    ),
+    "the key of a rate": (
+        "COALESCE(CASE WHEN %(keyed)s THEN o.rate_key END, '')",
+        [rates.RATES, acceptance.ACCEPT, rates._ROOM.replace("THEN rate_key", "THEN o.rate_key")],
+    ),
+    "the first dead": (
+        DEAD,
+        [next_up.ADMITTED, next_up._WAITED_FOR.replace(shared_sql.BLOCKED_BY_DEAD, "")],
+    ),
     "FIRST_SEQ": (bookmarks.FIRST_SEQ, [next_up.ADMITTED]),
     "FIRST_SLOT": (bookmarks.FIRST_SLOT, [next_up.ADMITTED]),
     "SENT_SINCE": (bookmarks.SENT_SINCE, [shared_sql.FILLS_WINDOW]),
