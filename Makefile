@@ -22,8 +22,8 @@ coverage: PROCESSES = 3
 PARALLEL ?= --numprocesses $(PROCESSES) --dist loadfile --no-loadscope-reorder
 PYTEST = -m pytest $(PARALLEL) $(TESTS)
 
-.PHONY: help up down logs demo test test-slow test-full coverage chaos soak bench docs format \
-	lint system-tools lock clean
+.PHONY: help up down logs demo test test-slow test-full test-release coverage chaos soak bench \
+	docs format lint system-tools lock clean
 .DEFAULT_GOAL := up
 
 help: ## list the targets
@@ -44,17 +44,24 @@ demo: $(INSTALLED) ## beside `make up`: many purchases while the gateway loses r
 	@$(BIN)/python -m deploy.local.make_demo
 
 test: $(INSTALLED_DEV) ## the quick tests of every feature; TESTS=tests/locks selects some
-	$(BIN)/python $(PYTEST) -m "not full"
+	$(BIN)/python $(PYTEST) -m "not full and not release"
 
 test-slow: $(INSTALLED_DEV) ## matrices and real-time drills; needs `make system-tools`
-	$(BIN)/python $(PYTEST) -m full
+	$(BIN)/python $(PYTEST) -m "full and not release"
 
 test-full: $(INSTALLED_DEV) ## the quick and the slow tests
-	$(BIN)/python $(PYTEST)
+	$(BIN)/python $(PYTEST) -m "not release"
 
-coverage: $(INSTALLED_DEV) ## all tests, with branch coverage of every process
+# One after another, because each of them needs the whole machine.
+test-release: $(INSTALLED_DEV) ## what is too long for CI: matrices, chaos, soak, Celery's own tests
+	$(BIN)/python $(PYTEST) -m release
+	$(MAKE) chaos
+	$(MAKE) soak
+	$(MAKE) test-celery
+
+coverage: $(INSTALLED_DEV) ## the quick and the slow tests, with branch coverage of every process
 	$(BIN)/coverage erase
-	$(BIN)/coverage run $(PYTEST)
+	$(BIN)/coverage run $(PYTEST) -m "not release"
 	$(BIN)/coverage combine --quiet
 	$(BIN)/coverage report
 
