@@ -1,62 +1,98 @@
 """Bar charts for ``operations/charts.html``. Positions are percentages, so they fit any width."""
 
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime
 from itertools import count
-from typing import Any
+from typing import Any, NamedTuple
 
 from django.utils import timezone
 
 from operations.controls import kind_history
 from operations.observability.durations import duration
 
-#: Seconds per bar, the number of bars, a bar's unit, seconds per axis label, and its format.
+
+class Period(NamedTuple):
+    """
+    :param step: seconds per bar, and ``unit`` the same in words
+    :param tick: seconds per label of the axis
+    """
+
+    step: int
+    points: int
+    unit: str
+    tick: int
+    axis_format: str
+
+
 PERIODS = {
-    "hour": (60, 60, "minute", 900, "%H:%M"),
-    "day": (3_600, 24, "hour", 6 * 3_600, "%H:%M"),
-    "week": (3 * 3_600, 56, "3 hours", 86_400, "%a"),
+    "hour": Period(60, 60, "minute", 900, "%H:%M"),
+    "day": Period(3_600, 24, "hour", 6 * 3_600, "%H:%M"),
+    "week": Period(3 * 3_600, 56, "3 hours", 86_400, "%a"),
 }
 
 
 def charts(period: str, kind: str = "") -> list[dict[str, Any]]:
-    """Throughput, failures and waiting time of one kind, or of all."""
-    step, points, unit, tick, axis_format = PERIODS[period]
-    series = kind_history.series(step, points, kind)
+    """Throughput, failures and waiting time of all kinds; or of one, with its run time."""
+    span = PERIODS[period]
+    series = kind_history.series(span.step, span.points, kind)
     times = [datetime.fromtimestamp(at, timezone.get_current_timezone()) for at in series]
     attempts, done, errors, waited = zip(*series.values(), strict=True)
     means = [seconds / max(1, number) for seconds, number in zip(waited, attempts, strict=True)]
-    mean, whole = sum(waited) / max(1, sum(attempts)), "{:,.0f}".format
+    mean = sum(waited) / max(1, sum(attempts))
 
     def chart(
-        title: str, note: str, total: float, values: Any, show: Callable[[float], str], least: float
+        title: str, note: str, totals: Sequence[float], *layers: Any, show: Callable[[float], str]
     ) -> dict[str, Any]:
-        round_numbers = (
-            least * digit * 10**power for power in count() for digit in (2, 4, 6, 8, 10)
-        )
-        top = next(number for number in round_numbers if number >= max(values))
+        """Each layer has a value for each time. All but the first are drawn pale."""
+        tops = _round_times() if show is duration else _round_numbers(1)
+        top = next(number for number in tops if number >= max(map(max, layers)))
         bars = [
             {
-                "x": f"{index / points:.2%}",
-                "y": f"{1 - value / top:.2%}",
-                "height": f"{value / top:.2%}",
-                "value": f"{at:%a %H:%M} · {show(value)}",
-                "tick": at.strftime(axis_format)
-                if (at.hour * 3_600 + at.minute * 60) % tick < step
+                "x": f"{index / span.points:.2%}",
+                "layers": [(f"{1 - each / top:.2%}", f"{each / top:.2%}") for each in values],
+                "value": f"{at:%a %H:%M} · {' / '.join(map(show, values))}",
+                "tick": at.strftime(span.axis_format)
+                if (at.hour * 3_600 + at.minute * 60) % span.tick < span.step
                 else "",
             }
-            for index, (at, value) in enumerate(zip(times, values, strict=True))
+            for index, (at, *values) in enumerate(zip(times, *layers, strict=True))
         ]
         return {
             "title": title,
             "note": note,
-            "total": show(total),
+            "total": " / ".join(map(show, totals)) or "-",
             "bars": bars,
-            "width": f"{1 / points:.2%}",
+            "width": f"{1 / span.points:.2%}",
             "levels": [(f"{1 - share:.0%}", show(top * share)) for share in (0, 0.5, 1)],
         }
 
-    return [
-        chart("Throughput", f"Finished per {unit}", sum(done), done, whole, 1),
-        chart("Failures", f"Failed attempts per {unit}", sum(errors), errors, whole, 1),
-        chart("Waiting time", "Mean wait for a worker", mean, means, duration, 0.01),
+    whole = "{:,.0f}".format
+    found = [
+        chart("Throughput", f"Finished per {span.unit}", [sum(done)], done, show=whole),
+        chart("Failures", f"Failed attempts per {span.unit}", [sum(errors)], errors, show=whole),
+        chart("Waiting time", "Mean wait for a worker", [mean], means, show=duration),
     ]
+    if kind:
+        counted, shares = kind_history.run_times(kind, span.step, min(series)), (0.5, 0.95)
+        together = sum(counted.values(), Counter())
+        totals = [kind_history.percentile(together, share) for share in shares if together]
+        layers = (
+            [kind_history.percentile(counted[at], share) for at in series] for share in shares
+        )
+        note = "Median / 95th percentile (pale)"
+        found.append(chart("Run time", note, totals, *layers, show=duration))
+    return found
+
+
+def _round_numbers(least: float) -> Iterator[float]:
+    return (least * digit * 10**power for power in count() for digit in (2, 4, 6, 8, 10))
+
+
+def _round_times() -> Iterator[float]:
+    """Seconds that are a round number in the unit in which they are shown, as are their halves."""
+    for unit, limit in ((0.01, 101), (120, 7_200), (7_200, 172_800), (172_800, float("inf"))):
+        for seconds in _round_numbers(unit):
+            if seconds >= limit:
+                break
+            yield seconds

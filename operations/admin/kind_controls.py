@@ -10,7 +10,7 @@ from rest_framework import serializers
 from rest_framework.exceptions import ValidationError
 
 from locks.admin.read_only import GuardedAdmin
-from operations.admin.charts import charts
+from operations.admin.charts import PERIODS, charts
 from operations.admin.late_form import LateForm
 from operations.admin.pages import capped, decisions, finish, refuse, show
 from operations.admin.reason_field import ReasonField
@@ -109,6 +109,8 @@ class KindControlAdmin(GuardedAdmin):
         """GET shows the kind, POST controls it. A refused attempt is in the audit log."""
         if request.method == "POST":
             access.require(request.user, access.CONTROL, "kind.control", object_id)
+        if request.GET.get("period", "hour") not in PERIODS:
+            return refuse(request, "period: Choose hour, day or week.")
         return super().change_view(request, object_id, *args, **more)
 
     def changelist_view(
@@ -127,14 +129,16 @@ class KindControlAdmin(GuardedAdmin):
         self, request: HttpRequest, context: dict[str, Any], *args: Any, **options: Any
     ) -> HttpResponse:
         """The controls of a kind, below what it does now."""
-        name = context["original"].kind
+        name, period = context["original"].kind, request.GET.get("period", "hour")
         letters = LetterFilter(kind=name).letters()[: COUNTED + 1].count()
         context |= {
             "title": name,
             "subtitle": None,
             "kind": next((one for one in examine_kinds() if one.status.kind == name), None),
             "letters": capped(letters, COUNTED),
-            "charts": charts("hour", name),
+            "charts": charts(period, name),
+            "period": period,
+            "periods": PERIODS,
             "decisions": decisions(name),
             "show_save_and_continue": False,
         }

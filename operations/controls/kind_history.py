@@ -1,6 +1,8 @@
 """What each kind did over time, from totals per minute and hour plus the newest attempts."""
 
 import time
+from collections import Counter, defaultdict
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from operations.housekeeping import ledger_totals
@@ -35,13 +37,21 @@ _UNCOUNTED = ledger_totals.ACTIVITY % {
         (SELECT counted FROM operations_ledgerposition WHERE ledger = 'operations_attempt'))""",
     "up_to": _LAST,
 }
+_TOTALS = f"""(
+    SELECT * FROM (
+        SELECT span, at, kind, attempts, done, errors, waited, run_times
+        FROM operations_attempttotal UNION ALL {_UNCOUNTED}
+    ) AS totals
+    WHERE span = %(span)s AND at >= to_timestamp(%(since)s) AND %(kind)s IN (kind, '')
+) AS totals"""
+_INTERVAL = "date_part('epoch', at)::bigint / %(step)s * %(step)s"
 _READ = f"""
 SELECT {{group}}, sum(attempts)::bigint, sum(done)::bigint, sum(errors)::bigint, sum(waited)
-FROM (
-    SELECT span, at, kind, attempts, done, errors, waited FROM operations_attempttotal
-    UNION ALL {_UNCOUNTED}
-) AS totals
-WHERE span = %(span)s AND at >= to_timestamp(%(since)s) AND %(kind)s IN (kind, '') GROUP BY 1
+FROM {_TOTALS} GROUP BY 1
+"""
+_READ_RUN_TIMES = f"""
+SELECT {_INTERVAL}, key::int, sum(value::bigint)::bigint
+FROM {_TOTALS}, jsonb_each_text(run_times) GROUP BY 1, 2
 """
 
 
@@ -53,9 +63,29 @@ def recent() -> dict[str, Activity]:
 def series(step: int, points: int, kind: str = "") -> dict[int, Activity]:
     """The latest intervals of ``step`` seconds, by the Unix time of their start, oldest first."""
     since = (int(time.time()) // step - points + 1) * step
-    group = "date_part('epoch', at)::bigint / %(step)s * %(step)s"
-    found = _read(group, span=min(step, 3600), since=since, kind=kind, step=step)
+    found = _read(_INTERVAL, span=min(step, 3600), since=since, kind=kind, step=step)
     return {at: found.get(at, Activity()) for at in range(since, since + points * step, step)}
+
+
+def run_times(kind: str, step: int, since: int) -> dict[int, Counter[int]]:
+    """For each interval of :func:`series`, how many attempts are in each bucket of run time."""
+    found: dict[int, Counter[int]] = defaultdict(Counter)
+    with sql_cursor() as cursor:
+        parameters = {"span": min(step, 3600), "since": since, "kind": kind, "step": step}
+        cursor.execute(_READ_RUN_TIMES, parameters)
+        for at, bucket, attempts in cursor.fetchall():
+            found[at][bucket] = attempts
+    return found
+
+
+def percentile(buckets: Mapping[int, int], share: float) -> float:
+    """The seconds within which this share of the attempts ended, give or take 5%; 0 for none."""
+    left = share * sum(buckets.values())
+    for bucket in sorted(buckets):
+        left -= buckets[bucket]
+        if left <= 0:
+            return ledger_totals.GROWTH**bucket / 1_000
+    return 0
 
 
 def _read(group: str, **parameters: Any) -> dict[Any, Activity]:

@@ -103,25 +103,43 @@ ON CONFLICT (name, labels) DO UPDATE SET value = total.value + excluded.value
 """
     for ledger, sums in _SUMS.items()
 }
+#: Bucket ``n`` of ``AttemptTotal.run_times`` has the attempts that ran for about ``GROWTH ** n``
+#: milliseconds. Percentiles of two periods cannot be added up, but their buckets can.
+GROWTH = 1.1
 #: The rows of ``AttemptTotal`` for the attempts with ids above ``after`` and up to ``up_to``.
+#: From ``queued_at`` on, an attempt has lacked nothing but a worker. A lost attempt has no run
+#: time, because nobody knows when it stopped.
 ACTIVITY = f"""
-SELECT span, date_bin(span * interval '1 second', minute, 'epoch') AS at, kind,
-    sum(attempts) AS attempts, sum(done) AS done, sum(errors) AS errors, sum(waited) AS waited
+SELECT span, at, kind, sum(attempts) AS attempts, sum(done) AS done, sum(errors) AS errors,
+    sum(waited) AS waited,
+    jsonb_object_agg(bucket, attempts) FILTER (WHERE bucket IS NOT NULL) AS run_times
 FROM (
-    SELECT date_bin('1 minute', finished_at, 'epoch') AS minute, kind, count(*) AS attempts,
-        count(*) FILTER (WHERE outcome IN ('done', 'refused')) AS done,
-        count(*) FILTER (WHERE outcome IN ('retry', 'dead', 'lost') AND NOT {IS_PLANNED_RETRY})
-            AS errors,
-        sum(greatest(0, date_part('epoch', started_at - COALESCE(ready_at, queued_at)))) AS waited
-    FROM operations_attempt WHERE id > %(after)s AND id <= %(up_to)s GROUP BY 1, 2
-) AS minutes CROSS JOIN (VALUES (60), (3600)) AS spans(span) GROUP BY 1, 2, 3
+    SELECT span, date_bin(span * interval '1 second', minute, 'epoch') AS at, kind, bucket,
+        sum(attempts) AS attempts, sum(done) AS done, sum(errors) AS errors, sum(waited) AS waited
+    FROM (
+        SELECT date_bin('1 minute', finished_at, 'epoch') AS minute, kind,
+            CASE WHEN outcome <> 'lost' THEN round(
+                ln(greatest(1, 1000 * date_part('epoch', finished_at - started_at)))
+                / ln({GROWTH}::float8))::int END AS bucket,
+            count(*) AS attempts, count(*) FILTER (WHERE outcome IN ('done', 'refused')) AS done,
+            count(*) FILTER (WHERE outcome IN ('retry', 'dead', 'lost') AND NOT {IS_PLANNED_RETRY})
+                AS errors,
+            sum(greatest(0, date_part('epoch', started_at - queued_at))) AS waited
+        FROM operations_attempt WHERE id > %(after)s AND id <= %(up_to)s GROUP BY 1, 2, 3
+    ) AS minutes CROSS JOIN (VALUES (60), (3600)) AS spans(span) GROUP BY 1, 2, 3, 4
+) AS buckets GROUP BY 1, 2, 3
 """
 _ADD_ACTIVITY = f"""
-INSERT INTO operations_attempttotal AS total (span, at, kind, attempts, done, errors, waited)
+INSERT INTO operations_attempttotal AS total
+    (span, at, kind, attempts, done, errors, waited, run_times)
 {ACTIVITY}
 ON CONFLICT (span, at, kind) DO UPDATE SET attempts = total.attempts + excluded.attempts,
     done = total.done + excluded.done, errors = total.errors + excluded.errors,
-    waited = total.waited + excluded.waited
+    waited = total.waited + excluded.waited,
+    run_times = COALESCE(total.run_times, jsonb_build_object()) || COALESCE((
+        SELECT jsonb_object_agg(key, value::bigint + COALESCE((total.run_times ->> key)::bigint, 0))
+        FROM jsonb_each_text(excluded.run_times)
+    ), jsonb_build_object())
 """
 _PRUNE_ACTIVITY = """
 DELETE FROM operations_attempttotal

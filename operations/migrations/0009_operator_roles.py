@@ -22,6 +22,8 @@ OPERATE = {
     "operation": [
         ("run_operation", "Can run operations now"),
         ("cancel_any_operation", "Can cancel operations of others"),
+        ("signal_operation", "Can send signals to operations"),
+        ("rerun_operation", "Can run ended operations again"),
     ],
     "schedule": [("change_schedule", "Can change schedule")],
     "deadletter": [

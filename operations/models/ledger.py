@@ -50,6 +50,7 @@ class AttemptTotal(models.Model):
     done = models.BigIntegerField()
     errors = models.BigIntegerField()
     waited = models.FloatField()
+    run_times = models.JSONField(null=True, help_text="How many attempts are in each bucket.")
 
     class Meta:
         default_permissions = ()

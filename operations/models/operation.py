@@ -90,6 +90,8 @@ class Operation(models.Model):
         permissions: ClassVar = [
             ("cancel_any_operation", "Can cancel operations of others"),
             ("run_operation", "Can run operations now"),
+            ("signal_operation", "Can send signals to operations"),
+            ("rerun_operation", "Can run ended operations again"),
         ]
         constraints: ClassVar = [
             # Which columns each state has. PostgreSQL reads the expression of a constraint anew in

@@ -62,7 +62,8 @@ FROM operations_operation;
 
 INSERT INTO operations_attempt (operation_id, epoch, kind, worker, queued_at, started_at,
     finished_at, outcome, category, dependency, error_type, message)
-SELECT id, seq, kind, 'worker', created_at, created_at, created_at,
+SELECT id, seq, kind, 'worker', created_at,
+    created_at, created_at + interval '1 ms' * 2 ^ (seq % 1009 / 80.0),
     CASE state WHEN 'pending' THEN 'retry' WHEN 'failed' THEN 'refused' ELSE state END,
     '', '', '', ''
 FROM operations_operation WHERE attempts > 0;
@@ -136,7 +137,8 @@ def pages(rows):
         "deadletter/decide/?action=discard",
         *(f"deadletter/{letter.pk}/{page}/" for page in ("change", "edit")),
         *(f"lettergroup/{page}" for page in ("", "?q=missing", f"{letter.signature}/change/")),
-        *(f"kindcontrol/{page}" for page in ("", "scripted.local/change/")),
+        "kindcontrol/",
+        *(f"kindcontrol/scripted.local/change/?period={name}" for name in ("hour", "day", "week")),
         *(f"idempotencyrecord/{page}" for page in ("", "?q=key-77", "1/change/")),
         *(f"auditentry/{page}" for page in ("", "?q=missing", "?action=none", "1/change/")),
         *("replayrun/", "replayrun/1/change/", "worker/", "schedule/", "apitoken/", "ownerquota/"),

@@ -1,0 +1,30 @@
+"""The run times for the page of a kind, and the permissions to signal and to run again."""
+
+from django.db import migrations, models
+
+from operations.concurrent_index import SHORT_LOCK_WAIT
+from sekali.migration import PostgresMigration
+
+
+class Migration(PostgresMigration):
+    dependencies = [("operations", "0041_bookmark_trigger")]
+
+    operations = [
+        SHORT_LOCK_WAIT,
+        migrations.AddField(
+            "attempttotal",
+            "run_times",
+            models.JSONField(null=True, help_text="How many attempts are in each bucket."),
+        ),
+        migrations.AlterModelOptions(
+            name="operation",
+            options={
+                "permissions": [
+                    ("cancel_any_operation", "Can cancel operations of others"),
+                    ("run_operation", "Can run operations now"),
+                    ("signal_operation", "Can send signals to operations"),
+                    ("rerun_operation", "Can run ended operations again"),
+                ]
+            },
+        ),
+    ]
