@@ -1,9 +1,10 @@
 """Accepting a request: each idempotency key gets one operation, however often it is sent."""
 
+import json
 import re
 import time
 import uuid
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass, field
 from datetime import datetime, timedelta
@@ -151,6 +152,27 @@ class Submission:
         check(serializer)
         self.input = payload.from_serializer(self.kind, serializer, sent, url)
         return self.input
+
+    def read_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> payload.Input:
+        """Validate the arguments of a call in Python.
+
+        :raises TypeError, ValueError: an argument is wrong
+        """
+        kind = self.kind
+        if kind.signature:
+            self.input = payload.from_arguments(kind, args, kwargs)
+            self.sent = self.input.sent
+            return self.input
+        if args:
+            raise TypeError(f"{kind.name} has a serializer. Pass its fields as keyword arguments.")
+        if unknown := kwargs.keys() - shape_of(kind.serializer).fields.keys():
+            raise TypeError(f"{kind.name} got an unexpected keyword argument {min(unknown)!r}")
+        payload.check_size(kind, kwargs)
+        try:
+            return self.validate(kwargs)
+        except ValidationError as error:
+            detail = json.dumps(error.detail, ensure_ascii=False)
+            raise ValueError(f"Invalid arguments for {kind.name}: {detail}") from error
 
     def accept(self, read: Callable[[], object]) -> Accepted:
         """Store the operation and publish its message, or find the operation of the key.

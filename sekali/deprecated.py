@@ -13,6 +13,12 @@ from pkgutil import resolve_name
 from types import ModuleType
 from typing import Any
 
+#: Modules that moved as a whole. The old path gives the same module, without a warning.
+MOVED = {
+    "operations.stored_schedules.changes": "operations.schedules.stored",
+    "operations.stored_schedules.ticks": "operations.schedules.ticks",
+}
+
 #: Modules that no longer exist, and the modules that have their contents now.
 MODULES = {
     "config.env": ["sekali.env"],
@@ -41,6 +47,7 @@ MODULES = {
     "operations.intake": ["operations", "operations.submission"],
     "operations.logs": ["operations.observability.logs"],
     "operations.registry": ["operations.kinds.registry", "operations.kinds"],
+    "operations.stored_schedules": [],
     "operations.tokens": ["operations.http.tokens"],
 }
 
@@ -114,17 +121,20 @@ def renamed(old: str, new: str) -> Any:
 
 
 class _MovedModules(MetaPathFinder, Loader):
-    """Makes ``MODULES`` importable without a file for each.
+    """Makes ``MOVED`` and ``MODULES`` importable without a file for each.
 
     Those of the example project do have files, since a host may have packages of the same names.
     """
 
     def find_spec(self, fullname: str, *_: object, **__: object) -> ModuleSpec | None:
         is_ours = fullname in MODULES and fullname.startswith(("locks.", "operations."))
-        return ModuleSpec(fullname, self) if is_ours else None
+        return ModuleSpec(fullname, self, is_package=True) if is_ours or fullname in MOVED else None
 
     def exec_module(self, module: ModuleType) -> None:
-        vars(module)["__getattr__"] = aliases(module.__name__)
+        if module.__name__ in MOVED:
+            sys.modules[module.__name__] = import_module(MOVED[module.__name__])
+        else:
+            vars(module)["__getattr__"] = aliases(module.__name__)
 
 
 sys.meta_path.append(_MovedModules())

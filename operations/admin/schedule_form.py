@@ -17,11 +17,12 @@ from operations.admin.reason_field import ReasonField
 from operations.controls.users import find_user
 from operations.errors import BadPayload, NotReady
 from operations.kinds import Kind, payload, registry
+from operations.kinds.cron import ambiguity
 from operations.kinds.serializer_fields import MISMATCH, fields_of, shape_of
 from operations.kinds.timetable import Timetable, timetable_problems
 from operations.middleware import chain
 from operations.models import StoredSchedule
-from operations.stored_schedules import changes
+from operations.schedules import stored
 from operations.submission import Submission, check_scope
 
 PREVIEWED = 5
@@ -40,7 +41,7 @@ def values_of(row: StoredSchedule) -> dict[str, Any]:
 
 
 class ScheduleForm(LateForm, forms.Form):
-    name = forms.CharField(max_length=changes.MAX_NAME_LENGTH)
+    name = forms.CharField(max_length=stored.MAX_NAME_LENGTH)
     kind = forms.ChoiceField()
     cron = forms.CharField(
         required=False,
@@ -86,7 +87,9 @@ class ScheduleForm(LateForm, forms.Form):
         if self.errors.keys() - {"reason"}:
             return values
         options = (values[name] for name in ("name", "every", "cron", "timezone", "overlap"))
-        errors = list(changes.problems(*options))
+        errors = list(stored.problems(*options))
+        if not errors and (doubt := ambiguity(values["cron"])):
+            errors.append(("cron", doubt))
         if self.row is None and StoredSchedule.objects.filter(name=values["name"]).exists():
             errors.append(("name", "A schedule with this name already exists."))
         owner = find_user(values["owner"]) if values["owner"] else None
@@ -154,7 +157,7 @@ class ScheduleForm(LateForm, forms.Form):
         if (timetable := self.timetable()) is None:
             return []
         tick, previous, runs = datetime.now(UTC), None, []
-        if self.row and changes.timetable_of(self.row) == timetable:
+        if self.row and stored.timetable_of(self.row) == timetable:
             previous = self.row.next_at.astimezone(UTC)
         for _ in range(PREVIEWED):
             tick = previous = timetable.next_after(tick, previous)

@@ -20,7 +20,7 @@ from operations.dead_letters import access
 from operations.errors import UnknownKind
 from operations.kinds import registry
 from operations.models import Operation, StoredSchedule
-from operations.stored_schedules import changes, ticks
+from operations.schedules import stored, ticks
 
 ADD, CHANGE, DELETE = (f"operations.{verb}_storedschedule" for verb in ("add", "change", "delete"))
 
@@ -54,7 +54,7 @@ class StoredScheduleAdmin(ScheduleActions, ListAdmin):
         return two_lines(link("storedschedule", row.pk, row.name), row.kind)
 
     def timetable(self, row: StoredSchedule) -> str:
-        return str(changes.timetable_of(row))
+        return str(stored.timetable_of(row))
 
     def status(self, row: StoredSchedule) -> str:
         try:
@@ -74,13 +74,13 @@ class StoredScheduleAdmin(ScheduleActions, ListAdmin):
 
     def apply(self, action: str, name: str) -> bool:
         # Not ``operations.schedules``, which prefers a declared schedule of the same name.
-        row = changes.lock(name)
+        row = stored.lock(name)
         assert row is not None
         if action == "delete":
-            return changes.delete(name)
+            return stored.delete(name)
         if action == "run_now":
             return bool(ticks.run_now(row))
-        return changes.set_paused(row, action == "pause")
+        return stored.set_paused(row, action == "pause")
 
     @admin.action(description="Delete selected schedules", permissions=["remove"])
     def delete(self, request: HttpRequest, rows: QuerySet[Any]) -> HttpResponse | None:
@@ -131,7 +131,7 @@ def _audited(row: StoredSchedule) -> dict[str, Any]:
     """Neither arguments nor a username: nothing can be erased from the audit log."""
     return {
         "kind": row.kind,
-        "timetable": str(changes.timetable_of(row)),
+        "timetable": str(stored.timetable_of(row)),
         "owner": None if row.owner_id is None else f"user:{row.owner_id}",
         "scope": row.scope,
         "priority": row.priority,
@@ -143,7 +143,7 @@ def _save(request: HttpRequest, form: ScheduleForm, action: str) -> None:
     values, timetable, old = form.cleaned_data, form.timetable(), form.row
     assert timetable is not None
     name = values["name"]
-    changes.save(name, timetable, values["overlap"], form.submission)
+    stored.save(name, timetable, values["overlap"], form.submission)
     new = StoredSchedule.objects.get(name=name)
     after = _audited(new)
     if old and old.payload != new.payload:

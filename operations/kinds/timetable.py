@@ -8,10 +8,10 @@ from zoneinfo import ZoneInfo
 from cronsim import CronSim, CronSimError
 from django.conf import settings
 
+from operations.kinds.cron import standard
+
 #: The member of an operation's ``captured`` that holds the time of its tick.
 TICK = "(tick)"
-#: The names of Sekali's own schedules.
-PRUNE, AUDIT_CACHES = "operations.prune", "locks.audit_caches"
 MAX_CRON_LENGTH = 1000
 
 
@@ -26,7 +26,9 @@ class Timetable:
     @classmethod
     def of(cls, every: timedelta | None, cron: str, timezone: str) -> "Timetable":
         """From a user's options, where the zone defaults to that of the project."""
-        return cls(every) if every else cls(None, cron, timezone or settings.TIME_ZONE or "UTC")
+        if every:
+            return cls(every)
+        return cls(None, standard(cron), timezone or settings.TIME_ZONE or "UTC")
 
     def __str__(self) -> str:
         return f"every {self.every}" if self.every else f"{self.cron} ({self.timezone})"
@@ -62,6 +64,6 @@ def timetable_problems(every: object, cron: str, timezone: str) -> Iterator[tupl
             yield "timezone", f"timezone {timezone!r} is not an IANA name such as 'Asia/Jakarta'."
             return
         try:
-            next(CronSim(cron, now))
+            next(CronSim(standard(cron), now))
         except (CronSimError, StopIteration, ValueError) as error:
             yield "cron", f"cron {cron!r} is not valid: {str(error) or 'it never matches'}."

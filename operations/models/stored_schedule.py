@@ -7,7 +7,7 @@ from django.db import models
 
 
 class StoredSchedule(models.Model):
-    """A timetable, and the input of its operations. ``operations.stored_schedules`` writes these.
+    """A timetable, and the input of its operations. ``operations.schedules`` writes these.
 
     They are not rows of ``Schedule``, because every dispatcher reads all of those, and deletes the
     ones that no code declares.

@@ -13,6 +13,7 @@ from operations import enqueueing, operation, schedules, testing
 from operations.database import execute
 from operations.kinds import registry
 from operations.models import Operation, Schedule
+from operations.schedules import declared, ticks
 from operations.states import acceptance, rescue
 from tests.failure_lab import background_work, checker
 from tests.failure_lab.background_work import TICK, BulkCaller
@@ -49,16 +50,16 @@ def scheduler(db):
     return scheduler
 
 
-def test_a_lost_tick_is_found(scheduler, monkeypatch):
-    def die_before_enqueueing():
+def test_half_a_tick_is_found(scheduler, monkeypatch):
+    def die_before_the_commit():
         with pytest.raises(SystemExit):
             scheduler.tick()
         return wrong_ticks()
 
-    monkeypatch.setattr(schedules, "_run", mock.Mock(side_effect=SystemExit))
-    assert die_before_enqueueing() == []
-    monkeypatch.setattr(schedules, "transaction", NO_TRANSACTION)
-    assert die_before_enqueueing() == ["0 operations for 1 ticks"]
+    monkeypatch.setattr(ticks, "record", mock.Mock(side_effect=SystemExit))
+    assert die_before_the_commit() == []
+    monkeypatch.setattr(ticks, "read_committed", nullcontext)
+    assert die_before_the_commit() == ["1 operations for 0 ticks"]
 
 
 def test_a_repeated_tick_is_found(scheduler, monkeypatch):
@@ -76,8 +77,8 @@ def test_an_early_tick_is_found(scheduler, monkeypatch):
 
     scheduler.tick()
     assert fire_as_a_dispatcher_that_also_saw_it_due() == []
-    unchecked = schedules._LOCK.replace("next_at <= statement_timestamp()", "true")
-    monkeypatch.setattr(schedules, "_LOCK", unchecked)
+    unchecked = declared._TAKE.replace("next_at <= statement_timestamp()", "true")
+    monkeypatch.setattr(declared, "_TAKE", unchecked)
     (violation,) = fire_as_a_dispatcher_that_also_saw_it_due()
     assert "fired at" in violation
 

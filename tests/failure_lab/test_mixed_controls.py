@@ -14,10 +14,10 @@ from operations.broker import get_broker
 from operations.dispatch.dispatcher import Dispatcher
 from operations.kinds.timetable import Timetable
 from operations.models import Operation, StoredSchedule
+from operations.schedules import stored, ticks
 from operations.states import acceptance, claims, expiry, next_up
 from operations.states.ending_types import Done
 from operations.states.shared_sql import IS_EXPIRED
-from operations.stored_schedules import changes, ticks
 from tests.failure_lab import checker
 from tests.failure_lab.mixed import calm, invariants, kinds, witness
 from tests.failure_lab.mixed.kinds import call, of
@@ -186,7 +186,7 @@ def test_a_tick_that_an_edit_loses_or_repeats_is_found(mixed, monkeypatch, cut, 
     save(1)
     StoredSchedule.objects.update(next_at=F("next_at") - DAY, due_at=F("due_at") - DAY)
     if operations == 0:
-        cut(changes, "_RETIME", "%(next_at)s", "now() + interval '1 day'")
+        cut(stored, "_RETIME", "%(next_at)s", "now() + interval '1 day'")
     save(2)
     if operations == 2:
         monkeypatch.setattr(Timetable, "next_after", lambda _self, _now, previous: previous)

@@ -12,8 +12,10 @@ from operations.broker import get_broker
 from operations.controls import kind_controls
 from operations.dispatch.dispatcher import Dispatcher
 from operations.kinds import registry
+from operations.kinds.cron import ambiguity
+from operations.kinds.timetable import timetable_problems
 from operations.models import Operation, Schedule
-from operations.schedules import Scheduler, Timetable
+from operations.schedules import Scheduler, Timetable, ticks
 from tests.lab.accepting import backlog, operator
 from tests.lab.waiting import wait_until
 from tests.operations.states.steps import in_thread
@@ -41,6 +43,34 @@ def test_ticks_in_new_york_by_their_time_in_utc(cron, start, expected):
     for time in expected.split():
         tick = timetable.next_after(tick)
         assert tick == datetime.fromisoformat(f"2026-{time}Z")
+
+
+@pytest.mark.parametrize(
+    ("written", "stored"),
+    [
+        ("@weekly", "0 0 * * SUN"),
+        (" @Daily ", "0 0 * * *"),
+        ("0 9 * * SAT-SUN", "0 9 * * SAT,SUN"),
+        ("0 9 ? nov-Feb friday-Monday,3", "0 9 * NOV,DEC,JAN,FEB FRI,SAT,SUN,MON,3"),
+        ("0 22-06/2 * * 7-1", "0 22,0,2,4,6 * * SUN,MON"),
+        ("0  9-17 L * mon-7", "0  9-17 L * mon-7"),
+    ],
+)
+def test_cron_with_one_meaning_is_stored_as_earlier_releases_read_it(written, stored):
+    assert list(timetable_problems(None, written, "")) == []
+    assert Timetable.of(None, written, "").cron == stored
+
+
+@pytest.mark.parametrize("cron", ["@reboot", "0 24-2 * * *", "0 9 * * SAT-", "0 9 * * 6-0/0"])
+def test_cron_without_a_meaning_is_refused(cron):
+    assert [option for option, _ in timetable_problems(None, cron, "")] == ["cron"]
+
+
+def test_cron_that_misleads_is_recognized():
+    misleading = ["*/90 * * * *", "5/45 * * * *", "0 */36 * * *", "0 0 */30 * *", "0 9 * * */14"]
+    assert all(map(ambiguity, [*misleading, "0 0 1 */18 *", "0 9 * * * *"]))
+    clear = ["*/60 * * * *", "*/7 */12 */2 */6 *", "0 */24 * * *", "0-59/45 * * * *", "@daily", ""]
+    assert not any(map(ambiguity, clear))
 
 
 def deploy(name=NAME, **options):
@@ -90,15 +120,15 @@ def test_after_downtime_there_is_one_run_and_the_phase_stays(db):
 
 
 def test_a_dispatcher_that_dies_before_its_commit_loses_no_tick(db, monkeypatch):
-    scheduler, run = deploy(every=HOUR), schedules._run
+    scheduler, run = deploy(every=HOUR), ticks.record
     travel(HOUR)
 
-    def die(name, tick):
-        run(name, tick)
+    def die(*outcomes):
+        run(*outcomes)
         raise SystemExit
 
     with monkeypatch.context() as patched, pytest.raises(SystemExit):
-        patched.setattr(schedules, "_run", die)
+        patched.setattr(ticks, "record", die)
         scheduler.tick()
     assert (runs_after(), runs_after(scheduler)) == (0, 1)
 

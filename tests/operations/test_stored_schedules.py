@@ -19,8 +19,7 @@ from operations.database import execute, fetch_all
 from operations.housekeeping import personal_data
 from operations.kinds import registry
 from operations.models import KindControl, Operation, Schedule, StoredSchedule
-from operations.schedules import Scheduler
-from operations.stored_schedules import ticks
+from operations.schedules import Scheduler, stored, ticks
 from tests.lab.accepting import operator
 from tests.operations.states.steps import in_thread
 
@@ -131,6 +130,21 @@ def test_an_edit_loses_no_due_tick_and_doubles_none(db, report):
     assert runs() == 1
     travel()
     assert runs() == 2
+
+
+def test_a_schedule_is_read_back(db, report):
+    report.schedule("r", cron="@weekly", timezone="Asia/Jakarta", arguments={"tenant": 7, "fee": 1})
+    schedules.pause("r")
+    found = schedules.get("r")
+    assert (found.kind, found.cron, found.timezone) == ("t.report", "0 0 * * SUN", "Asia/Jakarta")
+    assert (found.arguments, found.paused) == ({"tenant": 7, "fee": Decimal(1)}, True)
+    del registry._kinds["t.report"]
+    assert schedules.get("r").arguments["tenant"] == 7
+    operation("t.job", every=HOUR)(lambda: None)
+    assert (schedules.get("t.job").every, schedules.get("t.job").last_at) == (HOUR, None)
+    testing.tick("t.job")
+    assert schedules.get("t.job").last_at < schedules.get("t.job").next_at
+    assert (schedules.get("operations.prune").kind, schedules.get("typo")) == ("", None)
 
 
 def test_pause_resume_run_now_and_delete(db, report):
@@ -249,7 +263,7 @@ def test_many_due_schedules_fire_once_and_in_turns(database, report, monkeypatch
     with monkeypatch.context() as patched:
         patched.setattr(ticks, "TURN", 0)
         scheduler.tick()
-    assert (scheduler.has_more, Operation.objects.count()) == (True, 2)
+    assert (scheduler.has_more, Operation.objects.count()) == (True, 1)
     together = threading.Barrier(3)
     for thread, results in [in_thread(lambda: (together.wait(60), runs())) for _ in range(3)]:
         thread.join()
@@ -303,7 +317,7 @@ def test_ticks_are_debounced(db):
 @pytest.mark.parametrize("count", [3_000, pytest.param(100_000, marks=pytest.mark.full)])
 def test_schedules_that_cannot_fire_are_not_read(db, report, count):
     def pages_read():
-        explain = f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {ticks.KINDS_WITH_TICKS}"
+        explain = f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {stored.KINDS_WITH_TICKS}"
         plan = fetch_all(explain, {"kinds": ["t.report"]})[0]["QUERY PLAN"][0]["Plan"]
         return plan["Shared Hit Blocks"] + plan["Shared Read Blocks"]
 

@@ -57,6 +57,8 @@ def test_a_schedule_is_previewed_and_added(chief, report):
 def test_wrong_input_is_explained(chief):
     for field, value, text in (
         ("cron", "0 25 * * *", "Bad hour"),
+        ("cron", "*/90 * * * *", "does not fire every 90 minutes"),
+        ("cron", "0 9 * * * *", "six fields"),
         ("cron", "", "needs cron"),
         ("timezone", "../x", "IANA"),
         ("every", "60", "either"),

@@ -1,0 +1,195 @@
+"""Turning the ticks of schedules into operations.
+
+Rows advance in the transaction that stores their operations, so each tick gives one operation,
+however many dispatchers run and wherever one dies.
+"""
+
+import math
+import random
+import time
+import uuid
+from collections.abc import Callable, Sequence
+from datetime import timedelta
+from functools import partial
+
+from django.db import InterfaceError, OperationalError, transaction
+from psycopg.errors import LockNotAvailable
+
+from operations.controls import quotas
+from operations.database import fetch_all, read_committed
+from operations.errors import NotAccepting, NotReady, QuotaUsedUp
+from operations.kinds.timetable import Timetable
+from operations.observability import logs
+from operations.schedules import declared, stored
+from operations.schedules.locked import Locked, Outcome, kind_named
+from operations.states import acceptance
+from operations.submission import Submission
+
+log = logs.get_logger(__name__)
+
+#: A tick may need a savepoint, and above 64 in a transaction PostgreSQL slows down other sessions.
+BATCH = 50
+#: Seconds after which the dispatcher returns to its other work.
+TURN = 0.1
+#: When a tick that cannot fire yet is tried again.
+POSTPONEMENT = timedelta(seconds=2)
+
+
+class Scheduler:
+    """Fires the schedules that this process declares, and the stored ones of its kinds."""
+
+    def __init__(self) -> None:
+        self._timetables: dict[str, Timetable] = {}
+        self._next_declaration = 0.0
+        #: Whether the last call of :meth:`tick` left due schedules for the next one.
+        self.has_more = False
+
+    def tick(self) -> None:
+        """Start what is due."""
+        self.has_more = False
+        if time.monotonic() >= self._next_declaration:
+            self._declare()
+        for name in declared.due(self._timetables):
+            self._fire(name, self._timetables[name])
+        self.has_more = fire_due()
+
+    def _declare(self) -> None:
+        self._timetables = declared.declare(is_first_time=not self._timetables)
+        self._next_declaration = time.monotonic() + declared.DECLARE_INTERVAL
+
+    def _fire(self, name: str, timetable: Timetable) -> None:
+        _fire_batch(partial(declared.take, name, timetable))
+
+
+def fire_due() -> bool:
+    """Fire stored schedules for one :data:`TURN`. Returns whether more may be due."""
+    kinds = stored.kinds_with_ticks()
+    random.shuffle(kinds)  # the turn may not last for all of them
+    deadline = time.monotonic() + TURN
+    while kinds:
+        kind = kinds.pop(0)
+        if _fire_batch(partial(stored.take, kind, BATCH), deadline):
+            kinds.append(kind)
+        if time.monotonic() >= deadline:
+            break
+    return bool(kinds)
+
+
+def _fire_batch(take: Callable[[], Sequence[Locked]], deadline: float = math.inf) -> bool:
+    """Lock, fire and advance due schedules of one kind. Returns whether more may be due."""
+    with read_committed():
+        if not (rows := take()):
+            return False
+        outcomes = _try_to_fire(rows, deadline)
+        record(*outcomes)
+    return len(rows) == BATCH or len(outcomes) < len(rows)
+
+
+def record(*outcomes: Outcome) -> None:
+    outcomes[0].row.record(outcomes)
+
+
+def run_now(row: stored.Stored) -> uuid.UUID:
+    """Enqueue an extra operation of a stored schedule."""
+    (id,) = _accept([row.submission(None)])
+    record(Outcome(row, row.next_at, row.due_at, id))
+    return id
+
+
+def fire(rows: Sequence[Locked], deadline: float = math.inf) -> list[Outcome]:
+    """Serve the next tick of schedules of one kind: the first, and others until the deadline.
+
+    The caller must :func:`record` the outcomes.
+    """
+    unfinished = _unfinished([row.last_operation for row in rows if _may_skip(row)])
+    idle, skipped, firing = [], [], []
+    for row in rows:
+        next_at = row.following_tick()
+        outcome = Outcome(row, next_at, next_at)
+        if row.paused or not row.kind:
+            idle.append(outcome)
+        elif _may_skip(row) and row.last_operation in unfinished:
+            skipped.append(outcome._replace(problem="Skipped: the last run had not ended."))
+        else:
+            firing.append((outcome, row.submission(row.next_at)))
+        if time.monotonic() >= deadline:
+            break
+    ids = _accept([submission for _, submission in firing])
+    fired = [outcome._replace(operation=id) for (outcome, _), id in zip(firing, ids, strict=True)]
+    for outcome in skipped:
+        log.info("tick_skipped", extra={"schedule": outcome.row.name})
+    return idle + skipped + fired
+
+
+def _may_skip(row: Locked) -> bool:
+    return bool(row.last_operation) and (row.overlap or kind_named(row.kind).overlap) == "skip"
+
+
+_OPEN = """
+SELECT id FROM operations_operation
+WHERE id = ANY(%(ids)s::uuid[]) AND (finished_at IS NULL) IS TRUE
+"""
+
+
+def _unfinished(ids: list[uuid.UUID | None]) -> set[uuid.UUID]:
+    return {row["id"] for row in fetch_all(_OPEN, {"ids": ids})} if ids else set()
+
+
+def _accept(submissions: list[Submission]) -> list[uuid.UUID]:
+    """One statement inserts what it can. The rest have a quota, are refused, or are merged."""
+    plain = [s for s in submissions if s.owner is None or not quotas.quota_of(s.owner, s.kind.name)]
+    inserted = set()
+    if len(plain) > 1:
+        columns = [each.columns() | each.input_columns() for each in plain]
+        inserted = acceptance.accept_each(columns, plain[0].kind.debounce)
+    return [
+        each.id if each.id in inserted else each.accept(lambda: None).operation["id"]
+        for each in submissions
+    ]
+
+
+def _try_to_fire(rows: Sequence[Locked], deadline: float) -> list[Outcome]:
+    """One schedule's trouble must not stop the others, so after an error each is tried alone."""
+    try:
+        with transaction.atomic():
+            return fire(rows, deadline)
+    except Exception as error:
+        if _is_outage(error):
+            raise  # the whole batch stays due
+        if len(rows) == 1:
+            return [_outcome_of(error, rows[0])]
+    outcomes = []
+    for row in rows:
+        outcomes += _try_to_fire([row], deadline)
+        if time.monotonic() >= deadline:
+            break
+    return outcomes
+
+
+def _is_outage(error: Exception) -> bool:
+    is_locked = isinstance(error.__cause__, LockNotAvailable)
+    return isinstance(error, OperationalError | InterfaceError) and not is_locked
+
+
+def _outcome_of(error: Exception, row: Locked) -> Outcome:
+    if isinstance(error, OperationalError):
+        return _postponed(row, "An open transaction holds its owner or its unique value.")
+    if isinstance(error, NotReady):
+        return _postponed(row, error.why)
+    if isinstance(error, NotAccepting | QuotaUsedUp):
+        log.warning("tick_refused", extra={"schedule": row.name})
+        problem = f"Skipped: {error}"
+    else:
+        log.error("tick_failed", exc_info=error, extra={"schedule": row.name})
+        problem = f"Failed with {type(error).__name__}. The dispatcher's log has the details."
+    try:
+        next_at = row.following_tick()
+    except (LookupError, StopIteration):  # this host's time zone data may be older
+        return _postponed(row, "The dispatcher cannot compute the next run.")
+    return Outcome(row, next_at, next_at, problem=problem)
+
+
+def _postponed(row: Locked, why: str) -> Outcome:
+    """The tick stays, behind the others that are due."""
+    log.info("tick_postponed", extra={"schedule": row.name})
+    return Outcome(row, row.next_at, row.now + POSTPONEMENT, problem=f"Postponed. {why}")

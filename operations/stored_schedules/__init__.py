@@ -1,1 +1,0 @@
-"""Schedules that are made at run time: ``changes`` writes them, and ``ticks`` fires them."""
