@@ -29,6 +29,7 @@ POSTGRES = {"fsync": "on", "full_page_writes": "on", "track_commit_timestamp": "
 def parse():
     parser = argparse.ArgumentParser(prog="python -m tests.bench", description=__doc__)
     add = parser.add_argument
+    add("--main", action="store_true", help="only the main comparisons, with Celery and Dramatiq")
     add("--only", nargs="+", action="extend", choices=SECTIONS, help="run these sections")
     add("--sides", nargs="+", action="extend", choices=WORKERS, help="run these tools")
     add("--cases", nargs="+", action="extend", metavar="TEXT", help="cases with this in their name")
@@ -52,8 +53,7 @@ def parse():
 
 def main():
     options, began = parse(), time.monotonic()
-    if shutil.which("wrk") is None:
-        sys.exit("wrk is missing. `make system-tools` installs it on Debian.")
+    _require_programs(options)
     # Each call in flight needs a socket in the service and in a worker.
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     now = datetime.now(UTC)
@@ -63,22 +63,18 @@ def main():
         f"{now:%Y-%m-%d}, {os.cpu_count()} cores, load {os.getloadavg()[0]:.1f} before the start. "
         f"Options: {' '.join(sys.argv[1:]) or 'none'}."
     )
-    texts, stored, env = [note], {}, {}
-    with closing(Lab(postgres_options=POSTGRES)) as lab, ExitStack() as servers:
+    texts, stored, everything = [note], {}, []
+    with closing(Lab(postgres_options=POSTGRES)) as lab:
         lab.postgres.start()
         lab.broker.start()
-        if options.rabbitmq:
-            rabbit = servers.enter_context(closing(rabbitmq(lab, server_account())))
-            rabbit.start()
-            env["BROKER_URL"] = rabbit.url
         for position, name in enumerate(options.only):
             section, started = SECTIONS[name], time.monotonic()
             share = section.seconds / sum(SECTIONS[n].seconds for n in options.only[position:])
             deadline = started + share * (began + 60 * options.minutes - started)
-            print(f"\n{name}", flush=True)
-            figures, errors, found = _measure(section, lab, options, env, deadline)
+            figures, errors, found = _measure(section, lab, options, deadline)
             if not figures:
                 continue
+            everything += found
             seconds = round(time.monotonic() - started)
             stored[name] = {"seconds": seconds, "figures": figures, "errors": errors}
             tables = f"{report.target_table(found)}\n\n{report.figure_table(figures)}"
@@ -88,22 +84,44 @@ def main():
             print(f"\n{tables}\n\n{name} took {seconds} s.", flush=True)
     if not stored:
         sys.exit("These options select no case.")
+    if len(stored) > 1:
+        summary = f"### Main comparisons, and missed targets\n\n{report.summary(everything)}"
+        path.write_text("\n\n".join([*texts, summary]) + "\n")
+        print(f"\n{summary}")
     print(f"\nThe run took {(time.monotonic() - began) / 60:.1f} minutes. Its tables are in {path}")
     if failed := [f"{name}: {case}" for name, one in stored.items() for case in one["errors"]]:
         sys.exit("\n".join(["These cases failed:", *failed]))
 
 
-def _measure(section, lab, options, env, deadline):
+def _require_programs(options):
+    """Now, and not after the first ten minutes."""
+    programs = ["wrk"]
+    if options.rabbitmq or any(SECTIONS[name].is_on_rabbitmq for name in options.only):
+        programs.append("/usr/sbin/rabbitmq-server")
+    for program in programs:
+        if shutil.which(program) is None:
+            sys.exit(f"{program} is missing. `make system-tools` installs it on Debian.")
+
+
+def _measure(section, lab, options, deadline):
     with ExitStack() as sides:
+        broker = lab.broker
+        if options.rabbitmq or section.is_on_rabbitmq:
+            broker = sides.enter_context(closing(rabbitmq(lab, server_account())))
         cases, comparisons = section.define(
-            lambda tool, **more: sides.enter_context(Side(lab, tool, **env, **more)), options
+            lambda tool, **more: sides.enter_context(Side(lab, broker, tool, **more)), options
         )
+        wanted = report.main_cases(comparisons) if options.main else cases
         selected = {
             name: replace(case, rounds=options.rounds or case.rounds)
             for name, case in cases.items()
-            if case.side.tool in options.sides
+            if name in wanted
+            and case.side.tool in options.sides
             and any(text.lower() in name.lower() for text in options.cases or [""])
         }
+        if selected:
+            print(f"\n{section.title}", flush=True)
+            broker.start()
         figures, errors = rounds.run(selected, deadline)
     return figures, errors, report.results(comparisons, figures)
 

@@ -4,6 +4,8 @@ from dataclasses import dataclass
 from statistics import median
 
 RATE = "per second"
+#: For each job or request: that of the tool's processes, of PostgreSQL and of the broker.
+CPU = "CPU ms"
 #: More is better of these. The targets of other units are upper bounds.
 _HIGHER_IS_BETTER = (RATE, "calls at once")
 
@@ -17,6 +19,8 @@ class Comparison:
     must: float | None = None
     aim: float | None = None
     unit: str = RATE
+    #: It is one of the few that ``--main`` measures.
+    is_main: bool = False
 
     def reaches(self, value, target):
         return value >= target if self.unit in _HIGHER_IS_BETTER else value <= target
@@ -46,6 +50,11 @@ class Result:
         if asked.aim is None:
             return "reached"
         return "aim reached" if asked.reaches(self.median, asked.aim) else "must reached"
+
+
+def main_cases(comparisons):
+    """The names of the cases that the main comparisons need."""
+    return {name for one in comparisons if one.is_main for name in (one.measured, one.base)}
 
 
 def results(comparisons, figures):
@@ -83,6 +92,11 @@ def target_table(found):
         targets = ("" if each is None else f"{sign}{each:,g}" for each in (asked.must, asked.aim))
         rows.append((asked.measured, asked.base or "", figures, ratio, *targets, one.verdict))
     return _markdown(rows)
+
+
+def summary(found):
+    """The main comparisons of a whole run, and all others that missed their target."""
+    return target_table(one for one in found if one.comparison.is_main or "**" in one.verdict)
 
 
 def figure_table(figures):

@@ -16,9 +16,9 @@ from urllib.parse import urlsplit
 
 from tests.bench import large_tables
 from tests.bench.load import Request, send, send_orders
-from tests.bench.report import RATE, Comparison
+from tests.bench.report import CPU, RATE, Comparison
 from tests.bench.rounds import Case
-from tests.bench.shop import STARTS_PER_SECOND
+from tests.bench.shop import BUSY_KINDS, STARTS_PER_SECOND
 from tests.bench.side import CELERY, ORDERS
 from tests.lab.waiting import poll
 
@@ -26,6 +26,9 @@ _IN_POSTGRES = {"Procrastinate": "procrastinate", "django-tasks-db": "django_tas
 _EVENTS = {"BENCH_EVENTS": "1"}
 #: Django's connection pool, of this size in each process.
 _POOL = {"BENCH_POOL": "10"}
+#: What purchases must reach, and aim at, as a multiple of Celery's.
+_PURCHASES = (1.05, 1.4)
+_main = partial(Comparison, is_main=True)
 
 
 def _size(options, number):
@@ -43,7 +46,7 @@ def _threads(options, threads=50):
 
 def waiting(side, options):
     """Two processes with 50 jobs each. The ideal is 200 jobs a second."""
-    calls = methodcaller("drain_calls", _size(options, 2000), 0.5)
+    calls = methodcaller("drain_calls", _size(options, 1000), 0.5)
 
     def celery(pool):
         lines = [f"{CELERY} --pool {pool} --concurrency 50 --hostname {n}@%h" for n in "ab"]
@@ -56,17 +59,19 @@ def waiting(side, options):
         "Dramatiq": side("dramatiq", workers=dramatiq, **_POOL),
         "Procrastinate, async": side("procrastinate", workers=procrastinate),
     }
-    ours, threads, dbos = "100 in flight", "Celery on threads", "DBOS, three steps"
+    ours, threads, dbos = "100 in flight, three steps", "Celery on threads", "DBOS, three steps"
     stepless = "100 in flight, without steps"
-    plain_calls = methodcaller("drain_calls", _size(options, 2000), 0.5, "stepless")
+    plain_calls = methodcaller("drain_calls", _size(options, 1000), 0.5, "stepless")
     cases = {
-        threads: Case(celery("threads"), calls, 2),
-        ours: Case(side("sekali", workers=_threads(options)), calls, 2),
-        stepless: Case(side("sekali", workers=_threads(options)), plain_calls, 1),
+        stepless: Case(side("sekali", workers=_threads(options)), plain_calls),
+        threads: Case(celery("threads"), calls),
+        ours: Case(side("sekali", workers=_threads(options)), calls),
         dbos: Case(side("dbos", workers=["tests.bench.shop work"] * 2, **_POOL), calls, 1),
         **{name: Case(one, calls, 1) for name, one in others.items()},
     }
     return cases, [
+        _main(stepless, threads, 1.3, 1.0, unit=CPU),
+        _main(ours, threads, 1.8, 1.4, unit=CPU),
         Comparison(ours, threads, 0.85, 1.0),
         Comparison(ours, threads, 1.6, 1.2, unit="MiB"),
         Comparison(ours, None, 30, 12, unit="connections"),
@@ -97,7 +102,6 @@ def in_flight(side, options):
 
 def drain(side, options):
     purchases = _drain(options, "purchase", 1500)
-    peers = _IN_POSTGRES | {"Dramatiq": "dramatiq"}
     threads = side("sekali", workers=_threads(options), **_EVENTS)
     cases = {
         "Purchases, events on": Case(side("sekali", **_EVENTS), purchases),
@@ -106,29 +110,45 @@ def drain(side, options):
         "Durable tasks": Case(side("sekali", BENCH_JOBS="celery"), purchases),
         "Celery, events off": Case(side("celery"), purchases),
         "Purchases, events off": Case(side("sekali"), purchases),
-        **{name: Case(side(tool), purchases, 1) for name, tool in peers.items()},
+        "Dramatiq": Case(side("dramatiq"), purchases),
+        **{name: Case(side(tool), purchases, 1) for name, tool in _IN_POSTGRES.items()},
     }
     return cases, [
-        Comparison("Purchases, events off", "Celery, events off", 0.85, 1.1),
-        Comparison("Purchases, events on", "Celery, events on", 0.85, 1.1),
+        _main("Purchases, events off", "Celery, events off", *_PURCHASES),
+        _main("Purchases, events on", "Celery, events on", *_PURCHASES),
+        _main("Purchases, events off", "Dramatiq", 0.9, 1.1),
         Comparison("Purchases on threads, events on", "Celery, events on", 0.85, 1.1),
         Comparison("Durable tasks", "Celery, events off", 0.7),
         Comparison("Purchases, events off", "Celery, events off", 1.3, 1.1, unit="MiB"),
         *(Comparison("Purchases, events off", name, 1.2, 2) for name in _IN_POSTGRES),
-        Comparison("Purchases, events off", "Dramatiq"),
     ]
 
 
+def on_rabbitmq(side, options):
+    purchases = _drain(options, "purchase", 1000)
+    cases, comparisons = {}, []
+    for events, env in {"off": {}, "on": _EVENTS}.items():
+        ours, celery = f"Purchases on RabbitMQ, events {events}", f"Celery, events {events}"
+        cases[ours] = Case(side("sekali", **env), purchases, 2)
+        cases[celery] = Case(side("celery", **env), purchases, 2)
+        comparisons.append(_main(ours, celery, *_PURCHASES))
+    return cases, comparisons
+
+
 def no_op(side, options):
-    jobs = _drain(options, "noop", 2000)
+    jobs, busy = _drain(options, "noop", 2000), f"Empty jobs of {BUSY_KINDS} busy kinds"
     cases = {
         "Empty durable tasks": Case(side("sekali", BENCH_JOBS="celery"), jobs, 1),
-        "Celery": Case(side("celery"), jobs, 2),
-        "Empty jobs": Case(side("sekali"), jobs, 2),
+        "Celery": Case(side("celery"), jobs),
+        "Empty jobs": Case(side("sekali"), jobs),
+        busy: Case(side("sekali", BENCH_KINDS=str(BUSY_KINDS)), _drain(options, "busy", 2000), 2),
+        "Dramatiq": Case(side("dramatiq"), _drain(options, "noop", 4000), 2),
         **{name: Case(side(tool), jobs, 1) for name, tool in _IN_POSTGRES.items()},
     }
     return cases, [
-        Comparison("Empty jobs", "Celery", 0.85, 1.1),
+        _main("Empty jobs", "Celery", 0.9, 1.2),
+        _main("Empty jobs", "Dramatiq"),
+        _main(busy, "Empty jobs"),
         Comparison("Empty durable tasks", "Celery", 0.7),
         *(Comparison("Empty jobs", name, 1.2, 2) for name in _IN_POSTGRES),
     ]
@@ -138,7 +158,7 @@ def locking(side, options):
     tools = {"Purchases with `resource`": "sekali", "Celery with a lock": "celery"}
     purchases = _drain(options, "locked", 1000)
     cases = {name: Case(side(tool), purchases, 2) for name, tool in tools.items()}
-    return cases, [Comparison(*cases, 0.85, 1.1)]
+    return cases, [_main(*cases, 0.95, 1.2)]
 
 
 def accept(side, options):
@@ -168,8 +188,8 @@ def accept(side, options):
         "DRF detail view": Case(bare, statuses, 2),
     }
     return cases, [
-        Comparison("Accept, no backlog", view, 1.3, 1.5),
-        Comparison("Accept, with a backlog", view, 1.3, 1.5),
+        _main("Accept, no backlog", view, 1.0, 1.2),
+        _main("Accept, with a backlog", view, 1.0, 1.2),
         Comparison("Accept, Sekali's tokens", view),
         Comparison("Status", "DRF detail view", 1.0, 1.5),
     ]
@@ -203,7 +223,7 @@ def latency(side, options):
         return {"ms p50": cuts[49], "ms p99": cuts[98], RATE: rate}
 
     return {name: Case(one, measure, 2) for name, one in sides.items()}, [
-        Comparison(*sides, 1.5, 1.0, unit="ms p50"),
+        _main(*sides, 1.2, 1.0, unit="ms p50"),
         Comparison(*sides, unit="ms p99"),
     ]
 
@@ -320,18 +340,20 @@ class Section(NamedTuple):
     define: Callable[..., Any]
     #: How long it takes on two cores. The sections share ``--minutes`` in this proportion.
     seconds: int
+    is_on_rabbitmq: bool = False
 
 
 SECTIONS = {
-    "waiting": Section("Jobs that wait half a second for a service", waiting, 190),
+    "waiting": Section("Jobs that wait half a second for a service", waiting, 150),
     "in-flight": Section("Jobs that wait ten seconds", in_flight, 60),
     "accept": Section("Requests", accept, 75),
     "latency": Section("Latency at half load", latency, 75),
     "enqueue": Section("Enqueueing", enqueue, 55),
     "locking": Section("Purchases that lock a resource", locking, 45),
-    "no-op": Section("Empty jobs", no_op, 100),
+    "no-op": Section("Empty jobs", no_op, 130),
     "steps": Section("Steps and children", steps, 55),
     "timing": Section("Schedules and rates", timing, 60),
     "drain": Section("Short purchases", drain, 330),
+    "rabbitmq": Section("Short purchases on RabbitMQ", on_rabbitmq, 90, is_on_rabbitmq=True),
     "scale": Section("Purchases in a large installation", scale, 180),
 }

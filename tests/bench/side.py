@@ -21,10 +21,11 @@ from deploy.local import TREE
 from deploy.local.command import Command
 from deploy.local.ports import HOST
 from tests.bench.load import NEW, Request, requests_per_second
-from tests.bench.report import RATE
+from tests.bench.report import CPU, RATE
 from tests.bench.shop import STEPS
 from tests.lab.process import Process
 from tests.lab.processes import answers
+from tests.lab.rabbitmq import RabbitServer
 from tests.lab.waiting import poll
 
 ORDERS = "/api/v1/orders"
@@ -70,6 +71,8 @@ _CONSUME = {
     "sekali": _CANCEL.format("NOT NULL"),
     "procrastinate": "UPDATE procrastinate_jobs SET status = 'cancelled' WHERE status = 'todo'",
 }
+#: Where CPU time is spent.
+_PARTS = ("Python", "PostgreSQL", "broker")
 _numbers = numbers()
 #: By tool: the ``Authorization`` headers of the customers in its template database, by scheme.
 _customers = {}
@@ -78,13 +81,14 @@ _customers = {}
 class Side(ExitStack):
     """Leaving it stops its processes and drops its database.
 
+    :param broker: the server that carries its messages
     :param workers: the command lines of its workers, after ``python -m``
     :param prepare: fills its database, once
     """
 
-    def __init__(self, lab, tool, *, workers=None, prepare=None, **env):
+    def __init__(self, lab, broker, tool, *, workers=None, prepare=None, **env):
         super().__init__()
-        self.lab, self.tool, self.prepare = lab, tool, prepare
+        self.lab, self.broker, self.tool, self.prepare = lab, broker, tool, prepare
         self.worker_lines = workers or WORKERS[tool]
         self.name = f"{tool}_{next(_numbers)}"
         self.tally = lab.directory / f"{self.name}.tally"
@@ -94,7 +98,8 @@ class Side(ExitStack):
             "PYTHONPATH": "" if tool == "sekali" else _PEERS,
             "BENCH_TOOL": tool,
             "BENCH_TALLY": str(self.tally),
-            **dict.fromkeys(("BROKER_URL", "LOCKS_URL", "CACHE_URL"), lab.broker.url),
+            "BROKER_URL": broker.url,
+            **dict.fromkeys(("LOCKS_URL", "CACHE_URL"), lab.broker.url),
         }
         self._own_env = env
         self.db, self.processes = None, []
@@ -211,6 +216,8 @@ class Side(ExitStack):
     def empty_broker(self):
         with self.lab.broker.client() as client:
             client.flushall()
+        if isinstance(self.broker, RabbitServer):
+            self.broker.evaluate("[rabbit_amqqueue:purge(Q) || Q <- rabbit_amqqueue:list()].")
 
     @contextmanager
     def without_backlog(self):
@@ -261,10 +268,7 @@ class Side(ExitStack):
             raise RuntimeError(f"{table} has {self.count(table)} rows instead of {count}")
 
     def drain(self, job, count):
-        """Measure workers on a backlog, between 20% and 90% of it to leave out their start.
-
-        Nothing interrupts them: Sekali sizes its window by the workers' recent speed.
-        """
+        """Measure workers on a backlog, between 20% and 90% of it to leave out their start."""
         self.empty_broker()
         self.call("purchases" if job in ("purchase", "locked") else "enqueue", job, count)
         self.db.execute("ANALYZE")
@@ -321,11 +325,12 @@ class Side(ExitStack):
             sampling.result()
 
     def cpu(self):
-        """The CPU seconds used so far, by PostgreSQL and by the tool's processes."""
+        """The CPU seconds used so far, by the tool's processes and by the servers."""
         postgres = int((self.lab.postgres.cluster / "postmaster.pid").read_text().split()[0])
         own = [one.pid for one in self.processes if _SERVICE not in one.command.argv]
+        brokers = {self.lab.broker.pid, self.broker.pid}
         used = Counter()
-        for name, pids in {"Python": own, "PostgreSQL": [postgres]}.items():
+        for name, pids in zip(_PARTS, (own, [postgres], brokers), strict=True):
             for process in (process for pid in pids for process in _family(pid)):
                 with suppress(psutil.NoSuchProcess):
                     used[name] += sum(process.cpu_times()[:4])
@@ -353,4 +358,5 @@ def _signal(processes, number):
 
 
 def _per_job(cpu, count):
-    return {f"CPU ms ({name})": 1000 * cpu[name] / count for name in ("Python", "PostgreSQL")}
+    parts = {f"{CPU} ({name})": 1000 * cpu[name] / count for name in _PARTS}
+    return {CPU: sum(parts.values()), **parts}

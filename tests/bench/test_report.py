@@ -6,7 +6,15 @@ from types import SimpleNamespace
 import pytest
 
 from tests.bench import rounds
-from tests.bench.report import RATE, Comparison, figure_table, results, target_table
+from tests.bench.report import (
+    RATE,
+    Comparison,
+    figure_table,
+    main_cases,
+    results,
+    summary,
+    target_table,
+)
 
 
 def figures(unit=RATE, **cases):
@@ -46,6 +54,17 @@ def test_a_ratio_is_judged_by_its_targets(unit, targets, said):
 def test_a_figure_without_a_base_is_judged_itself(lost, verdict):
     found = results([Comparison("ours", None, 0, unit="lost")], figures("lost", ours=[lost]))
     assert target_table(found).endswith(f"| ours |  | {lost} lost |  | ≤0 |  | {verdict} |")
+
+
+def test_the_summary_has_the_main_comparisons_and_every_miss():
+    asked = [
+        Comparison("main", "theirs", 0.5, is_main=True),
+        Comparison("slow", "theirs", 0.5),
+        Comparison("fast", "theirs", 0.5),
+    ]
+    assert main_cases(asked) == {"main", "theirs"}
+    rows = summary(results(asked, figures(main=[9], slow=[1], fast=[9], theirs=[10]))).splitlines()
+    assert [row.split()[1] for row in rows[2:]] == ["main", "slow"]
 
 
 def test_a_failing_case_leaves_the_others_their_results():

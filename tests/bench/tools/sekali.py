@@ -1,7 +1,7 @@
 import os
 
 from operations import operation
-from tests.bench.shop import STARTS_PER_SECOND, STEPS, work
+from tests.bench.shop import BUSY_KINDS, STARTS_PER_SECOND, STEPS, work
 from tests.bench.shop.models import Order
 
 
@@ -56,9 +56,12 @@ if "BENCH_RATES" in os.environ:
     _per_key = {"rate": f"{STARTS_PER_SECOND}/s", "rate_key": "{account}"}
     JOBS["keyed"] = operation("bench.keyed", **_per_key)(keyed)
     JOBS["throttled"] = operation("bench.throttled", rate="1/h", rate_key="{number}")(work.noop)
-for _number in range(int(os.environ.get("BENCH_KINDS", "0"))):
-    operation(f"bench.idle_{_number}")(work.noop)
+_MORE_KINDS = [
+    operation(f"bench.more_{number}")(work.noop)
+    for number in range(int(os.environ.get("BENCH_KINDS", "0")))
+]
 
 
 def send(job, number):
-    JOBS[job].enqueue(number)
+    kind = _MORE_KINDS[number % BUSY_KINDS] if job == "busy" else JOBS[job]
+    kind.enqueue(number)
