@@ -284,11 +284,16 @@ def test_the_next_start_recovers_from_killed_supervisors_without_a_network(tree)
 
 @pytest.mark.parametrize(
     ("how", "when"),
-    [("Ctrl-C", READY), ("kill -9", SERVERS_RUN), ("make down", SERVERS_RUN)],
-    ids=["Ctrl-C", "kill -9", "make down"],
+    [
+        pytest.param("Ctrl-C", READY, id="Ctrl-C"),
+        pytest.param("kill -9", SERVERS_RUN, id="kill -9"),
+        pytest.param("make down", SERVERS_RUN, id="make down"),
+        pytest.param("kill -9", READY, id="kill -9, all up", marks=pytest.mark.release),
+        pytest.param("make down", READY, id="make down, all up", marks=pytest.mark.release),
+    ],
 )
 def test_nothing_is_left_running(tree, how, when):
-    """In each case supervisord stops the programs, so one case with all of them is enough."""
+    """In each case supervisord stops the programs, so CI has only one case with all of them."""
     tree.ensure_up(when)
     processes = tree.processes
     assert processes

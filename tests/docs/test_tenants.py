@@ -101,6 +101,12 @@ with schema_context("b"), connection.schema_editor() as editor:
     editor.create_model(Customer)
     editor.create_model(Note)
 """
+MIGRATED_TENANTS = """
+for name in "ab":
+    tenant = Client(schema_name=name)
+    tenant.save(verbosity=0)
+    Domain.objects.create(domain=f"{name}.test", tenant=tenant)
+"""
 SESSION = """
 import time
 from contextlib import suppress
@@ -149,17 +155,29 @@ async child child-hook code code-hook edited refused replayed rest rest-hook res
 """
 
 
-@pytest.fixture(scope="module")
-def migrated(lab, tmp_path_factory):
-    """A project with two tenants. Tests copy its database."""
+def install(lab, directory, tenants, settings=""):
+    """A migrated project. ``tenants`` is the code that makes two of them."""
     lab.postgres.start()
-    project = new_project(lab, tmp_path_factory.mktemp("tenants"), lab.postgres.create("tenants"))
+    project = new_project(lab, directory, lab.postgres.create("tenants"))
     project.run("-m", "django", "startproject", "mysite", ".")
-    project.append("mysite/settings.py", on_test_servers(SETTINGS, project))
+    project.append("mysite/settings.py", on_test_servers(SETTINGS + settings, project))
     recipe = [(file, code) for _, file, code in blocks(read("how-to/middleware"))]
     for file, code in [*FILES.items(), *recipe]:
         project.append(file, code)
-    project.shell(commands("makemigrations clients shop", "migrate_schemas --shared") + TENANTS)
+    project.shell(commands("makemigrations clients shop", "migrate_schemas --shared") + tenants)
+    return project
+
+
+def expect_own_rows(project):
+    project.start("manage.py sekali_worker --concurrency 1", ready="ready")
+    notes = project.shell(SESSION).splitlines()
+    assert notes == [f"{what} {name}" for name in "ab" for what in NOTES.split()]
+
+
+@pytest.fixture(scope="module")
+def migrated(lab, tmp_path_factory):
+    """A project with two tenants. Tests copy its database."""
+    project = install(lab, tmp_path_factory.mktemp("tenants"), TENANTS)
     lab.postgres.create("tenants_migrated", "tenants")
     return project
 
@@ -169,6 +187,12 @@ def test_each_tenant_gets_its_own_rows(migrated, postgres, broker, limit_set_cal
     postgres.create("tenants", "tenants_migrated")
     with migrated as project:
         project.append("mysite/settings.py", f"TENANT_LIMIT_SET_CALLS = {limit_set_calls}")
-        project.start("manage.py sekali_worker --concurrency 1", ready="ready")
-        notes = project.shell(SESSION).splitlines()
-    assert notes == [f"{what} {name}" for name in "ab" for what in NOTES.split()]
+        expect_own_rows(project)
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("limit_set_calls", [False, True])
+def test_each_tenant_is_migrated_with_either_setting(lab, broker, tmp_path, limit_set_calls):
+    settings = f"TENANT_LIMIT_SET_CALLS = {limit_set_calls}"
+    with install(lab, tmp_path, MIGRATED_TENANTS, settings) as project:
+        expect_own_rows(project)

@@ -35,14 +35,15 @@ BOUNDED = [requirement for requirement in PROJECT["dependencies"] if ">=" in req
 #: The Python, and more arguments of the installer. Only what is named there counts as direct.
 VERSIONS = {
     "oldest": ("3.11", ["--resolution=lowest-direct", *BOUNDED]),
-    "newest": ("3.14", ["--refresh", "Django>=6.1", "uvicorn"]),
+    "newest": ("3.14", ["--refresh", "Django>=6.1"]),
 }
-#: Each environment with its web server. "replica" has the locked versions.
 SERVERS = {
-    "replica": "-m gunicorn shop.wsgi --bind 127.0.0.1:{port}",
-    "oldest": "manage.py runserver --noreload {port}",
-    "newest": "-m uvicorn shop.asgi:application --port {port}",
+    "gunicorn": "-m gunicorn shop.wsgi --bind 127.0.0.1:{port}",
+    "runserver": "manage.py runserver --noreload {port}",
+    "uvicorn": "-m uvicorn shop.asgi:application --port {port}",
 }
+#: Each environment with the web server that CI gives it. The first two have the locked versions.
+ENVIRONMENTS = {"locked": None, "replica": "gunicorn", "oldest": "runserver", "newest": "uvicorn"}
 #: With this, the project's TestCase also fails on any query that reaches the replica.
 REPLICA_SETTINGS = """
 DATABASES["default"] |= {"OPTIONS": {"server_side_binding": True}, "TEST": {"MIGRATE": False}}
@@ -201,8 +202,19 @@ def host(original, lab, postgres, tmp_path):
         yield project
 
 
-@pytest.mark.parametrize("name", SERVERS)
-def test_the_install_changes_nothing_and_operations_run(name, host, original, lab, postgres):
+@pytest.mark.parametrize(
+    ("name", "server"),
+    [
+        pytest.param(name, server, marks=() if server == in_ci else pytest.mark.release)
+        for name, in_ci in ENVIRONMENTS.items()
+        for server in SERVERS
+    ],
+)
+def test_the_install_changes_nothing_and_operations_run(
+    name, server, host, original, lab, postgres
+):
+    if name in VERSIONS and server != "runserver":
+        install(host.python, server)
     after = host.shell("import snapshot" + OPERATOR)
     assert json.loads(after) == json.loads(original.before)
 
@@ -213,7 +225,7 @@ def test_the_install_changes_nothing_and_operations_run(name, host, original, la
     host.manage("test", "--noinput", "--keepdb")
     port = lab.port()
     url = f"http://{HOST}:{port}"
-    host.start(SERVERS[name].format(port=port), url=url)
+    host.start(SERVERS[server].format(port=port), url=url)
     with httpx.Client(base_url=url, timeout=PATIENCE) as client:
         use_the_api(client, key="order")
         visit_the_admin(client)
