@@ -81,20 +81,20 @@ def check_order_of_timeouts(**_: Any) -> list[CheckMessage]:
         ),
         _check_below(
             "operations.E003",
-            ("DATABASE_IDLE_IN_TRANSACTION_TIMEOUT", idle_timeout),
+            ("SEKALI_DATABASE_IDLE_IN_TRANSACTION_TIMEOUT", idle_timeout),
             ("SEKALI_CLAIM_TTL", conf.SEKALI_CLAIM_TTL),
             "The transaction of a stopped worker must end before its claim is rescued, or its row "
             "locks block the next attempt.",
         ),
         _check_below(
             "operations.E004",
-            ("DATABASE_LOCK_TIMEOUT", conf.DATABASE_LOCK_TIMEOUT),
-            ("DATABASE_IDLE_IN_TRANSACTION_TIMEOUT", idle_timeout),
+            ("SEKALI_DATABASE_LOCK_TIMEOUT", conf.DATABASE_LOCK_TIMEOUT),
+            ("SEKALI_DATABASE_IDLE_IN_TRANSACTION_TIMEOUT", idle_timeout),
             "Waiting for a row lock must end before an idle transaction is ended.",
         ),
         _check_below(
             "operations.E005",
-            ("4 x LOCKS_TIMEOUT", 4 * conf.LOCKS_TIMEOUT),
+            ("4 x SEKALI_LOCKS_TIMEOUT", 4 * conf.LOCKS_TIMEOUT),
             ("SEKALI_LEASE_TTL", conf.SEKALI_LEASE_TTL),
             "A call to the lease server must end within a quarter of the lease's TTL, or the "
             "lease is renewed too late.",
@@ -144,13 +144,12 @@ def check_isolation(**_: Any) -> list[CheckMessage]:
     """Only the API may use a stricter isolation level than READ COMMITTED."""
     levels = ("read committed", "repeatable read", "serializable")
     if conf.DATABASE_ISOLATION not in levels:
-        return [
-            Error(f"DATABASE_ISOLATION is not one of {', '.join(levels)}.", id="operations.E011")
-        ]
+        message = f"SEKALI_DATABASE_ISOLATION is not one of {', '.join(levels)}."
+        return [Error(message, id="operations.E011")]
     if levels[0] != conf.DATABASE_ISOLATION and conf.SEKALI_ROLE != "api":
         return [
             Error(
-                "DATABASE_ISOLATION may be stricter than 'read committed' for the API only.",
+                "SEKALI_DATABASE_ISOLATION may be stricter than 'read committed' for the API only.",
                 hint="Workers and dispatchers must see each other's commits at once.",
                 id="operations.E012",
             )

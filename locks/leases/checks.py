@@ -29,13 +29,14 @@ def check_lease_server(
     try:
         backend = backend_for(None)
     except ValueError as error:
-        return [checks.Error(str(error), hint="Set LOCKS_BACKEND.", id="locks.E001")]
+        hint = "Set SEKALI_LOCKS_BACKEND to 'valkey' or 'postgres'."
+        return [checks.Error(str(error), hint=hint, id="locks.E001")]
     if not isinstance(backend, ValkeyBackend):
         return []
     if not conf.LOCKS_URL:
-        return [checks.Error("LOCKS_URL is not set.", id="locks.E002")]
+        return [checks.Error("SEKALI_LOCKS_URL is not set.", id="locks.E002")]
     if not conf.LOCKS_TIMEOUT > 0:
-        return [checks.Error("LOCKS_TIMEOUT must be above 0 seconds.", id="locks.E003")]
+        return [checks.Error("SEKALI_LOCKS_TIMEOUT must be above 0 seconds.", id="locks.E003")]
     return [*_check_that_cache_is_separate(), *_check_server()]
 
 
@@ -51,7 +52,7 @@ def _check_that_cache_is_separate() -> list[checks.CheckMessage]:
     return [
         checks.Warning(
             f"The cache {alias!r} and the leases use the same logical database.",
-            hint="Clearing the cache deletes every lease. Give LOCKS_URL another database.",
+            hint="Clearing the cache deletes every lease. Give SEKALI_LOCKS_URL another database.",
             id="locks.W001",
         )
         for alias, cache in settings.CACHES.items()
@@ -79,7 +80,7 @@ def _check_server() -> list[checks.CheckMessage]:
         found.append(
             checks.Error(
                 f"The lease server may evict leases and fences (maxmemory-policy {policy}).",
-                hint="Set maxmemory-policy noeviction, or give LOCKS_URL another server.",
+                hint="Set maxmemory-policy noeviction, or give SEKALI_LOCKS_URL another server.",
                 id="locks.E004",
             )
         )

@@ -44,5 +44,5 @@ def broker_class(url: str) -> type[Broker]:
     except KeyError:
         known = ", ".join(f"{name}://" for name in _BROKERS)
         raise ImproperlyConfigured(
-            f"BROKER_URL has the scheme {scheme!r}. Choose from: {known}."
+            f"SEKALI_BROKER_URL has the scheme {scheme!r}. Choose from: {known}."
         ) from None

@@ -11,7 +11,7 @@ from operations import dependencies
 from operations.dependencies import DependencyStatus, SharedStateUnavailable
 
 _UNSHARED = (
-    "The server at LOCKS_URL does not respond: {}. It holds the shared state of the circuit "
+    "The lease server does not respond: {}. It holds the shared state of the circuit "
     "breakers. Until it responds, each process uses a breaker of its own."
 )
 
