@@ -16,6 +16,7 @@ R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)
 F = TypeVar("F", bound=Callable[..., Any])
 Async = Coroutine[Any, Any, R]
+_METHODS = ("using", "enqueue", "aenqueue", "enqueue_many", "schedule", "get", "find")
 
 
 class Declared(Enqueuer[P, R], Generic[F, P, R]):
@@ -128,7 +129,7 @@ def operation(name: Any = None, *, serializer: Any = None, **options: Unpack[Opt
             return await handler(*args, **kwargs)
 
         function = functools.wraps(handler)(acall if inspect.iscoroutinefunction(handler) else call)
-        for each in ("kind", "using", "enqueue", "aenqueue", "enqueue_many", "schedule", "get"):
+        for each in ("kind", *_METHODS):
             setattr(function, each, getattr(enqueuer, each))
         return function
 

@@ -10,12 +10,14 @@ from itertools import islice
 from typing import Any, Generic, Literal, ParamSpec, TypeVar
 
 from asgiref.sync import sync_to_async
+from django.apps import apps
 from django.db import IntegrityError, transaction
 from django.utils import timezone
 from rest_framework.exceptions import ValidationError
 from uuid_utils import uuid7
 
 from operations.controls import quotas
+from operations.database import persistently
 from operations.errors import OperationNotFound
 from operations.handles import Handle, Handles
 from operations.kinds import Kind, payload
@@ -172,6 +174,29 @@ class Enqueuer(Generic[P, R]):
         if handle.kind not in (self.kind.name, *self.kind.aliases):
             raise OperationNotFound(f"Operation {id} is a {handle.kind}, not a {self.kind.name}.")
         return handle
+
+    def find(self, key: str | int | uuid.UUID) -> Handle[R] | None:
+        """Return the handle of the operation with this idempotency key, without starting one.
+
+        Keys are separate for each owner and scope, so pass those to :meth:`using` first.
+
+        :returns: None if the key was never used, or is no longer kept
+        :raises InvalidKey: no operation could have this key
+        """
+        text = key_text(key)
+        check_key(text or "")
+        caller = Submission(self.kind, **self._options)
+        stored = acceptance._key_parameters(caller.owner, caller.scope, text)
+        # This module is imported before the models can be.
+        records = apps.get_model("operations", "IdempotencyRecord")
+        ids = records.objects.filter(
+            kind__in=[caller.kind.name, *caller.kind.aliases],
+            owner=stored["key_owner"],
+            scope=stored["key_scope"],
+            key=text,
+        ).values_list("operation_id", flat=True)
+        id = persistently(ids.first)
+        return None if id is None else Handle(id)
 
 
 @contextmanager

@@ -20,6 +20,7 @@ from django.db import transaction
 from django.utils import timezone
 
 from operations import (
+    InvalidKey,
     KeyReused,
     NotAccepting,
     OperationFailed,
@@ -32,7 +33,7 @@ from operations import (
 )
 from operations.choices import State
 from operations.kinds import invocation
-from operations.models import DeadLetter, KindControl, Operation
+from operations.models import DeadLetter, IdempotencyRecord, KindControl, Operation
 from operations.states import claims
 from tests.operations.kinds.declared import Input, deploy, run
 from tests.operations.states.steps import claim, in_thread
@@ -268,6 +269,26 @@ def test_wait_says_how_it_ended(servers, receipt):
     for id in ("nonsense", uuid.uuid4(), echo_of(int).enqueue(1).id):
         with pytest.raises(OperationNotFound):
             receipt.get(id)
+
+
+def test_find_returns_the_operation_of_a_key_and_starts_none(db, receipt):
+    user = User.objects.create_user("ada")
+    callers = [{}, {"owner": user}, {"scope": "a"}, {"owner": user, "scope": "a"}]
+    for options in callers:
+        assert receipt.using(**options).find(7) is None
+        handle = receipt.using(key="7", **options).enqueue(1)
+        assert receipt.using(**options).find(7) == handle
+    assert receipt.find("8") is None
+    assert echo_of(int).find(7) is None
+    renamed = operation("test.renamed", aliases=["test.old"])(send_receipt)
+    old = renamed.using(key="old").enqueue(1)
+    IdempotencyRecord.objects.filter(key="old").update(kind="test.old")
+    assert renamed.find("old") == old
+    for key in (None, "", "two words"):
+        with pytest.raises(InvalidKey):
+            receipt.find(key)
+    assert Operation.objects.count() == len(callers) + 1
+    assert not IdempotencyRecord.objects.filter(replays__gt=0).exists()
 
 
 def test_wait_raises_only_in_the_transaction_that_enqueued(servers, receipt):
