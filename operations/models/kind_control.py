@@ -49,6 +49,9 @@ class KindControl(models.Model):
     unknown_since = models.DateTimeField(
         null=True, editable=False, help_text="Since when no dispatcher has known the kind."
     )
+    retention = models.DurationField(
+        null=True, editable=False, help_text="The kind's own retention, as it was last declared."
+    )
 
     class Meta:
         constraints: ClassVar = [
