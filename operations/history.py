@@ -1,10 +1,11 @@
 """The history of one operation, from everything that is stored about it."""
 
 import json
+import re
 import uuid
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, time, timedelta
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
@@ -22,7 +23,7 @@ from operations.kinds.invocation import personal_values
 from operations.kinds.on_failure import FAILURE
 from operations.models import Attempt, AuditEntry, DeadLetter, IdempotencyRecord, Operation, Step
 from operations.models.attempt_log import AttemptLog
-from operations.observability.durations import duration
+from operations.observability.durations import duration, local
 from operations.observability.redaction import HIDDEN, hiding, redact, redact_value
 from operations.observability.stored_text import MESSAGE_LIMIT, storable
 from operations.states.steps import ERROR
@@ -66,7 +67,7 @@ def _shown(name: str, value: Any) -> str:
         case dict() | list():
             return json.dumps(value, ensure_ascii=False, default=str)
         case datetime():
-            return value.isoformat(" ", "seconds")
+            return local(value).isoformat(" ", "seconds")
         case float():
             return f"{value:.3f}" if name == "seconds" else duration(value)
     return str(value)
@@ -107,6 +108,16 @@ def stored_logs(operation: Operation) -> list[AttemptLog]:
     return list(operation.logs.order_by("-pk")[:20])[::-1]
 
 
+def local_log(log: AttemptLog) -> str:
+    """Its text, with the time of each record in the current time zone. They are stored in UTC."""
+    day = log.started_at.astimezone(UTC).date()
+
+    def shifted(clock: re.Match[str]) -> str:
+        return f"{local(datetime.combine(day, time.fromisoformat(clock[0]), UTC)):%H:%M:%S}"
+
+    return re.sub(r"(?m)^([01]\d|2[0-3]):[0-5]\d:[0-5]\d", shifted, log.text)
+
+
 def links(operation: Operation) -> dict[str, str]:
     """Addresses of its log lines and errors elsewhere, if the settings say where these are."""
     templates = {"Logs": conf.SEKALI_LOGS_URL, "Errors": conf.SEKALI_ERRORS_URL}
@@ -128,7 +139,13 @@ def history(operation: Operation) -> list[Event]:
         ]
         accepted, *later = milestones(operation)
     past = sorted([accepted, *past, *later], key=lambda event: event.at or operation.created_at)
-    return [*past, _present(operation), *waits(operation), *_invalidations(attempts)]
+    return [
+        *past,
+        _present(operation),
+        *waits(operation),
+        *leases(operation),
+        *_invalidations(attempts),
+    ]
 
 
 def milestones(operation: Operation) -> list[Event]:
@@ -290,6 +307,7 @@ def _actions(operation: Operation) -> Iterator[Event]:
     for entry in AuditEntry.objects.filter(subject=f"operation:{operation.pk}"):
         what = entry.action.removeprefix("operation.").replace("_", " ")
         details = {"by": entry.author_name, "reason": entry.reason}
+        details |= (entry.before or {}) | (entry.after or {})
         yield Event(entry.at, f"{what} requested", details, entry)
 
 
@@ -333,19 +351,23 @@ def _present(operation: Operation) -> Event:
 
 
 def waits(operation: Operation) -> Iterator[Event]:
-    """What it waits for now, and who holds its resource."""
+    """What holds it now."""
     if operation.state == State.PENDING and operation.waiting:
         yield Event(None, f"it waits: {waiting_text(operation)}", {})
     elif operation.state == State.PENDING:
         for reason in waiting.reasons(operation):
             other = reason.about.pk if isinstance(reason.about, Operation) else None
             yield Event(None, f"it waits: {reason.text}", {"id": other}, reason.about)
+
+
+def leases(operation: Operation) -> Iterator[Event]:
+    """Who holds its resource."""
     if operation.resource:
         try:
-            leases = [lease for lease in held_leases() if lease.key == operation.resource]
+            held = [lease for lease in held_leases() if lease.key == operation.resource]
         except LeaseUnavailable as error:
             yield Event(None, "lease unknown", {"reason": str(error)})
             return
-        for lease in leases:
+        for lease in held:
             about = {"owner": lease.owner, "process": lease.process, "age": round(lease.age, 1)}
             yield Event(None, "its resource is leased", about)

@@ -12,6 +12,7 @@ from django.utils import timezone
 from operations.admin.pages import capped, show
 from operations.admin.read_only import COUNTED, bounded_count, bounded_queries
 from operations.admin.reason_field import ReasonField
+from operations.controls.audit import Author
 from operations.dead_letters.letter_filter import Instant
 
 
@@ -20,14 +21,21 @@ class ConfirmationForm(forms.Form):
     shown_at = Instant(widget=forms.HiddenInput, initial=lambda: timezone.now().isoformat())
 
 
+def author_of(request: HttpRequest) -> Author:
+    return Author(request.user.get_username(), request.user.pk)
+
+
 def confirm(
-    request: HttpRequest, rows: QuerySet[Any], title: str, text: str, act: Callable[..., None]
+    request: HttpRequest,
+    rows: QuerySet[Any],
+    title: str,
+    text: str,
+    act: Callable[..., HttpResponse | None],
 ) -> HttpResponse | None:
     """Show the page, or call ``act(reason, shown_at)`` once it has been submitted."""
     form = ConfirmationForm(request.POST if "reason" in request.POST else None)
     if form.is_valid():
-        act(form.cleaned_data["reason"], form.cleaned_data["shown_at"])
-        return None
+        return act(form.cleaned_data["reason"], form.cleaned_data["shown_at"])
     with bounded_queries():
         count, examples = capped(bounded_count(rows), COUNTED), list(rows.order_by()[:5])
     names = ("action", "select_across", "_selected_action")

@@ -11,11 +11,11 @@ from rest_framework.exceptions import ValidationError
 
 from locks.admin.read_only import GuardedAdmin
 from operations.admin.charts import PERIODS, charts
+from operations.admin.confirmation import author_of
 from operations.admin.late_form import LateForm
 from operations.admin.pages import capped, decisions, finish, refuse, show
 from operations.admin.reason_field import ReasonField
 from operations.controls import kind_controls
-from operations.controls.audit import Author
 from operations.dead_letters import access
 from operations.dead_letters.letter_filter import LetterFilter
 from operations.doctor.kinds import examine_kinds
@@ -148,8 +148,7 @@ class KindControlAdmin(GuardedAdmin):
     def save_model(self, request: HttpRequest, obj: Any, form: Any, change: bool) -> None:  # noqa: ARG002
         values = {name: form.cleaned_data[name] for name in form.compared}
         changed = {name: value for name, value in values.items() if value != form.initial[name]}
-        author = Author(request.user.get_username(), request.user.pk)
-        kind_controls.change(obj.kind, author, form.cleaned_data["reason"], **changed)
+        kind_controls.change(obj.kind, author_of(request), form.cleaned_data["reason"], **changed)
 
     def has_add_permission(self, request: HttpRequest) -> bool:  # noqa: ARG002
         return False

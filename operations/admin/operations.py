@@ -3,35 +3,37 @@
 import json
 import time
 import uuid
-from collections.abc import Callable, Collection
+from collections import Counter
+from collections.abc import Iterator
 from datetime import datetime
 from functools import partial
 from typing import Any, ClassVar
 
 from django.contrib import admin, messages
 from django.core.exceptions import PermissionDenied
-from django.db import transaction
 from django.db.models import Prefetch, Q, QuerySet, prefetch_related_objects
 from django.db.models.functions import Now
 from django.http import Http404, HttpRequest, HttpResponse
+from django.shortcuts import redirect
 from django.template.defaultfilters import pluralize
-from django.urls import reverse
+from django.urls import URLPattern, path, reverse
 
-from operations import states
-from operations.admin.confirmation import confirm
+from operations.admin.confirmation import author_of, confirm
 from operations.admin.pages import badge, relative, show, two_lines
 from operations.admin.read_only import COUNTED, ReadOnlyAdmin, SearchForm
 from operations.admin.search import STATES, UNFINISHED, OperationSearchForm, matching
+from operations.admin.signal_page import signal_page
+from operations.admin.situation import situation
 from operations.admin.timeline import timeline
-from operations.attempts import publish_woken
 from operations.choices import Outcome, State
 from operations.controls.waiting import blocked_by
+from operations.dead_letters import interventions, run_again
 from operations.dead_letters.access import VIEW_SENSITIVE
-from operations.history import find, links, progress_text, stored_logs, waiting_text
-from operations.models import Attempt, AuditEntry, IdempotencyRecord, Operation
-from operations.states.cancellation import request_cancel
-from operations.states.steps import skip_waits
+from operations.history import find, links, local_log, progress_text, stored_logs, waiting_text
+from operations.models import Attempt, IdempotencyRecord, Operation
+from operations.models.operation import NOT_DONE
 
+RUN_AGAIN = "operations.rerun_operation"
 RUN_NOW = "operations.run_operation"
 VIEW_LOGS = "operations.view_attemptlog"
 CANCEL = "operations.cancel_any_operation"
@@ -57,8 +59,12 @@ _COLUMNS = {
 class OperationAdmin(ReadOnlyAdmin):
     filter_form = OperationSearchForm
     change_list_template = "operations/operations.html"
-    actions = ("run_now", "cancel")
-    action_permissions: ClassVar = {"run_now": RUN_NOW, "cancel": CANCEL}
+    actions = ("run_now", "run_again", "cancel")
+    action_permissions: ClassVar = {"run_now": RUN_NOW, "run_again": RUN_AGAIN, "cancel": CANCEL}
+
+    def get_page_urls(self) -> list[URLPattern]:
+        view = self.admin_site.admin_view(signal_page)
+        return [path("<uuid:id>/signal/", view, name="operations_operation_signal")]
 
     def get_list_display(self, request: HttpRequest) -> Any:
         more = _COLUMNS.get(request.GET.get("state", ""), ("key", "attempts", "accepted"))
@@ -137,6 +143,9 @@ class OperationAdmin(ReadOnlyAdmin):
     def has_run_permission(self, request: HttpRequest) -> bool:
         return request.user.has_perm(RUN_NOW)
 
+    def has_rerun_permission(self, request: HttpRequest) -> bool:
+        return request.user.has_perm(RUN_AGAIN)
+
     def has_cancel_permission(self, request: HttpRequest) -> bool:
         return request.user.has_perm(CANCEL)
 
@@ -147,17 +156,28 @@ class OperationAdmin(ReadOnlyAdmin):
             "Scheduled, retrying and sleeping operations become due immediately. Those that wait "
             "for a signal or for children keep waiting. Pauses and limits still apply."
         )
-        act = partial(_apply, request, rows, "run_now", _run_now)
+        act = partial(_apply, request, rows, "run_now")
         return confirm(request, rows, "Run operations now", text, act)
+
+    @admin.action(description="Run selected operations again", permissions=["rerun"])
+    def run_again(self, request: HttpRequest, rows: QuerySet[Any]) -> HttpResponse | None:
+        rows = rows.filter(NOT_DONE, run_again.CANDIDATES)
+        text = (
+            "Each failed, cancelled or expired operation is enqueued as a new one, with the same "
+            "arguments and owner. It starts from the beginning, and repeats any steps that the old "
+            "one had finished. A client or parent of the old one does not learn the new result."
+        )
+        return confirm(request, rows, "Run again", text, partial(_run_again, request, rows))
 
     @admin.action(description="Cancel selected operations", permissions=["cancel"])
     def cancel(self, request: HttpRequest, rows: QuerySet[Any]) -> HttpResponse | None:
         rows = rows.filter(UNFINISHED, cancel_requested=False)
         text = (
             "Operations that have not started are cancelled immediately. Others, and their "
-            "children, stop at their next step and are compensated. This cannot be undone."
+            "children, stop at their next step. What they have done stays, unless their kind has "
+            "a compensation. This cannot be undone."
         )
-        act = partial(_apply, request, rows, "cancel", _cancel)
+        act = partial(_apply, request, rows, "cancel")
         return confirm(request, rows, "Cancel operations", text, act)
 
     def change_view(self, request: HttpRequest, object_id: str, *_: Any, **__: Any) -> HttpResponse:
@@ -179,6 +199,7 @@ class OperationAdmin(ReadOnlyAdmin):
             }.items()
             if value is not None
         }
+        logs = stored_logs(operation) if request.user.has_perm(VIEW_LOGS) else []
         return show(
             request,
             self.admin_site,
@@ -189,55 +210,52 @@ class OperationAdmin(ReadOnlyAdmin):
             status=self.status(operation),
             is_delayed=Operation.objects.filter(_DELAYED, pk=operation.pk).exists(),
             completions=operation.history.filter(outcome=Outcome.DONE).count(),
-            waits_for=waiting_text(operation),
             progress=progress_text(operation),
             blocked_by=blocked_by(operation),
             values=values,
-            logs=stored_logs(operation) if request.user.has_perm(VIEW_LOGS) else [],
+            logs=[(log, local_log(log)) for log in logs],
             links=links(operation),
             timeline=timeline(operation, sensitive=sensitive),
+            **situation(operation),
         )
 
 
-def _apply(
-    request: HttpRequest,
-    rows: QuerySet[Any],
-    action: str,
-    change: Callable[[list[uuid.UUID]], Collection[uuid.UUID]],
-    reason: str,
-    shown_at: datetime,
-) -> None:
-    """Change in batches what the operator saw. Each batch commits with its audit entries."""
-    entry = partial(
-        AuditEntry,
-        author_id=request.user.pk,
-        author_name=request.user.get_username()[:200],
-        action=f"operation.{action}",
-        reason=reason,
-    )
-    deadline, total = time.monotonic() + ACTION_TIME, 0
+def _batches(
+    request: HttpRequest, rows: QuerySet[Any], shown_at: datetime, size: int
+) -> Iterator[list[uuid.UUID]]:
+    """The ids of what the operator saw, for as long as an action may take."""
+    deadline = time.monotonic() + ACTION_TIME
     ids = list(rows.filter(created_at__lte=shown_at).order_by().values_list("pk", flat=True))
-    for start in range(0, len(ids), BATCH):
+    for start in range(0, len(ids), size):
         if start and time.monotonic() > deadline:
             messages.warning(request, f"{len(ids) - start:,} are left. Repeat the action for them.")
-            break
-        with transaction.atomic():
-            changed = change(ids[start : start + BATCH])
-            AuditEntry.objects.bulk_create(entry(subject=f"operation:{id}") for id in changed)
-        total += len(changed)
+            return
+        yield ids[start : start + size]
+
+
+def _apply(
+    request: HttpRequest, rows: QuerySet[Any], action: str, reason: str, shown_at: datetime
+) -> None:
+    total = sum(
+        interventions.apply(action, ids, author_of(request), reason)
+        for ids in _batches(request, rows, shown_at, BATCH)
+    )
     messages.success(request, f"Applied to {total:,} operation{pluralize(total)}.")
 
 
-def _run_now(ids: list[uuid.UUID]) -> Collection[uuid.UUID]:
-    # Skipping any other wait would make it time out.
-    sleeping = Operation.objects.filter(pk__in=ids, waiting__type="sleep").select_for_update()
-    return states.run_now(ids) + skip_waits(list(sleeping.values_list("pk", flat=True)))
-
-
-def _cancel(ids: list[uuid.UUID]) -> Collection[uuid.UUID]:
-    cancelled, woken = request_cancel(ids)
-    transaction.on_commit(lambda: publish_woken(woken))
-    return cancelled
+def _run_again(
+    request: HttpRequest, rows: QuerySet[Any], reason: str, shown_at: datetime
+) -> HttpResponse | None:
+    new, obstacles = [], Counter[str]()
+    for (id,) in _batches(request, rows, shown_at, 1):
+        try:
+            new.append(run_again.run_again(id, author_of(request), reason))
+        except interventions.NotPossible as error:
+            obstacles[str(error)] += 1
+    for why, count in obstacles.most_common(10):
+        messages.error(request, f"{count:,} could not run again. {why}")
+    messages.success(request, f"Enqueued {len(new):,} new operation{pluralize(len(new))}.")
+    return redirect("admin:operations_operation_change", new[0]) if len(new) == 1 else None
 
 
 @admin.register(IdempotencyRecord)

@@ -2,11 +2,13 @@
 
 import re
 import time
+from contextlib import suppress
 from datetime import datetime
 from typing import Any
 
 from django.contrib import admin
 from django.contrib.admin import AdminSite
+from django.db.models import Model
 from django.http import HttpRequest, HttpResponse
 from django.template.response import TemplateResponse
 from django.urls import reverse
@@ -14,7 +16,7 @@ from django.utils.html import format_html
 from django.utils.text import Truncator
 
 from operations.models import AuditEntry
-from operations.observability.durations import duration
+from operations.observability.durations import duration, local
 from operations.observability.visible_text import visible_page
 
 #: Entries of the audit log that a page shows.
@@ -93,13 +95,27 @@ def link(model: str, pk: object, text: object) -> str:
     return format_html('<a href="{}">{}</a>', url, text)
 
 
+def address(row: Model | None) -> str:
+    if row is None:
+        return ""
+    return reverse(f"admin:{row._meta.app_label}_{row._meta.model_name}_change", args=[row.pk])
+
+
 def relative(moment: datetime | None) -> str:
     """``5 min ago`` or ``in 3 h``, with the exact time on hover."""
     if moment is None:
         return "-"
     seconds = round(moment.timestamp() - time.time())
     text = f"in {duration(seconds)}" if seconds > 0 else f"{duration(-seconds)} ago"
-    return format_html('<time title="{}">{}</time>', moment.isoformat(" ", "seconds"), text)
+    return format_html('<time title="{}">{}</time>', local(moment).isoformat(" ", "seconds"), text)
+
+
+def local_text(value: object) -> str:
+    """A stored value for people. One that is a time is shown in the current time zone."""
+    with suppress(ValueError, OverflowError):
+        if (moment := datetime.fromisoformat(str(value))).tzinfo:
+            return local(moment).isoformat(" ", "seconds")
+    return str(value)
 
 
 def decisions(subject: str) -> list[dict[str, Any]]:
@@ -114,7 +130,7 @@ def decisions(subject: str) -> list[dict[str, Any]]:
             "by": entry.author_name,
             "reason": entry.reason,
             "changed": ", ".join(
-                f"{name.replace('_', ' ')}: {value}"
+                f"{name.replace('_', ' ')}: {local_text(value)}"
                 for name, value in (entry.after or {}).items()
                 if entry.before is not None and value != entry.before.get(name)
             ),

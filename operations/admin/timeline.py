@@ -10,12 +10,13 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Any
 
-from django.db.models import Case, Count, Model, QuerySet, When
+from django.db.models import Case, Count, QuerySet, When
 from django.db.models.functions import Length
 from django.urls import reverse
 from django.utils import timezone
 
 from operations import history
+from operations.admin.pages import address
 from operations.admin.time_axis import TimeAxis
 from operations.choices import Outcome, State
 from operations.models import Attempt, Operation, Step
@@ -28,6 +29,8 @@ from operations.states.steps import ERROR
 ENDS = 50
 #: Characters. A longer result is not read, since cutting it could expose part of a secret.
 LONGEST_RESULT = 4_000
+#: Seconds. A shorter wait for a resource, rate or breaker is not worth a mention.
+LEAST_HELD = 0.1
 
 _WORK = ("step", "call", ERROR)
 _WITH_CHILDREN = ("children", "compensation")
@@ -102,10 +105,8 @@ def timeline(operation: Operation, *, sensitive: bool) -> dict[str, Any]:
     return {
         **_drawn(list(_in_order(rows))),
         "omitted": {"attempts": omitted_attempts, "steps": omitted_steps},
-        "notes": [
-            {"what": event.what, "details": event.shown, "address": _address(event.about)}
-            for event in history.waits(operation)
-        ],
+        "notes": [{"what": one.what, "details": one.shown} for one in history.leases(operation)],
+        "zone": timezone.get_current_timezone_name(),
         "undeleted": len(history.undeleted_keys(attempts)),
     }
 
@@ -121,7 +122,7 @@ def _ends(rows: QuerySet[Any]) -> tuple[list[Any], int]:
 def _milestone(event: history.Event) -> Row:
     assert event.at is not None
     label = event.what[0].upper() + event.what[1:]
-    return Row(label, event.at, details=event.shown, address=_address(event.about))
+    return Row(label, event.at, details=event.shown, address=address(event.about))
 
 
 def _attempts(attempts: list[Attempt]) -> Iterator[Row]:
@@ -131,12 +132,15 @@ def _attempts(attempts: list[Attempt]) -> Iterator[Row]:
         keys = [key for key in history.invalidated_by(attempt) if key not in invalidated]
         invalidated.update(keys)
         ready = min(attempt.ready_at or start, start)
-        idle = [(ready, start, "queued")]
+        queued = min(max(attempt.queued_at or start, ready), start)
+        idle = [(ready, queued, "waiting")] if queued > ready else []
+        idle.append((queued, start, "queued"))
         if attempt.next_delay and following:
             due = end + timedelta(seconds=attempt.next_delay)
             idle.append((end, min(due, following.started_at), "waiting"))
         details = {
-            "queued": (start - ready).total_seconds() or None,
+            "held_back": held if (held := (queued - ready).total_seconds()) >= LEAST_HELD else None,
+            "queued": (start - queued).total_seconds() or None,
             "worker": attempt.worker,
             **history.ending_of(attempt),
             "invalidated": ", ".join(keys),
@@ -178,7 +182,6 @@ def _pending(operation: Operation, rows: list[Row], now: datetime) -> Iterator[R
     is_delayed = operation.not_before > now
     details = {
         "until": operation.not_before if is_delayed else None,
-        "message_sent": operation.sent_at,
         "deferrals": operation.deferrals or None,
         "why": operation.deferred_why if operation.deferred_since else None,
     }
@@ -259,12 +262,6 @@ def _children(steps: list[Step]) -> dict[int, list[tuple[str, int, str]]]:
 
 def _list_of_children(step: int, **more: str) -> str:
     return reverse("admin:operations_operation_changelist", query={"parent_step": step, **more})
-
-
-def _address(row: Model | None) -> str:
-    if row is None:
-        return ""
-    return reverse(f"admin:{row._meta.app_label}_{row._meta.model_name}_change", args=[row.pk])
 
 
 def _in_order(rows: list[Row], depth: int = 0) -> Iterator[tuple[Row, int]]:

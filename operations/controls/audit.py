@@ -3,6 +3,7 @@
 Entries never change. Pruning deletes them after ``SEKALI_AUDIT_RETENTION``, a year at least.
 """
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
 
@@ -33,14 +34,17 @@ def record(
 
     :raises ValueError: the reason is empty
     """
+    record_each(author, action, [subject], reason=reason, before=before, after=after)
+
+
+def record_each(
+    author: Author, action: str, subjects: Iterable[str], *, reason: str, **change: Any
+) -> None:
+    """:func:`record` for several subjects, in one statement."""
     if not reason.strip():
         raise ValueError("A decision needs a reason.")
-    AuditEntry.objects.create(
-        author_id=author.user,
-        author_name=author.name[:200],
-        action=action,
-        subject=subject,
-        before=before,
-        after=after,
-        reason=reason.strip(),
+    by = {"author_id": author.user, "author_name": author.name[:200]}
+    AuditEntry.objects.bulk_create(
+        AuditEntry(**by, **change, action=action, subject=subject, reason=reason.strip())
+        for subject in subjects
     )

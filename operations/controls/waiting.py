@@ -1,17 +1,21 @@
-"""What a pending operation waits for, by the rules of the dispatcher and of the claim."""
+"""What holds a pending operation now. A limit that has room for it is no reason."""
 
 from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import replace
 from typing import NamedTuple
 
 from django.db.models import Model, QuerySet
 from django.utils import timezone
 
-from operations import states
+from locks import LeaseUnavailable
+from operations.celery_kinds import CELERY_PREFIX
 from operations.choices import State
 from operations.dependencies import registered
 from operations.kinds import Kind, UnknownKind, registry
 from operations.models import KindControl, Operation
-from operations.states.shared_sql import send_parameters
+from operations.observability.running_workers import queues_by_worker
+from operations.states import rates
 
 
 class Reason(NamedTuple):
@@ -25,7 +29,7 @@ class Reason(NamedTuple):
 
 
 def reasons(operation: Operation) -> list[Reason]:
-    """Why a pending operation has not begun, at least one reason. Six statements at most."""
+    """Why a pending operation has not begun, at least one reason."""
     try:
         kind = registry.get(operation.kind)
     except UnknownKind:
@@ -34,12 +38,14 @@ def reasons(operation: Operation) -> list[Reason]:
         if kind.debounce and operation.unique_key:
             return [Reason("it is debounced: it starts when the calls have paused")]
         return [Reason("it is suspended" if operation.waiting else "it is scheduled for later")]
-    found = [*_in_time(operation), *_of_kind(operation, kind), *_on_resource(operation, kind)]
-    if found:
-        return found
-    if operation.sent_at:
-        return [Reason("no worker has taken its message yet")]
-    return [Reason("the dispatcher has not sent its message yet")]
+    if operation.epoch is None and operation.expires_at and operation.expires_at < timezone.now():
+        return [Reason("it has expired, and the dispatcher will cancel it")]
+    control = KindControl.objects.filter(kind=kind.name).first() or KindControl()
+    found = [*_stopped(kind, control), *_on_resource(operation, kind)]
+    if operation.not_before > timezone.now():
+        found.append(Reason("its next attempt is not due yet"))
+    # A limit holds back only an operation that could start otherwise.
+    return found or [*_limited(operation, kind, control)] or [_no_worker(kind)]
 
 
 def blocked_by(operation: Operation) -> Operation | None:
@@ -50,37 +56,41 @@ def blocked_by(operation: Operation) -> Operation | None:
     return dead if dead and dead.seq < operation.seq else None
 
 
-def _in_time(operation: Operation) -> Iterator[Reason]:
-    if operation.epoch is None and operation.expires_at and operation.expires_at < timezone.now():
-        yield Reason("it has expired, and the dispatcher will cancel it")
-    if operation.not_before > timezone.now():
-        yield Reason("its next attempt is not due yet")
-
-
-def _of_kind(operation: Operation, kind: Kind) -> Iterator[Reason]:
-    control = KindControl.objects.filter(kind=kind.name).first()
-    is_limited = control is not None and bool(control.rate or control.max_running)
-    if control and control.paused:
+def _stopped(kind: Kind, control: KindControl) -> Iterator[Reason]:
+    if control.paused:
         yield Reason("its kind is paused", control)
-    elif control and is_limited and not operation.sent_at:
-        limits = (
-            f"{control.rate:g} attempts a second" if control.rate else "",
-            f"{control.max_running} at once" if control.max_running else "",
-        )
-        yield Reason(f"its kind is limited to {' and '.join(filter(None, limits))}", control)
-    if kind.rate and not operation.sent_at and operation.not_before <= timezone.now():
-        if not kind.rate_key:
-            yield Reason(f"its kind has the rate {kind.rate}")
-        elif operation.throttled:
-            yield Reason(f"its key {operation.rate_key!r} has used up the rate {kind.rate}")
     for dependency in registered(kind.dependencies):
         state = dependency.breaker_state().state
         if state != "closed":
             yield Reason(f"the circuit breaker of {dependency.name} is {state}")
-    if operation.sent_at or is_limited:
-        return
-    if states.due_kinds().get(kind.name, 0) > send_parameters()["burst"]:
-        yield Reason("its kind has a backlog, which is sent by priority and with owners in turn")
+
+
+def _limited(operation: Operation, kind: Kind, control: KindControl) -> Iterator[Reason]:
+    if control.max_running:
+        running = Operation.objects.filter(kind=kind.name, state=State.RUNNING)
+        if running.filter(due_at__isnull=False).count() >= control.max_running:
+            yield Reason(f"its kind is limited to {control.max_running} at once", control)
+    # An operator's rate holds for all keys, so it is asked about first.
+    if control.rate and _rate_holds(replace(kind, rate="", rate_key=""), None):
+        yield Reason(f"its kind is limited to {control.rate:g} attempts a second", control)
+    elif kind.rate and (operation.throttled or _rate_holds(kind, operation.rate_key)):
+        if kind.rate_key:
+            yield Reason(f"its key {operation.rate_key!r} has used up the rate {kind.rate}")
+        else:
+            yield Reason(f"its kind has the rate {kind.rate}")
+
+
+def _rate_holds(kind: Kind, key: str | None) -> bool:  # noqa: ARG001
+    return bool((room := rates.room_of_kind(kind)) and not room.size)
+
+
+def _no_worker(kind: Kind) -> Reason:
+    # A project's own Celery workers do not announce themselves.
+    if not kind.name.startswith(CELERY_PREFIX):
+        with suppress(LeaseUnavailable):
+            if not any(kind.queue in queues for queues in queues_by_worker().values()):
+                return Reason(f"no worker serves its queue {kind.queue}")
+    return Reason("no worker has been free for it yet")
 
 
 def _on_resource(operation: Operation, kind: Kind) -> Iterator[Reason]:

@@ -4,6 +4,7 @@ from typing import Any
 
 from rest_framework.exceptions import ValidationError
 
+from operations.dead_letters import effects
 from operations.dead_letters.obstacles import CannotReplay
 from operations.errors import BadPayload, NotReady
 from operations.kinds import Kind, Payload, UnknownKind, registry
@@ -37,8 +38,8 @@ def editable_kind(letter: DeadLetter) -> Kind:
         )
     if letter.operation.effects_began:
         raise CannotReplay(
-            "The operation has had effects, which belong to its payload. Discard it, which undoes "
-            "them, and submit a new one."
+            "The operation has had effects, which belong to its payload. Discard it, and submit "
+            f"a new one. {effects.on_discard(kind.name)}"
         )
     return kind
 

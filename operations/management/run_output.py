@@ -12,7 +12,7 @@ from operations.dead_letters.representation import RunDetails, RunRepresentation
 from operations.dead_letters.run_progress import uncollected
 from operations.dead_letters.run_results import not_succeeded
 from operations.models import ReplayRun
-from operations.observability.visible_text import visible
+from sekali.one_line import one_line
 
 #: Exit code of a command that has waited: the run is not done, or some operations are dead again.
 INCOMPLETE = 3
@@ -31,10 +31,10 @@ def write_runs(out: OutputWrapper, runs: list[ReplayRun], *, as_json: bool) -> N
         why = f" ({run.pause_reason})" if run.pause_reason else ""
         found = _uncollected(run)
         out.write(
-            f"{run.pk}\t{run.action}\t{run.state}{visible(why)}\t{run.total + found} letters: "
+            f"{run.pk}\t{run.action}\t{run.state}{one_line(why)}\t{run.total + found} letters: "
             f"{run.waiting + found} waiting, {run.in_progress} in progress, "
             f"{run.succeeded} succeeded, {run.failed} dead again, "
-            f"{run.skipped} skipped\t{visible(run.author_name)}"
+            f"{run.skipped} skipped\t{one_line(run.author_name)}"
         )
 
 
@@ -50,7 +50,7 @@ def write_run(out: OutputWrapper, run: ReplayRun, *, as_json: bool) -> None:
         return
     write_runs(out, [run], as_json=False)
     for result in not_succeeded(run):
-        why = visible(result.why.replace("\n", " "))
+        why = one_line(result.why.replace("\n", " "))
         out.write(f"\t{result.number} {result.state}, e.g. {result.example}: {why}")
 
 

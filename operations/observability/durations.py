@@ -1,4 +1,13 @@
-"""Durations as operators read them."""
+"""Durations and times as operators read them."""
+
+from datetime import datetime
+
+from django.utils import timezone
+
+
+def local(moment: datetime) -> datetime:
+    """In the current time zone, as Django's templates show a time."""
+    return moment.astimezone(timezone.get_current_timezone())
 
 
 def duration(seconds: float) -> str:

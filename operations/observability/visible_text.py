@@ -2,6 +2,8 @@
 
 import re
 
+from sekali.one_line import one_line
+
 #: Control characters but for white space, and marks that turn the direction of a text.
 _HIDDEN = re.compile(r"[\0-\x08\x0e-\x1f\x7f-\x9f\u061c\u200e\u200f\u202a-\u202e\u2066-\u2069]")
 
@@ -12,11 +14,5 @@ def visible_page(page: str) -> str:
 
 
 def visible(text: object) -> str:
-    """Escape characters that nobody sees, or that change how others look. Line feeds stay.
-
-    These are control characters, which a terminal obeys, and marks that turn the direction of a
-    text, so that it reads as another one.
-    """
-    return "".join(
-        char if char.isprintable() or char == "\n" else f"\\u{ord(char):04x}" for char in str(text)
-    )
+    """Like ``one_line``, but line feeds stay."""
+    return "\n".join(map(one_line, str(text).split("\n")))

@@ -14,6 +14,7 @@ from locks.leases.held_leases import held_leases, is_old
 from locks.management.base import ReportCommand
 from locks.management.login_name import login_name
 from locks.management.table import aligned
+from sekali.one_line import one_line
 
 _COLUMNS = ("key", "owner", "host", "pid", "process", "age", "left", "fence")
 
@@ -48,7 +49,8 @@ class Command(ReportCommand):
         if lease is None:
             self.stdout.write(f"Nobody holds {key}, or its holder has just changed.")
         else:
-            self.stdout.write(f"Released {key}, held by {lease.owner} for {lease.age:.0f} s.")
+            owner = one_line(lease.owner)
+            self.stdout.write(f"Released {key}, held by {owner} for {lease.age:.0f} s.")
 
     def _list(self, leases: list[HeldLease], *, as_json: bool) -> None:
         if as_json:

@@ -4,6 +4,7 @@ from collections.abc import Mapping
 
 from django.utils.text import Truncator
 
+from operations.admin.pages import local_text
 from operations.models import LetterGroup
 
 #: Characters of a value that are shown. There may be a thousand ids.
@@ -17,6 +18,7 @@ def conditions(query: Mapping[str, str]) -> list[tuple[str, str]]:
     :param query: from ``LetterFilter.as_query``
     """
     shown = dict(query)
+    shown |= {name: local_text(shown[name]) for name in shown.keys() & {"since", "until"}}
     if signature := shown.pop("group", ""):
         group = LetterGroup.objects.filter(pk=signature).first()
         shown["cause"] = (

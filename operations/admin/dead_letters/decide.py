@@ -17,7 +17,7 @@ from operations.admin.dead_letters.conditions import conditions
 from operations.admin.pages import refuse, show
 from operations.admin.reason_field import ReasonField
 from operations.choices import RunAction
-from operations.dead_letters import access, letter_filter, replay_runs
+from operations.dead_letters import access, effects, letter_filter, replay_runs
 from operations.dead_letters.letter_filter import InvalidFilter, LetterFilter
 from operations.dead_letters.replay_runs import Pace
 from operations.dead_letters.run_preview import preview
@@ -102,6 +102,7 @@ def decide_page(request: HttpRequest) -> HttpResponse:
         form=form,
         preview=found,
         kinds=found.kinds.items(),
+        on_discard=[(kind, effects.on_discard(kind)) for kind in found.kinds if kind],
         skipped=found.skipped.items(),
         parents=[(way_back.address(request), "Dead letters")],
         conditions=conditions(letters.as_query()),

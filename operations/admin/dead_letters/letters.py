@@ -19,7 +19,7 @@ from operations.admin.pages import badge, link, relative, show, two_lines
 from operations.admin.read_only import ReadOnlyAdmin
 from operations.admin.timeline import timeline
 from operations.choices import LetterState
-from operations.dead_letters import access, letter_filter
+from operations.dead_letters import access, effects, letter_filter
 from operations.dead_letters.blocked_operations import with_blocked
 from operations.dead_letters.letter_filter import FilterForm, InvalidFilter, LetterFilter
 from operations.dead_letters.representation import LetterDetails, LetterSummary
@@ -134,6 +134,7 @@ class DeadLetterAdmin(ReadOnlyAdmin):
             links=links(letter.operation) if letter.operation else {},
             arrived=letter.created_at,
             blocked=letter.blocked,
+            on_discard=effects.on_discard(letter.kind),
             is_open=letter.state == LetterState.OPEN,
             is_compensation=letter.kind.endswith(COMPENSATION_SUFFIX),
         )

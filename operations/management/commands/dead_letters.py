@@ -11,6 +11,7 @@ from rest_framework.exceptions import ValidationError
 
 from locks.management.base import ReportCommand
 from operations.choices import RunAction
+from operations.controls.users import find_user
 from operations.dead_letters import groups, letter_filter, payload_edit, replay_runs
 from operations.dead_letters.letter_filter import FilterForm, LetterFilter
 from operations.dead_letters.obstacles import CannotReplay
@@ -21,11 +22,12 @@ from operations.dead_letters.representation import (
     LetterSummary,
 )
 from operations.dead_letters.run_preview import preview
-from operations.kinds import Payload
+from operations.kinds import Payload, registry
 from operations.management.author import add_author_arguments, author_of
+from operations.management.names import check_name
 from operations.management.run_output import exit_unless_complete, wait_for_end, write_run
 from operations.models import DeadLetter
-from operations.observability.visible_text import visible
+from sekali.one_line import one_line, quoted
 
 _PACE = Pace()
 #: Digits of a signature that ``causes`` shows. ``--group`` accepts as many, or more.
@@ -50,7 +52,7 @@ class Command(ReportCommand):
         show.add_argument("id", type=int)
         replay = actions.add_parser("replay", help="Run the operations again.")
         discard = actions.add_parser(
-            "discard", help="Cancel the operations and compensate for their effects."
+            "discard", help="Cancel the operations, and run the compensation of kinds with one."
         )
         for deciding in (replay, discard):
             _add_filter(deciding)
@@ -141,7 +143,7 @@ class Command(ReportCommand):
 
     def _line(self, *values: object) -> None:
         """Write values in one line. A tab is between them, and in none of them."""
-        texts = (visible(" ".join(str(value).split())) for value in values)
+        texts = (one_line(" ".join(str(value).split())) for value in values)
         self.stdout.write("\t".join(texts))
 
     def _show(self, letter: DeadLetter, *, as_json: bool) -> None:
@@ -151,7 +153,8 @@ class Command(ReportCommand):
             return
         for name, value in details.items():
             text = value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
-            self.stdout.write(f"{name}: {visible(text)}")
+            below = "\n" in text
+            self.stdout.write(f"{name}:\n{quoted(text)}" if below else f"{name}: {one_line(text)}")
 
     def _edit(self, letter: DeadLetter, options: dict[str, Any]) -> None:
         if options["action"] == "settle":
@@ -169,7 +172,7 @@ class Command(ReportCommand):
             self.stdout.write(json.dumps(changes))
             return
         for name, before, after in found:
-            self.stdout.write(visible(f"{name}: {json.dumps(before)} -> {json.dumps(after)}"))
+            self.stdout.write(one_line(f"{name}: {json.dumps(before)} -> {json.dumps(after)}"))
 
     def _decide(self, action: RunAction, options: dict[str, Any]) -> None:
         letters = _filter(options)
@@ -184,15 +187,15 @@ class Command(ReportCommand):
             return
         least = "at least " if found.more else ""
         kinds = ", ".join(f"{least}{count} {kind}" for kind, count in found.kinds.items())
-        self.stdout.write(visible(f"{found.total} match: {kinds or 'none'}"))
+        self.stdout.write(one_line(f"{found.total} match: {kinds or 'none'}"))
         owners = ", ".join(f"{name} ({count})" for name, count in found.largest_owners.items())
         self.stdout.write(f"{found.examined} were sampled:")
-        self.stdout.write(visible(f"{found.owners} users own them: {owners}"))
+        self.stdout.write(one_line(f"{found.owners} users own them: {owners}"))
         self.stdout.write(f"{found.with_effects} have had effects")
         for reason, count in found.held.items():
             self.stdout.write(f"{count} would pause the run: {reason}")
         for reason, count in found.skipped.items():
-            self.stdout.write(f"{count} would be skipped: {visible(reason)}")
+            self.stdout.write(f"{count} would be skipped: {one_line(reason)}")
 
     def _start(
         self,
@@ -240,7 +243,23 @@ def _filter(options: dict[str, Any]) -> LetterFilter:
     given = {**options, "id": ",".join(map(str, options["id"])) or None}
     given["group"] = given["group"] and _whole_signature(given["group"])
     names = (name for name in FilterForm.base_fields if given[name] is not None)
-    return letter_filter.parse({name: given[name] for name in names})
+    letters = letter_filter.parse({name: given[name] for name in names})
+    if letters.kind:
+        kinds = [kind.name for kind in registry.kinds()]
+        _check_column("kind", letters.kind, kinds, "kinds list")
+    if letters.dependency:
+        declared = [name for kind in registry.kinds() for name in kind.dependencies]
+        _check_column("dependency", letters.dependency, declared, "dependencies")
+    if letters.owner and find_user(letters.owner) is None:
+        raise CommandError(f"There is no user {letters.owner!r}.")
+    return letters
+
+
+def _check_column(column: str, name: str, declared: list[str], listed_by: str) -> None:
+    """Dead letters outlive the code that declared their kind or dependency."""
+    if name not in declared:
+        stored = DeadLetter.objects.order_by().values_list(column, flat=True).distinct()
+        check_name(column, name, [*declared, *stored], listed_by)
 
 
 def _whole_signature(start: str) -> str:

@@ -12,7 +12,7 @@ from locks.management.base import ReportCommand
 from operations.doctor import examine
 from operations.doctor.finding import RUNBOOK, Finding
 from operations.observability.running_workers import capacities, queues_by_worker
-from operations.observability.visible_text import visible
+from sekali.one_line import one_line
 
 
 class Command(ReportCommand):
@@ -41,8 +41,8 @@ class Command(ReportCommand):
 
     def _write(self, name: str, finding: Finding) -> None:
         mark = self.style.WARNING("advice ") if finding.advice else self.style.ERROR("PROBLEM")
-        self.stdout.write(f"{mark}  {name}: {visible(finding.problem)}")
-        self.stdout.write(f"         → {finding.action}")
+        self.stdout.write(f"{mark}  {name}: {one_line(finding.problem)}")
+        self.stdout.write(f"         → {one_line(finding.action)}")
         if finding.runbook:
             self.stdout.write(f"           Runbook: {RUNBOOK / finding.runbook}.md")
 
@@ -52,4 +52,4 @@ class Command(ReportCommand):
             sizes = {name: f" with {each}" for name, each in capacities(workers).items()}
             for name, queues in sorted(workers.items()):
                 listed = ", ".join(sorted(queues))
-                self.stdout.write(f"{name} consumes {listed}{sizes.get(name, '')}")
+                self.stdout.write(one_line(f"{name} consumes {listed}{sizes.get(name, '')}"))

@@ -11,9 +11,10 @@ from rest_framework.exceptions import ValidationError
 
 from locks.management.base import ReportCommand
 from operations.controls import kind_controls, kind_status
-from operations.kinds import UnknownKind, registry
+from operations.kinds import registry
 from operations.kinds.fields import IntegerField, NumberField
 from operations.management.author import add_author_arguments, author_of
+from operations.management.names import check_name
 from operations.observability.durations import duration
 
 _CHANGES: dict[str, dict[str, Any]] = {
@@ -78,15 +79,11 @@ class Command(ReportCommand):
 
     def _change(self, names: list[str], values: dict[str, Any], options: dict[str, Any]) -> None:
         author = author_of(options["by"])
+        for name in names:
+            check_name("kind", name, (kind.name for kind in registry.kinds()), "kinds list")
         try:
             for name in names:
-                registry.get(name)
-            for name in names:
                 kind_controls.change(name, author, options["reason"], **values)
-        except UnknownKind as error:
-            raise CommandError(
-                f"There is no kind {error}. 'manage.py kinds list' shows all."
-            ) from error
         except ValueError as error:
             raise CommandError(str(error)) from error
 

@@ -1,56 +1,123 @@
-"""``manage.py operation ID|KEY [--json]``."""
+"""``manage.py operation ID|KEY [--json] [--signal NAME|--run-again|--run-now|--cancel]``."""
 
 import json
-import textwrap
 from argparse import ArgumentParser
 from typing import Any
 
 from django.core.management.base import CommandError
+from django.utils import timezone
+from rest_framework.exceptions import ParseError
 
 from locks.management.base import ReportCommand
-from operations.history import Event, find, history, links, stored_logs
-from operations.observability.visible_text import visible
+from operations.dead_letters import interventions
+from operations.dead_letters.run_again import run_again
+from operations.history import Event, find, history, links, local_log, stored_logs
+from operations.http import json_parser
+from operations.management.author import add_author_arguments, author_of
+from operations.models import Operation
+from operations.observability.durations import local
+from sekali.one_line import one_line, quoted
+
+_ACTIONS = {
+    "run_again": "Enqueue a failed, cancelled or expired operation again, as a new one.",
+    "run_now": "Make a scheduled, retrying or sleeping operation due now.",
+    "cancel": "Cancel it, or ask it to stop at its next step.",
+}
 
 
 class Command(ReportCommand):
-    help = "Show everything that happened to an operation."
+    help = "Show everything that happened to an operation, or act on it."
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         parser.add_argument("operation", help="its id, or its idempotency key")
         parser.add_argument("--json", action="store_true", help="Write JSON.")
+        actions = parser.add_mutually_exclusive_group()
+        actions.add_argument("--signal", metavar="NAME", help="Send the signal that it waits for.")
+        for name, text in _ACTIONS.items():
+            actions.add_argument(f"--{name.replace('_', '-')}", action="store_true", help=text)
+        parser.add_argument("--value", metavar="JSON", help="The signal's value. Default: null.")
+        add_author_arguments(parser, reason_required=False)
 
     def handle(self, *_: Any, **options: Any) -> None:
         found = find(options["operation"])
         if not found:
             raise CommandError("There is no operation with this id or idempotency key.")
-        lives = {operation: history(operation) for operation in found}
-        if options["json"]:
-            report = [
-                {
-                    "id": str(operation.pk),
-                    "kind": operation.kind,
-                    "state": operation.state,
-                    "links": links(operation),
-                    "history": [_as_json(event) for event in events],
-                    "logs": [
-                        {"attempt": log.attempt, "started_at": log.started_at, "text": log.text}
-                        for log in stored_logs(operation)
-                    ],
-                }
-                for operation, events in lives.items()
-            ]
-            self.stdout.write(json.dumps(report, default=str))
-            return
-        for operation, events in lives.items():
-            self.stdout.write(f"{operation.kind} {operation.pk}")
-            for name, address in links(operation).items():
-                self.stdout.write(f"{name}: {address}")
-            for event in events:
-                self.stdout.write(visible(_line(event)))
-                if event.traceback:
-                    self.stdout.write(textwrap.indent(visible(event.traceback), " " * 4))
-            for log in stored_logs(operation):
-                self.stdout.write(f"\n{log}:\n{log.text}")
+        if options["value"] is not None and options["signal"] is None:
+            raise CommandError("--value needs --signal.")
+        action = next((name for name in _ACTIONS if options[name]), None)
+        if action or options["signal"] is not None:
+            self._act(found, action or "signal", options)
+        elif options["reason"]:
+            raise CommandError("--reason needs --signal, --run-again, --run-now or --cancel.")
+        elif options["json"]:
+            self.stdout.write(json.dumps([_report(operation) for operation in found], default=str))
+        else:
+            for operation in found:
+                self._show(operation)
+
+    def _act(self, found: list[Operation], action: str, options: dict[str, Any]) -> None:
+        operation, *others = found
+        if others:
+            ids = ", ".join(str(each.pk) for each in found)
+            raise CommandError(f"Several operations have this key. Name one by its id: {ids}")
+        id, author, reason = operation.pk, author_of(options["by"]), options["reason"]
+        if not reason.strip():
+            raise CommandError("Give a --reason for the audit log.")
+        try:
+            if action == "signal":
+                value = _value(options["value"])
+                interventions.send_signal(operation, options["signal"], value, author, reason)
+            elif action == "run_again":
+                id = run_again(id, author, reason)
+            elif not interventions.apply(action, [id], author, reason):
+                raise CommandError(f"That does not apply to this {operation.state} operation.")
+        except (interventions.NotPossible, ValueError) as error:
+            raise CommandError(str(error)) from error
+        done = {
+            "signal": f"The signal was sent to {id}.",
+            "run_again": f"It runs again as {id}.",
+            "run_now": f"{id} is due now.",
+            "cancel": f"{id} is cancelled, or will stop at its next step.",
+        }
+        self.stdout.write(json.dumps({"id": str(id)}) if options["json"] else done[action])
+
+    def _show(self, operation: Operation) -> None:
+        self.stdout.write(one_line(f"{operation.kind} {operation.pk}"))
+        for name, address in links(operation).items():
+            self.stdout.write(f"{name}: {address}")
+        self.stdout.write(f"Time zone: {timezone.get_current_timezone_name()}")
+        for event in history(operation):
+            self.stdout.write(one_line(_line(event)))
+            if event.traceback:
+                self.stdout.write(quoted(event.traceback))
+        for log in stored_logs(operation):
+            self.stdout.write(f"\n{log}:\n{quoted(local_log(log))}")
+
+
+def _value(text: str | None) -> Any:
+    """Other text does not stand for a string, since ``False`` would then be a true value."""
+    try:
+        value = json.loads("null" if text is None else text)
+        json_parser.load(json.dumps({"value": value}).encode())
+    except ParseError as error:
+        raise CommandError(f"--value: {error.detail}") from error
+    except (ValueError, RecursionError) as error:
+        raise CommandError("""--value takes JSON, such as true, 7 or '"text"'.""") from error
+    return value
+
+
+def _report(operation: Operation) -> dict[str, Any]:
+    return {
+        "id": str(operation.pk),
+        "kind": operation.kind,
+        "state": operation.state,
+        "links": links(operation),
+        "history": [_as_json(event) for event in history(operation)],
+        "logs": [
+            {"attempt": log.attempt, "started_at": log.started_at, "text": log.text}
+            for log in stored_logs(operation)
+        ],
+    }
 
 
 def _as_json(event: Event) -> dict[str, Any]:
@@ -59,5 +126,5 @@ def _as_json(event: Event) -> dict[str, Any]:
 
 
 def _line(event: Event) -> str:
-    when = f"{event.at:%Y-%m-%d %H:%M:%S}.{event.at.microsecond // 1000:03d}" if event.at else ""
+    when = f"{local(event.at):%Y-%m-%d %H:%M:%S.%f}"[:-3] if event.at else ""
     return f"{when:<24} {event.what}: {event.text}" if event.text else f"{when:<24} {event.what}"

@@ -15,6 +15,7 @@ from operations.http import tokens
 from operations.management.author import author_of
 from operations.models import ApiToken
 from operations.models.api_token import digest
+from sekali.one_line import one_line
 
 
 class Command(ReportCommand):
@@ -64,7 +65,8 @@ class Command(ReportCommand):
                 state = f"expired {token.expires_at:%Y-%m-%d}"
             else:
                 state = f"until {token.expires_at:%Y-%m-%d}"
-            self.stdout.write(f"{token.pk}\t{token.user.get_username()}\t{token.name}\t{state}")
+            cells = (token.pk, token.user.get_username(), token.name, state)
+            self.stdout.write("\t".join(map(one_line, cells)))
 
     def _revoke(self, id: int) -> None:
         with transaction.atomic():

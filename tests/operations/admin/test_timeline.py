@@ -123,7 +123,7 @@ def test_the_command_shows_the_traceback_of_each_failed_attempt():
     call_command("operation", str(handle.id), stdout=(printed := io.StringIO()))
     text = printed.getvalue()
     assert (
-        text.count(", in greet\n") == text.count("    ValueError: Nobody is called [hidden]") == 2
+        text.count(", in greet\n") == text.count("    | ValueError: Nobody is called [hidden]") == 2
     )
     assert "Lovelace" not in text
     call_command("operation", str(handle.id), "--json", stdout=(printed := io.StringIO()))

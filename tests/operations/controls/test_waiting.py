@@ -1,4 +1,4 @@
-"""What the last lines of an operation's timeline say while it is pending."""
+"""What the top of an operation's page and the last lines of the command say while it is pending."""
 
 import io
 import uuid
@@ -10,19 +10,20 @@ from django.core.management import call_command
 from django.db import connection
 from django.test import Client
 from django.test.utils import CaptureQueriesContext
-from pytest_django import Settings
 
-from operations import states
+from operations import operation, states
 from operations.controls import kind_controls
 from operations.models import Operation
+from operations.observability.running_workers import announce
 from operations.states.ending_types import Defer
-from tests.lab.accepting import accept, backlog, operator, owner
+from tests.lab.accepting import accept, operator
 from tests.operations.dead_letters.dead import dead_letter
 from tests.operations.states.steps import claim
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("locks")]
 
 KIND = "scripted.local"
+NO_WORKER = f"no worker serves its queue {KIND}"
 
 
 def why(id: uuid.UUID) -> list[str]:
@@ -40,7 +41,7 @@ def why(id: uuid.UUID) -> list[str]:
     assert len(queries) < 30
     assert page.count("It waits: ") == len(reasons)
     for reason in reasons:
-        assert f"It waits: {reason.partition(': id ')[0]}" in page
+        assert f"It waits: {reason.partition(': id ')[0]}" in page.partition("Timeline")[0]
     return reasons
 
 
@@ -49,18 +50,33 @@ def control(**values: object) -> None:
 
 
 def test_its_kind_is_paused_or_limited() -> None:
-    """A limit holds back only what is not sent yet."""
-    id = accept(publish=False)
-    control(paused=True, rate=0.5)
+    """A limit is a reason only while it is reached."""
+    first, id = accept(publish=False), accept(publish=False)
+    control(paused=True, rate=0.001, max_running=1)
     assert why(id) == ["its kind is paused"]
     control(paused=False)
-    assert why(id) == ["its kind is limited to 0.5 attempts a second"]
-    control(max_running=3)
-    assert why(id) == ["its kind is limited to 0.5 attempts a second and 3 at once"]
-    control(rate=None, max_running=None)
-    assert why(id) == ["the dispatcher has not sent its message yet"]
-    Operation.objects.update(sent_at="2026-01-01T00:00:00Z")
-    assert why(id) == ["no worker has taken its message yet"]
+    assert why(id) == [NO_WORKER]
+    claim(first)
+    assert why(id) == [
+        "its kind is limited to 1 at once",
+        "its kind is limited to 0.001 attempts a second",
+    ]
+    control(rate=None, max_running=2)
+    assert why(id) == [NO_WORKER]
+    announce("one", [KIND])
+    assert why(id) == ["no worker has been free for it yet"]
+
+
+def test_a_rate_is_named_only_while_it_holds_the_operation(supplier_fails) -> None:
+    @operation("shop.order", rate="1/h", dependencies=["supplier"])
+    def order() -> None: ...
+
+    first, second = (accept("shop.order", publish=False) for _ in range(2))
+    assert why(first) == ["no worker serves its queue shop.order"]
+    claim(first, "shop.order")
+    assert why(second) == ["its kind has the rate 1/h"]
+    supplier_fails()
+    assert why(second) == ["the circuit breaker of supplier is open"]
 
 
 def test_the_circuit_breaker_of_a_dependency_is_open(supplier_fails: Callable[[], None]) -> None:
@@ -70,7 +86,6 @@ def test_the_circuit_breaker_of_a_dependency_is_open(supplier_fails: Callable[[]
     assert why(id) == ["the circuit breaker of supplier is open"]
 
 
-@pytest.mark.usefixtures("locks")
 def test_something_else_is_first_on_its_resource() -> None:
     """Another operation runs, an earlier one waits, or a dead one needs a decision."""
     first, second = (accept("scripted.fifo", publish=False, on="r") for _ in range(2))
@@ -84,15 +99,7 @@ def test_something_else_is_first_on_its_resource() -> None:
     strict = accept("scripted.strict", publish=False, on="s")
     other = accept("scripted.fifo", publish=False, on="s")
     assert why(strict) == [f"a dead operation on its resource needs a decision: id {dead}"]
-    assert why(other) == ["the dispatcher has not sent its message yet"]
-
-
-def test_its_kind_has_many_messages_in_the_queue(settings: Settings) -> None:
-    """The dispatcher sends those of others first."""
-    settings.SEKALI_OWNER_WINDOW = 2
-    backlog(2, user=owner(), sent=True)
-    id = accept(publish=False)
-    assert why(id) == ["its kind has a backlog, which is sent by priority and with owners in turn"]
+    assert why(other) == ["no worker serves its queue scripted.fifo"]
 
 
 def test_no_process_knows_its_kind() -> None:

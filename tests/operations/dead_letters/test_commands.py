@@ -186,7 +186,8 @@ def test_a_new_run_reports_how_many_letters_match():
     started = run("dead_letters", "replay", "--all")
     assert "2 letters: 2 waiting" in started
     assert "Warning" not in started
-    assert "no open dead letters match" in run("dead_letters", "replay", "--kind", "other")
+    other = run("dead_letters", "replay", "--kind", "scripted.fifo")
+    assert "no open dead letters match" in other
 
 
 @pytest.mark.parametrize("typo", [("--knid", "x"), ("--kind", ""), ("--text", " ")])
@@ -215,3 +216,50 @@ def test_a_closed_pipe_causes_no_traceback(monkeypatch):
         patch.setattr("sys.stdout", pipe)
         with pytest.raises(SystemExit, match="141"):
             execute_from_command_line(["manage.py", "dead_letters", "--skip-checks", "list"])
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        ("dead_letters", "replay", "--wait", "--kind"),
+        ("dead_letters", "discard", "--reason", "x", "--dry-run", "--kind"),
+        ("dead_letters", "list", "--kind"),
+        ("kinds", "pause", "--reason", "x"),
+    ],
+)
+def test_a_mistyped_kind_is_an_error_that_suggests_the_nearest(command):
+    for typo in ("scripted.locla", "local"):
+        with pytest.raises(CommandError, match=f"no kind '{typo}'. Did you mean '{KIND}'"):
+            run(*command, typo)
+    assert not ReplayRun.objects.exists()
+
+
+def test_other_names_are_checked_too_and_those_of_removed_code_are_known():
+    letter = dead_letter()
+    DeadLetter.objects.update(kind="shop.removed", dependency="courier")
+    assert str(letter.pk) in run(
+        "dead_letters", "list", "--kind=shop.removed", "--dependency=courier"
+    )
+    for typo, text in (("--dependency=curier", "mean 'courier'"), ("--owner=nobody", "no user")):
+        with pytest.raises(CommandError, match=text):
+            run("dead_letters", "replay", typo)
+
+
+@pytest.mark.usefixtures("locks")
+@pytest.mark.parametrize("feed", ["\n", "\r", "\u2028", "\x85"])
+def test_users_text_starts_no_line_of_its_own(feed):
+    forged = f"boom{feed}FORGED{feed}{' ' * 21}FORGED"
+    letter = dead_letter(how=failure(message=forged), label=forged)
+    DeadLetter.objects.update(traceback=forged, idempotency_key=forged)
+    letter.operation.logs.create(attempt=1, started_at=letter.created_at, text=forged)
+    run("dead_letters", "discard", letter.pk, "--reason", forged)
+    ReplayRun.objects.update(pause_reason=forged, author_name=forged)
+    for command in (
+        ("operation", letter.operation_id),
+        ("dead_letters", "show", letter.pk),
+        ("dead_letters", "list"),
+        ("replay_runs", "list"),
+    ):
+        text = run(*command)
+        assert "FORGED" in text
+        assert not [line for line in text.splitlines() if line.strip().startswith("FORGED")]

@@ -1,0 +1,68 @@
+"""The page on which an operator ends the wait of an operation with a signal."""
+
+import uuid
+
+from django import forms
+from django.contrib import admin, messages
+from django.core.exceptions import PermissionDenied
+from django.http import HttpRequest, HttpResponse
+from django.shortcuts import get_object_or_404, redirect
+from django.urls import reverse
+
+from operations.admin.dead_letters.edit import PayloadField
+from operations.admin.pages import show
+from operations.admin.reason_field import ReasonField
+from operations.dead_letters import access, interventions
+from operations.models import Operation
+
+SIGNAL = "operations.signal_operation"
+
+
+class SignalForm(forms.Form):
+    # The operation may have gone on to its next wait since the page was loaded.
+    name = forms.CharField(widget=forms.HiddenInput, max_length=200, strip=False)
+    value = PayloadField(
+        required=False,
+        widget=forms.Textarea(attrs={"rows": 3}),
+        help_text='What wait_for() returns, as JSON: true, "text" or {"approved": true}. '
+        "If you leave this empty, it returns None.",
+    )
+    reason = ReasonField()
+
+    def clean_value(self) -> object:
+        """Django would turn ``""`` into None, like a field that is left empty."""
+        return "" if self.data.get("value", "").strip() == '""' else self.cleaned_data["value"]
+
+
+def signal_page(request: HttpRequest, id: uuid.UUID) -> HttpResponse:
+    if request.method == "POST":
+        author = access.require(request.user, SIGNAL, "operation.signal", f"operation:{id}")
+    if not request.user.has_perms([SIGNAL, "operations.view_operation"]):
+        raise PermissionDenied
+    operation = get_object_or_404(Operation, pk=id)
+    awaited = interventions.awaited_signal(operation)
+    back = reverse("admin:operations_operation_change", args=[id])
+    form = SignalForm(request.POST if request.method == "POST" else None, initial={"name": awaited})
+    if form.is_valid():
+        name, value, reason = (form.cleaned_data[each] for each in ("name", "value", "reason"))
+        try:
+            interventions.send_signal(operation, name, value, author, reason)
+        except interventions.NotPossible as error:
+            messages.error(request, f"Nothing was sent. {error}")
+            return redirect(back)
+        except ValueError as error:
+            form.add_error("value", str(error))
+        else:
+            messages.success(request, f"The signal {name} was sent.")
+            return redirect(back)
+    return show(
+        request,
+        admin.site,
+        "signal",
+        "Send a signal",
+        parents=[(reverse("admin:operations_operation_changelist"), "Operations"), (back, id)],
+        operation=operation,
+        awaited=awaited and (form["name"].value() or awaited),
+        form=form,
+        back=back,
+    )

@@ -1,0 +1,46 @@
+"""The top of an operation's page: what holds it or why it ended, and what an operator can do.
+
+``operations/situation.html`` shows these values.
+"""
+
+from typing import Any
+
+from operations import history
+from operations.admin.pages import address, relative
+from operations.choices import UNSETTLED, State
+from operations.dead_letters import interventions, run_again
+from operations.models import DeadLetter, Operation
+from operations.observability.redaction import redact
+
+
+def situation(operation: Operation) -> dict[str, Any]:
+    letter = None
+    if operation.state == State.DEAD:
+        letters = DeadLetter.objects.filter(operation=operation, state__in=UNSETTLED)
+        letter = letters.order_by("-pk").first()
+    has_ended_badly = operation.state in run_again.STATES
+    obstacle = run_again.obstacle(operation) if has_ended_badly else ""
+    return {
+        "waits": [
+            {"what": event.what, "address": address(event.about)}
+            for event in history.waits(operation)
+        ],
+        "due": relative(operation.not_before),
+        "error": _error(operation, letter),
+        "letter": letter,
+        "signal": interventions.awaited_signal(operation),
+        "can_run_again": has_ended_badly and not obstacle,
+        "obstacle": obstacle,
+        "successor": obstacle and run_again.successor(operation),
+        "predecessor": run_again.predecessor(operation),
+    }
+
+
+def _error(operation: Operation, letter: DeadLetter | None) -> str:
+    """The error of a dead operation is meant for its client, and says less than its letter."""
+    error = operation.error or {}
+    parts = [error.get("code") or error.get("title"), error.get("detail")]
+    if letter:
+        parts = [letter.error_type or letter.category, letter.message]
+    with history.hiding_personal(operation):
+        return redact(": ".join(str(part) for part in parts if part))

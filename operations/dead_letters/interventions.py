@@ -1,0 +1,77 @@
+"""What an operator does to operations that have not ended: run them now, cancel, or signal.
+
+Each change commits with its entry in the audit log. The admin and ``manage.py operation`` call
+these functions.
+"""
+
+import uuid
+from collections.abc import Callable, Collection
+from typing import Any
+
+from django.db import transaction
+
+from operations import states
+from operations.broker.after_commit import publish_on_commit
+from operations.controls import audit
+from operations.controls.audit import Author
+from operations.models import Operation
+from operations.states import steps
+from operations.states.cancellation import request_cancel
+
+
+class NotPossible(Exception):
+    """The action does not apply to this operation. The text tells the operator why."""
+
+
+def _run_now(ids: list[uuid.UUID]) -> Collection[uuid.UUID]:
+    # Skipping any other wait would make it time out.
+    sleeping = Operation.objects.filter(pk__in=ids, waiting__type="sleep").select_for_update()
+    return states.run_now(ids) + steps.skip_waits(list(sleeping.values_list("pk", flat=True)))
+
+
+def _cancel(ids: list[uuid.UUID]) -> Collection[uuid.UUID]:
+    cancelled, woken = request_cancel(ids)
+    publish_on_commit(woken)
+    return cancelled
+
+
+_CHANGES: dict[str, Callable[[list[uuid.UUID]], Collection[uuid.UUID]]] = {
+    "run_now": _run_now,
+    "cancel": _cancel,
+}
+
+
+@transaction.atomic
+def apply(action: str, ids: list[uuid.UUID], author: Author, reason: str) -> int:
+    """Apply ``run_now`` or ``cancel``, and return the number of operations that it has changed."""
+    subjects = [f"operation:{id}" for id in _CHANGES[action](ids)]
+    audit.record_each(author, f"operation.{action}", subjects, reason=reason)
+    return len(subjects)
+
+
+def awaited_signal(operation: Operation) -> str:
+    """The name of the signal that it waits for, also while it polls; empty if there is none."""
+    if not operation.is_open or operation.cancel_requested:
+        return ""
+    waits = operation.steps.filter(type="signal", finished_at=None).order_by("-pk")
+    return waits.values_list("name", flat=True).first() or ""
+
+
+@transaction.atomic
+def send_signal(operation: Operation, name: str, value: Any, author: Author, reason: str) -> None:
+    """End the wait of an operation with this value. The audit log, which cannot be erased, has
+    only the name.
+
+    Code may signal before the wait begins. An operator may not, so that a typo is an error.
+
+    :raises NotPossible: it does not wait for this signal
+    :raises ValueError: the value is too large
+    """
+    if not (awaited := awaited_signal(operation)):
+        raise NotPossible("The operation does not wait for a signal.")
+    if name != awaited:
+        raise NotPossible(f"The operation waits for the signal {awaited!r}, not for {name!r}.")
+    if not steps.signal(operation.pk, name, value):
+        raise NotPossible(f"The signal {name!r} has arrived already, or the wait has just ended.")
+    subject = f"operation:{operation.pk}"
+    audit.record(author, "operation.signal", subject, reason=reason, after={"signal": name})
