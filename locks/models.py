@@ -4,10 +4,10 @@ from typing import ClassVar
 
 from django.db import models
 
-from sekali.routing import pin
+from sekali.pinned_model import PinnedModel
 
 
-class LeaseRow(models.Model):
+class LeaseRow(PinnedModel):
     """A key that is leased, or was leased before.
 
     The key is free when ``expires_at`` has passed by the clock of the database. The row stays
@@ -24,7 +24,7 @@ class LeaseRow(models.Model):
     acquired_at = models.DateTimeField()
     expires_at = models.DateTimeField()
 
-    class Meta:
+    class Meta(PinnedModel.Meta):
         db_table = "locks_lease"
         verbose_name = "lease"
 
@@ -32,7 +32,7 @@ class LeaseRow(models.Model):
         return self.key
 
 
-class InvalidationRecord(models.Model):
+class InvalidationRecord(PinnedModel):
     """A key that must be deleted from the cache (see ``locks/cache/invalidation_records.py``).
 
     Written in the transaction that changes the source of the cached value. Removed when the
@@ -43,13 +43,10 @@ class InvalidationRecord(models.Model):
     recorded_at = models.DateTimeField()
     due_at = models.DateTimeField()
 
-    class Meta:
+    class Meta(PinnedModel.Meta):
         db_table = "locks_invalidation"
         verbose_name = "pending invalidation"
         indexes: ClassVar = [models.Index(fields=["due_at"], name="locks_invalidation_due")]
 
     def __str__(self) -> str:
         return self.key
-
-
-pin("locks")

@@ -22,9 +22,6 @@ from operations.models.schedule import Schedule
 from operations.models.step import Signal, Step
 from operations.models.stored_schedule import StoredSchedule
 from sekali.deprecated import aliases
-from sekali.routing import pin
-
-pin("operations")
 
 __getattr__ = aliases(__name__)
 

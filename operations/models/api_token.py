@@ -6,13 +6,15 @@ from typing import ClassVar
 from django.conf import settings
 from django.db import models
 
+from sekali.pinned_model import PinnedModel
+
 
 def digest(token: str) -> str:
     """SHA-256 of a token. Tokens are long and random, so no salt or stretching is needed."""
     return hashlib.sha256(token.encode()).hexdigest()
 
 
-class ApiToken(models.Model):
+class ApiToken(PinnedModel):
     """A token of a user. The token itself is shown once, when it is made."""
 
     user = models.ForeignKey(
@@ -24,7 +26,7 @@ class ApiToken(models.Model):
     expires_at = models.DateTimeField()
     revoked_at = models.DateTimeField(null=True, blank=True)
 
-    class Meta:
+    class Meta(PinnedModel.Meta):
         ordering: ClassVar = ["-created_at"]
 
     def __str__(self) -> str:

@@ -6,9 +6,10 @@ from django.db import models
 
 from operations.choices import Outcome
 from operations.models.operation import Operation
+from sekali.pinned_model import PinnedModel
 
 
-class Attempt(models.Model):
+class Attempt(PinnedModel):
     """One ended attempt. The statement that ends it writes this row."""
 
     operation = models.ForeignKey(
@@ -32,7 +33,7 @@ class Attempt(models.Model):
     )
     next_delay = models.FloatField(null=True, help_text="Seconds until the next attempt.")
 
-    class Meta:
+    class Meta(PinnedModel.Meta):
         constraints: ClassVar = [
             models.UniqueConstraint(
                 fields=["operation", "epoch"], name="operations_one_attempt_per_claim"

@@ -3,9 +3,10 @@
 from django.db import models
 
 from operations.models.operation import Operation
+from sekali.pinned_model import PinnedModel
 
 
-class AttemptLog(models.Model):
+class AttemptLog(PinnedModel):
     """The records of one run of a handler. ``operations.attempts.stored_log`` writes these rows."""
 
     id = models.BigAutoField(primary_key=True)
@@ -16,7 +17,7 @@ class AttemptLog(models.Model):
     started_at = models.DateTimeField()
     text = models.TextField()
 
-    class Meta:
+    class Meta(PinnedModel.Meta):
         default_permissions = ("view",)
 
     def __str__(self) -> str:

@@ -6,8 +6,10 @@ from django.conf import settings
 from django.db import models
 from django.db.models.functions import Now
 
+from sekali.pinned_model import PinnedModel
 
-class AuditEntry(models.Model):
+
+class AuditEntry(PinnedModel):
     """A decision of an operator.
 
     A trigger in the database refuses to change it, and to delete it within a year.
@@ -26,7 +28,7 @@ class AuditEntry(models.Model):
     after = models.JSONField(null=True)
     reason = models.TextField()
 
-    class Meta:
+    class Meta(PinnedModel.Meta):
         verbose_name_plural = "audit entries"
         indexes: ClassVar = [models.Index(fields=["subject", "-at"], name="operations_audit")]
 

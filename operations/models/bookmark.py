@@ -3,9 +3,10 @@
 from django.db import models
 
 from operations.models.array_field import ArrayField
+from sekali.pinned_model import PinnedModel
 
 
-class ResourceBookmark(models.Model):
+class ResourceBookmark(PinnedModel):
     """Leads past the attempts on a resource that have ended."""
 
     resource = models.CharField(max_length=255, primary_key=True)
@@ -15,20 +16,20 @@ class ResourceBookmark(models.Model):
     writers = ArrayField(models.TextField(), help_text="Transactions that were enqueueing.")
     moved_at = models.DateTimeField()
 
-    class Meta:
+    class Meta(PinnedModel.Meta):
         default_permissions = ()
 
     def __str__(self) -> str:
         return self.resource
 
 
-class KindBookmark(models.Model):
+class KindBookmark(PinnedModel):
     """Leads past the messages of a kind that were claimed."""
 
     kind = models.CharField(max_length=100, primary_key=True)
     first_sent_at = models.DateTimeField(help_text="That of the oldest message in the broker.")
 
-    class Meta:
+    class Meta(PinnedModel.Meta):
         default_permissions = ()
 
     def __str__(self) -> str:

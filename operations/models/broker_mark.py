@@ -4,8 +4,10 @@ from typing import ClassVar
 
 from django.db import models
 
+from sekali.pinned_model import PinnedModel
 
-class BrokerMark(models.Model):
+
+class BrokerMark(PinnedModel):
     """The only row has that time in ``confirmed_at``.
 
     Dispatchers of earlier releases use the other columns, to notice that the broker lost its data.
@@ -16,7 +18,7 @@ class BrokerMark(models.Model):
     server = models.CharField(max_length=64, help_text="Run id of the broker's server.")
     confirmed_at = models.DateTimeField()
 
-    class Meta:
+    class Meta(PinnedModel.Meta):
         constraints: ClassVar = [
             models.CheckConstraint(condition=models.Q(id=1), name="operations_one_broker_mark")
         ]

@@ -8,9 +8,10 @@ from django.db.models import Q
 
 from operations.choices import UNSETTLED, Category, LetterState
 from operations.models.operation import Operation
+from sekali.pinned_model import PinnedModel
 
 
-class DeadLetter(models.Model):
+class DeadLetter(PinnedModel):
     """What an operator must decide about: a dead operation, or a message without an operation."""
 
     operation = models.ForeignKey(
@@ -48,7 +49,7 @@ class DeadLetter(models.Model):
         help_text="The payload that the client sent, if an operator has edited it.",
     )
 
-    class Meta:
+    class Meta(PinnedModel.Meta):
         permissions: ClassVar = [
             ("replay_deadletter", "Can replay dead letters"),
             ("discard_deadletter", "Can discard dead letters"),

@@ -7,12 +7,13 @@ from django.db import models
 from django.db.models import Q
 
 from operations.models.operation import Operation
+from sekali.pinned_model import PinnedModel
 
 #: Only this constraint decides whether the key of a user is new.
 ONE_OPERATION_PER_KEY = "operations_one_operation_per_key"
 
 
-class IdempotencyRecord(models.Model):
+class IdempotencyRecord(PinnedModel):
     """A key and its operation.
 
     The response to a replay is made from the operation; it is not stored here. A key is known as
@@ -34,7 +35,7 @@ class IdempotencyRecord(models.Model):
     created_at = models.DateTimeField()
     expires_at = models.DateTimeField()
 
-    class Meta:
+    class Meta(PinnedModel.Meta):
         constraints: ClassVar = [
             models.UniqueConstraint(fields=["owner", "kind", "key"], name=ONE_OPERATION_PER_KEY),
             models.UniqueConstraint(

@@ -7,9 +7,10 @@ from django.db.models import Q
 from django.db.models.functions import Now
 
 from operations.models.array_field import ArrayField
+from sekali.pinned_model import PinnedModel
 
 
-class KindControl(models.Model):
+class KindControl(PinnedModel):
     """What operators and load shedding have set for a kind. No row: nothing is set.
 
     ``operations.controls`` writes these rows. The fields from ``tokens`` on are the dispatcher's.
@@ -53,7 +54,7 @@ class KindControl(models.Model):
         null=True, editable=False, help_text="The kind's own retention, as it was last declared."
     )
 
-    class Meta:
+    class Meta(PinnedModel.Meta):
         constraints: ClassVar = [
             models.CheckConstraint(
                 condition=Q(rate__isnull=True) | Q(rate__gt=0), name="operations_rate_is_positive"

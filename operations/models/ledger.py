@@ -8,16 +8,17 @@ from typing import ClassVar
 from django.db import models
 
 from operations.models.array_field import ArrayField
+from sekali.pinned_model import PinnedModel
 
 
-class LedgerTotal(models.Model):
+class LedgerTotal(PinnedModel):
     """A total over all rows that were ever added to a ledger, for some values of its columns."""
 
     name = models.CharField(max_length=40)
     labels = ArrayField(models.TextField())
     value = models.FloatField()
 
-    class Meta:
+    class Meta(PinnedModel.Meta):
         constraints: ClassVar = [
             models.UniqueConstraint(fields=["name", "labels"], name="operations_one_ledger_total")
         ]
@@ -26,7 +27,7 @@ class LedgerTotal(models.Model):
         return f"{self.name} {self.labels}"
 
 
-class LedgerPosition(models.Model):
+class LedgerPosition(PinnedModel):
     """How far the rows of a ledger are in its totals."""
 
     ledger = models.CharField(max_length=40, primary_key=True)
@@ -40,7 +41,7 @@ class LedgerPosition(models.Model):
         return self.ledger
 
 
-class AttemptTotal(models.Model):
+class AttemptTotal(PinnedModel):
     """The attempts of one kind that ended in one minute or hour, for the admin's charts."""
 
     span = models.PositiveIntegerField(help_text="60 or 3600 seconds.")
@@ -52,7 +53,7 @@ class AttemptTotal(models.Model):
     waited = models.FloatField()
     run_times = models.JSONField(null=True, help_text="How many attempts are in each bucket.")
 
-    class Meta:
+    class Meta(PinnedModel.Meta):
         default_permissions = ()
         constraints: ClassVar = [
             models.UniqueConstraint(fields=["span", "at", "kind"], name="operations_one_total")

@@ -6,9 +6,10 @@ from django.conf import settings
 from django.db import models
 
 from operations.models.array_field import ArrayField
+from sekali.pinned_model import PinnedModel
 
 
-class LetterGroup(models.Model):
+class LetterGroup(PinnedModel):
     """All dead letters with one signature, and the person who looks after them.
 
     ``operations.dead_letters.groups`` writes these rows.
@@ -37,7 +38,7 @@ class LetterGroup(models.Model):
         null=True, blank=True, help_text="Hidden in the list of groups until then."
     )
 
-    class Meta:
+    class Meta(PinnedModel.Meta):
         verbose_name = "dead letter group"
         indexes: ClassVar = [
             models.Index(fields=["-open", "signature"], name="operations_largest_groups")
@@ -47,14 +48,14 @@ class LetterGroup(models.Model):
         return f"{self.category} {self.error_type} {self.signature[:8]}"
 
 
-class LetterGroupHour(models.Model):
+class LetterGroupHour(PinnedModel):
     """How many dead letters of a group arrived in one hour. Kept for a day."""
 
     signature = models.CharField(max_length=64)
     hour = models.DateTimeField()
     arrived = models.BigIntegerField()
 
-    class Meta:
+    class Meta(PinnedModel.Meta):
         constraints: ClassVar = [
             models.UniqueConstraint(
                 fields=["signature", "hour"], name="operations_one_count_per_hour"
@@ -65,7 +66,7 @@ class LetterGroupHour(models.Model):
         return f"{self.signature[:8]} {self.hour}: {self.arrived}"
 
 
-class LetterGroupChange(models.Model):
+class LetterGroupChange(PinnedModel):
     """A change of a group's counters that is not added to them yet.
 
     A trigger on the table of dead letters inserts these rows. No statement that opens or closes a

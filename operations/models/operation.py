@@ -8,6 +8,7 @@ from django.db.models import F, Func, Q
 
 from operations.choices import ONE_RUNNING_PER_RESOURCE, OPEN, State
 from operations.models.identity_field import IdentityField
+from sekali.pinned_model import PinnedModel
 
 # Statements spell these two the same way, in ``states.shared_sql`` and ``states.next_up``.
 IN_LINE = Q(finished_at__isnull=True, asleep=False) & ~Q(state="running")
@@ -18,7 +19,7 @@ LANE = Func(
 )
 
 
-class Operation(models.Model):
+class Operation(PinnedModel):
     """One accepted request. Only ``operations.states`` writes these rows."""
 
     id = models.UUIDField(primary_key=True, help_text="UUIDv7; also the Celery task id.")
@@ -86,7 +87,7 @@ class Operation(models.Model):
     rate_key = models.CharField(max_length=255, null=True)  # noqa: DJ001
     throttled = models.BooleanField(null=True, help_text="It waits for the rate of its key.")
 
-    class Meta:
+    class Meta(PinnedModel.Meta):
         permissions: ClassVar = [
             ("cancel_any_operation", "Can cancel operations of others"),
             ("run_operation", "Can run operations now"),
@@ -241,7 +242,7 @@ class Operation(models.Model):
         return self.state in OPEN
 
 
-class Heartbeat(models.Model):
+class Heartbeat(PinnedModel):
     """Extends a claim beyond the ``due_at`` of its operation.
 
     It has its own row because a handler at REPEATABLE READ cannot settle a row that has changed.

@@ -6,8 +6,10 @@ from django.conf import settings
 from django.db import models
 from django.db.models.functions import Now
 
+from sekali.pinned_model import PinnedModel
 
-class OwnerQuota(models.Model):
+
+class OwnerQuota(PinnedModel):
     """How many operations of a kind a user may have, where the settings do not fit.
 
     ``operations.controls.quotas`` reads the limits and writes the counts.
@@ -32,7 +34,7 @@ class OwnerQuota(models.Model):
         db_default=0, editable=False, help_text="New operations in the 24 hours since then."
     )
 
-    class Meta:
+    class Meta(PinnedModel.Meta):
         verbose_name = "quota"
         constraints: ClassVar = [
             models.UniqueConstraint(fields=["owner", "kind"], name="operations_one_quota"),

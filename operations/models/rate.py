@@ -4,8 +4,10 @@ from typing import ClassVar
 
 from django.db import models
 
+from sekali.pinned_model import PinnedModel
 
-class RateStart(models.Model):
+
+class RateStart(PinnedModel):
     """A start that counts against a rate."""
 
     id = models.BigAutoField(primary_key=True)
@@ -13,7 +15,7 @@ class RateStart(models.Model):
     key = models.CharField(max_length=255)
     until = models.DateTimeField()
 
-    class Meta:
+    class Meta(PinnedModel.Meta):
         default_permissions = ()
         indexes: ClassVar = [
             models.Index(fields=["kind", "key", "until"], name="operations_starts_of_key"),
@@ -24,7 +26,7 @@ class RateStart(models.Model):
         return f"{self.kind} {self.key}"
 
 
-class ThrottledKey(models.Model):
+class ThrottledKey(PinnedModel):
     """A key whose operations sleep until its rate has room."""
 
     id = models.BigAutoField(primary_key=True)
@@ -32,7 +34,7 @@ class ThrottledKey(models.Model):
     key = models.CharField(max_length=255)
     due_at = models.DateTimeField(help_text="When the dispatcher looks at it next.")
 
-    class Meta:
+    class Meta(PinnedModel.Meta):
         default_permissions = ()
         constraints: ClassVar = [
             models.UniqueConstraint(fields=["kind", "key"], name="operations_one_throttled_key")

@@ -8,9 +8,10 @@ from django.db.models import Q
 from django.db.models.functions import Now
 
 from operations.choices import ItemState, RunAction, RunState
+from sekali.pinned_model import PinnedModel
 
 
-class ReplayRun(models.Model):
+class ReplayRun(PinnedModel):
     """A run. ``operations.dead_letters`` writes these rows."""
 
     action = models.CharField(max_length=10, choices=RunAction.choices)
@@ -55,7 +56,7 @@ class ReplayRun(models.Model):
     starts_at = models.DateTimeField(help_text="Until then a cancel undoes the whole decision.")
     finished_at = models.DateTimeField(null=True)
 
-    class Meta:
+    class Meta(PinnedModel.Meta):
         constraints: ClassVar = [
             models.CheckConstraint(
                 condition=Q(state__in=RunState.values), name="operations_run_state_is_known"
@@ -83,7 +84,7 @@ class ReplayRun(models.Model):
         return self.waiting + self.in_progress + self.succeeded + self.failed + self.skipped
 
 
-class ReplayRunKey(models.Model):
+class ReplayRunKey(PinnedModel):
     """An idempotency key with which somebody has started a run, or found an equal one."""
 
     author = models.ForeignKey(
@@ -92,7 +93,7 @@ class ReplayRunKey(models.Model):
     key = models.CharField(max_length=255)
     run = models.ForeignKey(ReplayRun, on_delete=models.CASCADE, related_name="keys")
 
-    class Meta:
+    class Meta(PinnedModel.Meta):
         constraints: ClassVar = [
             models.UniqueConstraint(fields=["author", "key"], name="operations_one_run_per_key")
         ]
@@ -101,7 +102,7 @@ class ReplayRunKey(models.Model):
         return f"{self.key} of run {self.run_id}"
 
 
-class ReplayItem(models.Model):
+class ReplayItem(PinnedModel):
     """One dead letter of a run.
 
     There are no foreign keys to letter and operation, which may be pruned before the run.
@@ -116,7 +117,7 @@ class ReplayItem(models.Model):
     state = models.CharField(max_length=11, choices=ItemState.choices)
     note = models.TextField(blank=True, db_default="", help_text="Why it was skipped.")
 
-    class Meta:
+    class Meta(PinnedModel.Meta):
         constraints: ClassVar = [
             models.UniqueConstraint(fields=["run", "letter"], name="operations_one_item_a_letter"),
             models.CheckConstraint(

@@ -2,8 +2,10 @@
 
 from django.db import models
 
+from sekali.pinned_model import PinnedModel
 
-class Schedule(models.Model):
+
+class Schedule(PinnedModel):
     """The state of a schedule that code declares. ``operations.schedules`` writes these rows."""
 
     name = models.CharField(max_length=100, primary_key=True)

@@ -8,9 +8,10 @@ from typing import ClassVar
 from django.db import models
 
 from operations.models.operation import Operation
+from sekali.pinned_model import PinnedModel
 
 
-class Step(models.Model):
+class Step(PinnedModel):
     """A finished step, or a wait that has begun."""
 
     id = models.BigAutoField(primary_key=True)
@@ -29,7 +30,7 @@ class Step(models.Model):
     started_at = models.DateTimeField()
     finished_at = models.DateTimeField(null=True)
 
-    class Meta:
+    class Meta(PinnedModel.Meta):
         default_permissions = ()
         constraints: ClassVar = [
             models.UniqueConstraint(fields=["operation", "name"], name="operations_step_name")
@@ -46,7 +47,7 @@ class Step(models.Model):
         return f"{self.type} {self.name}"
 
 
-class Signal(models.Model):
+class Signal(PinnedModel):
     """A value for ``claim.wait_for``. It is stored because it may arrive before the wait."""
 
     id = models.BigAutoField(primary_key=True)
@@ -58,7 +59,7 @@ class Signal(models.Model):
     delivered = models.BooleanField(db_default=True, help_text="The dispatcher has seen it.")
     created_at = models.DateTimeField()
 
-    class Meta:
+    class Meta(PinnedModel.Meta):
         default_permissions = ()
         constraints: ClassVar = [
             models.UniqueConstraint(fields=["operation", "name"], name="operations_signal_name")

@@ -5,8 +5,10 @@ from typing import ClassVar
 from django.conf import settings
 from django.db import models
 
+from sekali.pinned_model import PinnedModel
 
-class StoredSchedule(models.Model):
+
+class StoredSchedule(PinnedModel):
     """A timetable, and the input of its operations. ``operations.schedules`` writes these.
 
     They are not rows of ``Schedule``, because every dispatcher reads all of those, and deletes the
@@ -34,7 +36,7 @@ class StoredSchedule(models.Model):
     last_operation = models.UUIDField(null=True)
     problem = models.TextField(blank=True, help_text="Why the last tick created no operation.")
 
-    class Meta:
+    class Meta(PinnedModel.Meta):
         # The kind comes first, so that a dispatcher never reads rows of kinds that are gone.
         indexes: ClassVar = [models.Index(fields=["kind", "due_at"], name="operations_ticks")]
 
