@@ -16,11 +16,13 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from operations.broker.selection import broker_class
 from operations.celery_kinds import NO_LIMIT
 from operations.kinds import registry
+from operations.kinds.cron import ambiguity
 from operations.middleware import chain
 from operations.observability import logs
 from sekali import discovery, env
 from sekali.conf import conf, environment
 from sekali.database import require_postgres
+from sekali.library_versions import check_versions
 
 log = logs.get_logger(__name__)
 
@@ -223,6 +225,15 @@ def check_retention(**_: Any) -> list[CheckMessage]:
     return [checks.Warning(message, hint=hint, id="operations.W002")]
 
 
+def check_cron(**_: Any) -> list[CheckMessage]:
+    """Only a warning, since earlier releases accepted these expressions."""
+    return [
+        checks.Warning(f"Operation kind {kind.name!r}: {doubt}", id="operations.W031")
+        for kind in registry.kinds()
+        if (doubt := ambiguity(kind.cron))
+    ]
+
+
 ALL = (
     check_order_of_timeouts,
     check_broker,
@@ -232,4 +243,6 @@ ALL = (
     check_assignments,
     check_variables,
     check_retention,
+    check_cron,
+    check_versions,
 )

@@ -1,7 +1,7 @@
 """Starting operations from code: the methods of a decorated function."""
 
-import json
 import uuid
+import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -13,7 +13,6 @@ from asgiref.sync import sync_to_async
 from django.apps import apps
 from django.db import IntegrityError, transaction
 from django.utils import timezone
-from rest_framework.exceptions import ValidationError
 from uuid_utils import uuid7
 
 from operations.controls import quotas
@@ -21,11 +20,11 @@ from operations.database import persistently
 from operations.errors import OperationNotFound
 from operations.handles import Handle, Handles
 from operations.kinds import Kind, payload
+from operations.kinds.cron import ambiguity
 from operations.kinds.option_checks import is_duration
-from operations.kinds.serializer_fields import shape_of
 from operations.kinds.timetable import Timetable
+from operations.schedules import stored
 from operations.states import acceptance
-from operations.stored_schedules import changes
 from operations.submission import Submission, check_key, check_scope, key_text, owner_id
 
 P = ParamSpec("P")
@@ -93,7 +92,7 @@ class Enqueuer(Generic[P, R]):
         """
         submission = Submission(self.kind, **self._options)
         with _owner_checked():
-            accepted = submission.accept(lambda: _read(submission, args, kwargs))
+            accepted = submission.accept(lambda: submission.read_arguments(args, kwargs))
         return Handle(accepted.operation["id"], accepted.operation)
 
     async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
@@ -155,12 +154,14 @@ class Enqueuer(Generic[P, R]):
             raise TypeError("cron and timezone must be strings.")
         if not isinstance(arguments, Mapping | None):
             raise TypeError("arguments must be a dictionary of keyword arguments.")
-        for _, why in changes.problems(name, every, cron, timezone, overlap or ""):
+        for _, why in stored.problems(name, every, cron, timezone, overlap or ""):
             raise ValueError(f"Invalid schedule for {self.kind.name}: {why}")
+        if doubt := ambiguity(cron):  # earlier releases accepted it
+            warnings.warn(f"Schedule {name!r}: {doubt}", stacklevel=2)
         submission = Submission(self.kind, **self._options)
-        _read(submission, (), arguments or {})
+        submission.read_arguments((), arguments or {})
         with _owner_checked():
-            changes.save(name, Timetable.of(every, cron, timezone), overlap or "", submission)
+            stored.save(name, Timetable.of(every, cron, timezone), overlap or "", submission)
 
     def get(self, id: uuid.UUID | str) -> Handle[R]:
         """Return the handle of an operation of this kind, whoever owns it.
@@ -220,28 +221,10 @@ def _item_named(index: Callable[[], int]) -> Iterator[None]:
         raise
 
 
-def _read(submission: Submission, args: Sequence[Any], kwargs: Mapping[str, Any]) -> payload.Input:
-    kind = submission.kind
-    if kind.signature:
-        submission.input = payload.from_arguments(kind, args, kwargs)
-        submission.sent = submission.input.sent
-        return submission.input
-    if args:
-        raise TypeError(f"{kind.name} has a serializer. Pass its fields as keyword arguments.")
-    if unknown := kwargs.keys() - shape_of(kind.serializer).fields.keys():
-        raise TypeError(f"{kind.name} got an unexpected keyword argument {min(unknown)!r}")
-    payload.check_size(kind, kwargs)
-    try:
-        return submission.validate(kwargs)
-    except ValidationError as error:
-        detail = json.dumps(error.detail, ensure_ascii=False)
-        raise ValueError(f"Invalid arguments for {kind.name}: {detail}") from error
-
-
 def _read_item(submission: Submission, item: Mapping[str, Any]) -> payload.Input:
     if not isinstance(item, dict | Mapping):
         raise TypeError("Each item must be a dictionary of keyword arguments.")
-    return _read(submission, (), item)
+    return submission.read_arguments((), item)
 
 
 def insert_many(

@@ -9,6 +9,7 @@ from django.utils import timezone
 
 from operations import operation, schedules
 from operations.broker import get_broker
+from operations.checks import check_cron
 from operations.controls import kind_controls
 from operations.dispatch.dispatcher import Dispatcher
 from operations.kinds import registry
@@ -171,6 +172,17 @@ def test_a_removed_schedule_does_not_fire_and_is_forgotten_later(db):
     travel(7 * 24 * HOUR)
     deploy()
     assert not Schedule.objects.filter(name=NAME).exists()
+
+
+def test_code_with_a_misleading_cron_starts_with_a_warning(db):
+    deploy(cron="*/90 * * * *")
+    assert Schedule.objects.get(name=NAME).next_at.minute == 0
+    (message,) = check_cron()
+    assert "every 90 minutes" in message.msg
+    assert not message.is_serious()
+    with pytest.warns(UserWarning, match="six fields"):
+        operation("test.job")(lambda: None).schedule("job", cron="0 9 * * * *")
+    assert schedules.get("job").next_at.minute == 9
 
 
 def test_cron_uses_the_time_zone_of_the_project(db, settings):

@@ -1,0 +1,74 @@
+"""The versions of libraries that Sekali's hooks work with. ``docs/reference/hooks.md`` lists those.
+
+The wheel's requirements have no upper bounds, and pip installs in spite of a conflict. Without this
+check, a hook that does not fit would only fail in a worker.
+"""
+
+from collections.abc import Iterator
+from importlib import metadata
+from typing import Any, NamedTuple
+
+from django.core import checks
+from packaging.requirements import Requirement
+from packaging.version import InvalidVersion, Version
+
+
+class Library(NamedTuple):
+    name: str
+    #: Earlier versions do not work.
+    oldest: str = "0"
+    #: From this version on, the private names may have changed.
+    untested: str = ""
+    #: The row applies only if this is installed too, such as ``kombu>=5.7``.
+    beside: str = ""
+
+
+LIBRARIES = (
+    Library("amqp", untested="6"),
+    Library("asgiref", untested="4"),
+    Library("billiard", untested="5"),
+    Library("celery", "5.6", "6"),
+    Library("Django", "5.2", "7"),
+    Library("flower", untested="3"),
+    Library("httpcore", untested="2"),
+    Library("httpx", untested="1"),
+    Library("kombu", "5.6", "6"),
+    Library("psycopg", "3.2", "4"),
+    Library("redis", "4.5.2", "9"),
+)
+
+
+def check_versions(**_: Any) -> list[checks.CheckMessage]:
+    return [message for library in LIBRARIES for message in _objections(library)]
+
+
+def _objections(library: Library) -> Iterator[checks.CheckMessage]:
+    version = _installed(library.name)
+    if version is None or (library.beside and not _is_met(Requirement(library.beside))):
+        return
+    if version < Version(library.oldest):
+        beside = f" beside {library.beside}" if library.beside else ""
+        yield checks.Error(
+            f"Sekali does not work with {library.name} {version}{beside}.",
+            hint=f"Install '{library.name}>={library.oldest}'.",
+            id="operations.E030",
+        )
+    elif library.untested and version >= Version(library.untested):
+        yield checks.Warning(
+            f"Sekali uses private parts of {library.name}, and was not tested with {version}.",
+            hint=f"Install '{library.name}<{library.untested}', or upgrade Sekali.",
+            id="operations.W030",
+        )
+
+
+def _is_met(requirement: Requirement) -> bool:
+    version = _installed(requirement.name)
+    return version is not None and version in requirement.specifier
+
+
+def _installed(name: str) -> Version | None:
+    """A pre-release counts as the release that it leads to."""
+    try:
+        return Version(Version(metadata.version(name)).base_version)
+    except (metadata.PackageNotFoundError, InvalidVersion):
+        return None

@@ -1,0 +1,36 @@
+"""A system check names a library that the hooks do not fit."""
+
+import pytest
+from django.core import checks
+
+from sekali import library_versions
+from sekali.library_versions import Library
+
+
+def messages(monkeypatch, **installed):
+    def version(name):
+        if name not in installed:
+            raise library_versions.metadata.PackageNotFoundError(name)
+        return installed[name]
+
+    monkeypatch.setattr(library_versions.metadata, "version", version)
+    return {message.id: message.msg for message in checks.run_checks(tags=["operations"])}
+
+
+def test_the_locked_versions_are_supported():
+    assert library_versions.check_versions() == []
+
+
+@pytest.mark.parametrize(
+    ("name", "version", "id"),
+    [("celery", "5.5.3", "operations.E030"), ("httpx", "1.0.dev3", "operations.W030")],
+)
+def test_an_unsupported_version_is_named(monkeypatch, name, version, id):
+    assert name in messages(monkeypatch, **{name: version})[id]
+
+
+def test_a_row_can_depend_on_another_library(monkeypatch):
+    monkeypatch.setattr(library_versions, "LIBRARIES", [Library("a", "2", beside="b>=3")])
+    assert "a 1 beside b>=3" in messages(monkeypatch, a="1", b="3.0rc1")["operations.E030"]
+    assert "operations.E030" not in messages(monkeypatch, a="1", b="2.9")
+    assert "operations.E030" not in messages(monkeypatch, a="1")
