@@ -1,6 +1,6 @@
 """Names of earlier releases, which keep working with a :class:`DeprecationWarning`.
 
-``docs/upgrading.md`` lists them. A target is ``module`` or ``module:attribute``.
+``docs/reference/deprecated.md`` lists them. A target is ``module`` or ``module:attribute``.
 """
 
 import sys

@@ -24,27 +24,32 @@ nav:
   - Start:
       - Tutorial: tutorial.md
       - Install: install.md
+      - Moving from Celery: how-to/move-from-celery.md
+      - The life of an operation: states.md
       - Example shop: example.md
+      - Troubleshooting: troubleshooting.md
   - How-to:
       - Background jobs: how-to/background-jobs.md
-      - Idempotent endpoints: how-to/endpoint.md
-      - Calling a service: how-to/call-a-service.md
+      - Retries: how-to/retries.md
       - Schedules: how-to/schedules.md
+      - Order and concurrency: how-to/priorities.md
+      - Merging jobs: how-to/unique.md
+      - Rates and load: load.md
+      - Calling a service: how-to/call-a-service.md
       - Steps: how-to/steps.md
-      - Recipes: how-to/recipes.md
-      - Tenants and middleware: how-to/middleware.md
+      - Idempotent endpoints: how-to/endpoint.md
       - Webhooks: how-to/webhooks.md
+      - Clients: how-to/client.md
+      - Tenants and middleware: how-to/middleware.md
       - Leases: how-to/leases.md
       - Caching: how-to/caching.md
       - Testing: how-to/testing.md
-      - Clients: how-to/client.md
-      - Moving from Celery: how-to/move-from-celery.md
+      - Recipes: how-to/recipes.md
   - Production:
       - Deploying: deploy.md
       - Upgrading: upgrading.md
       - Admin: operators.md
-      - Brokers and Flower: brokers.md
-      - Limiting load: load.md
+      - Brokers and workers: brokers.md
       - Logs and traces: logs.md
       - Security: security.md
       - Scaling: scaling.md
@@ -60,22 +65,46 @@ nav:
           - runbook/restore.md
           - runbook/retry-storm.md
           - runbook/stale-cache.md
-  - Reference:
-      - Python: reference/python.md
-      - Values: reference/values.md
-      - REST: reference/rest.md
-      - Browser client: reference/client.md
-      - Commands: reference/commands.md
-      - Settings: reference/settings.md
-      - Metrics: reference/metrics.md
-      - Sandbox: reference/sandbox.md
-      - Hooks into libraries: reference/hooks.md
-      - Glossary: reference/glossary.md
-      - Stability: stability.md
   - Explanation:
-      - Architecture: architecture.md
       - Guarantees: guarantees.md
+      - Architecture: architecture.md
       - Performance: performance.md
       - Cache consistency: cache.md
       - Payments: payments.md
       - Design decisions: decisions.md
+  - Reference:
+      - reference/README.md
+      - Interfaces:
+          - Python: reference/python.md
+          - REST: reference/rest.md
+          - Browser client: reference/client.md
+          - Commands: reference/commands.md
+          - Settings: reference/settings.md
+          - System checks: reference/checks.md
+          - Metrics: reference/metrics.md
+      - Behaviour:
+          - reference/jobs.md
+          - reference/handlers.md
+          - reference/values.md
+          - reference/steps.md
+          - reference/schedules.md
+          - reference/endpoints.md
+          - reference/middleware.md
+          - reference/locks.md
+          - reference/testing.md
+          - reference/limits.md
+      - Running Sekali:
+          - reference/installation.md
+          - reference/workers.md
+          - reference/servers.md
+          - reference/admin.md
+          - reference/logs.md
+      - The project:
+          - Stability: stability.md
+          - reference/deprecated.md
+          - reference/earlier-upgrades.md
+          - reference/hooks.md
+          - reference/benchmark.md
+          - reference/shop.md
+          - reference/sandbox.md
+      - Glossary: reference/glossary.md

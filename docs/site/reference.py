@@ -1,6 +1,7 @@
 """Rewrite the generated parts of the manual, as Markdown that also reads well without the site."""
 
 import argparse
+import dataclasses
 import inspect
 import os
 import re
@@ -26,16 +27,19 @@ PUBLIC = {
     "operations.http.problem": ["ApiProblem"],
     "operations.middleware": [],
     "operations.testing": [],
-    "operations.schedules": ["delete", "pause", "resume", "run_now"],
+    "operations.schedules": ["get", "delete", "pause", "resume", "run_now", "Schedule"],
     "operations.dependencies": ["BreakerPolicy", "RetryBudget"],
     "locks": [],
     "locks.cache": [],
 }
-#: Members that only Sekali itself uses.
+#: Members that only Sekali itself uses, and deprecated ones, which have their own page.
 INTERNAL = {
-    *("declared_by", "declared_in", "handle_exception", "load_from_source", "longest_ttl"),
-    *("never_hides", "refusal", "version_key", "version_ttl"),
+    *("check_precondition", "declared_by", "declared_in", "evicted", "handle_exception"),
+    *("is_operation", "load_from_source", "longest_ttl", "never_hides", "post", "refusal"),
+    *("retry_step_of", "ttl_of", "version_key", "version_ttl"),
 }
+#: Classes that users get from Sekali, and never create.
+NOT_CREATED = {"Claim", "Enqueuer", "Handle", "Schedule", "SubmitView", "Target"}
 
 
 def table(head: str, rows: Iterable[Iterable[str]]) -> str:
@@ -68,7 +72,12 @@ def signature(name: str, value: Any) -> str:
         return ""
     parameters = inspect.signature(function).parameters.values()
     bare = [each.replace(annotation=each.empty) for each in parameters if each.name != "self"]
-    return f"`{name}{inspect.Signature(bare)}`"
+    text = f"`{name}{inspect.Signature(bare)}`"
+    for field in dataclasses.fields(value) if dataclasses.is_dataclass(value) else ():
+        if inspect.isfunction(field.default_factory):  # it reads a setting when it is called
+            (setting,) = re.findall(r"SEKALI_\w+", inspect.getsource(field.default_factory))
+            text = text.replace(f"{field.name}=<factory>", f"{field.name}={setting}")
+    return text
 
 
 def members(cls: type) -> Iterator[str]:
@@ -97,12 +106,14 @@ def python() -> Iterator[str]:
         for name in sorted(names or module.__all__, key=lambda name: name != "operation"):
             value = getattr(module, name)
             yield f"### {name}"
-            if name not in ("Claim", "Enqueuer", "Handle", "SubmitView"):  # Sekali creates these
+            if name not in NOT_CREATED:
                 yield signature(name, value)
             yield from prose(inspect.getdoc(value) or "")
             if name == "CacheEntry":  # its base class documents the parameters
-                yield from prose(inspect.getdoc(value.__base__) or "")
-            if inspect.isclass(value):
+                yield from list(prose(inspect.getdoc(value.__base__) or ""))[1:]
+            if name == "Schedule":
+                yield f"Its attributes are `{'`, `'.join(value.__annotations__)}`."
+            if inspect.isclass(value) and name != "Target":  # users only pass it on
                 yield from members(value)
 
 
@@ -200,8 +211,8 @@ def main() -> None:
         "reference/commands.md": commands(),
         "reference/settings.md": settings(),
         "reference/metrics.md": [output("exporter", "--list")],
-        "cache.md": [output("caches", "--markdown")],
-        "upgrading.md": moved(),
+        "reference/shop.md": [output("caches", "--markdown")],
+        "reference/deprecated.md": moved(),
     }
     for name, parts in pages.items():
         before, start, _, end, after = re.split("(<!-- /?generated -->)", (DOCS / name).read_text())

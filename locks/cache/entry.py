@@ -13,9 +13,9 @@ T = TypeVar("T")
 
 
 class CacheEntry(EntryDefinition[T]):
-    """One kind of cached value. :class:`EntryDefinition` describes the parameters.
+    """One kind of cached value.
 
-    Declared once, in ``caches.py`` of an app::
+    Declare it once, in ``caches.py`` of an app::
 
         PRODUCT = CacheEntry(
             "product", key="{sku}", load=load_product, ttl=60, stale=30, tolerates=90,

@@ -124,7 +124,7 @@ class Dependency:
                 self._record_result(call_id, result, retry_after)
 
     def breaker_state(self) -> BreakerState:
-        """The state of the circuit breaker, at most :data:`STATE_TTL` old."""
+        """The state of the circuit breaker, which may be up to half a second old."""
         now = time.monotonic()
         with self._lock:
             read_at, state = self._state_read

@@ -42,7 +42,7 @@ TITLES = {
 class ApiProblem(APIException):
     """Raise this in a view to respond with a problem.
 
-    :param name: one of :data:`TITLES`, or another stable name together with a ``title``
+    :param name: one of the REST API's error names, or another stable name with a ``title``
     :param detail: what is wrong and what the client can do, in one or two sentences
     :param headers: added to the response
     :param extra: more fields of the problem object

@@ -39,6 +39,12 @@ while not locked.exists():
 handle.cancel()
 assert (ended(handle), locked.exists()) == ("cancelled", False)
 """
+RETRIES = """
+from shop_retries.operations import send_invoice
+
+send_invoice.enqueue(7).wait(timeout=60)  # raises OperationFailed
+Handle(operations.get(kind__endswith=".on_failure").pk).wait(timeout=60)
+"""
 #: Each page, and what must hold after its examples beyond what they state themselves.
 PAGES = {
     "background-jobs": "assert handles[1].wait(60) == Decimal('1.11')",
@@ -46,11 +52,15 @@ PAGES = {
     "call-a-service": "assert operations.get().attempts == 2",
     "endpoint": "Handle(operations.get().pk).wait(60); assert Coupon.objects.count() == 1",
     "leases": "assert rows.get().body == 'Revised'",
+    "../load": "second.refresh(); assert second.state == 'pending'",
     "move-from-celery": "assert Handle(operations.get().pk).wait(60) is None",
+    "priorities": "assert [Handle(each.pk).wait(60) for each in operations] == [None, None]",
     "recipes": RECIPES,
+    "retries": RETRIES,
     "schedules": "assert handle.state == 'cancelled'",
-    "steps": "assert len(handle.result) == 3; assert Group.objects.get(name='acme')",
+    "steps": "assert Group.objects.get(name='acme')",
     "testing": "",
+    "unique": "assert operations.count() == 3",
     "webhooks": "Handle(operations.get().pk).wait(60); assert Scan.objects.count() == 1",
 }
 SETTINGS = """
@@ -62,7 +72,7 @@ PASSWORD_HASHERS = ["django.contrib.auth.hashers.MD5PasswordHasher"]
 
 
 def app_of(page):
-    return "shop_" + page.replace("-", "_")
+    return "shop_" + page.removeprefix("../").replace("-", "_")
 
 
 def examples(page, project):
@@ -80,7 +90,8 @@ def project(lab, migrated_template, tmp_path_factory):
         project.host = f"127.0.0.1:{lab.port()}"
         project.run("-m", "django", "startproject", "mysite", ".")
         install = "".join(code for _, file, code in blocks(read("install")) if file)
-        project.append("mysite/settings.py", on_test_servers(install + SETTINGS, project))
+        settings = f"INSTALLED_APPS = tuple(INSTALLED_APPS)\n{install}{SETTINGS}"
+        project.append("mysite/settings.py", on_test_servers(settings, project))
         for page in PAGES:
             add_app(project, page)
         migrate = commands(f"makemigrations {' '.join(map(app_of, PAGES))}", "migrate")

@@ -67,7 +67,7 @@ class Command(ReportCommand):
         )
         form = parser.add_mutually_exclusive_group()
         form.add_argument("--json", action="store_true", help="for programs, with more details")
-        form.add_argument("--markdown", action="store_true", help="the table in docs/cache.md")
+        form.add_argument("--markdown", action="store_true", help="as a Markdown table")
 
     def handle(self, *_args: Any, **options: Any) -> None:
         chosen = _entries_named(options["entries"])
