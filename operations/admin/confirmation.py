@@ -1,6 +1,6 @@
 """The page between an action on selected rows and its effect, which asks for the reason."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from django import forms
@@ -27,17 +27,21 @@ def author_of(request: HttpRequest) -> Author:
 
 def confirm(
     request: HttpRequest,
-    rows: QuerySet[Any],
+    tables: Sequence[QuerySet[Any]],
     title: str,
     text: str,
     act: Callable[..., HttpResponse | None],
 ) -> HttpResponse | None:
-    """Show the page, or call ``act(reason, shown_at)`` once it has been submitted."""
+    """Show the page, or call ``act(reason, shown_at)`` once it has been submitted.
+
+    :param tables: the rows to which the action applies
+    """
     form = ConfirmationForm(request.POST if "reason" in request.POST else None)
     if form.is_valid():
         return act(form.cleaned_data["reason"], form.cleaned_data["shown_at"])
     with bounded_queries():
-        count, examples = capped(bounded_count(rows), COUNTED), list(rows.order_by()[:5])
+        count = capped(sum(map(bounded_count, tables)), COUNTED)
+        examples = [row for rows in tables for row in rows.order_by()[:5]]
     names = ("action", "select_across", "_selected_action")
     selection = [(name, value) for name in names for value in request.POST.getlist(name)]
     context = {"count": count, "examples": examples, "selection": selection}

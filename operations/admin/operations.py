@@ -157,7 +157,7 @@ class OperationAdmin(ReadOnlyAdmin):
             "for a signal or for children keep waiting. Pauses and limits still apply."
         )
         act = partial(_apply, request, rows, "run_now")
-        return confirm(request, rows, "Run operations now", text, act)
+        return confirm(request, [rows], "Run operations now", text, act)
 
     @admin.action(description="Run selected operations again", permissions=["rerun"])
     def run_again(self, request: HttpRequest, rows: QuerySet[Any]) -> HttpResponse | None:
@@ -167,7 +167,7 @@ class OperationAdmin(ReadOnlyAdmin):
             "arguments and owner. It starts from the beginning, and repeats any steps that the old "
             "one had finished. A client or parent of the old one does not learn the new result."
         )
-        return confirm(request, rows, "Run again", text, partial(_run_again, request, rows))
+        return confirm(request, [rows], "Run again", text, partial(_run_again, request, rows))
 
     @admin.action(description="Cancel selected operations", permissions=["cancel"])
     def cancel(self, request: HttpRequest, rows: QuerySet[Any]) -> HttpResponse | None:
@@ -178,7 +178,7 @@ class OperationAdmin(ReadOnlyAdmin):
             "a compensation. This cannot be undone."
         )
         act = partial(_apply, request, rows, "cancel")
-        return confirm(request, rows, "Cancel operations", text, act)
+        return confirm(request, [rows], "Cancel operations", text, act)
 
     def change_view(self, request: HttpRequest, object_id: str, *_: Any, **__: Any) -> HttpResponse:
         """The page of one operation, with its timeline."""

@@ -31,7 +31,6 @@ _SECTIONS = {
     "replayrun": "Replay runs",
     "kindcontrol": "Kinds",
     "schedule": "Schedules",
-    "storedschedule": "Stored schedules",
     "worker": "Workers",
     "auditentry": "Audit log",
 }
@@ -54,9 +53,10 @@ def finish(request: HttpRequest, response: TemplateResponse) -> TemplateResponse
         if app["app_label"] == "operations"
         for model in app["models"]
     }
+    path = request.path.replace("/storedschedule/", "/schedule/")
     response.context_data["is_nav_sidebar_enabled"] = False
     response.context_data["sections"] = [
-        (url, label, request.path.startswith(url))
+        (url, label, path.startswith(url))
         for name, label in _SECTIONS.items()
         if (url := allowed.get(name))
     ]

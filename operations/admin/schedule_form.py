@@ -12,6 +12,7 @@ from django.utils.text import capfirst
 from rest_framework.exceptions import ValidationError
 
 from operations.admin.dead_letters.edit import PayloadField
+from operations.admin.interval_field import IntervalField
 from operations.admin.late_form import LateForm
 from operations.admin.reason_field import ReasonField
 from operations.controls.users import find_user
@@ -22,6 +23,7 @@ from operations.kinds.serializer_fields import MISMATCH, fields_of, shape_of
 from operations.kinds.timetable import Timetable, timetable_problems
 from operations.middleware import chain
 from operations.models import StoredSchedule
+from operations.observability.durations import local
 from operations.schedules import stored
 from operations.submission import Submission, check_scope
 
@@ -53,9 +55,7 @@ class ScheduleForm(LateForm, forms.Form):
         max_length=100,
         help_text="For the cron expression, such as Asia/Jakarta. Default: the project's.",
     )
-    every = forms.DurationField(
-        required=False, help_text="Instead of cron. Seconds, or days and time: 1 12:00:00"
-    )
+    every = IntervalField(required=False)
     arguments = PayloadField(
         required=False,
         widget=forms.Textarea(attrs={"rows": 3}),
@@ -154,12 +154,15 @@ class ScheduleForm(LateForm, forms.Form):
         return Timetable.of(*options)
 
     def next_runs(self) -> list[str]:
-        if (timetable := self.timetable()) is None:
+        if "cron" in self.errors or (timetable := self.timetable()) is None:
             return []
         tick, previous, runs = datetime.now(UTC), None, []
         if self.row and stored.timetable_of(self.row) == timetable:
             previous = self.row.next_at.astimezone(UTC)
         for _ in range(PREVIEWED):
             tick = previous = timetable.next_after(tick, previous)
-            runs.append(f"{tick.astimezone(ZoneInfo(timetable.timezone)):%a %Y-%m-%d %H:%M:%S %Z}")
+            # A cron expression may have another zone than the rest of the page.
+            own = tick.astimezone(ZoneInfo(timetable.timezone)) if timetable.cron else local(tick)
+            texts = dict.fromkeys(f"{at:%a %Y-%m-%d %H:%M:%S %Z}" for at in (own, local(tick)))
+            runs.append(" = ".join(texts))
         return runs

@@ -1,0 +1,57 @@
+"""The field for the interval of a schedule."""
+
+import re
+from datetime import timedelta
+from typing import Any
+
+from django import forms
+
+_UNITS = {
+    **dict.fromkeys(("", "s", "sec", "secs", "second", "seconds"), 1),
+    **dict.fromkeys(("m", "min", "mins", "minute", "minutes"), 60),
+    **dict.fromkeys(("h", "hr", "hrs", "hour", "hours"), 3_600),
+    **dict.fromkeys(("d", "day", "days"), 86_400),
+    **dict.fromkeys(("w", "week", "weeks"), 7 * 86_400),
+}
+_EXAMPLES = "such as 90 s, 15 min, 2 h or 1 day"
+_PART = r"([0-9]+(?:\.[0-9]+)?) ?([a-z]*) ?"
+#: What Django reads in one way only: days with hours, minutes and seconds; and ISO 8601.
+_COMPLETE = r"([0-9]+ (days?,? )?)?[0-9]+:[0-5][0-9]:[0-5][0-9](\.[0-9]+)?|P[0-9DTHMSW.]+"
+
+
+class IntervalField(forms.DurationField):
+    """Django's own field reads ``01:00`` as a minute, and ``3,600`` as 3.6 seconds."""
+
+    def __init__(self, **options: Any) -> None:
+        help_text = f"Instead of cron: a length of time, {_EXAMPLES}. A bare number is seconds."
+        super().__init__(help_text=help_text, **options)
+
+    def to_python(self, value: Any) -> timedelta | None:
+        if not isinstance(value, str):
+            return super().to_python(value)
+        text = " ".join(value.split())
+        if len(text) > 100:
+            raise forms.ValidationError(f"Enter a length of time, {_EXAMPLES}.")
+        if found := re.fullmatch(r"([0-9]+):([0-9]{2})", text):
+            first, second = map(int, found.groups())
+            raise forms.ValidationError(
+                f"{text} could mean {first} h {second} min, or {first} min {second} s. Write one "
+                "of those, or use cron for a time of day."
+            )
+        if found := re.match(r"([1-9][0-9]{0,2})([.,])([0-9]{3})(?![0-9])", text):
+            whole, mark, rest = found.groups()
+            raise forms.ValidationError(
+                f"{found[0]} could mean {whole}{rest} or {float(f'{whole}.{rest}'):g}, because "
+                f"'{mark}' separates thousands in some countries and decimals in others. "
+                "Write the number without it, with a smaller unit if necessary."
+            )
+        if not text or re.fullmatch(_COMPLETE, text):
+            return super().to_python(text)
+        parts = re.findall(_PART, text)
+        units = {unit for _, unit in parts}
+        # In "1 30" and "1 h 30", nobody knows the unit of the 30.
+        is_unclear = not units <= _UNITS.keys() or ("" in units and len(parts) > 1)
+        if is_unclear or re.sub(_PART, "", text):
+            raise forms.ValidationError(f"Enter a length of time, {_EXAMPLES}.")
+        seconds = sum(float(number) * _UNITS[unit] for number, unit in parts)
+        return super().to_python(f"{seconds:f}")
