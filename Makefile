@@ -22,8 +22,8 @@ coverage: PROCESSES = 3
 PARALLEL ?= --numprocesses $(PROCESSES) --dist loadfile --no-loadscope-reorder
 PYTEST = -m pytest $(PARALLEL) $(TESTS)
 
-.PHONY: help up down logs demo test test-slow test-full test-release coverage chaos soak bench \
-	docs format lint system-tools lock clean
+.PHONY: help up down logs demo test test-slow test-full test-release test-celery coverage chaos \
+	soak bench docs format lint system-tools lock clean
 .DEFAULT_GOAL := up
 
 help: ## list the targets
@@ -51,6 +51,9 @@ test-slow: $(INSTALLED_DEV) ## matrices and real-time drills; needs `make system
 
 test-full: $(INSTALLED_DEV) ## the quick and the slow tests
 	$(BIN)/python $(PYTEST) -m "not release"
+
+test-celery: $(INSTALLED_DEV) ## Celery's own tests, plain and durable; CELERY_TESTS="-k chord" selects
+	$(BIN)/python -m tests.celery_suite $(CELERY_TESTS)
 
 # One after another, because each of them needs the whole machine.
 test-release: $(INSTALLED_DEV) ## what is too long for CI: matrices, chaos, soak, Celery's own tests

@@ -1,0 +1,34 @@
+"""The pytest plugin for Celery's tests. It writes their outcomes to ``$SUITE_OUTCOMES``."""
+
+import json
+import os
+from contextlib import nullcontext
+from pathlib import Path
+
+import celery.contrib.testing.app
+import celery.contrib.testing.worker
+import django
+
+from tests.celery_suite.application import DURABLE, new_app
+
+# Celery's conftest.py imports its fixtures by name, so that a plugin cannot replace them. They
+# look up these two when they run.
+celery.contrib.testing.app.TestApp = new_app
+celery.contrib.testing.worker.start_worker = lambda *_, **__: nullcontext()
+
+_outcomes = {}
+
+
+def pytest_configure():
+    if DURABLE:
+        django.setup()
+
+
+def pytest_runtest_logreport(report):
+    """The first phase or subtest that does not pass decides."""
+    if _outcomes.get(report.nodeid, "passed") == "passed":
+        _outcomes[report.nodeid] = report.outcome
+
+
+def pytest_sessionfinish():
+    Path(os.environ["SUITE_OUTCOMES"]).write_text(json.dumps(_outcomes, indent=2))
