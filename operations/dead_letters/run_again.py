@@ -17,9 +17,9 @@ from operations.controls import audit
 from operations.controls.audit import Author
 from operations.dead_letters.interventions import NotPossible
 from operations.errors import BadPayload, NotAccepting, NotReady
-from operations.kinds import Kind, UnknownKind, invocation, payload, registry
-from operations.middleware import chain
+from operations.kinds import UnknownKind, registry
 from operations.models import AuditEntry, Operation
+from operations.schedules.stored import repetition_of
 from operations.submission import Submission
 
 #: An operation that has expired is ``cancelled``.
@@ -93,25 +93,7 @@ def run_again(id: uuid.UUID, author: Author, reason: str) -> uuid.UUID:
 
 
 def _submission(old: Operation) -> Submission:
-    kind = registry.get(registry.get(old.kind).alias_of or old.kind)
-    submission = Submission(
-        kind,
-        owner=old.owner_id,
-        priority=old.priority,
-        precondition=old.precondition,
-        request_id=old.request_id,
-        has_quota=False,
-        captured=json.dumps(old.captured) if old.captured else None,
-        input=_input(kind, old),
-    )
-    submission.scope = old.scope  # even an empty one, which would become that of this process
+    submission = repetition_of(old, json.dumps(old.captured) if old.captured else None)
+    submission.precondition, submission.request_id = old.precondition, old.request_id
+    submission.has_quota = False
     return submission
-
-
-def _input(kind: Kind, old: Operation) -> payload.Input:
-    with chain.around_stored(old):  # loading may read rows that only its tenant can see
-        if old.payload_revision < kind.payload_revision:
-            return payload.revalidate(kind, old, old.payload)
-        data = invocation.load(kind, old)
-    # Rows of early releases have no validated input, and are loaded in another way.
-    return payload.Input(old.payload, json.dumps(old.payload), old.validated, data)  # type: ignore[arg-type]

@@ -106,40 +106,42 @@ WHERE s.id = new.id AND s.id = ANY(%(id)s::bigint[])
 """
 
 
+def repetition_of(row: Any, captured: str | None) -> Submission:
+    """A submission with the input, owner and scope of a stored schedule or of an operation."""
+    kind = kind_named(row.kind)
+    submission = Submission(
+        kind, owner=row.owner_id, priority=row.priority, captured=captured, input=_input(kind, row)
+    )
+    submission.scope = row.scope  # even an empty one, which would become that of this process
+    return submission
+
+
+def _input(kind: Kind, row: Any) -> payload.Input:
+    if row.payload_revision > kind.payload_revision:
+        raise NotReady(2, "A newer version of the code saved the arguments.")
+    stored = payload.Input(row.payload, json.dumps(row.payload), row.validated, {})
+    is_current = row.payload_revision == kind.payload_revision
+    if is_current and not kind.template_names:
+        return stored
+    # Loading may read rows that only the row's tenant can see.
+    with chain.around_stored(SimpleNamespace(**{"resource": "", **vars(row)})):
+        if is_current:
+            return stored._replace(data=invocation.load(kind, row))
+        return payload.revalidate(kind, row, row.payload)
+
+
 class Stored(Locked):
     def __init__(self, row: Row) -> None:
         super().__init__(**row, paused=row["due_at"] is None)
         self.timetable = timetable_of(self)
 
     def submission(self, tick: datetime | None) -> Submission:
-        kind = kind_named(self.kind)
-        submission = Submission(
-            kind,
-            owner=self.owner_id,
-            priority=self.priority,
-            captured=with_tick(self.captured, tick),
-            input=self._input(kind),
-        )
-        submission.scope = self.scope  # even an empty one, which would become that of this process
-        return submission
+        return repetition_of(self, with_tick(self.captured, tick))
 
     def arguments(self) -> Any:
         with suppress(UnknownKind, BadPayload, NotReady):
             return invocation.load(kind_named(self.kind), self)
         return self.payload
-
-    def _input(self, kind: Kind) -> payload.Input:
-        if self.payload_revision > kind.payload_revision:
-            raise NotReady(2, "A newer version of the code saved the arguments.")
-        stored = payload.Input(self.payload, json.dumps(self.payload), self.validated, {})
-        is_current = self.payload_revision == kind.payload_revision
-        if is_current and not kind.template_names:
-            return stored
-        # Loading may read rows that only the schedule's tenant can see.
-        with chain.around_stored(SimpleNamespace(**vars(self), resource="")):
-            if is_current:
-                return stored._replace(data=invocation.load(kind, self))
-            return payload.revalidate(kind, self, self.payload)
 
     @staticmethod
     def record(outcomes: Sequence[Outcome]) -> None:
