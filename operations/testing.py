@@ -22,7 +22,7 @@ from operations import schedules, states
 from operations.attempts import Claim, DeliveryOutcome
 from operations.attempts.executor import Executor
 from operations.attempts.paths import Paths
-from operations.attempts.session import Session
+from operations.attempts.session import Session, settling
 from operations.broker.interface import Broker
 from operations.database import execute, fetch_all
 from operations.dependencies import Dependency
@@ -212,6 +212,7 @@ class _TestSession(Session):
         self._commits = Counter[object]()
         self.attempt: object = None
         self._is_dead = False
+        self._set_aside = ""
 
     @property
     def in_transaction(self) -> bool:
@@ -231,10 +232,19 @@ class _TestSession(Session):
 
     @contextmanager
     def transaction(self, step: str) -> Iterator[None]:
-        with self._running_hooks(), super().transaction(step):
-            yield
-            if not transaction.get_rollback():
-                self.db.check_constraints()  # as a real commit would
+        with self._running_hooks():
+            self._set_aside = ""
+            with super().transaction(step):
+                yield
+                if not transaction.get_rollback():
+                    self.db.check_constraints()  # as a real commit would
+            if self._set_aside:  # a real commit would bring it back
+                self.execute(self._set_aside)
+
+    def sql_before_fence(self, *, is_last: bool) -> str:
+        if (sql := super().sql_before_fence(is_last=is_last)) and self._depth:
+            self._set_aside = settling(self.db.connection)
+        return sql
 
     @contextmanager
     def _running_hooks(self) -> Iterator[None]:

@@ -1,7 +1,8 @@
 """Django's connection object for a thread that shares a pool with others.
 
 The thread borrows a connection when Django needs one, and returns it as soon as no cursor and no
-transaction is open. Django's own pool would lend it until the end of the attempt.
+transaction is open, unless the session has state. Django's own pool would lend it until the end of
+the attempt.
 """
 
 import re
@@ -9,7 +10,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from copy import deepcopy
-from functools import cache, lru_cache
+from functools import cache
 from typing import Any
 
 from django.db import DEFAULT_DB_ALIAS, connections
@@ -17,26 +18,13 @@ from django.db.backends.postgresql.base import CursorDebugWrapper, DatabaseWrapp
 from django.db.backends.utils import CursorWrapper
 from django.db.transaction import TransactionManagementError
 from django.db.utils import load_backend
-from psycopg.sql import Composable
 
 from locks.transactions import close_at_once
-from operations.attempts import session, soft_time_limit, tenants
-from operations.attempts.connection_pool import Loan, Pool
+from operations.attempts import session, session_changes, soft_time_limit, tenants
+from operations.attempts.connection_pool import Loan, Pool, Use
 
-#: Statements that leave something in the session, on which the handler may rely afterwards.
-_CHANGES_SESSION = re.compile(
-    r"(?:^|;|\*/|--.*\n)\s*(?:SET\s+(?!LOCAL|CONSTRAINTS|TRANSACTION)|LISTEN|PREPARE|DECLARE)"
-    r"|\b(?:set_config\s*\((?![^;]*?,\s*true\s*\))|pg_(?:try_)?advisory_lock|TEMP(?:ORARY)?\s)",
-    re.IGNORECASE,
-)
 #: On a connection that was just borrowed, these would return the value of another attempt.
 _READS_SESSION = re.compile(r"\b(?:lastval|currval)\s*\(", re.IGNORECASE)
-_remembered_search = lru_cache(500)(_CHANGES_SESSION.search)
-
-
-def _changes_session(sql: str) -> bool:
-    """The ORM repeats its statements, so most were searched before."""
-    return (_remembered_search if len(sql) < 4000 else _CHANGES_SESSION.search)(sql) is not None
 
 
 def join(pool: Pool) -> None:
@@ -62,10 +50,12 @@ class Borrower(DatabaseWrapper):
     for_handler = False
     #: Inside :meth:`briefly`.
     is_brief = False
-    #: Runs on each connection that the handler gets.
-    preamble = ""
-    #: What every further use raises, after the attempt was ended from outside.
-    refusal: Callable[[], BaseException] | None = None
+    #: The handler's queries have the project's time-outs, and not the worker's.
+    is_lifted = False
+    #: Raises if the attempt may not have another connection.
+    guard: Callable[[], None] | None = None
+    #: Between :meth:`reserve` and :meth:`give_back`.
+    _is_reserved = False
     _holds = 0
     _has_wrappers = False
 
@@ -76,43 +66,58 @@ class Borrower(DatabaseWrapper):
         self.for_handler, self.is_brief = False, True
         self._holds += 1
         try:
-            self._borrow()
+            # Without time-outs it may wait long for a row, like any query of the handler.
+            self._borrow(Use.QUERY if self.is_lifted else Use.OWN)
             yield
         finally:
             self._holds -= 1
             self.for_handler, self.is_brief = before
             self.return_if_idle()
 
-    def _borrow(self) -> None:
+    def reserve(self) -> None:
+        """Wait for the connection of an atomic operation, and keep it until :meth:`give_back`.
+
+        :raises ShuttingDown: the process starts no more attempts
+        """
+        self._borrow(Use.ADMISSION)
+        self._is_reserved = True
+
+    def _borrow(self, use: Use) -> None:
         if self.connection is not None or self.in_atomic_block:
             return
+        if self._is_reserved:  # it has lost the connection with which it was admitted
+            use = Use.TRANSACTION
         with soft_time_limit.postponed(), soft_time_limit.timer().stopped():
             with self.wrap_database_errors:
-                loan = self.loan = self.lender.lend(for_handler=self.for_handler)
+                loan = self.loan = self.lender.lend(use, lifted=self.is_lifted)
             self.connection, self.autocommit = loan.raw, True
             self.closed_in_transaction = self.needs_rollback = self.errors_occurred = False
-            if self.refusal is not None:
+            try:
+                if self.guard is not None:  # only now, since it may change during the wait
+                    self.guard()
+            except BaseException:
                 self.give_back()
-                raise self.refusal()
+                raise
             if not self._has_wrappers:
                 self._has_wrappers = True
                 self.execute_wrappers[:0] = self.lender.execute_wrappers
             if tenants.has_tenant(self):
                 tenants.forget_search_path(self)
-            if self.preamble and self.for_handler:
-                loan.is_dirty = True
-                with self.wrap_database_errors:
-                    loan.raw.execute(self.preamble, prepare=False)
 
     def return_if_idle(self) -> None:
         loan = self.loan
         if loan is None or self._holds or self.in_atomic_block or not self.autocommit:
             return
+        if self._is_reserved or loan.is_kept or session_changes.of(loan.raw).has_state:
+            return
         has_begun = loan.raw.pgconn.transaction_status in session.IN_TRANSACTION  # by its own SQL
-        if not (loan.is_kept or has_begun) and all(cursor.closed for cursor in loan.cursors):
+        if not has_begun and all(cursor.closed for cursor in loan.cursors):
             self.give_back()
 
     def give_back(self) -> None:
+        self._is_reserved = False
+        if self.connection is None and self.autocommit:
+            return
         with soft_time_limit.postponed():
             loan, self.loan, self.connection, self.autocommit = self.loan, None, None, True
             if loan is not None:
@@ -123,31 +128,25 @@ class Borrower(DatabaseWrapper):
 
     def note(self, sql: object) -> None:
         """A cursor is about to run this statement."""
-        if (loan := self.loan) is None:
+        if (loan := self.loan) is None or loan.is_used or not self.for_handler:
             return
-        if isinstance(sql, Composable):
-            sql = sql.as_string(loan.raw)
-        text = sql.decode(errors="replace") if isinstance(sql, bytes) else str(sql)
-        if text.startswith("SET search_path") and tenants.has_tenant(self):
-            loan.is_dirty = True  # the library sets it again on the next connection
-        elif self.for_handler:
-            if not loan.is_used and _READS_SESSION.search(text):
-                raise TransactionManagementError(
-                    "On a worker with threads, each query may get another connection. Call "
-                    "lastval() or currval() in one transaction with the INSERT, or use RETURNING."
-                )
-            loan.is_dirty = loan.is_used = True
-            loan.is_kept = loan.is_kept or _changes_session(text)
+        text = session_changes.text_of(sql, loan.raw)
+        if _READS_SESSION.search(text):
+            raise TransactionManagementError(
+                "On a worker with threads, each query may get another connection. Call "
+                "lastval() or currval() in one transaction with the INSERT, or use RETURNING."
+            )
+        loan.is_used = not (text.startswith("SET search_path") and tenants.has_tenant(self))
 
     @contextmanager
-    def handling(self) -> Iterator[None]:
+    def handling(self, guard: Callable[[], None] | None = None) -> Iterator[None]:
         """Surrounds code of the project. Whatever it leaves open ends with the block."""
-        self.for_handler = True
+        self.for_handler, self.guard = True, guard
         try:
             yield
         finally:
-            self.for_handler = self.is_brief = False
-            self.preamble, self.refusal, self._holds = "", None, 0
+            self.for_handler = self.is_brief = self.is_lifted = False
+            self.guard, self._holds = None, 0
             if self.in_atomic_block or not self.autocommit:
                 close_at_once(self)
             self.give_back()
@@ -161,9 +160,9 @@ class Borrower(DatabaseWrapper):
     def connect(self) -> None:
         """Whoever asks for the connection itself may keep a reference to it."""
         self.in_atomic_block = False
-        self._borrow()
+        self._borrow(Use.TRANSACTION if self.for_handler else Use.OWN)
         if self.loan is not None and self.for_handler:
-            self.loan.is_kept = self.loan.is_dirty = True
+            self.loan.is_kept = True
 
     def _close(self) -> None:
         """Inside a transaction, Django expects to keep a closed connection until the end."""
@@ -179,7 +178,7 @@ class Borrower(DatabaseWrapper):
     def _cursor(self, name: str | None = None) -> Any:
         self._holds += 1
         try:
-            self._borrow()
+            self._borrow(Use.QUERY if self.for_handler else Use.OWN)
             return super()._cursor(name)  # type: ignore[misc]
         finally:
             self._holds -= 1
@@ -194,21 +193,13 @@ class Borrower(DatabaseWrapper):
         return self.autocommit or (self.connection is None and not self.in_atomic_block)
 
     def set_autocommit(self, autocommit: bool, *args: Any, **kwargs: Any) -> None:
-        self._borrow()
-        super().set_autocommit(autocommit, *args, **kwargs)
-        if self.loan is not None and self.for_handler and not autocommit:
-            self.loan.is_dirty = True  # also without a cursor: it can use psycopg directly now
-        if autocommit:
+        self._holds += 1  # this runs the ``on_commit`` hooks, which must not queue again
+        try:
+            self._borrow(Use.TRANSACTION if self.for_handler else Use.OWN)
+            super().set_autocommit(autocommit, *args, **kwargs)
+        finally:
+            self._holds -= 1
             self.return_if_idle()
-
-    def run_and_clear_commit_hooks(self) -> None:
-        self.return_if_idle()  # a hook may wait for another service
-        super().run_and_clear_commit_hooks()
-
-    def _rollback(self) -> None:
-        if self.loan is not None:
-            self.loan.is_dirty = True  # it may undo a reset
-        super()._rollback()  # type: ignore[misc]
 
 
 class _Cursor(CursorWrapper):
@@ -218,7 +209,6 @@ class _Cursor(CursorWrapper):
         super().__init__(cursor, db)
         if db.loan is not None and not db.is_brief:
             db.loan.cursors.add(cursor)
-            db.loan.is_dirty = db.loan.is_dirty or db.for_handler
 
     def execute(self, sql: Any, params: Any = None) -> Any:
         self.db.note(sql)

@@ -15,26 +15,30 @@ def sparing_transactions(db: Any) -> AbstractContextManager[None]:
         if not db.in_atomic_block:
             close_if_old()
 
-    return _replaced(db, "close_if_unusable_or_obsolete", close_unless_in_use)
+    return replaced(db, "close_if_unusable_or_obsolete", close_unless_in_use)
 
 
 def refused(db: Any) -> AbstractContextManager[None]:
     """``close()`` would undo the handler's work, and look like an outage of the database."""
-    close = db.close
 
-    def close_if_dead() -> None:
+    def is_dead() -> bool:
         if db.in_atomic_block and db.connection is not None and not db.connection.closed:
             raise TransactionManagementError(
                 "The handler closes its database connection inside its transaction. Remove the "
                 "call, or make it outside steps in an operation with atomic=False."
             )
-        close()
+        return True
 
-    return _replaced(db, "close", close_if_dead)
+    return only_if(db, is_dead)
+
+
+def only_if(db: Any, may_close: Callable[[], bool]) -> AbstractContextManager[None]:
+    close = db.close
+    return replaced(db, "close", lambda: close() if may_close() else None)
 
 
 @contextmanager
-def _replaced(db: Any, name: str, method: Callable[[], None]) -> Iterator[None]:
+def replaced(db: Any, name: str, method: Callable[[], None]) -> Iterator[None]:
     previous = vars(db).get(name)
     setattr(db, name, method)
     try:

@@ -1,13 +1,20 @@
 """The database connections that the threads of one process share.
 
-Handlers may hold all connections but one. So Sekali's own statements, which are short, never wait
-for a handler: claims are made and attempts end while long transactions exhaust the pool.
+Handlers may hold all connections but one, which is left for Sekali's own short statements.
+
+That size is no hard limit for an attempt that has begun. It may hold a lock, such as logging's, for
+which the holders of all connections wait. So when no connection has come back for a moment, the
+pool opens one more, and closes it later. Psycopg's pool can do neither.
 """
 
-import logging
+import asyncio
+import enum
 import os
 import socket
 import threading
+import time
+from collections import deque
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
 from queue import SimpleQueue
@@ -15,46 +22,71 @@ from typing import Any
 from weakref import WeakSet
 
 import psycopg
-from django.db import DEFAULT_DB_ALIAS, connections
+from django.db import DEFAULT_DB_ALIAS, OperationalError, connections
 from psycopg.pq import TransactionStatus
-from psycopg_pool import ConnectionPool
 
 from operations.attempts import session
+from operations.observability import logs
+
+log = logs.get_logger(__name__)
+
+Connection = psycopg.Connection[Any]
 
 #: Seconds after which a connection that cannot be opened counts as an outage.
 CONNECT_PATIENCE = 10.0
+#: Seconds between two looks at the threads that wait.
+TICK = 0.1
+#: Seconds for which an additional connection may be lent again without another wait.
+LINGER = 10.0
+#: Seconds after which an unused connection is closed: an additional one, and any but the last.
+SURPLUS_IDLE, MAX_IDLE = 1.0, 60.0
 
 
-@dataclass
+class Use(enum.Enum):
+    """Threads wait in one queue for each of these, and the queues take turns."""
+
+    #: One of Sekali's statements.
+    OWN = enum.auto()
+    #: A handler's query outside a transaction. It needs no other thread in order to end.
+    QUERY = enum.auto()
+    TRANSACTION = enum.auto()
+    #: An atomic operation that is not claimed yet. It can wait, so it gets no additional one.
+    ADMISSION = enum.auto()
+
+
+class ShuttingDown(Exception):
+    """The process admits no more atomic operations."""
+
+
+@dataclass(eq=False)
+class _Queue:
+    #: Each thread reads True from its own when it has a place, and False if it will get none.
+    waiting: deque[SimpleQueue[bool]] = field(default_factory=deque)
+    lent: int = 0
+    #: So many may be lent although the pool is exhausted, until ``allowed_until``.
+    allowed: int = 0
+    allowed_until: float = 0
+    #: For how many ticks its threads have waited while no connection came back for them.
+    stalled: int = 0
+
+
+@dataclass(eq=False)
 class Loan:
-    raw: psycopg.Connection[Any]
-    for_handler: bool
+    raw: Connection
+    queue: _Queue
     #: Those of psycopg's connection, which no reset of the session restores.
     options: tuple[Any, ...]
-    pid: int = field(default_factory=os.getpid)
-    #: The session needs a reset before anybody else gets it.
-    is_dirty: bool = False
     #: It has run a statement of the handler.
     is_used: bool = False
-    #: The handler keeps it until the attempt ends.
+    #: The handler has asked for the connection itself, and keeps it until the attempt ends.
     is_kept: bool = False
-    #: Nobody else gets it: it had an error, or a request to cancel a query may still arrive.
+    #: Nobody else gets it, for example because it had an error.
     is_spoilt: bool = False
     cursors: WeakSet[Any] = field(default_factory=WeakSet)
-    #: Taken by whoever gives the loan's place to the next thread.
-    settled: threading.Lock = field(default_factory=threading.Lock)
 
 
-def _options(raw: psycopg.Connection[Any]) -> tuple[Any, ...]:
+def _options(raw: Connection) -> tuple[Any, ...]:
     return raw.autocommit, raw.isolation_level, raw.read_only, raw.deferrable
-
-
-def _places(number: int) -> SimpleQueue[None]:
-    """Unlike a semaphore, this has no lock that a thread could hold while it waits for the GIL."""
-    places: SimpleQueue[None] = SimpleQueue()
-    for _ in range(number):
-        places.put(None)
-    return places
 
 
 class Pool:
@@ -62,96 +94,219 @@ class Pool:
         self._size = size
         #: What the project's ``connection_created`` receivers install.
         self.execute_wrappers: list[Any] = []
-        if (logger := logging.getLogger("psycopg.pool")).level == logging.NOTSET:  # noqa: TID251
-            logger.setLevel(max(logging.WARNING, logger.getEffectiveLevel()))  # INFO: each loan
-        self._last_error = ""
-        #: In a handler's fork: the original's pool, which must be neither used nor closed.
+        #: In a handler's fork: the original's connections, which must be neither used nor closed.
         self._inherited: list[Any] = []
+        self._is_admitting = True
         self._start()
 
     def _start(self) -> None:
         self._pid = os.getpid()
-        # Threads wait for these. So a time-out of psycopg's pool always means an outage.
-        self._places = _places(self._size)
-        self._places_for_handlers = _places(self._size - 1)
-        self._resizing = threading.Lock()
-        self._pool: ConnectionPool[Any] = ConnectionPool(
-            connection_class=type("Opener", (), {"connect": self._open}),
-            min_size=1,
-            max_size=self._size,
-            timeout=CONNECT_PATIENCE,
-            reconnect_timeout=CONNECT_PATIENCE,
-            max_idle=60,
-            num_workers=1,
-            name="sekali",
-            open=True,
-        )
+        self._lock = threading.Lock()
+        self._queues = {use: _Queue() for use in Use}
+        self._own, self._admission = self._queues[Use.OWN], self._queues[Use.ADMISSION]
+        self._turns = deque(self._queues.values())
+        #: The places that threads have got. Some of these threads may still be connecting.
+        self._lent = 0
+        self._loans: set[Loan] = set()
+        #: Each with the time of its return, the oldest first.
+        self._idle: list[tuple[Connection, float]] = []
+        threading.Thread(target=self._tend, name="connection-pool", daemon=True).start()
 
-    def _open(self, *_: Any, **__: Any) -> psycopg.Connection[Any]:
-        """Django opens it, so that the project's backend and receivers prepare it as any other."""
-        db = connections[DEFAULT_DB_ALIAS] = connections.create_connection(DEFAULT_DB_ALIAS)
-        try:
-            raw = session.open_connection(db)
-        except Exception as error:
-            self._last_error = str(error)
-            db.close()
-            raise
-        self.execute_wrappers, self._last_error = db.execute_wrappers, ""
-        db.connection = None
-        return raw
+    def lend(self, use: Use, *, lifted: bool = False) -> Loan:
+        """Wait for a connection.
 
-    def lend(self, *, for_handler: bool) -> Loan:
-        """Wait for a connection, as long as others use them all."""
+        :param lifted: its queries have the project's time-outs, and not the worker's
+        :raises ShuttingDown: only for an admission
+        """
         if self._pid != os.getpid():
-            self._inherited.append(self._pool)
+            self._inherited += self._idle, self._loans
             self._start()
-        if for_handler:
-            self._places_for_handlers.get()
-        self._places.get()
+        queue = self._queues[use]
+        answer: SimpleQueue[bool] = SimpleQueue()
+        with self._lock:
+            if queue is self._admission and not self._is_admitting:
+                raise ShuttingDown
+            queue.waiting.append(answer)
+            self._give_places()
+        if not answer.get():
+            raise ShuttingDown
         try:
-            while not _is_alive(raw := self._pool.getconn()):
-                raw.close()
-                self._pool.putconn(raw)
-        except psycopg.Error as error:
-            self._free_place(for_handler)
-            raise psycopg.OperationalError(self._last_error or str(error)) from error
-        return Loan(raw, for_handler, _options(raw))
+            raw = self._connection(lifted)
+        except BaseException:
+            with self._lock:
+                self._free_place(queue)
+            raise
+        loan = Loan(raw, queue, _options(raw))
+        self._loans.add(loan)
+        return loan
 
     def take_back(self, loan: Loan) -> None:
-        if loan.pid != os.getpid():
-            return
+        if self._pid != os.getpid() or loan.queue not in self._queues.values():
+            return  # a fork has inherited it
         raw = loan.raw
         try:
             is_idle = raw.pgconn.transaction_status == TransactionStatus.IDLE
             if loan.is_spoilt or not is_idle or _options(raw) != loan.options:
                 raw.close()
-            elif loan.is_dirty:
-                session.send(raw, session.reset_statement(raw))
+            else:
+                session.reset(raw)
         except psycopg.Error:
             raw.close()
         finally:
-            if loan.settled.acquire(blocking=False):
-                self._pool.putconn(raw)
-                self._free_place(loan.for_handler)
+            with self._lock:
+                if loan in self._loans:  # and not written off
+                    self._loans.remove(loan)
+                    if not raw.closed:
+                        self._idle.append((raw, time.monotonic()))
+                    self._free_place(loan.queue)
 
     def write_off(self, loan: Loan) -> None:
         """End the session of a thread that is stuck, and let the others have a new one."""
-        if loan.settled.acquire(blocking=False):
+        with self._lock:
+            if loan not in self._loans:
+                return
+            self._loans.remove(loan)
+            loan.is_spoilt = True
             # The thread may be inside libpq, so the connection's memory must stay.
             with suppress(psycopg.Error, OSError):  # noqa: SIM117
                 with socket.socket(fileno=os.dup(loan.raw.fileno())) as connection:
                     connection.shutdown(socket.SHUT_RDWR)
-            with self._resizing:
-                self._pool.resize(self._pool.min_size, self._pool.max_size + 1)
-            self._free_place(loan.for_handler)
+            self._free_place(loan.queue)
 
-    def _free_place(self, for_handler: bool) -> None:
-        self._places.put(None)
-        if for_handler:
-            self._places_for_handlers.put(None)
+    def stop_admitting(self) -> None:
+        with self._lock:
+            self._is_admitting = False
+            while self._admission.waiting:
+                self._admission.waiting.popleft().put(False)
+
+    # --- Places. The caller holds the lock. -------------------------------------------
+
+    def _has_room(self, queue: _Queue) -> bool:
+        if queue is self._own:
+            return self._lent < self._size or queue.lent < max(queue.allowed, 1)
+        with_handlers = self._lent - self._own.lent
+        is_within_size = self._lent < self._size and with_handlers < self._size - 1
+        return is_within_size or queue.lent < queue.allowed
+
+    def _give_places(self) -> None:
+        while ready := [each for each in self._turns if each.waiting and self._has_room(each)]:
+            for queue in ready:
+                queue.stalled = 0
+            queue = ready[0]
+            self._turns.remove(queue)
+            self._turns.append(queue)
+            self._lent += 1
+            queue.lent += 1
+            queue.waiting.popleft().put(True)
+
+    def _free_place(self, queue: _Queue) -> None:
+        self._lent -= 1
+        queue.lent -= 1
+        self._give_places()
+
+    # --- The pool's own thread. It must wait for no lock that a handler can hold. -----
+
+    def _tend(self) -> None:
+        reported = -MAX_IDLE
+        while True:
+            time.sleep(TICK)
+            with self._lock:
+                has_grown, unused = self._relieve_a_stalled_queue(), self._take_unused()
+            for raw in unused:
+                raw.close()
+            if has_grown and time.monotonic() > reported + MAX_IDLE:
+                reported = time.monotonic()
+                threading.Thread(target=self._report, daemon=True).start()
+
+    def _relieve_a_stalled_queue(self) -> bool:
+        now = time.monotonic()
+        for queue in self._queues.values():
+            queue.stalled += bool(queue.waiting)
+            if now > queue.allowed_until:
+                queue.allowed = 0
+        # Each further one takes longer. If all are in queries, then the server is slow, which
+        # more connections would make worse.
+        ticks = 2 + max(self._lent - self._size, 0)
+        statuses = {loan.raw.pgconn.transaction_status for loan in self._loans.copy()}
+        if statuses <= {TransactionStatus.ACTIVE}:
+            ticks *= 10
+        for queue in self._queues.values():
+            if queue.stalled >= ticks and queue is not self._admission:
+                queue.allowed, queue.allowed_until = queue.lent + 1, now + LINGER
+                self._give_places()
+                return True
+        return False
+
+    def _take_unused(self) -> list[Connection]:
+        unused = []
+        while self._idle and (opened := self._lent + len(self._idle)) > 1:
+            limit = SURPLUS_IDLE if opened > self._size else MAX_IDLE
+            if time.monotonic() - self._idle[0][1] < limit:
+                break
+            unused.append(self._idle.pop(0)[0])
+        return unused
+
+    def _report(self) -> None:
+        log.warning("connections_exhausted", extra={"connections": self._size})
+
+    # --- Connections ------------------------------------------------------------------
+
+    def _connection(self, lifted: bool) -> Connection:
+        deadline = time.monotonic() + CONNECT_PATIENCE
+        while True:
+            try:
+                raw = self._take_idle(lifted) or self._open()
+                session.set_timeouts(raw, lifted=lifted)
+            except (psycopg.OperationalError, OperationalError):
+                if time.monotonic() > deadline:
+                    raise
+                time.sleep(0.25)
+            else:
+                return raw
+
+    def _take_idle(self, lifted: bool) -> Connection | None:
+        """The newest, so that the others can be closed. One with these time-outs saves a query."""
+        while True:
+            with self._lock:
+                if not self._idle:
+                    return None
+                newest_first = range(len(self._idle) - 1, -1, -1)
+                fitting = (n for n in newest_first if session.is_lifted(self._idle[n][0]) == lifted)
+                raw, _ = self._idle.pop(next(fitting, -1))
+            if _is_alive(raw):
+                return raw
+            raw.close()
+
+    def _open(self) -> Connection:
+        """Django opens it, so that the project's backend and receivers prepare it as any other.
+
+        Not in another thread, where a receiver's log line might wait for the lock of this one.
+        """
+        if _is_async():  # where Django refuses to connect
+            with ThreadPoolExecutor(1) as helper:
+                return helper.submit(self._open).result()
+        own = connections[DEFAULT_DB_ALIAS]
+        db = connections[DEFAULT_DB_ALIAS] = connections.create_connection(DEFAULT_DB_ALIAS)
+        try:
+            raw = session.open_connection(db)
+        except Exception:
+            db.close()
+            raise
+        finally:
+            connections[DEFAULT_DB_ALIAS] = own
+        self.execute_wrappers, db.connection = db.execute_wrappers, None
+        return raw
 
 
-def _is_alive(raw: psycopg.Connection[Any]) -> bool:
+def _is_async() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
+
+
+def _is_alive(raw: Connection) -> bool:
     """Without a round trip: a server that ends a session sends a message, and then closes it."""
     try:
         raw.pgconn.consume_input()

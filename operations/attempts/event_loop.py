@@ -14,7 +14,7 @@ import threading
 import time
 import traceback
 from collections.abc import Awaitable, Callable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from typing import Any, ParamSpec, TypeVar
 
@@ -68,6 +68,7 @@ class Run:
         self._executor = AsyncToSync.executors.current
         if self.is_cancelled or not self._progress.set_running_or_notify_cancel():
             raise asyncio.CancelledError
+        _executors.set(_executors.get([]))
         _contexts[task] = contextvars.copy_context()
         try:
             return await awaitable
@@ -124,10 +125,27 @@ class _Helpers(ThreadPoolExecutor):
         return super().submit(call)
 
 
+def _keep_executors_apart(loop: Any) -> None:
+    """A handler's default executor serves only its own attempt, as under ``asyncio.run()``."""
+    run_in_executor = loop.run_in_executor
+
+    def run(executor: Executor | None, function: Any, *args: Any) -> Any:
+        own = _executors.get([])
+        return run_in_executor(own[-1] if executor is None and own else executor, function, *args)
+
+    async def shut_down(*_: Any, **__: Any) -> None:
+        for executor in _executors.get([]):
+            await run_in_executor(None, executor.shutdown)
+
+    loop.run_in_executor, loop.shutdown_default_executor = run, shut_down
+    loop.set_default_executor = lambda executor: _executors.get([]).append(executor)
+
+
 class _Loop:
     def __init__(self) -> None:
         self.loop = asyncio.new_event_loop()
         self.loop.set_default_executor(_Helpers(HELPER_THREADS, "event-loop-helper"))
+        _keep_executors_apart(self.loop)
         self.thread = _start(self._run, "event-loop")
         _start(self._watch, "event-loop-watch")
 
@@ -170,6 +188,8 @@ _shared: _Loop | None = None
 _starting = threading.Lock()
 #: The context in which each handler's own task began.
 _contexts: dict[asyncio.Task[Any] | None, contextvars.Context] = {}
+#: The default executors that the tasks of one attempt have set.
+_executors: contextvars.ContextVar[list[Executor]] = contextvars.ContextVar("executors")
 #: The loops of parent processes. Finalizing one would unregister sockets in its parent too.
 _inherited: list[_Loop | None] = []
 

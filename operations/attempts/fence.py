@@ -120,9 +120,15 @@ class FencedClaim:
     def raise_interruption(self) -> None:
         if self._interruption is not None:
             raise self._interruption
+        if self.session.refusal is not None:
+            raise self.session.refusal
+
+    def middleware_entered(self) -> None:
+        self.session.middleware_entered()
 
     def _check_can_continue(self) -> None:
         self.raise_interruption()
+        self.session.check_state()
         if self.session.in_transaction:
             raise RuntimeError(
                 "Steps, waits and claim.fenced() cannot be used inside a transaction. "

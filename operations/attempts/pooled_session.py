@@ -1,7 +1,7 @@
 """The session of an attempt on a thread."""
 
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
+from collections.abc import Callable
+from contextlib import AbstractContextManager, suppress
 from typing import Any
 
 import psycopg
@@ -9,8 +9,9 @@ from django.db import connections
 from psycopg.pq import TransactionStatus
 
 from locks.transactions import close_at_once
-from operations.attempts import session, soft_time_limit
+from operations.attempts import soft_time_limit
 from operations.attempts.borrower import Borrower
+from operations.attempts.connection_pool import Use
 from operations.attempts.session import Session
 
 
@@ -21,11 +22,19 @@ class PooledSession(Session):
 
     def __init__(self) -> None:
         super().__init__()
-        self.db.refusal = None
-        self.is_cut_off = False
+        self._cut_off: Callable[[], BaseException] | None = None
+
+    @property
+    def is_cut_off(self) -> bool:
+        return self._cut_off is not None
 
     def handling(self) -> AbstractContextManager[None]:
-        return self.db.handling()
+        return self.db.handling(self.check_state)
+
+    def check_state(self) -> None:
+        if self._cut_off is not None:
+            raise self._cut_off()
+        super().check_state()
 
     def clean_up(self) -> None:
         """A connection to another database would stay open in each of the threads."""
@@ -34,26 +43,18 @@ class PooledSession(Session):
             if db is not self.db and db.connection is not None:
                 close_at_once(db)
 
-    def was_reset(self, *, is_last: bool) -> None:  # noqa: ARG002
-        if self.db.loan is not None:
-            self.db.loan.is_dirty = self.db.loan.is_kept = False
-
-    @contextmanager
-    def without_timeouts(self) -> Iterator[None]:
-        if self.db.loan is not None:  # middleware has kept it
-            self.db.loan.is_dirty = True
-            self.execute(session.LIFT_TIMEOUTS)
-        self.db.preamble = session.LIFT_TIMEOUTS
-        yield
+    def _set_timeouts(self) -> None:
+        self.db.is_lifted = self._is_lifted
+        super()._set_timeouts()
 
     def execute(self, sql: str, parameters: Any = None) -> psycopg.Cursor[Any]:
         if self.db.connection is not None:
             return super().execute(sql, parameters)
         # Not through Django's object: an ``async`` handler calls this from another thread.
         with soft_time_limit.postponed(), self.db.wrap_database_errors:
-            loan = self.db.lender.lend(for_handler=False)
+            loan = self.db.lender.lend(Use.OWN)
             try:
-                return loan.raw.execute(sql, parameters, prepare=False)
+                return psycopg.ClientCursor(loan.raw).execute(sql, parameters)
             finally:
                 self.db.lender.take_back(loan)
 
@@ -67,6 +68,6 @@ class PooledSession(Session):
 
     def cut_off(self, refusal: Callable[[], BaseException]) -> None:
         """From another thread: roll back what the handler has begun, and refuse it any query."""
-        self.db.refusal, self.is_cut_off = refusal, True
+        self._cut_off = refusal
         if (loan := self.db.loan) is not None:
             self.db.lender.write_off(loan)

@@ -6,11 +6,13 @@ of this reaches the project's requests.
 
 import contextvars
 import decimal
+import os
 import re
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
-from typing import Any, NamedTuple, TypeVar
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from dataclasses import dataclass
+from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
 import psycopg
@@ -22,10 +24,10 @@ from django.utils import timezone, translation
 from psycopg.pq import ExecStatus, TransactionStatus
 from psycopg.sql import quote
 
-from locks.transactions import close_at_once, commit_hooks, rollback_requests
-from operations.attempts import closing, tenants
+from locks.transactions import close_at_once, rollback_requests
+from operations.attempts import closing, session_changes, tenants
 from operations.celery_kinds import NO_LIMIT
-from operations.database import persistently
+from operations.database import DatabaseUnavailable, persistently
 from operations.kinds import registry
 from sekali.conf import conf
 
@@ -54,25 +56,43 @@ WHERE value <> ''
 
 # DISCARD ALL would also drop the prepared statements, and cannot run in a transaction.
 _RESET = "RESET SESSION AUTHORIZATION; RESET ALL; DISCARD TEMP; UNLISTEN *;"
-LIFT_TIMEOUTS = "RESET lock_timeout; RESET statement_timeout"
 IN_TRANSACTION = (TransactionStatus.INTRANS, TransactionStatus.INERROR)
 #: PgBouncer keeps these for each client; the last two only if it is told to.
 _TRACKED = (
     *("TimeZone", "DateStyle", "client_encoding", "standard_conforming_strings"),
     *("application_name", "IntervalStyle", "search_path"),
 )
+#: A Celery task keeps the project's values of these.
+_QUERY_TIMEOUTS = ("lock_timeout", "statement_timeout")
+#: Settling depends on these. The order matters, since a change of user resets the role.
+_FOR_SETTLING = (
+    *("session_authorization", "role", "search_path", "session_replication_role"),
+    *("synchronous_commit", "TimeZone", "DateStyle", "IntervalStyle", *_QUERY_TIMEOUTS),
+)
 _SET_IF_DIFFERENT = """
-SELECT set_config(name, value, false) FROM (VALUES {}) AS own (name, value)
+SELECT set_config(name, value, {is_local}) FROM (VALUES {values}) AS own (name, value)
 WHERE current_setting(name) <> value;
 """
 _IS_SET = re.compile(r"\s*(SET\s|SELECT\s+(pg_catalog\.)?set_config\b)", re.IGNORECASE)
 
 
-class _Statements(NamedTuple):
+class SessionLost(DatabaseUnavailable):
+    """The connection has ended, and with it settings or locks on which the attempt may rely."""
+
+
+@dataclass
+class _Statements:
     #: Restores the state that the session had before any handler ran.
     reset: str
-    #: Behind a pooler: sets the time-outs for one transaction.
+    #: Restores what settling needs, until the transaction ends.
+    for_settling: str = ""
+    #: Put the worker's time-outs for queries in force, or the project's.
+    limit: str = ""
+    lift: str = ""
+    is_lifted: bool = False
+    #: Behind a pooler: set the time-outs for one transaction, with or without those for queries.
     begin: str = ""
+    begin_lifted: str = ""
 
 
 _statements: WeakKeyDictionary[psycopg.Connection[Any], _Statements] = WeakKeyDictionary()
@@ -113,6 +133,26 @@ def reset_statement(raw: psycopg.Connection[Any]) -> str:
     return _statements[raw].reset
 
 
+def reset(raw: psycopg.Connection[Any]) -> None:
+    """Undo what the project's code may have changed in the session. Mostly that is nothing."""
+    if (changes := session_changes.of(raw)).needs_reset:
+        send(raw, reset_statement(raw))
+        changes.clear()
+        _statements[raw].is_lifted = False
+
+
+def is_lifted(raw: psycopg.Connection[Any]) -> bool:
+    return _statements[raw].is_lifted
+
+
+def set_timeouts(raw: psycopg.Connection[Any], *, lifted: bool) -> None:
+    """Outside a transaction: give queries the project's time-outs, or else the worker's."""
+    own = _statements[raw]
+    if own.lift and own.is_lifted != lifted:
+        send(raw, own.lift if lifted else own.limit)
+        own.is_lifted = lifted
+
+
 def send(raw: psycopg.Connection[Any], sql: str) -> None:
     """Run statements without the cost of a cursor, which would read the result of each."""
     encoding = raw.info.encoding
@@ -147,15 +187,39 @@ def _set_up(connection: BaseDatabaseWrapper, **_: Any) -> None:
             raw.isolation_level = psycopg.IsolationLevel[isolation.upper().replace(" ", "_")]
     else:
         raw.isolation_level = psycopg.IsolationLevel.READ_COMMITTED
-    sets = "".join(
-        f"SET {'LOCAL' if pooled else 'SESSION'} {name} = {min(seconds * 1000, 2**31 - 1):.0f};"
-        for name, seconds in timeouts.items()
-    )
+    sets = {
+        name: f"SET {'LOCAL' if pooled else 'SESSION'} {name} = {min(limit * 1000, 2**31 - 1):.0f};"
+        for name, limit in timeouts.items()
+    }
+    limit = "".join(sets.pop(name) for name in _QUERY_TIMEOUTS)
+    others = "".join(sets.values())
     if pooled:
-        _statements[raw] = _Statements(_pooled_reset_statement(connection), sets)
+        reset = _pooled_reset_statement(connection)
+        _remember(connection, _Statements(reset, begin=others + limit, begin_lifted=others))
     else:
-        raw.execute(sets + "SET default_transaction_isolation = 'read committed'")
-        _statements[raw] = _Statements(_reset_statement(raw))
+        lift = restoring(raw, _QUERY_TIMEOUTS, is_local=False)
+        raw.execute(others + limit + "SET default_transaction_isolation = 'read committed'")
+        _remember(connection, _Statements(_reset_statement(raw), settling(raw), limit, lift))
+
+
+def _remember(db: BaseDatabaseWrapper, statements: _Statements) -> None:
+    _statements[db.connection] = statements
+    session_changes.watch(db.connection, has_tenant=tenants.has_tenant(db))
+
+
+def settling(raw: psycopg.Connection[Any]) -> str:
+    """The statement that brings back the present values of what settling depends on."""
+    return restoring(raw, _FOR_SETTLING, is_local=True)
+
+
+def restoring(raw: psycopg.Connection[Any], names: tuple[str, ...], *, is_local: bool) -> str:
+    read = "SELECT name, current_setting(name) FROM unnest(%s::text[]) AS name"
+    return _setting(dict(psycopg.ClientCursor(raw).execute(read, [[*names]])), is_local=is_local)
+
+
+def _setting(settings: dict[str, str | None], *, is_local: bool) -> str:
+    values = ", ".join(f"({quote(name)}, {quote(value)})" for name, value in settings.items())
+    return _SET_IF_DIFFERENT.format(values=values, is_local=is_local)
 
 
 def _reset_statement(raw: psycopg.Connection[Any]) -> str:
@@ -172,9 +236,8 @@ def _pooled_reset_statement(db: BaseDatabaseWrapper) -> str:
     """Restores what this client has asked for. The session's settings may be another client's."""
     own = {name: db.connection.info.parameter_status(name) for name in _TRACKED}
     own["role"] = db.settings_dict["OPTIONS"].get("assume_role")
-    values = ", ".join(f"({quote(name)}, {quote(value)})" for name, value in own.items())
     sets = "".join(f"{sql}\n;" for sql in _on_connect if _IS_SET.match(sql))
-    return f"{_RESET} SELECT pg_advisory_unlock_all(); {_SET_IF_DIFFERENT.format(values)} {sets}"
+    return f"{_RESET} SELECT pg_advisory_unlock_all(); {_setting(own, is_local=False)} {sets}"
 
 
 class Session:
@@ -183,10 +246,15 @@ class Session:
     def __init__(self) -> None:
         # Not ``django.db.connection``, which is a different connection in the heartbeat's thread.
         self.db: Any = connections[DEFAULT_DB_ALIAS]
-        self._is_clean = False
         self._rollbacks: list[bool] = []
         #: Keeps the heartbeat away during a call that psycopg does not know of.
         self._libpq = threading.Lock()
+        self._pid = os.getpid()
+        self._is_lifted = self._has_middleware_state = self._may_reconnect = False
+        #: The connection has ended while it had state.
+        self._is_lost = False
+        #: What the handler got when it tried to go on after that. It ends the attempt.
+        self.refusal: SessionLost | None = None
 
     @property
     def in_transaction(self) -> bool:
@@ -209,6 +277,7 @@ class Session:
                 decimal.localcontext(),
                 tenants.restored(),
                 closing.sparing_transactions(self.db),
+                closing.only_if(self.db, self._may_close),
             ):
                 return handler()
 
@@ -216,27 +285,72 @@ class Session:
         try:
             return contextvars.copy_context().run(isolated)
         finally:
+            self._is_lifted = self._has_middleware_state = self._is_lost = False
+            self.refusal = None
             self.clean_up()
 
     def handling(self) -> AbstractContextManager[None]:
         """Surrounds the handler. The state to return to must be known before it runs."""
         self._statements()
-        return nullcontext()
+        connect = self.db.connect
+
+        def reconnect() -> None:
+            self.check_state()
+            connect()
+            self._statements()
+            self._set_timeouts()
+
+        return closing.replaced(self.db, "connect", reconnect)
+
+    def middleware_entered(self) -> None:
+        self._has_middleware_state = self._has_state()
+
+    def _has_state(self) -> bool:
+        return (raw := self.db.connection) is not None and session_changes.of(raw).has_state
+
+    def _may_close(self) -> bool:
+        """A handler may give up its own state by closing the connection, but not middleware's."""
+        if self._has_state():
+            if self.db.connection.closed or self.db.errors_occurred:
+                self._is_lost = True
+            elif self._has_middleware_state:
+                self._is_lost = self.db.in_atomic_block
+                return self._is_lost
+        return True
+
+    def check_state(self) -> None:
+        """
+        :raises SessionLost: the attempt must not go on with another connection
+        """
+        if self._is_lost and not self._may_reconnect and os.getpid() == self._pid:
+            self.refusal = SessionLost(
+                "The database connection was lost. Middleware or the handler had run SQL on it "
+                "that may have made settings or taken locks, so the attempt cannot use another."
+            )
+            raise self.refusal
 
     @contextmanager
-    def without_timeouts(self) -> Iterator[None]:
-        """Lift the worker's time-outs until the attempt ends, also if the handler reconnects."""
-
-        def lift(connection: Any = self.db, **_: Any) -> None:
-            if connection is self.db:
-                self._send(LIFT_TIMEOUTS)
-
-        persistently(lift)
-        connection_created.connect(lift)
+    def reconnecting(self) -> Iterator[None]:
+        """This block needs none of the session's state. It saves a finished call from a repeat."""
+        self._may_reconnect = True
         try:
             yield
         finally:
-            connection_created.disconnect(lift)
+            self._may_reconnect = False
+            if self._is_lost:
+                self.db.close()
+
+    @contextmanager
+    def without_timeouts(self) -> Iterator[None]:
+        """Until the attempt ends, queries have the project's time-outs and not the worker's."""
+        self._is_lifted = True
+        persistently(self._set_timeouts)
+        yield
+
+    def _set_timeouts(self) -> None:
+        if (raw := self.db.connection) is not None and raw in _statements:
+            with self.db.wrap_database_errors, self._libpq:
+                set_timeouts(raw, lifted=self._is_lifted)
 
     @contextmanager
     def transaction(self, step: str) -> Iterator[None]:
@@ -246,10 +360,14 @@ class Session:
             rollback_requests(self.db) as self._rollbacks,
             closing.refused(self.db),
         ):
-            if begin := self._statements().begin:
+            if begin := self._begin():
                 self.execute(begin)
             yield
             self.before_commit(step)
+
+    def _begin(self) -> str:
+        own = self._statements()
+        return own.begin_lifted if self._is_lifted else own.begin
 
     def before_commit(self, step: str) -> None:
         """The place where ``operations.testing`` simulates a crash."""
@@ -262,27 +380,31 @@ class Session:
             function()
 
     def before_fence(self, *, is_last: bool) -> None:
-        """Undo the handler's ``SET`` inside its transaction, where that cannot wait.
-
-        A pooler passes the session on at the commit. And a changed role or search path must not
-        keep the last transaction from settling. Deferred triggers run first, and see the settings.
-        """
+        """Keep what the handler has set from the statement that settles, and from other clients."""
         self.db.validate_no_broken_transaction()
-        reset, begin = self._statements()
-        if is_last or begin:
-            # If the handler made no query, this saves the round trip that psycopg takes for BEGIN.
-            is_open = self._status() != TransactionStatus.IDLE
-            self._send(f"{'SET CONSTRAINTS ALL IMMEDIATE' if is_open else 'BEGIN'}; {reset}{begin}")
+        if sql := self.sql_before_fence(is_last=is_last):
+            self._send(sql)
+            if self._begin():  # a rollback would undo the reset, so one still follows
+                session_changes.of(self._raw()).has_state = False
             if tenants.has_tenant(self.db):
                 tenants.set_search_path(self.db, with_public=is_last)
-            else:
-                self.was_reset(is_last=is_last)
 
-    def was_reset(self, *, is_last: bool) -> None:
-        """Save the reset after the attempt, if the open transaction commits."""
-        # The first hook is the fence's own. Any other, or middleware, may change the session.
-        if is_last and len(commit_hooks(self.db)) == 1 and not conf.SEKALI_MIDDLEWARE:
-            transaction.on_commit(lambda: setattr(self, "_is_clean", True))
+    def sql_before_fence(self, *, is_last: bool) -> str:
+        """Mostly there is none. Deferred triggers run first, so that they see the settings.
+
+        A changed role or search path must not keep the last transaction from settling. It is set
+        aside only until the commit, because locks and settings must last for ``on_commit`` hooks
+        and middleware. A pooler, though, passes the session on at the commit.
+        """
+        if not session_changes.of(self._raw()).needs_reset:
+            return ""
+        own, begin = self._statements(), self._begin()
+        if not (is_last or begin):
+            return ""
+        # If the handler made no query, this saves the round trip that psycopg takes for BEGIN.
+        is_open = self._status() != TransactionStatus.IDLE
+        first = "SET CONSTRAINTS ALL IMMEDIATE" if is_open else "BEGIN"
+        return f"{first}; {own.reset + begin if begin else own.for_settling}"
 
     def clean_up(self) -> None:
         """Reset the default connection, and close all that a handler may have left unusable."""
@@ -300,15 +422,19 @@ class Session:
         return False
 
     def reset(self) -> None:
-        if not self._is_clean:
-            self._send(self._statements().reset)
-            if tenants.has_tenant(self.db):
-                tenants.set_search_path(self.db)
+        self._statements()
+        was_changed = session_changes.of(raw := self._raw()).needs_reset
+        with self.db.wrap_database_errors, self._libpq:
+            reset(raw)
+        self._set_timeouts()
+        if was_changed and tenants.has_tenant(self.db):
+            tenants.set_search_path(self.db)
 
     def remember_settings(self) -> None:
         """Take the session's present settings as those to return to."""
+        raw = self._raw()
         with self.db.wrap_database_errors:
-            _statements[self._raw()] = _Statements(_reset_statement(self._raw()))
+            _remember(self.db, _Statements(_reset_statement(raw), settling(raw)))
 
     def keep_alive(self) -> None:
         """From the heartbeat's thread: restart the server's timer for an idle transaction.
@@ -333,7 +459,7 @@ class Session:
     def execute(self, sql: str, parameters: Any = None) -> psycopg.Cursor[Any]:
         """Run a statement past Django's wrappers. This also works from an ``async`` handler."""
         with self.db.wrap_database_errors:
-            return self._raw().execute(sql, parameters, prepare=False)
+            return psycopg.ClientCursor(self._raw()).execute(sql, parameters)
 
     def _send(self, sql: str) -> None:
         raw = self._raw()

@@ -98,13 +98,15 @@ def around(claim: Any) -> Iterator[None]:
         for name, each in middleware.items():
             if hasattr(each, "around"):
                 stack.enter_context(_not_suppressing(claim, each.around(claim, captured.get(name))))
+        claim.middleware_entered()
         yield
 
 
 def around_stored(operation: Any) -> AbstractContextManager[None]:
     """Enter each ``around()`` outside an attempt, to validate new input for a stored operation."""
     shared = {name: getattr(operation, name) for name in ("id", "owner_id", "scope", "resource")}
-    return around(SimpleNamespace(**shared, row=operation, raise_interruption=lambda: None))
+    no_attempt = dict.fromkeys(("raise_interruption", "middleware_entered"), lambda: None)
+    return around(SimpleNamespace(**shared, **no_attempt, row=operation))
 
 
 @contextmanager

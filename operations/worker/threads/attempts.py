@@ -7,8 +7,10 @@ operation dead (``states.rescue``). The last try of each runs in a process of it
 import uuid
 from contextlib import ExitStack
 from datetime import datetime
+from typing import Any
 
 from operations.attempts import Claim, DeliveryOutcome
+from operations.attempts.connection_pool import ShuttingDown
 from operations.attempts.endings import AnyEnding
 from operations.attempts.executor import Executor
 from operations.attempts.pooled_session import PooledSession
@@ -20,6 +22,7 @@ from operations.states import rescue
 from operations.states.claimed_row import ClaimedRow
 from operations.worker.threads.channel import Channel
 from operations.worker.threads.watchdog import Watchdog
+from sekali.conf import conf
 
 
 class AmongOthers(Executor):
@@ -30,12 +33,19 @@ class AmongOthers(Executor):
         self._watchdog, self._channel = watchdog, channel
         self._watch, self._is_passed_on = ExitStack(), False
 
-    def execute(self, id: uuid.UUID, kind: Kind, sent_at: datetime | None) -> DeliveryOutcome:
+    def execute(self, *args: Any, **kwargs: Any) -> DeliveryOutcome:
         with self._watch:
-            return super().execute(id, kind, sent_at)
+            return super().execute(*args, **kwargs)
 
-    def claim(self, id: uuid.UUID, kind: Kind, sent_at: datetime | None) -> Claim | None:
-        claim = super().claim(id, kind, sent_at)
+    def claim(self, id: Any, kind: Kind, *args: Any, **kwargs: Any) -> Claim | None:
+        """An atomic operation stays pending, for any worker, until it has its connection."""
+        if kind.atomic:
+            try:
+                persistently(self.session.db.reserve, patience=conf.SEKALI_CLAIM_TTL)
+            except ShuttingDown:
+                return None
+            self._watch.callback(self.session.db.give_back)
+        claim = super().claim(id, kind, *args, **kwargs)
         if claim is not None and rescue.must_run_alone(claim.row):
             self._channel.tell(claim.row)
             self._is_passed_on = True

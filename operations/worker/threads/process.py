@@ -72,6 +72,7 @@ class TaskPool(thread.TaskPool):
     def on_stop(self) -> None:
         """Wait for the running tasks, except those that are stuck. The supervisor bounds it."""
         self.executor.shutdown(wait=False, cancel_futures=True)
+        self.connections.stop_admitting()
         while True:
             time.sleep(0.05)  # a thread may have taken a task, and not have noted it yet
             if self._busy.copy() <= self.watchdog.given_up.copy():

@@ -42,6 +42,25 @@ def test_attempts_share_a_loop_that_plain_handlers_do_not_use(db):
     assert row(first).result == row(second).result != row(plain).result
 
 
+def test_a_default_executor_serves_only_the_attempt_that_set_it(db):
+    def helper():
+        return asyncio.to_thread(lambda: threading.current_thread().name.rpartition("_")[0])
+
+    async def with_own():
+        loop = asyncio.get_running_loop()
+        loop.set_default_executor(ThreadPoolExecutor(1, "own"))
+        name = await helper()
+        await loop.shutdown_default_executor()
+        return name
+
+    async def later():
+        return await helper()
+
+    handles = start(with_own), start(later)
+    drain()
+    assert [row(each).result for each in handles] == ["own", "event-loop-helper"]
+
+
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
 def test_a_fork_starts_its_own_loop():
     inherited = on_shared_loop(loop_id())

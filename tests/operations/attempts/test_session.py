@@ -92,11 +92,11 @@ def test_a_handler_without_queries_is_retried_when_its_session_dies(as_worker):
     assert sql("SELECT category FROM operations_attempt") == "dependency"
 
 
-def test_a_reset_that_fails_reports_its_cause(as_worker, monkeypatch):
-    monkeypatch.setattr("operations.attempts.session._reset_statement", lambda _: "SELECT 1 / 0;")
-    empty = operation("t.empty")(lambda: None)
+def test_a_failure_to_set_settings_aside_reports_its_cause(as_worker, monkeypatch):
+    monkeypatch.setattr("operations.attempts.session.settling", lambda _: "SELECT 1 / 0;")
+    setter = operation("t.set")(lambda: sql("SET work_mem = 999"))
     as_worker()
-    assert attempt(empty.enqueue()).state == "pending"
+    assert attempt(setter.enqueue()).state == "pending"
     assert "division by zero" in sql("SELECT message FROM operations_attempt")
 
 

@@ -46,31 +46,14 @@ def test_waiting_jobs_hold_no_connection(worker, gate):
     assert [row.result for row in ended(plain)] == [1] * 7
 
 
-@pytest.mark.full
-def test_an_atomic_handler_waits_for_a_connection_with_its_claim_and_its_time(worker, gate):
-    holding = jobs("atomic", CONNECTIONS - 1, gate=gate)
-    at_gate(gate, CONNECTIONS - 1)
-    waiting = jobs("brief", 3)
-    with connection.cursor() as cursor:  # running for twice their soft limit
-
-        def have_waited():
-            cursor.execute("SELECT now() - interval '6 seconds'")
-            return waiting.filter(state="running", started_at__lt=cursor.fetchone()[0]).count() == 3
-
-        wait_until(have_waited)
-    # The dispatcher has transactions too, but short ones.
-    assert sessions("xact_start < now() - interval '3 seconds'") == CONNECTIONS - 1
-    gate.touch()
-    assert {(row.state, row.attempts) for row in ended(holding | waiting)} == {("done", 1)}
-
-
 @pytest.mark.parametrize(
     ("sql", "kept"),
     [
         ("SET app.tenant = 'a'", "a"),
         ("-- who asks\nSET app.tenant = 'a'", "a"),
         ("SELECT set_config('app.tenant', 'a', false)", "a"),
-        ("DO $$ BEGIN EXECUTE 'S' || 'ET app.tenant = a'; END $$", ""),  # not recognized
+        ("DO $$ BEGIN EXECUTE 'S' || 'ET app.tenant = a'; END $$", "a"),
+        ("SELECT set_config('app.tenant', 'a', false), set_config('app.x', 'b', true)", "a"),
     ],
 )
 def test_a_session_setting_reaches_no_other_attempt(worker, gate, sql, kept):

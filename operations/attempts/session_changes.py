@@ -1,0 +1,138 @@
+"""Whether the project's SQL may have changed a database session.
+
+A statement counts as a change unless it is known to be harmless: it reads or writes rows, and calls
+only functions that PostgreSQL declares free of side effects. That covers what the ORM writes. A
+wrong guess therefore costs a reset, and never a setting.
+"""
+
+import enum
+import re
+from dataclasses import dataclass
+from functools import cache, lru_cache
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import psycopg
+from psycopg.sql import Composable
+
+#: The words that may stand before a bracket. A function in SQL or PL/pgSQL can do anything.
+_HARMLESS_WORDS = """
+SELECT word FROM pg_get_keywords() UNION SELECT proname::text FROM pg_proc
+EXCEPT SELECT proname::text FROM pg_proc JOIN pg_language ON pg_language.oid = prolang
+WHERE provolatile = 'v'
+    OR (lanispl OR lanname = 'sql') AND pronamespace <> 'pg_catalog'::regnamespace
+"""
+_HARMLESS_BUT_VOLATILE = (
+    *("clock_timestamp", "gen_random_uuid", "uuidv4", "uuidv7", "random"),
+    *("nextval", "currval", "lastval"),
+    *("pg_advisory_xact_lock", "pg_try_advisory_xact_lock", "pg_notify", "pg_sleep"),
+)
+_harmless: set[str] = set()
+
+_LOCAL_SETTING = re.compile(
+    r"(?:^|(?<=;))\s*set\s+(?:local|constraints|transaction)\b"
+    r"|\bset_config\((?:\s*(?:'[^']*'|%s|%\(\w+\)s)\s*,){2}\s*true\s*\)"
+)
+#: A table or an alias, whose columns may follow in brackets.
+_TABLE = re.compile(r'\b(?:(insert)\s+into|(copy)|as)\s+[\w."]+')
+_CALL = re.compile(r'(?<![\w$."])(?:pg_catalog\.)?([\w$."]++)\s*\(')
+_ON_ROWS = re.compile(
+    r"[\s(]*(?:$|(?:select|insert|update|delete|with|values|copy|show|lock|truncate|notify"
+    r"|begin|commit|rollback|savepoint|release)\b)"
+)
+_LOOKS_LIKE_ROWS = re.compile(r"\b(?:into|pg_settings)\b")
+
+
+class Reach(enum.Enum):
+    """For how long a statement may change the session."""
+
+    NOT_AT_ALL = enum.auto()
+    TRANSACTION = enum.auto()
+    SESSION = enum.auto()
+
+
+def reach_of(sql: str) -> Reach:
+    text, local_settings = _LOCAL_SETTING.subn("select ", sql.lower())
+    text = _TABLE.sub(r"\1\2 ,", text)
+    if (
+        all(map(_ON_ROWS.match, text.split(";")))
+        and _harmless.issuperset(_CALL.findall(text))
+        and not _LOOKS_LIKE_ROWS.search(text)
+    ):
+        return Reach.TRANSACTION if local_settings else Reach.NOT_AT_ALL
+    return Reach.SESSION
+
+
+#: The ORM repeats its statements, so most were seen before.
+_remembered_reach = lru_cache(1000)(reach_of)
+
+
+@dataclass
+class Changes:
+    """What has happened to one session since its last reset."""
+
+    #: django-tenants sets its search path again on any other session.
+    has_tenant: bool = False
+    needs_reset: bool = False
+    #: The code that runs on it may rely on a setting, a lock or a temporary table.
+    has_state: bool = False
+
+    def note(self, sql: str) -> None:
+        reach = (_remembered_reach if len(sql) < 4000 else reach_of)(sql)
+        if reach is not Reach.NOT_AT_ALL:
+            self.needs_reset = True
+        if reach is Reach.SESSION and not (self.has_tenant and sql.startswith("SET search_path")):
+            self.has_state = True
+
+    def clear(self) -> None:
+        self.needs_reset = self.has_state = False
+
+
+_changes: WeakKeyDictionary[psycopg.Connection[Any], Changes] = WeakKeyDictionary()
+
+
+def of(raw: psycopg.Connection[Any]) -> Changes:
+    return _changes.get(raw) or Changes()
+
+
+def watch(raw: psycopg.Connection[Any], *, has_tenant: bool) -> None:
+    """Start to note what runs on this connection, through Django or past it.
+
+    Sekali's own statements are left out, because it makes their cursors without the factory.
+    """
+    if not _harmless:
+        words = [word for (word,) in psycopg.ClientCursor(raw).execute(_HARMLESS_WORDS)]
+        _harmless.update([*words, *_HARMLESS_BUT_VOLATILE])
+    if raw not in _changes:
+        raw.cursor_factory = _noting(raw.cursor_factory)
+    _changes[raw] = Changes(has_tenant)
+
+
+def text_of(query: Any, raw: psycopg.Connection[Any]) -> str:
+    if isinstance(query, Composable):
+        return query.as_string(raw)
+    return query.decode(errors="replace") if isinstance(query, bytes) else str(query)
+
+
+@cache
+def _noting(base: Any) -> Any:
+    class Cursor(base):  # type: ignore[misc]
+        __slots__ = ()
+
+        def execute(self, query: Any, *args: Any, **kwargs: Any) -> Any:
+            return super().execute(self._noted(query), *args, **kwargs)
+
+        def executemany(self, query: Any, *args: Any, **kwargs: Any) -> Any:
+            return super().executemany(self._noted(query), *args, **kwargs)
+
+        def stream(self, query: Any, *args: Any, **kwargs: Any) -> Any:
+            return super().stream(self._noted(query), *args, **kwargs)
+
+        def copy(self, statement: Any, *args: Any, **kwargs: Any) -> Any:
+            return super().copy(self._noted(statement), *args, **kwargs)
+
+        def _noted(self, query: Any) -> Any:
+            of(self.connection).note(text_of(query, self.connection))
+            return query
+
+    return Cursor

@@ -1,0 +1,197 @@
+"""What middleware or a handler has set up in the database session lasts, or the attempt ends."""
+
+from contextlib import contextmanager, nullcontext, suppress
+
+import pytest
+from django.contrib.auth.models import User
+from django.db import connection, transaction
+from django.db.backends.signals import connection_created
+from django.db.models import Count, F, Func, Max, Value
+from django.db.models.functions import Cast, Coalesce, Lower, Now, TruncDay
+
+from operations import operation, testing
+from operations.attempts import session_changes
+from operations.attempts.session import Session
+from operations.attempts.session_changes import Reach, reach_of
+from tests.lab.scripted.models import Counter
+from tests.lab.waiting import wait_until
+from tests.operations.attempts.running import attempt, elsewhere, row, sql, write, written
+
+LOCKS = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND objid = 51"
+
+
+class Running:
+    statement = ""
+
+    @contextmanager
+    def around(self, _claim, _captured):
+        sql(self.statement)
+        yield
+
+
+@pytest.fixture
+def middleware(settings, monkeypatch):
+    settings.SEKALI_MIDDLEWARE = [f"{__name__}.Running"]
+    return lambda statement: monkeypatch.setattr(Running, "statement", statement)
+
+
+def drop_connection():
+    backend = connection.connection.info.backend_pid
+    elsewhere(lambda: sql(f"SELECT pg_terminate_backend({backend}, 60000)"))
+
+
+@pytest.mark.parametrize(
+    ("statement", "reach"),
+    [
+        ("SELECT a FROM t WHERE b IN (1, 2) AND lower(c) = 'x' FOR UPDATE", Reach.NOT_AT_ALL),
+        ("WITH n AS (INSERT INTO t (a) VALUES (now()) RETURNING a) TABLE n;", Reach.NOT_AT_ALL),
+        ("SELECT * FROM unnest(%s::varchar(3)[]) AS given (name)", Reach.NOT_AT_ALL),
+        ("SET LOCAL app.tenant = 1; SELECT 1", Reach.TRANSACTION),
+        ("SELECT set_config('app.tenant', %s, true)", Reach.TRANSACTION),
+        ("SELECT set_config('a.a', '1', false), set_config('a.b', '2', true)", Reach.SESSION),
+        ("SELECT set_config('a.a', concat('1', true), false)", Reach.SESSION),
+        ("SELECT set_tenant (1)", Reach.SESSION),
+        ('SELECT "Tenants"."set"(1)', Reach.SESSION),
+        ("SELECT tenants.lower('a')", Reach.SESSION),
+        ("SELECT pg_catalog.pg_advisory_lock(1)", Reach.SESSION),
+        ("SELECT 1; SET ROLE reader", Reach.SESSION),
+        ("SELECT 1 INTO TEMP scratch", Reach.SESSION),
+        ("CALL set_tenant(1)", Reach.SESSION),
+        ("DO $$ BEGIN NULL; END $$", Reach.SESSION),
+        ("anything new", Reach.SESSION),
+    ],
+)
+def test_a_statement_counts_as_a_change_unless_it_is_known_to_be_none(db, statement, reach):
+    Session().remember_settings()
+    assert reach_of(statement) is reach
+
+
+def test_the_orm_changes_no_session_unless_it_calls_a_function_that_may(db):
+    Session().remember_settings()
+    changes = session_changes.of(connection.connection)
+    with transaction.atomic():
+        Counter.objects.bulk_create([Counter(name="a"), Counter(name="b")], ignore_conflicts=True)
+        Counter.objects.update_or_create(name="a", defaults={"value": F("value") + 1})
+    Counter.objects.aggregate(Count("pk"), most=Coalesce(Max("value"), 0))
+    list(User.objects.annotate(a=TruncDay(Now()), b=Lower("email"), c=Cast("pk", User.email.field)))
+    Counter.objects.filter(name__iexact="b").delete()
+    assert not changes.needs_reset
+    list(Counter.objects.annotate(lock=Func(Value(51), function="pg_advisory_unlock")))
+    assert changes.has_state
+
+
+@pytest.mark.parametrize("guarded", [True, False])
+@pytest.mark.parametrize("then", ["step", "query", "swallowed query"])
+def test_an_attempt_does_not_go_on_without_its_state(
+    as_worker, middleware, monkeypatch, then, guarded
+):
+    calls, seen = [], []
+
+    def call(key):
+        calls.append(key)
+        if len(calls) == 1:
+            drop_connection()
+
+    def look():
+        seen.append(sql("SHOW search_path"))
+
+    @operation("t.tenant", atomic=False, retry_backoff=0.01)
+    def work(claim):
+        claim.call("call", call)
+        with suppress(Exception if then == "swallowed query" else ()):
+            claim.step("look", look) if then == "step" else look()
+
+    if not guarded:
+        monkeypatch.setattr(Session, "check_state", lambda _: None)
+        monkeypatch.setattr(Session, "reconnecting", lambda _: nullcontext())
+    middleware("SET search_path = tenant, public")
+    as_worker()
+    handle = work.enqueue()
+    if guarded:
+        assert (attempt(handle).state, seen) == ("pending", [])
+        assert sql("SELECT category FROM operations_attempt") == "dependency"
+    wait_until(lambda: attempt(handle).state == "done")
+    assert (seen == ["tenant, public"]) == guarded
+
+
+def test_an_attempt_without_state_goes_on_with_another_connection(as_worker):
+    @operation("t.plain", atomic=False)
+    def work(claim):
+        sql("SELECT count(*) FROM scripted_effect")
+        claim.call("call", lambda _key: drop_connection())
+        claim.step("write", write, claim)
+
+    as_worker()
+    assert (attempt(work.enqueue()).state, written()) == ("done", ["x"])
+
+
+def test_a_handler_that_closes_its_connection_gives_up_only_its_own_state(as_worker, middleware):
+    @operation("t.closing", atomic=False)
+    def work():
+        sql("SET work_mem = '9MB'")
+        connection.close()
+        return sql("SHOW work_mem") == "9MB", sql("SELECT current_setting('app.tenant', true)")
+
+    as_worker()
+    middleware("SELECT 1")
+    assert attempt(work.enqueue()).result == [False, None]
+    middleware("SET app.tenant = 'a'")
+    assert attempt(work.enqueue()).result[1] == "a"
+
+
+@pytest.mark.parametrize("by", ["middleware", "handler"])
+def test_a_lock_lasts_until_after_the_commit(as_worker, middleware, monkeypatch, by):
+    held = []
+
+    @operation("t.locked")
+    def work():
+        if by == "handler":
+            connection.connection.execute("SELECT pg_advisory_lock(51)")
+
+    monkeypatch.setattr(Session, "before_commit", lambda *_: held.append(sql(LOCKS)))
+    middleware("SELECT pg_advisory_lock(51)" if by == "middleware" else "SELECT 1")
+    as_worker()
+    assert (attempt(work.enqueue()).state, held, sql(LOCKS)) == ("done", [1], 0)
+
+
+def hooked(seen):
+    @operation("t.hooked")
+    def work():
+        transaction.on_commit(lambda: seen.extend(map(sql, ("SHOW search_path", "SHOW role"))))
+
+    return work.enqueue()
+
+
+def test_hooks_see_what_middleware_has_set_although_settling_must_not(as_worker, middleware):
+    middleware("SET search_path = tenant; SET ROLE pg_database_owner")
+    as_worker()
+    assert (attempt(hooked(seen := [])).state, seen) == ("done", ["tenant", "pg_database_owner"])
+    assert sql("SHOW role") == "none"
+
+
+def test_they_see_it_in_a_test_too(db, middleware):
+    middleware("SET search_path = tenant; SET ROLE pg_database_owner")
+    handle = hooked(seen := [])
+    testing.drain()
+    assert (row(handle).state, seen) == ("done", ["tenant", "pg_database_owner"])
+
+
+def test_without_the_workers_timeouts_those_of_the_project_apply(as_worker, request):
+    def on_connect(**_):
+        sql("SET statement_timeout = '77s'")
+
+    def show():
+        return [sql("SHOW statement_timeout"), sql("SHOW lock_timeout")]
+
+    @operation("t.task", atomic=False)
+    def task(claim):
+        with claim.session.without_timeouts():
+            before = show()
+            connection.close()
+            return [before, show()]
+
+    connection_created.connect(on_connect)
+    request.addfinalizer(lambda: connection_created.disconnect(on_connect))
+    as_worker()
+    assert attempt(task.enqueue()).result == [["77s", "0"]] * 2
+    assert show()[1] == "5s"
