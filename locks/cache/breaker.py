@@ -9,14 +9,16 @@ of the API, share the breaker.
 import os
 import threading
 import time
+from collections.abc import Callable
 
 from sekali.conf import conf
 
 
 class Breaker:
-    """After a failure, it stays open for ``settings.CACHE_REST`` seconds. Safe for threads."""
+    """After a failure, it stays open for ``open_time()`` seconds. Safe for threads."""
 
-    def __init__(self) -> None:
+    def __init__(self, open_time: Callable[[], float]) -> None:
+        self._open_time = open_time
         self._lock = threading.Lock()
         self._ask_again_at = 0.0
 
@@ -34,12 +36,12 @@ class Breaker:
             if now < self._ask_again_at:
                 return False
             if self._ask_again_at:
-                self._ask_again_at = now + _open_time()
+                self._ask_again_at = now + self._open_time()
             return True
 
     def failed(self) -> None:
         """The server did not answer."""
-        self._ask_again_at = time.monotonic() + _open_time()
+        self._ask_again_at = time.monotonic() + self._open_time()
 
     def succeeded(self) -> None:
         """The server answered."""
@@ -47,19 +49,18 @@ class Breaker:
             self._ask_again_at = 0.0
 
 
-_breakers: dict[str, Breaker] = {}
+_breakers: dict[tuple[str, str], Breaker] = {}
 
 # At the fork, another thread of the parent may have held the lock of one.
 os.register_at_fork(after_in_child=_breakers.clear)
 
 
-def breaker_for(url: str) -> Breaker:
-    """The breaker of this process for the server at ``url``."""
-    try:
-        return _breakers[url]
-    except KeyError:
-        return _breakers.setdefault(url, Breaker())
+def breaker_for(
+    url: str, purpose: str = "cache", open_time: Callable[[], float] = lambda: conf.CACHE_REST
+) -> Breaker:
+    """The breaker of this process for the server at ``url``.
 
-
-def _open_time() -> float:
-    return conf.CACHE_REST
+    Each purpose has its own, since a server that is too slow for the cache may do for the broker.
+    """
+    key = url, purpose
+    return _breakers.get(key) or _breakers.setdefault(key, Breaker(open_time))

@@ -5,8 +5,6 @@ while, and each decides by its own ``circuit_breaker_local``.
 """
 
 import json
-import threading
-import time
 from collections.abc import Callable
 from functools import cache
 from pathlib import Path
@@ -15,6 +13,7 @@ from typing import Any
 import redis
 from redis.exceptions import RedisError
 
+from locks.cache.breaker import breaker_for
 from locks.shared_pool import shared_client
 from operations.dependencies.circuit_breaker import (
     BreakerPolicy,
@@ -151,21 +150,20 @@ class _Server:
             )
             for name in ("admit", "record_result", "read_state", "read_statistics")
         }
-        self._lock = threading.Lock()
-        self._ask_again_at = 0.0
 
     def run(self, script: str, keys: list[str], *arguments: object) -> Any:
-        with self._lock:
-            if time.monotonic() < self._ask_again_at:
-                raise SharedStateUnavailable
+        breaker = breaker_for(self._url, "dependencies", lambda: PAUSE)
+        if not breaker.may_ask():
+            raise SharedStateUnavailable
         try:
-            return self._tried_twice(lambda: self._scripts[script](keys=keys, args=arguments))
+            reply = self._tried_twice(lambda: self._scripts[script](keys=keys, args=arguments))
         except (RedisError, OSError) as error:
             fields = {"server": self._url, "reason": str(error), "seconds": PAUSE}
             log.warning("shared_breakers_unavailable", extra=fields)
-            with self._lock:
-                self._ask_again_at = time.monotonic() + PAUSE
+            breaker.failed()
             raise SharedStateUnavailable from error
+        breaker.succeeded()
+        return reply
 
     def _tried_twice(self, call: Callable[[], Any]) -> Any:
         """A connection that has died while it was idle is only noticed by the first call."""
