@@ -4,8 +4,9 @@ from collections.abc import Sequence
 from typing import Any
 
 import redis
-from redis.exceptions import ReadOnlyError, RedisError
+from redis.exceptions import NoScriptError, ReadOnlyError, RedisError
 
+from locks.lua_script import with_text
 from sekali.deprecated import aliases
 
 __getattr__ = aliases(__name__)
@@ -17,9 +18,20 @@ Command = tuple[Argument, ...]
 def send(pool: redis.ConnectionPool, commands: Sequence[Command]) -> list[Any]:
     """Run commands in one round trip, and return the unparsed reply or the error of each.
 
+    Scripts that the server does not have yet are repeated with their text, in a second one.
+
     Raises:
         RedisError: The server did not respond, or has become a replica.
     """
+    replies = _send(pool, commands)
+    if unknown := [at for at, reply in enumerate(replies) if isinstance(reply, NoScriptError)]:
+        repeated = _send(pool, [with_text(commands[at]) for at in unknown])
+        for at, reply in zip(unknown, repeated, strict=True):
+            replies[at] = reply
+    return replies
+
+
+def _send(pool: redis.ConnectionPool, commands: Sequence[Command]) -> list[Any]:
     pipeline = redis.client.Pipeline(pool, {}, transaction=False, shard_hint=None)
     for command in commands:
         pipeline.execute_command(*command)  # type: ignore[no-untyped-call]

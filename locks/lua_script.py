@@ -1,7 +1,11 @@
 """Lua scripts for a Valkey or Redis server. Each file describes its own keys and arguments."""
 
 import hashlib
+from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
+
+_scripts: list["LuaScript"] = []
 
 
 class LuaScript:
@@ -15,3 +19,14 @@ class LuaScript:
         path = Path(module_file).parent / "lua" / f"{name}.lua"
         self.text = path.read_text(encoding="utf-8")
         self.sha = hashlib.sha1(self.text.encode(), usedforsecurity=False).hexdigest()
+        _scripts.append(self)
+
+    def command(self, keys: Sequence[str], *arguments: Any) -> tuple[Any, ...]:
+        """For :func:`locks.connections.send`."""
+        return ("EVALSHA", self.sha, len(keys), *keys, *arguments)
+
+
+def with_text(command: tuple[Any, ...]) -> tuple[Any, ...]:
+    """The same call with the text of the script, for a server that does not have it yet."""
+    text = next(script.text for script in _scripts if script.sha == command[1])
+    return ("EVAL", text, *command[2:])

@@ -25,7 +25,7 @@ from typing import Any, cast
 from django.conf import settings
 from django.core.cache import caches
 from django_redis.cache import RedisCache
-from redis.exceptions import NoScriptError, RedisError, ResponseError
+from redis.exceptions import RedisError, ResponseError
 from redis.exceptions import TimeoutError as RedisTimeout
 
 from locks.cache import budget, counters
@@ -48,7 +48,6 @@ _BEGIN = LuaScript(__file__, "begin")
 _FILL = LuaScript(__file__, "fill")
 _ABANDON = LuaScript(__file__, "abandon")
 _TAKE_LOAD_SLOT = LuaScript(__file__, "take_load_slot")
-_TEXTS = {script.sha: script.text for script in (_BEGIN, _FILL, _ABANDON, _TAKE_LOAD_SLOT)}
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,7 +144,7 @@ class CacheServer:
         """Ask for the right to load each value (``lua/begin.lua``). Times are in seconds."""
         rest = (token, _ms(lease), _ms(ttl), int(stale * 1000), new_version, _ms(version_ttl))
         answers = self._pipeline(
-            [_run(_BEGIN, self._script_keys(key, version_key), *rest) for key in keys]
+            [_BEGIN.command(self._script_keys(key, version_key), *rest) for key in keys]
         )
         return [_ANSWERS[kind](value) for kind, value in answers]
 
@@ -155,8 +154,7 @@ class CacheServer:
         Returns for each whether it was stored.
         """
         commands = [
-            _run(
-                _FILL,
+            _FILL.command(
                 self._script_keys(fill.key, version_key),
                 *(token, fill.version, _ms(fill.ttl), _ms(fill.stale), fill.body),
             )
@@ -166,7 +164,7 @@ class CacheServer:
 
     def abandon_loads(self, keys: Sequence[str], token: str) -> None:
         """Let other readers load these values."""
-        self._pipeline([_run(_ABANDON, [self._full_key(token_of(key))], token) for key in keys])
+        self._pipeline([_ABANDON.command([self._full_key(token_of(key))], token) for key in keys])
 
     def delete(self, keys: Sequence[str]) -> None:
         """Delete values (or versions) together with the tokens of running loads."""
@@ -185,7 +183,7 @@ class CacheServer:
 
     def take_load_slot(self, name: str, lease: float, slots: int) -> bool:
         """Take one of the slots that all processes share, for ``lease`` seconds at most."""
-        command = _run(_TAKE_LOAD_SLOT, [self._full_key(_LOADS)], name, _ms(lease), slots)
+        command = _TAKE_LOAD_SLOT.command([self._full_key(_LOADS)], name, _ms(lease), slots)
         return self._pipeline([command]) == [1]
 
     def free_load_slot(self, name: str) -> None:
@@ -247,41 +245,21 @@ class CacheServer:
 
     def _answers(self, commands: list[Command], counts: Mapping[str, int]) -> list[Any]:
         """The answers to the commands; the counts are sent with them."""
-        sent = commands
-        if counts:
-            name = self._full_key(_COUNTS)
-            sent = [*commands, *(("HINCRBY", name, *count) for count in counts.items())]
-        answers = self._send(sent)[: len(commands)]
-        unknown = [at for at, answer in enumerate(answers) if isinstance(answer, NoScriptError)]
-        if unknown:
-            repeated = self._send([_with_text(commands[at]) for at in unknown])
-            for at, answer in zip(unknown, repeated, strict=True):
-                answers[at] = answer
-        return answers
-
-    def _send(self, commands: list[Command]) -> list[Any]:
+        name = self._full_key(_COUNTS)
+        sent = [*commands, *(("HINCRBY", name, *count) for count in counts.items())]
         try:
-            return send(self._pool, commands)
+            return send(self._pool, sent)[: len(commands)]
         except RedisTimeout:
             raise
         except RedisError:
             # A new connection finds a restarted server or a new primary.
-            return send(self._pool, commands)
+            return send(self._pool, sent)[: len(commands)]
 
 
 @cache
 def _own_client(url: str) -> Any:
     options = {"SERIALIZER": "django_redis.serializers.json.JSONSerializer"}
     return RedisCache(url, {"KEY_PREFIX": "sekali", "OPTIONS": options}).client
-
-
-def _run(script: LuaScript, keys: list[str], *arguments: Any) -> Command:
-    return ("EVALSHA", script.sha, len(keys), *keys, *arguments)
-
-
-def _with_text(command: Command) -> Command:
-    """The same call with the text of the script instead of its hash."""
-    return ("EVAL", _TEXTS[str(command[1])], *command[2:])
 
 
 def _ms(seconds: float) -> int:

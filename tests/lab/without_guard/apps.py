@@ -92,7 +92,6 @@ def _fill() -> None:
     check = "if redis.call('GET', KEYS[2]) ~= ARGV[1] then\n  return 0\nend\n"
     # As with `cache.add`, the first load wins.
     _cut_script(server, "_FILL", check, "if redis.call('EXISTS', KEYS[1]) == 1 then return 0 end\n")
-    server._TEXTS[server._FILL.sha] = server._FILL.text
     forgetful = type("Forgetful", (server.CacheServer,), {"delete": lambda *_: None})
     _replace(invalidation_records, "CacheServer", forgetful)
     fill = server.CacheServer.fill

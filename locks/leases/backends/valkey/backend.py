@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
-from redis.exceptions import NoScriptError, ResponseError
+from redis.exceptions import ResponseError
 
 from locks.connections import Command
 from locks.leases import counters, process_identity
@@ -91,9 +91,7 @@ class ValkeyBackend:
 
     def renew(self, claims: Sequence[Claim]) -> list[bool]:
         server = server_for(min(claim.ttl for claim in claims))
-        answers = server.pipeline([_renewal("EVALSHA", _RENEW.sha, claim) for claim in claims])
-        if any(isinstance(answer, NoScriptError) for answer in answers):
-            answers = server.pipeline([_renewal("EVAL", _RENEW.text, claim) for claim in claims])
+        answers = server.pipeline([_renewal(claim) for claim in claims])
         for answer in answers:
             if isinstance(answer, ResponseError):
                 raise LeaseUnavailable(f"The lease server refused: {answer}", answered=True)
@@ -200,8 +198,8 @@ def _read_leases(server: Server, names: list[bytes]) -> Iterator[HeldLease]:
         )
 
 
-def _renewal(verb: str, script: str, claim: Claim) -> Command:
-    return (verb, script, 1, keys.lease(claim.key), claim.owner, _ms(claim.ttl))
+def _renewal(claim: Claim) -> Command:
+    return _RENEW.command([keys.lease(claim.key)], claim.owner, _ms(claim.ttl))
 
 
 def _ms(seconds: float) -> int:

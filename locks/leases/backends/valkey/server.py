@@ -3,7 +3,7 @@
 import math
 from typing import Any
 
-from redis.exceptions import NoScriptError, RedisError, ResponseError
+from redis.exceptions import RedisError, ResponseError
 from redis.exceptions import TimeoutError as RedisTimeout
 
 from locks.connections import Argument, Command, send
@@ -37,12 +37,7 @@ class Server:
 
         Raises :class:`LeaseUnavailable`.
         """
-        try:
-            return self.call("EVALSHA", script.sha, len(keys), *keys, *arguments)
-        except LeaseUnavailable as error:
-            if not isinstance(error.__cause__, NoScriptError):
-                raise
-        return self.call("EVAL", script.text, len(keys), *keys, *arguments)
+        return self.call(*script.command(keys, *arguments))
 
     def call(self, *command: Argument, blocks: float = 0) -> Any:
         """Run one command. The server may delay the answer by up to ``blocks`` seconds."""
