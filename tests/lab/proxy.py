@@ -3,11 +3,12 @@
 import socket
 import struct
 import threading
-import time
 from collections.abc import Callable, Iterator
 from types import TracebackType
 from typing import Self
 from urllib.parse import urlsplit, urlunsplit
+
+from tests.lab.waiting import PATIENCE
 
 #: Applies a fault to a request (connection, bytes); returns whether to forward the request.
 Fault = Callable[["_Link", bytes], bool]
@@ -33,14 +34,15 @@ class Proxy:
         self._once: list[tuple[bytes, Fault]] = []
         self._delay = 0.0
         self._silent = False
-        self._closed = False
+        self._closed = threading.Event()
         #: Requests that reached the server, each as it was sent.
         self.requests: list[bytes] = []
         #: How many answers the clients received. A short one arrives in one piece.
         self.replies = 0
         #: Requests that were lost in a black hole.
         self.swallowed: list[bytes] = []
-        threading.Thread(target=self._accept, daemon=True).start()
+        self._threads: list[threading.Thread] = []
+        self._start(self._accept)
 
     def lead_to(self, url: str) -> None:
         """Connect new clients to this server. Present connections stay."""
@@ -94,9 +96,17 @@ class Proxy:
             self.reset_all()
 
     def close(self) -> None:
-        self._closed = True
+        """When it returns, the port refuses connections and nothing more reaches the server."""
+        if self._closed.is_set():
+            return
+        self._closed.set()
+        # After close() alone, the thread would stay in accept() and keep the port open.
+        self._listener.shutdown(socket.SHUT_RDWR)
+        self._threads[0].join()
         self._listener.close()
         self.reset_all()
+        for thread in self._threads:
+            thread.join(PATIENCE)
 
     def __enter__(self) -> Self:
         return self
@@ -113,6 +123,11 @@ class Proxy:
         with self._guard:
             self._once.append((match, fault))
 
+    def _start(self, target: Callable[..., None], *arguments: object) -> None:
+        thread = threading.Thread(target=target, args=arguments, daemon=True)
+        self._threads.append(thread)
+        thread.start()
+
     def _accept(self) -> None:
         while True:
             try:
@@ -128,15 +143,13 @@ class Proxy:
             link = _Link(client, server)
             with self._guard:
                 self._links.append(link)
-            if self._closed:
-                link.reset()
             for pump in (self._pump_requests, self._pump_replies):
-                threading.Thread(target=pump, args=(link,), daemon=True).start()
+                self._start(pump, link)
 
     def _pump_requests(self, link: "_Link") -> None:
         for chunk in _chunks(link.client):
-            if self._delay:
-                time.sleep(self._delay)
+            if self._delay and self._closed.wait(self._delay):
+                break
             if self._silent:
                 self.swallowed.append(chunk)
                 continue
