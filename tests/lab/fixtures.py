@@ -6,6 +6,7 @@ They are registered after pytest-django, because they replace its test database.
 from collections.abc import Callable, Generator, Iterator
 
 import pytest
+from django.conf import settings as django_settings
 from django.contrib.contenttypes.models import ContentType
 from django.db import connections
 from pytest_django import DjangoDbBlocker
@@ -17,10 +18,12 @@ from operations import submission
 from operations.broker import selection
 from operations.dependencies import circuit_breaker_shared
 from operations.kinds import registry
+from operations.observability import process_counts
 from tests.lab import plugin
 from tests.lab.fork_server import hash_passwords_quickly
 from tests.lab.pgbouncer import PoolerServer, pgbouncer
 from tests.lab.processes import WIDE_WINDOW, Stack
+from tests.lab.reused_database import ReusedDatabase
 from tests.lab.services import DATABASE, TEMPLATE, Lab, PostgresServer, ValkeyServer
 from tests.lab.template_database import migrate_template
 from tests.sandbox.process import SandboxProcess, sandbox_process
@@ -37,7 +40,14 @@ SHORT_TIMEOUTS = {
     "SEKALI_VISIBILITY_TIMEOUT": 20,
 }
 
+_ONE = f"{DATABASE}_one"
+#: Tests with these markers get a copy of the template, and none of the lab's sessions is in it.
+_OWN_COPY = ("new_database", "full", "release")
+_LAST_FILE = pytest.StashKey[object]()
+
 hash_passwords_quickly()
+# Otherwise each test client lists all static files before its first request.
+django_settings.WHITENOISE_AUTOREFRESH = True
 
 
 @pytest.hookimpl(trylast=True)
@@ -47,6 +57,23 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         if own := item.get_closest_marker("timeout"):
             limit = max(own.args[0], float(item.config.getini("timeout")))
             item.add_marker(pytest.mark.timeout(limit), append=False)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Django stays connected to ``database`` only for the next test of the file that uses it."""
+    is_next = item.config.stash.get(_LAST_FILE, None) == item.path
+    item.config.stash[_LAST_FILE] = item.path
+    if _current_database() == _ONE and not (is_next and "database" in item.fixturenames):
+        use_database(DATABASE)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _no_counts_in_the_background():
+    """Their thread would call the lease server in any later test, and meet that test's faults."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(process_counts, "_send_regularly", lambda: None)
+        yield
 
 
 @pytest.fixture(autouse=True)
@@ -75,12 +102,6 @@ def early_resend(settings, monkeypatch):
     """For tests that lose messages. On a busy machine it also duplicates some that are not lost."""
     monkeypatch.setenv("SEKALI_LOST_MESSAGE_AGE", "1")
     settings.SEKALI_LOST_MESSAGE_AGE = 1.0
-
-
-@pytest.fixture(autouse=True)
-def _forget_content_types() -> None:
-    """Django keeps the ids of content types in memory, but each database has other ids."""
-    ContentType.objects.clear_cache()
 
 
 @pytest.fixture(autouse=True)
@@ -155,25 +176,36 @@ def cache_server(lab: Lab) -> Iterator[ValkeyServer]:
     yield from _valkey(lab.cache)
 
 
+@pytest.fixture(scope="session")
+def reused_database(lab: Lab, migrated_template: str) -> Iterator[ReusedDatabase]:
+    reused = ReusedDatabase(lab.postgres, _ONE, migrated_template)
+    yield reused
+    reused.forget()
+
+
 @pytest.fixture
 def database(
-    lab: Lab,
     postgres: PostgresServer,
-    migrated_template: str,
+    reused_database: ReusedDatabase,
     django_db_blocker: DjangoDbBlocker,
+    request: pytest.FixtureRequest,
 ) -> Iterator[str]:
-    """The URL of a new database. Django in the test's process uses it too.
+    """The URL of a database as the migrations leave it, with real commits.
 
-    For tests that start processes. The database is dropped after the test.
+    Django in the test's process uses it too. A test that needs a new connection, or files without
+    deleted rows, has the marker ``new_database``.
     """
-    name = f"{DATABASE}_one"
-    url = postgres.create(name, migrated_template)
+    has_own_copy = any(map(request.node.get_closest_marker, _OWN_COPY))
     with django_db_blocker.unblock():
-        use_database(name)
-        yield url
+        if _current_database() != _ONE:
+            use_database(_ONE)
+        reused_database.prepare(None if has_own_copy else request.path)
+        ContentType.objects.clear_cache()
+        yield postgres.url_of(_ONE)
+    if has_own_copy:
         use_database(DATABASE)
-    postgres.recover()
-    postgres.drop(name)
+        postgres.recover()
+        postgres.drop(_ONE)
 
 
 @pytest.fixture
@@ -262,6 +294,11 @@ def use_database(name: str) -> None:
     if pool := getattr(connection, "close_pool", None):
         pool()
     connection.settings_dict["NAME"] = name
+    ContentType.objects.clear_cache()  # their ids belong to a database
+
+
+def _current_database() -> str:
+    return connections["default"].settings_dict["NAME"]
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)

@@ -59,6 +59,7 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line(
         "markers", "short_timeouts(**seconds): the test waits for a claim, lease or limit to expire"
     )
+    config.addinivalue_line("markers", "new_database: no earlier test has used its ``database``")
     # After pytest-django, so that these fixtures replace its test database.
     config.pluginmanager.register(importlib.import_module("tests.lab.fixtures"), "lab-fixtures")
 

@@ -171,8 +171,9 @@ class ValkeyServer(Server):
 
     def client(self, *, timeout_s: float = 5.0) -> redis.Redis:
         """A new client for the test."""
+        # For its driver_info, each connection would look up the version of redis-py on the disk.
         return redis.Redis.from_url(
-            self.url, socket_timeout=timeout_s, socket_connect_timeout=timeout_s
+            self.url, socket_timeout=timeout_s, socket_connect_timeout=timeout_s, driver_info=None
         )
 
     def unacknowledged(self) -> int:

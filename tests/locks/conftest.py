@@ -12,17 +12,14 @@ from deploy.local.servers.valkey import Valkey
 from locks.cache import counters as cache_counters
 from locks.leases import counters, forced_release
 from locks.leases.forced_release import Guard
-from operations.observability import process_counts
 from tests.lab.services import Lab, ValkeyServer
 
 SpareServers = Callable[..., ValkeyServer]
 
 
 @pytest.fixture(autouse=True)
-def _no_unsent_counts(monkeypatch: pytest.MonkeyPatch) -> None:
+def _no_unsent_counts() -> None:
     """Counts of earlier tests would add requests, or make one so long that it arrives in parts."""
-    # Its thread calls the test's lease server, and takes away the counts of leases in rows.
-    monkeypatch.setattr(process_counts, "send", lambda: None)
     counters.take()
     cache_counters._unsent.take()
 

@@ -33,7 +33,9 @@ def api_stack(
 @pytest.fixture
 def api(api_stack: Stack, django_db_blocker: DjangoDbBlocker) -> Iterator[Client]:
     """A client with a new user. Meanwhile Django in this process uses the API's database."""
-    api_stack.recover()
+    for server in api_stack.lab.servers:
+        server.recover()
+    api_stack.apis[0].start()
     with django_db_blocker.unblock():
         use_database(f"{DATABASE}_api")
         with new_client(api_stack.api_url) as client:
