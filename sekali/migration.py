@@ -1,9 +1,25 @@
 """The base class of Sekali's migrations."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from django.db.migrations import Migration
 from django.db.migrations.state import ProjectState
+
+#: By app: a role that may update this table belongs to processes that run Sekali.
+_MAIN_TABLES = {"operations": "operations_operation", "locks": "locks_lease"}
+
+_RELATIONS = """
+SELECT oid::regclass::text, relkind = 'S' FROM pg_class
+WHERE relkind IN ('r', 'p', 'v', 'S') AND starts_with(relname, %s) AND pg_table_is_visible(oid)
+"""
+_RUNTIME_ROLES = """
+SELECT CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END
+FROM pg_class, aclexplode(COALESCE(relacl, acldefault('r', relowner)))
+WHERE oid = to_regclass(%s) AND privilege_type = 'UPDATE'
+  AND pg_get_userbyid(grantee) <> current_user
+"""
 
 
 class PostgresMigration(Migration):
@@ -14,7 +30,10 @@ class PostgresMigration(Migration):
     ) -> ProjectState:
         if schema_editor.connection.vendor != "postgresql":
             return self.mutate_state(project_state, preserve=False)
-        return super().apply(project_state, schema_editor, collect_sql)
+        if collect_sql or self.app_label not in _MAIN_TABLES:
+            return super().apply(project_state, schema_editor, collect_sql)
+        with _granting_what_is_new(schema_editor.connection, self.app_label):
+            return super().apply(project_state, schema_editor)
 
     def unapply(
         self, project_state: ProjectState, schema_editor: Any, collect_sql: bool = False
@@ -22,3 +41,27 @@ class PostgresMigration(Migration):
         if schema_editor.connection.vendor != "postgresql":
             return project_state
         return super().unapply(project_state, schema_editor, collect_sql)
+
+
+@contextmanager
+def _granting_what_is_new(database: Any, app_label: str) -> Iterator[None]:
+    """Let the roles of running processes use the tables and sequences that the block creates.
+
+    A new trigger uses them on behalf of the previous release, before anybody could grant them.
+    """
+
+    def read(query: str, parameter: str) -> set[Any]:
+        with database.cursor() as cursor:
+            cursor.execute(query, [parameter])
+            return set(cursor.fetchall())
+
+    roles = ", ".join(role for (role,) in read(_RUNTIME_ROLES, _MAIN_TABLES[app_label]))
+    if not roles:
+        yield
+        return
+    before = read(_RELATIONS, f"{app_label}_")
+    yield
+    with database.cursor() as cursor:
+        for name, is_sequence in read(_RELATIONS, f"{app_label}_") - before:
+            rights = "USAGE, SELECT" if is_sequence else "SELECT, INSERT, UPDATE, DELETE"
+            cursor.execute(f"GRANT {rights} ON {name} TO {roles}")

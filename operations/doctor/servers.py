@@ -43,9 +43,10 @@ def check_settings() -> Iterator[Finding]:
             )
 
 
+#: PostgreSQL hides the type of another role's session. A background process lacks one of the ids.
 _CONNECTIONS = """
 SELECT count(*), current_setting('max_connections')::int FROM pg_stat_activity
-WHERE backend_type = 'client backend'
+WHERE COALESCE(backend_type = 'client backend', datid IS NOT NULL AND usesysid IS NOT NULL)
 """
 
 

@@ -151,6 +151,14 @@ WHERE datname = current_database() AND backend_type = 'client backend' AND pid <
   AND xact_start < statement_timestamp() - %(limit)s * interval '1 second'
 ORDER BY xact_start LIMIT 1
 """
+#: Of another role's session, PostgreSQL shows the transaction ids, but not the type or the times.
+_OLDEST_HIDDEN_TRANSACTION = """
+SELECT pid, usename, GREATEST(age(backend_xid), age(backend_xmin)) AS since
+FROM pg_stat_activity
+WHERE datname = current_database() AND backend_type IS NULL AND usename IS NOT NULL
+  AND (backend_xid IS NOT NULL OR backend_xmin IS NOT NULL)
+ORDER BY since DESC LIMIT 1
+"""
 
 
 def check_old_transactions() -> Iterator[Finding]:
@@ -160,6 +168,14 @@ def check_old_transactions() -> Iterator[Finding]:
             f"The transaction of session {row['pid']} (role {row['usename']}) has held back "
             f"vacuum for {duration(row['age'])}. Until it ends, each operation costs more.",
             "Find it in pg_stat_activity. Split a long handler with atomic=False and steps.",
+            "backlog",
+            advice=True,
+        )
+    for row in fetch_all(_OLDEST_HIDDEN_TRANSACTION, {}):
+        yield Finding(
+            f"Session {row['pid']} (role {row['usename']}) has a transaction open, and this role "
+            f"cannot see for how long. Transactions that have begun since: {row['since']:,}.",
+            "A long one holds back vacuum. To see its age, GRANT pg_read_all_stats to this role.",
             "backlog",
             advice=True,
         )

@@ -8,8 +8,13 @@ import psycopg
 import pytest
 from django.core.management import call_command
 from django.db import connection
+from django.db.migrations import Migration, RunSQL
+from django.db.migrations.state import ProjectState
 from psycopg import errors
+from psycopg.rows import dict_row
 
+from operations.doctor import servers, work
+from sekali.migration import PostgresMigration
 from tests.lab.services import PostgresServer
 
 ROLES = ("a_runtime", "a_reader")
@@ -87,3 +92,42 @@ def test_postgresql_has_nothing_to_warn_of(urls: list[str], postgres: PostgresSe
     connection.connection.add_notice_handler(lambda notice: notices.append(notice.message_primary))
     call_command("grant_roles", runtime=ROLES[0])
     assert notices == []
+
+
+@pytest.mark.parametrize(("base", "is_denied"), [(PostgresMigration, False), (Migration, True)])
+def test_a_migration_grants_its_new_tables_and_sequences(urls, base, is_denied):
+    """Also to a role without default privileges, but not to one that only reads."""
+    runtime, reader = urls
+    migration = base("9999_later", "operations")
+    migration.operations = [
+        RunSQL("CREATE TABLE operations_later (n bigint); CREATE SEQUENCE operations_numbers")
+    ]
+    with connection.schema_editor() as editor:
+        editor.execute(
+            f"ALTER DEFAULT PRIVILEGES IN SCHEMA public REVOKE ALL ON TABLES FROM {ROLES[0]}"
+        )
+        editor.execute(
+            f"ALTER DEFAULT PRIVILEGES IN SCHEMA public REVOKE ALL ON SEQUENCES FROM {ROLES[0]}"
+        )
+        migration.apply(ProjectState(), editor)
+    try:
+        insert = "INSERT INTO operations_later VALUES (nextval('operations_numbers'))"
+        assert denied(runtime, insert) == is_denied
+        assert denied(reader, "SELECT * FROM operations_later")
+    finally:
+        with connection.cursor() as cursor:
+            cursor.execute("DROP TABLE operations_later; DROP SEQUENCE operations_numbers")
+
+
+def test_doctor_says_what_the_role_cannot_see(urls, monkeypatch):
+    """PostgreSQL hides the type and the times of other roles' sessions."""
+    runtime, reader = urls
+    with psycopg.connect(runtime, autocommit=True, row_factory=dict_row) as own:
+        monkeypatch.setattr(work, "fetch_all", lambda *query: own.execute(*query).fetchall())
+        assert list(work.check_old_transactions()) == []
+        with psycopg.connect(reader) as other:
+            other.execute("SELECT pg_current_xact_id()")
+            (found,) = work.check_old_transactions()
+            assert own.execute(servers._CONNECTIONS).fetchone()["count"] >= 3
+    assert "(role a_reader)" in found.problem
+    assert "GRANT pg_read_all_stats" in found.action

@@ -1,28 +1,54 @@
-"""The processes of the previous release survive the migration, and share work with new ones."""
+"""The processes of the previous release survive the migration, and share work with new ones.
+
+They connect as the role that ``doctor`` advises, which is granted nothing after the migration.
+"""
 
 import json
 import subprocess
 import sys
+from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
+from urllib.parse import urlsplit
 
-import psycopg
 import pytest
 
 from deploy.local import TREE, platform_commands
+from tests.host.installation import run
 from tests.lab.processes import Stack
 from tests.lab.waiting import wait_until
-from tests.upgrade.releases import APPS, PREVIOUS, check_out
+from tests.upgrade.releases import APPS, COMMITS, PREVIOUS, check_out
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(600)]
 
 STOPS = 20
+RESTRICT = """
+GRANT USAGE ON SCHEMA public TO {role};
+GRANT SELECT, INSERT, UPDATE, DELETE ON {tables} TO {role};
+GRANT USAGE, SELECT ON ALL SEQUENCES IN SCHEMA public TO {role};
+"""
+TABLES = "SELECT string_agg(tablename, ', ') FROM pg_tables WHERE schemaname = 'public'"
+FORBIDDEN = """
+SELECT relname FROM pg_class WHERE relname ~ '^(operations|locks)_' AND CASE relkind
+    WHEN 'r' THEN NOT has_table_privilege('restricted', oid, 'INSERT')
+    WHEN 'S' THEN NOT has_sequence_privilege('restricted', oid, 'USAGE')
+END
+"""
 CLIENT = """
 import json, sys
-from django.core.management import call_command
 from journeys.operations import stop, travel
-names = {"call_command": call_command, "stop": stop, "travel": travel}
+names = {"stop": stop, "travel": travel}
 for line in sys.stdin:
     print("=", json.dumps(eval(line, names), default=str))
+"""
+RESUME = """
+from django.contrib.auth.models import User
+from django.core.management import call_command
+from deliveries.operations import send
+from operations.models import Operation
+send.get(Operation.objects.get(kind="deliveries.send").id).signal("go")
+User.objects.create_superuser("operator")
+call_command("dead_letters", "replay", "--kind=deliveries.load", "--by=operator", "--reason=fixed")
 """
 
 
@@ -58,8 +84,11 @@ class Release:
                 return json.loads(line[2:])
         pytest.fail(f"The {self.name} release failed in {expression}")
 
+    def manage(self, *arguments, **env):
+        return run(sys.executable, "manage.py", *arguments, cwd=self.tree, env=self.env | env)
+
     def migrate(self):
-        self.evaluate("call_command('migrate', verbosity=0)")
+        self.manage("migrate", DATABASE_URL=self.stack.database_url)
 
     def start_worker(self):
         command = platform_commands.sekali_worker(
@@ -81,24 +110,47 @@ class Release:
         return self.evaluate(f"travel.get({id!r}).wait(120)")
 
 
+@contextmanager
+def deployed(lab, commit, apps, tmp_path_factory):
+    """The stack and the database of an earlier release, that release, and this one."""
+    url = lab.postgres.create("rolling_deploy")
+    parts = urlsplit(url)
+    login = f"restricted:{parts.password}@{parts.hostname}:{parts.port}"
+    env = {
+        "EXTRA_APPS": apps,
+        "PYTHONPATH": str(APPS),
+        "DATABASE_URL": parts._replace(netloc=login).geturl(),
+    }
+    with lab.postgres.connect("rolling_deploy") as database:
+        database.execute(f"CREATE ROLE restricted LOGIN PASSWORD '{parts.password}'")
+        try:
+            with Stack(lab, url, env=env, name=f"rolling-{commit}-{apps}") as stack:
+                old = Release(stack, "old", check_out(commit, tmp_path_factory))
+                old.migrate()
+                (tables,) = database.execute(TABLES).fetchone()
+                database.execute(RESTRICT.format(role="restricted", tables=tables))
+                yield stack, database, old, Release(stack, "new")
+                assert database.execute(FORBIDDEN).fetchall() == []
+                lines = [line for worker in stack.workers for line in worker.log_lines()]
+                assert [line for line in lines if line["level"] in ("error", "critical")] == []
+        finally:
+            database.execute("DROP OWNED BY restricted; DROP ROLE restricted")
+
+
+def effects_in(database, start=""):
+    query = "SELECT name FROM auth_group WHERE name ~ %s ORDER BY id"
+    rows = database.execute(query, [f"^{start}.* (old|new) "])
+    return [name.split()[:2] for (name,) in rows]
+
+
+@pytest.mark.parametrize(
+    "commit", [PREVIOUS, pytest.param(COMMITS["0.3.0"], marks=pytest.mark.release)]
+)
 def test_each_release_continues_the_work_of_the_other(
-    lab, postgres, broker, locks, cache_server, tmp_path_factory
+    lab, postgres, broker, locks, cache_server, tmp_path_factory, commit
 ):
-    url = postgres.create("rolling_deploy")
-    env = {"EXTRA_APPS": "journeys", "PYTHONPATH": str(APPS)}
-    with (
-        Stack(lab, url, env=env, name="rolling") as stack,
-        psycopg.connect(url, autocommit=True) as database,
-        Release(stack, "old", check_out(PREVIOUS, tmp_path_factory)) as old,
-        Release(stack, "new") as new,
-    ):
-
-        def effects(start=""):
-            query = "SELECT name FROM auth_group WHERE name ~ %s ORDER BY id"
-            rows = database.execute(query, [f"^{start}.* (old|new) "])
-            return [name.split()[:2] for (name,) in rows]
-
-        old.migrate()
+    with deployed(lab, commit, "journeys", tmp_path_factory) as (_, database, old, new), old, new:
+        effects = partial(effects_in, database)
         old_worker = old.start_worker()
         before = old.travel("before")
         wait_until(lambda: effects("before"))
@@ -131,5 +183,31 @@ def test_each_release_continues_the_work_of_the_other(
         assert len(names) == len(set(names)) == 5 * 4 + STOPS
         ours = "SELECT DISTINCT state FROM operations_operation WHERE kind LIKE 'journeys.%'"
         assert database.execute(ours).fetchall() == [("done",)]
-        lines = [line for worker in stack.workers for line in worker.log_lines()]
-        assert [line for line in lines if line["level"] in ("error", "critical")] == []
+
+
+def test_what_0_4_0_left_waiting_runs_once(
+    lab, postgres, broker, locks, cache_server, tmp_path_factory
+):
+    """For a rate, a dead operation, a debounce, a signal, a stored schedule and ``on_failure``."""
+    apps = "journeys,deliveries"
+    with deployed(lab, COMMITS["0.4.0"], apps, tmp_path_factory) as (_, database, old, new):
+        old.manage("shell", "-v0", "-c", "import leave_waiting")
+        waits = "SELECT bool_or(throttled), bool_or(parked), bool_or(asleep), count(unique_key)"
+        found = database.execute(f"{waits} FROM operations_operation").fetchone()
+        assert found == (True, True, True, 1)
+
+        new.migrate()
+        database.execute(
+            "UPDATE operations_operation SET due_at = now(), not_before = now() "
+            "WHERE kind = 'deliveries.count'"
+        )
+        database.execute("UPDATE operations_storedschedule SET next_at = now(), due_at = now()")
+        new.start_worker()
+        new.manage("shell", "-v0", "-c", RESUME)
+        loads = [f"load-{n}" for n in range(3)]
+        expected = ["by-road", "sent", "lost-apology", "count", "tick", *loads]
+        expected += [f"notify-{n}" for n in range(8)]
+        for name in expected:
+            wait_until(partial(effects_in, database, name), message=f"{name} has not run")
+        assert sorted(name for name, _ in effects_in(database)) == sorted(expected)
+        assert [name for name, _ in effects_in(database, "load")] == loads

@@ -1,0 +1,23 @@
+"""Run by 0.4.0, without a worker: leave operations waiting for each reason that it knows."""
+
+from datetime import timedelta
+from decimal import Decimal
+
+from deliveries.operations import count, load, lose, notify, send
+
+from operations.attempts import execute
+from operations.broker import get_broker
+from operations.dispatch.dispatcher import Dispatcher
+
+handles = [
+    send.enqueue(),
+    lose.enqueue("lost", Decimal("2.50")),
+    *(load.enqueue(f"load-{n}") for n in range(3)),
+    *(notify.enqueue(f"notify-{n}", "post") for n in range(8)),
+]
+for handle in handles:
+    execute(handle.id, handle.kind, process="old/1")
+Dispatcher(get_broker()).round()
+count.enqueue("replaced", "north")
+count.enqueue("count", "north")
+notify.schedule("daily", every=timedelta(days=1), arguments={"name": "tick", "courier": "van"})
