@@ -234,6 +234,23 @@ def check_cron(**_: Any) -> list[CheckMessage]:
     ]
 
 
+def check_templates(**_: Any) -> list[CheckMessage]:
+    """A name without braces is a constant, which all operations of the kind would share."""
+    return [
+        checks.Warning(
+            f"Operation kind {kind.name!r}: {option}={template!r} is the same for all its "
+            "operations, although it has the name of a parameter.",
+            hint=f"Write {option}='{{{template}}}' to use the value. If you mean a constant, "
+            "choose another one.",
+            id="operations.W020",
+        )
+        for kind in registry.kinds()
+        for option in ("resource", "unique", "rate_key")
+        if not kind.alias_of
+        and (template := getattr(kind, option)) in {*shape_of(kind.serializer).fields, "owner"}
+    ]
+
+
 ALL = (
     check_order_of_timeouts,
     check_broker,
@@ -244,5 +261,6 @@ ALL = (
     check_variables,
     check_retention,
     check_cron,
+    check_templates,
     check_versions,
 )

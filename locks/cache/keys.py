@@ -3,10 +3,12 @@
 import re
 import uuid
 from collections.abc import Callable, Mapping
-from typing import Any, get_type_hints
+from typing import Any
 from urllib.parse import quote, unquote
 
 from django.core.exceptions import ImproperlyConfigured
+
+from sekali.annotations import type_hints
 
 #: Values with longer keys are not cached: such a key comes from an unusual request, which
 #: nobody repeats.
@@ -58,7 +60,7 @@ class Keys:
             )
         #: The begin of all keys of the entry, and the key of the entry's version.
         self.prefix = f"{name}@{revision}"
-        hints = {name: type for name, type in get_type_hints(load).items() if name != "return"}
+        hints = {name: type for name, type in type_hints(load).items() if name != "return"}
         self.dimensions = tuple(re.findall(r"\w+", template))
         if set(hints) != set(self.dimensions):
             raise ImproperlyConfigured(

@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 
 from locks.leases.backends.interface import Backend
 from locks.leases.lease import Lease
+from sekali.annotations import signature_of
 
 T = TypeVar("T")
 
@@ -44,7 +45,7 @@ def leased(
     def decorate(function: Callable[..., T]) -> Callable[..., T]:
         if inspect.iscoroutinefunction(function) or inspect.isgeneratorfunction(function):
             raise TypeError(f"{function.__qualname__} would run after its lease has ended.")
-        signature = inspect.signature(function)
+        signature = signature_of(function)
         lease_argument = signature.parameters.get("lease")
         takes_lease = (
             lease_argument is not None and lease_argument.kind is inspect.Parameter.KEYWORD_ONLY

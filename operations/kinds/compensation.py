@@ -34,6 +34,7 @@ def compensation_of(kind: Kind, compensate: Handler) -> Kind:
         dependencies=kind.dependencies,
         autoretry_for=kind.autoretry_for,
         max_retries=kind.max_retries,
+        retries_bugs=kind.retries_bugs,
         retry_backoff=kind.retry_backoff,
         retry_jitter=kind.retry_jitter,
         soft_time_limit=kind.soft_time_limit,

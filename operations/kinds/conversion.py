@@ -14,6 +14,7 @@ from django.db.models import QuerySet
 from django.utils.functional import Promise
 
 from operations.kinds.records import is_pydantic
+from sekali.annotations import type_hints
 
 _ORDERED = (list, tuple, deque, range, abc.MappingView, QuerySet)
 #: The annotations of collections, and what a value that does not have that type becomes.
@@ -72,7 +73,7 @@ def _as_class(cls: Any, arguments: tuple[Any, ...], value: Any) -> abc.Iterator[
         key, item = arguments or (Any, Any)
         yield {_part(key, k): _part(item, v) for k, v in value.items()}
     elif isinstance(value, abc.Mapping) and hasattr(cls, "__required_keys__"):
-        hints = typing.get_type_hints(cls)
+        hints = type_hints(cls)
         yield {name: _part(hints.get(name, Any), item) for name, item in value.items()}
 
 

@@ -40,6 +40,9 @@ from django.utils.safestring import SafeString
 from operations.errors import BadPayload
 from operations.kinds import records
 from operations.kinds.records import UnknownField, path_of
+from operations.observability import logs
+
+log = logs.get_logger(__name__)
 
 #: Types that JSON and PostgreSQL both return unchanged.
 SCALARS = frozenset({str, int, bool, type(None)})
@@ -116,6 +119,7 @@ class Writer:
         self._listed: set[tuple[type, str]] = set()
         #: The content of each ``SecretStr`` and the like that :meth:`encode` has met.
         self.secrets: list[Any] = []
+        self._keeps_private, self._has_private = True, False
 
     def plain(self, value: Any) -> Any:
         """See :func:`plain`. Call :meth:`encode` first: pydantic dumps a model without a limit."""
@@ -130,7 +134,26 @@ class Writer:
         self._left = self._limit * room + 1
         self._listed.clear()
         self._objects.clear()
-        return self._encode(value)
+        drain = self._drain
+        try:
+            return self._encode(value)
+        except (TooLarge, TypeError, RecursionError) as error:
+            self._drain = drain
+            # A result that cannot be restored is stored as plain JSON.
+            if (drain and not isinstance(error, TooLarge)) or not self.leave_out_private():
+                raise
+        return self.encode(value, room=room)
+
+    def leave_out_private(self) -> bool:
+        """From now on, write no private attribute of a pydantic model. False: it met none.
+
+        They often hold a cache or a client, which must not make the model too large to store.
+        """
+        if not self._has_private:
+            return False
+        log.warning("private_attributes_not_stored")
+        self._has_private = self._keeps_private = False
+        return True
 
     def _spend(self, size: int) -> None:
         self._left -= size
@@ -269,6 +292,9 @@ class Writer:
         # Pydantic reads the iterators in a model by itself.
         self._drain = drain and dataclasses.is_dataclass(cls)
         attributes = records.attributes_of(value)
+        if records.is_pydantic(cls) and (public := records.without_private(cls, attributes)):
+            self._has_private = self._keeps_private
+            attributes = attributes if self._keeps_private else public
         self._left += sum(len(name) for name in attributes if name.startswith("__"))
         encoded = {"$object": [path_of(cls), self._encode(attributes)]}
         self._drain = drain
@@ -305,13 +331,16 @@ def to_text(value: Any, limit: int) -> str:
 
     :raises TypeError, ValueError: it cannot be restored, or is too large
     """
-    try:
-        text = json.dumps(encode(value, limit), ensure_ascii=False, separators=(",", ":"))
-    except RecursionError:
-        raise ValueError(TOO_DEEP) from None
-    if len(text.encode()) > limit:
-        raise TooLarge(f"The value is too large; the limit is {limit} bytes.")
-    return text
+    writer = Writer(limit)
+    while True:
+        try:
+            text = json.dumps(writer.encode(value), ensure_ascii=False, separators=(",", ":"))
+        except RecursionError:
+            raise ValueError(TOO_DEEP) from None
+        if len(text.encode()) <= limit:
+            return text
+        if not writer.leave_out_private():
+            raise TooLarge(f"The value is too large; the limit is {limit} bytes.")
 
 
 def _dump(model: Any) -> Any:

@@ -44,6 +44,8 @@ class Kind:
     dependencies: tuple[str, ...] = ()
     autoretry_for: tuple[type[BaseException], ...] = ()
     max_retries: int
+    #: ``max_retries`` was given, and so replaces ``SEKALI_MAX_BUG_RETRIES``.
+    retries_bugs: bool = False
     retry_backoff: Backoff
     retry_jitter: bool = True
     soft_time_limit: float
@@ -77,6 +79,10 @@ class Kind:
     compensates: str = ""
     #: Only the ending of another operation creates one: a compensation, or ``on_failure``.
     is_follow_up: bool = False
+    #: Each call has its own message in the project's Celery queue, which only its worker runs.
+    relayed: bool = False
+    #: What viewers see of a payload.
+    shown: Callable[[Payload], Payload] | None = None
 
     def follow_up(self, suffix: str, **options: Any) -> "Kind":
         """A kind that runs after an operation of this one has ended badly, in the same queue.

@@ -11,12 +11,20 @@ from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
 
+from operations.database import fetch_one
 from operations.kinds.kind import Kind
 from operations.kinds.signature import Annotation, starts_with_claim
+from sekali.annotations import signature_of
 
 ON_FAILURE_SUFFIX = ".on_failure"
 #: The member of ``captured`` in which the trigger puts the failed ``operation`` and its ``error``.
 FAILURE = "(failure)"
+
+#: Only the first death of an operation runs ``on_failure``.
+_CAUSE = """
+SELECT error_type, message FROM operations_deadletter
+WHERE operation_id = %(id)s ORDER BY id LIMIT 1
+"""
 
 
 def on_failure_of(kind: Kind, callback: Callable[..., Any], defaults: Mapping[str, Any]) -> Kind:
@@ -27,7 +35,7 @@ def on_failure_of(kind: Kind, callback: Callable[..., Any], defaults: Mapping[st
     """
     try:
         takes_claim = _check(kind, callback)
-    except TypeError as error:
+    except (TypeError, ValueError) as error:
         raise ImproperlyConfigured(
             f"Operation kind {kind.name!r}: on_failure must take the handler's arguments and "
             f"'error': {error}"
@@ -36,7 +44,7 @@ def on_failure_of(kind: Kind, callback: Callable[..., Any], defaults: Mapping[st
     def handler(claim: Any, /, *data: Any, **arguments: Any) -> Awaitable[None] | None:
         if kind.signature:
             arguments = kind.signature.defaults | arguments
-        arguments["error"] = (claim.row.captured or {}).get(FAILURE, {}).get("error", {})
+        arguments["error"] = _error_of((claim.row.captured or {}).get(FAILURE, {}))
         if using := _using(callback):
             enqueuer = using(owner=claim.owner_id, scope=claim.scope, priority=claim.row.priority)
             enqueuer.enqueue(*data, **arguments)
@@ -58,6 +66,15 @@ def on_failure_of(kind: Kind, callback: Callable[..., Any], defaults: Mapping[st
     )
 
 
+def _error_of(failure: Mapping[str, Any]) -> dict[str, Any]:
+    """The problem object that clients see, and the cause, which they must not see."""
+    problem = failure.get("error") or {}
+    if "code" in problem:
+        return {**problem, "error_type": "Refused", "message": problem["detail"]}
+    cause = fetch_one(_CAUSE, {"id": failure.get("operation")})
+    return {**problem, "code": "dead_letter", **(cause or {"error_type": "", "message": ""})}
+
+
 async def _awaited(result: Awaitable[Any]) -> None:
     await result
 
@@ -75,7 +92,7 @@ def _check(kind: Kind, callback: Any) -> bool:
         raise TypeError("the handler has a parameter of that name.")
     if _using(callback) and callback.kind.signature is None:
         raise TypeError("an operation with a serializer cannot take them.")
-    parameters = inspect.signature(callback)
+    parameters = signature_of(callback)
     takes_claim = starts_with_claim(parameters)
     positional = [None] * (takes_claim + (kind.signature is None))
     named = dict.fromkeys(kind.signature.annotations if kind.signature else ())

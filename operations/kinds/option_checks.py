@@ -39,13 +39,15 @@ def _limits(kind: Kind) -> Iterator[str]:
         yield f"soft_time_limit {kind.soft_time_limit} must be below time_limit {kind.time_limit}."
     if kind.key_retention <= timedelta(0):
         yield "key_retention must be positive."
+    if not 0 <= kind.payload_revision < 2**15:
+        yield "payload_revision must be from 0 to 32767."
 
 
 def _retries(kind: Kind) -> Iterator[str]:
-    if kind.max_retries < 0:
+    if not kind.max_retries >= 0:
         yield "max_retries cannot be negative."
     if isinstance(kind.retry_backoff, int | float):
-        if kind.retry_backoff <= 0:
+        if not kind.retry_backoff > 0:
             yield "a retry_backoff factor must be above 0."
     elif not kind.retry_backoff or min(kind.retry_backoff) <= 0:
         yield "retry_backoff must be delays above 0 s, or a factor."
@@ -58,7 +60,10 @@ def is_duration(value: object) -> bool:
 
 def _timing(kind: Kind) -> Iterator[str]:
     if kind.rate and not kind.parsed_rate:
-        yield f"rate {kind.rate!r} is not a number from 0.001 to {MAX_COUNT} with /s, /m or /h."
+        yield (
+            f"rate {kind.rate!r} is not a number from 0.001 to {MAX_COUNT} with /s, /m, /h or /d, "
+            "such as '10/m'."
+        )
     if kind.rate_key and not kind.rate:
         yield "rate_key needs rate."
     for option in ("expires", "debounce", "max_delay"):

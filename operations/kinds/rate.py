@@ -6,7 +6,13 @@ from typing import NamedTuple
 
 #: Each start is a row until its period is over, and a claim counts those of its key.
 MAX_COUNT = 100_000
-_SECONDS = {"s": 1, "m": 60, "h": 3600}
+_SECONDS = {
+    **dict.fromkeys(("s", "sec", "secs", "second", "seconds"), 1),
+    **dict.fromkeys(("m", "min", "mins", "minute", "minutes"), 60),
+    **dict.fromkeys(("h", "hr", "hrs", "hour", "hours"), 3600),
+    **dict.fromkeys(("d", "day", "days"), 86_400),
+}
+_RATE = re.compile(r" *([0-9]+(?:\.[0-9]+)?) */ *([1-9][0-9]{0,3})? *([A-Za-z]+) *")
 
 
 class Rate(NamedTuple):
@@ -18,7 +24,9 @@ class Rate(NamedTuple):
 
 def parse_rate(text: str) -> Rate | None:
     """Return None if it is no rate. A fraction lengthens the period: ``0.5/s`` is one in 2 s."""
-    match = re.fullmatch(r"([0-9]+(?:\.[0-9]+)?)/([smh])", text)
+    match = _RATE.fullmatch(text)
     if not match or not 0.001 <= (number := float(match[1])) <= MAX_COUNT:
         return None
-    return Rate(math.ceil(number), _SECONDS[match[2]] * math.ceil(number) / number)
+    if match[3] == "M" or not (unit := _SECONDS.get(match[3].lower())):  # M may mean a month
+        return None
+    return Rate(math.ceil(number), int(match[2] or 1) * unit * math.ceil(number) / number)

@@ -10,10 +10,12 @@ import pkgutil
 import typing
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
+from functools import cached_property
 from types import MemberDescriptorType
 from typing import Any
 
 from operations.errors import BadPayload
+from sekali.annotations import type_hints
 
 
 class UnknownClass(BadPayload):
@@ -24,6 +26,7 @@ class UnknownField(BadPayload):
     """A stored value has a field that its class lacks here. A newer worker may know it."""
 
 
+_PRIVATE = "__pydantic_private__"
 #: A class that is defined inside a function, as in a test, can only be found here.
 _classes: dict[str, type] = {}
 
@@ -68,6 +71,18 @@ def attributes_of(value: Any) -> dict[str, Any]:
     return found
 
 
+def without_private(cls: Any, attributes: dict[str, Any]) -> dict[str, Any] | None:
+    """A pydantic model's attributes without private and cached ones; None if it has no such."""
+    cached = [name for name in attributes if isinstance(_declared(cls, name), cached_property)]
+    if not (cached or attributes.get(_PRIVATE)):
+        return None
+    return {name: attributes[name] for name in attributes if name not in cached} | {_PRIVATE: None}
+
+
+def _declared(cls: type, name: str) -> Any:
+    return next((vars(each)[name] for each in cls.__mro__ if name in vars(each)), None)
+
+
 def given_fields(value: Any) -> list[str]:
     """The fields that its creator has set. Code that ignores one does something else than asked."""
     cls = type(value)
@@ -96,6 +111,16 @@ def restore(cls: Any, attributes: dict[str, Any]) -> Any:
     """Set the attributes without ``__init__``, which may have transformed them once already."""
     _add_newer_fields(cls, attributes)
     value = object.__new__(cls)
+    _set_attributes(value, attributes)
+    if getattr(cls, "__private_attributes__", None) and attributes.get(_PRIVATE) is None:
+        value.model_post_init(None)  # gives them their first values
+        # That may also have transformed a field a second time.
+        _set_attributes(value, {name: attributes[name] for name in field_names(cls)})
+    return value
+
+
+def _set_attributes(value: Any, attributes: dict[str, Any]) -> None:
+    cls = type(value)
     for name, attribute in attributes.items():
         declared = getattr(cls, name, ...) if name.startswith("__pydantic") else ...
         if declared is None and attribute is None:
@@ -104,7 +129,6 @@ def restore(cls: Any, attributes: dict[str, Any]) -> Any:
             object.__setattr__(value, name, attribute)
         else:
             vars(value)[name] = attribute
-    return value
 
 
 def _is_slot(cls: type, name: str) -> bool:
@@ -184,8 +208,8 @@ def classes_in(hint: Any, found: list[type]) -> list[type]:
         if is_pydantic(cls):
             parts += [info.annotation for info in cls.model_fields.values()]  # type: ignore[attr-defined]
         else:
-            with suppress(NameError, TypeError):
-                parts += typing.get_type_hints(cls).values()
+            with suppress(TypeError):
+                parts += type_hints(cls).values()
     for part in parts:
         classes_in(part, found)
     return found

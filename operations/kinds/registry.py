@@ -4,12 +4,15 @@ import warnings
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from datetime import timedelta
+from difflib import get_close_matches
 from typing import Any, Literal, TypedDict, Unpack
 
 from django.core.exceptions import ImproperlyConfigured
+from rest_framework.serializers import Serializer
 
 from locks.cache.invalidation_target import Target
 from operations.errors import UnknownKind
+from operations.kinds import option_types
 from operations.kinds.compensation import compensation_of
 from operations.kinds.kind import Backoff, Handler, Kind, Precondition
 from operations.kinds.on_failure import on_failure_of
@@ -40,12 +43,12 @@ class Options(TypedDict, total=False):
     timezone: str
     overlap: Literal["allow", "skip"]
     dependencies: Sequence[str]
-    autoretry_for: Sequence[type[BaseException]]
+    autoretry_for: type[BaseException] | Sequence[type[BaseException]]
     max_retries: int | None
-    retry_backoff: Backoff | None
+    retry_backoff: Backoff | Sequence[timedelta] | timedelta | None
     retry_jitter: bool
-    soft_time_limit: float | None
-    time_limit: float | None
+    soft_time_limit: float | timedelta | None
+    time_limit: float | timedelta | None
     queue: str | None
     aliases: Sequence[str]
     key_retention: timedelta | None
@@ -55,15 +58,13 @@ class Options(TypedDict, total=False):
     critical: bool
     cancellable: bool
     precondition: Precondition | None
-    invalidates: Sequence[Target]
+    invalidates: Target | Sequence[Target]
     compensate: Handler | None
     on_failure: Callable[..., Any] | None
 
 
-_COLLECTIONS: dict[str, Callable[[Any], Any]] = {
-    **dict.fromkeys(("dependencies", "autoretry_for", "invalidates", "aliases"), tuple),
-    **dict.fromkeys(("incidental", "personal"), frozenset),
-}
+class UnknownOption(ImproperlyConfigured, TypeError):
+    """A misspelt option. It is also what Python raises for an unknown keyword."""
 
 
 def register(
@@ -73,22 +74,29 @@ def register(
     options: Options,
     *,
     again: bool = False,
+    **fields: Any,
 ) -> Kind:
     """Add a kind, with one more for each alias, compensation and ``on_failure``.
 
     :param again: replace a kind of this name
+    :param fields: of the kind, which no option sets
     :raises ImproperlyConfigured: an option cannot work
     """
     if unknown := options.keys() - Options.__optional_keys__:
-        raise TypeError(f"operation() got an unexpected keyword argument {min(unknown)!r}")
+        similar = get_close_matches(min(unknown), Options.__optional_keys__, n=1)
+        raise UnknownOption(
+            f"Operation kind {name!r}: unexpected keyword argument {min(unknown)!r}."
+            + (f" Did you mean {similar[0]!r}?" if similar else "")
+        )
     try:
+        _check_schema(name, serializer)
         signature = None if serializer else Signature(handler)
         kind = Kind(
             name=name,
             handler=handler,
             signature=signature,
             serializer=signature.as_serializer(name) if signature else serializer,
-            **{"queue": name, **_with_defaults(options)},
+            **{"queue": name, **_with_defaults(options), **fields},
         )
     except TypeError as error:
         raise ImproperlyConfigured(f"Operation kind {name!r}: {error}") from error
@@ -103,21 +111,29 @@ def register(
     return kind
 
 
+def _check_schema(name: object, serializer: object) -> None:
+    if not isinstance(name, str):
+        raise TypeError("the name must be a string.")
+    if serializer and not (isinstance(serializer, type) and issubclass(serializer, Serializer)):
+        raise TypeError(
+            "serializer takes a subclass of DRF's Serializer, and not an instance or another "
+            "class. For a dataclass or a pydantic model, annotate a parameter with it."
+        )
+
+
 def _with_defaults(options: Options) -> dict[str, Any]:
-    given: dict[str, Any] = {k: value for k, value in options.items() if value not in (None, "")}
-    for option in given.keys() & _COLLECTIONS.keys():
-        if isinstance(given[option], str):
-            raise TypeError(f"{option} takes a list, such as [{given[option]!r}].")
-        given[option] = _COLLECTIONS[option](given[option])
-    for option, value in given.items():
-        if Options.__annotations__[option] is str and not isinstance(value, str):
-            raise TypeError(f"{option} takes a string, not {value!r}.")
+    given = {
+        option: option_types.read(option, value)
+        for option, value in options.items()
+        if value not in (None, "")
+    }
     if old := given.pop("behind_dead", None):
         if old not in ("pass", "wait"):
             raise TypeError(f"behind_dead {old!r} is neither 'pass' nor 'wait'.")
         new = given.setdefault("on_dead", "block" if old == "wait" else "continue")
         warnings.warn(f"Replace behind_dead by on_dead={new!r}.", DeprecationWarning, stacklevel=4)
     backoff = given.setdefault("retry_backoff", conf.SEKALI_RETRY_BACKOFF)
+    given["retries_bugs"] = "max_retries" in given
     given.setdefault("max_retries", 4 if isinstance(backoff, int | float) else len(backoff))
     given.setdefault("key_retention", timedelta(seconds=conf.SEKALI_KEY_RETENTION))
     # One time limit moves the other along with it.
@@ -170,8 +186,8 @@ def rated() -> list[str]:
 
 
 def queues() -> list[str]:
-    """The queues of all kinds, each once."""
-    return list(dict.fromkeys(kind.queue for kind in _kinds.values()))
+    """The queues that Sekali's own workers serve, each once."""
+    return list(dict.fromkeys(kind.queue for kind in _kinds.values() if not kind.relayed))
 
 
 def _add(kind: Kind, again: bool) -> None:

@@ -10,7 +10,7 @@ from contextlib import suppress
 from datetime import date, datetime, timedelta
 from decimal import Decimal
 from functools import cached_property, lru_cache, partial
-from types import SimpleNamespace, UnionType
+from types import UnionType
 from typing import Any
 from uuid import UUID
 
@@ -23,6 +23,7 @@ from rest_framework.fields import empty
 
 from operations.kinds import conversion, encoding, records
 from operations.observability import logs
+from sekali.annotations import resolve, signature_of, type_hints
 
 log = logs.get_logger(__name__)
 
@@ -44,9 +45,8 @@ class Annotation:
 
     @cached_property
     def hint(self) -> Any:
-        holder: Any = SimpleNamespace(__annotations__={"value": self._written})
         try:
-            hint = typing.get_type_hints(holder, self._globals, include_extras=True)["value"]
+            hint = resolve(self._written, self._globals, include_extras=True)
         except NameError as error:  # imported under TYPE_CHECKING
             log.warning("annotation_not_checked", extra={"reason": str(error)})
             return Any
@@ -80,7 +80,18 @@ class Annotation:
             val_json_bytes="base64",
         )
         wrapped: Any = tuple.__class_getitem__(_for_pydantic(self.hint))
-        return pydantic.TypeAdapter(wrapped, config=config)
+        adapter = pydantic.TypeAdapter(wrapped, config=config)
+        missing: dict[str, Any] = {}
+        while not adapter.pydantic_complete:
+            try:
+                adapter.rebuild(_types_namespace=missing)
+                break
+            except pydantic.PydanticUndefinedAnnotation as error:  # imported under TYPE_CHECKING
+                if error.name in missing:
+                    break
+                log.warning("annotation_not_checked", extra={"reason": error.message})
+                missing[str(error.name)] = Any
+        return adapter
 
     def check(self, value: Any) -> Any:
         """Return the value, with a pydantic model for each dict that stands for one.
@@ -177,8 +188,8 @@ def result_hint(function: Any) -> Any:
     if isinstance(function, type):
         return function
     try:
-        written = inspect.get_annotations(function).get("return", Any)
-    except (TypeError, NameError):
+        written = signature_of(function).return_annotation
+    except (TypeError, ValueError):
         return Any
     return Annotation(written, function).hint
 
@@ -191,9 +202,7 @@ def _for_pydantic(hint: Any, parents: tuple[Any, ...] = ()) -> Any:
         return dict
     if typing.is_typeddict(hint):
         extensions: Any = typing_extensions
-        keys = {
-            k: _for_pydantic(v, (*parents, hint)) for k, v in typing.get_type_hints(hint).items()
-        }
+        keys = {k: _for_pydantic(v, (*parents, hint)) for k, v in type_hints(hint).items()}
         keys |= {key: extensions.NotRequired[keys[key]] for key in hint.__optional_keys__}
         return extensions.TypedDict(hint.__name__, keys)
     origin: Any = typing.Union if isinstance(hint, UnionType) else typing.get_origin(hint)
@@ -255,12 +264,7 @@ class Signature:
     """
 
     def __init__(self, function: Callable[..., Any]) -> None:
-        if sys.version_info >= (3, 14):
-            from annotationlib import Format  # noqa: PLC0415
-
-            whole = inspect.signature(function, annotation_format=Format.FORWARDREF)
-        else:
-            whole = inspect.signature(function)
+        whole = signature_of(function)
         self.takes_claim = starts_with_claim(whole)
         parameters = list(whole.parameters.values())[self.takes_claim :]
         for each in parameters:

@@ -17,6 +17,7 @@ from operations.kinds.encoding import SCALARS
 from operations.kinds.kind import Kind, Payload
 from operations.kinds.records import UnknownField, is_pydantic, is_record
 from operations.kinds.serializer_fields import child_of, fields_of, fixed_default, shape_of
+from sekali.annotations import type_hints
 
 #: Each path that is set, and whether the schema declares it.
 _Paths = Iterator[tuple[str, bool]]
@@ -98,7 +99,4 @@ def _in_hint(hint: Any, value: Any, prefix: str) -> _Paths:
 def _hints(cls: Any) -> dict[str, Any]:
     if is_pydantic(cls):
         return {name: info.annotation for name, info in cls.model_fields.items()}
-    try:
-        return typing.get_type_hints(cls)
-    except NameError:  # imported under TYPE_CHECKING, or defined in a function
-        return dict.fromkeys(cls.__annotations__, Any)
+    return type_hints(cls)

@@ -103,12 +103,9 @@ def test_a_migration_grants_its_new_tables_and_sequences(urls, base, is_denied):
         RunSQL("CREATE TABLE operations_later (n bigint); CREATE SEQUENCE operations_numbers")
     ]
     with connection.schema_editor() as editor:
-        editor.execute(
-            f"ALTER DEFAULT PRIVILEGES IN SCHEMA public REVOKE ALL ON TABLES FROM {ROLES[0]}"
-        )
-        editor.execute(
-            f"ALTER DEFAULT PRIVILEGES IN SCHEMA public REVOKE ALL ON SEQUENCES FROM {ROLES[0]}"
-        )
+        for objects in ("TABLES", "SEQUENCES"):
+            revoke = f"REVOKE ALL ON {objects} FROM {ROLES[0]}"
+            editor.execute(f"ALTER DEFAULT PRIVILEGES IN SCHEMA public {revoke}")
         migration.apply(ProjectState(), editor)
     try:
         insert = "INSERT INTO operations_later VALUES (nextval('operations_numbers'))"

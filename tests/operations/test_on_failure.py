@@ -65,8 +65,30 @@ def test_it_commits_once_with_the_arguments_and_the_problem(export, told, how, s
     handle = export.enqueue(Decimal("1.50"), how)
     testing.drain(skip_waits=True, crash=crash)
     assert (row(handle).state, written()) == (state, ["told"]), failures()
-    assert told[-1] == (Decimal("1.50"), how, row(handle).error)
+    assert told[-1][:2] == (Decimal("1.50"), how)
+    assert told[-1][2].items() >= row(handle).error.items()
     assert follow_ups().get().state == "done"
+
+
+@pytest.mark.parametrize(
+    ("raised", "why"),
+    [
+        (
+            OSError("No paper. password=hunter22"),
+            ("dead_letter", "OSError", "No paper. password=[hidden]"),
+        ),
+        (Refused("no", "Not today."), ("no", "Refused", "Not today.")),
+    ],
+)
+def test_it_learns_the_cause_and_clients_do_not(told, raised, why):
+    @operation("t.print", on_failure=lambda error: told.append(error))
+    def print_it():
+        raise raised
+
+    handle = print_it.enqueue()
+    testing.drain(skip_waits=True)
+    assert [(error["code"], error["error_type"], error["message"]) for error in told] == [why]
+    assert "paper" not in str(row(handle).error)
 
 
 def test_success_a_retry_and_a_cancellation_create_none(export):

@@ -1,0 +1,89 @@
+"""Reading the options of a kind: each way to write a value becomes the one that ``Kind`` holds."""
+
+import string
+from collections.abc import Callable, Iterable
+from datetime import timedelta
+from numbers import Real
+from types import UnionType
+from typing import Any
+
+from locks.cache.invalidation_target import Target
+
+
+def read(option: str, value: Any) -> Any:
+    """Return the value in its usual form. ``option_checks`` says whether it is in range.
+
+    :raises TypeError: it has the wrong type; the message names the option
+    """
+    if option not in _READERS:
+        return value
+    expected, reader = _READERS[option]
+    try:
+        return reader(value)
+    except (TypeError, ValueError):
+        raise TypeError(f"{option} takes {expected}, not {value!r:.200}.") from None
+
+
+def _instance_of(cls: Any) -> Callable[[Any], Any]:
+    def reader(value: Any) -> Any:
+        if not isinstance(value, cls):
+            raise TypeError
+        return value
+
+    return reader
+
+
+_text, _number = _instance_of(str), _instance_of(Real)
+
+
+def _template(value: Any) -> Any:
+    list(string.Formatter().parse(value))
+    return value
+
+
+def _seconds(value: Any) -> Any:
+    return value.total_seconds() if isinstance(value, timedelta) else _number(value)
+
+
+def _backoff(value: Any) -> Any:
+    return tuple(map(_seconds, value)) if isinstance(value, Iterable) else _seconds(value)
+
+
+def _names(value: Any) -> tuple[str, ...]:
+    if isinstance(value, str):
+        raise TypeError
+    return tuple(map(_text, value))
+
+
+def _exceptions(value: Any) -> tuple[type[BaseException], ...]:
+    if isinstance(value, type) and issubclass(value, BaseException):
+        return (value,)
+    if isinstance(value, str):
+        raise TypeError
+    members = value.__args__ if isinstance(value, UnionType) else value
+    return tuple(cls for each in members for cls in _exceptions(each))
+
+
+def _targets(value: Any) -> tuple[Target, ...]:
+    return (value,) if isinstance(value, Target) else tuple(map(_instance_of(Target), value))
+
+
+_READERS: dict[str, tuple[str, Callable[[Any], Any]]] = {
+    option: (expected, reader)
+    for options, expected, reader in (
+        (("rate", "cron", "timezone", "queue"), "a string", _text),
+        (("resource", "unique", "rate_key"), "a string such as 'order:{order_id}'", _template),
+        (("atomic", "retry_jitter", "critical", "cancellable"), "True or False", _instance_of(int)),
+        (("max_retries",), "a whole number", _number),
+        (("payload_revision",), "a whole number", _instance_of(int)),
+        (("soft_time_limit", "time_limit"), "seconds or a timedelta", _seconds),
+        (("retry_backoff",), "a list of delays in seconds, or a factor", _backoff),
+        (("key_retention",), "a timedelta", _instance_of(timedelta)),
+        (("dependencies", "aliases"), "a list of names", _names),
+        (("incidental", "personal"), "a list of names", lambda value: frozenset(_names(value))),
+        (("autoretry_for",), "an exception class, or a list of them", _exceptions),
+        (("invalidates",), "a list such as [ENTRY.on(...)]", _targets),
+        (("precondition", "compensate"), "a function", _instance_of(Callable)),
+    )
+    for option in options
+}

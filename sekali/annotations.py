@@ -1,0 +1,49 @@
+"""Reading annotations that may name what is imported only under ``TYPE_CHECKING``.
+
+Before Python 3.14 such an annotation is a string. From 3.14 on it need not be, and merely asking
+for a signature evaluates it.
+"""
+
+import inspect
+import sys
+import typing
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any
+
+if sys.version_info >= (3, 14):
+    from annotationlib import Format, get_annotations
+
+    def signature_of(function: Callable[..., Any]) -> inspect.Signature:
+        return inspect.signature(function, annotation_format=Format.FORWARDREF)
+
+    def _as_written(owner: Any) -> dict[str, Any]:
+        return get_annotations(owner, format=Format.FORWARDREF)
+
+else:
+    signature_of, _as_written = inspect.signature, inspect.get_annotations
+
+
+def resolve(written: Any, namespace: dict[str, Any], *, include_extras: bool = False) -> Any:
+    """The type that one annotation stands for.
+
+    :raises NameError: it has a name that is not defined at run time
+    """
+    holder: Any = SimpleNamespace(__annotations__={"value": written})
+    return typing.get_type_hints(holder, namespace, include_extras=include_extras)["value"]
+
+
+def type_hints(owner: Any, *, include_extras: bool = False) -> dict[str, Any]:
+    """Like ``typing.get_type_hints()``, with ``Any`` for each one that cannot be resolved."""
+    try:
+        return typing.get_type_hints(owner, include_extras=include_extras)
+    except NameError:
+        hints = {}
+    for part in reversed(owner.__mro__) if isinstance(owner, type) else [inspect.unwrap(owner)]:
+        namespace = getattr(sys.modules.get(part.__module__), "__dict__", {})
+        for name, written in _as_written(part).items():
+            try:
+                hints[name] = resolve(written, namespace, include_extras=include_extras)
+            except (NameError, TypeError):  # only a class may have a ClassVar
+                hints[name] = Any
+    return hints

@@ -1,0 +1,65 @@
+"""What a pydantic model keeps for itself does not make it too large, or impossible, to store."""
+
+import threading
+from functools import cached_property
+
+import pydantic
+import pytest
+
+from operations import operation, testing
+from operations.kinds import encoding
+from tests.operations.attempts.running import failures
+
+
+class Report(pydantic.BaseModel):
+    title: str
+    _cache = pydantic.PrivateAttr(default=None)
+    _length: int
+
+    def model_post_init(self, _context):
+        self.title += "!"
+        self._length = 1
+
+    @cached_property
+    def text(self):
+        return "x" * 2_000_000
+
+
+def with_cache(cache):
+    report = Report(title="a")
+    report._cache = cache
+    return report
+
+
+def with_text():
+    report = Report(title="a")
+    assert report.text
+    return report
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda: with_cache("x" * 2_000_000),
+        lambda: with_cache("é" * 200_000),
+        lambda: with_cache(threading.Lock()),
+        with_text,
+    ],
+)
+def test_as_an_argument_the_result_of_a_step_and_a_result(make):
+    @operation("t.report", atomic=False)
+    def build(claim, given: Report) -> list[Report]:
+        return [given, claim.step("make", make), make()]
+
+    handle = build.enqueue(make())
+    testing.drain()
+    assert not failures()
+    assert [each._length for each in handle.wait(0)] == [1] * 3
+    assert encoding.decode(encoding.encode(make(), 1000)).title == "a!"
+
+
+def test_they_are_kept_if_they_fit_and_fields_still_count():
+    assert encoding.decode(encoding.encode(with_cache([1]), 1000))._cache == [1]
+    with pytest.raises(encoding.TooLarge):
+        encoding.to_text(Report(title="x" * 1000), 1000)
