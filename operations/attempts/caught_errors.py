@@ -9,6 +9,8 @@ import hashlib
 from collections import Counter
 from collections.abc import Iterator, Mapping
 
+from billiard.exceptions import SoftTimeLimitExceeded
+
 from operations import stored_errors
 from operations.states.steps import Checkpoint
 
@@ -24,8 +26,14 @@ class CaughtErrors:
         #: A stored error has ended the attempt, and was deleted.
         self.is_retried = False
         self._failures = Counter[str]()
+        self._not_the_handlers: list[BaseException] = []
+
+    def disown(self, error: BaseException) -> None:
+        """Note that a step, wait or fenced block has raised this, and not the handler's own code."""
+        self._not_the_handlers.append(error)
 
     def add(self, step: str, error: Exception) -> None:
+        self.disown(error)
         # An error that has passed through nested calls belongs to the outermost.
         self.unstored = {row: own for row, own in self.unstored.items() if own[1] is not error}
         self.unstored[self._next_row(step)] = step, error
@@ -42,25 +50,32 @@ class CaughtErrors:
             self.stored[checkpoint.name] = error
         else:  # it may escape only because ``except`` misses it, so that is no reason to retry
             error.add_note(f"Restore its class, {checkpoint.result['classes'][0]}, and replay.")
+        self.disown(error)
         raise error
 
     def behind(self, ending: BaseException) -> list[str]:
-        """Return the stored errors that the handler has raised again, also with ``from``."""
-        causes = {id(cause) for cause in _causes(ending, set())}
+        """Return the stored errors that the handler has raised again, or was handling."""
+        causes = {id(cause) for cause in self._causes(ending, set(), is_own=True)}
         return [row for row, error in self.stored.items() if id(error) in causes]
+
+    def _causes(
+        self, error: BaseException | None, seen: set[int], *, is_own: bool
+    ) -> Iterator[BaseException]:
+        if error is None or id(error) in seen:
+            return
+        seen.add(id(error))
+        yield error
+        # Every error of a fallback has the first error as its context, and must not retry that.
+        is_own = is_own and not isinstance(error, SoftTimeLimitExceeded)
+        is_own = is_own and all(error is not other for other in self._not_the_handlers)
+        members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
+        for cause in (error.__cause__, *members):
+            yield from self._causes(cause, seen, is_own=is_own)
+        if is_own and not members:  # a group only passes on the errors of its members
+            yield from self._causes(error.__context__, seen, is_own=True)
 
     def _next_row(self, step: str) -> str:
         short = step
         if len(step) > 180:
             short = f"{step[:150]} {hashlib.sha256(step.encode()).hexdigest()[:24]}"
         return f"({short}, try {self._failures[step] + 1})"
-
-
-def _causes(error: BaseException | None, seen: set[int]) -> Iterator[BaseException]:
-    # Not ``__context__``: every error of a fallback has the first error as its context.
-    if error is not None and id(error) not in seen:
-        seen.add(id(error))
-        yield error
-        members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
-        for cause in (error.__cause__, *members):
-            yield from _causes(cause, seen)

@@ -271,6 +271,8 @@ class Claim(FencedClaim):
 
     def retry_step_of(self, error: BaseException) -> None:
         """The attempt ends with this error. If it is that of a step, the next one tries again."""
+        if self._interruption is not None:
+            self._errors.disown(self._interruption)
         if rows := self._errors.behind(error):
             persistently(lambda: steps.forget(self.row, rows), patience=conf.SEKALI_CLAIM_TTL)
             self._errors.is_retried = True
@@ -411,6 +413,15 @@ class Claim(FencedClaim):
             self._errors.unstored.pop(row, None)
 
     @contextmanager
+    def _transaction(self, step: str = "") -> Iterator[None]:
+        try:
+            with super()._transaction(step):
+                yield
+        except Exception as error:
+            self._errors.disown(error)
+            raise
+
+    @contextmanager
     def _noting_errors(self, name: str) -> Iterator[None]:
         self._began[name] = time.monotonic()
         try:
@@ -438,7 +449,9 @@ class Claim(FencedClaim):
         """Return the stored result, so that the first run gets what every later run gets."""
         self._used_names.add(name)
         if self._steps[name].timed_out:
-            raise TimeoutError(f"The signal {name!r} did not arrive in time.")
+            error = TimeoutError(f"The signal {name!r} did not arrive in time.")
+            self._errors.disown(error)
+            raise error
         with self._ending_on_error():  # the step has succeeded, so no fallback may follow
             return invocation.load_step(self._steps[name].result, function)
 

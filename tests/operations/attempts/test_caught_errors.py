@@ -3,11 +3,13 @@
 import errno
 import json
 from contextlib import suppress
+from copy import copy
 from itertools import count
 
 import httpx
 import pydantic
 import pytest
+from billiard.exceptions import SoftTimeLimitExceeded
 from django.contrib.auth.models import Group
 from django.core.exceptions import ValidationError
 from django.db import IntegrityError, transaction
@@ -129,6 +131,102 @@ def test_an_error_that_is_raised_again_is_retried_up_to_the_limit(wrapped, faili
     drain(skip_waits=True, crash=state == "done")
     assert (row(handle).state, written()) == (state, ["noted", "card"][: 1 + (state == "done")])
     assert len(errors) == max(failing - 4, 0)
+
+
+@pytest.mark.parametrize("ending", [DependencyError("bank"), NotReady(1), KeyError()])
+@pytest.mark.parametrize("hides_context", [False, True])
+def test_a_step_is_tried_again_if_the_handler_gives_up_on_its_error(ending, hides_context):
+    errors = [ConnectionError(), ConnectionError()]
+
+    def body(claim):
+        try:
+            pay(claim, "call", "card", errors)
+        except ConnectionError:
+            claim.step("tell", write, claim, "told")
+            if hides_context:
+                raise copy(ending) from None
+            raise copy(ending)  # noqa: B904
+
+    handle = start(body)
+    drain(skip_waits=True)
+    assert (row(handle).state, written()) == ("done", ["told", "card"]), failures()
+
+
+def test_a_replay_calls_again_after_the_handler_gave_up():
+    errors = [ConnectionError() for _ in range(5)]
+
+    async def body(claim):
+        def charge(_key):
+            if errors:
+                raise errors.pop()
+
+        try:
+            await claim.acall("card", charge)
+        except ConnectionError:
+            await claim.astep("tell", write, claim, "told")
+            raise DependencyError("bank")  # noqa: B904
+
+    handle = start(body)
+    drain(skip_waits=True)
+    assert (row(handle).state, errors) == ("dead", [])
+    replay()
+    drain()
+    assert (row(handle).state, written()) == ("done", ["told"])
+
+
+def wrapped_call(claim, errors):
+    try:
+        pay(claim, "call", "debit", errors)
+    except ConnectionError:
+        claim.step("tell", int)
+        raise DependencyError("bank")  # noqa: B904
+
+
+def call_with_a_cause(claim, errors):
+    def charge(_key):
+        try:
+            if errors:
+                raise errors.pop()
+        except ConnectionError as error:
+            raise DependencyError("bank") from error
+        write(claim, "debit")
+
+    claim.call("debit", charge)
+
+
+def fenced_block(claim, errors):
+    pay(claim, "call", "debit", [])
+    with claim.fenced():
+        if errors:
+            raise errors.pop()
+
+
+def late_signal(claim, _errors):
+    pay(claim, "call", "debit", [])
+    claim.wait_for("confirmed", timeout=0)
+
+
+def time_limit(claim, errors):
+    pay(claim, "call", "debit", [])
+    if errors and errors.pop():
+        raise SoftTimeLimitExceeded
+
+
+@pytest.mark.parametrize(
+    "fallback", [wrapped_call, call_with_a_cause, fenced_block, late_signal, time_limit]
+)
+def test_an_error_of_the_fallback_leaves_the_first_step_alone(fallback):
+    card, debit = [ConnectionError()], [ConnectionError()]
+
+    def body(claim):
+        try:
+            pay(claim, "call", "card", card)
+        except ConnectionError:
+            fallback(claim, debit)
+
+    start(body)
+    drain(skip_waits=True)
+    assert written() == ["debit"]
 
 
 def test_a_loop_may_try_one_name_again():
