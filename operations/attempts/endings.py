@@ -26,7 +26,12 @@ from operations.kinds.backoff import delay_before_retry
 from operations.observability import tracebacks
 from operations.observability.redaction import redact
 from operations.observability.signature import signature, signature_of
-from operations.observability.stored_text import MESSAGE_LIMIT, TRACEBACK_LIMIT, storable
+from operations.observability.stored_text import (
+    MESSAGE_LIMIT,
+    TEXT_LIMIT,
+    TRACEBACK_LIMIT,
+    storable,
+)
 from operations.states.ending_types import Dead, Defer, Done, Ending, Failure, Refusal, Retry
 from operations.states.steps import Suspended
 from sekali.conf import conf
@@ -126,7 +131,8 @@ def _classify(error: BaseException, claim: Claim) -> Ending:
             return _retry(claim, _failure(error, Category.DEPENDENCY, "database"))
         case _:
             why = _failure(error, Category.BUG)
-            return _retry(claim, why) if claim.row.bugs < conf.SEKALI_MAX_BUG_RETRIES else Dead(why)
+            may_retry = kind.retries_bugs or claim.row.bugs < conf.SEKALI_MAX_BUG_RETRIES
+            return _retry(claim, why) if may_retry else Dead(why)
 
 
 def _retry(claim: Claim, why: Failure, at_least: float = 0) -> Retry | Dead:
@@ -173,14 +179,14 @@ def _failure(error: BaseException, category: Category, dependency: str = "") -> 
         category=category,
         error_type=type(error).__qualname__[:200],
         message=_stored(error)[:MESSAGE_LIMIT],
-        traceback=_stored(tracebacks.formatted(error))[-TRACEBACK_LIMIT:],
+        traceback=storable(tracebacks.formatted(error))[-TRACEBACK_LIMIT:],
         dependency=dependency[:100],
         signature=signature_of(category, error, dependency),
     )
 
 
 def _stored(text: object) -> str:
-    return storable(redact(str(text)))
+    return storable(redact(str(text), TEXT_LIMIT))
 
 
 def describe(ending: AnyEnding | None) -> tuple[DeliveryOutcome, int, dict[str, object]]:

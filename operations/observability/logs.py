@@ -21,6 +21,7 @@ from uuid import UUID
 
 from operations.observability import tracebacks, traces
 from operations.observability.redaction import redact, redact_value
+from operations.observability.stored_text import TEXT_LIMIT
 from operations.observability.visible_text import visible
 from sekali.reporting import GuardedLogger
 
@@ -83,10 +84,19 @@ def _complete(record: logging.LogRecord) -> bool:
     if record.exc_info and (error := record.exc_info[1]) is not None:
         record.exc_info = tracebacks.from_users_frame(error)
         # The standard formatter uses this text instead of making its own.
-        record.exc_text = redact(logging.Formatter().formatException(record.exc_info))
+        record.exc_text = _traceback_of(record)
         if record.levelno >= logging.ERROR:
             traces.report(record)
     return True
+
+
+def _event_of(record: logging.LogRecord) -> str:
+    return redact(record.getMessage(), TEXT_LIMIT)
+
+
+def _traceback_of(record: logging.LogRecord) -> str:
+    _, error, trace = record.exc_info or (None, None, None)
+    return "" if error is None else tracebacks.formatted(error, trace).removesuffix("\n")
 
 
 def _fields_of(record: logging.LogRecord) -> dict[str, object]:
@@ -101,15 +111,15 @@ def _extra_of(record: logging.LogRecord) -> dict[str, object]:
         for name, value in vars(record).items()
         if name not in _STANDARD and (name not in ids or value is not ids[name])
     }
-    return dict(redact_value(extra))
+    return dict(redact_value(extra, TEXT_LIMIT))
 
 
 def plain_text(record: logging.LogRecord) -> str:
     """The message, the fields of ``extra`` and the traceback, without secrets."""
     extra = {name: value for name, value in _extra_of(record).items() if name not in _IDS}
-    text = " ".join([redact(record.getMessage()), *(f"{n}={_shown(v)}" for n, v in extra.items())])
+    text = " ".join([_event_of(record), *(f"{n}={_shown(v)}" for n, v in extra.items())])
     if record.exc_info and record.exc_info[1] is not None:
-        text += "\n" + redact(logging.Formatter().formatException(record.exc_info))
+        text += "\n" + _traceback_of(record)
     return text
 
 
@@ -127,11 +137,11 @@ class JSONFormatter(logging.Formatter):
             "time": f"{self.formatTime(record, '%Y-%m-%dT%H:%M:%S')}.{int(record.msecs):03d}Z",
             "level": record.levelname.lower(),
             "logger": record.name,
-            "event": redact(record.getMessage()),
+            "event": _event_of(record),
             **_fields_of(record),
         }
         if record.exc_info:
-            line["traceback"] = redact(self.formatException(record.exc_info))
+            line["traceback"] = _traceback_of(record)
         return json.dumps(line, default=str)
 
 
@@ -151,7 +161,7 @@ class TextFormatter(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         level = self._painted(f"{record.levelname:<8}", _COLOURS.get(record.levelname, _PLAIN))
-        event = self._painted(f"{visible(redact(record.getMessage())):<24}", _BOLD)
+        event = self._painted(f"{visible(_event_of(record)):<24}", _BOLD)
         fields = " ".join(
             f"{self._painted(f'{name}=', _FAINT)}{_shown(value)}"
             for name, value in _fields_of(record).items()
@@ -159,7 +169,7 @@ class TextFormatter(logging.Formatter):
         clock = f"{self.formatTime(record, '%H:%M:%S')}.{int(record.msecs):03d}"
         text = f"{clock} {level} {event} {fields}".rstrip()
         if record.exc_info:
-            text += "\n" + visible(redact(self.formatException(record.exc_info)))
+            text += "\n" + visible(_traceback_of(record))
         return text
 
     def _painted(self, text: str, colour: str) -> str:

@@ -12,6 +12,8 @@ from operations.observability.traces import Span
 _KINDS = {"request": SpanKind.SERVER, "attempt": SpanKind.CONSUMER, "call": SpanKind.CLIENT}
 _propagator = TraceContextTextMapPropagator()
 _tracer = trace.get_tracer("sekali")
+#: The usual samplers follow the decision of a span's parent.
+_UNSAMPLED = trace.NonRecordingSpan(trace.SpanContext(trace_id=1, span_id=1, is_remote=False))
 
 
 def is_active() -> bool:
@@ -21,7 +23,8 @@ def is_active() -> bool:
 
 def traceparent() -> str:
     headers: dict[str, str] = {}
-    _propagator.inject(headers)
+    if trace.get_current_span() is not _UNSAMPLED:
+        _propagator.inject(headers)
     return headers.get("traceparent", "")
 
 
@@ -42,6 +45,12 @@ def record(span: Span) -> Iterator[None]:
         recorded.set_attributes(span.attributes())
         if span.error:
             recorded.set_status(trace.Status(trace.StatusCode.ERROR, span.error))
+
+
+@contextmanager
+def leave_out() -> Iterator[None]:
+    with trace.use_span(_UNSAMPLED):
+        yield
 
 
 def flush() -> None:

@@ -126,6 +126,10 @@ _ANY_WORD = re.compile("|".join({re.escape(word) for words, *_ in _PATTERNS for 
 _SECRET_NAME = re.compile(rf"(?i)(?:{_NAMES})s?\Z")
 #: Not a part of a longer number, nor of one with a decimal point.
 _CARD = re.compile(r"(?<!\d)(?<!\d[.-])\d(?:[ \u00a0\u202f-]?\d){12,18}(?![.-]?\d)")
+#: A UUID or a digest. By chance a part of one may have only digits, and pass for a card number.
+_ID = re.compile(r"(?i)(?<![0-9a-f])([0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|[0-9a-f]{32,})")
+#: Characters before a cut that are dropped too: no pattern matches a secret that is cut in two.
+_MARGIN = 1_000
 #: A longer name of a member may be a secret or a person's address.
 _LONGEST_PLAIN_NAME = 20
 
@@ -148,35 +152,52 @@ def hiding(values: Iterable[Any]) -> Iterator[None]:
         _personal.reset(token)
 
 
-def redact(text: str) -> str:
-    """Replace secrets, card numbers and the values of :func:`hiding` by ``[hidden]``."""
-    for secret in _own_secrets():
-        text = text.replace(secret, HIDDEN)
-    for value in _personal.get():
+def redact(text: str, limit: int | None = None) -> str:
+    """Replace secrets, card numbers and the values of :func:`hiding` by ``[hidden]``.
+
+    :param limit: of a much longer text, keep only about so many characters. The patterns need a
+        second for every few megabytes
+    """
+    # Before the cut, since a part of such a value would not be found.
+    for value in (*_own_secrets(), *_personal.get()):
         text = text.replace(value, HIDDEN)
+    if limit is None or len(text) <= limit + _MARGIN:
+        return _without_patterns(text)
+    start = _without_patterns(text[: limit + _MARGIN])[:-_MARGIN]
+    return f"{start} [cut; {len(text):,} characters in all]"
+
+
+def _without_patterns(text: str) -> str:
     lowered = text.lower()
     if _ANY_WORD.search(lowered):
         for words, pattern, replacement in _PATTERNS:
             if any(word in lowered for word in words):
                 text = pattern.sub(replacement, text)
-    return _CARD.sub(lambda match: HIDDEN if _is_card(match[0]) else match[0], text)
+    if not _CARD.search(text):
+        return text
+    parts = _ID.split(text)
+    parts[::2] = [_CARD.sub(_hide_card, part) for part in parts[::2]]
+    return "".join(parts)
 
 
-def redact_value(value: Any) -> Any:
+def redact_value(value: Any, limit: int | None = None) -> Any:
     """Copy a value, with :func:`redact` applied to each text, also in lists and objects."""
     match value:
         case str():
-            return redact(value)
+            return redact(value, limit)
         case dict():
-            return {_redact_name(name): _redact_member(name, item) for name, item in value.items()}
+            return {
+                _redact_name(name): _redact_member(name, item, limit)
+                for name, item in value.items()
+            }
         case [str() | bytes() as name, item] if _is_secret_name(_text(name)):
-            return [_text(name), _redact_member(name, item)]  # a header
+            return [_text(name), _redact_member(name, item, limit)]  # a header
         case list() | tuple() | set() | frozenset():
-            return [redact_value(item) for item in value]
+            return [redact_value(item, limit) for item in value]
         case int() | float() | None:
             return value
         case _:
-            return redact(str(value))
+            return redact(str(value), limit)
 
 
 def _redact_name(name: Any) -> Any:
@@ -185,11 +206,11 @@ def _redact_name(name: Any) -> Any:
     return name
 
 
-def _redact_member(name: Any, value: Any) -> Any:
+def _redact_member(name: Any, value: Any, limit: int | None) -> Any:
     # The name tells that the value is secret, which the value alone may not.
     if value and not isinstance(value, bool) and _is_secret_name(_text(name)):
         return HIDDEN
-    return redact_value(value)
+    return redact_value(value, limit)
 
 
 def _text(name: Any) -> str:
@@ -237,8 +258,8 @@ def _own_secrets() -> tuple[str, ...]:
     return tuple(sorted((s for s in secrets if len(s) >= 8), key=len, reverse=True))
 
 
-def _is_card(text: str) -> bool:
+def _hide_card(match: re.Match[str]) -> str:
     """Luhn's check. One in ten other numbers passes it too."""
-    digits = [int(c) for c in text if c.isdigit()]
+    digits = [int(c) for c in match[0] if c.isdigit()]
     doubled = [d if n % 2 == 0 else sum(divmod(2 * d, 10)) for n, d in enumerate(reversed(digits))]
-    return sum(doubled) % 10 == 0
+    return HIDDEN if sum(doubled) % 10 == 0 else match[0]

@@ -13,9 +13,11 @@ from typing import Any
 import sentry_sdk
 from sentry_sdk.integrations.logging import EventHandler
 
+from operations.celery_kinds import CELERY_PREFIX
 from operations.observability import logs
 from operations.observability.redaction import redact, redact_value
 from operations.observability.signature import innermost_own_frame, normalised, signature
+from operations.observability.stored_text import TEXT_LIMIT
 from operations.observability.traces import Span
 
 _IS_VERSION_2 = sentry_sdk.VERSION.startswith("2.")
@@ -27,6 +29,9 @@ def is_active() -> bool:
 
 @contextmanager
 def record(span: Span) -> Iterator[None]:
+    if span.type == "attempt" and span.name.startswith(CELERY_PREFIX):
+        yield  # Sentry's own integration traces a Celery task, and continues its caller's trace
+        return
     timed = _streamed if _streams_spans() else _in_transaction
     if span.type == "call":
         with timed(span):
@@ -39,6 +44,18 @@ def record(span: Span) -> Iterator[None]:
         yield
         # The access log names the client.
         scope.clear_breadcrumbs()
+
+
+@contextmanager
+def leave_out() -> Iterator[None]:
+    """Without transactions, a span that has no parent is a trace. This parent is never sent."""
+    if not _streams_spans():
+        yield
+        return
+    api = import_module("sentry_sdk.traces")
+    unsampled = getattr(api, "NoOpSpan", None) or api.NoOpStreamedSpan  # the latter in version 2
+    with unsampled(scope=sentry_sdk.get_current_scope()):
+        yield
 
 
 def _streams_spans() -> bool:
@@ -105,16 +122,19 @@ def prepare(event: Any, hint: dict[str, Any]) -> Any:
     event["tags"] = {**event.get("tags", {}), **ids}
     event.setdefault("fingerprint", _fingerprint(record, hint.get("exc_info")))
     for part in event.keys() & {"exception", "threads", "message", "extra", "request", "tags"}:
-        event[part] = redact_value(event[part])
+        event[part] = redact_value(event[part], TEXT_LIMIT)
     for name in event.get("contexts", {}).keys() - {"trace"}:
-        event["contexts"][name] = redact_value(event["contexts"][name])
+        event["contexts"][name] = redact_value(event["contexts"][name], TEXT_LIMIT)
     for crumb in event.get("breadcrumbs", {}).get("values", ()):
         crumb.update(
-            {part: redact_value(crumb[part]) for part in crumb.keys() & {"message", "data"}}
+            {
+                part: redact_value(crumb[part], TEXT_LIMIT)
+                for part in crumb.keys() & {"message", "data"}
+            }
         )
     if record is not None:
         # As one text: a secret may be known by the words before it, and parameters have none.
-        event["logentry"] = {"message": redact(record.getMessage())}
+        event["logentry"] = {"message": redact(record.getMessage(), TEXT_LIMIT)}
     return event
 
 
@@ -130,5 +150,9 @@ def _fingerprint(record: Any, exc_info: Any) -> list[str]:
     if exc_info and exc_info[1] is not None:
         kind, error, trace = exc_info
         where = innermost_own_frame(trace)
-        return [signature("bug", kind.__qualname__, redact(str(error)), where)]
-    return [record.name, normalised(redact(record.getMessage()))] if record else ["{{ default }}"]
+        return [signature("bug", kind.__qualname__, redact(str(error), TEXT_LIMIT), where)]
+    return (
+        [record.name, normalised(redact(record.getMessage(), TEXT_LIMIT))]
+        if record
+        else ["{{ default }}"]
+    )

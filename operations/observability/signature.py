@@ -73,7 +73,7 @@ def signature_of(category: str, error: BaseException, dependency: str = "") -> s
     only statuses and error codes count, which the cause may lack.
     """
     causes = _causes(error)
-    texts = [redact(str(cause)) for cause in causes]
+    texts = [redact(str(cause), 4_000) for cause in causes]
     codes = {code for text in texts for code in _codes(text)}
     traces = (cause.__traceback__ for cause in reversed(causes))
     trace = next(filter(innermost_own_frame, traces), None)

@@ -10,7 +10,7 @@ attempt may come hours later, and a trace of hours shows nothing.
 
 import logging
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 from functools import cache
@@ -85,17 +85,29 @@ def current_traceparent() -> str:
 @contextmanager
 def recorded(span: Span) -> Iterator[Span]:
     """Record the block as this span."""
+    with _in_each_sdk(lambda recorder: recorder.record(span)):
+        try:
+            yield span
+        except Exception as error:
+            span.error = type(error).__qualname__
+            raise
+
+
+def unrecorded() -> AbstractContextManager[None]:
+    """For a loop that polls: the project's integrations would begin a trace for each query."""
+    return _in_each_sdk(lambda recorder: recorder.leave_out())
+
+
+@contextmanager
+def _in_each_sdk(block: Callable[[ModuleType], AbstractContextManager[None]]) -> Iterator[None]:
     begun: list[tuple[str, AbstractContextManager[None]]] = []
     try:
         for sdk in filter(_is_active, _RECORDERS):
             with Guard(sdk):
-                recording = _recorder(sdk).record(span)
+                recording = block(_recorder(sdk))
                 recording.__enter__()
                 begun.append((sdk, recording))
-        yield span
-    except Exception as error:
-        span.error = type(error).__qualname__
-        raise
+        yield
     finally:
         # The SDKs never see the exception: they cannot replace it, or send its text unredacted.
         for sdk, recording in reversed(begun):
