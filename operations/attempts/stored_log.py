@@ -22,8 +22,8 @@ log = logs.get_logger(__name__)
 HALF = 16_000
 #: Characters that are kept of one record.
 LONGEST_RECORD = 8_000
-#: The timeline already shows what these report.
-_OWN_LOGGERS = ("operations.", "locks.", "sekali.")
+#: The timeline already shows what these report. Celery's tracer would add a task's result.
+_OWN_LOGGERS = ("operations.", "locks.", "sekali.", "celery.app.trace.")
 
 #: A log is not worth waiting for the disk.
 _STORE = """

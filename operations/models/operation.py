@@ -86,6 +86,8 @@ class Operation(PinnedModel):
     expires_at = models.DateTimeField(null=True, help_text="The deadline for its first start.")
     rate_key = models.CharField(max_length=255, null=True)  # noqa: DJ001
     throttled = models.BooleanField(null=True, help_text="It waits for the rate of its key.")
+    announced = models.BooleanField(null=True, help_text="Celery knows that this task has ended.")
+    result_until = models.DateTimeField(null=True, help_text="When the result of a task is erased.")
 
     class Meta(PinnedModel.Meta):
         permissions: ClassVar = [
@@ -231,6 +233,21 @@ class Operation(PinnedModel):
                 fields=["due_at"],
                 condition=Q(asleep=True, waiting__isnull=False),
                 name="operations_suspended",
+            ),
+            # What is left to do after the end of a Celery task; see ``operations.celery.endings``.
+            models.Index(
+                fields=["finished_at"],
+                condition=Q(
+                    announced__isnull=True,
+                    kind__startswith="celery:",
+                    state__in=("dead", "cancelled"),
+                ),
+                name="operations_unannounced",
+            ),
+            models.Index(
+                fields=["result_until"],
+                condition=Q(result_until__isnull=False, returned__isnull=False),
+                name="operations_kept_results",
             ),
         ]
 
