@@ -34,7 +34,7 @@ LONGEST = (
     "tests/purchases/test_restore.py",
 )
 #: Roughly the seconds that a test with such a fixture takes.
-_COSTS = {"stack": 3, "platform": 3, "database": 0.3}
+_COSTS = {"stack": 3, "platform": 3, "database": 0.15}
 
 
 def _file_of(test):
@@ -63,6 +63,7 @@ def pytest_collection():
         return (yield)
     finally:
         gc.freeze()
+        gc.set_threshold(20_000)  # most of what a test allocates is gone by then
         gc.enable()
 
 

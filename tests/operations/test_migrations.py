@@ -18,7 +18,7 @@ from django_migration_linter import MigrationLinter
 from operations.concurrent_index import AddIndexConcurrently, RemoveIndexConcurrently
 from tests.lab.waiting import wait_until
 
-pytestmark = pytest.mark.django_db(transaction=True)  # as AddIndexConcurrently demands
+pytestmark = pytest.mark.usefixtures("database")  # as AddIndexConcurrently demands
 
 APPS = ["operations", "locks", "inventory", "purchases"]
 #: New ones must not be here. They are of 0.1 or before, when no version was in use, except for two

@@ -5,7 +5,7 @@ from django.db import IntegrityError, connection
 
 from tests.lab.accepting import accept
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = pytest.mark.usefixtures("database")
 
 
 def test_the_schema_refuses_impossible_combinations() -> None:

@@ -16,7 +16,7 @@ from tests.lab.services import ValkeyServer
 
 URL = "/admin/locks/leaserow/"
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("locks")]
+pytestmark = pytest.mark.usefixtures("database", "locks")
 
 
 @pytest.fixture

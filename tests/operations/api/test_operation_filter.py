@@ -29,7 +29,7 @@ def pages_read(**filters: Any) -> tuple[int, int]:
     )
 
 
-@pytest.mark.django_db(transaction=True)
+@pytest.mark.usefixtures("database")
 @pytest.mark.full
 def test_a_filtered_list_does_not_read_the_other_operations_of_the_owner() -> None:
     """Neither where many match nor where the only match is the oldest operation of all."""

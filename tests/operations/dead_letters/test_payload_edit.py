@@ -18,7 +18,7 @@ from tests.operations.dead_letters.dead import KIND, advance, dead_letter, die, 
 from tests.operations.states.steps import claim, state_of
 from tests.operations.states.strict_kind import due
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = pytest.mark.usefixtures("database")
 
 
 def edit(letter: DeadLetter, data: dict[str, Any]) -> None:

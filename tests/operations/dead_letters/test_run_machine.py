@@ -30,7 +30,7 @@ from tests.lab.accepting import operator
 from tests.operations.dead_letters.dead import dead_letter, die, succeed
 from tests.operations.dead_letters.runs import start
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = pytest.mark.usefixtures("database")
 
 ENDED = {RunState.DONE, RunState.CANCELLED}
 CARRIED_OUT = ~Q(state__in=[ItemState.WAITING, ItemState.SKIPPED])

@@ -20,10 +20,7 @@ from tests.lab.services import ValkeyServer
 
 KIND = "inventory.sync"
 
-pytestmark = [
-    pytest.mark.django_db(transaction=True),
-    pytest.mark.usefixtures("broker"),
-]
+pytestmark = pytest.mark.usefixtures("database", "broker")
 
 
 def forget_state() -> None:

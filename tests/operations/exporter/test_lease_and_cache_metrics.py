@@ -36,7 +36,7 @@ def reader(read: Callable[[], Samples]) -> Callable[..., float]:
 
 
 @pytest.mark.req("D5")
-@pytest.mark.django_db(transaction=True)
+@pytest.mark.usefixtures("database")
 def test_the_metrics_of_leases(locks: ValkeyServer) -> None:
     """Failed acquires, waits, leases that end too early, failed releases, refused writes."""
     lease_counters.take()
@@ -72,7 +72,7 @@ def test_leases_in_rows_are_counted_too(stack: Stack, settings: LazySettings) ->
     wait_until(lambda: reader(lease_metrics.leases)(metrics.ACQUIRES, "acquired") == 1, timeout=20)
 
 
-@pytest.mark.django_db(transaction=True)
+@pytest.mark.usefixtures("database")
 def test_the_metrics_of_the_cache(cache_server: ValkeyServer, settings: LazySettings) -> None:
     """Hits, misses, loads, invalidations, wrong values."""
     settings.CACHE_TIMEOUT = 10

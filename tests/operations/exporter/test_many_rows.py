@@ -14,7 +14,7 @@ from operations.models import Operation
 from operations.observability import metrics
 from tests.lab.accepting import accept, backlog
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = pytest.mark.usefixtures("database")
 
 _ATTEMPTS = """
 INSERT INTO operations_attempt (operation_id, epoch, kind, worker, started_at, finished_at, outcome,

@@ -21,7 +21,7 @@ from sekali.conf import conf
 from tests.lab.accepting import accept, owner
 from tests.lab.waiting import wait_until
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = pytest.mark.usefixtures("database")
 
 KIND = "scripted.local"
 DONE = (KIND, "done", "", "")

@@ -38,7 +38,7 @@ from operations.states.ending_types import Dead, Done, Failure
 from operations.states.shared_sql import EXTRA_RETENTION
 from tests.lab.accepting import accept, operator, owner
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = pytest.mark.usefixtures("database")
 
 KIND = "scripted.local"
 
