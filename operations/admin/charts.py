@@ -80,7 +80,7 @@ def charts(period: str, kind: str = "") -> list[dict[str, Any]]:
         layers = (
             [kind_history.percentile(counted[at], share) for at in series] for share in shares
         )
-        note = "Median / 95th percentile (pale)"
+        note = "Median / 95th percentile"
         found.append(chart("Run time", note, totals, *layers, show=duration))
     return found
 

@@ -25,7 +25,7 @@ class SignalForm(forms.Form):
         required=False,
         widget=forms.Textarea(attrs={"rows": 3}),
         help_text='What wait_for() returns, as JSON: true, "text" or {"approved": true}. '
-        "If you leave this empty, it returns None.",
+        "For None, send null.",
     )
     reason = ReasonField()
 

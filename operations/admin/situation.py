@@ -37,10 +37,13 @@ def situation(operation: Operation) -> dict[str, Any]:
 
 
 def _error(operation: Operation, letter: DeadLetter | None) -> str:
-    """The error of a dead operation is meant for its client, and says less than its letter."""
+    """Why it has ended, or why it is being retried."""
     error = operation.error or {}
     parts = [error.get("code") or error.get("title"), error.get("detail")]
-    if letter:
+    if letter:  # the error of a dead operation is meant for its client, and says less
         parts = [letter.error_type or letter.category, letter.message]
+    elif operation.state == State.PENDING and operation.attempts > operation.retry_base:
+        last = operation.history.order_by("-epoch").values_list("error_type", "message").first()
+        parts = ["Its last attempt failed", *last] if last and last[0] else []
     with history.hiding_personal(operation):
         return redact(": ".join(str(part) for part in parts if part))

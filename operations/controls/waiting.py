@@ -44,6 +44,8 @@ def reasons(operation: Operation) -> list[Reason]:
     found = [*_stopped(kind, control), *_on_resource(operation, kind)]
     if operation.not_before > timezone.now():
         found.append(Reason("its next attempt is not due yet"))
+    if operation.parked and not found:
+        found.append(Reason("it is in line for its resource"))
     # A limit holds back only an operation that could start otherwise.
     return found or [*_limited(operation, kind, control)] or [_no_worker(kind)]
 

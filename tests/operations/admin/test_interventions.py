@@ -4,6 +4,7 @@ import re
 from datetime import UTC, datetime, timedelta
 
 import pytest
+from celery import Celery
 from django.contrib.auth.models import Group
 from django.core.management import CommandError
 from django.db.models.functions import Now
@@ -11,6 +12,7 @@ from django.utils import translation
 from pydantic import SecretStr
 
 from operations import Refused, operation, testing
+from operations.celery import DurableTask
 from operations.controls import kind_controls
 from operations.housekeeping import personal_data
 from operations.kinds import registry
@@ -95,6 +97,19 @@ def test_a_discard_is_said_to_undo_effects_only_if_the_kind_can(chief, compensat
     pages = (f"{LETTERS}{letter}/change/", f"{LETTERS}decide/?action=discard")
     for text in (str(edit.value), *(page_of(chief, page) for page in pages)):
         assert ("undo them" in text, "leaves them" in text) == (bool(compensate), not compensate)
+
+
+def test_an_operation_that_is_being_retried_shows_its_last_error_and_can_run_now(chief):
+    @operation("shop.print", retry_backoff=[3_600], retry_jitter=False)
+    def print_label() -> None:
+        raise ConnectionError("No printer.")
+
+    id = print_label.enqueue().id
+    testing.drain()
+    for text in ("not due yet", "failed: ConnectionError: No printer.", "Run now"):
+        assert text in top(chief, id)
+    run("operation", id, "--run-now", "--reason", "plugged in")
+    assert "not due yet" not in top(chief, id)
 
 
 def test_a_stuck_approval_gets_its_signal_from_the_page_and_from_the_command(chief, approval):
@@ -191,6 +206,22 @@ def test_cancelled_and_expired_operations_run_again_from_the_command(ship):
     again(expired)
     testing.drain()
     assert sorted(call[0] for call in ship.calls) == [1, 2]
+
+
+def test_a_revoked_celery_task_runs_again():
+    calls = []
+    with Celery("shop", task_cls=DurableTask, set_as_current=False, fixups=[]) as app:
+        app.conf.broker_url = "memory://"
+
+        @app.task(name="notify", shared=False, lazy=False)
+        def notify(user, urgent=False):
+            calls.append((user, urgent))
+
+        old = notify.delay(7, urgent=True).id
+        run("operation", old, "--cancel", "--reason", "by mistake")
+        again(old)
+        testing.drain()
+    assert calls == [(7, True)]
 
 
 def test_what_cannot_run_again_says_why_and_leaves_nothing(chief, ship):
