@@ -17,6 +17,7 @@ from operations.broker.selection import broker_class
 from operations.celery_kinds import NO_LIMIT
 from operations.kinds import registry
 from operations.kinds.cron import ambiguity
+from operations.kinds.serializer_fields import shape_of
 from operations.middleware import chain
 from operations.observability import logs
 from sekali import discovery, env
