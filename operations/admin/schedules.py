@@ -5,6 +5,7 @@ from typing import Any, ClassVar
 
 from django.contrib import admin, messages
 from django.contrib.admin.views.main import ChangeList
+from django.core.paginator import Paginator
 from django.db import transaction
 from django.db.models import Q, QuerySet, Value
 from django.http import HttpRequest, HttpResponse
@@ -87,9 +88,9 @@ class ScheduleAdmin(ReadOnlyAdmin):
     def get_changelist(self, request: HttpRequest, **_: Any) -> type[ChangeList]:  # noqa: ARG002
         return BothTables
 
-    def get_paginator(self, request: HttpRequest, _rows: Any, *args: Any, **options: Any) -> Any:
+    def get_paginator(self, request: HttpRequest, *_: Any, **__: Any) -> Any:
         in_code, in_table = _matching(request)
-        paginator: Any = super().get_paginator(request, _keys(in_code, in_table), *args, **options)
+        paginator: Any = Paginator(_keys(in_code, in_table), self.list_per_page)
         paginator.count = in_code.count() + in_table.count()
         return paginator
 

@@ -71,7 +71,7 @@ def run_times(kind: str, step: int, since: int) -> dict[int, Counter[int]]:
     """For each interval of :func:`series`, how many attempts are in each bucket of run time."""
     found: dict[int, Counter[int]] = defaultdict(Counter)
     with sql_cursor() as cursor:
-        parameters = {"span": min(step, 3600), "since": since, "kind": kind, "step": step}
+        parameters: Any = {"span": min(step, 3600), "since": since, "kind": kind, "step": step}
         cursor.execute(_READ_RUN_TIMES, parameters)
         for at, bucket, attempts in cursor.fetchall():
             found[at][bucket] = attempts
