@@ -165,6 +165,11 @@ def get(name: str) -> Kind:
         raise UnknownKind(name) from None
 
 
+def find(name: str) -> Kind | None:
+    """The kind of this name, if this process knows it."""
+    return _kinds.get(name)
+
+
 def kinds() -> Iterator[Kind]:
     """All kinds, in the order of their declaration."""
     return iter(tuple(_kinds.values()))
