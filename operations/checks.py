@@ -218,11 +218,12 @@ def check_retention(**_: Any) -> list[CheckMessage]:
 
     An operation is kept as long as its key, so each pruning would read such operations in vain.
     """
-    longest = max((kind.key_retention.total_seconds() for kind in registry.kinds()), default=0)
+    kinds = (kind for kind in registry.kinds() if kind.retention is None)
+    longest = max((kind.key_retention.total_seconds() for kind in kinds), default=0)
     if longest <= conf.SEKALI_OPERATION_RETENTION:
         return []
     message = "SEKALI_OPERATION_RETENTION is below the longest key_retention."
-    hint = f"Raise it to {longest:g} s, or keep the keys for a shorter time."
+    hint = f"Raise it to {longest:g} s, give the kind its own retention, or keep keys less long."
     return [checks.Warning(message, hint=hint, id="operations.W002")]
 
 

@@ -98,6 +98,8 @@ def operation(name: Any = None, *, serializer: Any = None, **options: Unpack[Opt
         given, the other one follows it
     :param queue: by default the name of the kind
     :param key_retention: how long an idempotency key is kept after its operation has ended
+    :param retention: how long an ended operation is kept with its history; at least
+        ``key_retention``. By default ``SEKALI_OPERATION_RETENTION``
     :param payload_revision: raise it when the schema changes incompatibly. Older workers then
         defer new operations, and older payloads are validated against the new schema
     :param incidental: fields in which a repeated request may differ

@@ -2,7 +2,8 @@
 
 Rows are deleted in small batches, each by a statement of its own, so that no other transaction
 waits. An idempotency record is deleted before its operation. So a client that repeats its request
-at this moment either gets the old operation or starts a new one.
+at this moment either gets the old operation or starts a new one. A run has no time limit: it ends
+when all has gone that was expired when it got there, so it keeps up with any rate of work.
 
 Each batch of records and operations begins where the one before ended. PostgreSQL keeps deleted
 rows as long as an older transaction may look at them, for example that of a backup. A search from
@@ -11,7 +12,7 @@ the beginning would read them again for each batch.
 
 import time
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any
@@ -20,22 +21,19 @@ from django.apps import apps
 
 from locks.leases.backends import postgres as leases
 from operations.housekeeping import ledger_totals
+from operations.kinds import registry
 from sekali.conf import conf
 from sekali.database import sql_cursor
 
 #: Rows deleted by one statement.
 BATCH = 1_000
-#: Batches of each small table in one call. The next call continues.
-ROUNDS = 100
-#: Records are deleted for this part of ``SEKALI_SOFT_TIME_LIMIT`` at most, and operations too.
-SHARE = 1 / 3
 
 _RECORDS = """
 WITH deleted AS (
     DELETE FROM operations_idempotencyrecord WHERE id IN (
         SELECT r.id FROM operations_idempotencyrecord AS r
         JOIN operations_operation AS o ON o.id = r.operation_id
-        WHERE r.expires_at >= %(after)s AND r.expires_at < statement_timestamp()
+        WHERE r.expires_at >= %(after)s AND r.expires_at < %(before)s
           AND o.state IN ('done', 'failed', 'cancelled')
         ORDER BY r.expires_at LIMIT %(batch)s FOR UPDATE OF r SKIP LOCKED
     ) RETURNING expires_at
@@ -49,30 +47,59 @@ _NO_PARENT_NEEDS_IT = """(o.parent_step IS NULL OR (
     WHERE id = (SELECT operation_id FROM operations_step WHERE id = o.parent_step)
 ) IS NOT FALSE)"""
 
-# The next operations that ended long ago, and whether their keys are still kept. Their state never
-# changes again. Ids grow with the time of acceptance, so the primary key finds them. With a join,
-# PostgreSQL might read both tables as a whole for each batch.
+# A kind's own retention is stored, because a dispatcher that does not know the kind must not delete
+# its operations early.
+_STORE_RETENTIONS = """
+WITH dropped AS (
+    UPDATE operations_kindcontrol SET retention = NULL
+    WHERE kind = ANY(%(without)s) AND retention IS NOT NULL
+)
+INSERT INTO operations_kindcontrol AS old (kind, accepting, paused, retention)
+SELECT kind, true, false, retention
+FROM unnest(%(kinds)s::text[], %(retentions)s::interval[]) AS declared (kind, retention)
+ON CONFLICT (kind) DO UPDATE SET retention = excluded.retention
+WHERE old.retention IS DISTINCT FROM excluded.retention
+"""
+_RETENTIONS = "SELECT kind, retention FROM operations_kindcontrol WHERE retention IS NOT NULL"
+# One look into the index for each kind.
+_KINDS_DONE = """
+WITH RECURSIVE found (kind) AS (
+    SELECT ''::varchar
+    UNION ALL
+    SELECT (
+        SELECT kind FROM operations_operation
+        WHERE state = 'done' AND finished_at IS NOT NULL AND kind > found.kind ORDER BY kind LIMIT 1
+    ) FROM found WHERE kind IS NOT NULL
+)
+SELECT kind FROM found WHERE kind > ''
+"""
+
+# Ids grow with the time of acceptance, so an index that ends in the id finds old operations without
+# reading those that another kind keeps longer. With `= ANY` the first column counts for the order,
+# which only the indexes `operations_done` and `operations_not_done` can then give.
+_DONE = "state = 'done' AND kind = ANY(%(kinds)s) ORDER BY kind, id"
+_NOT_DONE = "state = ANY(%(states)s) AND kind = ANY(%(kinds)s) ORDER BY state, id"
+_OTHER_NOT_DONE = "state = ANY(%(states)s) AND kind <> ALL(%(kinds)s) ORDER BY state, id"
+# Their state never changes again.
+_HAS_EXPIRED = f"""
+id > %(after)s AND id < %(accepted_before)s
+AND finished_at < statement_timestamp() - %(retention)s * interval '1 second'
+AND {_NO_PARENT_NEEDS_IT}
+"""
+# The next ones, and whether their keys are still kept. With a join, PostgreSQL might read both
+# tables as a whole for each batch.
 _EXPIRED = f"""
 WITH expired AS MATERIALIZED (
-    SELECT id FROM operations_operation AS o
-    WHERE id > %(after)s AND id < %(accepted_before)s AND state IN ('done', 'failed', 'cancelled')
-      AND finished_at < statement_timestamp() - %(retention)s * interval '1 second'
-      AND {_NO_PARENT_NEEDS_IT}
-    ORDER BY id LIMIT %(batch)s
+    SELECT id FROM operations_operation AS o WHERE {_HAS_EXPIRED} AND {{}} LIMIT %(batch)s
 )
 SELECT id, (SELECT true FROM operations_idempotencyrecord WHERE operation_id = expired.id)
 FROM expired ORDER BY id
 """
-_IS_LATE = f"""
-SELECT EXISTS (
-    SELECT FROM operations_operation AS o
-    WHERE id < %(accepted_before)s AND state IN ('done', 'failed', 'cancelled')
-      AND finished_at < statement_timestamp() - %(retention)s * interval '1 second'
-      AND {_NO_PARENT_NEEDS_IT} AND NOT EXISTS (
-        SELECT FROM operations_idempotencyrecord WHERE operation_id = o.id
-          AND expires_at > statement_timestamp() - %(seconds)s * interval '1 second'
-    )
-)
+_LATE = f"""
+SELECT id FROM operations_operation AS o WHERE {_HAS_EXPIRED} AND NOT EXISTS (
+    SELECT FROM operations_idempotencyrecord WHERE operation_id = o.id
+      AND expires_at > statement_timestamp() - %(seconds)s * interval '1 second'
+) AND {{}} LIMIT 1
 """
 # Their dead letters and attempts go first, but only rows that are in the totals. `+ 0` keeps
 # PostgreSQL from reading all rows up to that id.
@@ -176,8 +203,9 @@ def prune() -> dict[str, int]:
     :raises LeaseUnavailable: the store of the leases does not answer
     """
     ledger_totals.update()
+    _store_retentions()
     keys = _delete_records()
-    operations = _delete_operations()
+    operations = sum(_delete_operations(*search) for search in _searches())
     _repeat(lambda: _delete(_RUN_ITEMS))
     _delete(_RUN_KEYS)
     runs = _delete(_RUNS)
@@ -198,67 +226,74 @@ def prune() -> dict[str, int]:
 
 def is_late(seconds: float) -> bool:
     """Whether an operation should have been deleted so long ago, and its key too."""
-    retention = conf.SEKALI_OPERATION_RETENTION + seconds
-    parameters: dict[str, Any] = {
-        "accepted_before": _first_id_at(time.time() - retention),
-        "retention": retention,
-        "seconds": seconds,
-    }
+    return any(
+        _fetch(_LATE.format(rows), parameters | {"seconds": seconds})
+        for rows, parameters in _searches(grace=seconds)
+    )
+
+
+def _store_retentions() -> None:
+    declared = {kind.name: kind.retention for kind in registry.kinds() if kind.retention}
+    without = [kind.name for kind in registry.kinds() if not kind.retention]
+    own = {"kinds": list(declared), "retentions": list(declared.values())}
     with sql_cursor() as cursor:
-        cursor.execute(_IS_LATE, parameters)
-        (late,) = cursor.fetchone() or (False,)
-    return bool(late)
+        cursor.execute(_STORE_RETENTIONS, own | {"without": without})
+
+
+def _searches(grace: float = 0) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Conditions, with their parameters, that together find all operations that have expired."""
+    default = conf.SEKALI_OPERATION_RETENTION
+    own = {kind: retention.total_seconds() for kind, retention in _fetch(_RETENTIONS, {})}
+
+    def older_than(retention: float, **parameters: list[str]) -> dict[str, Any]:
+        retention += grace
+        ids = {"after": uuid.UUID(int=0), "accepted_before": _first_id_at(time.time() - retention)}
+        return {**ids, "retention": retention, "batch": BATCH, **parameters}
+
+    for (kind,) in _fetch(_KINDS_DONE, {}):
+        yield _DONE, older_than(own.get(kind, default), kinds=[kind])
+    for state in ("failed", "cancelled"):
+        yield _OTHER_NOT_DONE, older_than(default, states=[state], kinds=list(own))
+        for kind, retention in own.items():
+            yield _NOT_DONE, older_than(retention, states=[state], kinds=[kind])
 
 
 def _delete_records() -> int:
     total, after = 0, datetime(1970, 1, 1, tzinfo=UTC)
-    until = _end_of_share()
-    while time.monotonic() < until:
-        with sql_cursor() as cursor:
-            cursor.execute(_RECORDS, {"after": after, "batch": BATCH})
-            deleted, last = cursor.fetchone() or (0, after)
+    ((before,),) = _fetch("SELECT statement_timestamp()", {})
+    while True:
+        ((deleted, after),) = _fetch(_RECORDS, {"after": after, "before": before, "batch": BATCH})
         total += deleted
         if deleted < BATCH:
-            break
-        after = last
-    return total
+            return int(total)
 
 
-def _delete_operations() -> int:
-    total, after = 0, uuid.UUID(int=0)
-    until = _end_of_share()
-    while time.monotonic() < until:
-        expired = _next_expired(after, conf.SEKALI_OPERATION_RETENTION)
-        ids = [id for id, has_key in expired if not has_key]
-        if ids:
+def _delete_operations(rows: str, parameters: dict[str, Any]) -> int:
+    total = 0
+    while True:
+        expired = _fetch(_EXPIRED.format(rows), parameters)
+        if ids := [id for id, has_key in expired if not has_key]:
             for children in (_LETTERS, _ATTEMPTS):
                 _delete(children, ids=ids)
             total += _delete(_OPERATIONS, ids=ids)
         if len(expired) < BATCH:
-            break
-        after, _ = expired[-1]
-    return total
-
-
-def _end_of_share() -> float:
-    return time.monotonic() + SHARE * conf.SEKALI_SOFT_TIME_LIMIT
-
-
-def _next_expired(after: uuid.UUID, retention: float) -> list[tuple[uuid.UUID, bool | None]]:
-    span = {"after": after, "accepted_before": _first_id_at(time.time() - retention)}
-    with sql_cursor() as cursor:
-        cursor.execute(_EXPIRED, {**span, "retention": retention, "batch": BATCH})
-        return list(cursor.fetchall())
+            return total
+        parameters["after"], _ = expired[-1]
 
 
 def _repeat(delete_batch: Callable[[], int]) -> int:
     total = 0
-    for _ in range(ROUNDS):
+    while True:
         deleted = delete_batch()
         total += deleted
         if deleted < BATCH:
-            break
-    return total
+            return total
+
+
+def _fetch(sql: str, parameters: dict[str, Any]) -> list[tuple[Any, ...]]:
+    with sql_cursor() as cursor:
+        cursor.execute(sql, parameters)
+        return list(cursor.fetchall())
 
 
 def _delete(sql: str, **parameters: Any) -> int:
@@ -280,4 +315,4 @@ def _first_id_at(moment: float) -> uuid.UUID:
 
     :param moment: seconds since 1970
     """
-    return uuid.UUID(int=int(moment * 1000) << 80)
+    return uuid.UUID(int=max(0, int(moment * 1000)) << 80)

@@ -51,6 +51,8 @@ class Kind:
     soft_time_limit: float
     time_limit: float
     key_retention: timedelta
+    #: None: ``SEKALI_OPERATION_RETENTION``.
+    retention: timedelta | None = None
     payload_revision: int = 1
     incidental: frozenset[str] = field(default_factory=frozenset)
     personal: frozenset[str] = field(default_factory=frozenset)
@@ -89,7 +91,8 @@ class Kind:
 
         It declares no resource, since a dead operation may block its own.
         """
-        return Kind(name=self.name + suffix, queue=self.queue, is_follow_up=True, **options)
+        shared: dict[str, Any] = {"queue": self.queue, "retention": self.retention}
+        return Kind(name=self.name + suffix, is_follow_up=True, **shared, **options)
 
     def resource_of(self, *, id: object, owner: object, payload: Payload) -> str:
         """The name of the resource that one operation works on.

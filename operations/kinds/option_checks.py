@@ -39,6 +39,14 @@ def _limits(kind: Kind) -> Iterator[str]:
         yield f"soft_time_limit {kind.soft_time_limit} must be below time_limit {kind.time_limit}."
     if kind.key_retention <= timedelta(0):
         yield "key_retention must be positive."
+    if kind.retention is not None and not kind.is_follow_up:
+        if kind.retention < kind.key_retention:
+            yield (
+                f"retention cannot be shorter than key_retention ({kind.key_retention}), because "
+                "a repeated request is answered from the operation. Lower that too."
+            )
+        if not is_duration(kind.retention):
+            yield "retention must be within 1,000 years."
     if not 0 <= kind.payload_revision < 2**15:
         yield "payload_revision must be from 0 to 32767."
 

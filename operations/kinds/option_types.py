@@ -78,7 +78,7 @@ _READERS: dict[str, tuple[str, Callable[[Any], Any]]] = {
         (("payload_revision",), "a whole number", _instance_of(int)),
         (("soft_time_limit", "time_limit"), "seconds or a timedelta", _seconds),
         (("retry_backoff",), "a list of delays in seconds, or a factor", _backoff),
-        (("key_retention",), "a timedelta", _instance_of(timedelta)),
+        (("key_retention", "retention"), "a timedelta", _instance_of(timedelta)),
         (("dependencies", "aliases"), "a list of names", _names),
         (("incidental", "personal"), "a list of names", lambda value: frozenset(_names(value))),
         (("autoretry_for",), "an exception class, or a list of them", _exceptions),

@@ -52,6 +52,7 @@ class Options(TypedDict, total=False):
     queue: str | None
     aliases: Sequence[str]
     key_retention: timedelta | None
+    retention: timedelta | None
     payload_revision: int
     incidental: Sequence[str]
     personal: Sequence[str]
