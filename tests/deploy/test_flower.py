@@ -9,7 +9,7 @@ import pytest
 from operations.models import Operation
 from tests.lab.accepting import accept
 from tests.lab.processes import FLOWER_LOGIN, Stack
-from tests.lab.waiting import wait_until
+from tests.lab.waiting import PATIENCE, wait_until
 
 #: By the step of a script: the state of its task in Flower, and of the operation.
 _STATES = {
@@ -34,12 +34,12 @@ def test_flower_wants_a_password_and_shows_none(stack: Stack) -> None:
         # Through a tunnel, the browser names the machine that it runs on.
         for host in ("api.example.org", "localhost:5555", "127.0.0.1:5555", "[::1]:5555"):
             answer = httpx.get(
-                f"{url}{path}", auth=FLOWER_LOGIN, headers={"Host": host}, timeout=20
+                f"{url}{path}", auth=FLOWER_LOGIN, headers={"Host": host}, timeout=PATIENCE
             )
             assert answer.status_code == 200, host
 
     def settings_of_workers() -> str:
-        answer = httpx.get(f"{url}/api/workers?refresh=true", auth=FLOWER_LOGIN, timeout=20)
+        answer = httpx.get(f"{url}/api/workers?refresh=true", auth=FLOWER_LOGIN, timeout=PATIENCE)
         assert answer.status_code == 200
         return answer.text if "broker_url" in answer.text.lower() else ""
 
@@ -47,7 +47,7 @@ def test_flower_wants_a_password_and_shows_none(stack: Stack) -> None:
     ids = {accept(script=[step]): state for step, state in _STATES.items()}
 
     def tasks() -> dict[str, dict[str, Any]]:
-        answer = httpx.get(f"{url}/api/tasks", auth=FLOWER_LOGIN, timeout=20)
+        answer = httpx.get(f"{url}/api/tasks", auth=FLOWER_LOGIN, timeout=PATIENCE)
         found: dict[str, dict[str, Any]] = answer.json()
         return found
 

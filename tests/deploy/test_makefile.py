@@ -6,6 +6,7 @@ import subprocess
 from pathlib import Path
 
 from deploy.local import TREE
+from tests.lab.waiting import PATIENCE
 
 
 def test_a_fresh_clone_says_that_it_installs_before_it_does(tmp_path: Path) -> None:
@@ -19,7 +20,7 @@ def test_a_fresh_clone_says_that_it_installs_before_it_does(tmp_path: Path) -> N
         env={name: value for name, value in os.environ.items() if name not in outer},
         capture_output=True,
         text=True,
-        timeout=30,
+        timeout=PATIENCE,
         check=False,
     )
     assert done.returncode != 0

@@ -12,7 +12,7 @@ from tests.failover.load import QUICK_RESCUE, Load
 from tests.lab.processes import Stack
 from tests.lab.sentinels import Sentinels
 from tests.lab.services import Lab
-from tests.lab.waiting import wait_until
+from tests.lab.waiting import PATIENCE, wait_until
 
 pytestmark = [pytest.mark.full, QUICK_RESCUE]
 
@@ -40,7 +40,7 @@ def fences() -> Iterator[list[int]]:
         yield taken
     finally:
         over.set()
-        thread.join(20)
+        thread.join(PATIENCE)
 
 
 def test_the_master_fails(

@@ -5,8 +5,8 @@ import re
 import tomllib
 from collections.abc import Iterator
 from importlib.metadata import packages_distributions, requires
-from pathlib import Path
 
+import pytest
 from django.conf import global_settings
 from django.core.management import get_commands
 
@@ -16,7 +16,14 @@ from sekali.conf import conf
 from tests.host.installation import WHEEL
 
 
-def test_the_wheel_brings_all_packages_that_it_imports() -> None:
+@pytest.fixture(scope="module")
+def nodes() -> list[ast.AST]:
+    """Those of all its source files."""
+    paths = (path for app in WHEEL for path in (TREE / app).rglob("*.py"))
+    return [node for path in paths for node in ast.walk(ast.parse(path.read_text()))]
+
+
+def test_the_wheel_brings_all_packages_that_it_imports(nodes: list[ast.AST]) -> None:
     """By its own requirements, or by those of these."""
     project = tomllib.loads((TREE / "pyproject.toml").read_text())["project"]
     extras = project["optional-dependencies"].values()
@@ -26,22 +33,18 @@ def test_the_wheel_brings_all_packages_that_it_imports() -> None:
     distributions = packages_distributions()
     imported = {
         _distribution(distribution)
-        for app in WHEEL
-        for path in (TREE / app).rglob("*.py")
-        for module in _imported_by(path)
+        for module in _imported(nodes)
         for distribution in distributions.get(module.partition(".")[0], ())
     }
     assert "celery" in imported
     assert imported <= named | brought
 
 
-def test_what_the_wheel_advises_is_part_of_it() -> None:
+def test_what_the_wheel_advises_is_part_of_it(nodes: list[ast.AST]) -> None:
     """Its texts name no command, setting or module that only this project has."""
     texts = [
         text.value
-        for app in WHEEL
-        for path in (TREE / app).rglob("*.py")
-        for node in ast.walk(ast.parse(path.read_text()))
+        for node in nodes
         if not isinstance(node, ast.Expr)  # a docstring
         for text in ast.iter_child_nodes(node)
         if isinstance(text, ast.Constant) and isinstance(text.value, str)
@@ -57,8 +60,8 @@ def test_what_the_wheel_advises_is_part_of_it() -> None:
     assert [text for text in texts if re.search(r"(-A|--app) config\b", text)] == []
 
 
-def _imported_by(path: Path) -> Iterator[str]:
-    for node in ast.walk(ast.parse(path.read_text())):
+def _imported(nodes: list[ast.AST]) -> Iterator[str]:
+    for node in nodes:
         match node:
             case ast.Import():
                 yield from (name.name for name in node.names)

@@ -21,7 +21,7 @@ from tests.inventory.client import Api
 from tests.inventory.test_sync import sync, tell
 from tests.lab.processes import Stack
 from tests.lab.services import ValkeyServer
-from tests.lab.waiting import wait_until
+from tests.lab.waiting import PATIENCE, wait_until
 from tests.operations.api.client import Client as HttpClient
 from tests.operations.api.client import new_client
 from tests.sandbox.process import SandboxProcess
@@ -167,11 +167,11 @@ def test_too_many_loads_at_once_are_answered_with_503(api: Api, settings: Settin
     def hold() -> None:
         with load_limits.process_slot():
             taken.set()
-            over.wait(20)
+            over.wait(PATIENCE)
 
     with ThreadPoolExecutor(1) as pool:
         pool.submit(hold)
-        taken.wait(20)
+        taken.wait(PATIENCE)
         try:
             refused = api.get("inventory")
             assert api.get("products/a").json() == cached
@@ -275,6 +275,6 @@ def test_after_any_failure_of_the_cache_answers_are_soon_correct(served: Stack) 
         finally:
             over.set()
         for reader in going:
-            reader.result(20)
+            reader.result(PATIENCE)
     assert statuses == {200}
     assert wrong == []

@@ -9,6 +9,7 @@ from django.db import IntegrityError, connection, transaction
 
 from inventory import stock
 from inventory.models import Product
+from tests.lab.waiting import PATIENCE
 
 
 def a_product(available: int = 10, sku: str = "sku-a") -> Product:
@@ -140,7 +141,7 @@ def test_without_condition_and_constraint_updates_are_lost() -> None:
 
     def buy_carelessly() -> bool:
         seen = Product.objects.get(pk=product.pk)
-        reading.wait(timeout=20)
+        reading.wait(PATIENCE)
         if seen.available - seen.reserved < 1:
             return False
         Product.objects.filter(pk=product.pk).update(reserved=seen.reserved + 1)
@@ -165,7 +166,7 @@ def race(count: int, act: Callable[[], bool]) -> list[bool]:
     def run(_: int) -> bool:
         try:
             connection.ensure_connection()
-            start.wait(timeout=30)
+            start.wait(PATIENCE)
             return act()
         finally:
             connection.close()

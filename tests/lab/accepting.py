@@ -20,6 +20,10 @@ from operations.submission import Submission
 
 def owner(name: str = "tester") -> int:
     """The id of the user with this name, who is created if necessary."""
+    with connection.cursor() as cursor:  # the ORM would take longer than the rest of accept()
+        cursor.execute("SELECT id FROM auth_user WHERE username = %s", [name])
+        if found := cursor.fetchone():
+            return int(found[0])
     user, _ = get_user_model().objects.get_or_create(username=name)
     return int(user.pk)
 

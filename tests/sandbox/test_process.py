@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from deploy.sandbox.database import Database
-from tests.lab.waiting import wait_until
+from tests.lab.waiting import PATIENCE, wait_until
 from tests.sandbox.process import SandboxProcess
 
 TREE = Path(__file__).resolve().parents[2]
@@ -73,7 +73,7 @@ def test_it_prints_why_it_cannot_start(sandbox: SandboxProcess, tmp_path: Path) 
             cwd=TREE,
             capture_output=True,
             text=True,
-            timeout=30,
+            timeout=PATIENCE,
             check=False,
         )
         assert done.returncode == 1
@@ -83,7 +83,7 @@ def test_it_prints_why_it_cannot_start(sandbox: SandboxProcess, tmp_path: Path) 
 def test_it_survives_invalid_http(sandbox: SandboxProcess) -> None:
     port = sandbox.http.base_url.port or 0
     for words in (b"hello\r\n\r\n", b"\x16\x03\x01\x02\x00", b"POST / HTTP/1.1\r\nHost: x\r\n"):
-        with socket.create_connection(("127.0.0.1", port), timeout=5) as caller:
+        with socket.create_connection(("127.0.0.1", port), timeout=PATIENCE) as caller:
             caller.sendall(words)
             caller.shutdown(socket.SHUT_WR)
             caller.recv(65536)

@@ -11,6 +11,7 @@ from django.db import transaction
 
 from locks.cache import CacheEntry, invalidation_records
 from tests.lab.scripted.models import Counter
+from tests.lab.waiting import PATIENCE
 from tests.locks.cache.cached_counter import in_thread, make_due
 from tests.locks.cache.without_tokens import without_tokens
 
@@ -76,7 +77,7 @@ class ReadersAndWriter:
         finally:
             self._over.set()
             for reader in going:
-                reader.result(30)
+                reader.result(PATIENCE)
 
 
 @pytest.fixture(autouse=True)

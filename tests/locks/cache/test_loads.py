@@ -15,7 +15,7 @@ from locks.cache.metrics import totals
 from tests.lab.plugin import lab
 from tests.lab.proxy import Proxy
 from tests.lab.services import ValkeyServer
-from tests.lab.waiting import wait_until
+from tests.lab.waiting import PATIENCE, wait_until
 from tests.locks.cache.cached_counter import CachedCounter, in_thread, let_it_expire
 
 
@@ -86,7 +86,7 @@ def test_while_one_reader_loads_the_others_get_the_expired_value(lenient: Cached
     late = lenient.held_up()
     assert [lenient.get() for _ in range(3)] == [1, 1, 1]
     lenient.gate.set()
-    assert late.result(60) == 2
+    assert late.result(PATIENCE) == 2
     assert len(lenient.loads) == 2
 
 
@@ -97,7 +97,7 @@ def test_an_invalidation_deletes_the_expired_value_too(lenient: CachedCounter) -
     lenient.count_up()
     lenient.gate.set()
     assert lenient.get() == 2
-    assert late.result(60) in (1, 2)
+    assert late.result(PATIENCE) in (1, 2)
     assert lenient.get() == 2
 
 
@@ -110,7 +110,7 @@ def test_the_value_of_a_load_slower_than_the_ttl_is_not_stored(
     late = cached.held_up()
     time.sleep(0.15)
     cached.gate.set()
-    assert late.result(60) == 1
+    assert late.result(PATIENCE) == 1
     with cache_server.client() as client:
         assert client.keys("*cached*") == []
 
@@ -126,7 +126,7 @@ def test_the_value_of_a_load_slower_than_its_lease_is_not_stored(source: None, w
         client.pexpire(token, 0)
     cached.put(value=2)
     cached.gate.set()
-    assert late.result(60) == 1
+    assert late.result(PATIENCE) == 1
     assert cached.get() == 2
     assert cached.get() == 2
     assert len(cached.loads) == 2
@@ -140,7 +140,7 @@ def test_a_reader_waits_for_the_load_of_another_reader(source, wire) -> None:
     time.sleep(0.05)
     assert not waiting.done()
     cached.gate.set()
-    assert (late.result(60), waiting.result(60)) == (1, 1)
+    assert (late.result(PATIENCE), waiting.result(PATIENCE)) == (1, 1)
     assert cached.loads == ["a"]
 
 
@@ -152,9 +152,9 @@ def test_a_waiting_reader_does_not_get_a_rejected_value(cached: CachedCounter) -
     cached.count_up()
     after = in_thread(cached.get)
     cached.gate.set()
-    assert late.result(60) == 1
-    assert waiting.result(60) in (1, 2)
-    assert after.result(60) == 2
+    assert late.result(PATIENCE) == 1
+    assert waiting.result(PATIENCE) in (1, 2)
+    assert after.result(PATIENCE) == 2
 
 
 def test_too_many_loads_are_refused_after_a_bounded_time(
@@ -169,7 +169,7 @@ def test_too_many_loads_are_refused_after_a_bounded_time(
     with pytest.raises(Overloaded):
         cached.get("c")
     cached.gate.set()
-    assert [future.result(60) for future in held] == [1, 1]
+    assert [future.result(PATIENCE) for future in held] == [1, 1]
     assert cached.get("c") == 1
 
 
@@ -183,7 +183,7 @@ def test_a_reader_with_an_expired_value_is_not_refused(
     held = busy.held_up()
     assert lenient.get() == 1
     busy.gate.set()
-    held.result(60)
+    held.result(PATIENCE)
 
 
 def test_a_load_may_read_another_entry(source: None, wire: Proxy, settings: Settings) -> None:
@@ -285,4 +285,4 @@ def test_without_a_cache_the_slots_of_the_process_limit_its_loads(
     time.sleep(0.1)
     assert len(cached.loads) == 3
     cached.gate.set()
-    assert [reader.result(30) for reader in readers] == [1] * 12
+    assert [reader.result(PATIENCE) for reader in readers] == [1] * 12

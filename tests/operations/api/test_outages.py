@@ -16,7 +16,7 @@ from tests.lab.crash import Crash
 from tests.lab.processes import Stack
 from tests.lab.scripted.models import Effect
 from tests.lab.services import DATABASE
-from tests.lab.waiting import wait_until
+from tests.lab.waiting import PATIENCE, wait_until
 from tests.operations.api.client import Client, new_client
 from tests.operations.api.expect import problem
 
@@ -107,7 +107,7 @@ def test_a_request_during_a_crash_of_the_database_is_stored_once_or_not_at_all(
         stop.set()
         django_connection.close()
         for thread in threads:
-            thread.join(30)
+            thread.join(PATIENCE)
     assert {status for _, status in sent} <= {202, 503}
     accepted = {key for key, status in sent if status == 202}
     for key, _ in sent:

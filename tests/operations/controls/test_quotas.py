@@ -19,6 +19,7 @@ from operations.models import AuditEntry, KindControl, Operation, OwnerQuota
 from operations.submission import NotAccepting, QuotaUsedUp, Submission, submit
 from tests.lab.accepting import owner
 from tests.lab.services import ValkeyServer
+from tests.lab.waiting import PATIENCE
 from tests.operations.controls.scripted_kind import KIND
 
 pytestmark = pytest.mark.usefixtures("database")
@@ -92,9 +93,9 @@ def test_a_replay_does_not_wait_for_the_turn_of_another_request(settings: Settin
     send("1")
     with ThreadPoolExecutor(1) as pool, transaction.atomic():
         OwnerQuota.objects.select_for_update().get()
-        assert pool.submit(on_an_impatient_connection, send, "1").result(20)
+        assert pool.submit(on_an_impatient_connection, send, "1").result(PATIENCE)
         with pytest.raises(RowLocked):
-            pool.submit(on_an_impatient_connection, send, "2").result(20)
+            pool.submit(on_an_impatient_connection, send, "2").result(PATIENCE)
 
 
 def test_control_without_turns_simultaneous_requests_exceed_a_quota(
@@ -106,7 +107,7 @@ def test_control_without_turns_simultaneous_requests_exceed_a_quota(
 
     def insert(self: Any, quota: quotas.Quota) -> Any:
         wait = quotas.take(self.owner, KIND, quota)
-        all_have_taken.wait(20)
+        all_have_taken.wait(PATIENCE)
         return None if wait else self._insert()
 
     monkeypatch.setattr(Submission, "_insert_within", insert)

@@ -19,7 +19,7 @@ from operations.observability import metrics
 from operations.states.ending_types import Dead, Done, Failure
 from sekali.conf import conf
 from tests.lab.accepting import accept, owner
-from tests.lab.waiting import wait_until
+from tests.lab.waiting import PATIENCE, wait_until
 
 pytestmark = pytest.mark.usefixtures("database")
 
@@ -52,16 +52,16 @@ def open_attempt() -> Iterator[threading.Event]:
             with transaction.atomic():
                 end_one()
                 written.set()
-                commit.wait(30)
+                commit.wait(PATIENCE)
         finally:
             connection.close()
 
     thread = threading.Thread(target=settle_slowly)
     thread.start()
-    assert written.wait(20)
+    assert written.wait(PATIENCE)
     yield commit
     commit.set()
-    thread.join(20)
+    thread.join(PATIENCE)
 
 
 def test_each_attempt_is_in_the_totals_at_once_and_once() -> None:
@@ -132,7 +132,7 @@ def test_several_processes_may_update_at_once() -> None:
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(20)
+        thread.join(PATIENCE)
     ledger_totals.update()
     assert attempts() == 30
     assert LedgerTotal.objects.get(name="attempts").value == 30

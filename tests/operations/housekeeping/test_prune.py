@@ -37,6 +37,7 @@ from operations.models import (
 from operations.states.ending_types import Dead, Done, Failure
 from operations.states.shared_sql import EXTRA_RETENTION
 from tests.lab.accepting import accept, operator, owner
+from tests.lab.waiting import PATIENCE
 
 pytestmark = pytest.mark.usefixtures("database")
 
@@ -211,7 +212,7 @@ def test_a_retry_that_races_the_pruning_is_a_replay_or_a_new_operation() -> None
             thread.start()
         prune.prune()
         for thread in threads:
-            thread.join(20)
+            thread.join(PATIENCE)
         assert len(answers) == 15
         assert answers.count("accepted") <= 1
         assert IdempotencyRecord.objects.filter(key=key).count() <= 1

@@ -109,7 +109,8 @@ def schemas(draw, depth=2):
 
 
 @pytest.mark.urls(__name__)
-def test_the_handler_receives_the_validated_data_of_plain_drf(database, broker):
+@pytest.mark.parametrize("examples", [20, pytest.param(120, marks=pytest.mark.full)])
+def test_the_handler_receives_the_validated_data_of_plain_drf(database, broker, examples):
     Group.objects.bulk_create(Group(pk=pk, name=f"g{pk}") for pk in (901, 902))
     keys = map(str, count())
 
@@ -131,7 +132,7 @@ def test_the_handler_receives_the_validated_data_of_plain_drf(database, broker):
         made = {f"f{n}": cls(allow_null=True, **more) for n, (cls, more, _) in enumerate(LEAVES)}
         compare(schema(**made), dict(zip(made, values, strict=True)))
 
-    @settings(seeded, max_examples=120)
+    @settings(seeded, max_examples=examples)
     @given(schemas())
     def nested(case):
         compare(*case)
