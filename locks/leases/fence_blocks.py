@@ -9,6 +9,7 @@ from django.db import DatabaseError, connections
 
 from locks.database import database_alias
 from locks.leases.errors import LeaseUnavailable
+from locks.leases.side_thread import off_event_loop
 from sekali.database import sql_cursor
 
 #: Number of fences in a block: the increment of the sequence.
@@ -22,6 +23,7 @@ FROM set_config('synchronous_commit', 'on', true)
 """
 
 
+@off_event_loop
 def next_block() -> tuple[int, int]:
     """First and last fence of a block that nobody else gets.
 

@@ -1,12 +1,15 @@
 """The lease, as its holder uses it."""
 
+import asyncio
 import math
 import secrets
 import threading
 from collections.abc import Callable
-from typing import Self
+from concurrent.futures import Future
+from functools import partial
+from typing import Any, Self
 
-from locks.leases import boot_clock, counters
+from locks.leases import boot_clock, counters, side_thread
 from locks.leases.backends.interface import Backend, Claim, Refused, Release
 from locks.leases.backends.selection import backend_for
 from locks.leases.errors import LeaseError, LeaseHeld, LeaseLost, LeaseUnavailable
@@ -31,6 +34,8 @@ class Lease:
             for row in rows:
                 lease.check()          # raises LeaseLost once the lease has ended
                 fenced_update(Report.objects.filter(pk=42), lease.fence, body=row.body)
+
+    In a coroutine, use ``async with``, which does not hold up the event loop.
 
     Threads may share one object. A thread that has called ``acquire()`` sees and releases only
     its own acquisition; other threads act on the latest one, for example to renew it. A forked
@@ -78,6 +83,8 @@ class Lease:
     def _reset(self) -> None:
         self._latest = self._new_state()
         self._thread = threading.local()
+        #: The acquisition of each task that is inside ``async with``.
+        self._tasks: dict[asyncio.Task[Any] | None, LeaseState] = {}
         self._release_failed = False
 
     def _new_state(self) -> LeaseState:
@@ -87,6 +94,8 @@ class Lease:
 
     @property
     def _state(self) -> LeaseState:
+        if self._tasks and side_thread.has_event_loop():
+            return self._tasks.get(asyncio.current_task(), self._latest)
         return getattr(self._thread, "state", self._latest)
 
     def _call_on_lost(self) -> None:
@@ -268,6 +277,35 @@ class Lease:
         if error_type is None and self.lost:
             reason = self._state.why_not_held()
             raise LeaseLost(f"The lease on {self.key!r} ended before the work did: {reason}.")
+
+    async def __aenter__(self) -> Self:
+        """Like ``with``, on another thread."""
+
+        def enter() -> LeaseState:
+            return self.__enter__()._state
+
+        def give_back(entered: Future[LeaseState]) -> None:
+            if entered.exception() is None:
+                side_thread.start(partial(self._exit, entered.result(), asyncio.CancelledError))
+
+        entering = side_thread.start(enter)
+        try:
+            state = await asyncio.wrap_future(entering)
+        except asyncio.CancelledError:
+            entering.add_done_callback(give_back)  # the thread goes on, and may get the lease
+            raise
+        self._tasks[asyncio.current_task()] = state
+        return self
+
+    async def __aexit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        # An async generator may end the block in another task than it began it in.
+        task = asyncio.current_task()
+        state = self._tasks.pop(task) if task in self._tasks else self._tasks.popitem()[1]
+        await asyncio.wrap_future(side_thread.start(partial(self._exit, state, error_type)))
+
+    def _exit(self, state: LeaseState, error_type: type[BaseException] | None) -> None:
+        self._thread.state = state
+        self.__exit__(error_type)
 
     def _release_or_log(self) -> None:
         try:

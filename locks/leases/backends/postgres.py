@@ -18,6 +18,7 @@ from locks.database import database_alias
 from locks.leases import process_identity
 from locks.leases.backends.interface import Claim, Granted, HeldLease, Refused, Release
 from locks.leases.errors import LeaseError, LeaseUnavailable
+from locks.leases.side_thread import off_event_loop
 from sekali.database import sql_cursor
 
 #: Shortest and longest pause between two tries of a waiter, in seconds.
@@ -153,6 +154,7 @@ def prune(limit: int = 1_000) -> int:
     return len(_run(_PRUNE, [limit]))
 
 
+@off_event_loop
 def _run(statement: str, parameters: Any = None) -> list[tuple[Any, ...]]:
     with _connection() as connection, sql_cursor(connection) as cursor:
         cursor.execute(statement, parameters)

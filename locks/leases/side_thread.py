@@ -1,0 +1,54 @@
+"""Blocking calls for async code, where Django refuses to use the database."""
+
+import asyncio
+import contextvars
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+from functools import wraps
+from typing import ParamSpec, TypeVar
+
+from django.db import connections
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+def start(function: Callable[[], T]) -> Future[T]:
+    """Call it on a new thread. In a pool, those who wait for a lease could keep out its release."""
+    future: Future[T] = Future()
+    future.set_running_or_notify_cancel()  # so that it cannot be cancelled
+
+    def run() -> None:
+        try:
+            try:
+                result = function()
+            finally:
+                connections.close_all()
+        except BaseException as error:  # noqa: BLE001
+            future.set_exception(error)
+        else:
+            future.set_result(result)
+
+    threading.Thread(target=contextvars.copy_context().run, args=[run], name="locks-call").start()
+    return future
+
+
+def off_event_loop(function: Callable[P, T]) -> Callable[P, T]:
+    """Decorate a function that uses the database, so that a coroutine may call it too."""
+
+    @wraps(function)
+    def call(*args: P.args, **kwargs: P.kwargs) -> T:
+        if has_event_loop():
+            return start(lambda: function(*args, **kwargs)).result()
+        return function(*args, **kwargs)
+
+    return call
+
+
+def has_event_loop() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
