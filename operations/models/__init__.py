@@ -1,5 +1,6 @@
 """The tables. Only ``operations.states`` writes their rows, unless a model says otherwise."""
 
+from operations.models import loaded_rows
 from operations.models.admin_pages import Overview, Worker
 from operations.models.api_token import ApiToken
 from operations.models.attempt import Attempt
@@ -22,6 +23,8 @@ from operations.models.schedule import Schedule
 from operations.models.step import Signal, Step
 from operations.models.stored_schedule import StoredSchedule
 from sekali.deprecated import aliases
+
+loaded_rows.connect()
 
 __getattr__ = aliases(__name__)
 

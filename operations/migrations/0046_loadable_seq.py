@@ -1,0 +1,17 @@
+"""``manage.py loaddata`` may give ``seq`` its value."""
+
+from django.db import migrations
+
+from operations.concurrent_index import SHORT_LOCK_WAIT
+from sekali.migration import PostgresMigration
+
+GENERATED = "ALTER TABLE operations_operation ALTER COLUMN seq SET GENERATED {}"
+
+
+class Migration(PostgresMigration):
+    dependencies = [("operations", "0045_task_ending_indexes")]
+
+    operations = [
+        SHORT_LOCK_WAIT,
+        migrations.RunSQL(GENERATED.format("BY DEFAULT"), GENERATED.format("ALWAYS")),
+    ]
