@@ -25,7 +25,7 @@ class Library(NamedTuple):
 
 LIBRARIES = (
     Library("amqp", untested="6"),
-    Library("asgiref", untested="4"),
+    Library("asgiref", "3.9", "4"),
     Library("billiard", untested="5"),
     Library("celery", "5.6", "6"),
     Library("Django", "5.2", "7"),
@@ -35,6 +35,7 @@ LIBRARIES = (
     Library("kombu", "5.6", "6"),
     Library("psycopg", "3.2", "4"),
     Library("redis", "4.5.2", "9"),
+    Library("redis", "6.1", beside="kombu>=5.7"),
 )
 
 

@@ -34,3 +34,15 @@ def test_a_row_can_depend_on_another_library(monkeypatch):
     assert "a 1 beside b>=3" in messages(monkeypatch, a="1", b="3.0rc1")["operations.E030"]
     assert "operations.E030" not in messages(monkeypatch, a="1", b="2.9")
     assert "operations.E030" not in messages(monkeypatch, a="1")
+
+
+@pytest.mark.parametrize(
+    ("installed", "is_refused"),
+    [
+        ({"asgiref": "3.8.1"}, True),
+        ({"redis": "5.0.4", "kombu": "5.7.0"}, True),
+        ({"redis": "5.0.4", "kombu": "5.6.2", "asgiref": "3.9.0"}, False),
+    ],
+)
+def test_versions_that_would_fail_in_a_worker(monkeypatch, installed, is_refused):
+    assert ("operations.E030" in messages(monkeypatch, **installed)) == is_refused

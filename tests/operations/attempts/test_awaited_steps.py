@@ -291,3 +291,25 @@ def test_mistakes_are_explained(mistake, message):
     start(work)
     drain()
     assert message in failures()[0][1]
+
+
+def test_a_write_beside_a_failing_step_is_not_rolled_back_with_it():
+    """With asgiref before 3.9, the write ran inside the step's transaction."""
+
+    async def work(claim):
+        began = asyncio.Event()
+
+        async def fail():
+            began.set()
+            await asyncio.sleep(0.05)
+            raise ConnectionError
+
+        async def write_meanwhile():
+            await began.wait()
+            await awrite(claim, "beside")
+
+        await asyncio.gather(claim.astep("fail", fail), write_meanwhile(), return_exceptions=True)
+
+    handle = start(work)
+    drain()
+    assert (row(handle).state, written()) == ("done", ["beside"]), failures()
