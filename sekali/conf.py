@@ -157,7 +157,11 @@ class Conf(Source):
         seconds, 8, "How long a stopping worker waits before it hands its operations back."
     )
     SEKALI_CHILD_MEMORY = Setting(
-        whole, 400, "MiB. A larger worker process is replaced after its attempt.", least=50
+        whole,
+        400,
+        "MiB. A larger worker process is replaced after its attempt. Unless you set it, a worker "
+        "raises it to twice its size at the start.",
+        least=50,
     )
     SEKALI_VISIBILITY_TIMEOUT = Setting(
         seconds,

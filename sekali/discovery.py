@@ -16,6 +16,8 @@ from pathlib import Path
 from django.apps import apps
 from django.utils.module_loading import module_has_submodule
 
+from sekali.reporting import logging_kept
+
 log = logging.getLogger(__name__)
 
 #: The modules that could not be imported, each with its error.
@@ -46,8 +48,9 @@ def discover(name: str, *, optional: bool = False) -> None:
 
 def finish() -> None:
     """For workers and dispatchers, which must know every kind before they start."""
-    while postponed:
-        postponed.pop()()
+    with logging_kept("operations", "locks", "sekali"):
+        while postponed:
+            postponed.pop()()
 
 
 def is_installed(path: str) -> bool:

@@ -2,11 +2,13 @@
 
 import logging
 import traceback
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from types import TracebackType
 from typing import Any
 
 from billiard.exceptions import SoftTimeLimitExceeded
+from django.conf import settings
 
 _FIELDS = "sekali_fields"
 _already_logged: set[tuple[str, type[BaseException]]] = set()
@@ -56,6 +58,26 @@ class GuardedLogger(logging.LoggerAdapter[logging.Logger]):
             options["stacklevel"] = options.get("stacklevel", 1) + 1
             with _logging:
                 self.logger.log(level, msg, *args, **options)
+
+
+@contextmanager
+def logging_kept(*packages: str) -> Iterator[None]:
+    """Surrounds code that may set Django up again, as the fixup of each Celery application does.
+
+    Applied twice, ``LOGGING`` may disable every logger that the project has created since, and
+    replaces listeners by ones that nobody starts.
+
+    :param packages: enable their loggers, which ``disable_existing_loggers`` has caught the first
+        time if the project imports them before Django is set up
+    """
+    for name, logger in list(logging.root.manager.loggerDict.items()):
+        if isinstance(logger, logging.Logger) and name.partition(".")[0] in packages:
+            logger.disabled = False
+    configure, settings.LOGGING_CONFIG = settings.LOGGING_CONFIG, ""
+    try:
+        yield
+    finally:
+        settings.LOGGING_CONFIG = configure
 
 
 def _add_fields(record: logging.LogRecord) -> bool:

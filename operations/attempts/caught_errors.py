@@ -29,7 +29,7 @@ class CaughtErrors:
         self._not_the_handlers: list[BaseException] = []
 
     def disown(self, error: BaseException) -> None:
-        """Note that a step, wait or fenced block has raised this, and not the handler's own code."""
+        """A step, wait or fenced block has raised this, and not the handler's own code."""
         self._not_the_handlers.append(error)
 
     def add(self, step: str, error: Exception) -> None:

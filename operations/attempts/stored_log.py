@@ -12,6 +12,7 @@ from django.db import Error
 from operations.database import execute
 from operations.observability import logs
 from operations.observability.redaction import redact
+from operations.observability.stored_text import TEXT_LIMIT
 from operations.observability.visible_text import visible
 from operations.states.claimed_row import ClaimedRow
 from sekali.conf import conf
@@ -87,7 +88,7 @@ class _Collector(logging.Handler):
         try:
             text = logs.plain_text(record)
         except Exception:  # noqa: BLE001  (the project's own handlers report a wrong format)
-            text = redact(str(record.msg))
+            text = redact(str(record.msg), TEXT_LIMIT)
         clock = time.strftime("%H:%M:%S", time.gmtime(record.created))
         line = f"{clock}.{int(record.msecs):03d} {record.levelname} {record.name}: {text}"
         # Indented, so that no text can pass for another record.

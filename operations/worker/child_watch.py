@@ -10,12 +10,13 @@ import threading
 import time
 from typing import Any
 
+from billiard.pool import EX_RECYCLE
 from celery import bootsteps, signals
 from django.db import Error, connections
 
 from operations import states
 from operations.attempts import complete_rescue, publish_woken
-from operations.observability import logs
+from operations.observability import logs, traces
 from operations.worker import prefork
 from sekali.conf import conf
 
@@ -70,6 +71,11 @@ class ChildWatch(bootsteps.StartStopStep):
 
     def start(self, parent: Any) -> None:
         self._node = parent.hostname
+        self._limits = {
+            "reason": "It has outgrown SEKALI_CHILD_MEMORY"
+            + (", or reached --max-tasks-per-child." if parent.max_tasks_per_child else "."),
+            "limit_mib": (parent.max_memory_per_child or 0) >> 10,
+        }
         #: When the children that still run are killed.
         self._deadline = math.inf
         self._thread = threading.Thread(target=self._watch, name="child-watch", daemon=True)
@@ -96,5 +102,10 @@ class ChildWatch(bootsteps.StartStopStep):
 
     def _take_back(self, child: Any) -> None:
         name, reason = prefork.name_of(child, self._node), child.exit_reason
-        if take_back(name, reason or (ExitReason.SHUTDOWN if self._deadline < math.inf else None)):
+        reason = reason or (ExitReason.SHUTDOWN if self._deadline < math.inf else None)
+        with traces.unrecorded():
+            is_taken_back = take_back(name, reason)
+        if is_taken_back:
             prefork.children.remove(child)
+            if child.exitcode == EX_RECYCLE:
+                log.warning("child_replaced", extra={"child_pid": child.pid, **self._limits})

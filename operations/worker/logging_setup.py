@@ -13,6 +13,8 @@ from typing import Any
 from celery import signals
 from django.conf import settings
 
+from sekali.reporting import logging_kept
+
 #: Seconds for which a process that ends waits for each listener to write its records.
 PATIENCE = 1.0
 
@@ -39,18 +41,11 @@ def choose_level(level: str | None) -> None:
 
 @contextmanager
 def kept() -> Iterator[None]:
-    """Surrounds Celery's Django fixup, and undoes what Celery does to loggers after it.
-
-    The fixup sets Django up again. Applied twice, ``LOGGING`` may disable every logger that the
-    project has created since, and replaces listeners by ones that nobody starts.
-    """
+    """Surrounds Celery's Django fixup, and undoes what Celery does to loggers after it."""
     _guard_loggers()
     restart_listeners_in_forks()
-    configure, settings.LOGGING_CONFIG = settings.LOGGING_CONFIG, ""
-    try:
+    with logging_kept("celery", "kombu"):
         yield
-    finally:
-        settings.LOGGING_CONFIG = configure
 
 
 @cache

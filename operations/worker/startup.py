@@ -5,9 +5,11 @@ import logging
 import os
 from typing import Any
 
+import psutil
 from celery import Celery, Task, _state, bootsteps, current_app, signals
 from celery.app.amqp import AMQP, Queues
 from celery.fixups.django import DjangoFixup
+from django.conf import settings
 from django.db import connections
 from kombu.entity import Queue
 
@@ -24,7 +26,9 @@ from operations.observability import logs, process_counts, traces
 from operations.observability.readiness import tell_ready
 from operations.refused_servers import log_refusals
 from operations.worker import kind_tasks, logging_setup, prefork, remote_control
-from sekali import discovery
+from operations.worker.migrating import wait_for_migrations
+from sekali import discovery, env
+from sekali.conf import conf
 
 log = logs.get_logger(__name__)
 
@@ -83,6 +87,9 @@ class Setup(bootsteps.Step):
             raise SystemExit(reason)
         session.configure("worker")
         log_refusals(besides=("BROKER_URL",))  # the consumer reports the broker
+        if not getattr(parent.pool_cls, "is_supervised", False):
+            wait_for_migrations()
+        _allow_for_size_at_start(parent)
         prepare_attempts(str(parent.hostname))
         # For ``batches``, since Celery's command line does not change the setting.
         parent.app.conf.worker_max_tasks_per_child = parent.max_tasks_per_child
@@ -93,6 +100,18 @@ class Setup(bootsteps.Step):
         signals.task_postrun.connect(_after_task)
         # Otherwise each child's garbage collector would copy the memory that they share.
         gc.freeze()
+
+
+def _allow_for_size_at_start(worker: Any) -> None:
+    """Otherwise a large project would get a new process for every attempt."""
+    name, limit = "SEKALI_CHILD_MEMORY", conf.SEKALI_CHILD_MEMORY
+    # sekali.settings assigns every setting, and allows only the environment for this one.
+    is_assigned = hasattr(settings, name) and not hasattr(settings, "DATABASE_CONNECTION")
+    if is_assigned or env.is_set(name):
+        return
+    conf.SEKALI_CHILD_MEMORY = max(limit, 2 * psutil.Process().memory_info().rss >> 20)
+    if worker.max_memory_per_child == limit << 10:  # and not that of Celery's command line
+        worker.max_memory_per_child = conf.SEKALI_CHILD_MEMORY << 10
 
 
 def prepare_attempts(node: str) -> None:

@@ -81,7 +81,7 @@ def test_it_commits_once_with_the_arguments_and_the_problem(export, told, how, s
     ],
 )
 def test_it_learns_the_cause_and_clients_do_not(told, raised, why):
-    @operation("t.print", on_failure=lambda error: told.append(error))
+    @operation("t.print", on_failure=lambda error: told.extend([error]))
     def print_it():
         raise raised
 

@@ -10,9 +10,11 @@ from operations.attempts import session
 from operations.broker import get_broker
 from operations.checks import TAGS, exit_without_postgres
 from operations.dispatch.dispatcher import Dispatcher
+from operations.observability import traces
 from operations.observability.liveness import show_life
 from operations.observability.readiness import tell_ready
 from operations.refused_servers import log_refusals
+from operations.worker.migrating import wait_for_migrations
 from sekali import discovery
 
 
@@ -35,4 +37,6 @@ class Command(BaseCommand):
             show_life()
             return stop.wait(pause)
 
-        dispatcher.run(between_rounds)
+        with traces.unrecorded():
+            if wait_for_migrations(between_rounds, needs_database=True):
+                dispatcher.run(between_rounds)

@@ -29,6 +29,7 @@ from operations.kinds import registry
 from operations.observability.logs import TextFormatter
 from operations.observability.running_workers import THREADS_CAPACITY, Capacity
 from operations.worker import logging_setup
+from operations.worker.migrating import wait_for_migrations
 from sekali import discovery
 from sekali.celery import app
 from sekali.conf import conf
@@ -82,6 +83,7 @@ class Command(BaseCommand):
         logging_setup.choose_level(options["loglevel"])
         logging_setup.restart_listeners_in_forks()
         _assume_role("worker")
+        wait_for_migrations()
         node = host_format(options["hostname"] or f"sekali-{os.getpid()}@%h")
         common = {
             "queues": [get_broker().prefix + name for name in queues],

@@ -6,7 +6,7 @@ import pydantic
 import pytest
 from django.core.exceptions import ImproperlyConfigured
 
-from operations import operation, testing
+from operations import checks, operation, testing
 from operations.kinds import registry
 from operations.kinds.rate import parse_rate
 from tests.operations.attempts.running import row
@@ -73,3 +73,12 @@ def test_explicit_max_retries_applies_to_any_exception(max_retries, attempts):
     handle = flaky.enqueue()
     testing.drain(skip_waits=True)
     assert (row(handle).state, row(handle).attempts) == ("dead", attempts)
+
+
+@pytest.mark.parametrize("option", ["unique", "resource", "rate_key"])
+def test_a_check_warns_of_a_parameters_name_without_braces(option):
+    for n, template in enumerate(["{product_id}", "products", "product_id"]):
+        assert checks.check_templates() == []
+        operation(f"t.{n}", rate="1/s", **{option: template})(lambda product_id: None)  # noqa: ARG005
+    (warning,) = checks.check_templates()
+    assert f"{option}='{{product_id}}'" in warning.hint

@@ -5,7 +5,7 @@ import logging
 import pytest
 
 from operations import Refused, operation, testing
-from operations.models import DeadLetter
+from operations.models import DeadLetter, Operation
 from operations.observability import logs, redaction
 from operations.observability.redaction import redact
 
@@ -36,7 +36,11 @@ def test_an_attempt_reads_only_the_start_of_a_huge_error(db, searched, raised):
     testing.drain()
     assert sum(searched) < 500_000
     if raised is Refused:
-        assert handle.error["detail"].endswith("[cut; 9,500,000 characters in all]")
+        assert (
+            Operation.objects.get(pk=handle.id)
+            .error["detail"]
+            .endswith("[cut; 9,500,000 characters in all]")
+        )
     else:
         letter = DeadLetter.objects.get()
         assert letter.message.startswith("token 1 4")

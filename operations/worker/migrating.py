@@ -1,0 +1,75 @@
+"""A process that starts before ``migrate`` says so once, and waits for it."""
+
+import time
+from collections.abc import Callable
+from importlib import import_module
+from pkgutil import iter_modules
+
+from django.db import InterfaceError, OperationalError, ProgrammingError, connections
+from django.db.migrations.loader import MigrationLoader
+from psycopg.errors import UndefinedTable
+
+from operations.observability import logs, traces
+from operations.observability.liveness import show_life
+from sekali.routing import home_of
+
+log = logs.get_logger(__name__)
+
+#: Seconds between two looks.
+INTERVAL = 1.0
+
+
+def _sleep(seconds: float) -> bool:
+    show_life()
+    time.sleep(seconds)
+    return False
+
+
+def wait_for_migrations(
+    stopping: Callable[[float], bool] = _sleep, *, needs_database: bool = False
+) -> bool:
+    """Return False if the process was asked to stop first.
+
+    :param stopping: waits for so many seconds, and returns whether to stop
+    :param needs_database: also wait for a database that does not respond, and may be empty
+    """
+    logged = None
+    while True:
+        try:
+            with traces.unrecorded():
+                missing = _missing()
+            if not missing:
+                return True
+            event, reason = "migrations_missing", f"Run 'manage.py migrate', for {missing[0]}."
+        except (OperationalError, InterfaceError) as error:
+            if not (needs_database or logged):
+                return True
+            event, reason = "database_unavailable", str(error)
+        if event != logged:
+            logged = event
+            log.warning(event, extra={"reason": reason})
+        if stopping(INTERVAL):
+            return False
+
+
+def _missing() -> list[str]:
+    """Of Sekali's own migrations."""
+    missing = []
+    for app in ("operations", "locks"):
+        if (module := MigrationLoader.migrations_module(app)[0]) is None:
+            continue
+        database = connections[home_of(app)]
+        try:
+            with database.cursor() as cursor:
+                cursor.execute("SELECT name FROM django_migrations WHERE app = %s", [app])
+                applied = {name for (name,) in cursor.fetchall()}
+        except ProgrammingError as error:
+            if not isinstance(error.__cause__, UndefinedTable):
+                continue  # this role may not read the table
+            applied = set()
+        finally:
+            database.close()
+        # Not Django's loader, which would import the migrations of the whole project.
+        names = {each.name for each in iter_modules(import_module(module).__path__)}
+        missing += [f"{app}.{name}" for name in sorted(names - applied)]
+    return missing

@@ -1,0 +1,48 @@
+"""A worker in a project that is large, has its own logging and tracing, or has no tables yet."""
+
+import re
+
+import pytest
+from django.db import connection
+
+from operations.models import Attempt
+from tests.lab.waiting import wait_until
+from tests.operations.worker.test_sekali_worker import django, run, start
+
+pytestmark = pytest.mark.full
+
+
+def test_a_demanding_project(stack):
+    """It logs everything, keeps its process, and sends no trace for the dispatcher's queries."""
+    worker = start(stack, DJANGO_SETTINGS_MODULE="tests.operations.worker.guest.demanding")
+    ran = [run("guest.talk") for _ in range(2)]
+    assert len({Attempt.objects.get(operation=each).worker.partition("#")[0] for each in ran}) == 1
+    wait_until(lambda: "trace: " in worker.output() and "attempt_finished" in worker.output())
+    assert worker.terminate() == 0
+    output = worker.output()
+    assert (output.count("task logger at info"), output.count("plain logger")) == (2, 2)
+    traces = re.findall(r'^trace: "(.*)"', output, re.MULTILINE)
+    assert [name for name in traces if "operations_" in name and " " in name] == []
+
+
+def test_a_limit_that_was_set_holds_and_each_replacement_is_logged(stack):
+    worker = start(stack, SEKALI_CHILD_MEMORY="50")
+    assert run("guest.talk").state == "done"
+    wait_until(lambda: re.search("child_replaced.*SEKALI_CHILD_MEMORY", worker.output()))
+
+
+@pytest.mark.parametrize("command", ["sekali_worker", "dispatch"])
+def test_before_migrate_it_says_so_once_and_waits(stack, command):
+    tables = ("django_migrations", "operations_operation")
+    with connection.cursor() as cursor:
+        cursor.execute("; ".join(f"ALTER TABLE {name} RENAME TO no_{name}" for name in tables))
+        try:
+            process = django(stack, command)
+            wait_until(lambda: "migrations_missing" in process.output())
+        finally:
+            cursor.execute("; ".join(f"ALTER TABLE no_{name} RENAME TO {name}" for name in tables))
+    if command == "sekali_worker":
+        assert run("guest.talk").state == "done"
+        assert process.output().count("Run 'manage.py migrate'") == 1
+    assert process.terminate() == 0
+    assert "Traceback" not in process.output()
