@@ -466,7 +466,8 @@ class Claim(FencedClaim):
         with soft_time_limit.postponed():
             if not self.session.in_transaction:
                 self.session.before_commit(name)
-            step, cancelled = persistently(store, patience=conf.SEKALI_CLAIM_TTL)
+            with self.session.reconnecting():
+                step, cancelled = persistently(store, patience=conf.SEKALI_CLAIM_TTL)
             if cancelled:
                 self.row = replace(self.row, cancel_requested=True)
             self.session.on_commit(partial(self._remember, step))

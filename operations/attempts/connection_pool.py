@@ -14,6 +14,7 @@ import socket
 import threading
 import time
 from collections import deque
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -90,13 +91,16 @@ def _options(raw: Connection) -> tuple[Any, ...]:
 
 
 class Pool:
-    def __init__(self, size: int) -> None:
-        self._size = size
+    """
+    :param is_stopping: whether the process should begin no more attempts
+    """
+
+    def __init__(self, size: int, is_stopping: Callable[[], bool]) -> None:
+        self._size, self._is_stopping = size, is_stopping
         #: What the project's ``connection_created`` receivers install.
         self.execute_wrappers: list[Any] = []
         #: In a handler's fork: the original's connections, which must be neither used nor closed.
         self._inherited: list[Any] = []
-        self._is_admitting = True
         self._start()
 
     def _start(self) -> None:
@@ -124,8 +128,6 @@ class Pool:
         queue = self._queues[use]
         answer: SimpleQueue[bool] = SimpleQueue()
         with self._lock:
-            if queue is self._admission and not self._is_admitting:
-                raise ShuttingDown
             queue.waiting.append(answer)
             self._give_places()
         if not answer.get():
@@ -173,12 +175,6 @@ class Pool:
                     connection.shutdown(socket.SHUT_RDWR)
             self._free_place(loan.queue)
 
-    def stop_admitting(self) -> None:
-        with self._lock:
-            self._is_admitting = False
-            while self._admission.waiting:
-                self._admission.waiting.popleft().put(False)
-
     # --- Places. The caller holds the lock. -------------------------------------------
 
     def _has_room(self, queue: _Queue) -> bool:
@@ -189,6 +185,8 @@ class Pool:
         return is_within_size or queue.lent < queue.allowed
 
     def _give_places(self) -> None:
+        while self._admission.waiting and self._is_stopping():
+            self._admission.waiting.popleft().put(False)
         while ready := [each for each in self._turns if each.waiting and self._has_room(each)]:
             for queue in ready:
                 queue.stalled = 0
@@ -212,6 +210,7 @@ class Pool:
             time.sleep(TICK)
             with self._lock:
                 has_grown, unused = self._relieve_a_stalled_queue(), self._take_unused()
+                self._give_places()
             for raw in unused:
                 raw.close()
             if has_grown and time.monotonic() > reported + MAX_IDLE:
@@ -233,7 +232,6 @@ class Pool:
         for queue in self._queues.values():
             if queue.stalled >= ticks and queue is not self._admission:
                 queue.allowed, queue.allowed_until = queue.lent + 1, now + LINGER
-                self._give_places()
                 return True
         return False
 

@@ -1,12 +1,11 @@
 """The session of an attempt on a thread."""
 
 from collections.abc import Callable
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager
 from typing import Any
 
 import psycopg
 from django.db import connections
-from psycopg.pq import TransactionStatus
 
 from locks.transactions import close_at_once
 from operations.attempts import soft_time_limit
@@ -57,14 +56,6 @@ class PooledSession(Session):
                 return psycopg.ClientCursor(loan.raw).execute(sql, parameters)
             finally:
                 self.db.lender.take_back(loan)
-
-    def cancel_query(self) -> None:
-        """From another thread, while the handler cannot return its connection."""
-        loan = self.db.loan
-        if loan is not None and loan.raw.pgconn.transaction_status == TransactionStatus.ACTIVE:
-            loan.is_spoilt = True
-            with suppress(psycopg.Error):
-                loan.raw.cancel_safe(timeout=1)
 
     def cut_off(self, refusal: Callable[[], BaseException]) -> None:
         """From another thread: roll back what the handler has begun, and refuse it any query."""

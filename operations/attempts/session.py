@@ -25,7 +25,7 @@ from psycopg.pq import ExecStatus, TransactionStatus
 from psycopg.sql import quote
 
 from locks.transactions import close_at_once, rollback_requests
-from operations.attempts import closing, session_changes, tenants
+from operations.attempts import closing, session_changes, soft_time_limit, tenants
 from operations.celery_kinds import NO_LIMIT
 from operations.database import DatabaseUnavailable, persistently
 from operations.kinds import registry
@@ -274,6 +274,7 @@ class Session:
             timezone.deactivate()
             with (
                 self.handling(),
+                soft_time_limit.blamed(),
                 decimal.localcontext(),
                 tenants.restored(),
                 closing.sparing_transactions(self.db),

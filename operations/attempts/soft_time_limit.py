@@ -6,27 +6,40 @@ operation, or a child process that waits for work.
 
 A process with one attempt calls :func:`expire` from a signal's handler. One with many calls
 :meth:`Timer.interrupt` from another thread. The functions here concern the calling thread.
+
+Neither raises in the middle of a query, which would leave the connection unusable. The query is
+cancelled instead, and the exception takes the place of its error, or of the next query.
 """
 
+import _thread
 import ctypes
+import math
+import signal
 import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from functools import cache, wraps
 from types import FrameType
 from typing import Any, NoReturn
 
+import psycopg
 from billiard.exceptions import SoftTimeLimitExceeded
+from billiard.pool import SIG_SOFT_TIMEOUT
+from django.db import InternalError
+from django.db.transaction import TransactionManagementError
+from psycopg.pq import TransactionStatus
 
+from operations.attempts import safe_points
 from operations.observability import logs
 
 log = logs.get_logger(__name__)
 
-#: An exception at the wrong line of these would leave a lock taken that other threads need.
-_NEVER_IN = frozenset({"logging", "importlib", "_frozen_importlib"})
-#: These share state between threads too, but a handler may also wait in them.
-_RATHER_NOT_IN = frozenset({"operations", "locks", "sekali", "redis", "contextlib"})
+#: Seconds after the limit for which a query may go on, since cancelling it aborts its transaction.
+QUERY_GRACE = 0.25
+#: Seconds after the limit for which a handler may stay in a call to Sekali, and in psycopg.
+PATIENCE, DATABASE_PATIENCE = 1.0, 5.0
 
 
 class Timer:
@@ -41,8 +54,11 @@ class Timer:
         self.handler_is_running = False
         #: The limit has expired, and the handler has not been told.
         self.is_pending = False
-        self.has_fired = False
+        self.has_fired = self.repeats_signal = False
+        self._expired_at, self._cancelled_at = math.inf, -math.inf
         self.cancel: Callable[[], object] | None = None
+        #: The connection for whose answer the thread waits.
+        self.query: psycopg.Connection[Any] | None = None
         #: The details of the attempt, and its limit in seconds.
         self.recording: tuple[dict[str, Any], float] | None = None
 
@@ -60,30 +76,70 @@ class Timer:
         finally:
             self._clock = started + time.monotonic() - stopped, None
 
-    def interrupt(self, cancel_query: Callable[[], None], *, insist: bool) -> None:
+    @property
+    def overdue(self) -> float:
+        """Seconds since the limit has expired."""
+        return time.monotonic() - self._expired_at
+
+    def note_expiry(self) -> None:
+        if not self.is_pending:
+            self._expired_at, self.is_pending = time.monotonic(), True
+
+    def interrupt(self) -> None:
         """From another thread: tell the handler. Call it again until ``has_fired`` is set.
 
         Python raises the exception when the thread next runs Python code, so not during a sleep.
-
-        :param insist: do not wait any longer for the handler to return from a call to Sekali
         """
         with self.lock:
             if self.has_fired:
                 return
-            self.is_pending = True
+            self.note_expiry()
             if not self.handler_is_running:
                 return
-            if self.cancel is not None:
+            frame = self.frame()
+            place = frame and frame.f_lasti
+            if self.cancel is not None and not safe_points.runs_awaited_function(frame):
                 self.fire()
                 self.cancel()
-            elif _may_raise_in(sys._current_frames().get(self._thread), insist=insist):
+            elif (
+                self.suits_the_database(frame)
+                and safe_points.suits_other_threads(frame, insist=self.overdue > PATIENCE)
+                # The thread may have had a turn meanwhile.
+                and (self.frame(), frame and frame.f_lasti) == (frame, place)
+            ):
                 ctypes.pythonapi.PyThreadState_SetAsyncExc(
                     ctypes.c_ulong(self._thread), ctypes.py_object(SoftTimeLimitExceeded)
                 )
                 self.fire()
             else:
-                return
-            cancel_query()
+                self._cancel_query()
+
+    def repeat_signal(self) -> None:
+        """From another thread, after a signal that came at a bad moment."""
+        while True:
+            time.sleep(0.01)
+            with self.lock:
+                if not (self.is_pending and self.handler_is_running):
+                    return
+                if self.suits_the_database(self.frame()):
+                    signal.pthread_kill(self._thread, SIG_SOFT_TIMEOUT)
+                else:
+                    self._cancel_query()
+
+    def frame(self) -> FrameType | None:
+        return sys._current_frames().get(self._thread)
+
+    def suits_the_database(self, frame: FrameType | None) -> bool:
+        return safe_points.suits_the_database(frame, insist=self.overdue > DATABASE_PATIENCE)
+
+    def _cancel_query(self) -> None:
+        """The caller holds the lock, so the request cannot hit a later query."""
+        raw = self.query
+        is_due = min(self.overdue, time.monotonic() - self._cancelled_at) > QUERY_GRACE
+        if raw is not None and is_due and not safe_points.manages_connection(self.frame()):
+            with suppress(psycopg.Error):
+                raw.cancel_safe(timeout=1)
+            self._cancelled_at = time.monotonic()
 
     def fire(self) -> None:
         self.is_pending, self.has_fired = False, True
@@ -96,14 +152,6 @@ class Timer:
         with self.lock:
             previous, self.handler_is_running = self.handler_is_running, handler_is_running
         return previous
-
-
-def _may_raise_in(frame: FrameType | None, *, insist: bool) -> bool:
-    packages = []
-    while frame is not None:
-        packages.append(str(frame.f_globals.get("__name__")).partition(".")[0])
-        frame = frame.f_back
-    return _NEVER_IN.isdisjoint(packages) and (insist or _RATHER_NOT_IN.isdisjoint(packages[:1]))
 
 
 class _Current(threading.local):
@@ -139,6 +187,54 @@ def recorded(details: dict[str, Any], seconds: float) -> Iterator[None]:
 def _interrupt() -> NoReturn:
     timer().fire()
     raise SoftTimeLimitExceeded
+
+
+@cache
+def watch_queries() -> None:
+    """Let the limit interrupt any of this process's queries through psycopg, cleanly."""
+    wait = psycopg.Connection.wait
+
+    @wraps(wait)
+    def watched_wait(raw: psycopg.Connection[Any], *args: Any, **kwargs: Any) -> Any:
+        own = _current.timer
+        if own.is_pending:
+            _interrupt_between_queries(own, raw)
+        own.query = raw
+        try:
+            return wait(raw, *args, **kwargs)
+        except psycopg.errors.QueryCanceled:
+            _interrupt_between_queries(own, raw)
+            raise
+        finally:
+            own.query = None
+            if own.is_pending:
+                with own.lock:  # a request to cancel may be on its way
+                    pass
+
+    psycopg.Connection.wait = watched_wait  # type: ignore[method-assign,assignment]
+
+
+def _interrupt_between_queries(own: Timer, raw: psycopg.Connection[Any]) -> None:
+    with own.lock:
+        if (
+            own.is_pending
+            and own.handler_is_running
+            and raw.pgconn.transaction_status != TransactionStatus.ACTIVE
+            and not safe_points.manages_connection(sys._getframe())
+        ):
+            _interrupt()
+
+
+@contextmanager
+def blamed() -> Iterator[None]:
+    """A handler that has caught the exception may find that it has aborted its transaction."""
+    try:
+        yield
+    except (TransactionManagementError, InternalError) as error:
+        is_aborted = isinstance(error.__cause__, psycopg.errors.InFailedSqlTransaction)
+        if timer().has_fired and (is_aborted or isinstance(error, TransactionManagementError)):
+            raise SoftTimeLimitExceeded from error
+        raise
 
 
 @contextmanager
@@ -211,6 +307,14 @@ def expire() -> None:
 
     :raises SoftTimeLimitExceeded: a handler is running
     """
-    if timer().handler_is_running:
-        _interrupt()
-    timer().is_pending = True
+    own = timer()
+    if own.has_fired and own.repeats_signal:
+        return
+    own.note_expiry()
+    if own.handler_is_running:
+        if own.suits_the_database(sys._getframe()):
+            _interrupt()
+        if not own.repeats_signal:
+            own.repeats_signal = True
+            # ``threading`` takes locks that the interrupted code may hold.
+            _thread.start_new_thread(own.repeat_signal, ())

@@ -38,6 +38,7 @@ class Child(asynpool.Worker):
     def on_loop_start(self, pid: int) -> None:
         """``worker_process_init`` is too early: billiard sets its signal handlers after it."""
         signal.signal(SIG_SOFT_TIMEOUT, _on_soft_time_limit)
+        soft_time_limit.watch_queries()
         detach_forks()
         # multiprocessing refuses children to a daemon, and cannot pass billiard's key to them.
         process = current_process()

@@ -13,6 +13,8 @@ class News(enum.Enum):
     ALIVE = enum.auto()
     #: It takes messages.
     READY = enum.auto()
+    #: It should be replaced, but takes messages until the supervisor stops it.
+    WORN = enum.auto()
     #: It takes no more, and ends when its attempts have ended.
     RETIRING = enum.auto()
 

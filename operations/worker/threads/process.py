@@ -20,6 +20,7 @@ from celery.concurrency import thread
 from celery.worker import state
 from django.db import DEFAULT_DB_ALIAS, connections
 
+from operations.attempts import soft_time_limit
 from operations.attempts.borrower import Borrower, join
 from operations.attempts.connection_pool import Pool
 from operations.kinds import registry
@@ -27,6 +28,7 @@ from operations.observability import logs
 from operations.states.claimed_row import ClaimedRow
 from operations.worker import kind_tasks, prefork, startup
 from operations.worker.kind_tasks import KindTask
+from operations.worker.threads import programs
 from operations.worker.threads.attempts import Alone, AmongOthers
 from operations.worker.threads.channel import Channel, News
 from operations.worker.threads.watchdog import Watchdog
@@ -72,10 +74,9 @@ class TaskPool(thread.TaskPool):
     def on_stop(self) -> None:
         """Wait for the running tasks, except those that are stuck. The supervisor bounds it."""
         self.executor.shutdown(wait=False, cancel_futures=True)
-        self.connections.stop_admitting()
         while True:
             time.sleep(0.05)  # a thread may have taken a task, and not have noted it yet
-            if self._busy.copy() <= self.watchdog.given_up.copy():
+            if self._busy.copy() <= self.watchdog.given_up:
                 return
 
 
@@ -95,11 +96,12 @@ def run_threads(
     """
     with _own_process():
         _allow_a_socket_for_each_thread()
+        programs.install()
         signal.signal(signal.SIGTERM, lambda *_: _stop())
         worker = Worker(app=app, pool_cls=TaskPool, concurrency=threads, **options)
         signals.worker_process_init.send(sender=None)
-        worker.pool.connections = Pool(connections)
-        watchdog = worker.pool.watchdog = Watchdog(channel, _stop)
+        worker.pool.connections = Pool(connections, lambda: state.should_stop is not None)
+        watchdog = worker.pool.watchdog = Watchdog(channel, _stop, threads)
         kind_tasks.use_threads(
             lambda _: AmongOthers(name, watchdog, channel), threads / connections
         )
@@ -143,6 +145,7 @@ def _own_process() -> Iterator[None]:
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT, signal.SIGHUP):
         signal.signal(number, lambda *_: None)
     prefork.detach_forks()
+    soft_time_limit.watch_queries()
     with suppress(AttributeError, OSError, RuntimeError, ValueError):  # stderr may be no file
         faulthandler.enable(all_threads=False)  # shows which handler has crashed the process
     # Readiness is the supervisor's to report.

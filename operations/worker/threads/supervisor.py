@@ -42,7 +42,8 @@ from sekali.conf import conf
 log = logs.get_logger(__name__)
 
 INTERVAL = 0.1
-#: For each process that takes messages: how many may retire, and run one attempt, beside it.
+#: For each process that takes messages: how many may retire, and run one attempt, beside it. A
+#: further worn process goes on taking messages until one of those has ended.
 MOST_RETIRING, MOST_ALONE = 2, 4
 #: Seconds between two starts in one place, so that a process that fails at once takes no core.
 RESTART_PAUSE = 1.0
@@ -56,13 +57,29 @@ class Child:
     pipe: Connection | None
     #: The number in its node's name; None if it runs one attempt.
     place: int | None
+    is_worn: bool = False
     is_retiring: bool = False
+    #: It has exited, and stays listed until its operations are taken back.
+    has_exited: bool = False
     #: Seconds since it said anything; None before the first time.
     silence: float | None = None
     soft_deadline: float = math.inf
     deadline: float = math.inf
     is_killed: bool = False
     exit_reason: ExitReason | None = None
+
+    @property
+    def runs_alone(self) -> bool:
+        return self.place is None
+
+    @property
+    def takes_messages(self) -> bool:
+        return not (self.runs_alone or self.is_retiring or self.has_exited)
+
+    @property
+    def has_started(self) -> bool:
+        """Only then does it handle SIGTERM."""
+        return self.silence is not None
 
 
 class Supervisor:
@@ -111,9 +128,7 @@ class Supervisor:
         return self._deadline < math.inf
 
     def _fill_places(self) -> None:
-        retiring = [child for child in self._children if child.is_retiring]
-        replaced = retiring[: MOST_RETIRING * self._processes]
-        taken = {child.place for child in self._children if child not in replaced}
+        taken = {child.place for child in self._children if child.takes_messages}
         for place, started in self._started.items():
             if place not in taken and time.monotonic() > started + RESTART_PAUSE:
                 self._started[place] = time.monotonic()
@@ -158,6 +173,8 @@ class Supervisor:
         child.silence = 0
         if isinstance(news, ClaimedRow):
             self._run_alone(news)
+        elif news is News.WORN:
+            child.is_worn = True
         elif news is News.RETIRING:
             child.is_retiring = True
         elif news is News.READY:
@@ -165,7 +182,7 @@ class Supervisor:
             tell_ready()
 
     def _run_alone(self, row: ClaimedRow) -> None:
-        alone = sum(child.place is None for child in self._children)
+        alone = sum(child.runs_alone for child in self._children)
         if self._is_stopping or alone >= MOST_ALONE * self._processes:
             delay = conf.SEKALI_PARK_DELAY * random.uniform(0.5, 1.5)  # noqa: S311
             why = "Its worker was lost before, so it waits for a process of its own."
@@ -193,9 +210,13 @@ class Supervisor:
         elif now > child.soft_deadline:
             child.soft_deadline = math.inf
             os.kill(child.process.pid or 0, SIG_SOFT_TIMEOUT)
-        elif self._is_stopping and child.place and not child.is_retiring and child.silence:
+        elif child.takes_messages and child.has_started and self._should_retire(child):
             child.is_retiring = True
             child.process.terminate()
+
+    def _should_retire(self, child: Child) -> bool:
+        retiring = sum(each.is_retiring and not each.has_exited for each in self._children)
+        return self._is_stopping or (child.is_worn and retiring < MOST_RETIRING * self._processes)
 
     def _kill(self, child: Child, event: str, reason: ExitReason | None) -> None:
         if not child.is_killed and child.process.pid:
@@ -209,10 +230,10 @@ class Supervisor:
         if code and not child.is_killed:
             child.is_killed = True
             log.error("child_exited", extra={"child_pid": child.process.pid, "exit_code": code})
-            if child.silence is None and not self._was_ready and code > 0:
+            if not child.has_started and not self._was_ready and code > 0:
                 self._has_failed = True
                 self._stop(0)
-        child.place, child.is_retiring = child.place and 0, False  # its place is free
+        child.has_exited = True
         reason = child.exit_reason or (ExitReason.SHUTDOWN if self._is_stopping else None)
         if take_back(child.name, reason):
             self._children.remove(child)

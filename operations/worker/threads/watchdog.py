@@ -1,25 +1,27 @@
 """Enforces the time limits of attempts on threads, which Celery's thread pool ignores.
 
 A thread cannot be killed. At the hard limit its attempt is ended in the database, and its session
-is closed. Then the process *retires*: it takes no more work, and ends after its other attempts.
+is closed. Then the process asks to *retire*: to take no more work, and end after its other
+attempts.
 """
 
-import sys
 import threading
 import time
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 
 import psutil
 
-from operations.attempts import Claim, soft_time_limit
+from operations.attempts import Claim, safe_points, soft_time_limit
 from operations.attempts.pooled_session import PooledSession
 from operations.errors import ClaimLost
 from operations.observability import logs
+from operations.worker import prefork
 from operations.worker.child_watch import ExitReason, take_back
+from operations.worker.threads import programs
 from operations.worker.threads.channel import Channel, News
 from sekali.conf import conf
 
@@ -27,8 +29,8 @@ log = logs.get_logger(__name__)
 
 #: Seconds between two rounds; and between two tries to find a handler where it can be interrupted.
 TICK, HURRIED_TICK = 0.1, 0.005
-#: Seconds after the soft limit for which a handler may stay in a call to Sekali.
-PATIENCE = 1.0
+#: Seconds after the soft limit for which the watchdog hurries.
+HURRY = 2.0
 
 
 @dataclass(eq=False)
@@ -37,6 +39,11 @@ class _Watched:
     session: PooledSession
     timer: soft_time_limit.Timer
     thread: int
+    programs: list[psutil.Process]
+    #: The programs that ran when the soft limit expired, with their descendants.
+    overdue: list[psutil.Process] = field(default_factory=list)
+    #: The watchdog has given it up, and has stored its ending.
+    is_ended: bool = False
 
 
 class Watchdog:
@@ -44,25 +51,34 @@ class Watchdog:
     :param stop: makes the worker take no more messages
     """
 
-    def __init__(self, channel: Channel, stop: Callable[[], None]) -> None:
-        self._channel, self._stop = channel, stop
+    def __init__(self, channel: Channel, stop: Callable[[], None], threads: int) -> None:
+        self._channel, self._stop, self._threads = channel, stop, threads
         self._watched: set[_Watched] = set()
         self._lock = threading.Lock()
-        self._has_worked = self._is_retiring = False
-        #: The threads that nobody waits for any more.
-        self.given_up: set[int] = set()
+        self._has_worked = self._is_worn = False
+        #: The attempts that were given up, and whose threads have not returned.
+        self._stuck: set[_Watched] = set()
         threading.Thread(target=self._run, name="watchdog", daemon=True).start()
+
+    @property
+    def given_up(self) -> set[int]:
+        """The threads that nobody waits for any more."""
+        return {watched.thread for watched in self._stuck.copy() if watched.is_ended}
 
     @contextmanager
     def watching(self, claim: Claim, session: PooledSession) -> Iterator[None]:
-        watched = _Watched(claim, session, soft_time_limit.timer(), threading.get_ident())
-        self._watched.add(watched)
-        try:
-            yield
-        finally:
-            self._has_worked = True
-            with self._lock:  # so that the thread's next attempt is not cut off instead
-                self._watched.discard(watched)
+        with programs.collecting() as started:
+            timer = soft_time_limit.timer()
+            watched = _Watched(claim, session, timer, threading.get_ident(), started)
+            self._watched.add(watched)
+            try:
+                yield
+            finally:
+                self._has_worked = True
+                with self._lock:  # so that the thread's next attempt is not cut off instead
+                    self._watched.discard(watched)
+                    self._stuck.discard(watched)
+                prefork.kill(watched.overdue)
 
     def terminate(self, id: str) -> None:
         """End the attempt at this operation, as remote control asks."""
@@ -89,9 +105,18 @@ class Watchdog:
         if elapsed >= kind.time_limit:
             self._give_up(watched, ExitReason.TIMED_OUT)
         elif (overdue := elapsed - kind.soft_time_limit) >= 0 and not timer.has_fired:
-            timer.interrupt(watched.session.cancel_query, insist=overdue > PATIENCE)
-            return HURRIED_TICK if overdue < 2 * PATIENCE else TICK
+            self._interrupt(watched)
+            return HURRIED_TICK if overdue < HURRY else TICK
         return TICK
+
+    def _interrupt(self, watched: _Watched) -> None:
+        if not watched.timer.is_pending:
+            # Listed now, because the exception may end a shell and orphan its children.
+            watched.overdue = programs.with_descendants(watched.programs)
+        waits = not {"subprocess", "multiprocessing"}.isdisjoint(_calls_of(watched))
+        watched.timer.interrupt()
+        if waits and watched.timer.has_fired:  # the exception arrives only when that wait ends
+            prefork.kill([*watched.overdue, *programs.with_descendants(watched.programs)])
 
     def _give_up(self, watched: _Watched, reason: ExitReason) -> None:
         claim = watched.claim
@@ -99,9 +124,10 @@ class Watchdog:
             if watched not in self._watched:
                 return
             self._watched.remove(watched)
+            self._stuck.add(watched)
             claim.lost.set()
             watched.session.cut_off(partial(ClaimLost, claim.id))
-        frame = sys._current_frames().get(watched.thread)
+        frame = watched.timer.frame()
         place = [f"{each.filename}:{each.lineno}" for each in traceback.extract_stack(frame, 6)]
         fields = {
             "operation_id": str(claim.id),
@@ -110,8 +136,12 @@ class Watchdog:
             "reason": "time_limit" if reason is ExitReason.TIMED_OUT else "remote control",
             "stack": " > ".join(place) if frame else "",
         }
+        prefork.kill([*watched.overdue, *programs.with_descendants(watched.programs)])
         log.error("thread_given_up", extra=fields)
         self._retire("One of its threads is stuck.")
+        if len(self._stuck) * 2 >= self._threads:  # too few are left to wait for its turn
+            self._stop()
+            self._channel.tell(News.RETIRING)
         # The database may be slow, and other attempts have their limits.
         threading.Thread(target=self._end_attempt, args=(watched, reason), daemon=True).start()
 
@@ -119,11 +149,15 @@ class Watchdog:
         try:
             take_back(watched.claim.row.claimed_by, reason)
         finally:
-            self.given_up.add(watched.thread)
+            watched.is_ended = True
 
     def _retire(self, why: str) -> None:
-        if not self._is_retiring:
-            self._is_retiring = True
+        if not self._is_worn:
+            self._is_worn = True
             log.warning("process_retiring", extra={"reason": why})
-            self._stop()
-            self._channel.tell(News.RETIRING)
+            self._channel.tell(News.WORN)
+
+
+def _calls_of(watched: _Watched) -> list[str]:
+    """The innermost packages on its stack. Further out is the fork that began this process."""
+    return safe_points.packages(watched.timer.frame())[:4]

@@ -178,7 +178,7 @@ def expire(request):
             if request.param == "signal":
                 signal.pthread_kill(main, signal.SIGUSR1)
             else:
-                timers[0].interrupt(lambda: None, insist=False)
+                timers[0].interrupt()
 
     before = signal.signal(signal.SIGUSR1, on_signal)
     yield expire

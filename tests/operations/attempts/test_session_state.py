@@ -89,8 +89,7 @@ def test_an_attempt_does_not_go_on_without_its_state(
 
     def call(key):
         calls.append(key)
-        if len(calls) == 1:
-            drop_connection()
+        drop_connection()
 
     def look():
         seen.append(sql("SHOW search_path"))
@@ -111,7 +110,7 @@ def test_an_attempt_does_not_go_on_without_its_state(
         assert (attempt(handle).state, seen) == ("pending", [])
         assert sql("SELECT category FROM operations_attempt") == "dependency"
     wait_until(lambda: attempt(handle).state == "done")
-    assert (seen == ["tenant, public"]) == guarded
+    assert (seen == ["tenant, public"], len(calls)) == (guarded, 1)
 
 
 def test_an_attempt_without_state_goes_on_with_another_connection(as_worker):

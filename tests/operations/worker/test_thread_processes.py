@@ -41,6 +41,32 @@ def test_after_the_grace_attempts_are_handed_back_uncounted(stack, tmp_path):
 
 
 @pytest.mark.full
+def test_a_deploy_under_a_full_pool_runs_the_hooks_and_begins_nothing_more(stack, tmp_path):
+    worker = start(stack, "--threads", "8", "--connections", "3", SEKALI_SHUTDOWN_GRACE="600")
+    rows = jobs("hooked", 8, gate=(gate := tmp_path / "gate"))
+    at_gate(gate, 2)
+    os.kill(worker.pid, signal.SIGTERM)
+    wait_until(lambda: "Warm shutdown" in worker.output())
+    gate.touch()
+    wait_until(lambda: not worker.is_running)
+    ends = sorted(rows.values_list("state", "attempts"))
+    assert ends == [("done", 1)] * 2 + [("pending", 0)] * 6
+    assert labels(rows) == ["hook"] * 2
+
+
+@pytest.mark.full
+def test_one_process_takes_work_however_many_have_stuck_threads(stack, tmp_path):
+    start(stack, "--threads", "8")
+    for number in range(4):
+        jobs("calling", gate=(gate := tmp_path / f"gate{number}"))
+        at_gate(gate, 1)
+        ended(stuck := jobs("blocked"))
+        (program,) = labels(stuck)
+        wait_until(lambda: is_gone(int(program)))  # noqa: B023
+    assert ended(jobs("calling", gate="/"))[0].state == "done"
+
+
+@pytest.mark.full
 def test_no_process_outlives_its_supervisor(stack):
     worker = start(stack, "--threads", "2")
     children = [child.pid for child in worker.children()]
@@ -54,13 +80,13 @@ def test_no_process_outlives_its_supervisor(stack):
 )
 def test_claims_are_renewed_together_while_the_pool_is_exhausted(stack, tmp_path):
     start(stack, "--threads", "6", "--connections", "2")
-    rows = jobs("atomic", 5, gate=(gate := tmp_path / "gate"))
+    rows = jobs("calling", 4, gate=(gate := tmp_path / "gate")) | jobs("atomic", gate=gate)
     wait_until(lambda: Heartbeat.objects.count() == 5)
     first = Heartbeat.objects.latest("expires_at").expires_at
     renewed = Heartbeat.objects.filter(expires_at__gt=first + timedelta(seconds=6))
     wait_until(lambda: renewed.count() == 5)
     assert Heartbeat.objects.values("expires_at").distinct().count() <= 2
-    assert len(at_gate(gate, 1)) == 1
+    assert len(at_gate(gate, 5)) == 5
     gate.touch()
     assert {(row.state, row.attempts) for row in ended(rows)} == {("done", 1)}
 

@@ -5,6 +5,7 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.db import connection
 
+from operations.handles import Handle
 from operations.models import Attempt, DeadLetter
 from tests.lab.waiting import wait_until
 from tests.operations.worker.test_sekali_worker import is_gone
@@ -38,12 +39,27 @@ def sessions(condition="true"):
 def test_waiting_jobs_hold_no_connection(worker, gate):
     calling, plain = jobs("calling", 7, gate=gate), jobs("plain", 7, gate=gate)
     assert len(set(at_gate(gate, 14))) == 1
-    assert sessions() <= CONNECTIONS + 2  # the heartbeat and the dispatcher have their own
+    # The heartbeat and the dispatcher have their own.
+    wait_until(lambda: sessions() <= CONNECTIONS + 2)
     assert ended(jobs("atomic", gate="/"))[0].state == "done"
     gate.touch()
     assert {row.state for row in ended(calling)} == {"done"}
     assert labels(calling) == ["after"] * 7 + ["before"] * 7
     assert [row.result for row in ended(plain)] == [1] * 7
+
+
+def test_an_atomic_operation_is_pending_until_it_has_a_connection(worker, gate):
+    holding = jobs("atomic", CONNECTIONS - 1, gate=gate)
+    at_gate(gate, CONNECTIONS - 1)
+    cancelled, waiting = jobs("atomic", gate="/"), jobs("atomic", 2, gate="/")
+    # These come later, and get additional connections.
+    assert {row.state for row in ended(jobs("calling", 2, gate="/"))} == {"done"}
+    assert set((cancelled | waiting).values_list("state", "attempts")) == {("pending", 0)}
+    Handle(cancelled.get().id).cancel()
+    gate.touch()
+    assert {(row.state, row.attempts) for row in ended(holding | waiting)} == {("done", 1)}
+    assert (cancelled.get().state, labels(cancelled)) == ("cancelled", [])
+    wait_until(lambda: sessions() <= CONNECTIONS + 2)
 
 
 @pytest.mark.parametrize(

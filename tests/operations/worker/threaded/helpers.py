@@ -6,23 +6,26 @@ from tests.lab.scripted.models import Effect
 from tests.lab.waiting import wait_until
 from tests.operations.worker.test_sekali_worker import store
 
+APPS = "tests.operations.worker"
+
 
 def start(stack, *arguments, processes=1, **env):
     env = {
         **stack.env,
-        "EXTRA_APPS": "tests.lab.scripted,tests.operations.worker.threaded",
+        "EXTRA_APPS": f"tests.lab.scripted,{APPS}.threaded,{APPS}.ordinary",
         "SEKALI_PARK_DELAY": "0.3",
         **env,
     }
     command = platform_commands.manage(env, "sekali_worker", "-c", str(processes), *arguments)
-    worker = stack.process(command, lambda it: it.output().count("ready.") >= processes)
+    nodes = processes if "--threads" in arguments else 1
+    worker = stack.process(command, lambda it: it.output().count("ready.") >= nodes)
     stack.workers.append(worker)
     return worker.start()
 
 
-def jobs(kind, count=1, **payload):
+def jobs(kind, count=1, app="threaded", **payload):
     payload = {name: str(v) if isinstance(v, Path) else v for name, v in payload.items()}
-    ids = [store(f"threaded.{kind}", **payload).get().id for _ in range(count)]
+    ids = [store(f"{app}.{kind}", **payload).get().id for _ in range(count)]
     return Operation.objects.filter(id__in=ids).order_by("seq")
 
 

@@ -4,6 +4,7 @@ import ctypes
 import multiprocessing
 import os
 import signal
+import subprocess
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -56,6 +57,19 @@ def atomic(claim, gate: str) -> None:
     wait_at(gate, claim)
 
 
+@operation("threaded.hooked", time_limit=600, max_retries=0)
+def hooked(claim, gate: str) -> None:
+    wait_at(gate, claim)
+    transaction.on_commit(lambda: write(claim, "hook"))
+
+
+@operation("threaded.blocked", soft_time_limit=1, time_limit=1.5, atomic=False)
+def blocked(claim) -> None:
+    if claim.attempt == 1:
+        write(claim, str(subprocess.Popen(["sleep", "600"]).pid))
+        time.sleep(600)
+
+
 @operation("threaded.setting", atomic=False, time_limit=600)
 def setting(claim, gate: str, sql: str) -> list[str]:
     """Return a setting before and after the statement."""
@@ -74,11 +88,6 @@ def hasty(claim, how: str) -> None:
         select("SELECT pg_sleep(600)")
     while True:
         time.sleep(0.01 if how == "sleep" else 0)
-
-
-@operation("threaded.brief", soft_time_limit=3, time_limit=600, max_retries=0)
-def brief(claim) -> None:
-    write(claim)
 
 
 @operation("threaded.stuck", soft_time_limit=3, time_limit=4, atomic=False, resource="stuck")

@@ -1,0 +1,70 @@
+"""Where an exception from outside may interrupt a thread, judged by the thread's stack."""
+
+import dis
+from collections.abc import Iterator
+from functools import lru_cache
+from types import CodeType, FrameType
+
+#: An exception at the wrong line of these would leave a lock taken that other threads need.
+_NEVER_IN = frozenset({"logging", "importlib", "_frozen_importlib"})
+#: These share state between threads too, but a handler may also wait in them.
+_RATHER_NOT_IN = frozenset({"operations", "locks", "sekali", "redis", "contextlib", "asgiref"})
+#: The functions of ``threading`` that take or release a lock for their caller.
+_LOCKING = frozenset({"acquire", "release", "__enter__", "__exit__"})
+
+
+def _outwards(frame: FrameType | None) -> Iterator[tuple[str, str]]:
+    """The module and the function of each frame, from the innermost."""
+    while frame is not None:
+        yield str(frame.f_globals.get("__name__")), frame.f_code.co_name
+        frame = frame.f_back
+
+
+def packages(frame: FrameType | None) -> list[str]:
+    return [module.partition(".")[0] for module, _ in _outwards(frame)]
+
+
+def manages_connection(frame: FrameType | None) -> bool:
+    """Whether it connects, or begins or ends a transaction. Django must know how that ended."""
+    for module, function in _outwards(frame):
+        if module == "django.db.backends.base.base":
+            if function in ("on_commit", "run_and_clear_commit_hooks"):
+                return False  # the project's code
+            if function == "connect":
+                return True
+        elif module in ("django.db.transaction", "psycopg.transaction"):
+            return True
+    return False
+
+
+def suits_the_database(frame: FrameType | None, *, insist: bool) -> bool:
+    """Inside psycopg, an exception leaves the connection with an answer that nobody reads."""
+    return not manages_connection(frame) and (insist or "psycopg" not in packages(frame))
+
+
+def suits_other_threads(frame: FrameType | None, *, insist: bool) -> bool:
+    if frame is None or _takes_lock(frame):
+        return False
+    stack = packages(frame)
+    return _NEVER_IN.isdisjoint(stack) and (insist or stack[0] not in _RATHER_NOT_IN)
+
+
+def _takes_lock(frame: FrameType) -> bool:
+    """The exception would arrive after ``acquire()``, and before the ``try`` that releases it."""
+    if frame.f_globals.get("__name__") == "threading":
+        return frame.f_code.co_name in _LOCKING
+    return frame.f_lineno in _lines_with_acquire(frame.f_code)
+
+
+@lru_cache(100)
+def _lines_with_acquire(code: CodeType) -> set[int | None]:
+    found = (each.positions for each in dis.get_instructions(code) if each.argval == "acquire")
+    return {position.lineno for position in found if position}
+
+
+def runs_awaited_function(frame: FrameType | None) -> bool:
+    """Whether a thread that waits for a coroutine is running a plain function for it."""
+    for module, function in _outwards(frame):
+        if module == "asgiref.current_thread_executor":
+            return function == "run"
+    return False

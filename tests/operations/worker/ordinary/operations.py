@@ -1,0 +1,168 @@
+import asyncio
+import logging
+import subprocess
+import threading
+import time
+from contextlib import closing, nullcontext, suppress
+
+from asgiref.sync import sync_to_async
+from celery.exceptions import SoftTimeLimitExceeded
+from django.db import connection, transaction
+
+from operations import operation
+from operations.database import fetch_one
+from tests.lab.scripted.models import Counter, Effect
+from tests.operations.worker.threaded.operations import select, write
+
+log = logging.getLogger(__name__)
+lock = threading.Lock()
+
+SHOW = "SELECT current_setting('statement_timeout') AS timeout"
+PATIENT = {"time_limit": 600, "max_retries": 0}
+HASTY = {"soft_time_limit": 1, **PATIENT}
+
+
+def run(sql):
+    with connection.cursor() as cursor:
+        cursor.execute(sql)
+
+
+class Lazy:
+    """Like a model whose ``__str__`` follows a foreign key."""
+
+    def __str__(self):
+        time.sleep(0.02)  # so that the neighbours take all connections
+        return str(Effect.objects.count())
+
+
+@operation("ordinary.logging", atomic=False, **PATIENT)
+def logging_a_model(claim):
+    with transaction.atomic():
+        write(claim)
+        log.warning("written")
+    log.warning("%s", Lazy())
+
+
+@operation("ordinary.locking", atomic=False, **PATIENT)
+def locking(claim):
+    with transaction.atomic(), lock:
+        write(claim)
+    with lock:
+        time.sleep(0.02)
+        with transaction.atomic():
+            Effect.objects.count()
+
+
+@operation("ordinary.hooked", **PATIENT)
+def hooked(claim):
+    session = select("SELECT pg_backend_pid()")
+
+    def hook():
+        Effect.objects.count()
+        time.sleep(0.05)
+        write(claim, str(select("SELECT pg_backend_pid()") == session))
+
+    transaction.on_commit(hook)
+
+
+@operation("ordinary.setting", atomic=False, **PATIENT)
+def setting(claim, sql: str) -> list[str]:
+    read = "SELECT COALESCE(current_setting('app.tenant', true), '')"
+    before = select(read)
+    run(sql)
+    claim.call("wait", lambda _key: time.sleep(0.02))
+    return [before, claim.step("read", select, read)]
+
+
+@operation("ordinary.increment", **PATIENT)
+def increment():
+    select("SELECT pg_advisory_lock(54)")
+    counter, _ = Counter.objects.get_or_create(name="increment")
+    counter.value += 1
+    counter.save()
+
+
+@operation("ordinary.dropped", atomic=False, retry_backoff=0.01)
+def dropped(claim):
+    def drop(_key):
+        if claim.attempt == 1:
+            with closing(connection.copy()) as other, other.cursor() as cursor:
+                cursor.execute("SELECT pg_terminate_backend(%s, 60000)", [session])
+
+    run("SET app.tenant = 'a'")
+    session = select("SELECT pg_backend_pid()")
+    claim.call("drop", drop)
+    claim.step("write", lambda: write(claim, select("SELECT current_setting('app.tenant', true)")))
+
+
+@operation("ordinary.unlimited", atomic=False)
+def unlimited(claim) -> list[str]:
+    """As a durable Celery task, whose ``delay()`` is one of Sekali's statements."""
+    workers = select(SHOW)
+    with claim.session.without_timeouts():
+        return [workers, select(SHOW), fetch_one(SHOW, {})["timeout"]]
+
+
+def be_busy(how):
+    while True:
+        if how == "long query":
+            select("SELECT pg_sleep(600)")
+        elif how == "other database":
+            with closing(connection.copy()) as other, other.cursor() as cursor:
+                cursor.execute("SELECT pg_sleep(600)")
+        elif how == "program":
+            subprocess.run(["sleep", "600"], check=False)
+        elif how != "python":
+            with transaction.atomic() if how == "transactions" else nullcontext():
+                Effect.objects.exists()
+
+
+def catch_the_limit(claim, how):
+    try:
+        be_busy(how)
+    except SoftTimeLimitExceeded:
+        write(claim, "caught")
+
+
+@operation("ordinary.late", atomic=False, **HASTY)
+def late(claim, how: str):
+    catch_the_limit(claim, how)
+
+
+@operation("ordinary.late_awaited", atomic=False, **HASTY)
+async def late_awaited(claim, how: str):
+    await sync_to_async(catch_the_limit)(claim, how)
+
+
+@operation("ordinary.late_atomic", **HASTY)
+def late_atomic(claim, how: str):
+    catch_the_limit(claim, how)
+
+
+@operation("ordinary.parent", atomic=False, **HASTY)
+def parent(claim):
+    write(claim, str(subprocess.Popen(["sleep", "600"]).pid))
+    be_busy("python")
+
+
+@operation("ordinary.parent_awaited", atomic=False, **HASTY)
+async def parent_awaited(claim):
+    program = await asyncio.create_subprocess_exec("sleep", "600")
+    await sync_to_async(write)(claim, str(program.pid))
+    await program.wait()
+
+
+@operation("ordinary.acquiring", atomic=False, **HASTY)
+def acquiring() -> bool:
+    """The limit expires while it waits for a lock. Return whether that is left taken."""
+    own = threading.Lock()
+    own.acquire()
+    (holder := threading.Timer(1.5, own.release)).start()
+    with suppress(SoftTimeLimitExceeded):
+        own.acquire()
+        try:
+            be_busy("python")
+        finally:
+            own.release()
+    holder.join()
+    return own.locked()

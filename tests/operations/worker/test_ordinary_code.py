@@ -1,0 +1,123 @@
+"""One list of what handlers do, on processes, and on threads with few and very few connections."""
+
+import pytest
+from django.db import connection
+
+from operations.models import Attempt
+from tests.lab.scripted.models import Counter
+from tests.lab.waiting import wait_until
+from tests.operations.worker.test_sekali_worker import is_gone
+from tests.operations.worker.threaded.helpers import ended, jobs, labels, start
+
+WORKERS = {
+    "processes": (3, ()),
+    "threads": (1, ("--threads", "12")),
+    "two connections": (1, ("--threads", "12", "--connections", "2")),
+}
+_running = {}
+
+
+@pytest.fixture(
+    scope="module",
+    params=[
+        pytest.param("processes", marks=pytest.mark.full),
+        pytest.param("threads", marks=pytest.mark.full),
+        "two connections",
+    ],
+)
+def name(request):
+    return request.param
+
+
+@pytest.fixture(autouse=True)
+def _worker(shared_stack, name):
+    if name not in _running or not _running[name].is_running:
+        while _running:
+            _running.popitem()[1].terminate()
+        processes, arguments = WORKERS[name]
+        _running[name] = start(shared_stack, *arguments, processes=processes)
+
+
+def ordinary(kind, count=1, **payload):
+    return jobs(kind, count, app="ordinary", **payload)
+
+
+def assert_done_at_once(rows):
+    states = {(row.state, row.attempts) for row in ended(rows)}
+    errors = Attempt.objects.filter(operation__in=rows).exclude(error_type="")
+    assert states == {("done", 1)}, list(errors.values_list("error_type", "message"))
+
+
+@pytest.mark.parametrize("kind", ["logging", "locking"])
+def test_a_lock_around_a_query_is_no_deadlock(kind):
+    assert_done_at_once(ordinary(kind, 12))
+
+
+def test_hooks_keep_the_connection_of_their_transaction():
+    assert_done_at_once(rows := ordinary("hooked", 6))
+    wait_until(lambda: len(labels(rows)) == 6)
+    assert labels(rows) == ["True"] * 6
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "SELECT become('a')",
+        "CALL turn_into('a')",
+        "DO $$ BEGIN PERFORM become('a'); END $$",
+        "SELECT set_config('app.tenant', 'a', false), set_config('app.other', 'b', true)",
+    ],
+)
+def test_a_setting_lasts_for_its_attempt_however_it_was_made(sql):
+    body = "(name text) {} LANGUAGE sql AS $$ SELECT set_config('app.tenant', name, false) $$"
+    with connection.cursor() as cursor:
+        cursor.execute(f"CREATE OR REPLACE FUNCTION become{body.format('RETURNS text')}")
+        cursor.execute(f"CREATE OR REPLACE PROCEDURE turn_into{body.format('')}")
+    assert [row.result for row in ended(ordinary("setting", 3, sql=sql))] == [["", "a"]] * 3
+
+
+def test_an_advisory_lock_lasts_until_the_commit():
+    assert_done_at_once(ordinary("increment", 20))
+    assert Counter.objects.filter(name="increment", value=20).delete()[0] == 1
+
+
+def test_an_attempt_that_has_lost_its_settings_is_retried():
+    (row,) = ended(rows := ordinary("dropped"))
+    assert (row.state, labels(rows)) == ("done", ["a"])
+    assert row.history.earliest("epoch").error_type == "SessionLost"
+
+
+def test_a_celery_task_enqueues_without_the_workers_timeouts():
+    workers, in_a_query, in_enqueue = ended(ordinary("unlimited"))[0].result
+    assert workers != in_a_query == in_enqueue
+
+
+BUSY = ("python", "long query", "short queries", "transactions", "other database", "program")
+
+
+@pytest.mark.parametrize("kind", ["late", pytest.param("late_awaited", marks=pytest.mark.full)])
+def test_the_soft_limit_arrives_as_itself_and_the_handler_can_write_afterwards(kind):
+    rows = {how: ordinary(kind, how=how) for how in BUSY}
+    for each in rows.values():
+        assert_done_at_once(each)
+    assert {how: labels(each) for how, each in rows.items()} == {how: ["caught"] for how in BUSY}
+
+
+@pytest.mark.full
+def test_a_transaction_that_the_soft_limit_has_aborted_is_no_bug():
+    (row,) = ended(ordinary("late_atomic", how="long query"))
+    last = row.history.get()
+    assert (last.category, last.error_type) == ("timeout", "SoftTimeLimitExceeded")
+
+
+@pytest.mark.full
+def test_a_program_ends_with_its_timed_out_attempt():
+    ended(rows := ordinary("parent") | ordinary("parent_awaited"))
+    pids = labels(rows)
+    assert len(pids) == 2
+    wait_until(lambda: all(is_gone(int(pid)) for pid in pids))
+
+
+@pytest.mark.full
+def test_the_soft_limit_leaves_no_lock_taken():
+    assert ended(ordinary("acquiring"))[0].result is False
