@@ -205,9 +205,9 @@ def _acceptance(operation: Operation) -> Iterator[Event]:
 
 
 def _attempt(attempt: Attempt) -> Iterator[Event]:
-    """From the message to the end. The lease on the resource is held from begin to end."""
+    """From the wait for a worker to the end. The lease on the resource is held from begin to end."""
     if attempt.queued_at:
-        yield Event(attempt.queued_at, "message sent", {})
+        yield Event(attempt.queued_at, "ready for a worker", {})
     yield Event(
         attempt.started_at, "attempt began", {"epoch": attempt.epoch, "worker": attempt.worker}
     )

@@ -99,12 +99,12 @@ def test_an_operation_tells_its_whole_life(stack: Stack) -> None:
     happened: list[dict[str, Any]] = life["history"]
     assert [event["what"] for event in happened] == [
         "accepted",
-        "message sent",
+        "ready for a worker",
         "attempt began",
         "attempt ended: dead",
         "dead letter",
         "replayed",
-        "message sent",
+        "ready for a worker",
         "attempt began",
         "attempt ended: dead",
         "dead letter",
