@@ -205,7 +205,7 @@ def _acceptance(operation: Operation) -> Iterator[Event]:
 
 
 def _attempt(attempt: Attempt) -> Iterator[Event]:
-    """From the wait for a worker to the end. The lease on the resource is held from begin to end."""
+    """Its wait for a worker, its beginning, its calls and its end."""
     if attempt.queued_at:
         yield Event(attempt.queued_at, "ready for a worker", {})
     yield Event(
