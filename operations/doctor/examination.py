@@ -23,6 +23,7 @@ CHECKS: dict[str, tuple[str, Check]] = {
     "operations": ("PostgreSQL", work.check_operations),
     "claims": ("PostgreSQL", work.check_claims),
     "time limits": ("PostgreSQL", work.check_time_limits),
+    "progress": ("PostgreSQL", work.check_progress),
     "dead letters": ("PostgreSQL", work.check_dead_letters),
     "replay runs": ("PostgreSQL", work.check_runs),
     "transactions": ("PostgreSQL", work.check_old_transactions),

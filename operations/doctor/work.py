@@ -27,6 +27,8 @@ GRACE = 30
 PRUNING_TIME = 86_400
 #: The same for the end of a transaction.
 OLD_TRANSACTION = 60
+#: The same for the next end of an attempt in a process that makes several.
+STANDSTILL = 60
 
 
 def check_workers() -> Iterator[Finding]:
@@ -80,6 +82,47 @@ def check_claims() -> Iterator[Finding]:
             f"See the dispatcher's log, and manage.py operation {lost['example']}",
             "outage",
         )
+
+
+#: Processes that have begun and ended nothing of late. With them: the longest recent attempt of
+#: the kinds that they are running, if there was one.
+_STANDING_STILL = f"""
+WITH busy AS (
+    SELECT regexp_replace(claimed_by, '#[^#]*$', '') AS process, count(*) AS claims,
+        array_agg(DISTINCT kind) AS kinds, min(id::text) AS example,
+        extract(epoch FROM statement_timestamp() - max(started_at))::float8 AS seconds
+    FROM operations_operation AS o
+    WHERE state = 'running' AND due_at IS NOT NULL AND {CLAIM_IS_ALIVE}
+    GROUP BY 1
+), recent AS (
+    SELECT kind, worker, started_at, finished_at FROM operations_attempt
+    ORDER BY finished_at DESC LIMIT 10000
+)
+SELECT process, claims, example, seconds, (
+    SELECT extract(epoch FROM max(finished_at - started_at))::float8 FROM recent
+    WHERE kind = ANY (kinds)
+) AS longest
+FROM busy
+WHERE claims > 1 AND seconds > %(limit)s AND NOT EXISTS (
+    SELECT FROM recent WHERE starts_with(worker, process || '#')
+        AND finished_at > statement_timestamp() - %(limit)s * interval '1 second'
+)
+ORDER BY process LIMIT 10
+"""  # noqa: S608
+
+
+def check_progress() -> Iterator[Finding]:
+    """No process with threads holds its claims and finishes nothing."""
+    for row in fetch_all(_STANDING_STILL, {"limit": STANDSTILL}):
+        if row["seconds"] > 2 * (row["longest"] or 0):
+            yield Finding(
+                f"The worker process {row['process']} has held {row['claims']:,} claims for "
+                f"{duration(row['seconds'])} or more, and finishes none of them.",
+                f"Look at manage.py operation {row['example']}. If its threads wait for each "
+                "other, SIGUSR1 makes the process print their stacks. Then restart the worker.",
+                "backlog",
+                advice=row["longest"] is None,  # these kinds may just be slow
+            )
 
 
 def check_operations() -> Iterator[Finding]:

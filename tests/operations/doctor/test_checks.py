@@ -18,9 +18,11 @@ from operations.dead_letters.replay_runs import pause
 from operations.dependencies import calling
 from operations.doctor import examine, servers, work
 from operations.doctor.finding import Check
-from operations.models import DeadLetter, Operation
+from operations.handles import Handle
+from operations.models import Attempt, DeadLetter, Operation
 from operations.observability.running_workers import Capacity, announce
 from tests.lab.accepting import accept, operator
+from tests.operations.attempts.running import attempt
 from tests.operations.dead_letters.dead import dead_letter
 from tests.operations.dead_letters.runs import start
 from tests.operations.states.steps import claim
@@ -116,6 +118,21 @@ def test_an_old_lease_is_found_with_its_holder(settings: LazySettings) -> None:
         settings.LOCKS_OLD_AFTER = 0
         (found,) = work.check_leases()
     assert "has held account-1 for" in found.problem
+
+
+def test_a_process_that_finishes_nothing_is_found_unless_its_kinds_are_that_slow():
+    attempt(Handle(accept(publish=False)))
+    for number in range(2):
+        claim(accept(publish=False))
+        Operation.objects.filter(state="running").exclude(claimed_by__contains="frozen").update(
+            claimed_by=f"frozen@host/7.1#{number}"
+        )
+    assert not list(work.check_progress())
+    Operation.objects.update(started_at=Now() - timedelta(minutes=2))
+    (found,) = work.check_progress()
+    assert ("frozen@host/7.1 has held 2 claims" in found.problem, found.advice) == (True, False)
+    Attempt.objects.update(started_at=Now() - timedelta(minutes=5))
+    assert not list(work.check_progress())
 
 
 def test_scheduled_operations_are_no_backlog():
