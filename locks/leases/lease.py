@@ -225,6 +225,13 @@ class Lease:
             renew([self._state])
         self.check()
 
+    def keep_renewed(self) -> None:
+        """Renew it in the background, as a ``with`` block does, until :meth:`stop_renewing`."""
+        keep_renewed(self._state)
+
+    def stop_renewing(self) -> None:
+        stop_renewing(self._state)
+
     def release(self) -> bool:
         """Release the lease. True if this object held it until now.
 

@@ -1,6 +1,7 @@
 """Keeps the claim, the lease and the transaction of a running handler alive.
 
-One thread in each process does this, on a connection of its own. Most attempts end before their
+One thread in each process does this, on a connection of its own. It leaves every call to the lease
+server to other threads, so that a silent one ends no transaction. Most attempts end before their
 first renewal and cost nothing.
 """
 
@@ -8,11 +9,13 @@ import contextvars
 import os
 import threading
 import time
+from contextlib import suppress
 from operator import attrgetter
 
-from django.db import connection
+from django.db import connection, connections
 
-from locks import Lease, LeaseLost
+from locks import Lease, LeaseUnavailable
+from locks.leases.renewal_thread import RenewalThread
 from operations.attempts import soft_time_limit
 from operations.attempts.claim import Claim
 from operations.attempts.release import logging_outage
@@ -36,17 +39,26 @@ class Heartbeat:
         # For the log: the ids of the attempt, and the personal values to hide.
         self.context = contextvars.copy_context()
         self._timer = soft_time_limit.timer()
-        self.renewed = self.tended = self._leased = self._pinged = time.monotonic()
+        self.renewed = self.tended = self._pinged = time.monotonic()
+        #: The lost lease that is being requested again.
+        self._replacing: Lease | None = None
 
     def __enter__(self) -> None:
         _beating.add(self)
+        if lease := self.claim.lease:
+            lease.keep_renewed()
         with _starting:
             if Heartbeat._thread is None or not Heartbeat._thread.is_alive():
                 Heartbeat._thread = threading.Thread(target=_run, name="heartbeat", daemon=True)
                 Heartbeat._thread.start()
 
     def __exit__(self, *_: object) -> None:
+        self._stop()
+
+    def _stop(self) -> None:
         _beating.discard(self)
+        if lease := self.claim.lease:
+            lease.stop_renewing()
 
     @property
     def is_given_up(self) -> bool:
@@ -60,44 +72,55 @@ class Heartbeat:
             log.error("attempt_exceeded_time_limit")
             self.give_up()
         if self.is_given_up:
-            _beating.discard(self)
+            self._stop()
             return
         if now - self._pinged >= conf.DATABASE_IDLE_IN_TRANSACTION_TIMEOUT / 4:
             self._pinged = now
             self.claim.session.keep_alive()
+        if (lease := self.claim.lease) and lease.lost and lease is not self._replacing:
+            self._replacing = lease
+            _lost_leases.add(self, 0)
         try:
-            if now - self._leased >= conf.SEKALI_CLAIM_TTL / 3:
-                self._leased = now
-                self._renew_lease()
             self.claim.reporter.publish()
         except Exception as error:  # noqa: BLE001  (the thread must go on)
             _report(error)
 
-    @logging_outage("lease_not_renewed")
-    def _renew_lease(self) -> None:
-        claim, held = self.claim, self.claim.lease
-        if held is None:
+    def request_lease_again(self) -> None:
+        """The lease server was emptied, or the renewal came too late. The claim still stands."""
+        claim, lost = self.claim, self._replacing
+        if lost is None or self.is_given_up:
             return
-        try:
-            held.renew()
-        except LeaseLost:
-            if self.is_given_up:
-                return  # the attempt has just ended and released it
-            # The lease server was emptied, or the renewal came too late. The claim still stands.
-            lease = Lease(held.key, ttl=held.ttl, owner=held.owner)
-            acquired = lease.acquire()
-            log.warning("lease_requested_again", extra={"acquired": acquired})
-            claim.lease = lease if acquired else None
-            if not acquired:
-                # The claim is renewed until the handler notices, so that it is not rescued.
-                claim.lease_lost = True
-                claim.lost.set()
+        lease = Lease(lost.key, ttl=lost.ttl, owner=lost.owner)
+        acquired = lease.acquire()
+        log.warning("lease_requested_again", extra={"acquired": acquired})
+        if acquired:
+            lease.keep_renewed()
+            claim.lease = lease
+            if self not in _beating:  # the attempt has ended meanwhile, and may not have seen it
+                lease.stop_renewing()
+                with logging_outage("lease_not_released"):
+                    lease.release()
+        else:
+            # The claim is renewed until the handler notices, so that it is not rescued.
+            claim.lease, claim.lease_lost = None, True
+            claim.lost.set()
 
     def give_up(self) -> None:
         self.claim.lost.set()
-        _beating.discard(self)
+        self._stop()
 
 
+def _request_again(heartbeats: list[Heartbeat]) -> list[tuple[Heartbeat, float | None]]:
+    """Return when each is due again. After one time-out the others would only wait as long."""
+    left = heartbeats.copy()
+    with suppress(LeaseUnavailable):  # the renewals have logged it
+        while left:
+            left[-1].context.copy().run(left[-1].request_lease_again)
+            left.pop()
+    return [(each, 1.0 if each in left else None) for each in heartbeats]
+
+
+_lost_leases = RenewalThread(_request_again, at_end=connections.close_all)
 _beating: set[Heartbeat] = set()
 _starting = threading.Lock()
 os.register_at_fork(
@@ -108,8 +131,7 @@ os.register_at_fork(
 def _run() -> None:
     while True:
         time.sleep(TICK)
-        # Leases first: other code may take one at once, while a late claim is only rescued. But a
-        # slow server and a thousand attempts must not keep the claims waiting.
+        # A slow database and a thousand attempts must not keep the claims waiting.
         until = time.monotonic() + conf.SEKALI_CLAIM_TTL / 10
         for heartbeat in sorted(_beating.copy(), key=attrgetter("tended")):
             if time.monotonic() < until:

@@ -1,8 +1,11 @@
 """The lease of an attempt: other code may hold it, and the lease server may lose it."""
 
+import threading
+
 import pytest
 
-from locks import Lease
+from locks import Lease, LeaseLost
+from locks.leases.backends.selection import backend_for
 from locks.leases.forced_release import LeaseInUse, force_release
 from locks.leases.held_leases import held_leases
 from locks.models import LeaseRow
@@ -90,7 +93,7 @@ def test_with_leases_in_rows_the_heartbeat_needs_no_lease_server(settings, locks
         wait_until(lambda: sql(ends) > first)
         return [held.owner.startswith(f"{claim.id}:") for held in held_leases("postgres")]
 
-    settings.LOCKS_BACKEND, settings.SEKALI_CLAIM_TTL = "postgres", 0.3
+    settings.LOCKS_BACKEND, settings.SEKALI_LEASE_TTL = "postgres", 2
     locks.kill()
     assert attempt(long.enqueue()).result == [True], failures()
 
@@ -103,22 +106,48 @@ def test_a_flushed_lease_server_does_not_end_an_attempt(settings, locks):
         wait_until(lambda: claim.lease is not first)
         return Lease("r", ttl=5).acquire()
 
-    settings.SEKALI_CLAIM_TTL = 0.3
+    settings.SEKALI_LEASE_TTL = 2
     assert attempt(long.enqueue()).result is False
     assert not held_leases("valkey")
 
 
-def test_an_attempt_that_lost_its_lease_to_other_code_is_deferred(settings, locks):
+def test_an_attempt_that_lost_its_lease_to_other_code_is_deferred(locks):
     @operation("t.long", resource="r", atomic=False)
     def long(claim):
         locks.flush()
         assert Lease("r", ttl=600).acquire()
-        settings.SEKALI_CLAIM_TTL = 0.3
+        with pytest.raises(LeaseLost):
+            claim.lease.renew()
         wait_until(claim.lost.is_set)
         claim.step("a", write, claim)
 
     row = attempt(long.enqueue())
     assert (row.state, row.attempts, row.deferrals, written()) == ("pending", 0, 1, [])
+
+
+def test_a_lease_server_that_does_not_answer_holds_up_no_heartbeat(settings, monkeypatch):
+    asked, answer = threading.Event(), threading.Event()
+
+    def silent(_backend, claims):
+        asked.set()
+        answer.wait()
+        return [True] * len(claims)
+
+    def last_beat():
+        return sql("SELECT max(expires_at) FROM operations_heartbeat")
+
+    @operation("t.long", resource="r", atomic=False)
+    def long():
+        try:
+            wait_until(asked.is_set)
+            first = wait_until(last_beat)
+            wait_until(lambda: last_beat() > first)
+        finally:
+            answer.set()
+
+    monkeypatch.setattr(type(backend_for(None)), "renew", silent)
+    settings.SEKALI_CLAIM_TTL, settings.SEKALI_LEASE_TTL = 0.3, 2
+    assert attempt(long.enqueue()).state == "done", failures()
 
 
 @pytest.mark.req("D4")
