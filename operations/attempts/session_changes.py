@@ -104,7 +104,8 @@ def watch(raw: psycopg.Connection[Any], *, has_tenant: bool) -> None:
         words = [word for (word,) in psycopg.ClientCursor(raw).execute(_HARMLESS_WORDS)]
         _harmless.update([*words, *_HARMLESS_BUT_VOLATILE])
     if raw not in _changes:
-        raw.cursor_factory = _noting(raw.cursor_factory)
+        base: Any = raw.cursor_factory
+        raw.cursor_factory = _noting(base)
     _changes[raw] = Changes(has_tenant)
 
 

@@ -35,19 +35,11 @@ _overdue: list[psutil.Process] = []
 
 
 class Child(asynpool.Worker):
-    def on_loop_start(self, pid: int) -> None:
-        """``worker_process_init`` is too early: billiard sets its signal handlers after it."""
-        signal.signal(SIG_SOFT_TIMEOUT, _on_soft_time_limit)
-        soft_time_limit.watch_queries()
-        detach_forks()
-        # multiprocessing refuses children to a daemon, and cannot pass billiard's key to them.
-        process = current_process()
-        process.daemon = False
-        vars(BaseProcess)["authkey"].fset(process, bytes(process.authkey))
-        super().on_loop_start(pid)
-
     def workloop(self, *args: Any, **kwargs: Any) -> Any:
-        """Leave SIGTERM to the main process. Heroku and systemd send it to every process."""
+        """``worker_process_init`` is too early: billiard sets its signal handlers after it."""
+        _prepare_child()
+        signal.signal(SIG_SOFT_TIMEOUT, _on_soft_time_limit)
+        # Leave SIGTERM to the main process. Heroku and systemd send it to every process.
         # Not SIG_IGN, which the programs that a handler starts would inherit.
         exit_at_once = signal.signal(signal.SIGTERM, lambda *_: None)
         signal.siginterrupt(signal.SIGTERM, False)
@@ -56,6 +48,15 @@ class Child(asynpool.Worker):
         finally:
             # Billiard confirms the last message of a child with it.
             signal.signal(signal.SIGTERM, exit_at_once)
+
+
+def _prepare_child() -> None:
+    soft_time_limit.watch_queries()
+    detach_forks()
+    # multiprocessing refuses children to a daemon, and cannot pass billiard's key to them.
+    process = current_process()
+    process.daemon = False
+    vars(BaseProcess)["authkey"].fset(process, bytes(process.authkey))
 
 
 class Pool(asynpool.AsynPool):

@@ -33,15 +33,23 @@ class BadJobs:
         time.sleep(8)
 
     def pool_exhausted(self) -> None:
-        """Atomic jobs wait for a connection for longer than a claim lasts without heartbeats."""
-        _enqueue("scripted.local", [{"script": ["sleep:1.5"]}] * (self.children + 16))
+        """Atomic jobs wait for a connection, while the claims of others must be renewed."""
+        fill_the_pools(self.children + 16)
         time.sleep(6)
+
+    def locks_around_queries(self) -> None:
+        _enqueue("scripted.split", [{"script": ["locked"]}] * (self.children + 16))
+        time.sleep(3)
 
     def job_always_crashes(self) -> None:
         """Among neighbours that are slow enough to be there each time."""
         neighbours = [{"script": ["sleep:1.5"]}] * (self.children + 4)
         _enqueue("scripted.local", [*neighbours, {"script": ["kill"], "label": CULPRIT}])
         time.sleep(5)
+
+
+def fill_the_pools(jobs: int) -> None:
+    _enqueue("scripted.local", [{"script": ["sleep:1.5"]}] * jobs)
 
 
 def _enqueue(kind: str, payloads: list[dict[str, object]]) -> None:

@@ -17,6 +17,7 @@ from django.db.models import Max
 from operations.choices import State
 from operations.crashpoints import POINTS
 from operations.models import Operation
+from tests.failure_lab.bad_jobs import fill_the_pools
 from tests.lab.crash import Crash
 from tests.lab.launching.termination import kill
 from tests.lab.process import Process
@@ -114,6 +115,14 @@ class Faults:
             for process in host:
                 process.wait_ready()
 
+    def deploy_under_a_full_pool(self) -> None:
+        """A worker ends in order while atomic jobs wait for its connections."""
+        worker = self.random.choice(self.stack.workers[self.spared :])
+        fill_the_pools(12)
+        time.sleep(1)
+        worker.terminate()
+        worker.start()
+
     def clock_jumps(self) -> None:
         """That of one process: ten minutes ahead, then ten minutes behind."""
         stack, spared = self.stack, self.spared
@@ -166,6 +175,10 @@ class Faults:
 
     def leases_killed(self) -> None:
         _kill_server(self.stack.lab.locks)
+
+    def leases_silent(self) -> None:
+        """For longer than a lease lasts, and than a transaction may be idle."""
+        _freeze(self.stack.lab.locks, settings.SEKALI_LEASE_TTL + 1)
 
     def leases_restored_from_a_snapshot(self) -> None:
         self.stack.lab.locks.rewind(2)
@@ -239,7 +252,7 @@ def _kill_server(server: Server) -> None:
     server.start()
 
 
-def _freeze(server: Server) -> None:
+def _freeze(server: Server, seconds: float = 2) -> None:
     server.stop()
-    time.sleep(2)
+    time.sleep(seconds)
     server.cont()

@@ -22,6 +22,7 @@
 ``eat:MEGABYTES``  use that much memory, give it back, then as ``ok``
 ``swallow:SECS``   sleep, and ignore whatever interrupts it, then as ``ok``
 ``query:SECONDS``  sleep in the database, then as ``ok``
+``locked``         take a lock inside a transaction and around one, then as ``ok``
 ``raise:CODE``     a statement by itself that fails with this SQLSTATE, then as ``ok``
 ``scribble``       write broken messages into the pipe to the main process, then die
 ``stutter``        the same with the beginning of a message, and die when that has been read
@@ -36,11 +37,12 @@ import os
 import signal
 import sys
 import termios
+import threading
 import time
 from typing import Any
 
 from billiard import current_process
-from django.db import connection
+from django.db import connection, transaction
 from django.db.models import F
 from rest_framework import serializers
 
@@ -121,6 +123,8 @@ def _play(claim: Claim, payload: Payload) -> None:  # noqa: C901, PLR0912, PLR09
         case "query":
             with connection.cursor() as cursor:
                 cursor.execute("SELECT pg_sleep(%s)", [float(argument)])
+        case "locked":
+            _query_with_a_lock()
         case "raise":
             persistently(lambda: _raise(argument))
         case "scribble":
@@ -136,6 +140,18 @@ def _play(claim: Claim, payload: Payload) -> None:  # noqa: C901, PLR0912, PLR09
             os.fork()
         case _:
             raise BadPayload(f"unknown step {name}")
+
+
+_lock = threading.Lock()
+
+
+def _query_with_a_lock() -> None:
+    """On threads, the holders of all connections wait for one that needs a connection."""
+    with transaction.atomic(), _lock:
+        Counter.objects.exists()
+    with _lock:
+        time.sleep(0.05)
+        Counter.objects.exists()
 
 
 def _raise(code: str) -> None:
