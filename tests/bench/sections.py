@@ -19,7 +19,7 @@ from tests.bench.load import Request, send, send_orders
 from tests.bench.report import CPU, RATE, Comparison
 from tests.bench.rounds import Case
 from tests.bench.shop import BUSY_KINDS, STARTS_PER_SECOND
-from tests.bench.side import CELERY, ORDERS
+from tests.bench.side import CELERY, ORDERS, WORKERS
 from tests.lab.waiting import poll
 
 _IN_POSTGRES = {"Procrastinate": "procrastinate", "django-tasks-db": "django_tasks", "DBOS": "dbos"}
@@ -107,7 +107,6 @@ def drain(side, options):
         "Purchases, events on": Case(side("sekali", **_EVENTS), purchases),
         "Celery, events on": Case(side("celery", **_EVENTS), purchases),
         "Purchases on threads, events on": Case(threads, purchases),
-        "Durable tasks": Case(side("sekali", BENCH_JOBS="celery"), purchases),
         "Celery, events off": Case(side("celery"), purchases),
         "Purchases, events off": Case(side("sekali"), purchases),
         "Dramatiq": Case(side("dramatiq"), purchases),
@@ -118,9 +117,40 @@ def drain(side, options):
         _main("Purchases, events on", "Celery, events on", *_PURCHASES),
         _main("Purchases, events off", "Dramatiq", 0.9, 1.1),
         Comparison("Purchases on threads, events on", "Celery, events on", 0.85, 1.1),
-        Comparison("Durable tasks", "Celery, events off", 0.7),
         Comparison("Purchases, events off", "Celery, events off", 1.3, 1.1, unit="MiB"),
         *(Comparison("Purchases, events off", name, 1.2, 2) for name in _IN_POSTGRES),
+    ]
+
+
+def durable(side, options):
+    """The same tasks on the same ``celery worker``, with and without ``make_durable``."""
+    count, jobs = _size(options, 1500), _drain(options, "noop", 2000)
+    ours = partial(side, "sekali", workers=WORKERS["celery"], BENCH_JOBS="celery")
+    plain = partial(side, "celery")
+    disk, per_call = "MiB per million", "ms per call"
+
+    def stored_purchases(side):
+        before = side.store_size()
+        figures = side.drain("purchase", count)
+        return figures | {disk: (side.store_size() - before) / count * 1e6 / 2**20}
+
+    def calls(side):
+        figures = yield from side.enqueue(options.seconds)
+        return {per_call: 1000 / figures[RATE]}
+
+    cases = {
+        "Durable purchases": Case(ours(), stored_purchases),
+        "Celery's purchases": Case(plain(), methodcaller("drain", "purchase", count)),
+        "Empty durable tasks": Case(ours(), jobs, 1),
+        "Celery's empty tasks": Case(plain(), jobs, 1),
+        "Durable `delay()`": Case(ours(), calls, 2),
+        "Celery's `delay()`": Case(plain(), calls, 2),
+    }
+    return cases, [
+        _main("Durable purchases", "Celery's purchases", 0.7, 0.85),
+        Comparison("Empty durable tasks", "Celery's empty tasks"),
+        Comparison("Durable `delay()`", "Celery's `delay()`", unit=per_call),
+        Comparison("Durable purchases", None, unit=disk),
     ]
 
 
@@ -138,7 +168,6 @@ def on_rabbitmq(side, options):
 def no_op(side, options):
     jobs, busy = _drain(options, "noop", 2000), f"Empty jobs of {BUSY_KINDS} busy kinds"
     cases = {
-        "Empty durable tasks": Case(side("sekali", BENCH_JOBS="celery"), jobs, 1),
         "Celery": Case(side("celery"), jobs),
         "Empty jobs": Case(side("sekali"), jobs),
         busy: Case(side("sekali", BENCH_KINDS=str(BUSY_KINDS)), _drain(options, "busy", 2000), 2),
@@ -149,7 +178,6 @@ def no_op(side, options):
         _main("Empty jobs", "Celery", 0.9, 1.2),
         _main("Empty jobs", "Dramatiq"),
         _main(busy, "Empty jobs"),
-        Comparison("Empty durable tasks", "Celery", 0.7),
         *(Comparison("Empty jobs", name, 1.2, 2) for name in _IN_POSTGRES),
     ]
 
@@ -353,7 +381,8 @@ SECTIONS = {
     "no-op": Section("Empty jobs", no_op, 130),
     "steps": Section("Steps and children", steps, 55),
     "timing": Section("Schedules and rates", timing, 60),
-    "drain": Section("Short purchases", drain, 330),
+    "drain": Section("Short purchases", drain, 300),
+    "durable": Section("Celery's tasks with `make_durable`", durable, 90),
     "rabbitmq": Section("Short purchases on RabbitMQ", on_rabbitmq, 90, is_on_rabbitmq=True),
     "scale": Section("Purchases in a large installation", scale, 180),
 }

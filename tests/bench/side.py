@@ -263,6 +263,13 @@ class Side(ExitStack):
     def count(self, table):
         return self.value(f"SELECT count(*) FROM {table}")
 
+    def store_size(self):
+        """Bytes in Sekali's tables and indexes, without the space that later rows would reuse."""
+        tables = "FROM pg_stat_user_tables WHERE relname LIKE 'operations%'"
+        for (table,) in self.db.execute(f"SELECT relname {tables}").fetchall():
+            self.db.execute(f"VACUUM FULL {table}")
+        return int(self.value(f"SELECT sum(pg_total_relation_size(relid)) {tables}"))
+
     def wait_for_rows(self, table, count):
         if not poll(lambda: self.count(table) == count, PATIENCE):
             raise RuntimeError(f"{table} has {self.count(table)} rows instead of {count}")

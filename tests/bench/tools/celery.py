@@ -1,6 +1,6 @@
 """Late acknowledgement, so that a crash loses no job, and no result backend.
 
-On Sekali, the same tasks are durable.
+On Sekali, the same tasks are durable, and run on the same worker.
 """
 
 import os
@@ -17,8 +17,11 @@ if not apps.models_ready:  # Celery's command line imports this module first.
 
 from tests.bench.shop import TOOL, work
 
-_base = "operations.celery.DurableTask" if TOOL == "sekali" else None
-app = Celery("shop", broker=os.environ["BROKER_URL"], task_cls=_base)
+app = Celery("shop", broker=os.environ["BROKER_URL"])
+if TOOL == "sekali":
+    from operations.celery import make_durable
+
+    make_durable(app)
 app.conf.update(task_ignore_result=True, task_acks_late=True)
 # On gevent each job acknowledges by itself, and fails if kombu's ten connections are in use.
 app.conf.broker_transport_options = {"max_connections": 100}
