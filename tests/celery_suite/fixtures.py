@@ -2,6 +2,7 @@
 
 import json
 import os
+import zlib
 from contextlib import nullcontext
 from pathlib import Path
 
@@ -22,6 +23,12 @@ _outcomes = {}
 def pytest_configure():
     if DURABLE:
         django.setup()
+
+
+def pytest_collection_modifyitems(items):
+    """Keep the tests of one part. A test is in the same part on both sides."""
+    part, parts = map(int, os.environ["SUITE_PART"].split("/"))
+    items[:] = [item for item in items if zlib.crc32(item.nodeid.encode()) % parts == part]
 
 
 def pytest_runtest_logreport(report):

@@ -5,8 +5,11 @@ import os
 import subprocess
 import sys
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from urllib.parse import urlsplit
+
+import pytest
 
 from deploy.local import TREE
 from tests.celery_suite.verdict import Run
@@ -14,6 +17,8 @@ from tests.host.installation import Project
 from tests.lab.services import Lab
 
 FILES = ("t/integration/test_tasks.py", "t/integration/test_canvas.py")
+#: The tests mostly wait, and each one purges the queue. So several labs run a part each.
+PARTS = 4
 #: One process, like the worker that Celery's tests start themselves.
 _WORKER = (
     "-m celery -A tests.celery_suite.worker worker --pool prefork --concurrency 1 --loglevel INFO "
@@ -26,12 +31,29 @@ _STORED_RUNS = "SELECT kind, sum(attempts) FROM operations_operation GROUP BY ki
 def run_side(side, source, output, selection):
     """Run the tests that ``selection``, a list of pytest's arguments, selects.
 
-    The logs of pytest and of the worker are left in the directory ``output``.
+    The logs of pytest and of the workers are left in the directory ``output``.
     """
+    with ThreadPoolExecutor(PARTS) as threads:
+        parts = [
+            threads.submit(_run_part, side, source, output / f"part-{part}", selection, part)
+            for part in range(PARTS)
+        ]
+    outcomes, runs, stored = {}, Counter(), Counter()
+    for part in parts:
+        its_outcomes, its_runs, its_stored = part.result()
+        outcomes |= its_outcomes
+        runs += its_runs
+        stored += its_stored
+    return Run(outcomes, runs=runs.total(), not_durable=dict(runs - stored))
+
+
+def _run_part(side, source, output, selection, part):
+    """Return the outcomes by test, and by task how many runs the worker and the store counted."""
+    output.mkdir()
     with closing(Lab()) as lab:
         lab.postgres.start()
         lab.broker.start()
-        env = _environment(lab, source, output)
+        env = _environment(lab, source, output) | {"SUITE_PART": f"{part}/{PARTS}"}
         if side == "durable":
             env["DJANGO_SETTINGS_MODULE"] = "tests.celery_suite.settings"
         with Project(lab, sys.executable, output, lab.postgres.create(side), **env) as project:
@@ -45,8 +67,7 @@ def run_side(side, source, output, selection):
             with lab.postgres.connect(side) as session:
                 for kind, attempts in session.execute(_STORED_RUNS):
                     stored[kind.removeprefix("celery:")] = int(attempts)
-    outcomes = json.loads((output / "outcomes.json").read_text())
-    return Run(outcomes, runs=runs.total(), not_durable=dict(runs - stored))
+    return json.loads((output / "outcomes.json").read_text()), runs, stored
 
 
 def _environment(lab, source, output):
@@ -68,9 +89,11 @@ def _environment(lab, source, output):
 
 def _pytest(source, env, selection, log):
     plugins = [f"-p{plugin}" for plugin in _PLUGINS]
-    options = ["-v", "--tb=short", "--timeout=120", "--durations=15", "-pno:cacheprovider"]
+    options = ["-v", "--tb=short", "--timeout=600", "--durations=15", "-pno:cacheprovider"]
     argv = [sys.executable, "-u", "-m", "pytest", *plugins, *options, *FILES, *selection]
     with log.open("w") as output:
         done = subprocess.run(argv, cwd=source, env=env, stdout=output, stderr=output, check=False)
-    if done.returncode not in (0, 1):  # 1: some tests failed, as some do on plain Celery
+    # Some tests fail on plain Celery too, and a selection may leave a part empty.
+    codes = pytest.ExitCode
+    if done.returncode not in (codes.OK, codes.TESTS_FAILED, codes.NO_TESTS_COLLECTED):
         sys.exit(f"pytest ended with status {done.returncode}:\n{log.read_text()[-4000:]}")
