@@ -29,9 +29,9 @@ POINTS = (
     "step.committed",
     "wait.committed",  # the operation is asleep, its lease is still held
     "settle.committed",  # the end is committed, the woken operation is not published
-    "woken.chosen",  # the woken operation is marked as sent and committed, not published
+    "woken.chosen",  # the woken operation is unparked, and no worker is woken for it
     "attempt.over",  # all is written and released, the message is not acknowledged
-    "dispatch.taken",  # rows are marked as sent and committed, no message is published
+    "dispatch.taken",  # operations are chosen, and no worker is woken for them
     "dispatch.published",
     "rescue.committed",  # the row is rescued, the lease of the lost attempt is still held
     "letters.read",  # dead messages are read, none is stored
@@ -39,8 +39,7 @@ POINTS = (
     "run.decided",  # a step of a replay run is made, not committed
     "run.committed",  # dead letters are replayed, their operations have no messages
     "message.taken",  # the worker's main process has received the message and not read it
-    "batch.taken",  # a child has taken a further message, and not claimed its operation
-    "broker.forgotten",  # sent_at is cleared for lost messages, which are not sent again yet
+    "broker.forgotten",  # operations no longer wait for their own messages, and nobody is woken
     "purchase.reserved",
     "purchase.answered",  # nothing of the answer of the gateway is stored
     "purchase.compensated",

@@ -3,10 +3,11 @@
 import random
 import re
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, nullcontext
 from functools import cache
 from typing import Any, TypeVar
+from uuid import UUID
 from weakref import WeakKeyDictionary
 
 import psycopg
@@ -24,7 +25,7 @@ from psycopg import errors as pg
 from psycopg.pq import Format
 from psycopg.rows import dict_row
 from psycopg.sql import quote
-from psycopg.types.string import StrDumper
+from psycopg.types.string import StrDumper, StrDumperUnknown
 
 from locks.transactions import close_at_once
 from sekali.conf import conf
@@ -73,6 +74,22 @@ def execute(sql: str, parameters: Row, *, prepared: bool = False, indexed: bool 
     return _run(sql, parameters, prepared, indexed)[1]
 
 
+class _Array(str):
+    """An array as PostgreSQL writes it. The statement gives it a type."""
+
+    __slots__ = ()
+
+
+def array(values: Iterable[object]) -> str:
+    """A parameter that stands for a list, which psycopg takes several times as long to convert."""
+    items = (
+        value.hex if isinstance(value, UUID) else '"' + _SPECIAL.sub(r"\\\g<0>", str(value)) + '"'
+        for value in values
+    )
+    return _Array("{" + ",".join(items) + "}")
+
+
+_SPECIAL = re.compile(r'["\\]')
 #: Statements that are sent together share a transaction, and these settings end with it.
 INDEXES_ONLY = "SET LOCAL enable_seqscan = off; SET LOCAL jit = off; "
 #: A migration has changed the type of a column, or something has reset the session.
@@ -111,6 +128,7 @@ def _run_prepared(
         cursors[query] = cursor.cursor
         # An untyped string could not stand for both text and varchar in one statement.
         cursor.adapters.register_dumper(str, StrDumper)
+        cursor.adapters.register_dumper(_Array, StrDumperUnknown)
         cursor.cursor.row_factory = cache(dict_row)  # the columns are the same each time
     # Django turns preparing off, and it stays off for the project's own queries.
     threshold, session.prepare_threshold = session.prepare_threshold, 0

@@ -19,7 +19,6 @@ from rest_framework.fields import empty
 from uuid_utils.compat import uuid7
 
 from operations import states
-from operations.broker import get_broker
 from operations.broker.after_commit import publish_on_commit
 from operations.controls import load_shedding, quotas
 from operations.crashpoints import crash_point
@@ -103,6 +102,8 @@ class Submission:
     traceparent: str = ""
     id: uuid.UUID = field(default_factory=uuid7)
     has_quota: bool = True
+    #: For a relayed kind: the caller publishes the message, unless it is delayed.
+    send: bool = True
     #: The caller's context, as JSON text.
     captured: str | None = field(default_factory=chain.capture)
     #: The input as JSON data, before validation; and after it.
@@ -318,7 +319,7 @@ class Submission:
             max_delay=kind.max_delay,
             precondition=self.precondition,
             retention=kind.key_retention,
-            send=not get_broker().paused,
+            send=self.send and kind.relayed,
         )
 
     def _insert_within(self, quota: quotas.Quota) -> dict[str, Any] | None:
@@ -334,9 +335,10 @@ class Submission:
     def _publish(self, operation: dict[str, Any]) -> Accepted:
         crash_point("accept.stored")
         is_new = operation["id"] == self.id  # otherwise it is the waiting one of ``unique``
-        if operation.pop("sent") and is_new:
-            envelope = Envelope(self.id, self.kind.name, operation["created_at"])
-            publish_on_commit([envelope])
+        if not self.kind.relayed:
+            del operation["sent"]
+            if is_new and operation["wait"] <= 0:
+                publish_on_commit([Envelope(self.id, self.kind.name)])
         crash_point("accept.published")
         fingerprint = self._fingerprint() if self.key else ""
         return Accepted(operation, not is_new, fingerprint, FINGERPRINT_VERSION)

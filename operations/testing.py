@@ -101,7 +101,7 @@ def drain(
     """
     crashed = _Crashes() if crash else None
     with (
-        mock.patch.object(Broker, "publish"),
+        mock.patch.multiple(Broker, publish=mock.DEFAULT, wake=mock.DEFAULT),
         # A circuit breaker follows the real clock, and would stay open for later tests.
         mock.patch.multiple(
             Dependency,

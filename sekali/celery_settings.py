@@ -111,7 +111,7 @@ def _redis(conf: Conf, prefix: str) -> dict[str, Any]:
         "socket_connect_timeout": 1.0,
         "socket_keepalive": True,
         "health_check_interval": 5,
-        "priority_steps": [0],  # one list per queue: the dispatcher applies priorities
+        "priority_steps": [0],  # one list per queue: the claim applies priorities
         "master_name": query.get("master_name"),
         "sentinel_kwargs": {
             "username": query.get("sentinel_username"),

@@ -102,10 +102,10 @@ class Conf(Source):
 
     topic("Quotas and load")
     SEKALI_OWNER_WINDOW = Setting(
-        whole, 150, "The most messages per kind in the broker, however fast workers are.", least=10
+        whole, 150, "Deprecated; workers pull their operations.", least=10
     )
     SEKALI_OWNER_BURST = Setting(
-        whole, 3, "With more messages of a kind in the broker, new ones take turns.", least=1
+        whole, 3, "While more messages wait in a queue, no further worker is woken.", least=1
     )
     SEKALI_OWNER_OPEN = Setting(whole, 0, "Open operations per owner and kind. 0: no limit.")
     SEKALI_OWNER_DAILY = Setting(whole, 0, "Operations per owner, kind and day. 0: no limit.")
@@ -186,7 +186,9 @@ class Conf(Source):
 
     topic("Dispatcher")
     SEKALI_DISPATCH_INTERVAL = Setting(seconds, 0.5, "The pause after a round without work.")
-    SEKALI_DISPATCH_BATCH = Setting(whole, 2000, "The most messages of one round.", least=1)
+    SEKALI_DISPATCH_BATCH = Setting(
+        whole, 2000, "The most operations of a kind that one round handles.", least=1
+    )
     SEKALI_LOST_MESSAGE_INTERVAL = Setting(
         seconds, 5, "How often to look for lost messages.", formerly="SEKALI_EVIDENCE_INTERVAL"
     )

@@ -1,5 +1,6 @@
-"""One delivered message, from top to bottom: claim → lease → run → settle → release."""
+"""One attempt, from top to bottom: claim → lease → run → settle → release."""
 
+import logging
 import os
 import secrets
 import time
@@ -31,8 +32,11 @@ from operations.middleware import chain
 from operations.observability import logs, process_counts, redaction, traces
 from operations.observability.metrics import UNCLAIMED
 from operations.observability.signature import signature
-from operations.states import cancellation, claims, deferral, steps
+from operations.states import cancellation, claims, deferral, rates, steps
+from operations.states.claimed_row import ClaimedRow
+from operations.states.claims import ClaimRequest
 from operations.states.ending_types import Dead, Defer, Done, Failure, Retry
+from operations.states.line import Line
 from operations.states.steps import Suspended
 from sekali.conf import conf
 
@@ -64,12 +68,16 @@ class Executor:
     def __init__(self, process: str, session: Session) -> None:
         self.claimed_by = f"{process}#{secrets.token_hex(4)}"
         self.session = session
+        #: Where the claim came from, if this process has chosen the operation.
+        self.line: Line | None = None
 
     def execute(self, id: uuid.UUID, kind: Kind, sent_at: datetime | None) -> DeliveryOutcome:
-        soft_time_limit.reset()
+        """Make an attempt at this operation, if it can be claimed."""
         claim = self.claim(id, kind, sent_at)
-        if claim is None:
-            return self.park(id, kind)
+        return self.park(id, kind) if claim is None else self.attempt(claim)
+
+    def attempt(self, claim: Claim) -> DeliveryOutcome:
+        id, kind = claim.id, claim.kind
         crash_point("claim.made")
         row, started = claim.row, time.monotonic()
         with (
@@ -113,23 +121,23 @@ class Executor:
             process_counts.add({(UNCLAIMED.name, kind.name, outcome.value): 1})
         return outcome
 
-    def claim(self, id: uuid.UUID, kind: Kind, sent_at: datetime | None) -> Claim | None:
-        """Return None if the operation is not pending, is not due, or its resource is busy."""
-        claim = partial(
-            states.claim,
-            id,
-            kind.name,
-            claimed_by=self.claimed_by,
-            fifo=kind.fifo,
-            # A handler that is not atomic may call another service before its first commit.
-            durable=not kind.atomic,
-            sent_at=sent_at,
-            limited=self.limited,
+    def claim(self, which: uuid.UUID | Line, kind: Kind, sent_at: datetime | None) -> Claim | None:
+        """Claim one operation, or the next of a line. Return None if none can start."""
+        soft_time_limit.reset()
+        # A handler that is not atomic may call another service before its first commit.
+        durable = not kind.atomic
+        request = ClaimRequest(
+            kind.name, self.claimed_by, kind.fifo, durable, sent_at, self.limited
         )
+
+        def claim() -> ClaimedRow | None:
+            return which.claim(request) if isinstance(which, Line) else request.first_of([which])[1]
+
         # A claim may have succeeded although the connection died before its response.
+        id, self.line = (None, which) if isinstance(which, Line) else (which, None)
         made = partial(states.claim_made, id, kind.name, claimed_by=self.claimed_by)
         try:
-            row = _persistently(claim, again=lambda: made() or claim())
+            row = patiently(claim, again=lambda: made() or claim())
         except RowLocked:
             return None
         except IntegrityError as error:
@@ -141,20 +149,27 @@ class Executor:
     def park(self, id: uuid.UUID, kind: Kind) -> DeliveryOutcome:
         """Have an operation sent again when it can start. Drop any other message."""
         try:
-            woken = _persistently(lambda: deferral.take_back(id, kind.name))
+            woken = patiently(lambda: deferral.set_aside(id, kind.name))
         except RowLocked:
             woken = []  # it still counts as sent, so the dispatcher finds its message lost
         if woken is not None:
             publish_woken(woken)
             outcome = DeliveryOutcome.BUSY
-        elif _persistently(lambda: states.exists(id, kind.name)):
+        elif patiently(lambda: states.exists(id, kind.name)):
             outcome = DeliveryOutcome.DUPLICATE
         else:
             outcome = DeliveryOutcome.UNKNOWN
-        return _without_attempt(id, kind.name, outcome)
+        return without_attempt(id, kind.name, outcome)
 
     def admit(self, claim: Claim) -> AnyEnding | None:
         """Return the ending of an attempt whose handler must not start."""
+        if ending := self._obstacle(claim):
+            patiently(lambda: rates.refund(claim.row))
+            return ending
+        crash_point("lease.acquired")
+        return None
+
+    def _obstacle(self, claim: Claim) -> AnyEnding | None:
         if claim.row.cancel_requested:
             return Cancelled()
         revision, known = claim.row.payload_revision, claim.kind.payload_revision
@@ -165,12 +180,11 @@ class Executor:
             for dependency in dependencies.registered(claim.kind.dependencies):
                 if refusal := dependency.refusal(endings.seconds_deferred(claim)):
                     raise refusal
-            if not _persistently(lambda: claims.release_unique_key(claim.row)):
-                delay = min(conf.SEKALI_PARK_DELAY, endings.seconds_deferred(claim) / 4)
+            if not patiently(lambda: claims.release_unique_key(claim.row)):
+                delay = min(conf.SEKALI_PARK_DELAY, endings.seconds_deferred(claim) / 4 + HANDOVER)
                 raise NotReady(delay, "A transaction that has enqueued it is still open.")
         except NotReady as cause:
             return endings.deferral(claim, cause, began=False)
-        crash_point("lease.acquired")
         return None
 
     def lease(self, claim: Claim) -> None:
@@ -207,7 +221,8 @@ class Executor:
             if self.is_fatal(error):
                 raise
             ending = claim.ended or endings.ending_of(error, claim)
-            _log_failure(ending, error)
+            if not isinstance(error, endings.Decided):  # Celery has reported that one
+                _log_failure(ending, error)
             if isinstance(ending, Retry | Dead | Defer):
                 claim.retry_step_of(error)
             return ending
@@ -237,6 +252,8 @@ class Executor:
                 raise RuntimeError("The handler returned with a transaction still open.")
             if claim.ended is None:
                 invocation.invalidated_keys(kind, claim)  # in settle(), its error would be lost
+            if isinstance(result, Done):  # a Celery task's, which has no limit of size
+                return claim.ended or result
             return claim.ended or Done(*invocation.store_result(result))
 
     def is_fatal(self, error: BaseException) -> bool:
@@ -251,7 +268,7 @@ class Executor:
         # If the response to the COMMIT is lost, the second try raises ClaimLost although the
         # attempt has ended. That is harmless: the dispatcher finds what was woken and not sent.
         try:
-            ending = _persistently(partial(self.write, claim, ending))
+            ending = patiently(partial(self.write, claim, ending))
         except ClaimLost:
             # An attempt counts even if PostgreSQL crashed and lost the claim. Otherwise an
             # operation that makes it crash would be tried for ever.
@@ -282,11 +299,14 @@ class Executor:
         return ending
 
     def release(self, claim: Claim) -> None:
-        """Release the lease, and publish the operations that waited for the resource."""
+        """Release the lease, and pass the resource on to the operations that wait for it."""
         if lease := claim.lease:
             with logging_outage("lease_not_released"):
                 lease.release()
-        publish_woken(claim.woken)
+        woken = list(claim.woken)
+        if self.line and woken and woken[0].kind == claim.kind.name:
+            self.line.continue_with(woken.pop(0).id, claim.resource)
+        publish_woken(woken)
 
 
 def _invoke(claim: Claim) -> Any:
@@ -313,16 +333,16 @@ def defer_unknown_kind(id: uuid.UUID, kind_name: str) -> DeliveryOutcome:
     """Park an operation whose kind this process does not know: a newer version may know it."""
     if not is_kind_name(kind_name):
         return DeliveryOutcome.UNKNOWN
-    too_long = _persistently(lambda: states.defer_unknown_kind(id, kind_name))
+    too_long = patiently(lambda: states.defer_unknown_kind(id, kind_name))
     if too_long is None:
         return DeliveryOutcome.UNKNOWN
     if not too_long:
-        return _without_attempt(id, kind_name, DeliveryOutcome.BUSY)
+        return without_attempt(id, kind_name, DeliveryOutcome.BUSY)
     message = f"No worker knows the kind {kind_name!r}."
     cause = signature(Category.UNROUTABLE, "UnknownKind", message, "")
     failure = Failure(Category.UNROUTABLE, "UnknownKind", message, signature=cause)
-    publish_woken(_persistently(lambda: states.expire_waiting(id, failure)))
-    return _without_attempt(id, kind_name, DeliveryOutcome.DEAD)
+    publish_woken(patiently(lambda: states.expire_waiting(id, failure)))
+    return without_attempt(id, kind_name, DeliveryOutcome.DEAD)
 
 
 def revoke(id: uuid.UUID) -> bool:
@@ -330,16 +350,23 @@ def revoke(id: uuid.UUID) -> bool:
 
     :returns: False if an attempt was made before: it may have had effects, and goes on
     """
-    woken = _persistently(lambda: states.revoke(id))
+    woken = patiently(lambda: states.revoke(id))
     cancelled = woken is not None
     log.warning("task_revoked", extra={"operation_id": str(id), "cancelled": cancelled})
     publish_woken(woken or [])
     return cancelled
 
 
-def _without_attempt(id: uuid.UUID, kind_name: str, outcome: DeliveryOutcome) -> DeliveryOutcome:
+def without_attempt(
+    id: uuid.UUID, kind_name: str, outcome: DeliveryOutcome, *, is_expected: bool = False
+) -> DeliveryOutcome:
+    """Count and log a message that has led to no attempt.
+
+    :param is_expected: it is a wake-up, for whose work another worker may well have been faster
+    """
     with logs.operation_context(id, kind=kind_name):
-        log.info("message_without_attempt", extra={"outcome": outcome.value})
+        level = logging.DEBUG if is_expected else logging.INFO
+        log.log(level, "message_without_attempt", extra={"outcome": outcome.value})
     process_counts.add({(UNCLAIMED.name, kind_name, outcome.value): 1})
     return outcome
 
@@ -348,6 +375,6 @@ def _later(reason: str) -> NotReady:
     return NotReady(conf.SEKALI_PARK_DELAY, reason)
 
 
-def _persistently(statement: Callable[[], T], again: Callable[[], T] | None = None) -> T:
+def patiently(statement: Callable[[], T], again: Callable[[], T] | None = None) -> T:
     """Wait for a restarting database for as long as a claim lasts."""
     return persistently(statement, again=again, patience=conf.SEKALI_CLAIM_TTL)

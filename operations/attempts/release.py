@@ -30,10 +30,10 @@ def logging_outage(event: str) -> Iterator[None]:
 
 
 def publish_woken(woken: Sequence[Envelope]) -> None:
-    """Publish operations that waited for a resource. The dispatcher resends what gets lost."""
+    """Wake workers for operations that waited for a resource."""
     if woken:
         crash_point("woken.chosen")
-        get_broker().try_publish_all(woken)
+        get_broker().wake(woken)
 
 
 def complete_rescue(

@@ -20,6 +20,6 @@ def publish(*envelopes: Envelope) -> None:
     """The same for operations that are committed."""
     try:
         if envelopes:
-            get_broker().try_publish_all(envelopes)
+            get_broker().wake(envelopes)
     except Exception:
         log.exception("message_not_published", extra={"operation_id": str(envelopes[0].id)})

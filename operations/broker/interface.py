@@ -10,7 +10,8 @@ from typing import Any
 
 from operations.broker.deprecated import DeprecatedMethods
 from operations.broker.messages import Outgoing
-from operations.kinds import UnknownKind, registry
+from operations.broker.wake_ups import WakeUps
+from operations.kinds import registry
 from operations.observability import logs, process_counts
 from operations.observability.metrics import PUBLISHED
 from operations.states import Envelope
@@ -54,6 +55,7 @@ class Broker(DeprecatedMethods, ABC):
         #: Comes before the name of each queue on the server. The methods take names without it.
         self.prefix = name_prefix()
         self._paused_until = 0.0
+        self._wake_ups = WakeUps(self.count_ready)
 
     def arguments(self, queue: str) -> dict[str, Any]:  # noqa: ARG002
         """The arguments with which every process and every release must declare a queue."""
@@ -78,8 +80,7 @@ class Broker(DeprecatedMethods, ABC):
     def try_publish(self, envelope: Envelope) -> bool:
         """Publish one message, unless publishing is paused. A failure pauses it.
 
-        :returns: whether the broker has the message. False is not certain: it may have arrived.
-            The operation stays marked as sent, and the dispatcher finds out if the message is lost
+        :returns: whether the broker has the message. False is not certain: it may have arrived
         """
         return self.try_publish_all([envelope])
 
@@ -94,6 +95,14 @@ class Broker(DeprecatedMethods, ABC):
             return False
         return True
 
+    def wake(self, envelopes: Sequence[Envelope]) -> None:
+        """Publish those of these wake-ups that are needed. After a failure the dispatcher does."""
+        if envelopes and not self.paused:
+            try:
+                self.publish(self._wake_ups.wanted(envelopes))
+            except BrokerUnavailable as error:
+                self._pause(error)
+
     def _pause(self, error: BrokerUnavailable) -> None:
         pause = conf.SEKALI_PUBLISH_PAUSE
         self._paused_until = time.monotonic() + pause
@@ -103,23 +112,21 @@ class Broker(DeprecatedMethods, ABC):
     def publish(self, envelopes: Sequence[Envelope]) -> None:
         """Publish a message for each operation, in this order and in one batch.
 
-        Operations of a kind that this process does not know are left out. A dispatcher that knows
-        the kind finds their messages lost, and sends them.
+        Operations of a kind that this process does not know are left to a dispatcher that knows
+        it, and those of a relayed kind to the project's Celery.
 
         :raises BrokerUnavailable: all, some or no messages have arrived
         """
         outgoing, counts = [], Counter[tuple[str, ...]]()
         request_id = logs.current("request_id")
-        for id, kind, sent_at in envelopes:
-            try:
-                queue = registry.get(kind).queue
-            except UnknownKind:
+        for id, name, sent_at in envelopes:
+            if (kind := registry.find(name)) is None:
                 log.warning(
-                    "message_of_unknown_kind", extra={"operation_id": str(id), "kind": kind}
+                    "message_of_unknown_kind", extra={"operation_id": str(id), "kind": name}
                 )
-                continue
-            outgoing.append(Outgoing(queue, str(id), kind, sent_at, request_id))
-            counts[PUBLISHED.name, kind] += 1
+            elif not kind.relayed:
+                outgoing.append(Outgoing(kind.queue, str(id), name, sent_at, request_id))
+                counts[PUBLISHED.name, name] += 1
         if outgoing:
             self._send(outgoing)
             process_counts.add(counts)

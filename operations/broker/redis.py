@@ -5,37 +5,26 @@ import hashlib
 import json
 import re
 from collections import defaultdict
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import cached_property
 from typing import Any
-from uuid import UUID, uuid4
+from uuid import uuid4
 
-from redis import VERSION, Redis, RedisError, ResponseError
+from redis import Redis, RedisError, ResponseError
 
 from locks.shared_pool import shared_client
 from operations.broker.interface import Broker, BrokerUnavailable, DeadMessage
-from operations.broker.messages import SENT_AT, Outgoing, sent_at_of
+from operations.broker.messages import Outgoing
 from operations.broker.queue_names import DEAD_LETTER
-from operations.kinds import registry
 from operations.observability import logs
 from sekali.celery_settings import name_prefix
 from sekali.conf import conf
 
 log = logs.get_logger(__name__)
 
-#: KEYS[1]  a queue        ARGV[1]  how its next item must begin        ARGV[2]  its largest size
-#: Anything else stays for kombu, since only an operation's message can be sent again if it is lost.
-_TAKE = """
-local item = redis.call('LINDEX', KEYS[1], -1)
-if item and #item <= tonumber(ARGV[2]) and string.sub(item, 1, #ARGV[1]) == ARGV[1] then
-    return redis.call('RPOP', KEYS[1])
-end
-"""
 #: The message has already left its queue, so a full server must take it too.
 _PUSH_WHEN_FULL = "#!lua flags=allow-oom\nreturn redis.call('LPUSH', KEYS[1], ARGV[1])"
-#: Older versions of redis-py require this argument, and newer ones warn about it.
-_COMMAND_NAME = ["EVAL"] if VERSION < (5, 3) else []
 _UNREADABLE = (ValueError, TypeError, KeyError, AttributeError, RecursionError)
 _DEAD_LETTER_ID = re.compile(r"[0-9a-f]{32}:\d{1,9}")
 
@@ -61,29 +50,6 @@ class RedisBroker(Broker):
             for name, items in queues.items():
                 pipe.lpush(name, *items)
             pipe.execute()
-
-    def take(self, kind: str) -> Generator[Outgoing, None, None]:
-        """Take messages from the kind's queue, one per step, while the next is of this kind."""
-        queue, pool = registry.get(kind).queue, self._client.connection_pool
-        name, start = self.prefix + queue, f'{{"headers": {{"lang": "py", "task": "{kind}", '
-        command = "EVAL", _TAKE, 1, name, start, conf.SEKALI_MESSAGE_LIMIT
-        if self.paused:
-            return
-        try:
-            with _errors_translated():
-                # The connection is returned before each attempt, since other threads wait for one.
-                while item := _ask(pool, command):
-                    try:
-                        yield _message_of(item, queue)
-                    except _UNREADABLE as error:
-                        push_dead_letter(self._client, name, item, f"no message: {error!r}")
-        except BrokerUnavailable as error:
-            self._pause(error)
-
-    def reject(self, message: Outgoing, why: str) -> None:
-        """Move a message from :meth:`take` to the dead letter queue."""
-        name = self.prefix + message.queue
-        push_dead_letter(self._client, name, _item_of(message, name).encode(), why)
 
     def count_ready(self, queue: str) -> int:
         with _errors_translated():
@@ -130,20 +96,11 @@ class RedisBroker(Broker):
             raise BrokerUnavailable(reason)
 
 
-def _ask(pool: Any, command: tuple[Any, ...]) -> Any:
-    connection = pool.get_connection(*_COMMAND_NAME)
-    try:
-        connection.send_command(*command)
-        return connection.read_response()
-    finally:
-        pool.release(connection)
-
-
 def _item_of(message: Outgoing, queue: str) -> str:
     """The list item of a message, as kombu reads it."""
     return json.dumps(
         {
-            "headers": message.headers,  # first, for ``take``
+            "headers": message.headers,
             "body": message.body.decode(),
             "content-type": "application/json",
             "content-encoding": "utf-8",
@@ -153,12 +110,6 @@ def _item_of(message: Outgoing, queue: str) -> str:
             },
         }
     )
-
-
-def _message_of(item: bytes, queue: str) -> Outgoing:
-    headers = json.loads(item)["headers"]
-    id, sent_at = str(UUID(headers["id"])), sent_at_of(headers[SENT_AT])
-    return Outgoing(queue, id, headers["task"], sent_at, headers["request_id"])
 
 
 def push_dead_letter(client: Redis, queue: str, item: bytes, why: str) -> None:

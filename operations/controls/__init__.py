@@ -2,7 +2,6 @@
 
 ==============================  ======================================================
 ``controls.kind_controls``      operators refuse, pause or limit a kind
-``controls.kind_limits``        keeps to the rate limit and concurrency limit of a kind
 ``controls.load_shedding``      refuses new operations of a kind while too many wait
 ``controls.quotas``             limits how many operations one owner has
 ``controls.kind_status``        shows controls and backlog of every kind

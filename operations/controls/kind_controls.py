@@ -21,7 +21,7 @@ from operations.models import KindControl
 MIN_RATE, MAX_RATE = 0.001, 1_000_000
 #: Bounds of a concurrency limit.
 MIN_RUNNING, MAX_RUNNING = 1, 1_000_000
-#: Operations that one statement takes back from the broker.
+#: Operations that one statement puts back in line.
 BATCH = 5_000
 
 
@@ -42,7 +42,7 @@ class Control:
 
     @property
     def held(self) -> bool:
-        """Whether the kind is paused or limited. Then only the dispatcher sends its messages."""
+        """Whether the kind is paused or limited."""
         return self.paused or self.rate is not None or self.max_running is not None
 
 
@@ -74,7 +74,7 @@ def change(kind_name: str, author: Author, reason: str, **values: Any) -> Contro
             after=asdict(after),
         )
     if after != before and (before.held or after.held):
-        # The dispatcher decides anew what to send and what to park.
+        # Workers decide anew what to park.
         while states.requeue(kind_name, BATCH) == BATCH:
             pass
     return after

@@ -82,8 +82,8 @@ def _limited(operation: Operation, kind: Kind, control: KindControl) -> Iterator
             yield Reason(f"its kind has the rate {kind.rate}")
 
 
-def _rate_holds(kind: Kind, key: str | None) -> bool:  # noqa: ARG001
-    return bool((room := rates.room_of_kind(kind)) and not room.size)
+def _rate_holds(kind: Kind, key: str | None) -> bool:
+    return rates.wait_for_room(kind, key) > 0
 
 
 def _no_worker(kind: Kind) -> Reason:

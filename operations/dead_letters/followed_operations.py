@@ -6,7 +6,7 @@ from typing import Any
 
 from operations.kinds import registry
 from operations.models import ReplayRun
-from operations.states.shared_sql import BLOCKED_BY_DEAD, IN_LINE, KIND_IS_LIMITED, limit_parameters
+from operations.states.shared_sql import BLOCKED_BY_DEAD
 from sekali.database import sql_cursor
 
 
@@ -15,8 +15,7 @@ class Progress:
     """
     :param ended: how many have ended since the last step of the run, by the new state of the item
     :param open: how many have not ended
-    :param queued: of these, how many have a message that no worker has taken yet, or wait for one
-        because their kind is limited or has messages in the broker
+    :param queued: of these, how many wait for a worker, or for a limit of their kind
     :param begun: attempts that have begun since the last step
     """
 
@@ -30,12 +29,10 @@ class Progress:
 _FOLLOW = f"""
 WITH seen AS (
     SELECT item.id, o.asleep,
-        o.state = 'pending' AND (o.sent_at IS NOT NULL OR {KIND_IS_LIMITED} OR (
-            NOT o.parked AND NOT o.asleep
-            AND GREATEST(o.due_at, o.not_before) <= statement_timestamp()
-            AND EXISTS (SELECT FROM operations_operation
-                        WHERE kind = o.kind AND {IN_LINE} AND sent_at IS NOT NULL)
-        )) AS queued,
+        o.state = 'pending' AND NOT o.parked AND (
+            o.sent_at IS NOT NULL OR o.throttled IS TRUE
+            OR GREATEST(o.due_at, o.not_before) <= statement_timestamp()
+        ) AS queued,
         o.started_at > %(last_step)s AS begun,
         CASE
             WHEN EXISTS (SELECT 1 FROM operations_deadletter AS later
@@ -68,7 +65,6 @@ def follow(run: ReplayRun) -> Progress:
         "run": run.pk,
         "last_step": run.advanced_at,
         "blockable_kinds": registry.blockable(),
-        **limit_parameters(),
     }
     with sql_cursor() as cursor:
         cursor.execute(_FOLLOW, parameters)

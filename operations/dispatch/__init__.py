@@ -1,10 +1,9 @@
-"""The dispatcher: sends messages of due operations, finds lost messages, rescues operations.
+"""The dispatcher: does what is due because time has passed.
 
 =====================  =====================================================
 ``dispatcher``         makes the rounds
-``window``             sizes what a kind has in the broker
+``wake_ups``           sends a message for due work that has no taker
 ``dependency_pacing``  sends little to a dependency that is down or recovers
-``loss_detection``     finds messages that the broker has lost
 ``unknown_kinds``      says why operations of an unknown kind wait
 =====================  =====================================================
 """

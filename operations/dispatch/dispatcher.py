@@ -1,18 +1,11 @@
-"""The dispatcher's rounds: it rescues operations and sends their messages.
+"""The dispatcher's rounds: everything that happens because time has passed.
 
-Any number of dispatchers may run. Each statement is committed before its messages are published, so
-no row is locked while the broker answers. After a crash between commit and publish the messages are
-missing, and are found like any other lost message.
-
-A kind has only a small window of messages in the broker, because nothing can overtake them there.
-While it has more to send, the dispatcher refills that window between rounds. It also comes back
-between rounds when a rate has room again.
+It rescues operations, ends their waits, and wakes workers for due work that has no taker. It is not
+on the way of an ordinary operation. Any number of dispatchers may run.
 """
 
 import math
-import random
 import time
-from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
@@ -22,7 +15,8 @@ from locks.cache import invalidation_records
 from operations import states
 from operations.attempts import complete_rescue
 from operations.broker import Broker, BrokerUnavailable
-from operations.controls import kind_controls, kind_history, kind_limits
+from operations.celery_kinds import DISPATCHER_STEPS
+from operations.controls import kind_history
 from operations.controls.load_shedding import LoadShedding
 from operations.crashpoints import crash_point
 from operations.database import Row, execute, is_read_only
@@ -30,15 +24,13 @@ from operations.dead_letters import groups
 from operations.dead_letters.recorder import Recorder
 from operations.dead_letters.run_progress import advance_runs
 from operations.dispatch import unknown_kinds
-from operations.dispatch.dependency_pacing import DependencyPacing
-from operations.dispatch.loss_detection import forget_lost
-from operations.dispatch.window import Window
+from operations.dispatch.wake_ups import Waker
 from operations.housekeeping.statistics import analyze_outgrown_tables
-from operations.kinds import Kind, registry
+from operations.kinds import registry
 from operations.observability import logs, process_counts
 from operations.observability.metrics import ROUNDS
 from operations.schedules import Scheduler
-from operations.states import Envelope, expiry, next_up, outbox, rates
+from operations.states import expiry, next_up, outbox, rates
 from operations.states.steps import deliver_signals, wake_parents
 from sekali.conf import conf
 
@@ -46,10 +38,6 @@ log = logs.get_logger(__name__)
 
 #: The longest pause between two rounds while they fail, in seconds.
 LONGEST_PAUSE = 4.0
-#: The shortest and the first pause between two refills, in seconds.
-FASTEST_REFILL, FIRST_REFILL = 0.005, 0.1
-#: The shortest pause before the next look at a limited kind, in seconds.
-LIMITED_REFILL = 0.03
 #: Seconds between two searches for expired operations, and for old rows of rates.
 EXPIRY_INTERVAL, TIDY_INTERVAL = 1.0, 10.0
 #: Seconds between two pings of the broker.
@@ -63,28 +51,23 @@ ON CONFLICT (id) DO UPDATE SET confirmed_at = excluded.confirmed_at
 
 
 class Dispatcher:
-    """Makes rounds until it is told to stop."""
+    """Makes rounds until it is told to stop.
 
-    def __init__(self, broker: Broker) -> None:
+    :param broker: None where only the project's own Celery workers run operations
+    """
+
+    def __init__(self, broker: Broker | None) -> None:
         self._broker = broker
-        self._dead_letter_recorder = Recorder(broker)
+        self._dead_letter_recorder = broker and Recorder(broker)
+        self._waker = broker and Waker(broker, _errors_logged)
         self._load_shedding = LoadShedding()
-        self._pacing = DependencyPacing()
         self._scheduler = Scheduler()
         self._next_run: dict[Callable[[], object], float] = {}
-        self._windows: dict[str, Window] = defaultdict(Window)
         self._swept_to: Row | None = None
-        self._next_sweep = 0.0
+        self._next_sweep = self._next_ping = 0.0
         self._has_more_sleepers = False
-        #: The kinds that had more to send than their window allowed.
-        self._backlogged: set[str] = set()
-        #: By limited kind, on the monotonic clock: when to try it again, and when it last sent.
-        self._retry_at: dict[str, float] = {}
-        self._sent_at: dict[str, float] = {}
-        #: When a throttled key has room.
-        self._release_at = math.inf
-        self._refill_pause = FIRST_REFILL
-        self._next_ping = 0.0
+        #: When a throttled key has room, on the monotonic clock.
+        self._unthrottle_at = math.inf
 
     def run(self, stopping: Callable[[float], bool]) -> None:
         """Make rounds, and do the other work between them. No failure ends this.
@@ -104,7 +87,8 @@ class Dispatcher:
                 full = self.round() >= conf.SEKALI_DISPATCH_BATCH or self._has_more_sleepers
                 full = full or self._scheduler.has_more
                 pause, failed = 0 if full else conf.SEKALI_DISPATCH_INTERVAL, 0
-            self._every(0, self._dead_letter_recorder.record_if_due)
+            if self._dead_letter_recorder:
+                self._every(0, self._dead_letter_recorder.record_if_due)
             # After the round: what is new has been sent before anything is replayed.
             self._every(0, advance_runs)
             self._every(0, groups.count_changes)
@@ -113,10 +97,10 @@ class Dispatcher:
             self._every(interval, unknown_kinds.report_and_expire)
 
             next_round = time.monotonic() + pause
-            while not failed and (wait := self._until_refill()) < pause:
+            while not failed and (wait := self._until_room()) < pause:
                 if stopping(wait):
                     return
-                self._every(0, self._refill)
+                self._every(0, self._use_room)
                 pause = max(0, next_round - time.monotonic())
             if stopping(pause):
                 return
@@ -127,29 +111,28 @@ class Dispatcher:
         1. repeat cache invalidations that are due;
         2. rescue operations whose worker was lost, and wake those whose wait is over;
         3. decide which kinds refuse new operations because too many wait;
-        4. note for ``doctor`` that the broker answers;
-        5. wake scheduled operations that are due, parked ones that nobody has woken, and
-           throttled ones whose key has room;
-        6. mark operations as unsent whose messages are lost;
-        7. send the messages of due operations.
+        4. put operations in line: scheduled ones that are due, parked ones that nobody has woken,
+           throttled ones whose key has room, and those whose own message has not come;
+        5. let the project's Celery publish its due calls;
+        6. wake workers for due operations that have no taker.
 
         :returns: how many messages were sent
         :raises BrokerUnavailable: the broker does not answer; operations were rescued all the same
         """
         invalidation_records.apply_due()
-        complete_rescue(*states.rescue_expired(), self._broker.publish)
+        complete_rescue(*states.rescue_expired(), lambda _: None)  # this round wakes workers
         wake_parents()
         deliver_signals()
         self._load_shedding.update()
-        self._ping()
         batch = conf.SEKALI_DISPATCH_BATCH
         self._has_more_sleepers = states.wake_sleepers(batch) >= batch
         self._sweep()
-        self._retry_at.clear()
-        self._release_throttled()
-        self._every(conf.SEKALI_LOST_MESSAGE_INTERVAL, self._forget_lost)
-        sent = self._send_due()
-        self._plan_release()
+        self._unthrottle()
+        self._every(conf.SEKALI_LOST_MESSAGE_INTERVAL, self._unmark_overdue)
+        for step in DISPATCHER_STEPS:
+            self._every(0, step)
+        self._ping()
+        sent = self._waker.wake() if self._waker else 0
         process_counts.add({(ROUNDS.name,): 1})
         return sent
 
@@ -164,31 +147,22 @@ class Dispatcher:
         if expiry.expire() == expiry.BATCH:
             self._next_run[self._expire] = 0
 
-    def _release_throttled(self) -> set[str]:
-        self._release_at = math.inf
-        return rates.release(kind for kind in registry.kinds() if kind.rate_key)
+    def _unthrottle(self) -> None:
+        self._unthrottle_at = math.inf  # also if the statement fails
+        wait = rates.unthrottle([kind for kind in registry.kinds() if kind.rate_key])
+        self._unthrottle_at = time.monotonic() + wait
 
-    def _plan_release(self) -> None:
-        wait = rates.next_release(kind for kind in registry.kinds() if kind.rate_key)
-        # Each wait includes some slack, so frequent refills would put the release off for ever.
-        self._release_at = min(self._release_at, time.monotonic() + wait)
+    def _until_room(self) -> float:
+        """In how many seconds a rate or another limit may have room."""
+        again_at = self._waker.again_at if self._waker else math.inf
+        return max(0, min(self._unthrottle_at, again_at) - time.monotonic())
 
-    def _plan_retry(self, kind: Kind, *, has_sent: bool) -> None:
-        """Come back to a limited kind when its rate has room.
-
-        Nothing announces the end of another wait, such as that for a resource. So then the pauses
-        grow, until the rounds are enough.
-        """
-        room, now = rates.room_of_kind(kind), time.monotonic()
-        if has_sent:
-            self._sent_at[kind.name] = now
-        idle = now - self._sent_at.setdefault(kind.name, now)
-        wait = room.wait if room and not room.size else max(LIMITED_REFILL, idle / 2)
-        self._retry_at[kind.name] = now + wait
-
-    def _until_refill(self) -> float:
-        room_in = min([self._release_at, *self._retry_at.values()]) - time.monotonic()
-        return max(0, min(room_in, self._refill_pause if self._backlogged else math.inf))
+    def _use_room(self) -> None:
+        if self._waker:
+            self._waker.again_at = math.inf
+        self._unthrottle()
+        if self._waker:
+            self._waker.wake(only_limited=True)
 
     def _sweep(self) -> None:
         """This rarely finds anything, so it gets a hundredth of the time at most."""
@@ -198,91 +172,16 @@ class Dispatcher:
             self._next_sweep = started + max(conf.SEKALI_PARK_DELAY, pause)
 
     def _ping(self) -> None:
-        """While this fails nothing is marked as sent, which would have to be found lost first."""
+        """Note for ``doctor`` that a dispatcher runs, and that its broker responds."""
         if time.monotonic() >= self._next_ping:
-            self._broker.ping()
+            if self._broker:
+                self._broker.ping()
             execute(_NOTE_PING, {})
             self._next_ping = time.monotonic() + PING_INTERVAL
 
-    def _forget_lost(self) -> None:
-        forget_lost(self._broker)
-
-    def _send_due(self) -> int:
-        """Send the due operations of all kinds. Returns how many."""
-        due = self._measure(outbox.backlogs())
-        for kind in registry.kinds():
-            if kind.name in due and not self._windows[kind.name].room(due[kind.name]):
-                # Lost messages must not fill the window until they are found. A queue that cannot
-                # be read does not hold up the others.
-                with _errors_logged():
-                    due[kind.name] = min(due[kind.name], self._broker.count_ready(kind.queue))
-        return self._fill_windows(due)
-
-    def _refill(self) -> None:
-        """Send more of the backlogs, at a pace that finds each window about half empty."""
-        now = time.monotonic()
-        backlogged, self._backlogged = self._backlogged, set()
-        kinds = backlogged | {kind for kind, at in self._retry_at.items() if at <= now}
-        self._retry_at = {kind: at for kind, at in self._retry_at.items() if kind not in kinds}
-        if is_releasing := self._release_at <= now:
-            kinds |= self._release_throttled()
-        due = {kind: found for kind, found in outbox.backlogs().items() if kind in kinds}
-        if backlogged:
-            shortage = max(
-                (self._windows[kind].shortage(due[kind].sent) for kind in due), default=0
-            )
-            pause = self._refill_pause / shortage if shortage else self._refill_pause * 1.1
-            self._refill_pause = max(FASTEST_REFILL, min(pause, conf.SEKALI_DISPATCH_INTERVAL / 2))
-        self._fill_windows(self._measure(due))
-        if is_releasing or any(registry.get(kind).rate_key for kind in kinds):
-            self._plan_release()
-
-    def _measure(self, backlogs: dict[str, outbox.InBroker]) -> dict[str, int]:
-        """Adapt the windows of these kinds, and return how many messages each has sent."""
-        for kind, window in self._windows.items():
-            if kind not in backlogs:
-                window.record(is_full=False)
-        for kind, (sent, waited) in backlogs.items():
-            self._windows[kind].adapt(sent, waited)
-        return {kind: found.sent for kind, found in backlogs.items()}
-
-    def _fill_windows(self, in_broker: dict[str, int]) -> int:
-        """Send as much of these kinds as their windows, dependencies and controls allow."""
-        self._backlogged = set()
-        if not in_broker:
-            return 0
-        controls = kind_controls.held_kinds()
-        paused = {kind for kind, control in controls.items() if control.paused}
-        active = [kind for kind in registry.kinds() if kind.name not in paused]
-        sent, batch = 0, conf.SEKALI_DISPATCH_BATCH
-        for kinds, allowed in self._pacing.allowances(active):
-            left = batch if allowed is None else min(allowed, batch)
-            waiting = [kind for kind in kinds if kind in in_broker]
-            random.shuffle(waiting)  # the allowance may not last for all of them
-            for kind in waiting:
-                window, due = self._windows[kind], []
-                room = window.room(in_broker[kind])
-                is_limited = kind in controls or registry.get(kind).rate
-                with _errors_logged():  # a kind that fails does not stop the others
-                    if is_limited:
-                        due = kind_limits.enqueue_due(kind, min(left, room))
-                    else:
-                        due = states.enqueue_due([kind], min(left, room))
-                self._pacing.record_sent(due)
-                self._publish(due)
-                sent, left = sent + len(due), left - len(due)
-                window.record(is_full=len(due) == room)
-                if window.is_full:
-                    self._backlogged.add(kind)
-                if is_limited:
-                    self._plan_retry(registry.get(kind), has_sent=bool(due))
-        return sent
-
-    def _publish(self, envelopes: list[Envelope]) -> None:
-        if envelopes:
-            crash_point("dispatch.taken")
-            self._broker.publish(envelopes)
-            crash_point("dispatch.published")
+    def _unmark_overdue(self) -> None:
+        if outbox.unmark_overdue([kind.name for kind in registry.kinds() if not kind.relayed]):
+            crash_point("broker.forgotten")
 
 
 @contextmanager

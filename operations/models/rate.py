@@ -14,6 +14,7 @@ class RateStart(PinnedModel):
     kind = models.CharField(max_length=100)
     key = models.CharField(max_length=255)
     until = models.DateTimeField()
+    number = models.BigIntegerField(null=True, help_text="One more than that of the one before.")
 
     class Meta(PinnedModel.Meta):
         default_permissions = ()

@@ -44,6 +44,7 @@ from operations.states.deferral import (
 )
 from operations.states.deprecated import (
     OwnerOverWindow,
+    due_kinds,
     enqueue_lost,
     mark_unsent,
     owners_over_window,
@@ -52,7 +53,7 @@ from operations.states.deprecated import (
 )
 from operations.states.heartbeats import renew
 from operations.states.messages import Envelope
-from operations.states.outbox import due_kinds, enqueue_due, requeue, run_now, wake_sleepers
+from operations.states.outbox import enqueue_due, requeue, run_now, wake_sleepers
 from operations.states.reading import exists, find
 from operations.states.rescue import Rescued, release, rescue_claims_of, rescue_expired
 from operations.states.settlement import settle

@@ -10,20 +10,8 @@ from typing import Any
 from django.db import connection
 
 from operations.database import Row, execute, fetch_all, fetch_one
-from operations.kinds import registry
-from operations.states.bookmarks import SENT_SINCE
 from operations.states.next_up import wake_on_commit
-from operations.states.rates import rate_parameters
-from operations.states.shared_sql import (
-    EXTRA_RETENTION,
-    FILLS_WINDOW,
-    IN_LINE,
-    IS_DUE,
-    KIND_IS_LIMITED,
-    LINE_ORDER,
-    VISIBLE_COLUMNS,
-    send_parameters,
-)
+from operations.states.shared_sql import EXTRA_RETENTION, VISIBLE_COLUMNS
 from sekali.conf import conf
 
 
@@ -67,15 +55,9 @@ _TIMES = """(
 ) AS times"""
 
 _IS_UNIQUE = "unique_key IS NOT NULL AND state NOT IN ('done', 'failed', 'dead', 'cancelled')"
-#: A caller leaves its message to the dispatcher when so many operations wait, whatever the rate is.
-CROWD = 100
 
 #: The record of the key comes first. If the key is known, nothing is inserted there, and then
 #: there is no operation either.
-#:
-#: The caller sends the message at once, unless it is scheduled or only the dispatcher may send it
-#: now. A declared rate must have room for it after all that wait, so that it takes nothing from a
-#: backlog. Operations of such a kind keep no place on a resource, so there nothing may wait.
 ACCEPT = f"""
 WITH admitted AS (
     SELECT %(kind)s::text AS kind, %(resource)s::text AS resource, %(rate_key)s::text AS rate_key
@@ -91,31 +73,7 @@ WITH admitted AS (
     ON CONFLICT DO NOTHING
     RETURNING kind
 ), new AS MATERIALIZED (
-    SELECT *, %(can_send)s AND start = statement_timestamp()
-        AND NOT {KIND_IS_LIMITED} AND NOT {FILLS_WINDOW}
-        AND (%(starts)s::int IS NULL OR (
-            SELECT count(*) FROM (
-                (SELECT FROM operations_operation
-                 WHERE kind = o.kind AND {IN_LINE} AND sent_at >= {SENT_SINCE}
-                   AND (NOT %(keyed)s OR rate_key = o.rate_key) ORDER BY sent_at)
-                UNION ALL
-                (SELECT FROM operations_operation
-                 WHERE NOT %(keyed)s AND kind = o.kind AND NOT parked AND {IS_DUE}
-                 ORDER BY priority * -1)
-                UNION ALL
-                (SELECT FROM operations_operation
-                 WHERE %(keyed)s AND kind = o.kind AND rate_key = o.rate_key
-                   AND throttled AND finished_at IS NULL ORDER BY {LINE_ORDER})
-                LIMIT {CROWD}
-            ) AS ahead
-        ) < (
-            SELECT LEAST({CROWD}, %(starts)s::int - started) FROM operations_starts(%(rate_of)s,
-                COALESCE(CASE WHEN %(keyed)s THEN o.rate_key END, ''), %(period)s, false)
-        ) AND (
-            SELECT seq FROM operations_operation
-            WHERE resource = o.resource AND resource <> '' AND {IN_LINE}
-            ORDER BY {LINE_ORDER} LIMIT 1
-        ) IS NULL) AS send
+    SELECT *, %(can_send)s AND start = statement_timestamp() AS send
     FROM admitted AS o, {_TIMES}
     WHERE NOT %(has_key)s OR EXISTS (SELECT FROM record)
 )
@@ -154,9 +112,17 @@ WHERE o.id = %(joined)s AND (asleep AND state = 'pending' AND not_before > start
 RETURNING {VISIBLE_COLUMNS}, o.sent_at IS NOT NULL AS sent
 """
 
+#: The next two statements lock the row until the caller commits, and claims pass over a locked row.
+#: So callers that overlap could keep it from starting for ever. Once a worker has knocked, a caller
+#: whose transaction ``is_open`` is the last one to join, as if the operation had started.
+_LAST_CALL = """CASE WHEN %(is_open)s AND EXISTS (
+    SELECT FROM operations_heartbeat WHERE operation = o.id AND claimed_by = ''
+) THEN o.id::text ELSE o.unique_key END"""
+
 #: The operation stands for both calls, so it expires only when both have.
 EXPIRE_LATER = f"""
-UPDATE operations_operation SET expires_at = deadline FROM {_TIMES}
+UPDATE operations_operation AS o SET expires_at = deadline, unique_key = {_LAST_CALL}
+FROM {_TIMES}
 WHERE id = %(joined)s AND expires_at < COALESCE(deadline, 'infinity')
 """
 
@@ -170,6 +136,7 @@ SET payload = %(payload)s::jsonb, validated = %(validated)s::text,
     request_id = %(request_id)s, traceparent = %(traceparent)s, version = o.version + 1,
     run_after = start, not_before = start, asleep = start > statement_timestamp(),
     parked = false, throttled = NULL,
+    unique_key = CASE WHEN start <= statement_timestamp() THEN {_LAST_CALL} ELSE o.unique_key END,
     sent_at = CASE WHEN start <= statement_timestamp() THEN o.sent_at END,
     due_at = CASE WHEN start <= statement_timestamp() AND o.sent_at IS NOT NULL
         THEN o.due_at ELSE start END,
@@ -207,14 +174,13 @@ def accept(
     """Insert an operation and the record of its key, or neither.
 
     :param payload: JSON data or text
-    :param send: the caller can publish the message now; otherwise the dispatcher does
+    :param send: the operation needs a message of its own, which the caller publishes now
     :param unique_key: counts only without ``key``, since an operation has at most one record
     :param debounce: counts only where ``unique_key`` does
     :param columns: the statement's other parameters
     :returns: the operation, with ``sent`` if the caller must publish it; or the waiting one with
         this ``unique_key``; or None if the key is known or the kind refuses, see :func:`refusal`
     """
-    is_rated = columns["kind"] in registry.rated()
     parameters = {
         "priority": 0,
         "validated": None,
@@ -229,9 +195,7 @@ def accept(
         **_time_parameters(run_after, expires),
         "debounce": debounce.total_seconds() if debounce and not key else None,
         "max_delay": max_delay.total_seconds() if max_delay else None,
-        **send_parameters(),
-        **rate_parameters(registry.get(columns["kind"]) if is_rated else None),
-        "rated_kinds": None,  # the statement looks at the room of its own rate
+        "is_open": connection.in_atomic_block,
         "owner": owner,
         "owner_id": owner,  # a parameter of its own, so that None gets the type of the column
         "scope": scope,
@@ -264,7 +228,7 @@ def _join(parameters: dict[str, Any]) -> dict[str, Any] | None:
 
 def _debounce(parameters: dict[str, Any]) -> dict[str, Any] | None:
     if row := fetch_one(DEBOUNCE, parameters, prepared=True):
-        wake_on_commit([row.pop("left_resource")], send=False)
+        wake_on_commit([row.pop("left_resource")])
     return row
 
 

@@ -10,9 +10,8 @@ migration ``bookmark_trigger``) also serves the workers of earlier releases.
 ``FIRST_SEQ``   It stays behind whatever can come back into the line: running, sleeping and dead
                 operations, and those of transactions that are still open. It misses only an older
                 operation that moves in from another resource, and :func:`tidy` repairs that.
-``SENT_SINCE``  It may miss a message that is committed late. So it only serves to size the window.
 
-Each is an expression about the resource or kind of ``o``.
+Each is an expression about the resource of ``o``.
 """
 
 from operations.database import execute
@@ -25,13 +24,6 @@ COALESCE((SELECT first_slot FROM operations_resourcebookmark WHERE resource = o.
 """
 FIRST_SEQ = """
 COALESCE((SELECT first_seq FROM operations_resourcebookmark WHERE resource = o.resource), 0)
-"""
-#: A bookmark is in the future after the clock was set back.
-SENT_SINCE = """
-COALESCE((
-    SELECT first_sent_at FROM operations_kindbookmark
-    WHERE kind = o.kind AND first_sent_at <= statement_timestamp()
-), '-infinity')
 """
 
 _REWIND = """

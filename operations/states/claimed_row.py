@@ -11,8 +11,8 @@ from typing import Any
 class ClaimedRow:
     """The row of an operation at the moment of its claim: all that an attempt needs.
 
-    ``prior_epoch`` and ``prior_started_at`` are from before the claim. ``queued_at`` is when the
-    message was sent.
+    ``prior_epoch`` and ``prior_started_at`` are from before the claim. From ``queued_at`` on it
+    waited only for a worker. ``counted`` are the rows that count this start against its rates.
     """
 
     id: uuid.UUID
@@ -45,6 +45,7 @@ class ClaimedRow:
     parent_step: int | None
     captured: dict[str, Any] | None = None
     unique_key: str | None = None
+    counted: list[int] = field(default_factory=list)
     received_at: float = field(default_factory=time.monotonic, compare=False)
 
     @property

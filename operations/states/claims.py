@@ -2,13 +2,12 @@
 
 import uuid
 from collections.abc import Sequence
-from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from datetime import datetime
+from typing import Any
 
-from locks.cache.invalidation_records import repair_delay
-from operations.database import Row, execute, fetch_one, read_committed
-from operations.errors import ClaimLost, UnknownKind
+from operations.database import Row, array, execute, fetch_all, fetch_one, read_committed
+from operations.errors import ClaimLost
 from operations.kinds import registry
 from operations.states import next_up, rates
 from operations.states.claimed_row import ClaimedRow
@@ -18,7 +17,7 @@ from operations.states.shared_sql import (
     CLAIMED_COLUMNS,
     INVALIDATE,
     claim_parameters,
-    with_parts,
+    invalidation_parameters,
 )
 from sekali.conf import conf
 
@@ -57,81 +56,143 @@ def claim(
     :param claimed_by: names the process and this delivery, see :func:`claim_made`
     :param fifo: the kind keeps the order of its operations
     :param durable: wait until the claim is stored on disk
-    :param sent_at: when the message was sent, if it says so
+    :param sent_at: that of the message, see :class:`Envelope`
     :param limited: with False, the kind's rate and concurrency limits do not count
     :returns: None if the operation may not start now, is not pending, or is locked
     :raises IntegrityError: another operation took the resource at the same moment
     """
-    known = None
-    with suppress(UnknownKind):
-        known = registry.get(kind)
-    parameters = next_up.rule_parameters([id]) | {
-        "id": id,
-        "kind": kind,
-        "claimed_by": claimed_by,
-        "ttl": conf.SEKALI_CLAIM_TTL,
-        "durable": durable,
-        "sent_at": sent_at,
-        "limited": limited,
-        "on_failure": True if known and known.on_failure else None,
-        "debounced": bool(known and known.debounce),
-    }
-    rated = known if limited and known and known.rate else None
-    parameters |= rates.rate_parameters(rated)
-    parameters["shares"] = kind in parameters["sharing_kinds"]
-    if fifo and kind not in parameters["fifo_kinds"]:
-        parameters["fifo_kinds"] = [*parameters["fifo_kinds"], kind]
+    request = ClaimRequest(kind, claimed_by, fifo, durable, sent_at, limited)
+    return request.first_of([id])[1]
 
-    def try_claim(*, locked: bool, controlled: bool = False) -> Row | None:
-        counted = controlled or rated is not None
-        switches = {"locked": locked, "controlled": controlled, "counted": counted}
-        sql = with_parts(next_up.CLAIM, start=counted)
-        return fetch_one(sql, parameters | switches, prepared=True)
 
-    row = None
-    if not (parameters["can_share"] and known and known.resource):
-        row = try_claim(locked=False)
-    if row is None and (
-        rated or parameters["can_share"] or execute(IS_LIMITED, {"kind": kind}, prepared=True)
-    ):
-        with read_committed():
-            is_limited = execute(f"{IS_LIMITED} FOR NO KEY UPDATE", {"kind": kind}, prepared=True)
-            execute(LOCK_RESOURCE, {"id": id}, prepared=True)
-            row = try_claim(locked=True, controlled=limited and bool(is_limited))
-    if row:
+@dataclass(frozen=True, slots=True)
+class ClaimRequest:
+    """What a worker asks for. :func:`claim` describes the fields."""
+
+    kind: str
+    claimed_by: str
+    fifo: bool
+    durable: bool = True
+    sent_at: datetime | None = None
+    limited: bool = True
+
+    def first_of(
+        self, ids: Sequence[uuid.UUID], *, on_resources: bool = True
+    ) -> tuple[uuid.UUID | None, ClaimedRow | None]:
+        """Try to claim the first of these operations that is pending and not locked.
+
+        :param on_resources: with False none of them has a resource, which shortens the statement
+        :returns: its id, and the claim if it may start
+        :raises IntegrityError: another operation took the resource at the same moment
+        """
+        parameters = self.parameters(ids, on_resources=on_resources)
+        return self.outcome(fetch_one(next_up.CLAIM, parameters, prepared=True))
+
+    def parameters(self, ids: Sequence[uuid.UUID], *, on_resources: bool = True) -> dict[str, Any]:
+        """Those of ``next_up.CLAIM``, for a try without locks."""
+        known = registry.find(self.kind)
+        rated = known if self.limited and known and known.rate else None
+        parameters = next_up.rule_parameters(ids) | rates.rate_parameters(rated)
+        if self.fifo and not (known and known.fifo):
+            parameters["fifo_kinds"] = array([*registry.fifo(), self.kind])
+        return parameters | {
+            "ids": parameters["asking"],
+            "kind": self.kind,
+            "claimed_by": self.claimed_by,
+            "ttl": conf.SEKALI_CLAIM_TTL,
+            "durable": self.durable,
+            "sent_at": self.sent_at,
+            "limited": self.limited,
+            "on_failure": True if known and known.on_failure else None,
+            "debounced": bool(known and known.debounce),
+            "shares": bool(known and known.concurrency > 1),
+            "checks_resource": on_resources and not parameters["can_share"],
+            "counted": rated is not None,
+            "locked": False,
+            "controlled": False,
+        }
+
+    def outcome(self, row: Row | None) -> tuple[uuid.UUID | None, ClaimedRow | None]:
+        """Read the result of a try without locks, and try again with them if that can help."""
+        if row is None:
+            return None, None
+        id = row["id"]
+        if row["epoch"] is None and self._needs_locks():
+            row = self._claim_with_locks(id)
+        if row is None or row["epoch"] is None:
+            return id, None
         del row["rate_key"]
-    return None if row is None else ClaimedRow(id=id, kind=kind, claimed_by=claimed_by, **row)
+        row["counted"] = row["counted"] or []
+        return id, ClaimedRow(kind=self.kind, claimed_by=self.claimed_by, **row)
+
+    def _needs_locks(self) -> bool:
+        if next_up.rule_parameters()["can_share"] or self.kind in registry.rated():
+            return True
+        return bool(execute(IS_LIMITED, {"kind": self.kind}, prepared=True))
+
+    def _claim_with_locks(self, id: uuid.UUID) -> Row | None:
+        parameters = self.parameters([id])
+        with read_committed():
+            lock_control = f"{IS_LIMITED} FOR NO KEY UPDATE"
+            controlled = self.limited and execute(lock_control, parameters, prepared=True) > 0
+            execute(LOCK_RESOURCE, {"id": id}, prepared=True)
+            parameters |= {"locked": True, "checks_resource": True, "controlled": controlled}
+            parameters["counted"] |= controlled
+            return fetch_one(next_up.CLAIM, parameters, prepared=True)
 
 
 #: ``FOR UPDATE`` is the only lock that conflicts with that of ``acceptance.JOIN_UNIQUE``.
-RELEASE_UNIQUE_KEY = f"""
+DROP_UNIQUE_KEY = f"""
 UPDATE operations_operation SET unique_key = NULL
 WHERE id = (SELECT id FROM operations_operation WHERE {CLAIM_IS_HELD} FOR UPDATE SKIP LOCKED)
 """
+#: No caller has this key. It is not NULL, so that the next claim waits for those who have joined.
+CLOSE_UNIQUE_KEY = f"UPDATE operations_operation SET unique_key = id::text WHERE {CLAIM_IS_HELD}"
 
 
 def release_unique_key(claim: ClaimedRow) -> bool:
     """From now on the same ``unique`` value makes a new operation. Call it before the handler.
 
     :returns: False while a transaction that has joined this operation is open. The handler must
-        not start yet, since it would not see what that transaction changes
+        not start yet, since it would not see what that transaction changes. No further one can
+        join, or callers that overlap would keep it from starting for ever
     """
-    return claim.unique_key is None or bool(
-        execute(RELEASE_UNIQUE_KEY, claim_parameters(claim), prepared=True)
-    )
+    if claim.unique_key is None or execute(DROP_UNIQUE_KEY, claim_parameters(claim), prepared=True):
+        return True
+    execute(CLOSE_UNIQUE_KEY, claim_parameters(claim))
+    return False
 
 
-FIND_CLAIM = f"""
-SELECT {CLAIMED_COLUMNS}, o.epoch AS prior_epoch, o.started_at AS prior_started_at
-FROM operations_operation AS o
-WHERE o.id = %(id)s AND o.state = 'running' AND o.claimed_by = %(claimed_by)s
+#: A heartbeat without a claim, since the operation's own row cannot be written.
+KNOCK = """
+INSERT INTO operations_heartbeat (operation, claimed_by, expires_at)
+SELECT id, '', statement_timestamp() + interval '1 minute'
+FROM unnest((SELECT %(ids)s::uuid[])) AS passed, LATERAL (
+    SELECT id FROM operations_operation
+    WHERE id = passed AND (state = 'pending' AND unique_key IS NOT NULL) IS TRUE LIMIT 1
+) AS waiting
+WHERE NOT EXISTS (SELECT FROM operations_operation WHERE id = passed FOR SHARE SKIP LOCKED)
+ON CONFLICT DO NOTHING
 """
 
 
-def claim_made(id: uuid.UUID, kind: str, *, claimed_by: str) -> ClaimedRow | None:
+def knock(ids: Sequence[uuid.UUID]) -> None:
+    """Tell callers that a worker has found these operations locked, see ``acceptance.DEBOUNCE``."""
+    execute(KNOCK, {"ids": array(ids)}, prepared=True)
+
+
+FIND_CLAIM = f"""
+SELECT o.id, {CLAIMED_COLUMNS}, o.epoch AS prior_epoch, o.started_at AS prior_started_at
+FROM operations_operation AS o
+WHERE (%(id)s::uuid IS NULL OR o.id = %(id)s::uuid)
+  AND o.state = 'running' AND o.due_at IS NOT NULL AND o.claimed_by = %(claimed_by)s
+"""
+
+
+def claim_made(id: uuid.UUID | None, kind: str, *, claimed_by: str) -> ClaimedRow | None:
     """Find the claim of this delivery, after its answer was lost with the connection."""
-    row = fetch_one(FIND_CLAIM, {"id": id, "claimed_by": claimed_by})
-    return None if row is None else ClaimedRow(id=id, kind=kind, claimed_by=claimed_by, **row)
+    rows = fetch_all(FIND_CLAIM, {"id": id, "claimed_by": claimed_by}, indexed=True)
+    return ClaimedRow(kind=kind, claimed_by=claimed_by, **rows[0]) if rows else None
 
 
 #: Only if nothing has changed the operation since before the claim.
@@ -193,8 +254,6 @@ def fence(claim: ClaimedRow, invalidated: Sequence[str] = (), *, commit: bool = 
     :param commit: deprecated and ignored; the enclosing ``atomic()`` commits
     :raises ClaimLost: the claim is lost, and the transaction must be rolled back
     """
-    parameters = claim_parameters(claim)
-    if invalidated:
-        parameters |= {"invalidated": list(invalidated), "repair_delay": repair_delay()}
-    if not execute(with_parts(FENCE, invalidation=bool(invalidated)), parameters, prepared=True):
+    parameters = claim_parameters(claim) | invalidation_parameters(invalidated)
+    if not execute(FENCE, parameters, prepared=True):
         raise ClaimLost(claim.id)

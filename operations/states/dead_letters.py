@@ -103,7 +103,7 @@ def replay_edited(
             return False
         replayed = replay(letter, by=by, reason=reason)
         if edited["old_resource"] != resource:
-            wake_on_commit([edited["old_resource"]], send=False)
+            wake_on_commit([edited["old_resource"]])
     return replayed
 
 
@@ -177,7 +177,7 @@ def discard(
         if discarded is None:
             return None
         if discarded["state"] == LetterState.DISCARDED:
-            wake_on_commit([discarded["resource"]], send=False)
+            wake_on_commit([discarded["resource"]])
     return str(discarded["state"])
 
 

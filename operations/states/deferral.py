@@ -8,11 +8,12 @@ from operations.database import Row, execute, fetch_all, fetch_one
 from operations.errors import ClaimLost
 from operations.kinds import registry
 from operations.observability.signature import signature
-from operations.states import expiry, operation_errors
+from operations.states import expiry, operation_errors, rates
 from operations.states.claimed_row import ClaimedRow
 from operations.states.ending_types import Defer, Failure
 from operations.states.messages import Envelope
 from operations.states.next_up import wake_on_commit
+from operations.states.rates import HELD
 from operations.states.shared_sql import (
     AFTER_DELAY,
     BACKLOG,
@@ -20,10 +21,8 @@ from operations.states.shared_sql import (
     CLAIM_IS_HELD,
     INSERT_DEAD_LETTERS,
     IS_EXPIRED,
-    KIND_IS_LIMITED,
     claim_parameters,
     failure_parameters,
-    limit_parameters,
 )
 from sekali.conf import conf
 
@@ -71,7 +70,7 @@ def defer(claim: ClaimedRow, ending: Defer) -> list[Envelope]:
 PARK = f"""
 UPDATE operations_operation AS o
 SET sent_at = NULL, asleep = false, due_at = statement_timestamp(), deferred_since = NULL,
-    parked = o.resource <> '' AND NOT {KIND_IS_LIMITED}
+    parked = o.resource <> '' AND o.kind <> ALL(ARRAY(SELECT kind FROM {HELD}))
 WHERE o.id = %(id)s AND o.kind IS NOT DISTINCT FROM %(kind)s
   AND o.state IS NOT DISTINCT FROM 'pending' AND o.not_before <= statement_timestamp()
   AND (SELECT set_config('lock_timeout', '100ms', true)) IS NOT NULL
@@ -79,19 +78,24 @@ RETURNING o.resource, {IS_EXPIRED} AS is_expired
 """
 
 
-def take_back(id: uuid.UUID, kind: str, *, send: bool = True) -> list[Envelope] | None:
+def set_aside(id: uuid.UUID, kind: str) -> list[Envelope] | None:
     """Let an operation wait in the table whose message came before it could be claimed.
 
     It waits for its resource, for a decision about a dead operation, or for a limit. None of these
     is a failure, and all may take long. So that time does not count for ``SEKALI_DEFER_LIMIT``.
 
-    :param send: the caller can publish; otherwise the dispatcher does
     :returns: messages to publish; or None if it is not pending, or its time has not come
     """
-    row = fetch_one(PARK, {"id": id, "kind": kind, **limit_parameters()}, prepared=True)
-    if row and row["is_expired"]:
+    known = registry.find(kind)
+    parameters = {"id": id, "kind": kind, **rates.held_parameters([known] if known else [])}
+    row = fetch_one(PARK, parameters, prepared=True)
+    if row is None:
+        return None
+    if row["is_expired"]:
         expiry.expire(id)
-    return None if row is None else wake_on_commit([row["resource"]], send=send)
+    elif known:
+        rates.throttle(known, [id])
+    return wake_on_commit([row["resource"]])
 
 
 DEFER_UNKNOWN_KIND = """

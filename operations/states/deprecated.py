@@ -6,7 +6,8 @@ from datetime import datetime
 from typing import NamedTuple
 
 from operations.database import execute, fetch_all
-from operations.states.deferral import take_back
+from operations.states import outbox
+from operations.states.deferral import set_aside
 from operations.states.messages import Envelope, messages
 from operations.states.shared_sql import IN_LINE
 from sekali.conf import conf
@@ -34,8 +35,24 @@ def postpone(limit: int) -> int:  # noqa: ARG001
 
 
 def park(id: uuid.UUID, kind: str) -> bool:
-    """Deprecated: ``deferral.take_back`` for a caller that publishes nothing."""
-    return take_back(id, kind, send=False) is not None
+    """Deprecated: ``deferral.set_aside`` for a caller that publishes nothing."""
+    return set_aside(id, kind) is not None
+
+
+def due_kinds() -> dict[str, int]:
+    """Deprecated: the kinds with due operations, and how many others have their own message."""
+    sql = f"""
+    SELECT kind, count(*) FROM operations_operation
+    WHERE kind = ANY(%(kinds)s::text[]) AND {IN_LINE} AND sent_at IS NOT NULL GROUP BY kind
+    """
+    due = dict.fromkeys(outbox.due(), 0)
+    rows = fetch_all(sql, {"kinds": list(due)}, indexed=True) if due else []
+    return due | {row["kind"]: row["count"] for row in rows}
+
+
+def enqueue_due_of(kind: str, limit: int, *, sendable: object = None) -> list[Envelope]:  # noqa: ARG001
+    """Deprecated: ``enqueue_due`` for one kind. Its limits are checked when an attempt starts."""
+    return outbox.enqueue_due([kind], limit)
 
 
 def enqueue_lost(sent_before: Mapping[str, datetime], limit: int) -> list[Envelope]:

@@ -26,6 +26,10 @@ class Done:
     result: Any
     #: With its types and secrets, as JSON text. Empty if ``result`` will do.
     returned: str | None = None
+    #: JSON text that replaces the stored input, which a Celery task does not keep.
+    payload: str | None = None
+    #: Seconds after which the result is erased.
+    keep_result: float | None = None
 
 
 @dataclass(frozen=True)

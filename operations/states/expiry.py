@@ -27,7 +27,7 @@ def expire(id: uuid.UUID | None = None) -> int:
     """Cancel a batch of the operations whose deadline has passed, or this one. Returns how many."""
     error = json.dumps(operation_errors.of_expiry())
     rows = cancel_where(_OVERDUE, indexed=True, id=id, error=error)
-    wake_on_commit((row["resource"] for row in rows), send=False)
+    wake_on_commit(row["resource"] for row in rows)
     for kind, count in Counter(row["kind"] for row in rows).items():
         log.info("operations_expired", extra={"kind": kind, "count": count})
         process_counts.add({(UNCLAIMED.name, kind, "expired"): count})

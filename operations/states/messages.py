@@ -9,8 +9,9 @@ from typing import Any, NamedTuple
 class Envelope(NamedTuple):
     """What a message says about its operation.
 
-    ``sent_at`` is the time of this publish. The claim stores it, so that the history tells which
-    message has arrived when an operation has had several.
+    ``sent_at`` is the time of this publish, if the row is marked with it. In a wake-up it is the
+    last time at which a limit or a dependency held the kind. Either way, the history counts the
+    wait for a worker from there.
     """
 
     id: uuid.UUID

@@ -5,40 +5,36 @@ lane is one owner and scope. Then the oldest goes first. An operation can start 
 come, it has not expired, its kind and its rates have room, and its resource admits it
 (``ADMITTED``).
 
-``CLAIM`` applies all conditions, and only the claim decides. The dispatcher (:func:`choose`) and
-whatever frees a resource (:func:`wake`) use the same SQL to offer messages that will be claimed.
+A free worker asks :func:`look` for the next operations in that order. ``CLAIM`` takes the first of
+them that nobody else has taken, and only the claim decides whether it may start.
 
-An operation that its resource does not admit is *parked*, and the dispatcher no longer sees it.
-Whoever parks one or frees a resource commits first, and calls :func:`wake` afterwards. So at least
-one of the two sees what both have done. :func:`sweep` covers a process that dies in between.
+An operation that its resource does not admit is *parked*, and workers no longer see it. Whoever
+parks one or frees a resource commits first, and calls :func:`wake` afterwards. So at least one of
+the two sees what both have done. :func:`sweep` covers a process that dies in between.
 """
 
 import uuid
+from collections import Counter
 from collections.abc import Collection, Iterable
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from django.db import transaction
 
-from operations.database import Row, fetch_all, persistently
+from operations.database import Row, array, fetch_all, persistently
 from operations.kinds import Kind, registry
 from operations.states import bookmarks, rates
 from operations.states.bookmarks import FIRST_SEQ, FIRST_SLOT, SLOTS
-from operations.states.messages import Envelope, messages
-from operations.states.rates import RATES
+from operations.states.messages import Envelope
+from operations.states.rates import HELD, RATES
 from operations.states.shared_sql import (
     BLOCKED_BY_DEAD,
     CLAIMED_COLUMNS,
-    FILLS_WINDOW,
     IN_LINE,
     IS_DUE,
     IS_EXPIRED,
-    KIND_IS_LIMITED,
     LINE_ORDER,
-    limit_parameters,
-    send_parameters,
 )
-from sekali.conf import conf
 
 #: The most operations that one statement reads or parks.
 PAGE = 2_000
@@ -52,19 +48,16 @@ PLACE_KEPT = 10
 #: Kinds with ``concurrency`` run beside each other; any other kind runs alone.
 #:
 #: ``line`` leaves out those that a dead operation blocks. A contender is due, and is present: it is
-#: parked, was offered lately, or is one of those that the caller is ``asking`` about. A paused or
-#: limited kind may wait for long, so it keeps no place. A fifo kind must be first in the line. An
+#: parked, became due lately, or is one of those that the caller is ``asking`` about. A kind that is
+#: held may wait for long, so it keeps no place meanwhile. A fifo kind must be first in the line. An
 #: operation that is to be cancelled does no more work, so no order holds it.
 #:
 #: Each ``ORDER BY`` keeps the planner on an index, also in a plan made while the table is empty.
 #: ``COALESCE`` hides the conditions from it: if it expected no row to pass, it would sort the line.
-ADMITTED = """
+ADMITTED = f"""
 WITH line AS NOT MATERIALIZED (
     SELECT * FROM operations_operation
-    WHERE resource = o.resource AND resource <> ''
-      AND finished_at IS NULL AND state <> 'running' AND NOT asleep
-      AND seq >= COALESCE(
-          (SELECT first_seq FROM operations_resourcebookmark WHERE resource = o.resource), 0)
+    WHERE resource = o.resource AND resource <> '' AND {IN_LINE} AND seq >= {FIRST_SEQ}
       AND COALESCE(kind <> ALL(%(blockable_kinds)s::text[]) OR cancel_requested OR (
           SELECT dead.seq FROM operations_operation AS dead
           WHERE dead.resource = o.resource AND dead.resource <> '' AND dead.state = 'dead'
@@ -77,12 +70,10 @@ WITH line AS NOT MATERIALIZED (
     FROM line
     WHERE COALESCE(
         not_before <= statement_timestamp()
-        AND (parked OR id = ANY(%(asking)s::uuid[]) OR (
-            COALESCE(sent_at, due_at) > statement_timestamp() - %(kept)s * interval '1 second'
-            AND NOT ((kind = ANY(%(rated_kinds)s::text[])) IS TRUE OR kind = ANY(ARRAY(
-                SELECT kind FROM operations_kindcontrol
-                WHERE paused OR rate IS NOT NULL OR max_running IS NOT NULL
-            )))
+        AND (id = ANY(%(asking)s::uuid[]) OR (
+            (parked
+                OR COALESCE(sent_at, due_at) > statement_timestamp() - %(kept)s * interval '1 s')
+            AND throttled IS NULL AND kind <> ALL(ARRAY(SELECT kind FROM {HELD}))
         ))
         AND (kind <> ALL(%(fifo_kinds)s::text[]) OR cancel_requested
             OR id = (SELECT id FROM line ORDER BY priority * -1, seq LIMIT 1)),
@@ -95,8 +86,7 @@ WITH line AS NOT MATERIALIZED (
     SELECT count(*) AS taken, bool_and(kind = ANY(%(sharing_kinds)s::text[])) AS shares FROM (
         SELECT kind FROM operations_operation AS other
         WHERE other.resource = o.resource AND other.resource <> '' AND other.state = 'running'
-          AND other.slot >= COALESCE(
-              (SELECT first_slot FROM operations_resourcebookmark WHERE resource = o.resource), 0)
+          AND other.slot >= {FIRST_SLOT}
         ORDER BY other.slot
     ) AS holder
 )
@@ -110,19 +100,29 @@ WHERE taken + place = 1 OR (taken + place <= concurrency AND all_share AND share
 
 def rule_parameters(asking: Iterable[uuid.UUID] = ()) -> dict[str, Any]:
     """The parameters of ``ADMITTED``."""
+    kinds, (known, parameters) = tuple(registry.kinds()), _last_kinds
+    if kinds != known:
+        _last_kinds[:] = kinds, (parameters := _of_all_kinds())
+    return {**parameters, "asking": array(asking), "kept": PLACE_KEPT}
+
+
+#: The kinds at the last call, and their parameters. A project may have hundreds.
+_last_kinds: list[Any] = [None, {}]
+
+
+def _of_all_kinds() -> dict[str, Any]:
     sharing = {kind.name: kind.concurrency for kind in registry.kinds() if kind.concurrency > 1}
     return {
-        **limit_parameters(),
-        "asking": list(asking),
-        "kept": PLACE_KEPT,
-        "blockable_kinds": registry.blockable(),
-        "fifo_kinds": registry.fifo(),
+        **rates.held_parameters(kind for kind in registry.kinds() if kind.resource),
+        "blockable_kinds": array(registry.blockable()),
+        "fifo_kinds": array(registry.fifo()),
         "can_share": bool(sharing),
-        "sharing_kinds": list(sharing),
-        "concurrencies": list(sharing.values()),
+        "sharing_kinds": array(sharing),
+        "concurrencies": array(sharing.values()),
     }
 
 
+#: ``next`` is the first of ``ids`` that is pending and not locked. It is claimed if it may start.
 #: The epoch is the fencing token: every later statement of the worker names it, and ``claimed_by``.
 #:
 #: The unique index on (resource, slot) of running rows settles simultaneous claims. A trigger
@@ -132,18 +132,26 @@ def rule_parameters(asking: Iterable[uuid.UUID] = ()) -> dict[str, Any]:
 #: locks a rate's key until the commit, and counts what was committed before it got the lock. It
 #: cannot above READ COMMITTED, and returns NULL there.
 #:
-#: Time in the queue is not deferred time, so ``deferred_since`` moves forward by it. The first
-#: second does count, so that deferrals without a delay reach the limit too.
+#: While an operation runs, ``sent_at`` is the time from which it waited only for a worker. That
+#: wait is not deferred time, so ``deferred_since`` moves forward by it. The first second does
+#: count, so that deferrals without a delay reach the limit too.
 #:
 #: ``set_config`` lasts for this transaction, which is this statement. Without ``durable`` the claim
 #: does not wait for the disk, see ``claims.claim``.
 #:
 #: A debounced operation gives up its unique key at once, since the claim reads its arguments.
 #:
-#: The id is named twice, or on a young table the planner would start from all open operations.
-#: ``IS NOT DISTINCT FROM``: see ``CLAIM_IS_HELD``.
+#: The subquery for the id and ``IS TRUE`` keep the planner on the primary key, see also
+#: ``CLAIM_IS_HELD``.
 CLAIM = f"""
-WITH claimed AS (
+WITH next AS MATERIALIZED (
+    SELECT prior.* FROM unnest((SELECT %(ids)s::uuid[])) AS candidate, LATERAL (
+        SELECT id, epoch, started_at FROM operations_operation
+        WHERE id = candidate AND (state = 'pending' AND kind = %(kind)s) IS TRUE
+        FOR NO KEY UPDATE SKIP LOCKED
+    ) AS prior
+    LIMIT 1
+), claimed AS (
     UPDATE operations_operation AS o
     SET state = 'running',
         epoch = nextval('operations_epoch'),
@@ -151,7 +159,9 @@ WITH claimed AS (
         claimed_by = %(claimed_by)s,
         started_at = statement_timestamp(),
         due_at = statement_timestamp() + %(ttl)s * interval '1 second',
-        sent_at = LEAST(o.sent_at, %(sent_at)s::timestamptz),
+        sent_at = CASE WHEN o.sent_at IS NULL
+            THEN LEAST(GREATEST(o.due_at, %(sent_at)s::timestamptz), statement_timestamp())
+            ELSE LEAST(o.sent_at, %(sent_at)s::timestamptz) END,
         deferred_since = o.deferred_since
             + GREATEST(interval '0', statement_timestamp() - o.not_before - interval '1 second'),
         slot = CASE WHEN %(shares)s THEN (
@@ -165,14 +175,7 @@ WITH claimed AS (
         unique_key = CASE WHEN NOT %(debounced)s THEN o.unique_key END,
         on_failure = CASE WHEN NOT o.on_failure THEN false ELSE %(on_failure)s::boolean END,
         version = o.version + 1
-    FROM (
-        SELECT id, epoch, started_at, set_config('synchronous_commit',
-            CASE WHEN %(durable)s THEN current_setting('synchronous_commit') ELSE 'off' END, true)
-        FROM operations_operation
-        WHERE id = %(id)s AND state IS NOT DISTINCT FROM 'pending' FOR NO KEY UPDATE SKIP LOCKED
-    ) AS prior
-    WHERE o.id = %(id)s AND o.id = prior.id AND o.state IS NOT DISTINCT FROM 'pending'
-      AND o.kind IS NOT DISTINCT FROM %(kind)s
+    WHERE o.id = (SELECT id FROM next)
       AND o.not_before <= statement_timestamp()
       AND {IS_EXPIRED} IS NOT TRUE
       AND NOT EXISTS (
@@ -189,73 +192,80 @@ WITH claimed AS (
           SELECT FROM {RATES}, operations_starts(rate.kind, rate.key, rate.period, true)
           WHERE (started < starts) IS NOT TRUE
       ))
-      AND (o.resource = '' OR ((%(locked)s OR NOT %(can_share)s) AND o.id IN ({ADMITTED})))
-    RETURNING {CLAIMED_COLUMNS}, o.rate_key,
-        prior.epoch AS prior_epoch, prior.started_at AS prior_started_at
+      AND (o.resource = '' OR (%(checks_resource)s AND o.id IN ({ADMITTED})))
+    RETURNING {CLAIMED_COLUMNS}, o.rate_key
 ), start AS (
     INSERT INTO operations_ratestart (kind, key, until)
     SELECT rate.kind, rate.key, o.started_at + period * interval '1 second'
-    FROM claimed AS o, LATERAL {RATES}
+    FROM claimed AS o, LATERAL {RATES} WHERE %(counted)s
+    RETURNING id
 )
-SELECT * FROM claimed
+SELECT next.id, next.epoch AS prior_epoch, next.started_at AS prior_started_at, claimed.*,
+    CASE WHEN %(counted)s THEN ARRAY(SELECT id FROM start) END AS counted
+FROM next LEFT JOIN claimed ON true,
+    set_config('synchronous_commit',
+        CASE WHEN %(durable)s THEN current_setting('synchronous_commit') ELSE 'off' END, true)
 """
 
-#: What is left to the dispatcher only comes back into its sight. A locked row is being claimed,
-#: parked or cancelled, and whoever does that wakes the resource afterwards. The subquery hides
-#: the number of resources from the planner, which would otherwise plan each call anew.
+#: Nobody else looks at a resource when a held kind gets room again. So the first parked operation
+#: of such a kind comes back into sight too.
+#:
+#: A locked row is being claimed, parked or cancelled, and whoever does that wakes the resource
+#: afterwards. The subquery hides the number of resources from the planner, which would otherwise
+#: plan each call anew.
 WAKE = f"""
-WITH next AS MATERIALIZED (
-    SELECT o.id, %(can_send)s AND NOT {KIND_IS_LIMITED} AND NOT {FILLS_WINDOW} AS send,
-        o.parked OR o.due_at > statement_timestamp() AS is_hidden
-    FROM operations_operation AS o
-    WHERE o.id = ANY(ARRAY(
-        SELECT admitted.id FROM unnest((SELECT %(resources)s::text[])) AS o(resource),
-            LATERAL ({ADMITTED}) AS admitted
-    )) AND (o.state = 'pending' AND o.sent_at IS NULL AND NOT o.asleep) IS TRUE
-    FOR NO KEY UPDATE OF o SKIP LOCKED
+WITH resources AS MATERIALIZED (
+    SELECT resource FROM unnest((SELECT %(resources)s::text[])) AS resource
+), admitted AS MATERIALIZED (
+    SELECT admitted.id FROM resources AS o, LATERAL ({ADMITTED}) AS admitted
+), next AS MATERIALIZED (
+    SELECT id, kind, parked OR due_at > statement_timestamp() AS is_hidden
+    FROM operations_operation
+    WHERE id = ANY(ARRAY(
+        SELECT id FROM admitted
+        UNION ALL
+        SELECT first.id FROM {HELD}, resources AS o, LATERAL (
+            SELECT id FROM operations_operation
+            WHERE parked AND finished_at IS NULL AND resource = o.resource AND kind = held.kind
+            ORDER BY cancel_requested DESC, seq LIMIT 1
+        ) AS first
+    )) AND (state = 'pending' AND sent_at IS NULL AND NOT asleep) IS TRUE
+    FOR NO KEY UPDATE SKIP LOCKED
+), shown AS (
+    UPDATE operations_operation SET parked = false, due_at = statement_timestamp()
+    WHERE id = ANY(ARRAY(SELECT id FROM next WHERE is_hidden))
 )
-UPDATE operations_operation AS o
-SET parked = false, sent_at = CASE WHEN send THEN statement_timestamp() END,
-    due_at = statement_timestamp()
-        + CASE WHEN send THEN %(lost_after)s ELSE 0 END * interval '1 second'
-FROM next
-WHERE o.id = next.id AND o.id = ANY(ARRAY(SELECT id FROM next WHERE send OR is_hidden))
-RETURNING o.id, o.kind, o.sent_at, set_config('synchronous_commit',
+SELECT id, kind FROM set_config('synchronous_commit',
     CASE WHEN %(alone)s THEN 'off' ELSE current_setting('synchronous_commit') END, true)
+LEFT JOIN next ON id IN (SELECT id FROM admitted)
 """
 
 
-def wake(
-    resources: Collection[str], *, send: bool = True, asking: Iterable[uuid.UUID] = ()
-) -> list[Envelope]:
-    """Release the operations that these resources admit now. Return the messages to publish.
+def wake(resources: Collection[str], *, asking: Iterable[uuid.UUID] = ()) -> list[Envelope]:
+    """Unpark the operations that these resources admit now, and return wake-ups for them.
 
     The commit does not wait for the disk, since :func:`sweep` repeats what a crash undoes.
-
-    :param send: the caller can publish; otherwise the dispatcher does
     """
     if not resources:
         return []
     parameters = {
         **rule_parameters(asking),
-        **send_parameters(),
-        "resources": list(resources),
-        "can_send": send,
-        "lost_after": conf.SEKALI_LOST_MESSAGE_AGE,
+        "resources": array(resources),
         "alone": not transaction.get_connection().in_atomic_block,
     }
     rows = persistently(partial(fetch_all, WAKE, parameters, prepared=True))
-    return messages(row for row in rows if row["sent_at"])
+    return [Envelope(row["id"], row["kind"]) for row in rows if row["id"]]
 
 
-def wake_on_commit(resources: Iterable[str], *, send: bool = True) -> list[Envelope]:
+def wake_on_commit(resources: Iterable[str]) -> list[Envelope]:
     """:func:`wake` after the commit, so that no user's transaction holds the next operation.
 
-    :returns: a list that the commit fills with the messages to publish
+    :returns: a list that the commit fills with the wake-ups. Unless the caller publishes them, the
+        dispatcher finds the operations in its next round
     """
     woken: list[Envelope] = []
     if names := set(resources) - {""}:
-        transaction.on_commit(lambda: woken.extend(wake(names, send=send)), robust=True)
+        transaction.on_commit(lambda: woken.extend(wake(names)), robust=True)
     return woken
 
 
@@ -292,82 +302,109 @@ def sweep(after: Row | None = None) -> Row | None:
     bookmarks.tidy()
     parameters = {**(after or {"resource": "", "kind": ""}), **rule_parameters(), "limit": SWEEP}
     rows = fetch_all(_WAITED_FOR, parameters, indexed=True)
-    wake({row["resource"] for row in rows if row["may_start"]}, send=False)
+    held = rates.held(registry.kinds()) if rows else {}
+    wake({row["resource"] for row in rows if row["may_start"] and row["kind"] not in held})
     return rows[-1] if len(rows) == SWEEP else None
 
 
-_LANE = "COALESCE(owner_id::text, '') || ':' || scope"
+LANE = "COALESCE(owner_id::text, '') || ':' || scope"
+_IS_WANTED = "(%(besides)s::text[] IS NULL OR resource <> ALL(%(besides)s::text[]))"
 
-_NEXT_PAGE = f"""
-SELECT id, resource, priority * -1 AS rank, {_LANE} AS lane, seq FROM operations_operation
-WHERE kind = %(kind)s AND NOT parked AND {IS_DUE}
-  AND (priority * -1, {_LANE}, seq) > (%(rank)s, %(lane)s, %(seq)s)
-  AND resource <> ALL(%(seen)s::text[])
-ORDER BY rank, lane, seq LIMIT %(size)s
+#: The first operations in the order of their index. There is always a row, for ``took``.
+_FIRST = f"""
+SELECT first.*, extract(epoch FROM clock_timestamp() - statement_timestamp())::float8 AS took
+FROM (SELECT) AS one LEFT JOIN (
+    SELECT id, resource, seq, priority * -1 AS rank, {LANE} AS lane,
+        {LANE} <= %(served)s::text AS has_had_turn
+    FROM operations_operation
+    WHERE kind = %(kind)s AND NOT parked AND {IS_DUE} AND {_IS_WANTED}
+    ORDER BY rank, lane, seq LIMIT (SELECT %(size)s::int)
+) AS first ON true
 """
 
 #: An equal share from each of the next lanes. ``UNION`` ends the walk when it has come full circle.
 _IN_TURN = f"""
 WITH RECURSIVE due AS NOT MATERIALIZED (
-    SELECT id, resource, seq, {_LANE} AS lane FROM operations_operation
-    WHERE kind = %(kind)s AND NOT parked AND {IS_DUE} AND priority * -1 = %(rank)s
+    SELECT id, resource, seq, priority * -1 AS rank, {LANE} AS lane FROM operations_operation
+    WHERE kind = %(kind)s AND NOT parked AND {IS_DUE} AND {_IS_WANTED}
+      AND priority * -1 = %(rank)s::int
 ), circle(name, is_start) AS (
-    SELECT %(lane)s::text, true
+    SELECT %(served)s::text, true
     UNION
     SELECT COALESCE(
         (SELECT lane FROM due WHERE lane > name ORDER BY lane LIMIT 1),
         (SELECT lane FROM due ORDER BY lane LIMIT 1)
     ), false FROM circle
 ), lanes AS MATERIALIZED (
-    SELECT name, row_number() OVER () AS turn
-    FROM (SELECT name FROM circle WHERE NOT is_start LIMIT %(size)s) AS next
+    SELECT name FROM circle WHERE NOT is_start LIMIT (SELECT %(size)s::int)
 )
-SELECT id, resource, lane FROM lanes CROSS JOIN LATERAL (
+SELECT share.*, lane <= %(served)s::text AS has_had_turn FROM lanes CROSS JOIN LATERAL (
     SELECT * FROM due WHERE lane = name
-    ORDER BY seq LIMIT (SELECT ceil(%(size)s::float8 / count(*)) FROM lanes)
+    ORDER BY seq LIMIT (SELECT ceil(%(size)s::int::float8 / count(*)) FROM lanes)
 ) AS share
-ORDER BY row_number() OVER (PARTITION BY turn ORDER BY seq), turn LIMIT %(size)s
 """
 
 #: The lane that this process served last, by kind.
-_served: dict[str, str] = {}
+served: dict[str, str] = {}
 
 
-def choose(kind: Kind, limit: int) -> list[uuid.UUID]:
-    """The next operations of a kind that have no message. It parks those that it passes over.
+class Look(NamedTuple):
+    """The next operations of a kind, each with its ``id``, ``resource`` and ``lane``."""
+
+    rows: list[Row]
+    #: No other operation of the kind is due.
+    is_complete: bool
+    #: How long PostgreSQL took to find the first, in seconds.
+    took: float = 0
+
+
+def look(kind: Kind, size: int, besides: Collection[str] = ()) -> Look:
+    """The next due operations in the order of the rule. It changes and locks nothing.
+
+    :param besides: resources to leave out
+    """
+    parameters = {"kind": kind.name, "size": size, "served": served.get(kind.name, "")}
+    parameters["besides"] = array(besides) if besides else None
+    first = fetch_all(_FIRST, parameters, prepared=True)
+    rows = [row for row in first if row["id"]]
+    if is_cut_off := len(rows) == size:  # so the last priority may have further lanes
+        shares = fetch_all(_IN_TURN, {**parameters, "rank": rows[-1]["rank"]}, prepared=True)
+        rows = list({row["seq"]: row for row in (*shares, *rows)}.values())
+    turns = Counter[tuple[int, str]]()
+    for row in rows:
+        row["turn"] = turns[row["rank"], row["lane"]]
+        turns[row["rank"], row["lane"]] += 1
+    rows.sort(key=lambda row: (row["rank"], row["turn"], row["has_had_turn"]))
+    return Look(rows[:size], not is_cut_off, first[0]["took"])
+
+
+def choose(kind: Kind, size: int) -> Look:
+    """:func:`look` for operations that can start. It parks or throttles those that cannot.
 
     It takes several statements, so that PostgreSQL knows how many rows each one gets. It expects
     one row if its statistics are older than the backlog, and would then compare all with all.
     """
-    throttle = rates.Throttle(kind)
-    ready: list[Row] = []
+    if rates.held([kind]):
+        return Look([], True)
+    page, before = size, None
+    ready: dict[uuid.UUID, Row] = {}
     seen: set[str] = set()
-    after, size = {"rank": -(2**15), "lane": "", "seq": 0}, min(limit + 1, PAGE)
-    while len(ready) <= limit:
-        parameters = {**after, "kind": kind.name, "seen": list(seen), "size": size}
-        page = fetch_all(_NEXT_PAGE, parameters, indexed=True)
-        ready += throttle.within_rate(_admitted(page, kind, ready), page)
-        if len(page) < size:
-            break
-        if size == PAGE:  # the rest of a very long line is parked in later rounds
-            seen |= {row["resource"] for row in page} - {""}
-        after, size = page[-1], min(4 * size, PAGE)
-    ready.sort(key=lambda row: (row["rank"], row["seq"]))
-
-    if len(ready) > limit:
-        # The lowest priority that gets any room shares it. What some lanes leave goes to others.
-        rank = ready[limit - 1]["rank"]
-        higher = sum(row["rank"] < rank for row in ready)
-        after = {"rank": rank, "lane": _served.get(kind.name, "")}
-        parameters = {**after, "kind": kind.name, "size": limit - higher}
-        if shares := fetch_all(_IN_TURN, parameters, indexed=True):
-            _served[kind.name] = shares[-1]["lane"]
-            ready[higher:higher] = throttle.within_rate(_admitted(shares, kind, ready), shares)
-    return list(dict.fromkeys(row["id"] for row in ready))[:limit]
+    while True:
+        found = look(kind, page, seen)
+        admitted = {row["id"]: row for row in _admitted(found.rows, kind)}
+        throttled, left = rates.throttle(kind, admitted)
+        ready |= {id: row for id, row in admitted.items() if id not in throttled}
+        has_woken = any(envelope.kind == kind.name for envelope in wake(left))
+        ids = [row["id"] for row in found.rows]  # the same again if they are locked
+        if len(ready) >= size or (found.is_complete and not has_woken) or ids == before:
+            rows = sorted(ready.values(), key=lambda row: row["rank"])
+            return Look(rows[:size], found.is_complete and len(rows) <= size, found.took)
+        if page >= PAGE:  # the rest of a very long line is parked by later calls
+            seen |= {row["resource"] for row in found.rows} - {""}
+        page, before = max(page, min(4 * page, PAGE)), ids
 
 
-#: Parks those of ``ids`` that must wait, and returns what may go in their place. A limited kind
-#: stays in the dispatcher's sight, since it keeps no place on its resource.
+#: Parks those of ``asking`` that must wait, and returns what may go in their place.
 _SORT_OUT = f"""
 WITH admitted AS MATERIALIZED (
     SELECT admitted.id FROM unnest(%(resources)s::text[]) AS o(resource),
@@ -376,8 +413,8 @@ WITH admitted AS MATERIALIZED (
     UPDATE operations_operation SET parked = true, deferred_since = NULL
     WHERE id = ANY(ARRAY(
         SELECT id FROM operations_operation
-        WHERE id = ANY(ARRAY(SELECT unnest(%(ids)s::uuid[]) EXCEPT SELECT id FROM admitted))
-          AND ({IS_DUE} AND NOT {KIND_IS_LIMITED}) IS TRUE
+        WHERE id = ANY(ARRAY(SELECT unnest(%(asking)s::uuid[]) EXCEPT SELECT id FROM admitted))
+          AND ({IS_DUE}) IS TRUE
         FOR NO KEY UPDATE SKIP LOCKED
     ))
     RETURNING resource
@@ -392,24 +429,26 @@ SELECT DISTINCT NULL::uuid, resource FROM parked
 """
 
 
-def _admitted(due: list[Row], kind: Kind, chosen: list[Row]) -> list[Row]:
+def _admitted(due: list[Row], kind: Kind) -> list[Row]:
     """Replace the operations of each resource by those that may start there now."""
     ids = [row["id"] for row in due if row["resource"]]
     if not ids:
         return due
     resources = {row["resource"] for row in due} - {""}
-    asking = ids + [row["id"] for row in chosen if row["resource"] in resources]
-    parameters = {"ids": ids, "resources": list(resources), "kind": kind.name}
+    parameters = {"resources": list(resources), "kind": kind.name, **rule_parameters(ids)}
     first: dict[str, list[uuid.UUID]] = {}
     crowded = []
-    for row in fetch_all(_SORT_OUT, parameters | rule_parameters(asking), indexed=True):
+    for row in fetch_all(_SORT_OUT, parameters, indexed=True):
         if row["id"] is None:
             crowded.append(row["resource"])
         else:
             first.setdefault(row["resource"], []).append(row["id"])
-    wake(crowded, send=False, asking=(id for each in first.values() for id in each))
-    return [
+    woken = wake(crowded, asking=(id for each in first.values() for id in each))
+    admitted = [
         {**row, "id": id}
         for row in due
         for id in (first.pop(row["resource"], []) if row["resource"] else [row["id"]])
     ]
+    # A resource may have been freed between the two statements.
+    freed = {each.id for each in woken} - {row["id"] for row in admitted}
+    return admitted + [row for row in due if row["id"] in freed]

@@ -1,19 +1,21 @@
-"""The outbox: which operations need a message. ``next_up`` gives their order.
+"""What the dispatcher reads and changes to get due operations to workers.
 
-``sent_at`` is empty when the message must be sent. The dispatcher does so from ``due_at`` on. Once
-it is sent, ``due_at`` is the time from which it may count as lost.
+Workers pull most operations, which need no message of their own. ``sent_at`` marks a pending one
+that has such a message, for example from an earlier release. Workers leave it to that message until
+``due_at``, when the message may be lost.
 """
 
 import uuid
 from collections.abc import Iterable, Sequence
+from datetime import datetime
 from typing import NamedTuple
 
-from operations.database import Row, execute, fetch_all
-from operations.kinds import registry
+from operations.database import execute, fetch_all
+from operations.kinds import Kind, registry
 from operations.states import next_up
-from operations.states.bookmarks import SENT_SINCE
 from operations.states.messages import Envelope, messages
-from operations.states.shared_sql import IN_LINE, IS_DUE, KIND_IS_LIMITED, limit_parameters
+from operations.states.next_up import LANE
+from operations.states.shared_sql import IN_LINE, IS_DUE
 from sekali.conf import conf
 
 WAKE_SLEEPERS = """
@@ -68,38 +70,34 @@ WITH RECURSIVE unsent(name) AS (
     )
     FROM unsent WHERE name IS NOT NULL
 )
-SELECT name, sent, COALESCE(extract(epoch FROM statement_timestamp() - median), 0)::float8 AS waited
-FROM (SELECT name, name AS kind FROM unsent) AS o CROSS JOIN LATERAL (
-    SELECT count(*) AS sent, percentile_disc(0.5) WITHIN GROUP (ORDER BY sent_at) AS median
-    FROM operations_operation WHERE kind = name AND {IN_LINE} AND sent_at >= {SENT_SINCE}
-) AS in_broker
-WHERE name <> '' AND (
-    SELECT true FROM operations_operation WHERE kind = name AND NOT parked AND {IS_DUE}
-    ORDER BY priority * -1 LIMIT 1
-)
+SELECT name, first.*, statement_timestamp() AS seen_at FROM unsent CROSS JOIN LATERAL (
+    SELECT priority * -1 AS rank, {LANE} AS lane, seq FROM operations_operation
+    WHERE kind = name AND NOT parked AND {IS_DUE} ORDER BY rank, lane, seq LIMIT 1
+) AS first
 """
 
 
-class InBroker(NamedTuple):
-    """The messages of a kind that are not claimed yet, and their median age in seconds."""
+class Due(NamedTuple):
+    """A kind with operations that a worker could pull.
 
-    sent: int
-    waited: float
+    :param front: the place of the first in their index. It grows as workers take them
+    :param seen_at: the time of the database
+    """
 
-
-def backlogs() -> dict[str, InBroker]:
-    """The kinds with messages to send."""
-    return {row.pop("name"): InBroker(**row) for row in fetch_all(DUE_KINDS, {}, indexed=True)}
-
-
-def due_kinds() -> dict[str, int]:
-    """The kinds with messages to send, and how many each has sent that are not claimed yet."""
-    return {name: in_broker.sent for name, in_broker in backlogs().items()}
+    front: tuple[int, str, int]
+    seen_at: datetime
 
 
-#: Since they were chosen, an attempt may have ended, and the operation may wait for a retry. Or an
-#: operator has limited its kind: then only the caller that counts may send it. ``IS TRUE`` keeps
-#: the planner on the primary key.
+def due() -> dict[str, Due]:
+    """The kinds with operations that are due, and neither parked nor left to a message."""
+    return {
+        row["name"]: Due((row["rank"], row["lane"], row["seq"]), row["seen_at"])
+        for row in fetch_all(DUE_KINDS, {}, indexed=True)
+    }
+
+
+#: Since they were chosen, an attempt may have ended, and the operation may wait for a retry.
+#: ``IS TRUE`` keeps the planner on the primary key.
 _MARK_SENT = f"""
 UPDATE operations_operation
 SET sent_at = statement_timestamp(), parked = false,
@@ -107,7 +105,6 @@ SET sent_at = statement_timestamp(), parked = false,
 WHERE id = ANY(ARRAY(
     SELECT id FROM operations_operation AS o
     WHERE id = ANY(%(ids)s::uuid[]) AND ({IS_DUE}) IS TRUE
-      AND (%(counted)s OR NOT {KIND_IS_LIMITED})
     ORDER BY array_position(%(ids)s::uuid[], id) LIMIT %(limit)s FOR NO KEY UPDATE SKIP LOCKED
 ))
 RETURNING id, kind, sent_at
@@ -120,59 +117,63 @@ def enqueue_due(
     *,
     sendable: object = None,  # noqa: ARG001
     passing_over: object = (),  # noqa: ARG001
-    counted: bool = False,
+    counted: bool = False,  # noqa: ARG001
 ) -> list[Envelope]:
-    """Mark up to ``limit`` due operations as sent, and return their messages in order.
+    """Mark up to ``limit`` operations that can start as sent, and return their messages in order.
 
-    :param sendable: deprecated and ignored
-    :param passing_over: deprecated and ignored, since owners take turns
-    :param counted: the limits of the kinds allow so many; otherwise limited kinds are left out
+    The keyword arguments are deprecated and ignored.
     """
     marked: list[Envelope] = []
-    parameters: dict[str, object] = {
-        "counted": counted,
-        "lost_after": conf.SEKALI_LOST_MESSAGE_AGE,
-        **limit_parameters(),
-    }
     for name in kinds:
-        wanted = limit - len(marked)
-        while len(marked) < limit and (ids := next_up.choose(registry.get(name), wanted)):
-            parameters |= {"ids": ids, "limit": limit - len(marked)}
+        kind = registry.get(name)
+        most = min(limit, len(marked) + _most_messages(kind, limit))
+        wanted = most - len(marked)
+        while len(marked) < most and (rows := next_up.choose(kind, wanted).rows):
+            lanes = {row["id"]: row["lane"] for row in rows}
+            age = conf.SEKALI_LOST_MESSAGE_AGE
+            parameters = {"ids": list(lanes), "limit": most - len(marked), "lost_after": age}
             sent = {row["id"]: row for row in fetch_all(_MARK_SENT, parameters, indexed=True)}
-            marked += messages(sent[id] for id in ids if id in sent)
-            if len(ids) < wanted or wanted >= next_up.PAGE:
+            marked += messages(sent[id] for id in lanes if id in sent)
+            if sent:
+                next_up.served[name] = lanes[marked[-1].id]
+            if len(rows) < wanted or wanted >= next_up.PAGE:
                 break
             wanted *= 4  # look past those that a user's transaction has locked
     return marked
 
 
-_IS_OVERDUE = """
-due_at <= statement_timestamp() AND sent_at <= statement_timestamp() - %(age)s * interval '1 second'
+_MOST_MESSAGES = f"""
+SELECT most - (
+    SELECT count(*) FROM operations_operation
+    WHERE kind = %(kind)s AND {IN_LINE} AND sent_at IS NOT NULL
+) AS most
+FROM LEAST(%(starts)s::int, (
+    SELECT LEAST(ceil(rate)::int, max_running) FROM operations_kindcontrol WHERE kind = %(kind)s
+)) AS most WHERE most IS NOT NULL
 """
-UNCLAIMED = f"""
-SELECT kind, count(*) AS sent, bool_or({_IS_OVERDUE}) AS is_overdue FROM operations_operation
-WHERE kind = ANY(%(kinds)s::text[]) AND {IN_LINE} AND sent_at IS NOT NULL GROUP BY kind
-"""
-FORGET = f"""
-UPDATE operations_operation SET sent_at = NULL, due_at = statement_timestamp()
+
+
+def _most_messages(kind: Kind, otherwise: int) -> int:
+    """More messages than a limit allows at once would only be refused, and sent again."""
+    starts = kind.parsed_rate.starts if kind.parsed_rate and not kind.rate_key else None
+    rows = fetch_all(_MOST_MESSAGES, {"kind": kind.name, "starts": starts}, indexed=True)
+    return int(rows[0]["most"]) if rows else otherwise
+
+
+#: ``due_at`` goes back, since the operation has waited for a worker since then.
+UNMARK = f"""
+UPDATE operations_operation SET sent_at = NULL, due_at = sent_at
 WHERE id = ANY(ARRAY(
     SELECT id FROM operations_operation
-    WHERE kind = ANY(%(kinds)s::text[]) AND {IN_LINE} AND sent_at IS NOT NULL AND {_IS_OVERDUE}
-    ORDER BY sent_at, seq LIMIT %(limit)s FOR NO KEY UPDATE SKIP LOCKED
+    WHERE kind = ANY(%(kinds)s::text[]) AND {IN_LINE} AND sent_at IS NOT NULL
+      AND due_at <= statement_timestamp() FOR NO KEY UPDATE SKIP LOCKED
 ))
-RETURNING kind
 """
 
 
-def unclaimed(kinds: Sequence[str]) -> list[Row]:
-    """By kind, how many messages are sent and not claimed, and whether one may count as lost."""
-    return fetch_all(UNCLAIMED, {"kinds": kinds, "age": conf.SEKALI_LOST_MESSAGE_AGE}, indexed=True)
-
-
-def forget(kinds: Sequence[str], limit: int) -> list[str]:
-    """Mark the oldest of the overdue messages as unsent. Returns the kind of each."""
-    parameters = {"kinds": kinds, "age": conf.SEKALI_LOST_MESSAGE_AGE, "limit": limit}
-    return [row["kind"] for row in fetch_all(FORGET, parameters, indexed=True)]
+def unmark_overdue(kinds: Sequence[str]) -> int:
+    """Let workers pull the operations whose own message has not come in time. Returns how many."""
+    return execute(UNMARK, {"kinds": kinds}, indexed=True)
 
 
 REQUEUE = """
@@ -190,7 +191,7 @@ FROM held WHERE o.id = held.id
 
 
 def requeue(kind: str, limit: int) -> int:
-    """Have the messages of a kind sent again, under its new controls.
+    """Put the operations of a kind back in line, under its new controls.
 
     The time under the old ones does not count as deferral. Otherwise an operation that was deferred
     before a long pause would be a dead letter as soon as it is deferred again.

@@ -1,40 +1,45 @@
-"""The part of ``next_up`` for rates: the one that a kind declares, and an operator's.
+"""The part of ``next_up`` for limits: the rate that a kind declares, and an operator's controls.
 
-Each start is a row that counts for one period. The claim checks ``RATES`` and adds that row
-under the lock of its key, so only the claim decides. The rest saves messages that would be refused.
+Each start is a row that counts for one period. The claim checks ``RATES`` and adds that row under
+the lock of its key, so only the claim decides. The rows of a key are numbered, which lets the
+function ``operations_starts`` count them by reading the first and the last.
 
-The backlog of a kind without ``rate_key`` stays in line. With ``rate_key``, operations for which
-their key has no room are *throttled*: the dispatcher no longer sees them. It sees one row for the
-key, which is due when a start stops counting, and then releases as many as fit.
+While a kind is paused or at a limit it is *held*, and its backlog stays in line. With ``rate_key``,
+the operations of a key that has used up its rate are *throttled* instead, so that other keys can
+pass. Workers no longer see them. The dispatcher sees one row for the key, which is due when a start
+stops counting, and then puts as many back as fit.
 """
 
+import json
 import math
 import uuid
-from collections.abc import Iterable
-from typing import Any, NamedTuple
+from collections.abc import Collection, Iterable
+from typing import Any
 
-from operations.database import INDEXES_ONLY, Row, execute, fetch_all, read_committed
+from operations.database import INDEXES_ONLY, execute, fetch_all, fetch_one, read_committed
 from operations.kinds import Kind, registry
-from operations.states.bookmarks import SENT_SINCE
-from operations.states.shared_sql import IN_LINE, IS_DUE
+from operations.states.claimed_row import ClaimedRow
+from operations.states.shared_sql import IS_DUE
 
-#: The keys of a kind that one call releases, and the starts that one statement deletes.
+#: The keys of a kind that one call puts back, and the starts that one statement deletes.
 BATCH = 2_000
-#: Seconds after which to look at a key again whose room is promised. Those that have it may never
-#: start, for example because they are cancelled.
-RECHECK = 5
+#: Seconds after which to look again at a key that has room. The operations that were put back for
+#: it may never start, for example because they are cancelled.
+RECHECK = 1
 #: The part of a period for which room may stay unused, so that it is handed out in batches.
 SLACK = 0.03
 
-#: Each rate that applies to ``o``: no ``period`` has more than so many ``starts`` of its key. An
-#: operator's rate allows ``ceil(rate)`` starts in the time that these take at that rate. Operations
-#: that were accepted before their kind had a ``rate_key`` share one key.
-RATES = """(
+#: An operator's rate allows ``ceil(rate)`` starts in the time that these take at that rate.
+_OPERATORS_RATE = "'(operator)' AS key, ceil(rate)::int AS starts, ceil(rate) / rate AS period"
+
+#: Each rate that applies to ``o``: no ``period`` has more than so many ``starts`` of its key.
+#: Operations that were accepted before their kind had a ``rate_key`` share one key.
+RATES = f"""(
     SELECT %(rate_of)s::text AS kind, COALESCE(CASE WHEN %(keyed)s THEN o.rate_key END, '') AS key,
         %(starts)s::int AS starts, %(period)s::float8 AS period
     WHERE %(starts)s::int IS NOT NULL
     UNION ALL
-    SELECT kind, '(operator)', ceil(rate)::int, ceil(rate) / rate FROM operations_kindcontrol
+    SELECT kind, {_OPERATORS_RATE} FROM operations_kindcontrol
     WHERE %(controlled)s AND kind = %(kind)s AND rate IS NOT NULL
 ) AS rate"""
 
@@ -50,122 +55,161 @@ def rate_parameters(kind: Kind | None) -> dict[str, Any]:
     }
 
 
-#: A message in the broker takes room too, since it starts soon.
-_ROOM_OF_KIND = f"""
-SELECT GREATEST(0, starts - started - (
-    SELECT count(*) FROM operations_operation
-    WHERE kind = %(kind)s AND {IN_LINE} AND sent_at >= {SENT_SINCE}
-)) AS room, period, extract(epoch FROM lapses_at - statement_timestamp())::float8 AS lapses_in
-FROM (SELECT %(kind)s::text AS kind, '' AS rate_key) AS o, LATERAL {RATES},
-    operations_starts(rate.kind, rate.key, rate.period, false)
+#: The kinds of which nothing can start now. ``until`` is known only for a rate.
+HELD = f"""(
+    SELECT kind::text, NULL::timestamptz AS until FROM operations_kindcontrol AS control
+    WHERE paused OR max_running IS NOT NULL AND max_running <= (
+        SELECT count(*) FROM operations_operation
+        WHERE kind = control.kind AND state = 'running' AND due_at IS NOT NULL
+    )
+    UNION ALL
+    SELECT rate.kind, lapses_at FROM (
+        SELECT kind::text, kind::text AS rate_of, {_OPERATORS_RATE} FROM operations_kindcontrol
+        WHERE rate IS NOT NULL
+        UNION ALL
+        SELECT kind, rate_of, '', starts, period FROM jsonb_to_recordset(%(declared)s::jsonb)
+            AS declared(kind text, rate_of text, starts int, period float8)
+        WHERE %(declared)s::jsonb IS NOT NULL
+    ) AS rate, operations_starts(rate_of, rate.key, period, false)
+    WHERE started >= starts
+) AS held"""
+
+
+def held_parameters(kinds: Iterable[Kind]) -> dict[str, Any]:
+    """The parameters of ``HELD``, which looks at the declared rates of these kinds only."""
+    declared = [
+        {"kind": kind.name, **rate_parameters(kind)}
+        for kind in kinds
+        if kind.rate and not kind.rate_key
+    ]
+    return {"declared": json.dumps(declared) if declared else None}
+
+
+_HELD_FOR = f"""
+SELECT kind, extract(epoch FROM until - statement_timestamp())::float8 AS wait FROM {HELD}
+ORDER BY until NULLS LAST
 """
 
 
-class Room(NamedTuple):
-    """How many more messages may be sent now, and if none, in how many seconds to ask again."""
-
-    size: int
-    wait: float
-
-
-def room_of_kind(kind: Kind) -> Room | None:
-    """What the rates allow that hold for all operations of a kind; None if it has no such rate."""
-    parameters = {**rate_parameters(None if kind.rate_key else kind), "kind": kind.name}
-    rows = fetch_all(_ROOM_OF_KIND, {**parameters, "controlled": True}, indexed=True)
-    waits = [
-        max(row["lapses_in"] or row["period"], SLACK * row["period"])
+def held(kinds: Iterable[Kind]) -> dict[str, float]:
+    """Which of these kinds are held, and for how many seconds. The time may be infinite."""
+    asked = {kind.name: kind for kind in kinds}
+    rows = fetch_all(_HELD_FOR, held_parameters(asked.values()), prepared=True)
+    return {
+        row["kind"]: math.inf if row["wait"] is None else row["wait"]
         for row in rows
-        if not row["room"]
-    ]
-    return Room(min(row["room"] for row in rows), max(waits, default=0)) if rows else None
+        if row["kind"] in asked
+    }
 
+
+_WAIT_FOR_ROOM = f"""
+SELECT extract(epoch FROM max(lapses_at) - statement_timestamp())::float8 AS wait
+FROM (SELECT %(key)s::text AS rate_key) AS o, LATERAL {RATES},
+    operations_starts(rate.kind, rate.key, rate.period, false)
+WHERE started >= starts
+"""
+
+
+def wait_for_room(kind: Kind, rate_key: str | None = None) -> float:
+    """In how many seconds the rates allow an operation to start; 0 if they do now."""
+    parameters = {**rate_parameters(kind), "kind": kind.name, "key": rate_key, "controlled": True}
+    return float((fetch_one(_WAIT_FOR_ROOM, parameters) or {}).get("wait") or 0)
+
+
+_LOCK_KEYS_OF = """
+SELECT pg_advisory_xact_lock(hashtext('sekali.rate'), hashtext(kind || ' ' || key))
+FROM operations_ratestart WHERE id = ANY(%(ids)s::bigint[]) ORDER BY id
+"""
+_REFUND = """
+WITH refunded AS (
+    DELETE FROM operations_ratestart WHERE id = ANY(%(ids)s::bigint[]) RETURNING kind, key, until
+)
+UPDATE operations_ratestart AS later SET number = number - 1 FROM refunded
+WHERE later.kind = refunded.kind AND later.key = refunded.key AND later.until > refunded.until
+"""
+
+
+def refund(claim: ClaimedRow) -> None:
+    """Stop counting a claim whose handler does not start."""
+    if claim.counted:
+        with read_committed():
+            execute(INDEXES_ONLY + _LOCK_KEYS_OF, {"ids": claim.counted})
+            execute(_REFUND, {"ids": claim.counted})
+
+
+# --- rate_key -------------------------------------------------------------------------
 
 #: The room of each of ``keys``.
 _ROOM = """
 room AS MATERIALIZED (
-    SELECT asked.key, started, lapses_at,
-        GREATEST(0, %(starts)s::int - started - COALESCE(sent, 0)) AS room
-    FROM unnest(%(keys)s::text[]) AS asked(key)
-    CROSS JOIN operations_starts(%(rate_of)s, asked.key, %(period)s, false)
-    LEFT JOIN (
-        SELECT COALESCE(CASE WHEN %(keyed)s THEN rate_key END, '') AS key, count(*) AS sent
-        FROM operations_operation
-        WHERE kind = %(kind)s AND finished_at IS NULL AND state <> 'running' AND NOT asleep
-          AND sent_at >= COALESCE((
-              SELECT first_sent_at FROM operations_kindbookmark
-              WHERE kind = %(kind)s AND first_sent_at <= statement_timestamp()
-          ), '-infinity')
-        GROUP BY 1
-    ) AS in_broker ON in_broker.key = asked.key
+    SELECT key, lapses_at, GREATEST(0, %(starts)s::int - started) AS room
+    FROM unnest(%(keys)s::text[]) AS key, operations_starts(%(rate_of)s, key, %(period)s, false)
 )"""
 
-
-def room_of(kind: Kind, keys: Iterable[str]) -> dict[str, int]:
-    """How many more messages each of these keys may send now."""
-    parameters = {**rate_parameters(kind), "kind": kind.name, "keys": list(keys)}
-    rows = fetch_all(f"WITH {_ROOM} SELECT key, room FROM room", parameters, indexed=True)
-    return {row["key"]: row["room"] for row in rows}
-
-
-_KEYS = """
-SELECT id, COALESCE(rate_key, '') AS key FROM operations_operation WHERE id = ANY(%(ids)s::uuid[])
+_WITHOUT_ROOM = """
+WITH asked AS MATERIALIZED (
+    SELECT COALESCE(rate_key, '') AS key, array_agg(id) AS ids FROM operations_operation
+    WHERE id = ANY(%(ids)s::uuid[]) GROUP BY 1
+)
+SELECT key, ids FROM asked, operations_starts(%(rate_of)s, key, %(period)s, false)
+WHERE started >= %(starts)s::int
 """
+#: Those that are parked behind them go too, or their resource would wake one after the other.
+#:
 #: An operation of a fifo kind stays in line, or the next one would overtake it. ``due_at`` brings
-#: it back if no dispatcher releases it, as after a downgrade.
+#: it back if no dispatcher does, as after a downgrade.
 _THROTTLE = f"""
 UPDATE operations_operation
 SET throttled = true, asleep = NOT %(fifo)s, parked = false, deferred_since = NULL,
     rate_key = COALESCE(rate_key, ''), due_at = statement_timestamp() + interval '1 hour'
 WHERE id = ANY(ARRAY(
-    SELECT id FROM operations_operation WHERE id = ANY(%(ids)s::uuid[]) AND ({IS_DUE}) IS TRUE
+    SELECT id FROM operations_operation WHERE id = ANY(%(ids)s::uuid[] || ARRAY(
+        SELECT behind.id FROM (
+            SELECT DISTINCT resource, rate_key FROM operations_operation
+            WHERE id = ANY(%(ids)s::uuid[]) AND NOT %(fifo)s
+        ) AS first, LATERAL (
+            SELECT id FROM operations_operation
+            WHERE parked AND finished_at IS NULL AND resource = first.resource AND kind = %(kind)s
+              AND rate_key IS NOT DISTINCT FROM first.rate_key LIMIT {BATCH}
+        ) AS behind
+    )) AND ({IS_DUE}) IS TRUE
     FOR NO KEY UPDATE SKIP LOCKED
 ))
+RETURNING resource
 """
 _THROTTLED = """
-SELECT id FROM operations_operation
+SELECT id FROM operations_operation AS o
 WHERE kind = %(kind)s AND rate_key = room.key AND throttled AND finished_at IS NULL
-  AND (state = 'pending' AND sent_at IS NULL AND not_before <= statement_timestamp()) IS TRUE
-ORDER BY priority * -1, seq"""
+  AND (state = 'pending' AND sent_at IS NULL AND not_before <= statement_timestamp()) IS TRUE"""
 
-#: ``DO UPDATE`` locks the row, so :func:`release` cannot drop it before it sees the new sleepers.
+#: ``DO UPDATE`` locks the row, so :func:`unthrottle` cannot drop it before it sees these.
 _WATCH = f"""
 WITH {_ROOM}
 INSERT INTO operations_throttledkey AS watched (kind, key, due_at)
-SELECT %(kind)s, key, CASE WHEN started >= %(starts)s::int THEN lapses_at ELSE LEAST(
+SELECT %(kind)s, key, CASE WHEN room = 0 THEN lapses_at ELSE LEAST(
     lapses_at, statement_timestamp() + LEAST(%(period)s::float8, {RECHECK}) * interval '1 second'
 ) END
-FROM room WHERE ({_THROTTLED} LIMIT 1) IS NOT NULL
+FROM room WHERE ({_THROTTLED} ORDER BY priority * -1, seq LIMIT 1) IS NOT NULL ORDER BY key
 ON CONFLICT (kind, key) DO UPDATE SET due_at = LEAST(watched.due_at, excluded.due_at)
 """
 
 
-class Throttle:
-    """Hands out the room of a kind's keys during one choice of the dispatcher."""
+def throttle(kind: Kind, ids: Collection[uuid.UUID]) -> tuple[set[uuid.UUID], set[str]]:
+    """Throttle those of these operations whose key has no room.
 
-    def __init__(self, kind: Kind) -> None:
-        self._kind = kind
-        self._room: dict[str, int] = {}
-        self._granted: set[uuid.UUID] = set()
-
-    def within_rate(self, admitted: list[Row], due: list[Row]) -> list[Row]:
-        """Return the ``admitted`` that fit, and throttle all others whose key has no room left."""
-        if not self._kind.rate_key or not due:
-            return admitted
-        ids = list({row["id"] for row in (*admitted, *due)} - self._granted)
-        keys = {row["id"]: row["key"] for row in fetch_all(_KEYS, {"ids": ids}, indexed=True)}
-        if unknown := set(keys.values()) - self._room.keys():
-            self._room |= room_of(self._kind, unknown)
-        for row in admitted:
-            if row["id"] in keys and self._room[keys[row["id"]]]:
-                self._room[keys.pop(row["id"])] -= 1
-                self._granted.add(row["id"])
-        if full := {id: key for id, key in keys.items() if not self._room[key]}:
-            parameters = {**rate_parameters(self._kind), "kind": self._kind.name}
-            with read_committed():
-                execute(INDEXES_ONLY, {})
-                execute(_THROTTLE, {"ids": list(full), "fifo": self._kind.fifo})
-                execute(_WATCH, {**parameters, "keys": list(set(full.values()))})
-        return [row for row in admitted if row["id"] in self._granted]
+    :returns: their ids, and the resources on which they have given up their places
+    """
+    if not kind.rate_key or not ids:
+        return set(), set()
+    parameters = {**rate_parameters(kind), "kind": kind.name, "fifo": kind.fifo}
+    full = fetch_all(_WITHOUT_ROOM, {**parameters, "ids": list(ids)}, indexed=True)
+    if not full:
+        return set(), set()
+    waiting = [id for row in full for id in row["ids"]]
+    with read_committed():
+        rows = fetch_all(INDEXES_ONLY + _THROTTLE, {**parameters, "ids": waiting})
+        execute(_WATCH, {**parameters, "keys": [row["key"] for row in full]})
+    return set(waiting), {row["resource"] for row in rows} - {""}
 
 
 _FIRST_DUE = """
@@ -182,11 +226,20 @@ DELETE FROM operations_throttledkey WHERE id = ANY(ARRAY(
 ))
 RETURNING key
 """
-_RELEASE = f"""
+#: The first that fit, and also the first on free resources. The former may have to wait for their
+#: resource, and must not keep the room from the latter meanwhile.
+_UNTHROTTLE = f"""
 WITH {_ROOM}
 UPDATE operations_operation SET throttled = NULL, asleep = false, due_at = statement_timestamp()
 WHERE id = ANY(ARRAY(
-    SELECT id FROM room, LATERAL ({_THROTTLED} LIMIT room.room FOR NO KEY UPDATE SKIP LOCKED) AS fit
+    SELECT id FROM room, unnest(ARRAY[false, true]) AS only_free, LATERAL (
+        {_THROTTLED} AND (NOT only_free OR o.resource = '' OR (
+            SELECT true FROM operations_operation
+            WHERE resource = o.resource AND resource <> '' AND state = 'running'
+            ORDER BY slot LIMIT 1
+        ) IS NULL)
+        ORDER BY priority * -1, seq LIMIT room.room FOR NO KEY UPDATE SKIP LOCKED
+    ) AS fit
 ))
 """
 
@@ -198,22 +251,17 @@ def _first_due(kinds: Iterable[Kind]) -> list[tuple[Kind, float]]:
     return [(registry.get(row["name"]), row["wait"]) for row in rows]
 
 
-def next_release(kinds: Iterable[Kind]) -> float:
-    """In how many seconds to call :func:`release` for these kinds. It may be infinite."""
-    waits = (max(wait, SLACK * _period_of_keys(kind)) for kind, wait in _first_due(kinds))
-    return min(waits, default=math.inf)
-
-
 def _period_of_keys(kind: Kind) -> float:
     return kind.parsed_rate.period if kind.rate_key and kind.parsed_rate else 0.0
 
 
-def release(kinds: Iterable[Kind]) -> set[str]:
+def unthrottle(kinds: Collection[Kind]) -> float:
     """Put throttled operations back in line, as many as their keys have room for.
 
-    :returns: the kinds with a key that was due
+    :returns: in how many seconds to call this again. It may be infinite
     """
-    due = [kind for kind, wait in _first_due(kinds) if wait <= 0]
+    first_due = _first_due(kinds)
+    due = [kind for kind, wait in first_due if wait <= 0]
     for kind in due:
         parameters = {**rate_parameters(kind), "kind": kind.name}
         if not kind.rate_key:  # a deploy has removed it
@@ -222,9 +270,10 @@ def release(kinds: Iterable[Kind]) -> set[str]:
             # What a crash undoes is due again, so the commit need not wait for the disk.
             execute(f"{INDEXES_ONLY} SET LOCAL synchronous_commit = off", {})
             parameters["keys"] = [row["key"] for row in fetch_all(_TAKE_KEYS, parameters)]
-            execute(_RELEASE, parameters)
+            execute(_UNTHROTTLE, parameters)
             execute(_WATCH, parameters)
-    return {kind.name for kind in due}
+    waits = _first_due(kinds) if due else first_due
+    return min((max(wait, SLACK * _period_of_keys(kind)) for kind, wait in waits), default=math.inf)
 
 
 _PRUNE = f"""
@@ -247,9 +296,9 @@ UPDATE operations_throttledkey SET due_at = statement_timestamp() WHERE id = ANY
 
 
 def tidy() -> None:
-    """Delete starts that no longer count, and release the keys whose rate has changed or gone."""
+    """Delete starts that no longer count, and free the keys whose rate has changed or gone."""
     while execute(_PRUNE, {}, indexed=True) == BATCH:
         pass
     periods = {kind.name: _period_of_keys(kind) for kind in registry.kinds()}
     execute(_HURRY, {"kinds": list(periods), "periods": list(periods.values())}, indexed=True)
-    release(kind for kind in registry.kinds() if not kind.rate_key)
+    unthrottle([kind for kind in registry.kinds() if not kind.rate_key])

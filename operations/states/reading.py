@@ -17,12 +17,18 @@ def find(id: uuid.UUID, *, owner: int) -> dict[str, Any] | None:
     return fetch_one(FIND, {"id": id, "owner": owner}, prepared=True)
 
 
-EXISTS = """
-SELECT 1 AS found FROM operations_operation
-WHERE id = %(id)s AND kind IS NOT DISTINCT FROM %(kind)s
+NAMED = """
+SELECT state = 'pending' AND sent_at IS NOT NULL AS is_marked, resource,
+    state = 'pending' AND NOT parked AND due_at <= statement_timestamp() AS is_due
+FROM operations_operation WHERE id = %(id)s AND kind IS NOT DISTINCT FROM %(kind)s
 """
+
+
+def named(id: uuid.UUID, kind: str) -> dict[str, Any] | None:
+    """What a worker must know about the operation that a message names; None: there is none."""
+    return fetch_one(NAMED, {"id": id, "kind": kind}, prepared=True)
 
 
 def exists(id: uuid.UUID, kind: str) -> bool:
     """Whether there is an operation with this id and kind, in any state."""
-    return fetch_one(EXISTS, {"id": id, "kind": kind}) is not None
+    return named(id, kind) is not None

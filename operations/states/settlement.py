@@ -5,7 +5,6 @@ from collections.abc import Sequence
 from datetime import timedelta
 from typing import Any
 
-from locks.cache.invalidation_records import repair_delay
 from operations.choices import Category, Outcome, State
 from operations.database import execute
 from operations.errors import ClaimLost
@@ -18,18 +17,17 @@ from operations.states.next_up import wake_on_commit
 from operations.states.shared_sql import (
     AFTER_DELAY,
     CLAIM_IS_HELD,
-    EXTRA_RETENTION,
     INSERT_ATTEMPTS,
     INSERT_DEAD_LETTERS,
     INVALIDATE,
     KEEP_KEYS,
     claim_parameters,
     failure_parameters,
-    with_parts,
+    invalidation_parameters,
 )
 
 #: The subquery sees the operation as it was before this statement.
-SETTLE = f"""
+_SETTLED = f"""
 WITH freed AS (
     UPDATE operations_operation
     SET state = %(state)s,
@@ -37,6 +35,9 @@ WITH freed AS (
         version = version + 1,
         result = %(result)s::jsonb,
         returned = %(returned)s,
+        result_until = statement_timestamp() + %(keep_result)s::float8 * interval '1 second',
+        payload = COALESCE(%(payload)s::jsonb, payload),
+        validated = CASE WHEN %(payload)s::jsonb IS NULL THEN validated ELSE '' END,
         error = %(error)s::jsonb,
         effects_began = effects_began OR %(effects)s,
         bugs = bugs + %(bug)s,
@@ -55,13 +56,12 @@ WITH freed AS (
     {INSERT_ATTEMPTS}
 ), kept_key AS (
     {KEEP_KEYS}
-), letter AS (
-    {INSERT_DEAD_LETTERS}
 ), invalidation AS (
     {INVALIDATE}
-)
-SELECT FROM freed
-"""
+)"""
+SETTLE = f"{_SETTLED} SELECT FROM freed"
+#: A statement of its own, since the triggers of dead letters also run when no row is inserted.
+SETTLE_DEAD = f"{_SETTLED}, letter AS ({INSERT_DEAD_LETTERS}) SELECT FROM freed"
 
 
 def settle(
@@ -93,17 +93,9 @@ def settle(
         "retention": retention,
         "details": json.dumps(details) if details else None,
         **_ending_parameters(ending),
+        **invalidation_parameters(invalidated),
     }
-    if invalidated:
-        parameters |= {"invalidated": list(invalidated), "repair_delay": repair_delay()}
-    sql = with_parts(
-        SETTLE,
-        letter=isinstance(ending, Dead),
-        invalidation=bool(invalidated),
-        # The statement decides exactly. Half the time is a margin for its way to the server.
-        kept_key=bool(claim.idempotency_key) and claim.age > retention * (EXTRA_RETENTION / 2),
-    )
-    if not execute(sql, parameters, prepared=True):
+    if not execute(SETTLE_DEAD if isinstance(ending, Dead) else SETTLE, parameters, prepared=True):
         raise ClaimLost(claim.id)
     return wake_on_commit([claim.resource])
 
@@ -112,6 +104,8 @@ def _ending_parameters(ending: Done | Refusal | Retry | Dead) -> dict[str, Any]:
     parameters: dict[str, Any] = {
         "result": None,
         "returned": None,
+        "payload": None,
+        "keep_result": None,
         "error": None,
         "effects": False,
         "bug": 0,
@@ -125,12 +119,14 @@ def _ending_parameters(ending: Done | Refusal | Retry | Dead) -> dict[str, Any]:
         "signature": "",
     }
     match ending:
-        case Done(result, returned):
+        case Done(result, returned, payload, keep_result):
             parameters |= {
                 "state": State.DONE,
                 "outcome": Outcome.DONE,
                 "result": None if result is None else json.dumps(result),
                 "returned": returned,
+                "payload": payload,
+                "keep_result": keep_result,
                 "effects": True,
             }
         case Refusal(code, detail):

@@ -11,28 +11,12 @@ text, and names no other part. All of them use the same two names:
 ``%(...)s`` is a parameter. Where a part needs several, a function below it returns them.
 """
 
-import re
-from functools import cache
+from collections.abc import Sequence
 from typing import Any
 
-from locks.cache.invalidation_records import insert_statement
-from operations.kinds import registry
+from locks.cache.invalidation_records import insert_statement, repair_delay
 from operations.states.claimed_row import ClaimedRow
 from operations.states.ending_types import Failure
-from sekali.conf import conf
-
-
-@cache
-def with_parts(statement: str, **wanted: bool) -> str:
-    """The statement without those parts of its WITH clause that are not wanted.
-
-    PostgreSQL sets up each part that writes whenever the statement runs, also if it gets no row.
-    A part ends at the first line that is ``)`` or begins with ``),``.
-    """
-    for name in (name for name, is_wanted in wanted.items() if not is_wanted):
-        statement = re.sub(rf"(?ms)^\), {name} AS \($.*?^(?=\)(,|$))", "", statement)
-    return statement
-
 
 #: Does the worker still hold its claim? Behind ``WHERE``. The epoch alone does not tell: PostgreSQL
 #: may hand it out again after a crash, see :func:`operations.states.claims.claim`.
@@ -69,7 +53,7 @@ statement_timestamp() + CASE WHEN cancel_requested THEN 0 ELSE %(delay)s END * i
 IN_LINE = "finished_at IS NULL AND state <> 'running' AND NOT asleep"
 #: The order of those in line, as these indexes have it.
 LINE_ORDER = "priority * -1, seq"
-#: In line, without a message, and its time has come.
+#: In line, and its time has come. One with ``sent_at`` is left to its own message.
 IS_DUE = """finished_at IS NULL AND state <> 'running' AND NOT asleep AND sent_at IS NULL
     AND due_at <= statement_timestamp() AND not_before <= statement_timestamp()"""
 
@@ -107,45 +91,6 @@ VISIBLE_COLUMNS = (
 #: the table is empty would read the whole of one later.
 IS_OWNED = "COALESCE(o.owner_id = %(owner)s, false)"
 
-#: Does the ``kind`` declare a rate, or has an operator paused or limited it? Then only the
-#: dispatcher sends its messages, since only the dispatcher counts them.
-KIND_IS_LIMITED = """
-((kind = ANY(%(rated_kinds)s::text[])) IS TRUE OR kind = ANY(ARRAY(
-    SELECT kind FROM operations_kindcontrol
-    WHERE paused OR rate IS NOT NULL OR max_running IS NOT NULL
-)))
-"""
-
-
-def limit_parameters() -> dict[str, Any]:
-    """The parameters of ``KIND_IS_LIMITED``. NULL takes the comparison out of the plan."""
-    return {"rated_kinds": registry.rated() or None}
-
-
-#: Has the kind of ``o`` a backlog in the broker? Then only the dispatcher sends its messages, since
-#: nothing can overtake a message there. The two limits and the order make a kept plan use the
-#: index, whatever the parameter is.
-FILLS_WINDOW = """
-EXISTS (
-    SELECT FROM (
-        SELECT FROM operations_operation
-        WHERE kind = o.kind AND finished_at IS NULL AND state <> 'running' AND NOT asleep
-          AND sent_at >= COALESCE((
-              SELECT first_sent_at FROM operations_kindbookmark
-              WHERE kind = o.kind AND first_sent_at <= statement_timestamp()
-          ), '-infinity')
-        ORDER BY sent_at LIMIT 1000
-    ) AS in_broker OFFSET (SELECT %(burst)s::int)
-)
-"""
-
-
-def send_parameters() -> dict[str, Any]:
-    """Also those of ``KIND_IS_LIMITED``. A third of the window stays the dispatcher's."""
-    burst = min(conf.SEKALI_OWNER_BURST, conf.SEKALI_OWNER_WINDOW * 2 // 3)
-    return {"burst": burst, **limit_parameters()}
-
-
 #: Does ``o`` wait for a decision of an operator? It does when its kind has ``on_dead="block"`` and
 #: an earlier operation on its resource is dead. ``ORDER BY`` with ``LIMIT`` keeps the planner on
 #: the index; with ``EXISTS`` it may read the whole table.
@@ -157,8 +102,18 @@ BLOCKED_BY_DEAD = """
 ) < o.seq, false))
 """
 
-#: Records the keys of the cache as invalidated, if ``freed`` has its one row.
-INVALIDATE = insert_statement("%(invalidated)s", "%(repair_delay)s", "freed").strip()
+#: Records the keys of the cache as invalidated, if there are any and ``freed`` has its one row.
+INVALIDATE = insert_statement(
+    "%(invalidated)s", "%(repair_delay)s", "(SELECT FROM freed WHERE %(invalidates)s) AS once"
+).strip()
+
+
+def invalidation_parameters(keys: Sequence[str]) -> dict[str, Any]:
+    """The parameters of ``INVALIDATE``."""
+    if not keys:
+        return {"invalidates": False, "invalidated": None, "repair_delay": None}
+    return {"invalidates": True, "invalidated": list(keys), "repair_delay": repair_delay()}
+
 
 #: Writes the history: one row for each attempt in ``freed`` (id, kind, epoch, state, worker,
 #: ready_at, queued_at, started_at).

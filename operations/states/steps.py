@@ -18,12 +18,7 @@ from operations.kinds import encoding
 from operations.states.claimed_row import ClaimedRow
 from operations.states.messages import Envelope
 from operations.states.next_up import wake_on_commit
-from operations.states.shared_sql import (
-    CLAIM_IS_HELD,
-    VISIBLE_COLUMNS,
-    claim_parameters,
-    with_parts,
-)
+from operations.states.shared_sql import CLAIM_IS_HELD, VISIBLE_COLUMNS, claim_parameters
 
 #: Of one operation. Every run after a wait or a retry reads them all.
 MAX_STEPS = 10_000
@@ -100,7 +95,7 @@ WITH held AS (
         losses = CASE WHEN %(progress)s THEN 0 ELSE losses END,
         bugs = CASE WHEN %(progress)s THEN 0 ELSE bugs END,
         deferred_since = CASE WHEN NOT %(progress)s THEN deferred_since END
-    WHERE id = (SELECT id FROM held)
+    WHERE %(changes_row)s AND id = (SELECT id FROM held)
 )
 INSERT INTO operations_step
     (operation_id, name, type, result, timed_out, until, attempt, started_at, finished_at)
@@ -154,10 +149,10 @@ def store(
         "seconds": seconds,
         "took": took,
     }
-    changes_row = (parameters["effects"] and not effects_began) or (
+    parameters["changes_row"] = (parameters["effects"] and not effects_began) or (
         parameters["progress"] and after_progress(claim) is not claim
     )
-    row = fetch_one(with_parts(STORE, counts=changes_row), parameters, prepared=True)
+    row = fetch_one(STORE, parameters, prepared=True)
     if row is None:
         raise ClaimLost(claim.id)
     cancel_requested = row.pop("cancel_requested")

@@ -18,6 +18,7 @@ from operations import states
 from operations.attempts import complete_rescue, publish_woken
 from operations.observability import logs, traces
 from operations.worker import prefork
+from operations.worker.task_events import events
 from sekali.conf import conf
 
 log = logs.get_logger(__name__)
@@ -53,6 +54,8 @@ def take_back(process: str, reason: ExitReason | None) -> bool:
             taken = states.rescue_claims_of(process, timed_out=reason is not None)
         else:
             taken = states.release(process, revoked=reason is ExitReason.REVOKED)
+        for operation in taken[0]:
+            events.ended(operation.id, operation.state.value)
         complete_rescue(*taken, publish_woken)
     except Error as error:
         log.warning("claims_not_rescued", extra={"child": process, "reason": str(error)})

@@ -19,6 +19,7 @@ from celery.worker.state import maybe_shutdown
 from operations.broker import get_broker
 from operations.crashpoints import crash_point
 from operations.observability import liveness, logs, running_workers
+from operations.worker import task_events
 from operations.worker.kind_tasks import DEFER_UNKNOWN_KIND, UNKNOWN_TASK
 from sekali.conf import conf
 
@@ -44,6 +45,7 @@ class Consumer(stock.Consumer):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **{**kwargs, "without_mingle": True, "without_gossip": True})
+        task_events.events.open()
         self._unusable: set[str] = set()
         self._collects_events = self._has_events = False
         # After a lost connection Celery warns about the default of a setting that we have set.
@@ -85,9 +87,13 @@ class Consumer(stock.Consumer):
     def on_send_event_buffered(self) -> None:
         self._has_events = True
         if not self._collects_events:
-            self._publish_events()
+            self._flush_events()
 
     def _publish_events(self) -> None:
+        task_events.events.forward(self.event_dispatcher)
+        self._flush_events()
+
+    def _flush_events(self) -> None:
         if self._has_events:
             self._has_events = False
             super().on_send_event_buffered()

@@ -3,10 +3,12 @@
 import asyncio
 import secrets
 import sys
+from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Any
 
 from django.conf import settings
+from django.db import Error, connection
 from django.http.request import split_domain_port, validate_host
 from flower.api import BaseApiHandler
 from flower.views import BaseHandler
@@ -15,6 +17,7 @@ from tornado.web import HTTPError
 
 from operations.broker import BrokerUnavailable, get_broker
 from operations.broker.queue_names import DEAD_LETTER, HOUSEKEEPING
+from operations.controls.kind_status import list_kinds
 from operations.kinds import registry
 from sekali import env
 
@@ -55,23 +58,29 @@ def _after_checks(prepare: Callable[[Any], None]) -> Callable[[Any], None]:
 
 
 class Queues:
-    """Reads the lengths of queues as the rest of the platform does.
+    """Gives a kind's queue the length of its backlog, which waits in PostgreSQL.
 
-    Flower itself needs the management plugin of RabbitMQ, and knows only queues that a worker has
-    named.
+    Flower itself would count the few wake-ups. It also needs the management plugin of RabbitMQ, and
+    knows only queues that a worker has named.
     """
 
     async def queues(self, names: Iterable[str]) -> list[dict[str, Any]]:
-        """The messages that wait in each queue: these, and all of the platform."""
+        """What waits in each queue: these, and all of the platform."""
         ours = (*registry.queues(), HOUSEKEEPING, DEAD_LETTER)
         names = [name.removeprefix(get_broker().prefix) for name in names]
         return await asyncio.to_thread(_count, sorted({*names, *ours}))
 
 
 def _count(names: Iterable[str]) -> list[dict[str, Any]]:
-    broker = get_broker()
+    broker, backlogs = get_broker(), Counter[str]()
     try:
-        counts = [(name, broker.count_ready(name)) for name in names]
+        for kind in list_kinds():
+            backlogs[kind.queue] += 0 if registry.get(kind.kind).relayed else kind.pending
+        counts = [(name, backlogs[name] or broker.count_ready(name)) for name in names]
+    except Error as error:
+        raise HTTPError(503, "The database does not respond.") from error
     except BrokerUnavailable as error:
         raise HTTPError(503, "The broker does not respond.") from error
+    finally:
+        connection.close()  # each request may get another thread
     return [{"name": name, "messages": n, "messages_ready": n} for name, n in counts]

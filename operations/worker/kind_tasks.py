@@ -13,32 +13,34 @@ from typing import Any
 
 from billiard import current_process
 from celery import Celery, Task
-from celery.app.trace import build_tracer
 from celery.exceptions import Ignore, Reject, Retry
 from celery.result import allow_join_result
-from celery.signals import task_failure, task_postrun, task_prerun, task_retry, task_success
+from celery.signals import task_failure, task_received, task_retry, task_success
 from celery.worker import state
 from celery.worker.request import Request
 
-from operations.attempts import DeliveryOutcome, defer_unknown_kind, revoke
+from operations.attempts import Claim, DeliveryOutcome, defer_unknown_kind, revoke
 from operations.attempts.executor import Executor
 from operations.attempts.session import Session
 from operations.broker.messages import SENT_AT, sent_at_of
 from operations.celery_kinds import CELERY_PREFIX
 from operations.kinds import registry
 from operations.observability import logs
-from operations.worker import batches, prefork
+from operations.worker import prefork, pulling, task_events
 from operations.worker.child_watch import ExitReason, kill_child
-from operations.worker.task_events import EVENTS, AttemptEvents
+from operations.worker.task_events import events
 from sekali.celery_settings import name_prefix
 from sekali.conf import conf
 
+log = logs.get_logger(__name__)
+
 #: The task that runs in place of an unknown one, and the header with that one's name.
 DEFER_UNKNOWN_KIND, UNKNOWN_TASK = "operations.defer_unknown_kind", "sekali_unknown_task"
-#: Set by the main process, never by a sender: remote control has revoked the task.
-REVOKED = "sekali_revoked"
-#: Likewise: the ``AttemptEvents`` of a task on a thread.
-OWN_EVENTS = "sekali_events"
+#: Set by the main process, never by a sender: remote control has revoked the task; and somebody
+#: listens to task events.
+REVOKED, REPORTED = "sekali_revoked", "sekali_reported"
+#: In the request that a tracer gets: the function that the task calls.
+_WORK = "sekali_work"
 
 #: Signals that end a child, as remote control may name them. None stands for SIGTERM.
 _DEADLY = (
@@ -68,12 +70,7 @@ class OperationRequest(PlainRequest):
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
-        # Flower can switch events on at any time. Without groups, all of them are sent.
-        events = self.eventer
-        is_reported = events and events.enabled and "task" in (events.groups or {"task"})
-        if is_reported and KindTask.threads_per_connection:
-            self.request_dict[OWN_EVENTS], is_reported = AttemptEvents(self), False
-        self.request_dict[batches.REPORTED] = bool(is_reported)
+        self.request_dict[REPORTED] = task_events.are_wanted(self.eventer)
 
     def revoked(self) -> bool:
         """Let the task cancel its operation. Celery would drop the message and leave the row."""
@@ -96,15 +93,6 @@ class OperationRequest(PlainRequest):
             kill_child(self.worker_pid, ExitReason.TIMED_OUT)
         super().on_timeout(soft, timeout)
 
-    def send_event(self, type: str, **fields: Any) -> None:
-        """The task returns every outcome, since billiard copies 0.3 MB for each exception."""
-        if (own := self.request_dict.get(OWN_EVENTS)) and own.has_reported:
-            return
-        if type != "task-succeeded":
-            super().send_event(type, **fields)
-        elif event := EVENTS.get(str(fields["result"]).strip("'")):
-            super().send_event(event, **fields)
-
 
 class OperationFailed(Exception):
     """What receivers of ``task_failure`` get for an operation that is refused or dead."""
@@ -120,78 +108,116 @@ def use_threads(executor: Callable[[str], Executor], per_connection: float) -> N
 
 
 class KindTask(Task):
-    """Makes an attempt. A message that names no operation goes to the dead letter queue."""
+    """Takes a message of its kind. One that names no operation goes to the dead letter queue.
+
+    The worker gives each task a tracer, which runs it between Celery's signals. Here the tracer
+    runs once for each attempt, under the id of its operation, and not once for the message.
+    """
 
     Request = OperationRequest
     is_operation = acks_late = acks_on_failure = ignore_result = True
-    reject_on_worker_lost = False
+    reject_on_worker_lost = send_events = False
     throws = (OperationFailed,)
-    sends_signals = True
     #: Zero in a child of the prefork pool.
     threads_per_connection = 0.0
     executor: Any = staticmethod(_executor)
 
-    def run(self, /, *args: Any, **kwargs: Any) -> str:
+    @property
+    def __trace__(self) -> Callable[..., Any]:
+        return self._take
+
+    @__trace__.setter
+    def __trace__(self, tracer: Callable[..., Any]) -> None:
+        self._tracer = tracer
+
+    def run(self, /, *_: Any, **__: Any) -> Any:
+        return self.request.get(_WORK)()
+
+    def _take(self, task_id: str, args: Any, kwargs: Any, request: dict[str, Any]) -> Any:
+        """Return what a tracer does: the result, the failure, the run time and a text."""
         try:
             (text,) = () if kwargs else args
             id = uuid.UUID(text)
         except (ValueError, TypeError, AttributeError):
-            raise Reject("its arguments are not the id of an operation") from None
-        request, started = self.request, time.monotonic()
-        if request.get(REVOKED) and revoke(id):
-            return "cancelled"
-        if self.name == DEFER_UNKNOWN_KIND:
-            outcome = defer_unknown_kind(id, str(request.get(UNKNOWN_TASK)))
-        else:
-            outcome = self._attempt(id)
-        if outcome is DeliveryOutcome.UNKNOWN:
-            raise Reject("there is no such operation of this kind")
-        if self.name != DEFER_UNKNOWN_KIND:
-            attempt = self._attempt
-            if events := request.get(OWN_EVENTS):
-                events.report_end(id, outcome, started)
-                attempt = partial(events.report, self._attempt)
-            batches.continue_task(self, started, attempt)
-        # A project that shares this application may watch operations through Celery's signals.
-        is_watched = task_failure.receivers or task_retry.receivers or task_success.receivers
-        is_watched = is_watched and self.sends_signals
-        if is_watched and self.app.has_project_tasks and outcome is not DeliveryOutcome.DONE:
-            errors = {"task-retried": Retry, "task-failed": OperationFailed}
-            raise errors.get(EVENTS.get(outcome.value, ""), Ignore)(outcome.value)
-        return str(outcome.value)
-
-    def _attempt(self, id: uuid.UUID) -> DeliveryOutcome:
-        request = self.request
-        with (
-            prefork.attempt(),
-            logs.context(request_id=str(request.get("request_id") or "")[:128]),
-            allow_join_result(),  # a handler may wait for a task of the project's workers
-        ):
-            sent_at = sent_at_of(request.get(SENT_AT))
-            executor: Executor = self.executor(request.hostname)
-            return executor.execute(id, registry.get(self.name), sent_at)
-
-
-class CarrierTask(KindTask):
-    """Carries a durable Celery task. That one sends the task signals, so this one must not."""
-
-    sends_signals = False
-
-    @property
-    def __trace__(self) -> Any:
-        return self._trace
-
-    @__trace__.setter
-    def __trace__(self, _tracer: Any) -> None:
-        """The worker sets it as each process starts. A tracer keeps the lists of receivers."""
-        lists = {each: each.receivers for each in (task_prerun, task_postrun, task_success)}
-        for each in lists:
-            each.receivers = []
+            return self._reject(task_id, request, "its arguments are not the id of an operation")
         try:
-            self._trace = build_tracer(self.name, self, app=self.app)
-        finally:
-            for each, receivers in lists.items():
-                each.receivers = receivers
+            outcome = self._deliver(id, request)
+        except Exception:
+            log.exception("message_failed", extra={"operation_id": str(id), "kind": self.name})
+            outcome = None  # the dispatcher sends another one
+        if outcome is DeliveryOutcome.UNKNOWN:
+            return self._reject(task_id, request, "there is no such operation of this kind")
+        return None, None, 0.0, repr(outcome and outcome.value)
+
+    def _deliver(self, id: uuid.UUID, request: dict[str, Any]) -> DeliveryOutcome | None:
+        if request.get(REVOKED) and revoke(id):
+            events.started(id, self.name)
+            events.ended(id, DeliveryOutcome.CANCELLED.value)
+            return DeliveryOutcome.CANCELLED
+        if self.name == DEFER_UNKNOWN_KIND:
+            return defer_unknown_kind(id, str(request.get(UNKNOWN_TASK)))
+        kind, sent_at = registry.get(self.name), sent_at_of(request.get(SENT_AT))
+        new_executor = partial(self.executor, request["hostname"])
+        turn = pulling.Turn(kind, new_executor, partial(self._attempt, request))
+        # The kind may have moved to a queue that this worker does not consume.
+        is_at_home = request["delivery_info"].get("routing_key") == self.queue
+        if not is_at_home or self._needs_message_per_attempt():
+            return turn.only(id, sent_at, name_next=is_at_home)
+        return turn.pull(id, sent_at, pulling.length_of_turn(kind, self.threads_per_connection))
+
+    def _needs_message_per_attempt(self) -> bool:
+        """Whether the main process watches, counts or may revoke operations."""
+        return bool(
+            conf.WORKER_REMOTE_CONTROL
+            or task_received.receivers
+            or self.rate_limit
+            or self.app.conf.worker_max_tasks_per_child
+        )
+
+    def _attempt(
+        self, message: dict[str, Any], executor: Executor, claim: Claim
+    ) -> DeliveryOutcome | None:
+        outcome: DeliveryOutcome | None = None
+
+        def work() -> str:
+            nonlocal outcome
+            # A handler may wait for a task of the project's workers.
+            with prefork.attempt(), allow_join_result():
+                outcome = executor.attempt(claim)
+            return outcome.value
+
+        started, id = time.monotonic(), str(claim.id)
+        if is_reported := message.get(REPORTED):
+            events.started(claim.id, self.name)
+        if self.name.startswith(CELERY_PREFIX):
+            work()  # the handler runs the project's task through that one's tracer
+        else:
+            own = {
+                "id": id,
+                "args": [id],
+                "argsrepr": repr([id]),
+                "request_id": claim.row.request_id,
+            }
+            self._tracer(id, [id], {}, {**message, **own, _WORK: lambda: self._signalled(work())})
+        if is_reported:
+            events.ended(
+                claim.id, outcome.value if outcome else "error", time.monotonic() - started
+            )
+        return outcome
+
+    def _signalled(self, outcome: str) -> str:
+        """A project that shares this application may watch operations through Celery's signals."""
+        is_watched = task_failure.receivers or task_retry.receivers or task_success.receivers
+        if is_watched and self.app.has_project_tasks and outcome != DeliveryOutcome.DONE.value:
+            errors = {"task-retried": Retry, "task-failed": OperationFailed}
+            raise errors.get(task_events.EVENTS.get(outcome, ""), Ignore)(outcome)
+        return outcome
+
+    def _reject(self, task_id: str, message: dict[str, Any], why: str) -> Any:
+        def work() -> None:
+            raise Reject(why)
+
+        return self._tracer(task_id, [], {}, {**message, _WORK: work})
 
 
 def register(app: Celery) -> None:
@@ -199,11 +225,11 @@ def register(app: Celery) -> None:
     tasks: dict[str, dict[str, Any]] = {DEFER_UNKNOWN_KIND: {}}
     for kind in registry.kinds():
         limits = {"soft_time_limit": kind.soft_time_limit, "time_limit": kind.time_limit}
-        tasks[kind.name] = {"queue": name_prefix() + kind.queue, **limits}
+        if not kind.relayed:
+            tasks[kind.name] = {"queue": name_prefix() + kind.queue, **limits}
     for name, options in tasks.items():
         app.tasks.pop(name, None)  # a kind may be named like a task of the project
-        base = CarrierTask if name.startswith(CELERY_PREFIX) else KindTask
-        app.register_task(type("KindTask", (base,), {"name": name, **options}))
+        app.register_task(type("KindTask", (KindTask,), {"name": name, **options}))
 
 
 def remove_other_tasks(app: Celery) -> None:

@@ -91,7 +91,7 @@ class Setup(bootsteps.Step):
             wait_for_migrations()
         _allow_for_size_at_start(parent)
         prepare_attempts(str(parent.hostname))
-        # For ``batches``, since Celery's command line does not change the setting.
+        # For ``kind_tasks``, since Celery's command line does not change the setting.
         parent.app.conf.worker_max_tasks_per_child = parent.max_tasks_per_child
         kind_tasks.remove_other_tasks(parent.app)
         _consume_alias_queues(parent.app.amqp.queues)

@@ -22,7 +22,7 @@ from operations.observability import process_counts
 from tests.lab import plugin
 from tests.lab.fork_server import hash_passwords_quickly
 from tests.lab.pgbouncer import PoolerServer, pgbouncer
-from tests.lab.processes import WIDE_WINDOW, Stack
+from tests.lab.processes import Stack
 from tests.lab.reused_database import ReusedDatabase
 from tests.lab.services import DATABASE, TEMPLATE, Lab, PostgresServer, ValkeyServer
 from tests.lab.template_database import migrate_template
@@ -87,14 +87,6 @@ def _short_timeouts(request, monkeypatch):
         for name, seconds in (SHORT_TIMEOUTS | marker.kwargs).items():
             monkeypatch.setenv(name, str(seconds))
             setattr(settings, name, float(seconds))
-
-
-@pytest.fixture
-def wide_window(settings, monkeypatch):
-    """For tests about messages: each operation gets one at once, however many are waiting."""
-    for name, value in WIDE_WINDOW.items():
-        monkeypatch.setenv(name, value)
-        setattr(settings, name, int(value))
 
 
 @pytest.fixture

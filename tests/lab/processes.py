@@ -14,8 +14,6 @@ from tests.lab.services import Lab
 
 FLOWER_LOGIN = ("admin", "of-this-test")
 
-WIDE_WINDOW = {"SEKALI_OWNER_WINDOW": "100000", "SEKALI_OWNER_BURST": "10000"}
-
 
 class Stack:
     """The platform's processes with one database: all of them, or those that a test needs.
@@ -91,8 +89,6 @@ class Stack:
         sandbox: bool = True,
     ) -> Self:
         """Start this many processes of each type; return when all are ready."""
-        if not dispatchers and not self.dispatchers:
-            self.env = WIDE_WINDOW | self.env  # or a backlog would never be sent
         wanted = [self.sandbox.start(wait=False)] if sandbox else []
         wanted += [self.add_api(wait=False) for _ in range(apis - len(self.apis))]
         wanted += [self.add_worker(wait=False) for _ in range(workers - len(self.workers))]

@@ -31,28 +31,29 @@ class AmongOthers(Executor):
     def __init__(self, process: str, watchdog: Watchdog, channel: Channel) -> None:
         super().__init__(process, PooledSession())
         self._watchdog, self._channel = watchdog, channel
-        self._watch, self._is_passed_on = ExitStack(), False
-
-    def execute(self, *args: Any, **kwargs: Any) -> DeliveryOutcome:
-        with self._watch:
-            return super().execute(*args, **kwargs)
+        self._held, self._is_passed_on = ExitStack(), False
 
     def claim(self, id: Any, kind: Kind, *args: Any, **kwargs: Any) -> Claim | None:
         """An atomic operation stays pending, for any worker, until it has its connection."""
-        if kind.atomic:
-            try:
-                persistently(self.session.db.reserve, patience=conf.SEKALI_CLAIM_TTL)
-            except ShuttingDown:
+        with ExitStack() as held:
+            if kind.atomic:
+                try:
+                    persistently(self.session.db.reserve, patience=conf.SEKALI_CLAIM_TTL)
+                except ShuttingDown:
+                    return None
+                held.callback(self.session.db.give_back)
+            claim = super().claim(id, kind, *args, **kwargs)
+            if claim is not None and rescue.must_run_alone(claim.row):
+                self._channel.tell(claim.row)
+                self._is_passed_on = True
                 return None
-            self._watch.callback(self.session.db.give_back)
-        claim = super().claim(id, kind, *args, **kwargs)
-        if claim is not None and rescue.must_run_alone(claim.row):
-            self._channel.tell(claim.row)
-            self._is_passed_on = True
-            return None
-        if claim is not None:
-            self._watch.enter_context(self._watchdog.watching(claim, self.session))
+            if claim is not None:
+                self._held = held.pop_all()
         return claim
+
+    def attempt(self, claim: Claim) -> DeliveryOutcome:
+        with self._held, self._watchdog.watching(claim, self.session):
+            return super().attempt(claim)
 
     def settle(self, claim: Claim, ending: AnyEnding) -> AnyEnding:
         if self.session.is_cut_off and claim.ended is None:  # the watchdog stores the ending

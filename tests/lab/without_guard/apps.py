@@ -81,7 +81,8 @@ def _resend() -> None:
     """Believe that every single message arrives."""
     from operations.states import outbox
 
-    _replace(outbox, "forget", lambda *_: [])
+    _replace(outbox, "unmark_overdue", lambda *_: 0)
+    _replace(outbox, "due", dict)
 
 
 def _fill() -> None:

@@ -121,5 +121,5 @@ def platform(
 
 
 @pytest.fixture(autouse=True)
-def _every_message_is_in_the_broker(wide_window, early_resend):
+def _lost_messages_are_noticed_early(early_resend):
     """These tests are about what happens to messages."""

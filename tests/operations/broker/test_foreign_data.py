@@ -9,7 +9,6 @@ from django.conf import LazySettings
 from operations.broker import BrokerUnavailable, get_broker
 from operations.dead_letters.recorder import Recorder
 from operations.dispatch.dispatcher import Dispatcher
-from operations.dispatch.loss_detection import forget_lost
 from operations.models import DeadLetter, Operation
 from tests.lab.accepting import accept
 from tests.lab.services import ValkeyServer
@@ -59,9 +58,8 @@ def test_an_unreadable_queue_does_not_hide_losses_of_others(client, broken, othe
     Operation.objects.update(sent_at="2020-01-01T00:00:00Z", due_at="2020-01-01T00:00:00Z")
     client.delete(broken, other)
     client.hset(broken, "not", "a list")
-    with pytest.raises(BrokerUnavailable):
-        forget_lost(get_broker())
-    assert Operation.objects.get(sent_at=None).kind == other
+    assert Dispatcher(get_broker()).round() == 1
+    assert client.llen(other) == 1
 
 
 def test_dead_letters_are_removed_from_a_full_broker(client: redis.Redis) -> None:

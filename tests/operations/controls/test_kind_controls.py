@@ -35,7 +35,7 @@ def test_an_operation_of_a_paused_kind_is_not_claimed(broker: ValkeyServer) -> N
     id = pending()
     change(paused=True)
     assert not claimed(id)
-    assert deferral.take_back(id, KIND) == []
+    assert deferral.set_aside(id, KIND) == []
     row = Operation.objects.get(pk=id)
     assert (row.sent_at, row.deferrals, row.deferred_since) == (None, 0, None)
     change(paused=False)
@@ -56,11 +56,11 @@ def test_the_time_of_a_pause_does_not_count_as_deferral(
 
 
 @database_only
-def test_a_dispatcher_that_looked_before_a_limit_does_not_exceed_it(broker: ValkeyServer) -> None:
-    pending(publish=False)
+def test_no_more_messages_are_marked_than_a_limit_allows_at_once(broker: ValkeyServer) -> None:
+    for _ in range(7):
+        pending(publish=False)
     change(rate=5.0)
-    assert states.enqueue_due([KIND], 10) == []
-    assert len(states.enqueue_due([KIND], 10, counted=True)) == 1
+    assert [len(states.enqueue_due([KIND], 10)) for _ in range(2)] == [5, 0]
 
 
 @database_only

@@ -12,54 +12,51 @@ from django.db.models import F
 from django.test import Client as Browser
 
 from operations.api.kind_control_views import KindChange
-from operations.controls import kind_controls, kind_limits
-from operations.models import AuditEntry, KindControl, Operation
+from operations.broker import get_broker
+from operations.controls import kind_controls
+from operations.dispatch.dispatcher import Dispatcher
+from operations.models import AuditEntry, KindControl, Operation, RateStart
 from tests.lab.processes import Stack
 from tests.lab.services import ValkeyServer
 from tests.lab.waiting import wait_until
 from tests.operations.api.client import Client
-from tests.operations.controls.scripted_kind import KIND, change, claimed, pending, sent
+from tests.operations.controls.scripted_kind import KIND, change, claimed, pending
+from tests.operations.states.steps import pull
 
 database_only = pytest.mark.usefixtures("database")
 
 
 @database_only
-def test_a_limited_kind_is_sent_only_by_the_dispatcher(broker: ValkeyServer) -> None:
-    before = pending()
+def test_no_worker_is_woken_for_a_kind_at_its_limit(broker: ValkeyServer) -> None:
     change(max_running=1)
-    assert [taken.id for taken in kind_limits.enqueue_due(KIND, 10)] == [before]
-    after = pending()
-    assert not sent(after)
-    assert kind_limits.enqueue_due(KIND, 10) == []
-    assert claimed(before)
-    assert not claimed(after)
-    assert kind_limits.enqueue_due(KIND, 10) == []
+    first, second = pending(publish=False), pending(publish=False)
+    dispatcher = Dispatcher(get_broker())
+    assert dispatcher.round() == 1
+    assert claimed(first)
+    broker.flush()
+    assert not claimed(second)
+    assert dispatcher.round() == 0
 
 
 @database_only
-def test_a_rate_holds_with_any_number_of_dispatchers(broker: ValkeyServer) -> None:
+def test_a_rate_holds_with_any_number_of_workers(broker: ValkeyServer) -> None:
     """Four of them share one rate."""
-    for _ in range(30):
+    for _ in range(12):
         pending(publish=False)
     change(rate=0.001)
 
-    def enqueue(_dispatcher):
+    def work(_worker):
         try:
-            return len(kind_limits.enqueue_due(KIND, 100))
+            return pull(KIND) is not None
         finally:
             connection.close()
 
-    def sent_after(seconds):
-        KindControl.objects.update(refilled_at=F("refilled_at") - timedelta(seconds=seconds))
-        Operation.objects.exclude(sent_at=None).update(sent_at=None, due_at=F("created_at"))
-        with ThreadPoolExecutor(4) as dispatchers:
-            return sum(dispatchers.map(enqueue, range(4)))
+    def started_after(seconds):
+        RateStart.objects.update(until=F("until") - timedelta(seconds=seconds))
+        with ThreadPoolExecutor(4) as workers:
+            return sum(workers.map(work, range(4)))
 
-    assert [sent_after(seconds) for seconds in (0, 500, 500, 500, 100_000)] == [0, 0, 1, 0, 1]
-    assert kind_limits.enqueue_due(KIND, 100) == []
-    change(rate=20)
-    KindControl.objects.update(refilled_at="2020-01-01T00:00:00Z")
-    assert len(kind_limits.enqueue_due(KIND, 100)) == 20, "a burst is one second of the rate"
+    assert [started_after(seconds) for seconds in (0, 500, 501, 500, 100_000)] == [1, 0, 1, 0, 1]
 
 
 @pytest.mark.django_db

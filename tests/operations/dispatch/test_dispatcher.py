@@ -1,19 +1,20 @@
-"""The dispatcher sends due operations and lost messages once, and nothing else."""
+"""Workers are woken for due work that has no taker, and queues stay short."""
 
 import json
 import threading
 import uuid
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from types import SimpleNamespace
 
 import pytest
 import redis
 from django.db import connection
 from django.db.models import F
 
-from operations import states
+from operations import operation, states
 from operations.broker import get_broker
+from operations.dispatch import wake_ups
 from operations.dispatch.dispatcher import Dispatcher
 from operations.kinds import registry
 from operations.models import BrokerMark, Operation
@@ -21,14 +22,16 @@ from operations.states.ending_types import Done
 from tests.lab.accepting import accept, backlog
 from tests.lab.processes import Stack
 from tests.lab.scripted.models import Effect
+from tests.lab.scripted.operations import local
 from tests.lab.services import ValkeyServer
 from tests.lab.waiting import wait_until
+from tests.operations.states.steps import pull
 
 QUEUE = "scripted.local"
+#: How many wake-ups a queue holds by default.
+FEW = 4
 
 database_only = pytest.mark.usefixtures("database", "every_round_looks_for_losses")
-
-pytestmark = pytest.mark.usefixtures("wide_window")
 
 
 @pytest.fixture
@@ -59,31 +62,48 @@ def rounds(dispatcher):
 
 
 @database_only
-def test_several_dispatchers_send_each_operation_once(client: redis.Redis) -> None:
-    """SKIP LOCKED gives each dispatcher other rows."""
+def test_a_backlog_without_workers_keeps_its_queue_short(client: redis.Redis) -> None:
+    """However many callers and rounds there are."""
     backlog(300)
-    together = threading.Barrier(4)
-
-    def run(_dispatcher: int) -> None:
-        try:
-            together.wait(60)
-            rounds(Dispatcher(get_broker()))
-        finally:
-            connection.close()
-
-    with ThreadPoolExecutor(4) as dispatchers:
-        list(dispatchers.map(run, range(4)))
-    assert messages(client) == 300
+    dispatcher = Dispatcher(get_broker())
+    assert rounds(dispatcher) == FEW
+    for _ in range(20):
+        local.enqueue()
+        assert rounds(dispatcher) == 0
+    assert messages(client) <= 2 * FEW
 
 
 @database_only
-def test_a_backlog_is_not_sent_again(client: redis.Redis) -> None:
-    """A long queue is no sign of loss. The broker has one message for each operation."""
-    for _ in range(200):
-        accept(publish=True)
+def test_callers_wake_workers_until_messages_wait(client: redis.Redis) -> None:
+    handles = [local.enqueue() for _ in range(20)]
+    named = [json.loads(item)["headers"]["id"] for item in client.lrange(QUEUE, 0, -1)]
+    assert named[::-1] == [str(handle.id) for handle in handles[:FEW]]
+    client.delete(QUEUE)
+    local.enqueue()
+    assert messages(client) == 1
+
+
+@database_only
+def test_a_full_queue_has_a_place_for_each_further_kind(client, monkeypatch):
+    monkeypatch.setattr("operations.broker.wake_ups.SHARED_INTERVAL", 3600)
+    jobs = [operation(f"t.{name}", queue="shared")(lambda: None) for name in "abc"]
+    for job in jobs:
+        for _ in range(10):
+            job.enqueue()
+    kinds = [json.loads(item)["headers"]["task"] for item in client.lrange("shared", 0, -1)]
+    assert kinds[::-1] == [*["t.a"] * FEW, "t.b", "t.c"]
+
+
+@database_only
+def test_operations_with_their_own_messages_are_left_to_them(client: redis.Redis) -> None:
+    """Until those are overdue. Earlier releases send such messages."""
+    ids = [accept(publish=True) for _ in range(3)]
+    client.delete(QUEUE)
+    dispatcher = Dispatcher(get_broker())
+    assert (rounds(dispatcher), pull()) == (0, None)
     hours_later(1)
-    assert rounds(Dispatcher(get_broker())) == 0
-    assert messages(client) == 200
+    assert rounds(dispatcher) == 3
+    assert pull().id == ids[0]
 
 
 @database_only
@@ -94,50 +114,46 @@ def test_only_the_first_operation_on_a_resource_is_sent(client: redis.Redis) -> 
     assert rounds(dispatcher) == 1
     row = states.claim(ids[0], QUEUE, claimed_by="n/1.1#a", fifo=False)
     assert row is not None
+    client.delete(QUEUE)
     assert rounds(dispatcher) == 0
     woken = states.settle(row, Done(None), retention=registry.get(QUEUE).key_retention)
     assert [envelope.id for envelope in woken] == [ids[1]]
 
 
 @database_only
-def test_a_missing_message_is_sent_again_once_it_is_old(client: redis.Redis) -> None:
-    """Only that one, and although its queue is never empty."""
-    lost, _ = accept(publish=True), accept(publish=True)
-    assert client.rpop(QUEUE) is not None
+def test_a_message_lost_in_a_shared_queue_is_sent_again_ever_more_rarely(client, monkeypatch):
+    """But only while workers take other messages from that queue."""
+    clock = SimpleNamespace(now=0.0)
+    monkeypatch.setattr(wake_ups, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    for name in ("t.busy", "t.lost"):
+        operation(name, queue="shared")(lambda: None)
+        backlog(30, name)
+    client.lpush("shared", "of another sender")
     dispatcher = Dispatcher(get_broker())
-    assert rounds(dispatcher) == 0
-    hours_later(1)
-    assert rounds(dispatcher) == 1
-    assert Operation.objects.latest("sent_at").id == lost
+    assert rounds(dispatcher) == 2
+
+    def resent_after(seconds, *, with_workers):
+        client.ltrim("shared", -1, -1)
+        clock.now += seconds
+        if with_workers:
+            assert pull("t.busy")
+        dispatcher.round()
+        return any(b"t.lost" in item for item in client.lrange("shared", 0, -1))
+
+    assert not resent_after(10_000, with_workers=False)
+    found = [resent_after(seconds, with_workers=True) for seconds in (1, 1799, 1, 1)]
+    assert found == [True, False, True, False]
 
 
 @database_only
-def test_a_message_lost_behind_others_is_sent_again_when_these_are_claimed(client):
-    ids = [accept(publish=True) for _ in range(3)]
-    assert client.lpop(QUEUE) is not None
+def test_a_wiped_broker_is_filled_again_in_the_next_round(client):
+    backlog(25, QUEUE)
+    backlog(1, "scripted.fifo")
     dispatcher = Dispatcher(get_broker())
-    for _ in range(5):
-        hours_later(1)
-        rounds(dispatcher)
-        if item := client.rpop(QUEUE):
-            id = uuid.UUID(json.loads(item)["headers"]["id"])
-            if row := states.claim(id, QUEUE, claimed_by="n/1.1#a", fifo=False):
-                states.settle(row, Done(None), retention=timedelta(hours=1))
-    assert Operation.objects.filter(pk__in=ids, state="done").count() == 3
-
-
-@database_only
-def test_a_wiped_broker_is_filled_again_once(client, settings):
-    """What one round cannot send, the next ones do."""
-    settings.SEKALI_DISPATCH_BATCH = 10
-    backlog(25, QUEUE, sent=True)
-    backlog(1, "scripted.fifo", sent=True)
-    dispatcher = Dispatcher(get_broker())
-    hours_later(1)
-    assert rounds(dispatcher) == 26
-    hours_later(1)
-    assert rounds(dispatcher) == 0
-    assert (messages(client), messages(client, "scripted.fifo")) == (25, 1)
+    for _ in range(2):
+        client.flushall()
+        assert [dispatcher.round(), dispatcher.round()] == [FEW + 1, 0]
+        assert (messages(client), messages(client, "scripted.fifo")) == (FEW, 1)
 
 
 @database_only
@@ -172,11 +188,10 @@ def test_operations_are_rescued_while_the_broker_is_down(broker: ValkeyServer) -
         wait_until(lambda: Operation.objects.get(pk=stuck).state == "pending")
         broker.start()
         with broker.client() as client:
-            wait_until(lambda: messages(client) >= 2)
+            wait_until(lambda: str(id).encode() in b"".join(client.lrange(QUEUE, 0, -1)))
     finally:
         stop.set()
         thread.join(10)
-    assert Operation.objects.get(pk=id).sent_at is not None
 
 
 def all_done(ids: list[uuid.UUID], timeout: float) -> None:
@@ -196,7 +211,7 @@ def test_a_thousand_pending_survive_a_wiped_broker(stack: Stack) -> None:
     ids = list(Operation.objects.values_list("id", flat=True))
     stack.start(apis=0, sandbox=False, workers=0)
     with stack.lab.broker.client() as client:
-        wait_until(lambda: messages(client) == len(ids))
+        wait_until(lambda: messages(client))
     stack.lab.broker.flush()
     stack.scale_workers(1)
     all_done(ids, timeout=40)

@@ -3,18 +3,22 @@
 from collections import Counter
 
 import pytest
+from django.db import connection
 from django.db.models import F
-from django.db.models.functions import Now
+from django.db.models.functions import Mod
+from django.test.utils import CaptureQueriesContext
 
 from operations import states
 from operations.broker import get_broker
-from operations.dispatch.dispatcher import Dispatcher
+from operations.kinds import registry
 from operations.models import Operation
+from operations.states import line
 from operations.states.ending_types import Done
+from operations.states.line import FEW
 from tests.lab.accepting import accept, backlog, owner
 from tests.lab.query_plans import explained
 from tests.lab.waiting import wait_until
-from tests.operations.states.steps import RETENTION, claim
+from tests.operations.states.steps import RETENTION, claim, pull
 
 KIND = "scripted.local"
 IN_BROKER = Operation.objects.filter(state="pending", sent_at__isnull=False)
@@ -73,43 +77,49 @@ def test_choosing_does_not_read_the_backlog(database, analyzed, spread):
     assert [statement for statement in statements if statement.rows > 100] == []
 
 
-def test_the_window_is_refilled_between_rounds(database, broker, settings):
-    settings.SEKALI_OWNER_WINDOW, settings.SEKALI_DISPATCH_INTERVAL = 30, 3600
-    backlog(100)
-    taken = []
-
-    def work(pause):
-        taken.append(IN_BROKER.update(state="cancelled", finished_at=Now(), due_at=None))
-        return pause > 1
-
-    Dispatcher(get_broker()).run(work)
-    assert taken == [6, 24, 30, 30, 10]
+def pulled(count, line=None):
+    return [pull(KIND, line) for _ in range(count)]
 
 
-def test_lost_messages_do_not_fill_the_window(database, broker, settings):
-    settings.SEKALI_OWNER_WINDOW, settings.SEKALI_LOST_MESSAGE_AGE = 30, 3600
-    backlog(30, sent=True)
-    backlog(100)
-    dispatcher = Dispatcher(get_broker())
-    assert [dispatcher.round(), dispatcher.round()] == [6, 0]
+@pytest.mark.parametrize("lanes", [2, 3, 3 * FEW])
+@pytest.mark.parametrize("keeps_its_look", [True, False], ids=["short jobs", "long jobs"])
+def test_a_worker_serves_lanes_in_turn(db, monkeypatch, lanes, keeps_its_look):
+    monkeypatch.setattr(line, "FRESH", 3600)
+    monkeypatch.setattr(line, "LONGEST", 3600)
+    backlog(lanes * 20, analyze=False)
+    Operation.objects.update(scope=Mod("seq", lanes))
+    rows = pulled(3 * lanes, line.Line(registry.get(KIND)) if keeps_its_look else None)
+    assert list(Counter(row.scope for row in rows).values()) == [3] * lanes
+    assert len({row.scope for row in rows[:lanes]}) == lanes
 
 
-def test_with_a_backlog_in_the_broker_only_the_dispatcher_sends(database, broker, settings):
-    """Neither many callers nor the chain on a resource can push past the others."""
-    settings.SEKALI_OWNER_BURST = 2
-    running, next_one = one("r"), one("r")
-    ids = [accept(user=owner(str(number))) for number in range(5)]
-    other_kind = accept("scripted.split")
-    assert states.settle(claim(running).row, Done(None), retention=RETENTION) == []
-    assert set(IN_BROKER.values_list("id", flat=True)) == {*ids[:3], other_kind}
-    assert next_one in next_ids(10)
+def test_a_new_priority_is_next_once_the_look_is_old(db, monkeypatch):
+    monkeypatch.setattr(line, "FRESH", 3600)
+    monkeypatch.setattr(line, "LONGEST", 3600)
+    backlog(50, analyze=False)
+    known = line.Line(registry.get(KIND))
+    assert pull(KIND, known)
+    urgent = one(priority=1)
+    assert pull(KIND, known).id != urgent
+    monkeypatch.setattr(line, "LONGEST", 0)
+    assert pull(KIND, known).id == urgent
+
+
+@pytest.mark.new_database
+def test_a_backlog_costs_a_look_for_many_claims(database, monkeypatch):
+    monkeypatch.setattr(line, "FRESH", 3600)
+    monkeypatch.setattr(line, "LONGEST", 3600)
+    backlog(300)
+    with CaptureQueriesContext(connection) as statements:
+        assert all(pulled(200, line.Line(registry.get(KIND))))
+    assert len(statements) < 220
 
 
 @pytest.mark.full
 def test_with_10_000_waiting_others_start_within_200(stack):
     backlog(10_000, user=owner())
     stack.start(apis=0, workers=0, sandbox=False)
-    wait_until(IN_BROKER.exists)
+    wait_until(lambda: get_broker().count_ready(KIND))
     ids = [one(priority=1), one(scope="small"), one(owner=owner("other"))]
     stack.scale_workers(1)
     late = Operation.objects.filter(pk__in=ids, state="done")

@@ -15,9 +15,9 @@ from django.db.models import F
 from operations.broker import get_broker
 from operations.controls.kind_status import list_kinds
 from operations.dispatch.dispatcher import Dispatcher
-from operations.dispatch.loss_detection import forget_lost
 from operations.exporter.operation_metrics import attempts, backlog, dead_letters
 from operations.models import Operation
+from operations.states import outbox
 from tests.lab import accepting
 from tests.lab.query_plans import explained
 from tests.lab.services import ValkeyServer
@@ -33,7 +33,7 @@ def make_one_round() -> None:
 
 def send_lost_messages() -> None:
     Operation.objects.filter(state="pending").update(sent_at=datetime(2020, 1, 1, tzinfo=UTC))
-    forget_lost(get_broker())
+    outbox.unmark_overdue(["scripted.strict"])
     assert not Operation.objects.exclude(sent_at=None).exists()
 
 

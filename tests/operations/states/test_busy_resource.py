@@ -16,7 +16,7 @@ from tests.lab.accepting import accept, operator, owner
 from tests.lab.services import ValkeyServer
 from tests.operations.states.steps import FAILURE, RETENTION, claim, state_of
 from tests.operations.states.strict_kind import KIND as STRICT
-from tests.operations.states.strict_kind import accept_one, kill
+from tests.operations.states.strict_kind import accept_one, due, kill
 
 pytestmark = pytest.mark.usefixtures("database")
 
@@ -80,6 +80,5 @@ def test_a_kind_that_may_not_be_sent_does_not_hold_up_others_on_the_same_resourc
         claim(accept_one("scripted.local", on="elsewhere"))
         kind_controls.change("scripted.local", operator(), "a test", **control)
     first, second = accept_one("scripted.local"), accept_one("scripted.split")
-    Dispatcher(get_broker()).round()
-    sent = Operation.objects.filter(state="pending").exclude(sent_at=None)
-    assert list(sent.values_list("pk", flat=True)) == [second if control else first]
+    assert Dispatcher(get_broker()).round() == 1
+    assert due() == [second if control else first]

@@ -34,7 +34,7 @@ def test_as_many_are_sent_as_may_run_and_each_end_wakes_another(ids):
     rows = [claim(id, KIND) for id in ids[:3]]
     assert claim(ids[3], KIND) is None
     assert due(KIND) == []
-    assert [finish(row) for row in rows[:2]] == [[ids[3]], [ids[4]]]
+    assert [finish(row) for row in rows[:2]] == [ids[3:4], ids[3:5]]
     assert [bool(claim(id, KIND)) for id in ids[3:6]] == [True, True, False]
 
 

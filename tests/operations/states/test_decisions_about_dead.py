@@ -116,9 +116,9 @@ def test_a_row_that_was_locked_during_the_decision_is_found_by_the_sweep() -> No
     wait_until(lambda: next_up.sweep() is None and due() == [second])
 
 
-@pytest.mark.parametrize("held", ["paused", "rate"])
-def test_one_of_a_limited_kind_becomes_due_instead_of_being_woken(held: str) -> None:
-    """The dispatcher sends it as soon as the controls allow."""
+@pytest.mark.parametrize("held", ["paused", "max_running"])
+def test_one_of_a_held_kind_becomes_due_instead_of_being_woken(held: str) -> None:
+    """The dispatcher wakes a worker as soon as the controls allow."""
     first, second = accept_one(), accept_one()
     kill(first)
     assert due() == []
@@ -126,7 +126,8 @@ def test_one_of_a_limited_kind_becomes_due_instead_of_being_woken(held: str) -> 
     row = claim(first)
     assert row is not None
     author = Author("tester", owner())
-    kind_controls.change(KIND, author, "slower", **{held: True if held == "paused" else 1.0})
+    assert claim(accept_one(on="elsewhere"))
+    kind_controls.change(KIND, author, "slower", **{held: True if held == "paused" else 1})
     assert states.settle(row, Done(None), retention=RETENTION) == []
     assert Operation.objects.filter(
         pk=second, sent_at=None, parked=False, due_at__lte=Now()

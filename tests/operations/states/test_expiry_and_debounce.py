@@ -72,10 +72,10 @@ def test_an_operation_of_a_paused_kind_expires_and_is_counted(monkeypatch):
 def test_a_late_message_cancels_the_operation_and_frees_its_resource():
     job = declare(expires=HOUR, resource="r", order="fifo")
     late, other = job.enqueue(), job.enqueue()
-    deferral.take_back(other.id, KIND)
+    deferral.set_aside(other.id, KIND)
     let_expire(late)
     assert claim(late.id, KIND) is None
-    assert [message.id for message in deferral.take_back(late.id, KIND)] == [other.id]
+    assert [message.id for message in deferral.set_aside(late.id, KIND)] == [other.id]
     assert row(late).state == "cancelled"
 
 
@@ -118,7 +118,8 @@ def test_nothing_expires_by_default():
 
 def test_a_throttled_operation_expires():
     job = declare(expires=HOUR, rate="1/h", rate_key="{n}")
-    _, late = job.enqueue(), job.enqueue()
+    first, late = job.enqueue(), job.enqueue()
+    assert claim(first.id, KIND)
     Dispatcher(get_broker()).round()
     let_expire(late)
     assert "expired" in waiting.reasons(row(late))[0].text

@@ -53,8 +53,8 @@ def test_an_exclusive_claim_sees_a_shared_one_that_was_under_way(guarded, monkey
 def test_a_resource_that_is_freed_between_claim_and_park_is_not_left_idle():
     running, waiting = claim(local.enqueue(on="r").id, LOCAL), local.enqueue(on="r")
     assert claim(waiting.id, LOCAL) is None
-    assert states.settle(running, Done(None), retention=RETENTION) == []
-    assert [message.id for message in deferral.take_back(waiting.id, LOCAL)] == [waiting.id]
+    states.settle(running, Done(None), retention=RETENTION)
+    assert [message.id for message in deferral.set_aside(waiting.id, LOCAL)] == [waiting.id]
 
 
 def test_the_sweep_wakes_what_a_dead_process_did_not(monkeypatch):
@@ -71,7 +71,7 @@ def test_the_sweep_wakes_what_a_dead_process_did_not(monkeypatch):
 def test_a_kind_without_workers_keeps_its_place_only_for_a_while():
     first, second = local.enqueue(on="r"), accept_one("scripted.split")
     assert claim(second, "scripted.split") is None
-    Operation.objects.filter(pk=first.id).update(sent_at=F("sent_at") - timedelta(minutes=1))
+    Operation.objects.filter(pk=first.id).update(due_at=F("due_at") - timedelta(minutes=1))
     assert claim(second, "scripted.split")
 
 

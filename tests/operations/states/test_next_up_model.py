@@ -4,6 +4,7 @@ from collections import Counter
 from dataclasses import dataclass
 from datetime import timedelta
 
+import psycopg
 import pytest
 from django.db import connection
 from django.db.models import F
@@ -20,14 +21,14 @@ from hypothesis.stateful import (
 from hypothesis.strategies import booleans, fixed_dictionaries, integers, lists, sampled_from
 
 from operations import operation, states
-from operations.controls import kind_controls, kind_limits
+from operations.controls import kind_controls
 from operations.kinds import registry
 from operations.models import Operation, RateStart, ThrottledKey
 from operations.states import acceptance, claims, deferral, expiry, next_up, rates
 from operations.states.cancellation import request_cancel
-from operations.states.ending_types import Done, Retry
+from operations.states.ending_types import Defer, Done, Retry
 from tests.lab.accepting import operator
-from tests.operations.states.steps import FAILURE, RETENTION
+from tests.operations.states.steps import FAILURE, RETENTION, pull
 
 DAY = timedelta(days=1)
 KINDS = {
@@ -42,6 +43,7 @@ KINDS = {
 }
 RATED = ("m.rated", "m.metered")
 DECLARED = {}
+JOIN = "SELECT FROM operations_operation WHERE id = %s FOR KEY SHARE"
 NUMBER = integers(0, 20)
 CALL = {
     "kind": sampled_from(list(KINDS)),
@@ -62,6 +64,8 @@ class Job:
     state: str  # scheduled, due, retrying, running or ended
     has_begun: bool = False
     is_past_max_delay: bool = False
+    #: A worker has come for it while a caller's transaction was open.
+    is_closed: bool = False
 
     @property
     def rate_key(self):
@@ -81,13 +85,19 @@ class Model:
     def having(self, *states):
         return [job for job in self.jobs if job.state in states]
 
-    def has_room(self, job, promised=()):
-        taken = self.starts + Counter(each.rate_key for each in promised)
-        return job.kind not in RATED or taken[job.rate_key] < 2
+    def has_room(self, job):
+        return job.kind not in RATED or self.starts[job.rate_key] < 2
+
+    def keeps_its_place(self, job):
+        """The key of a rate is looked at only when a worker tries one of its operations."""
+        if job.kind == "m.rated":
+            return not Operation.objects.get(pk=job.id).throttled
+        return self.has_room(job)
 
     def to_merge_into(self, kind, on, scope):
         for job in self.having("scheduled", "due"):
             same = kind == "m.debounced" or (kind == "m.unique" and job.resource == on)
+            same = same and not job.is_closed
             if same and (job.kind, job.scope) == (kind, scope) and not job.has_begun:
                 return job
         return None
@@ -106,7 +116,7 @@ class Model:
             for each in line
             if each.state == "due"
             and each.kind not in self.paused
-            and (each.kind not in RATED or each is job)  # it keeps no place
+            and (each is job or self.keeps_its_place(each))
             and (each.kind != "m.fifo" or each is line[0])
         ]
         if job not in contenders:
@@ -117,12 +127,14 @@ class Model:
 
 
 class NextUp(RuleBasedStateMachine):
+    url = ""
+
     def __init__(self):
         super().__init__()
         with connection.cursor() as cursor:
             for table in ("attempt", "operation", "kindcontrol", "ratestart", "throttledkey"):
                 cursor.execute(f"DELETE FROM operations_{table}")
-        next_up._served.clear()
+        next_up.served.clear()
         self.model, self.claims = Model(), {}
 
     def pick(self, number, *states):
@@ -175,12 +187,41 @@ class NextUp(RuleBasedStateMachine):
         row = states.claim(job.id, job.kind, claimed_by="w", fifo=registry.get(job.kind).fifo)
         assert (row is not None) == self.model.may_start(job), "the claim disagrees"
         if row is None:
-            deferral.take_back(job.id, job.kind)
+            deferral.set_aside(job.id, job.kind)
         else:
-            assert claims.release_unique_key(row)
-            assert (row.resource, row.payload["on"]) == (job.resource,) * 2, "other arguments"
-            job.state, job.has_begun, self.claims[job.id] = "running", True, row
-            self.model.starts[job.rate_key] += job.kind in RATED
+            self.start(job, row)
+
+    def start(self, job, row):
+        assert claims.release_unique_key(row)
+        assert (row.resource, row.payload["on"]) == (job.resource,) * 2, "other arguments"
+        job.state, job.has_begun, self.claims[job.id] = "running", True, row
+        self.model.starts[job.rate_key] += job.kind in RATED
+        if job.kind in RATED:  # its kind may be held now, and so have given up places
+            next_up.sweep()
+
+    @rule(kind=sampled_from(RATED), on=CALL["on"])
+    def meet_a_held_lease(self, kind, on):
+        """The handler does not start, so the claim does not count against the rate."""
+        self.enqueue(kind, on)
+        job = self.model.jobs[-1]
+        if self.model.may_start(job):
+            row = states.claim(job.id, kind, claimed_by="w", fifo=False)
+            rates.refund(row)
+            states.defer(row, Defer(0, "Other code holds the lease.", began=False))
+
+    @rule(on=CALL["on"])
+    def meet_an_open_caller(self, on):
+        """It waits for that caller only, and later ones get an operation of their own."""
+        self.enqueue("m.unique", on)
+        job = self.model.to_merge_into("m.unique", on, "a")
+        if self.model.may_start(job):
+            with psycopg.connect(self.url) as caller:
+                caller.execute(JOIN, [job.id])
+                row = states.claim(job.id, job.kind, claimed_by="w", fifo=False)
+                assert not claims.release_unique_key(row)
+                states.defer(row, Defer(0, "A transaction is open.", began=False))
+            job.is_closed = True
+            self.enqueue("m.unique", on)
 
     @precondition(lambda self: self.model.having("running"))
     @rule(number=NUMBER, fails=booleans())
@@ -218,6 +259,7 @@ class NextUp(RuleBasedStateMachine):
     def a_period_passes(self):
         RateStart.objects.update(until=Now())
         self.model.starts.clear()
+        next_up.sweep()
 
     @rule(kind=sampled_from(list(KINDS)))
     def pause_or_resume(self, kind):
@@ -226,29 +268,26 @@ class NextUp(RuleBasedStateMachine):
         next_up.sweep()
 
     @rule(kind=CALL["kind"])
-    def dispatch_any(self, kind):
-        self.dispatch_one(kind)
+    def pull_any(self, kind):
+        self.pull_one(kind)
 
-    def dispatch_one(self, kind):
-        """It sends one of the highest priority that can start, if there is any. Returns it."""
-        ids = set(Operation.objects.exclude(sent_at=None).values_list("id", flat=True))
-        sent = [job for job in self.model.having("due") if job.id in ids]
+    def pull_one(self, kind):
+        """A worker claims one of the highest priority that can start, if there is any."""
+        ThrottledKey.objects.update(due_at=Now())
+        rates.unthrottle([registry.get(kind)])
+        hidden = set(Operation.objects.filter(throttled=True).values_list("id", flat=True))
         startable = {
             job.id: job
             for job in self.model.jobs
-            if job.kind == kind and job.id not in ids and self.model.may_start(job)
-            if self.model.has_room(job, promised=sent)
+            if job.kind == kind and job.id not in hidden and self.model.may_start(job)
         }
-        if kind in RATED:
-            ThrottledKey.objects.update(due_at=Now())
-            rates.release([registry.get(kind)])
-            messages = kind_limits.enqueue_due(kind, 1)
-        else:
-            messages = states.enqueue_due([kind], 1)
-        assert {message.id for message in messages} <= startable.keys(), "it cannot start"
-        chosen = [startable[message.id] for message in messages]
+        row = pull(kind)
+        assert row is None or row.id in startable, "it cannot start"
+        chosen = [startable[row.id]] if row else []
         priorities = sorted(job.priority for job in startable.values())
         assert [job.priority for job in chosen] == priorities[-1:], "it is not the next"
+        if row:
+            self.start(*chosen, row)
         return chosen[0] if chosen else None
 
     @rule(kind=sampled_from(RATED), on=CALL["on"])
@@ -257,8 +296,8 @@ class NextUp(RuleBasedStateMachine):
             self.enqueue(kind, on, priority)
         for job in self.model.jobs[-3:]:
             self.deliver(job)
-        while job := self.dispatch_one(kind):
-            self.deliver(job)
+        while self.pull_one(kind):
+            pass
 
     @rule(scopes=lists(sampled_from("abc"), min_size=3, max_size=5))
     def lanes_take_turns(self, scopes):
@@ -267,15 +306,17 @@ class NextUp(RuleBasedStateMachine):
             (handle,) = DECLARED["m.plain"].using(scope=scope).enqueue_many([{"on": ""}])
             self.model.jobs.append(Job(handle.id, "m.plain", "", 0, scope, "due"))
         burst, served, last, turns = self.model.jobs[-len(scopes) :], Counter(), {}, []
-        while job := self.dispatch_one("m.plain"):
+        while job := self.pull_one("m.plain"):
             lane, age = (job.priority, job.scope), self.model.jobs.index(job)
             assert age > last.get(lane, -1), "a lane is out of order"
             last[lane] = age
             turns.append((-job.priority, served[lane]))
             served[lane] += 1
         assert turns == sorted(turns), "a lane was passed over"
-        request_cancel([job.id for job in burst])  # or the other rules would pick little else
-        for job in burst:
+        request_cancel([job.id for job in burst if not job.has_begun])
+        for job in burst:  # or the other rules would pick little else
+            if job.has_begun:
+                states.settle(self.claims[job.id], Done(None), retention=RETENTION)
             job.state = "ended"
 
     @invariant()
@@ -291,6 +332,7 @@ def run_machine(database, broker, monkeypatch):
 
     for name, options in KINDS.items():
         DECLARED[name] = operation(name, resource="{on}", **options)(handler)
+    monkeypatch.setattr(NextUp, "url", database)
     # The model has no clock, and a slow machine must not change the result.
     monkeypatch.setattr(next_up, "PLACE_KEPT", 24 * 3600)
     return lambda examples: run_state_machine_as_test(
@@ -326,23 +368,28 @@ def _debounce(machine):
         machine.debounce(on, 0, max_delay_has_passed=True)
 
 
+def _hold_a_lease(machine):
+    for _ in range(2):
+        machine.meet_a_held_lease("m.metered", "")
+    machine.pull_one("m.metered")
+
+
+class _Forgetful(dict):
+    def __setitem__(self, _kind, _lane): ...
+
+
 _IGNORES_MAX_DELAY = acceptance.DEBOUNCE.replace("%(max_delay)s::float8", "1e9")
 #: By the model's complaint: what is replaced, and the steps that show it.
 _CONTROLS = {
     "it stays parked": (next_up, "wake", lambda *_, **__: [], _free_a_resource),
     "a lane was passed over": (
         next_up,
-        "_IN_TURN",
-        "SELECT WHERE false",
+        "served",
+        _Forgetful(),
         lambda machine: machine.lanes_take_turns("aab"),
     ),
     "the claim disagrees": (acceptance, "DEBOUNCE", _IGNORES_MAX_DELAY, _debounce),
-    "it cannot start": (
-        rates.Throttle,
-        "within_rate",
-        lambda _self, admitted, _due: admitted,
-        lambda machine: machine.exceed_a_rate("m.rated", ""),
-    ),
+    "it is not the next": (rates, "refund", lambda _: None, _hold_a_lease),
 }
 
 

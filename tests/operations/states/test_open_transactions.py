@@ -1,5 +1,6 @@
 """Nothing waits for a transaction of a user, however long it stays open."""
 
+import threading
 from datetime import timedelta
 
 import pytest
@@ -8,15 +9,22 @@ from django.db.models.functions import Now
 
 from locks import Lease
 from operations import operation, states
+from operations.attempts.executor import Executor
+from operations.attempts.session import Session
 from operations.broker import get_broker
 from operations.dispatch.dispatcher import Dispatcher
 from operations.doctor import work
 from operations.models import Operation, Schedule, Step
 from operations.schedules import Scheduler
 from operations.states import steps
+from operations.states.line import Line
+from tests.lab.waiting import wait_until
 from tests.operations.attempts.running import attempt, elsewhere, row, sql
+from tests.operations.states.steps import in_thread
 
 pytestmark = pytest.mark.usefixtures("database", "broker", "locks")
+
+DAY = timedelta(days=1)
 
 
 @pytest.fixture
@@ -47,6 +55,41 @@ def test_a_joined_operation_starts_only_after_the_commit_and_holds_no_worker(ind
     make_due(handle)
     assert attempt(handle).state == "done"
     assert index.enqueue(1).id != handle.id
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{}, {"expires": DAY}, {"debounce": timedelta(seconds=1), "max_delay": timedelta(seconds=1)}],
+    ids=["unique", "expires", "debounce"],
+)
+def test_callers_that_overlap_do_not_keep_a_merged_operation_from_starting(options):
+    job = operation("t.merged", unique="all", **options)(lambda: None)
+    first = job.enqueue()
+    Operation.objects.update(created_at=Now() - DAY, not_before=Now(), due_at=Now(), asleep=False)
+    joined, stopping = [], threading.Event()
+
+    def call_steadily():
+        while not stopping.is_set():
+            with transaction.atomic():
+                joined.append(job.enqueue().id)
+                stopping.wait(0.1)
+
+    def has_run():
+        executor = Executor("w", Session())
+        if claim := executor.claim(Line(job.kind), job.kind, None):
+            executor.attempt(claim)
+        return row(first).state == "done"
+
+    callers = [in_thread(call_steadily) for _ in range(4)]
+    try:
+        wait_until(lambda: len(joined) > 4)
+        wait_until(has_run)
+    finally:
+        stopping.set()
+        for thread, _ in callers:
+            thread.join()
+    assert [answers for _, answers in callers] == [[None]] * 4
+    assert joined[0] == first.id != job.enqueue().id
 
 
 def test_unique_holds_while_other_code_has_the_lease(index):
@@ -123,8 +166,7 @@ def test_a_receiver_goes_to_sleep_beside_an_open_signal_and_continues_after_it(r
         assert receiver.signal("go", "sent")
         assert impatiently(lambda: attempt(receiver)).asleep
     assert attempt(receiver).state == "pending", "only the dispatcher knows of the signal"
-    Dispatcher(get_broker()).round()
-    assert row(receiver).sent_at is not None
+    assert Dispatcher(get_broker()).round() == 1
     assert attempt(receiver).result == "sent"
 
 

@@ -10,11 +10,13 @@ from django.db.models import F
 from django.db.models.functions import Now
 from django.test.utils import CaptureQueriesContext
 
+from locks import Lease
 from operations import operation, states
 from operations.broker import get_broker
-from operations.controls import kind_controls, kind_limits, waiting
+from operations.controls import kind_controls, waiting
 from operations.dead_letters import review
 from operations.dispatch import dispatcher as dispatching
+from operations.dispatch import wake_ups
 from operations.dispatch.dispatcher import Dispatcher
 from operations.housekeeping.statistics import analyze_outgrown_tables
 from operations.kinds import registry
@@ -25,9 +27,10 @@ from operations.states.ending_types import Done, Retry
 from operations.testing import drain
 from tests.lab.accepting import operator
 from tests.lab.query_plans import explained
+from tests.lab.scripted.operations import local
 from tests.lab.waiting import wait_until
-from tests.operations.attempts.running import row, sql
-from tests.operations.states.steps import FAILURE, RETENTION, in_thread
+from tests.operations.attempts.running import attempt, row, sql
+from tests.operations.states.steps import FAILURE, RETENTION, in_thread, pull
 from tests.operations.states.strict_kind import claim, kill, letter_of
 
 pytestmark = pytest.mark.usefixtures("database", "broker")
@@ -46,9 +49,14 @@ def many(job, accounts):
     return [handle.id for handle in job.enqueue_many({"account": each} for each in accounts)]
 
 
-def send():
-    rates.release([registry.get(KIND)])
-    return [message.id for message in kind_limits.enqueue_due(KIND, 100)]
+def work():
+    """Run all that a worker can pull, after the dispatcher has looked at the keys."""
+    rates.unthrottle([registry.get(KIND)])
+    ids = []
+    while claimed := pull(KIND):
+        states.settle(claimed, Done(None), retention=RETENTION)
+        ids.append(claimed.id)
+    return ids
 
 
 def run(ids):
@@ -72,7 +80,7 @@ def test_a_rate_is_so_many_starts_in_a_period(text, numbers):
 @pytest.mark.parametrize(
     ("options", "named"),
     [
-        *(({"rate": wrong}, "rate") for wrong in ("5", "0/s", "5/d", "-1/s", "9999999/s", 5)),
+        *(({"rate": wrong}, "rate") for wrong in ("5", "0/s", "5/w", "-1/s", "9999999/s", 5)),
         ({"rate_key": "{account}"}, "rate_key needs rate"),
         ({"rate": "1/s", "rate_key": "{other}"}, "rate_key names 'other'"),
         ({"expires": 60}, "expires"),
@@ -123,30 +131,92 @@ def test_a_claim_sees_one_that_was_under_way(guarded, isolation, monkeypatch):
 
 
 @pytest.mark.parametrize("rate_key", ["", "{account}"])
-def test_with_room_the_caller_publishes_and_the_claim_is_one_statement(rate_key):
+def test_with_room_the_claim_is_one_statement(rate_key):
     job = declare(rate="2/h", rate_key=rate_key)
     with CaptureQueriesContext(connection) as statements:
-        first = job.enqueue()
-        assert claim(first.id, KIND)
+        assert claim(job.enqueue().id, KIND)
     assert len(statements) == 2
-    handles = first, job.enqueue(), job.enqueue(), job.enqueue("b")
-    assert [bool(row(each).sent_at) for each in handles] == [True, True, False, bool(rate_key)]
+
+
+@pytest.mark.new_database
+def test_a_claim_costs_the_same_however_many_starts_count():
+    job = declare(rate="100000/h")
+
+    def pages_after(starts):
+        sql(
+            "INSERT INTO operations_ratestart (kind, key, until) "
+            f"SELECT '{KIND}', '', now() + interval '59 minutes' FROM generate_series(1, {starts})"
+        )
+        id = job.enqueue().id
+        with explained() as statements:
+            assert claim(id, KIND)
+        return statements[0].pages
+
+    pages_after(1)
+    assert pages_after(100) + 20 > pages_after(10_000)
+    assert sql(f"SELECT started FROM operations_starts('{KIND}', '', 3600, false)") == 10_104
+
+
+def test_a_high_priority_with_room_is_next_on_its_resource():
+    low = [local.enqueue(on="r").id for _ in range(5)]
+    running = pull()
+    job = declare(rate="1/h", resource="r").using(priority=5)
+    urgent, held = job.enqueue().id, job.enqueue().id
+    assert (pull(KIND), pull()) == (None, None)
+    states.settle(running, Done(None), retention=RETENTION)
+    assert pull() is None
+    assert work() == [urgent]
+    running = pull()
+    assert running.id == low[1], "without room it keeps no place"
+    an_hour_passes()
+    states.settle(running, Done(None), retention=RETENTION)
+    assert pull() is None
+    assert work() == [held]
+
+
+@pytest.mark.parametrize("is_throttled_first", [False, True])
+def test_operations_that_wait_for_their_resource_leave_the_rate_to_others(is_throttled_first):
+    job = declare(rate="5/h", rate_key="one", resource="{account}")
+    if is_throttled_first:
+        run(many(job, "vwxyz"))
+    many(job, "r" * 100)
+    free = many(job, "abcdefghij")
+    assert claim(local.using(priority=1).enqueue(on="r").id, "scripted.local")
+    if is_throttled_first:
+        rates.throttle(registry.get(KIND), Operation.objects.values_list("id", flat=True))
+        an_hour_passes()
+    assert work() == free[:5]
+    an_hour_passes()
+    assert work() == free[5:]
+
+
+@pytest.mark.parametrize("is_refunded", [True, False])
+def test_only_the_start_of_a_handler_counts(locks, monkeypatch, is_refunded):
+    if not is_refunded:
+        monkeypatch.setattr(rates, "refund", lambda _: None)
+    handle = declare(rate="3/h", resource="r").enqueue()
+    with Lease("r", ttl=600):
+        for _ in range(4):
+            assert attempt(handle).state == "pending"
+            states.run_now([handle.id])
+    assert (attempt(handle).state == "done") == is_refunded
+
+
+def test_a_refund_leaves_the_count_of_earlier_and_later_starts_right():
+    ids = many(declare(rate="3/h"), "abcde")
+    _, refunded, _ = (claim(id, KIND) for id in ids[:3])
+    rates.refund(refunded)
+    assert [bool(claim(id, KIND)) for id in ids[3:]] == [True, False]
 
 
 @pytest.mark.parametrize("rate_key", ["", "{account}"])
 def test_a_caller_takes_no_room_from_the_backlog(rate_key):
     job = declare(rate="2/h", rate_key=rate_key)
     ids = many(job, "aaaa")
-    run(send())
+    work()
     an_hour_passes()
     job.enqueue()
-    assert send() == ids[2:]
-
-
-def test_a_caller_overtakes_nothing_on_its_resource():
-    job = declare(rate="9/h", resource="{account}")
-    many(job, "a")
-    assert [bool(row(job.enqueue(each)).sent_at) for each in "ab"] == [False, True]
+    assert work() == ids[2:]
 
 
 def test_no_second_has_more_starts_than_the_rate():
@@ -160,30 +230,28 @@ def test_a_retry_counts_and_a_refused_message_uses_no_attempt():
     handle = declare(rate="1/h", resource="r").enqueue()
     states.settle(claim(handle.id, KIND), Retry(FAILURE, 0), retention=RETENTION)
     assert claim(handle.id, KIND) is None
-    assert deferral.take_back(handle.id, KIND) == []
+    assert deferral.set_aside(handle.id, KIND) == []
     assert (row(handle).attempts, row(handle).deferred_since) == (1, None)
     assert waiting.reasons(row(handle))[0].text == "its kind has the rate 1/h"
     an_hour_passes()
-    assert run(send()) == [handle.id]
+    assert work() == [handle.id]
 
 
 def test_the_backlog_of_a_kind_starts_by_priority():
     job = declare(rate="2/h")
     ids = many(job, "abcd")
-    sent = send()
-    assert send() == [], "messages in the broker take room"
-    assert run(sent) == ids[:2]
+    assert work() == ids[:2]
     urgent = job.using(priority=1).enqueue()
-    assert send() == []
+    assert work() == []
     an_hour_passes()
-    assert run(send()) == [urgent.id, ids[2]]
+    assert work() == [urgent.id, ids[2]]
 
 
 def test_an_operator_can_lower_the_rate():
     ids = many(declare(rate="100/s"), "ab")
     kind_controls.change(KIND, operator(), "a test", rate=0.001)
     assert [bool(claim(id, KIND)) for id in ids] == [True, False]
-    assert rates.room_of_kind(registry.get(KIND)).size == 0
+    assert 900 < rates.wait_for_room(registry.get(KIND)) <= 1000
     kind_controls.change(KIND, operator(), "a test", rate=1)
     assert claim(ids[1], KIND), "a start under the slow rate does not hold up the fast one"
 
@@ -200,10 +268,10 @@ def test_the_rate_holds_after_an_idle_time_and_a_wipe(broker):
     for _ in range(3):
         an_hour_passes()
     ids = many(job, "aaaa")
-    run(send())
+    work()
     with broker.client() as client:
         client.flushall()
-    assert send() == []
+    assert work() == []
     assert [claim(id, KIND) for id in ids[2:]] == [None, None]
 
 
@@ -211,21 +279,21 @@ def test_the_rate_holds_after_an_idle_time_and_a_wipe(broker):
 def test_nothing_dies_of_waiting_for_a_rate(rate_key, settings):
     settings.SEKALI_DEFER_LIMIT = 0.001
     _, second = many(declare(rate="1/h", rate_key=rate_key), "aa")
-    run(send())
+    work()
     Operation.objects.filter(pk=second).update(deferred_since=Now() - timedelta(days=9))
     assert claim(second, KIND) is None
-    deferral.take_back(second, KIND)
+    deferral.set_aside(second, KIND)
     Dispatcher(get_broker()).run(lambda _: True)
     states.expire_waiting(second, FAILURE)
     an_hour_passes()
-    assert run(send()) == [second]
+    assert work() == [second]
 
 
 def test_an_edited_payload_counts_against_its_new_key():
     handle = declare(rate="1/h", rate_key="{account}").enqueue("a")
     kill(handle.id, KIND)
     assert review.replay(letter_of(handle.id), by=operator(), payload={"account": "b"})
-    assert run(send()) == [handle.id]
+    assert work() == [handle.id]
     assert sorted(RateStart.objects.values_list("key", flat=True)) == ["a", "b"]
 
 
@@ -246,15 +314,15 @@ def test_earlier_names_share_the_rate():
 def test_a_throttled_key_sleeps_and_lets_others_pass():
     job = declare(rate="2/h", rate_key="{account}")
     *busy, other = many(job, "aaaaab")
-    assert run(send()) == [*busy[:2], other]
+    assert work() == [*busy[:2], other]
     assert states.due_kinds() == {}
     assert claim(busy[2], KIND) is None
     (reason,) = waiting.reasons(Operation.objects.get(pk=busy[2]))
     assert reason.text == "its key 'a' has used up the rate 2/h"
     for expected in (busy[2:4], busy[4:]):
-        assert send() == []
+        assert work() == []
         an_hour_passes()
-        assert run(send()) == expected
+        assert work() == expected
     an_hour_passes()
     rates.tidy()
     an_hour_passes()
@@ -265,29 +333,31 @@ def test_a_throttled_key_sleeps_and_lets_others_pass():
 
 def test_the_room_of_a_cancelled_operation_goes_to_the_next():
     job = declare(rate="1/h", rate_key="{account}")
-    first, second = job.enqueue(), job.enqueue()
-    assert send() == []
+    _, first, second = job.enqueue(), job.enqueue(), job.enqueue()
+    work()
+    an_hour_passes()
+    rates.unthrottle([registry.get(KIND)])
     assert first.cancel()
     ThrottledKey.objects.update(due_at=F("due_at") - timedelta(seconds=rates.RECHECK))
-    assert send() == [second.id]
+    assert work() == [second.id]
 
 
 def test_nothing_overtakes_a_throttled_operation_of_a_fifo_kind():
     ids = many(declare(rate="1/h", rate_key="{account}", resource="r", order="fifo"), "aab")
-    assert run(send()) == ids[:1]
-    assert send() == send() == []
+    assert work() == ids[:1]
+    assert work() == work() == []
     assert claim(ids[2], KIND) is None
     an_hour_passes()
-    assert run(send()) + run(send()) == ids[1:]
+    assert work() == ids[1:]
 
 
 @pytest.mark.parametrize("options", [{}, {"rate": "9/s", "rate_key": "{account}"}])
 def test_a_deploy_that_removes_or_raises_the_rate_releases_the_keys(options):
     ids = many(declare(rate="1/h", rate_key="{account}"), "aaa")
-    run(send())
+    work()
     declare(**options)
     rates.tidy()
-    assert send() == ids[1:]
+    assert work() == ids[1:]
 
 
 #: Copies of the throttled operation, each with a key of its own that has used up its rate.
@@ -308,7 +378,7 @@ SELECT gen_random_uuid(), key, {0} FROM operations_operation, keys WHERE throttl
 def test_throttled_keys_cost_other_work_nearly_nothing(keys):
     job, dispatcher = declare(rate="1/h", rate_key="{account}"), Dispatcher(get_broker())
     many(job, "aa")
-    run(send())
+    work()
 
     def pages(account):
         """Of a round, and of two operations with new keys: from a caller and from the round."""
@@ -319,8 +389,6 @@ def test_throttled_keys_cost_other_work_nearly_nothing(keys):
             run(ids)
         return sorted(((each.pages, each.sql) for each in statements), reverse=True)
 
-    # The key was throttled before its start was counted, so it would be due again in seconds.
-    ThrottledKey.objects.update(due_at=RateStart.objects.get().until)
     own = ("id", "seq", "rate_key")
     columns = ", ".join(each.column for each in Operation._meta.fields if each.name not in own)
     with connection.cursor() as cursor:
@@ -338,16 +406,20 @@ def test_throttled_keys_cost_other_work_nearly_nothing(keys):
 
 @pytest.mark.parametrize("rate_key", ["", "{account}"])
 @pytest.mark.parametrize("rate", [10, 100])
-def test_the_dispatcher_comes_back_when_room_opens(rate, rate_key, settings, monkeypatch):
+def test_the_dispatcher_comes_back_when_room_opens(rate, rate_key, settings, monkeypatch, broker):
     """On a clock that only the dispatcher's pauses advance, with workers that claim at once."""
     settings.SEKALI_DISPATCH_INTERVAL = 25
     many(declare(rate=f"{rate}/m", rate_key=rate_key), "a" * (2 * rate + 1))
     clock, starts, pauses = SimpleNamespace(now=0.0), [], []
-    monkeypatch.setattr(dispatching, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    for module in (dispatching, wake_ups):
+        monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: clock.now))
 
     def pause(seconds):
-        sent = Operation.objects.filter(state="pending").exclude(sent_at=None)
-        starts.extend(clock.now for _ in run(list(sent.values_list("pk", flat=True))))
+        if get_broker().count_ready(KIND):
+            broker.flush()
+            while claimed := pull(KIND):
+                states.settle(claimed, Done(None), retention=RETENTION)
+                starts.append(clock.now)
         pauses.append(seconds)
         clock.now += seconds
         RateStart.objects.update(until=F("until") - timedelta(seconds=seconds))

@@ -8,7 +8,7 @@ from django.db.models import F
 from operations import states
 from operations.database import fetch_one
 from operations.errors import ClaimLost
-from operations.models import Attempt, IdempotencyRecord, KindControl, Operation
+from operations.models import Attempt, IdempotencyRecord, Operation
 from operations.states.ending_types import Dead, Defer, Done, Retry
 from tests.lab.accepting import accept
 from tests.lab.scripted.models import Effect
@@ -87,13 +87,13 @@ def test_the_history_says_since_when_the_attempt_could_have_started(end):
 
 
 @pytest.mark.parametrize("parked", [True, False])
-def test_one_that_is_left_to_the_dispatcher_is_written_only_to_become_due(parked):
+def test_the_next_on_a_resource_is_written_only_if_it_is_parked(parked):
     running, waiting = claim(accept(publish=False, on="r")), accept(publish=False, on="r")
-    KindControl.objects.create(kind="scripted.local", rate=10)
-    Operation.objects.filter(pk=waiting).update(sent_at=None, parked=parked)
+    Operation.objects.filter(pk=waiting).update(parked=parked)
     read = "SELECT ctid, NOT parked AS is_due FROM operations_operation WHERE id = %(id)s"
     before = fetch_one(read, {"id": waiting})
-    assert states.settle(running.row, Done(None), retention=RETENTION) == []
+    (woken,) = states.settle(running.row, Done(None), retention=RETENTION)
+    assert woken.id == waiting
     after = fetch_one(read, {"id": waiting})
     assert (after["is_due"], after["ctid"] != before["ctid"]) == (True, parked)
 

@@ -1,6 +1,7 @@
 import os
 import signal
 import time
+from pathlib import Path
 
 from celery import current_task, signals
 from celery.worker import state
@@ -8,13 +9,13 @@ from django.conf import settings
 from django.contrib.auth.models import Group
 
 from operations import Refused, operation
-from operations.worker import batches
+from operations.worker import pulling
 from operations.worker.kind_tasks import KindTask
 from tests.lab.waiting import wait_until
 
-batches.LONGEST = batches.LONGEST_ON_THREADS = 600
+pulling.TURN = pulling.LONGEST_TURN = float(os.environ.get("TURN", "600"))
 
-match os.environ.get("BATCH_OBSTACLE", "").split():
+match os.environ.get("OBSTACLE", "").split():
     case ["signal", name]:
         getattr(signals, name).connect(lambda **_: None, weak=False)
     case ["setting", name]:
@@ -23,7 +24,7 @@ match os.environ.get("BATCH_OBSTACLE", "").split():
         KindTask.rate_limit = "1000/s"
 
 
-@operation("batching.job", time_limit=200_000)
+@operation("pulling.job", time_limit=200_000)
 def job(claim, action: str = ""):
     Group.objects.create(name=str(claim.id))
     if action == "refuse":
@@ -36,4 +37,19 @@ def job(claim, action: str = ""):
         os.kill(os.getpid(), signal.SIGTERM)
         wait_until(lambda: state.should_stop is not None)
     request = current_task.request
-    return {"id": request.id, "task": vars(request).setdefault("first_id", request.id)}
+    return {"id": request.id, "task": request.delivery_info.setdefault("first_id", request.id)}
+
+
+@operation("pulling.other")
+def other():
+    pass
+
+
+def note(signal, task_id, **_):
+    with Path(os.environ["SIGNAL_LOG"]).open("a") as log:
+        log.write(f"{signal.name} {task_id}\n")
+
+
+if "SIGNAL_LOG" in os.environ:
+    signals.task_prerun.connect(note)
+    signals.task_postrun.connect(note)

@@ -1,0 +1,61 @@
+"""How many wake-ups a queue gets.
+
+A wake-up is a message that names an operation without reserving it. The worker that receives it
+pulls whatever is next of that kind. While wake-ups wait in a queue no worker is idle, so further
+ones would wake nobody. A queue therefore holds only a few, however long the backlog is.
+"""
+
+import math
+import time
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable
+
+from operations.kinds import registry
+from operations.states import Envelope
+from sekali.conf import conf
+
+#: Seconds between two wake-ups of a kind whose queue is full of those of other kinds.
+SHARED_INTERVAL = 1.0
+
+
+class WakeUps:
+    """What one process may still send.
+
+    :param count_ready: returns the length of a queue
+    """
+
+    def __init__(self, count_ready: Callable[[str], int]) -> None:
+        self._count_ready = count_ready
+        #: By queue: the places that were free at the last count, and are not used yet.
+        self._room = Counter[str]()
+        self._sent_at: dict[str, float] = {}
+
+    def wanted(self, envelopes: Iterable[Envelope]) -> list[Envelope]:
+        """Those of these wake-ups for which their queues have room."""
+        queues: dict[str, list[Envelope]] = defaultdict(list)
+        for envelope in envelopes:
+            kind = registry.find(envelope.kind)
+            if kind and not kind.relayed:
+                queues[kind.queue].append(envelope)
+        wanted = [each for queue, all in queues.items() for each in self._fitting(queue, all)]
+        self._sent_at |= dict.fromkeys((each.kind for each in wanted), time.monotonic())
+        return wanted
+
+    def _fitting(self, queue: str, envelopes: list[Envelope]) -> list[Envelope]:
+        room = self._room[queue]
+        if room <= 0:
+            room = most() - self._count_ready(queue)
+        self._room[queue] = room - len(envelopes)
+        if room > 0:
+            return envelopes[:room]
+        # The messages may all be of other kinds, so each further kind has a place of its own.
+        first = envelopes[0]
+        if time.monotonic() < self._sent_at.get(first.kind, -math.inf) + SHARED_INTERVAL:
+            return []
+        others = sum(kind.queue == queue and not kind.is_follow_up for kind in registry.kinds()) - 1
+        return [first] if room + others > 0 else []
+
+
+def most() -> int:
+    """How many wake-ups may wait in a queue."""
+    return int(conf.SEKALI_OWNER_BURST) + 1

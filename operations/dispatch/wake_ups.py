@@ -1,0 +1,120 @@
+"""Sends a message for due work that no worker is about to take.
+
+Callers wake workers for what they enqueue, and workers wake each other. That leaves work which
+became due by itself, such as a retry, work that a limit or a dependency has held, and work whose
+wake-up was lost.
+"""
+
+import math
+import random
+import time
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, field
+from datetime import datetime
+
+from operations.broker import Broker, lost_messages, wake_ups
+from operations.controls import kind_controls
+from operations.crashpoints import crash_point
+from operations.dispatch.dependency_pacing import DependencyPacing
+from operations.kinds import Kind, registry
+from operations.states import Envelope, next_up, outbox, rates
+from sekali.conf import conf
+
+#: The shortest pause before the next look at a limited kind, in seconds.
+SHORTEST_PAUSE = 0.03
+
+
+@dataclass
+class _Backlog:
+    """What this dispatcher has seen of a kind that has due work. Times are monotonic."""
+
+    front: tuple[int, str, int]
+    #: When workers last took something.
+    moved_at: float = field(default_factory=time.monotonic)
+    #: The last wake-up since then, and the seconds after which it may be lost.
+    sent_at: float = -math.inf
+    delay: float = 0
+    #: When a limit or a dependency last held the kind, by the clock of the database.
+    held_at: datetime | None = None
+
+
+class Waker:
+    """
+    :param guard: surrounds the work for one kind, so that a failure does not stop the others
+    """
+
+    def __init__(self, broker: Broker, guard: Callable[[], AbstractContextManager[None]]) -> None:
+        self._broker, self._guard = broker, guard
+        self._pacing = DependencyPacing()
+        self._backlogs: dict[str, _Backlog] = {}
+        self._moved_at: dict[str, float] = {}
+        #: When a limited kind may have room again, on the monotonic clock.
+        self.again_at = math.inf
+
+    def wake(self, *, only_limited: bool = False) -> int:
+        """Send the wake-ups that are missing. Returns how many."""
+        self.again_at, due = math.inf, outbox.due()
+        self._backlogs = {name: each for name, each in self._backlogs.items() if name in due}
+        kinds = [kind for kind in registry.kinds() if kind.name in due and not kind.relayed]
+        if not kinds:
+            return 0
+        held, controls = rates.held(kinds), kind_controls.held_kinds()
+        limited = {kind.name for kind in kinds if kind.rate or kind.name in controls}
+        kinds = [kind for kind in kinds if kind.name in limited or not only_limited]
+        moving = {kind.name for kind in kinds if self._has_moved(kind, due[kind.name].front)}
+        sent = 0
+        for names, allowed in self._pacing.allowances(kinds):
+            left = conf.SEKALI_DISPATCH_BATCH if allowed is None else allowed
+            for name in random.sample(names, len(names)):  # the allowance may not last for all
+                backlog = self._backlogs[name]
+                if name in held or allowed is not None:
+                    backlog.held_at = due[name].seen_at
+                if name in limited:
+                    self._plan(backlog, held.get(name))
+                if name in held or left <= 0:
+                    continue
+                # A worker wakes the next ones, except while its dependency recovers.
+                count = left if allowed is not None else 1 if name in limited else wake_ups.most()
+                with self._guard():
+                    count = self._wake(registry.get(name), min(count, left), name in moving)
+                    sent, left = sent + count, left - count
+        return sent
+
+    def _has_moved(self, kind: Kind, front: tuple[int, str, int]) -> bool:
+        """Note where the kind's line begins. Return whether workers have taken from it."""
+        backlog = self._backlogs.setdefault(kind.name, _Backlog(front))
+        has_moved, backlog.front = front > backlog.front, front
+        if has_moved:
+            backlog.moved_at = self._moved_at[kind.queue] = time.monotonic()
+            backlog.sent_at, backlog.delay = -math.inf, 0
+        return has_moved
+
+    def _plan(self, backlog: _Backlog, wait: float | None) -> None:
+        """Come back when a rate has room. Without such a time, the pauses grow."""
+        now = time.monotonic()
+        wait = (now - backlog.moved_at) / 2 if wait in (None, math.inf) else wait
+        self.again_at = min(self.again_at, now + max(SHORTEST_PAUSE, wait or 0))
+
+    def _wake(self, kind: Kind, count: int, is_moving: bool) -> int:
+        backlog, now = self._backlogs[kind.name], time.monotonic()
+        # Workers that pull keep their queue filled, so an empty one means that nobody does. Any
+        # other may hold only the messages of other kinds.
+        if self._broker.count_ready(kind.queue):
+            is_lost = lost_messages.is_lost(
+                is_overdue=now >= backlog.sent_at + backlog.delay,
+                queue_is_empty=False,
+                is_overtaken=self._moved_at.get(kind.queue, -math.inf) > backlog.sent_at,
+            )
+            if is_moving or (backlog.delay and not is_lost):
+                return 0
+            count = 1
+        rows = next_up.choose(kind, count).rows
+        if envelopes := [Envelope(row["id"], kind.name, backlog.held_at) for row in rows]:
+            self._pacing.record_sent(envelopes)
+            crash_point("dispatch.taken")
+            self._broker.publish(envelopes)
+            crash_point("dispatch.published")
+            last = backlog.delay if now >= backlog.sent_at + backlog.delay else 0
+            backlog.sent_at, backlog.delay = now, lost_messages.next_delay(last)
+        return len(envelopes)

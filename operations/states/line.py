@@ -1,0 +1,142 @@
+"""What a worker process knows about the operations of a kind that start next.
+
+Finding them costs more than claiming one, most of all while old index entries cannot be vacuumed.
+So a process remembers the result of a look for a moment, and its threads share it. This reserves
+nothing: another worker may take any of them, and the claim checks every condition again.
+"""
+
+import math
+import threading
+import time
+import uuid
+from collections import deque
+from collections.abc import Set
+from datetime import datetime
+from itertools import islice
+
+from django.db import IntegrityError
+from psycopg.errors import UniqueViolation
+
+from operations.database import Row
+from operations.kinds import Kind
+from operations.states import claims, next_up
+from operations.states.claimed_row import ClaimedRow
+from operations.states.claims import ClaimRequest
+
+#: Seconds for which a look is used, and so for which a new operation can be overtaken.
+FRESH = 0.05
+#: A look is used for ``SHARE`` times as long as it took, but at most for ``LONGEST`` seconds. After
+#: one that took more than ``SLOW`` seconds, even a worker without work does not look sooner.
+SLOW, SHARE, LONGEST = 0.005, 20, 2.0
+#: The fewest operations that a look asks for, and the most that one claim chooses from.
+FEW = 8
+
+
+class Line:
+    def __init__(self, kind: Kind) -> None:
+        self.kind = kind
+        #: The last time at which a limit or a dependency held the kind, as wake-ups have told.
+        self.held_at: datetime | None = None
+        #: A look has found operations of which other workers may not know.
+        self.has_news = False
+        self._rows: deque[Row] = deque()
+        self._lock, self._looking = threading.Lock(), threading.Lock()
+        self._looked_at, self._took, self._is_complete = -math.inf, (0.0, 0.0), False
+        self._used = 0
+
+    def peek(self, count: int) -> list[uuid.UUID]:
+        with self._lock:
+            return [row["id"] for row in islice(self._rows, count)]
+
+    def add(self, id: uuid.UUID, resource: str) -> None:
+        """Note a new operation. It is next if the last look has left nothing else."""
+        with self._lock:
+            if self._is_complete and not self._rows:
+                self._rows.append({"id": id, "resource": resource})
+
+    def continue_with(self, id: uuid.UUID, resource: str) -> None:
+        """Note an operation whose resource has just become free for it."""
+        with self._lock:
+            self._rows.appendleft({"id": id, "resource": resource})
+
+    def has_more(self) -> bool:
+        """Whether an operation may be able to start."""
+        return bool(self.is_fresh and self._rows) or self._look()
+
+    def claim(self, request: ClaimRequest) -> ClaimedRow | None:
+        """Claim the next operation that can start, if there is one."""
+        passed: set[uuid.UUID] = set()
+        is_crowded = False
+        while len(passed) < next_up.PAGE:
+            if not (rows := self.candidates()):
+                if not self._look(passed, thorough=is_crowded):
+                    break
+                rows = self.candidates(however_old=True)
+            ids = [row["id"] for row in rows]
+            try:
+                tried, claimed = request.first_of(ids, on_resources=has_resources(rows))
+            except IntegrityError as error:
+                if not isinstance(error.__cause__, UniqueViolation):
+                    raise
+                tried, claimed = ids[0], None  # another took the resource at the same moment
+            used = self.used(rows, tried, claimed)
+            if claimed:
+                return claimed
+            if tried is None or is_crowded:
+                passed.update(used)
+            else:  # those behind it may have to wait too, and can be set aside together
+                is_crowded, self._looked_at = True, -math.inf
+        return None
+
+    def candidates(self, *, however_old: bool = False) -> list[Row]:
+        """The operations for one claim. Report its result to :meth:`used`."""
+        with self._lock:
+            rows = list(islice(self._rows, FEW)) if however_old or self.is_fresh else []
+            if rows:  # so that another thread does not try the same one at the same time
+                self._rows.popleft()
+        return rows
+
+    def used(
+        self, rows: list[Row], tried: uuid.UUID | None, claimed: ClaimedRow | None
+    ) -> list[uuid.UUID]:
+        """Forget the candidates up to the one that a claim has tried, and return their ids."""
+        ids = [row["id"] for row in rows]
+        skipped = ids if tried is None else ids[: ids.index(tried)]
+        used = ids[: len(skipped) + 1]
+        with self._lock:
+            self._used += len(used)
+            while self._rows and self._rows[0]["id"] in used:
+                self._rows.popleft()
+        if claimed and (lane := rows[len(skipped)].get("lane")):
+            next_up.served[self.kind.name] = lane
+        if skipped and self.kind.unique:
+            claims.knock(skipped)
+        return used
+
+    @property
+    def is_fresh(self) -> bool:
+        lasts = min(max(FRESH, SHARE * min(self._took)), LONGEST)
+        return time.monotonic() < self._looked_at + lasts
+
+    def _look(self, passed: Set[uuid.UUID] = frozenset(), *, thorough: bool = False) -> bool:
+        """Look again. Return whether that has found anything besides ``passed``.
+
+        :param thorough: set aside what must wait for its resource or its key
+        """
+        with self._looking:
+            if self.is_fresh and self._rows and not passed:
+                return True  # another thread has just looked
+            if self.is_fresh and self._is_complete and min(self._took) > SLOW:
+                return False  # what is new has a wake-up, or the dispatcher sends one
+            size = min(max(FEW, 2 * self._used), next_up.PAGE) + len(passed)
+            found = (next_up.choose if thorough else next_up.look)(self.kind, size)
+            rows = [row for row in found.rows if row["id"] not in passed]
+            with self._lock:
+                self._rows, self._used, self._is_complete = deque(rows), 0, found.is_complete
+                self._looked_at, self._took = time.monotonic(), (self._took[1], found.took)
+                self.has_news = True
+            return bool(rows)
+
+
+def has_resources(rows: list[Row]) -> bool:
+    return any(row["resource"] for row in rows)

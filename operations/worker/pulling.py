@@ -1,0 +1,129 @@
+"""What a worker's slot does with a message: it pulls operations of that kind for a short turn.
+
+Each attempt has its own claim and transaction, and a slot claims only what it starts at once. So a
+slow job delays no other, and a crash costs no other an attempt. At the end of its turn the slot
+sends the message on, which lets the other kinds of the worker have theirs.
+"""
+
+import time
+import uuid
+from collections.abc import Callable
+from datetime import datetime
+
+from celery.worker import state
+from django.db import Error
+
+from operations import dependencies, states
+from operations.attempts import Claim, DeliveryOutcome
+from operations.attempts.executor import Executor, patiently, without_attempt
+from operations.broker import BrokerUnavailable, get_broker, wake_ups
+from operations.kinds import Kind
+from operations.states import Envelope, reading
+from operations.states.line import Line
+
+#: Seconds after which a slot claims nothing more for its message.
+TURN = 0.25
+#: Threads also wait for connections, so they get that time for each thread that shares one, but
+#: no more than this.
+LONGEST_TURN = 2.0
+
+#: No operation could be claimed.
+_NOTHING = DeliveryOutcome.BUSY
+_lines: dict[str, Line] = {}
+
+
+def length_of_turn(kind: Kind, threads_per_connection: float) -> float:
+    if threads_per_connection:
+        return min(TURN * max(threads_per_connection, 1), LONGEST_TURN)
+    # Celery's limits count from the start of the task. No attempt loses more than 1% of its own.
+    return min(TURN, kind.soft_time_limit / 200, kind.time_limit / 200)
+
+
+class Turn:
+    """
+    :param new_executor: returns one for each attempt
+    :param attempt: makes the attempt for a claim, as a Celery task. None: it raised an exception
+    """
+
+    def __init__(
+        self,
+        kind: Kind,
+        new_executor: Callable[[], Executor],
+        attempt: Callable[[Executor, Claim], DeliveryOutcome | None],
+    ) -> None:
+        self._kind, self._new_executor, self._attempt = kind, new_executor, attempt
+        self._line = _lines.get(kind.name) or _lines.setdefault(kind.name, Line(kind))
+
+    def pull(
+        self, id: uuid.UUID, sent_at: datetime | None, seconds: float
+    ) -> DeliveryOutcome | None:
+        """Make attempts at the next operations, which need not include the one that is named.
+
+        :returns: the outcome of the last attempt, or why there was none
+        """
+        until, kind, line = time.monotonic() + seconds, self._kind, self._line
+        named = patiently(lambda: reading.named(id, kind.name))
+        if named is None:
+            return without_attempt(id, kind.name, DeliveryOutcome.UNKNOWN)
+        line.has_news = True
+        if named["is_marked"]:
+            outcome = self.only(id, sent_at)
+        else:
+            if sent_at:
+                line.held_at = max(sent_at, line.held_at or sent_at)
+            if named["is_due"]:
+                line.add(id, named["resource"])
+            outcome = _NOTHING if self._breaker() == "open" else self._next()
+            if outcome is _NOTHING:
+                why = DeliveryOutcome.BUSY if named["is_due"] else DeliveryOutcome.DUPLICATE
+                return without_attempt(id, kind.name, why, is_expected=True)
+        # While a dependency recovers, the dispatcher sends one message for each call.
+        while outcome not in (None, _NOTHING) and self._breaker() == "closed":
+            if time.monotonic() < until and state.should_stop is None:
+                outcome = self._next()
+            else:
+                self._wake(1 if patiently(line.has_more) else 0)
+                break
+        return outcome
+
+    def _next(self) -> DeliveryOutcome | None:
+        executor, line = self._new_executor(), self._line
+        if (claim := executor.claim(line, self._kind, line.held_at)) is None:
+            return _NOTHING
+        if line.has_news and self._breaker() == "closed":
+            line.has_news = False
+            self._wake(wake_ups.most())
+        return self._attempt(executor, claim)
+
+    def only(
+        self, id: uuid.UUID, sent_at: datetime | None, *, name_next: bool = False
+    ) -> DeliveryOutcome | None:
+        """Make an attempt at the operation that the message names, and at no other.
+
+        :param name_next: send the messages of the next operations
+        """
+        executor = self._new_executor()
+        if (claim := executor.claim(id, self._kind, sent_at)) is None:
+            return executor.park(id, self._kind)
+        if name_next and self._breaker() == "closed":
+            self._name_next()
+        return self._attempt(executor, claim)
+
+    def _breaker(self) -> str:
+        """The state of the least available dependency."""
+        known = dependencies.registered(self._kind.dependencies)
+        found = {each.breaker_state().state for each in known} - {"closed"}
+        return "open" if "open" in found else next(iter(found), "closed")
+
+    def _wake(self, count: int) -> None:
+        line = self._line
+        get_broker().wake([Envelope(id, line.kind.name, line.held_at) for id in line.peek(count)])
+
+    def _name_next(self) -> None:
+        broker = get_broker()
+        try:
+            room = 0 if broker.paused else wake_ups.most() - broker.count_ready(self._kind.queue)
+            if room > 0:
+                broker.try_publish_all(states.enqueue_due([self._kind.name], room))
+        except (BrokerUnavailable, Error):
+            return  # the dispatcher sends them
