@@ -87,13 +87,13 @@ class Consumer(stock.Consumer):
     def on_send_event_buffered(self) -> None:
         self._has_events = True
         if not self._collects_events:
-            self._flush_events()
+            self._publish_buffered_events()
 
     def _publish_events(self) -> None:
         task_events.events.forward(self.event_dispatcher)
-        self._flush_events()
+        self._publish_buffered_events()
 
-    def _flush_events(self) -> None:
+    def _publish_buffered_events(self) -> None:
         if self._has_events:
             self._has_events = False
             super().on_send_event_buffered()
