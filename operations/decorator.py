@@ -81,8 +81,8 @@ def operation(name: Any = None, *, serializer: Any = None, **options: Unpack[Opt
         call's arguments win
     :param max_delay: with ``debounce``: start so long after the first call at the latest
     :param expires: cancel an operation that has not started so long after it was due
-    :param rate: the most attempts that start in any second, minute or hour on all workers
-        together, such as ``"25/s"``, ``"10/m"`` or ``"100/h"``
+    :param rate: the most attempts that start in any such period on all workers together, such
+        as ``"25/s"``, ``"10/min"``, ``"100/h"`` or ``"1000/day"``
     :param rate_key: a template. Each of its values has the whole ``rate``
     :param cron: run on this schedule, such as ``"30 2 * * *"``
     :param timezone: the IANA time zone of ``cron``; by default ``TIME_ZONE``
@@ -90,10 +90,12 @@ def operation(name: Any = None, *, serializer: Any = None, **options: Unpack[Opt
     :param overlap: with ``skip``, a schedule skips its ticks until its last operation has ended
     :param dependencies: the names of the dependencies that the handler calls
     :param autoretry_for: exceptions that count as a failure of a dependency, and are retried
-    :param max_retries: retries after the first attempt; by default one for each backoff delay
+    :param max_retries: retries after the first attempt, for any exception. By default one for each
+        backoff delay, but fewer for a bug
     :param retry_backoff: delays in seconds, or a factor that doubles
     :param retry_jitter: lengthen each delay by a random share, so that retries spread out
-    :param soft_time_limit: seconds until ``SoftTimeLimitExceeded`` is raised in the handler
+    :param soft_time_limit: seconds, or a timedelta, until ``SoftTimeLimitExceeded`` is raised in
+        the handler
     :param time_limit: seconds until its process is killed. If only one of the two limits is
         given, the other one follows it
     :param queue: by default the name of the kind
@@ -113,7 +115,8 @@ def operation(name: Any = None, *, serializer: Any = None, **options: Unpack[Opt
         and a dictionary with ``operation``, the id, and ``done_by_hand``: if that is not empty, a
         person has undone the outside effects, and only the database is left
     :param on_failure: runs as an operation of its own, created once when this one becomes
-        ``failed`` or ``dead``. It takes the same arguments, and ``error``, the problem object
+        ``failed`` or ``dead``. It takes the same arguments, and ``error``: the problem object
+        with ``code``, and the cause as ``error_type`` and ``message``
     :raises ImproperlyConfigured: an option cannot work
     """
     if callable(name):

@@ -22,7 +22,6 @@ from operations.errors import BadPayload, ClaimLost, NotReady
 from operations.kinds import Kind, invocation, registry
 from operations.models import Attempt, Operation
 from operations.observability import tracebacks
-from operations.observability.redaction import redact
 from operations.observability.stored_text import TRACEBACK_LIMIT, storable
 from operations.states.ending_types import Dead, Refusal
 from sekali.conf import conf
@@ -182,7 +181,7 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[misc, name-defined]
                 raise  # the task will run again
             claim.details["error"] = stored = {
                 "exception_class_path": f"{type(error).__module__}.{type(error).__qualname__}",
-                "traceback": storable(redact(tracebacks.formatted(error)))[-TRACEBACK_LIMIT:],
+                "traceback": storable(tracebacks.formatted(error))[-TRACEBACK_LIMIT:],
             }
             if isinstance(ending_of(error, claim), Dead | Refusal):
                 result.errors.append(base.TaskError(**stored))

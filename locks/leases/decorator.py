@@ -2,6 +2,7 @@
 
 import inspect
 from collections.abc import Callable
+from datetime import timedelta
 from functools import wraps
 from string import Formatter
 from typing import Any, TypeVar
@@ -16,8 +17,8 @@ T = TypeVar("T")
 def leased(
     key: str,
     *,
-    ttl: float,
-    wait: float = 0,
+    ttl: float | timedelta,
+    wait: float | timedelta = 0,
     backend: Backend | str | None = None,
     fenced: bool = True,
 ) -> Callable[[Callable[..., T]], Callable[..., T]]:

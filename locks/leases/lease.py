@@ -6,6 +6,7 @@ import secrets
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
+from datetime import timedelta
 from functools import partial
 from typing import Any, Self
 
@@ -42,7 +43,7 @@ class Lease:
     child does not hold the leases of its parent.
 
     :param key: 1 to 512 bytes
-    :param ttl: seconds, from a millisecond to a day
+    :param ttl: seconds or a timedelta, from a millisecond to a day
     :param owner: the token that identifies the holder; None: a random one
     :param backend: ``valkey``, ``postgres`` or an object; None: ``SEKALI_LOCKS_BACKEND``
     :param wait: how many seconds ``acquire()`` waits for another holder
@@ -56,13 +57,14 @@ class Lease:
         self,
         key: str,
         *,
-        ttl: float,
+        ttl: float | timedelta,
         owner: str | None = None,
         backend: Backend | str | None = None,
-        wait: float = 0,
+        wait: float | timedelta = 0,
         fenced: bool | None = None,
         on_lost: "Callable[[Lease], object] | None" = None,
     ) -> None:
+        ttl, wait = (n.total_seconds() if isinstance(n, timedelta) else n for n in (ttl, wait))
         if not 1 <= len(key.encode()) <= 512 or "\0" in key:
             raise ValueError("A lease's key must have 1 to 512 bytes, none of them NUL.")
         if not MIN_TTL <= ttl <= MAX_TTL:

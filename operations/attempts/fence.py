@@ -21,7 +21,7 @@ from operations.crashpoints import crash_point
 from operations.errors import ClaimLost, Refused
 from operations.kinds import Kind, Payload, invocation
 from operations.observability.redaction import redact
-from operations.observability.stored_text import storable
+from operations.observability.stored_text import TEXT_LIMIT, storable
 from operations.states import Envelope
 from operations.states.claimed_row import ClaimedRow
 from operations.states.ending_types import Dead, Done, Refusal, Retry
@@ -100,7 +100,7 @@ class FencedClaim:
         """
         if self.kind.compensates:
             raise RuntimeError(f"A compensation cannot be refused: {code}")
-        self._request_end(Refusal(code, storable(redact(str(detail or code)))))
+        self._request_end(Refusal(code, storable(redact(str(detail or code), TEXT_LIMIT))))
 
     def check_precondition(self) -> None:
         """Check what the client's request relied on, if nothing has been done yet.

@@ -45,7 +45,7 @@ def report(kind: str, drift: str, subject: str, message: str, *, dependency: str
     :returns: whether there is a new dead letter
     """
     digest = hashlib.sha256(f"{kind}\n{drift}\n{subject}".encode()).hexdigest()[:40]
-    text = storable(redact(message))[:MESSAGE_LIMIT]
+    text = storable(redact(message, MESSAGE_LIMIT))[:MESSAGE_LIMIT]
     parameters = {
         "message_id": f"drift:{digest}",
         "kind": kind,

@@ -105,7 +105,7 @@ def _record(message: DeadMessage) -> list[Envelope]:
         "queue": storable(message.queue)[:255],
         "kind": storable(found.task)[:100],
         "error_type": found.error_type,
-        "message": storable(redact(detail))[:MESSAGE_LIMIT],
+        "message": storable(redact(detail, MESSAGE_LIMIT))[:MESSAGE_LIMIT],
         "signature": signature(Category.UNROUTABLE, found.error_type, found.detail, ""),
     }
     try:

@@ -10,6 +10,7 @@ from django.core.management.base import CommandError, CommandParser
 from locks.management.base import ReportCommand
 from operations.checks import TAGS
 from operations.exporter.server import make_exporter
+from operations.observability import traces
 from operations.observability.metrics import METRICS
 from operations.observability.readiness import tell_ready
 from sekali.conf import conf
@@ -43,7 +44,7 @@ class Command(ReportCommand):
             # From another thread, since it waits until the server has stopped.
             signal.signal(number, lambda *_: threading.Thread(target=server.shutdown).start())
         tell_ready()
-        with server:
+        with server, traces.unrecorded():
             server.serve_forever()
 
 

@@ -2,6 +2,7 @@
 
 import time
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 
 import pytest
 from django.db import connections
@@ -28,6 +29,11 @@ def test_an_invalid_key_is_refused(key: str) -> None:
 def test_an_endless_wait_is_refused(wait: float) -> None:
     with pytest.raises(ValueError, match="wait"):
         Lease("a", ttl=1, wait=wait)
+
+
+def test_times_may_be_timedeltas():
+    lease = Lease("a", ttl=timedelta(minutes=1), wait=timedelta(seconds=2))
+    assert (lease.ttl, lease.wait) == (60, 2)
 
 
 def test_a_lease_has_only_one_holder(store: str) -> None:

@@ -109,6 +109,8 @@ def test_the_result_of_an_earlier_release_is_parsed_by_its_annotation(db):
     [
         (Annotated[int, pydantic.AfterValidator(lambda n: n * 100)], 500, 500),
         (Any, {"b": Decimal(1), "a": (2,)}, {"b": Decimal(1), "a": (2,)}),
+        (dict, {"b": Decimal(1)}, {"b": Decimal(1)}),
+        (list, [Decimal(1)], [Decimal(1)]),
         (list[Price], (Price(cents=n) for n in [5]), [Price(cents=5)]),
         (list[int], range(2), [0, 1]),
         (Decimal, "9.50", Decimal("9.50")),

@@ -51,6 +51,10 @@ with logs.context(operation_id="7"), redaction.hiding(["Alice"]), traces.recorde
     fail("Alice")
 with traces.recorded(traces.Span("request", "a page of the host")):
     fail("Alice")
+with traces.unrecorded(), trace.get_tracer("shop").start_as_current_span("a query of a poll"):
+    pass
+with traces.unrecorded():
+    assert traces.current_traceparent() == ""
 print(json.dumps([events, [json.loads(span.to_json()) for span in spans.get_finished_spans()]]))
 """
 
@@ -80,3 +84,7 @@ def test_spans_join_the_traces_of_the_host(sent):
     assert request["parent_id"] == view["context"]["span_id"]
     assert attempt["links"][0]["context"]["span_id"] == view["context"]["span_id"]
     assert attempt["context"]["trace_id"] != view["context"]["trace_id"]
+
+
+def test_a_poll_begins_no_trace(sent):
+    assert "a query of a poll" not in [span["name"] for span in sent[1]]
