@@ -19,7 +19,7 @@ from tests.bench.load import Request, send, send_orders
 from tests.bench.report import CPU, RATE, Comparison
 from tests.bench.rounds import Case
 from tests.bench.shop import BUSY_KINDS, STARTS_PER_SECOND
-from tests.bench.side import CELERY, ORDERS, WORKERS
+from tests.bench.side import CELERY, EVERY_CALL_WAKES, ORDERS, WORKERS
 from tests.lab.waiting import poll
 
 _IN_POSTGRES = {"Procrastinate": "procrastinate", "django-tasks-db": "django_tasks", "DBOS": "dbos"}
@@ -208,7 +208,9 @@ def accept(side, options):
 
     view = "DRF view with `delay()`"
     cases = {
-        "Accept, no backlog": Case(sekali, partial(orders, backlog=False)),
+        "Accept, no backlog": Case(
+            side("sekali", **EVERY_CALL_WAKES), partial(orders, backlog=False)
+        ),
         view: Case(bare, orders),
         "Accept, with a backlog": Case(sekali, orders),
         "Accept, Sekali's tokens": Case(side("sekali", BENCH_SCHEME="Bearer"), orders),
@@ -259,8 +261,9 @@ def latency(side, options):
 def enqueue(side, options):
     many = _size(options, 100_000)
 
-    def loop(tool, rounds=2, **how):
-        return Case(side(tool), methodcaller("enqueue", options.seconds, **how), rounds)
+    def loop(tool, rounds=2, *, backlog=True):
+        one = side(tool, **({} if backlog else EVERY_CALL_WAKES))
+        return Case(one, methodcaller("enqueue", options.seconds, backlog=backlog), rounds)
 
     def bulk(side):
         figures = side.call("enqueue_many", "noop", many)

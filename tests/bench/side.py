@@ -50,6 +50,8 @@ WORKERS = {
     "django_tasks": ["django db_worker --interval 0.01 --no-startup-delay"] * 4,
     "dbos": ["tests.bench.shop work"] * 4,
 }
+#: Callers publish only while the queue has room, which it always has when workers keep up.
+EVERY_CALL_WAKES = {"SEKALI_OWNER_BURST": "1000000"}
 #: Seconds without progress after which a case fails, so that the others still have time.
 PATIENCE = 30
 #: Jobs a second below which it fails too.
@@ -68,7 +70,7 @@ WHERE finished_at IS NULL AND state <> 'running' AND NOT asleep AND sent_at IS {
 """
 #: By tool: takes the jobs that a worker could start now.
 _CONSUME = {
-    "sekali": _CANCEL.format("NOT NULL"),
+    "sekali": _CANCEL.format("NULL"),
     "procrastinate": "UPDATE procrastinate_jobs SET status = 'cancelled' WHERE status = 'todo'",
 }
 #: Where CPU time is spent.
@@ -221,7 +223,7 @@ class Side(ExitStack):
 
     @contextmanager
     def without_backlog(self):
-        """Stand in for the workers. With a backlog, Sekali's callers would publish no messages."""
+        """Stand in for the workers. Sekali's side also needs ``EVERY_CALL_WAKES``."""
         stop = threading.Event()
         self.db.execute("SET synchronous_commit = off")  # as for a claim
         self.db.execute(_CONSUME[self.tool], prepare=False)
