@@ -31,9 +31,10 @@ CHILD = ("claim.made", "lease.acquired", "handler.returned", "settle.committed",
 DISPATCHER = ("dispatch.taken", "dispatch.published")
 API = ("accept.stored", "accept.published")
 RECORDER = ("letters.read", "letters.stored")
-#: The broker knows no more of an attempt than that its message is not acknowledged. So RabbitMQ,
-#: whose tests cost most, gets only the first and the last point.
+#: The broker knows no more of an attempt than that its message is not acknowledged. So in CI
+#: RabbitMQ, whose tests cost most, gets only the first and the last point.
 ENDS = (CHILD[0], CHILD[-1])
+RELEASE = pytest.mark.release
 
 
 def revive(process: Process) -> None:
@@ -47,13 +48,21 @@ def drained(platform: Platform) -> None:
     wait_until(lambda: platform.count_ready(KIND) == 0 and platform.count_ready("dead_letter") == 0)
 
 
-def test_workers_are_killed(platform: Platform) -> None:
+@pytest.mark.parametrize(
+    ("platform", "points"),
+    [
+        pytest.param("redis", CHILD, id="redis"),
+        pytest.param("rabbitmq", ENDS, id="rabbitmq"),
+        pytest.param("rabbitmq", CHILD, id="rabbitmq-everywhere", marks=RELEASE),
+    ],
+    indirect=["platform"],
+)
+def test_workers_are_killed(platform: Platform, points: tuple[str, ...]) -> None:
     """First a child alone, then the main process too."""
     crash = Crash(platform.stack)
     platform.stack.start(apis=0, sandbox=False, workers=0)
     worker = platform.stack.add_worker(concurrency=4)
     ids = []
-    points = CHILD if platform.is_redis else ENDS
     for point in points:
         crash.arm(point)
         ids.append(accept(KIND, on=f"c-{point}", label="x"))
@@ -132,19 +141,24 @@ def _client(platform: Platform, token: str, key: str) -> Callable[[], httpx.Resp
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
-    ("platform", "victim"),
-    [("redis", "broker"), ("redis", "database"), ("rabbitmq", "broker")],
+    ("platform", "victim", "times"),
+    [
+        pytest.param("redis", "broker", None, id="redis-broker"),
+        pytest.param("redis", "database", None, id="redis-database"),
+        pytest.param("rabbitmq", "broker", 1, id="rabbitmq-broker"),  # it starts slowly
+        pytest.param("rabbitmq", "broker", None, id="rabbitmq-broker-everywhere", marks=RELEASE),
+        pytest.param("rabbitmq", "database", None, id="rabbitmq-database", marks=RELEASE),
+    ],
     indirect=["platform"],
 )
-def test_servers_are_killed(platform: Platform, victim: str) -> None:
+def test_servers_are_killed(platform: Platform, victim: str, times: int | None) -> None:
     """While processes are stopped at crash points: a worker, and at first the dispatcher too."""
     server = platform.server if victim == "broker" else platform.stack.lab.postgres
     crash = Crash(platform.stack)
     platform.stack.start(apis=0, sandbox=False)
     ids = []
     rounds = list(zip_longest(DISPATCHER, ("message.taken", *CHILD)))
-    # RabbitMQ starts slowly, so it is killed once.
-    for points in rounds if platform.is_redis else rounds[:1]:
+    for points in rounds[:times]:
         stopped = []
         for point in filter(None, points):
             crash.arm(point, "stop")

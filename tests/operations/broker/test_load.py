@@ -55,7 +55,8 @@ def survive(platform: Platform, disturb: Callable[[Platform], None], *, times: i
     wait_until(lambda: platform.count_ready(KIND) == 0)
 
 
-def test_workers_are_killed_again_and_again(platform: Platform) -> None:
+@pytest.mark.parametrize("times", [4, pytest.param(15, marks=pytest.mark.release)])
+def test_workers_are_killed_again_and_again(platform: Platform, times: int) -> None:
     """They take turns, and each is started again."""
     workers = cycle(range(2))
 
@@ -64,7 +65,7 @@ def test_workers_are_killed_again_and_again(platform: Platform) -> None:
         worker.kill()
         worker.start()
 
-    survive(platform, kill_a_worker, times=4)
+    survive(platform, kill_a_worker, times=times)
 
 
 def test_connections_are_cut_again_and_again(platform: Platform) -> None:

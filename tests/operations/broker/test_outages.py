@@ -12,7 +12,7 @@ from tests.lab.waiting import wait_until
 from tests.operations.broker.bad_messages import KIND
 from tests.operations.broker.conftest import Platform
 
-FULL = pytest.mark.full
+FULL, RELEASE = pytest.mark.full, pytest.mark.release
 
 
 def kill_and_restart(platform: Platform) -> None:
@@ -35,6 +35,11 @@ def freeze_for_a_while(platform: Platform) -> None:
         pytest.param("redis", freeze_for_a_while, True, id="redis-frozen-busy", marks=FULL),
         pytest.param("rabbitmq", kill_and_restart, True, id="rabbitmq-killed-busy", marks=FULL),
         pytest.param("rabbitmq", freeze_for_a_while, False, id="rabbitmq-frozen-idle", marks=FULL),
+        pytest.param("redis", freeze_for_a_while, False, id="redis-frozen-idle", marks=RELEASE),
+        pytest.param("rabbitmq", kill_and_restart, False, id="rabbitmq-killed-idle", marks=RELEASE),
+        pytest.param(
+            "rabbitmq", freeze_for_a_while, True, id="rabbitmq-frozen-busy", marks=RELEASE
+        ),
     ],
     indirect=["platform"],
 )
