@@ -9,7 +9,6 @@ from django.db.models import Model, QuerySet
 from django.utils import timezone
 
 from locks import LeaseUnavailable
-from operations.celery_kinds import CELERY_PREFIX
 from operations.choices import State
 from operations.dependencies import registered
 from operations.kinds import Kind, UnknownKind, registry
@@ -88,7 +87,7 @@ def _rate_holds(kind: Kind, key: str | None) -> bool:
 
 def _no_worker(kind: Kind) -> Reason:
     # A project's own Celery workers do not announce themselves.
-    if not kind.name.startswith(CELERY_PREFIX):
+    if not kind.relayed:
         with suppress(LeaseUnavailable):
             if not any(kind.queue in queues for queues in queues_by_worker().values()):
                 return Reason(f"no worker serves its queue {kind.queue}")
