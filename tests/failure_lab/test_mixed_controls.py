@@ -1,5 +1,6 @@
 """Negative controls for the mixed work: an invariant holds until its guard is taken out."""
 
+import time
 from datetime import timedelta
 from unittest import mock
 
@@ -10,13 +11,17 @@ from django.db.models.functions import Now
 
 from operations import Handle, states, testing
 from operations.attempts import execute
+from operations.attempts.executor import Executor
+from operations.attempts.session import Session
 from operations.broker import get_broker
 from operations.dispatch.dispatcher import Dispatcher
+from operations.kinds import registry
 from operations.kinds.timetable import Timetable
 from operations.models import Operation, StoredSchedule
 from operations.schedules import stored, ticks
 from operations.states import acceptance, claims, expiry, next_up
 from operations.states.ending_types import Done
+from operations.states.line import Line
 from operations.states.shared_sql import IS_EXPIRED
 from tests.failure_lab import checker
 from tests.failure_lab.mixed import calm, invariants, kinds, witness
@@ -57,6 +62,13 @@ def claim_all(**options):
     waiting = Operation.objects.filter(state="pending").order_by("seq")
     made = [states.claim(o.id, o.kind, claimed_by="w", fifo=False, **options) for o in waiting]
     return sum(row is not None for row in made)
+
+
+def pull(name):
+    """Run the next operation of a kind, as a worker does after a wake-up."""
+    executor, kind = Executor("w", Session()), registry.get(name)
+    if claimed := executor.claim(Line(kind), kind, None):
+        executor.attempt(claimed)
 
 
 def on_another_connection(work):
@@ -201,8 +213,8 @@ def test_a_tick_that_an_edit_loses_or_repeats_is_found(mixed, monkeypatch, cut, 
 def test_a_missed_wake_up_is_found(mixed, monkeypatch):
     def let_a_dispatcher_and_a_worker_look():
         Dispatcher(get_broker()).round()
-        for sent in Operation.objects.filter(state="pending").exclude(sent_at=None):
-            execute(sent.id, sent.kind, process="w")
+        if get_broker().count_ready(registry.get(kinds.ALONE).queue):
+            pull(kinds.ALONE)
         return True
 
     def waits_after_the_resource_is_freed():
@@ -218,3 +230,25 @@ def test_a_missed_wake_up_is_found(mixed, monkeypatch):
     monkeypatch.setattr(next_up, "wake", lambda *_, **__: [])
     parked, waited = waits_after_the_resource_is_freed()
     assert waited == [f"3 probes overtook mixed.alone {parked}"]
+
+
+@pytest.mark.full
+def test_an_operation_that_steady_callers_keep_from_starting_is_found(mixed, monkeypatch):
+    def let_a_worker_pull_during_the_next_call():
+        calls = len(witness.read().calls)
+        wait_until(lambda: len(witness.read().calls) > calls)
+        time.sleep(0.02)
+        pull(kinds.DEBOUNCED)
+        return True
+
+    def waits():
+        probe = let_a_worker_pull_during_the_next_call
+        waited = calm.waits_under_steady_callers([kinds.DEBOUNCED], probe)
+        return found(invariants.nothing_waits_beside_an_idle_worker, waited=waited)
+
+    assert waits() == []
+    assert found(invariants.a_handler_sees_every_call_that_it_stands_for) == []
+    monkeypatch.setattr(calm, "MOST_PROBES", 10)
+    monkeypatch.setattr(claims, "knock", lambda _ids: None)
+    # By luck, a pull may fall between two calls.
+    wait_until(lambda: any("10 probes overtook mixed.debounced" in line for line in waits()))

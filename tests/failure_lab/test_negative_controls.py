@@ -15,13 +15,17 @@ from locks.cache import consistency_audit
 from locks.leases.backends.valkey import backend
 from operations.choices import ONE_RUNNING_PER_RESOURCE
 from operations.models import ONE_OPERATION_PER_KEY, Operation
+from tests.failure_lab import checker
 from tests.failure_lab.clients import Habits
 from tests.failure_lab.run import Plan, run
+from tests.lab.accepting import accept
 from tests.lab.outcome import overlapping_attempts
 from tests.lab.processes import Stack
 from tests.lab.scripted.models import Effect
 from tests.lab.services import DATABASE
+from tests.lab.waiting import wait_until
 from tests.lab.without_guard.apps import release
+from tests.operations.states.steps import claim, expire
 from tests.purchases.market import SKU
 
 #: With these time limits a paused worker goes on where it was.
@@ -58,15 +62,6 @@ def _product_is_stale(*_):
     key = PRODUCT.key(sku=SKU)
     cached = consistency_audit._served(PRODUCT, key)
     return cached and Product.objects.get().name.encode() not in cached
-
-
-def _message_is_lost(*_):
-    """Whether an operation still waits although ten that were sent after it are done."""
-    sent = Operation.objects.filter(kind="scripted.split")
-    oldest = (
-        sent.filter(state="pending", attempts=0).exclude(sent_at=None).order_by("sent_at").first()
-    )
-    return oldest and sent.filter(state="done", created_at__gt=oldest.sent_at).count() >= 10
 
 
 def _key_repeats(load, _sandbox):
@@ -115,7 +110,6 @@ _CONTROLS = {
     "gateway key": Control(
         "purchases", "gateway_fails_then_succeeds", "customers_are_charged_once", _charge_repeats
     ),
-    "resend": Control("scripted/split", "messages_lost", "every_operation_ends", _message_is_lost),
 }
 
 
@@ -124,7 +118,7 @@ _CONTROLS = {
 @pytest.mark.full
 @pytest.mark.short_timeouts
 @pytest.mark.parametrize(
-    "guards", ["key,resource,release,fill", "settle,fence", "step,gateway key", "resend"]
+    "guards", ["key,resource,release,fill", "settle,fence", "step,gateway key"]
 )
 def test_the_lab_names_the_broken_invariant(
     stack: Stack, guards: str, monkeypatch: pytest.MonkeyPatch
@@ -156,7 +150,7 @@ def test_the_lab_names_the_broken_invariant(
         only=faults,
         sampled_every=3600,
         exporter=False,
-        bad_network="messages_lost" in faults,
+        bad_network=False,
         drain_limit=3,
         invariants=tuple(control.invariant for control in controls.values()),
     )
@@ -164,3 +158,19 @@ def test_the_lab_names_the_broken_invariant(
     for guard, control in controls.items():
         lines = result.violations.get(control.invariant, [])
         assert any(line.startswith(control.about) for line in lines), (guard, result)
+
+
+@pytest.mark.full
+def test_an_operation_whose_only_wake_up_is_lost_is_found(stack: Stack) -> None:
+    """Under load this guard never shows, because the next message of the kind repairs the loss."""
+    stack.env["EXTRA_APPS"] += ",tests.lab.without_guard"
+    stack.env["WITHOUT_GUARD"] = "resend"
+    stack.start(apis=0, sandbox=False)
+    lost = accept("scripted.split", publish=False)
+    for _ in range(3):  # each shows that the dispatcher has made a round
+        id = accept("scripted.local", publish=False)
+        claim(id)
+        expire(id)
+        wait_until(Operation.objects.filter(pk=id, losses=1).exists)
+    evidence = checker.Evidence([], [], 0, [], [], [], {}, 0)
+    assert f"scripted.split {lost} is pending: null" in checker.every_operation_ends(evidence)

@@ -2,8 +2,10 @@
 
 import random
 import threading
+import time
 from collections import Counter
-from contextlib import suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from itertools import count
 
@@ -11,6 +13,7 @@ from django.db import Error, connection, transaction
 
 from operations import DatabaseUnavailable, UnknownKind, schedules
 from operations.choices import OPEN
+from operations.database import execute
 from operations.models import Operation, StoredSchedule
 from tests.failure_lab.mixed import kinds
 from tests.failure_lab.mixed.kinds import call, of
@@ -19,6 +22,10 @@ from tests.failure_lab.mixed.kinds import call, of
 LONG = 4
 #: The value of ``UNIQUE`` that has a schedule.
 WITH_SCHEDULE = "with a schedule"
+#: The value that steady callers merge into.
+STEADY = "steady"
+#: An advisory lock of these callers.
+_IN_TURN = 44
 
 
 class MixedCaller(threading.Thread):
@@ -95,6 +102,36 @@ def start_a_long_handler(value, seconds):
         of(kinds.LONG).enqueue(values, receiver.id, seconds)
         call(of(kinds.UNIQUE), values[0])
         call(of(kinds.UNIQUE).using(run_after=timedelta(seconds=2)), values[1])
+
+
+@contextmanager
+def steady_callers(names):
+    """Four for each kind merge into its operation without a pause, as under ``ATOMIC_REQUESTS``.
+
+    Their transactions overlap, so the operation's row is practically always locked.
+    """
+    over = threading.Event()
+
+    def keep_calling(name, number):
+        chance = random.Random(number)
+        try:
+            while not over.is_set():
+                with transaction.atomic():
+                    if name == kinds.DEBOUNCED:  # the last call must have the highest number
+                        execute(f"SELECT pg_advisory_xact_lock({_IN_TURN})", {})
+                    call(of(name), STEADY)
+                    time.sleep(chance.uniform(0.05, 0.15))
+        finally:
+            connection.close()
+
+    with ThreadPoolExecutor(4 * len(names)) as pool:
+        calling = [pool.submit(keep_calling, name, number) for name in names for number in range(4)]
+        try:
+            yield
+        finally:
+            over.set()
+        for caller in calling:
+            caller.result()
 
 
 def schedule_the_unique_kind():

@@ -45,7 +45,8 @@ def needless_waits():
         callers.delete_schedules()
     held = Operation.objects.filter(kind__in=[kinds.LONG, kinds.SHARED], finished_at=None)
     wait_until(lambda: not held.exists(), message="the long handler does not end")
-    return waited + watch((kinds.UNIQUE, kinds.RECEIVER))
+    waited += watch((kinds.UNIQUE, kinds.RECEIVER))
+    return waited + waits_under_steady_callers((kinds.UNIQUE, kinds.DEBOUNCED))
 
 
 def probe():
@@ -55,10 +56,25 @@ def probe():
     return poll(lambda: not unfinished.exists(), PATIENCE)
 
 
-def watch(names, probe=probe):
-    """Send probes until these kinds have nothing due. Returns a line for each needless wait."""
+def waits_under_steady_callers(names, probe=probe):
+    """An operation starts although callers keep merging into it, and so do the next two."""
+    waited = []
+    with callers.steady_callers(names):
+        for name in names * 3:
+            pending = Operation.objects.filter(kind=name, state="pending")
+            first = wait_until(pending.first, message="the steady callers enqueue nothing")
+            if waited := watch([name], probe, pk=first.pk):
+                break
+    return waited
+
+
+def watch(names, probe=probe, **only):
+    """Send probes until these kinds have nothing due. Returns a line for each needless wait.
+
+    :param only: a filter for the operations to wait for
+    """
     overtaken = Counter()
-    waiting = Operation.objects.filter(kind__in=names, state="pending")
+    waiting = Operation.objects.filter(kind__in=names, state="pending", **only)
     for _ in range(10 * MOST_PROBES):
         if not waiting.exists():
             return []

@@ -127,7 +127,7 @@ def an_edit_loses_and_repeats_no_tick(run):
 
 
 def nothing_waits_beside_an_idle_worker(run):
-    """After the faults, what can start does, also while a long handler holds its transaction."""
+    """After the faults, what can start does, also beside long transactions and steady callers."""
     yield from run.waited
 
 
