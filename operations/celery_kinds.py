@@ -1,6 +1,7 @@
 """What the rest of Sekali must know about the kinds of ``operations.celery``."""
 
 from collections.abc import Callable
+from typing import Any
 
 #: Begins their names, which therefore never replace the task itself in a worker's registry.
 CELERY_PREFIX = "celery:"
@@ -12,3 +13,25 @@ IS_PLANNED_RETRY = (
 )
 #: Every dispatcher calls these in each round. A project without durable tasks has none.
 DISPATCHER_STEPS: list[Callable[[], object]] = []
+
+
+def problem_with_edit(old: dict[str, Any], new: dict[str, Any]) -> str:
+    """Why an operator may not change a task's payload like this; empty if they may.
+
+    Whoever could choose a body or its format could make a worker unpickle anything.
+    """
+    if not isinstance(new.get("celery"), dict):
+        return "celery must be an object."
+    own = old.get("celery", {}).get("sekali")
+    if new["celery"].get("sekali") != own:
+        return "celery.sekali says how the call is published, and cannot be changed."
+    if (own or {}).get("opaque") and new.get("args") != old.get("args"):
+        return "These arguments are not JSON, and cannot be changed."
+    return ""
+
+
+def as_new_task(payload: dict[str, Any], id: str) -> dict[str, Any]:
+    """The same call under another task id, since workers discard one that was revoked."""
+    left_out = ("eta", "expires", "chord", "group", "group_index", "sekali_returned")
+    request = {name: value for name, value in payload["celery"].items() if name not in left_out}
+    return payload | {"celery": request | {"id": id, "correlation_id": id}}

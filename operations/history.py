@@ -4,27 +4,28 @@ import json
 import re
 import uuid
 from collections.abc import Iterator
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from datetime import UTC, datetime, time, timedelta
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
-from django.db.models import Case, Count, Model, QuerySet, When
+from django.db.models import Case, Count, Model, Q, QuerySet, When
 
 from locks import LeaseUnavailable
 from locks.leases.held_leases import held_leases
 from locks.models import InvalidationRecord
 from operations import stored_errors
+from operations.celery_kinds import CELERY_PREFIX
 from operations.choices import State
 from operations.controls import waiting
 from operations.kinds import UnknownKind, registry
 from operations.kinds.compensation import COMPENSATION_SUFFIX
-from operations.kinds.invocation import personal_values
+from operations.kinds.invocation import for_viewers, personal_values
 from operations.kinds.on_failure import FAILURE
 from operations.models import Attempt, AuditEntry, DeadLetter, IdempotencyRecord, Operation, Step
 from operations.models.attempt_log import AttemptLog
 from operations.observability.durations import duration, local
-from operations.observability.redaction import HIDDEN, hiding, redact, redact_value
+from operations.observability.redaction import hiding, redact
 from operations.observability.stored_text import MESSAGE_LIMIT, storable
 from operations.states.steps import ERROR
 from sekali.conf import conf
@@ -92,15 +93,13 @@ def waiting_text(operation: Operation) -> str:
 
 
 def find(text: str) -> list[Operation]:
-    """The operation with this id, or those with this idempotency key, of any owner and kind."""
+    """The operation with this id, or those with this idempotency key or Celery task id."""
     try:
         found = list(Operation.objects.filter(pk=uuid.UUID(text)))
     except ValueError:
         found = []
-    return found or [
-        record.operation
-        for record in IdempotencyRecord.objects.filter(key=text).select_related("operation")
-    ]
+    records = IdempotencyRecord.objects.filter(key=text).select_related("operation")
+    return found or [record.operation for record in records] or list(_of_task(text))
 
 
 def stored_logs(operation: Operation) -> list[AttemptLog]:
@@ -157,7 +156,25 @@ def milestones(operation: Operation) -> list[Event]:
         *_decisions(letters),
         *_actions(operation),
         *_parent_and_signals(operation),
+        *_same_task(operation),
     ]
+
+
+def _same_task(operation: Operation) -> Iterator[Event]:
+    """A replacement and a second ``retry()`` of one run keep the id of their Celery task."""
+    request = operation.payload.get("celery") if operation.kind.startswith(CELERY_PREFIX) else None
+    if isinstance(request, dict) and isinstance(task_id := request.get("id"), str):
+        for other in _of_task(task_id, operation.request_id).exclude(pk=operation.pk)[:50]:
+            details = {"kind": other.kind, "state": other.state, "attempts": other.attempts}
+            yield Event(other.created_at, "another call with this task id", details, other)
+
+
+def _of_task(task_id: str, request_id: str = "") -> QuerySet[Operation]:
+    found = Q(request_id__in={task_id, request_id} - {""})
+    with suppress(ValueError):
+        found |= Q(pk=uuid.UUID(task_id))
+    calls = Operation.objects.filter(found, kind__startswith=CELERY_PREFIX)
+    return calls.filter(payload__celery__id=task_id).order_by("seq")
 
 
 def hiding_personal(operation: Operation) -> AbstractContextManager[None]:
@@ -176,10 +193,7 @@ def _personal(operation: Operation) -> frozenset[str]:
 
 
 def _acceptance(operation: Operation) -> Iterator[Event]:
-    personal = _personal(operation)
-    payload = redact_value(
-        {name: HIDDEN if name in personal else value for name, value in operation.payload.items()}
-    )
+    payload = for_viewers(operation.kind, operation.payload)
     undone = None
     if operation.kind.endswith(COMPENSATION_SUFFIX):
         undone = Operation.objects.filter(pk=operation.payload.get("operation")).first()

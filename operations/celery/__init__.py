@@ -1,20 +1,34 @@
 """Runs a project's Celery tasks as operations. It can be imported before Django is set up.
 
-===============  ============================================================
-``task``         the base class, which stores a call instead of publishing it
-``calls``        what is stored for a call, and which calls stay with Celery
-``left_out``     logs the calls that stay with Celery
-``declaration``  the kinds of a task
-``discovery``    finds the project's tasks
-``differences``  what ``manage.py sekali_tasks`` says about a task
-``running``      one attempt, through Celery's own tracer
-``results``      an operation as an ``AsyncResult``
-``revoking``     ``app.control.revoke()`` for operations
-``blocking``     queries on behalf of async code
-``codec``        values as the project's serializer writes them
-===============  ============================================================
+With :func:`make_durable` the project's own workers run them, and their kinds are *relayed*. With
+:class:`DurableTask` alone, ``sekali_worker`` does. Both ways share storing and running.
+
+==================  ==================================================================
+``application``     ``make_durable()``
+``task``            the base class
+``selection``       which tasks are durable, and whose workers run them
+``discovery``       finds the project's tasks
+``declaration``     the kinds of a task
+``left_out``        the calls that stay with Celery
+``sending``         takes the finished message from Celery
+``routes``          which queue it goes to
+``message``         the message and its payload; ``codec`` has the values
+``storing``         stores it as an operation, or as a retry
+``publishing``      publishes it to the project's broker
+``dispatching``     publishes what has waited, and what was lost
+``consuming``       the main process of the project's worker
+``claiming``        its claims; ``own_connection`` has their connections
+``running``         one attempt, through Celery's own tracer
+``endings``         tells Celery of the endings that no tracer saw
+``results``         an operation as an ``AsyncResult``
+``revoking``        ``app.control.revoke()`` for operations
+``hiding``          what a viewer sees of the arguments
+``differences``     what ``manage.py sekali_tasks`` says about a task
+``blocking``        queries on behalf of async code
+==================  ==================================================================
 """
 
+from operations.celery.application import make_durable
 from operations.celery.task import DurableTask
 
-__all__ = ["DurableTask"]
+__all__ = ["DurableTask", "make_durable"]

@@ -1,47 +1,50 @@
 """Values as the project's JSON serializer writes them, as data that operators can read."""
 
 import json
+import math
+from collections.abc import Iterator
 from contextlib import suppress
 from functools import cache
 from typing import Any
 
 from kombu import serialization
 
-from operations.kinds.encoding import plain
+#: Data that is nested more deeply is stored as text.
+DEEPEST = 30
 
 
 @cache
-def _format(serializer: str) -> tuple[str, str]:
+def format_of(serializer: str) -> tuple[str, str]:
+    """Its content type and encoding."""
     content_type, encoding, _ = serialization.dumps([], serializer)
     return content_type, encoding
 
 
 def is_json(serializer: str) -> bool:
-    return "json" in str(_format(serializer)[0])
+    return "json" in str(format_of(serializer)[0])
 
 
 def encode(value: Any, serializer: str) -> Any:
-    """
+    """Any serializer that is not for JSON stands for Celery's ``json``.
+
     :raises kombu.exceptions.EncodeError: the serializer does not know a type
     """
-    return json.loads(serialization.dumps(value, serializer)[2])
+    return json.loads(serialization.dumps(value, _for_json(serializer))[2])
 
 
 def decode(data: Any, serializer: str) -> Any:
-    if not is_json(serializer):
-        raise ValueError(f"{serializer} is not a JSON serializer.")
-    content_type, encoding = _format(serializer)
+    content_type, encoding = format_of(_for_json(serializer))
     text = json.dumps(data).encode()
     return serialization.loads(text, content_type, encoding, accept=[content_type])
 
 
+def _for_json(serializer: str) -> str:
+    return serializer if is_json(serializer) else "json"
+
+
 def packed(data: Any) -> Any:
-    """Celery's JSON may contain NaN, NUL or half of a surrogate pair. That is stored as text."""
-    try:
-        plain(data)
-    except ValueError:
-        return json.dumps(data)
-    return data
+    """What PostgreSQL would refuse or change is stored as text: NaN or NUL, for example."""
+    return data if is_storable(data) else json.dumps(data)
 
 
 def unpacked(data: Any) -> Any:
@@ -49,3 +52,47 @@ def unpacked(data: Any) -> Any:
         with suppress(ValueError):
             return json.loads(data)
     return data
+
+
+def is_storable(data: Any, depth: int = 0) -> bool:
+    match data:
+        case str():
+            return "\0" not in data and (
+                data.isascii() or data.encode(errors="replace").decode() == data
+            )
+        case float():  # 1e16 would return as a whole number
+            return math.isfinite(data) and abs(data) < 1e16 and repr(data) != "-0.0"
+        case list():
+            return depth < DEEPEST and all(is_storable(item, depth + 1) for item in data)
+        case dict():
+            return is_storable([*data, *data.values()], depth)
+    return True
+
+
+def key_orders(data: Any) -> Iterator[list[int]]:
+    """PostgreSQL sorts the keys of objects. For each object, yield the place that each key gets."""
+    if isinstance(data, dict):
+        if len(data) > 1:
+            places = {key: place for place, key in enumerate(sorted(data, key=_as_in_postgres))}
+            yield [places[key] for key in data]
+        data = list(data.values())
+    if isinstance(data, list):
+        for item in data:
+            if isinstance(item, dict | list):
+                yield from key_orders(item)
+
+
+def in_order(data: Any, orders: Iterator[list[int]]) -> Any:
+    """Undo the sorting. An object that an operator has changed may stay sorted."""
+    if isinstance(data, list):
+        return [in_order(item, orders) for item in data]
+    if not isinstance(data, dict):
+        return data
+    keys = sorted(data, key=_as_in_postgres)
+    if len(keys) > 1 and len(order := next(orders, [])) == len(keys):
+        keys = [keys[place] for place in order]
+    return {key: in_order(data[key], orders) for key in keys}
+
+
+def _as_in_postgres(key: str) -> tuple[int, bytes]:
+    return len(key.encode()), key.encode()

@@ -3,57 +3,33 @@
 import hashlib
 import inspect
 import re
-import sys
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
-from celery.app import routes
 from celery.utils.time import rate
 from django.core.exceptions import ImproperlyConfigured
+from django.utils.module_loading import import_string
 
 from operations.attempts.claim import Claim
-from operations.celery import codec, running
-from operations.celery_kinds import CELERY_PREFIX, NO_LIMIT
+from operations.celery import codec, hiding, routes, running, selection
+from operations.celery.message import MEMBERS
+from operations.celery.selection import options_of
+from operations.celery_kinds import CELERY_PREFIX, DISPATCHER_STEPS, NO_LIMIT
 from operations.errors import UnknownKind
 from operations.kinds import Kind, registry
 from operations.kinds.kind import names_in
-from sekali.discovery import is_installed
+from sekali.annotations import signature_of
 
 #: What ``sekali=`` takes. For retries, time limits and schedules, Celery's own options apply.
 OPTIONS = frozenset(
     {"atomic", "queues", "resource", "concurrency", "order", "on_dead", "unique", "debounce"}
     | {"max_delay", "rate", "rate_key", "expires", "dependencies", "invalidates", "personal"}
-    | {"key_retention", "critical", "cancellable"}
+    | {"key_retention", "retention", "critical", "cancellable", "keep_arguments"}
 )
-#: The members of every payload. Parameters that a template names are copied beside them.
-_MEMBERS = ("args", "kwargs", "celery")
 
-
-def is_durable(task: Any) -> bool:
-    return should_be_durable(task) and not is_incompatible_library(task)
-
-
-def should_be_durable(task: Any) -> bool:
-    return getattr(task, "sekali", False) is not False and is_of_project(task)
-
-
-def is_incompatible_library(task: Any) -> bool:
-    """A project can't change such a task, so it is left to Celery and not refused."""
-    if codec.is_json(task.serializer):
-        return False
-    return is_installed(getattr(sys.modules.get(task.__module__), "__file__", None) or "")
-
-
-def is_of_project(task: Any) -> bool:
-    """The tasks of Celery and Sekali are in every application, and inherit its base class."""
-    is_own = task.__module__.partition(".")[0] in ("operations", "locks")
-    return not (is_own or task.name.startswith("celery."))
-
-
-def options_of(task: Any) -> Mapping[str, Any]:
-    return task.sekali if isinstance(task.sekali, Mapping) else {}
+#: The task of each kind, by the kind's name.
+tasks: dict[str, Any] = {}
 
 
 def kind_of(task: Any, queue: str | None = None) -> Kind | None:
@@ -62,6 +38,8 @@ def kind_of(task: Any, queue: str | None = None) -> Kind | None:
         own = registry.get(_name(task))
     except UnknownKind:
         own = declare(task)
+    if selection.is_relayed(task):  # its message has the queue
+        return own if own.relayed else declare(task)
     if queue in (None, own.queue):
         return own
     return registry.get(_name(task, queue)) if queue in options_of(task).get("queues", ()) else None
@@ -74,12 +52,50 @@ def declare(task: Any) -> Kind:
     """
     if problem := next(problems_with(task), None):
         raise ImproperlyConfigured(f"Celery task {task.name!r}: {problem}")
+    relayed = selection.is_relayed(task)
     options: Any = dict(options_of(task))
-    atomic, others = options.pop("atomic", False), options.pop("queues", ())
-    hard, soft = time_limits(task)
+    is_atomic, others = options.pop("atomic", False), options.pop("queues", ())
+    options.pop("keep_arguments", None)
     options |= {
         "atomic": False,  # the hooks of a failed task must outlast its transaction
         "incidental": ["celery"],
+        "time_limit": NO_LIMIT,
+        "soft_time_limit": NO_LIMIT,
+    }
+    if not relayed:  # otherwise the project's worker enforces them
+        options = _limits(task, options)
+    if options.get("personal"):
+        options["personal"] = [*options["personal"], *MEMBERS]
+
+    def handler(claim: Claim, **_: Any) -> Any:
+        return running.run(task, claim)
+
+    names = "claim", *MEMBERS, *sorted(_copied(task))
+    handler.__signature__ = inspect.Signature(  # type: ignore[attr-defined]
+        [inspect.Parameter(name, inspect.Parameter.POSITIONAL_OR_KEYWORD) for name in names]
+    )
+    handler.is_atomic = bool(is_atomic)  # type: ignore[attr-defined]
+    fields = {"relayed": relayed, "shown": partial(hiding.shown, task, _parameters)}
+
+    def register(name: str, queue: str) -> Kind:
+        tasks[name] = task
+        own = options | {"queue": queue}
+        return registry.register(name, handler, None, own, again=True, **fields)
+
+    if _dispatch not in DISPATCHER_STEPS:
+        DISPATCHER_STEPS.append(_dispatch)
+    for queue in others:
+        register(_name(task, queue), queue)
+    return register(_name(task), routes.own_queue(task))
+
+
+def _dispatch() -> None:
+    import_string("operations.celery.dispatching.step")()  # it needs this module
+
+
+def _limits(task: Any, options: dict[str, Any]) -> dict[str, Any]:
+    hard, soft = time_limits(task)
+    limits: dict[str, Any] = {
         "time_limit": hard or NO_LIMIT,
         "soft_time_limit": soft if soft and soft < (hard or NO_LIMIT) else NO_LIMIT,
     }
@@ -89,35 +105,20 @@ def declare(task: Any) -> Kind:
         and not task.app.conf.worker_disable_rate_limits
     ):
         limit = str(task.rate_limit)
-        options["rate"] = limit if "/" in limit else f"{limit}/s"
-    if options.get("personal"):
-        options["personal"] = [*options["personal"], *_MEMBERS]
-
-    def handler(claim: Claim, **call: Any) -> Any:
-        return running.run(task, claim, {name: call[name] for name in _MEMBERS}, atomic=atomic)
-
-    names = "claim", *_MEMBERS, *sorted(_copied(task))
-    handler.__signature__ = inspect.Signature(  # type: ignore[attr-defined]
-        [inspect.Parameter(name, inspect.Parameter.POSITIONAL_OR_KEYWORD) for name in names]
-    )
-
-    def register(name: str, queue: str) -> Kind:
-        return registry.register(name, handler, None, options | {"queue": queue}, again=True)
-
-    for queue in others:
-        register(_name(task, queue), queue)
-    return register(_name(task), own_queue(task))
+        limits["rate"] = limit if "/" in limit else f"{limit}/s"
+    return options | limits
 
 
 def problems_with(task: Any) -> Iterator[str]:
     """Why a task cannot be durable."""
-    if is_incompatible_library(task):
-        yield f"it stays with Celery, since its library serializes it with {task.serializer}."
-    elif not codec.is_json(task.serializer):
-        yield (
-            f"its serializer is {task.serializer}, and operations store JSON. Use "
-            "serializer='json', or leave the task to Celery with sekali=False."
-        )
+    if not (selection.app_of(task) in selection.applications or codec.is_json(task.serializer)):
+        if selection.is_incompatible_library(task):
+            yield f"it stays with Celery, since its library serializes it with {task.serializer}."
+        else:
+            yield (
+                f"its serializer is {task.serializer}, and operations store JSON. Use "
+                "serializer='json', or leave the task to Celery with sekali=False."
+            )
     if not hasattr(task, "sekali"):
         return
     if not isinstance(task.sekali, Mapping | bool | None):
@@ -127,7 +128,7 @@ def problems_with(task: Any) -> Iterator[str]:
     if isinstance(options_of(task).get("queues"), str):
         yield "queues takes a list."
     if copied := _copied(task):
-        for name in sorted(copied - (_parameters(task).parameters.keys() - {"claim", *_MEMBERS})):
+        for name in sorted(copied - (_parameters(task).parameters.keys() - {"claim", *MEMBERS})):
             yield f"sekali= names {name!r}, which is not a parameter that it can use."
 
 
@@ -141,12 +142,13 @@ def time_limits(task: Any) -> tuple[float | None, float | None]:
 
 
 def named_arguments(task: Any, args: Any, kwargs: Any) -> dict[str, Any]:
-    """The values for templates such as ``resource``."""
+    """The values for templates such as ``resource``, as JSON data. The payload gets a copy."""
     if not (names := _copied(task)):
         return {}
     bound = _parameters(task).bind(*args, **kwargs)
     bound.apply_defaults()
-    return {name: bound.arguments[name] for name in names}
+    values = codec.encode({name: bound.arguments[name] for name in names}, task.serializer)
+    return {name: codec.packed(value) for name, value in values.items()}
 
 
 def _copied(task: Any) -> set[str]:
@@ -162,7 +164,7 @@ def _copied(task: Any) -> set[str]:
 
 @cache
 def _parameters(task: Any) -> inspect.Signature:
-    return inspect.signature(getattr(task, "_orig_run", task.run))
+    return signature_of(getattr(task, "_orig_run", task.run))
 
 
 def _name(task: Any, queue: str | None = None) -> str:
@@ -170,29 +172,3 @@ def _name(task: Any, queue: str | None = None) -> str:
     if re.fullmatch(r"[!-~]{1,100}", name):
         return name
     return f"{re.sub(r'[^!-~]', '_', name)[:87]}~{hashlib.sha256(name.encode()).hexdigest()[:12]}"
-
-
-class _Names(dict[str, str]):
-    def __missing__(self, name: str) -> str:
-        return name
-
-
-def route(task: Any, options: Mapping[str, Any], args: Any, kwargs: Any) -> dict[str, Any]:
-    """Apply ``task_routes``. ``queue`` becomes a name, or None for a route to an exchange."""
-    conf = task.app.conf
-    given = {name: value for name, value in options.items() if value is not None}
-    # Not the application's router: Sekali's own application would fix its queues too early.
-    router = routes.Router(routes.prepare(conf.task_routes), _Names(), app=task.app)
-    routed: dict[str, Any] = router.route(dict(given), task.name, args, kwargs, task)
-    queue = routed.get("queue")
-    if "queue" not in given and given.keys() & {"exchange", "routing_key"}:
-        queue = None
-    return routed | {"queue": getattr(queue, "name", queue)}
-
-
-def own_queue(task: Any) -> str:
-    """Where a call without arguments and options goes."""
-    queue = None
-    with suppress(Exception):  # a router function may need the arguments
-        queue = route(task, {"queue": getattr(task, "queue", None)}, (), {})["queue"]
-    return str(queue or task.app.conf.task_default_queue)

@@ -2,26 +2,66 @@
 
 import inspect
 import re
+import sys
 from collections.abc import Iterator
 from contextlib import suppress
+from importlib.util import find_spec
 from typing import Any
 
-from operations.celery import declaration
-from operations.celery.task import DurableTask
+from celery import signals
+
+from operations.celery import declaration, routes, selection
+
+#: What a task's source may use, and ``sekali_worker`` does not offer.
+_USES = {
+    r"\b(chord|send_task)\(|\.(starmap|chunks)\(": (
+        "chord headers, send_task(), starmap() and chunks() still need a Celery worker."
+    ),
+    r"\brequest\.properties\b": "request.properties is empty.",
+    r"\bredelivered\b": "redelivered is set only after a lost worker.",
+    r"\bterminate=|\.terminate\(": "terminate does not stop a running task.",
+    r"\.inspect\(|\.ping\(": "inspect and ping do not reach sekali_worker.",
+}
 
 
 def describe(task: Any) -> dict[str, Any]:
+    is_durable, is_projects = selection.is_durable(task), _is_for_projects_worker(task)
+    differences = _on_projects_worker(task) if is_projects else _on_sekali_worker(task)
     return {
         "name": task.name,
-        "durable": isinstance(task, DurableTask) and declaration.is_durable(task),
-        "queue": declaration.own_queue(task),
-        "differences": [*declaration.problems_with(task), *_differences(task)],
+        "durable": is_durable,
+        "worker": "sekali_worker" if is_durable and not is_projects else "celery worker",
+        "queue": routes.own_queue(task),
+        "differences": [*declaration.problems_with(task), *differences],
     }
 
 
-def _differences(task: Any) -> Iterator[str]:
-    if not isinstance(task, DurableTask) and type(task).__base__ is not task.app.Task:
+def _is_for_projects_worker(task: Any) -> bool:
+    # Such a task needs a Celery worker in any case.
+    return selection.is_relayed(task) or selection.has_own_strategy(task)
+
+
+def _on_projects_worker(task: Any) -> Iterator[str]:
+    if selection.has_own_strategy(task):
+        yield "it stays with Celery, since it has its own strategy. Keep its base class."
+    elif selection.is_durable(task):
+        yield from _locks(task)
+
+
+def _locks(task: Any) -> Iterator[str]:
+    """The base classes of celery-once and celery-singleton take a lock, for example."""
+    for cls in type(task).__mro__:
+        if cls.__module__.partition(".")[0] in ("celery", "operations"):
+            continue
+        if re.search(r"(?i)(?<!b)lock|\.add\(|\bnx\b|setnx", _source(vars(cls).get("apply_async"))):
+            yield f"{cls.__name__} takes a lock when it is called, which a rollback leaves behind."
+            return
+
+
+def _on_sekali_worker(task: Any) -> Iterator[str]:
+    if not selection.has_base_class(task) and type(task).__base__ is not task.app.Task:
         yield f"its base class {type(task).__mro__[1].__name__} must inherit from DurableTask."
+    yield from _locks(task)
     if not (task.acks_late and task.reject_on_worker_lost):
         yield "it runs again if its worker dies."
     if declaration.time_limits(task)[0]:
@@ -30,7 +70,31 @@ def _differences(task: Any) -> Iterator[str]:
         yield f"rate_limit {task.rate_limit} counts for all workers together."
     if task.Request != "celery.worker.request:Request":
         yield "its Request class is not used."
-    with suppress(OSError, TypeError):  # it has no source
-        source = inspect.getsource(getattr(task, "_orig_run", task.run))
-        if re.search(r"\b(chord|send_task)\(|\.(starmap|chunks)\(", source):
-            yield "chord headers, send_task(), starmap() and chunks() still need a Celery worker."
+    source = _source(getattr(task, "_orig_run", task.run))
+    yield from (text for pattern, text in _USES.items() if re.search(pattern, source))
+
+
+def _source(function: Any) -> str:
+    with suppress(OSError, TypeError):  # it has none
+        return inspect.getsource(function)
+    return ""
+
+
+def lost_on_sekali_worker(app: Any) -> Iterator[str]:
+    """What the project's own worker does for all tasks, and ``sekali_worker`` does not."""
+    for step in sorted(map(_name_of, (*app.steps["worker"], *app.steps["consumer"]))):
+        if not step.startswith("operations."):
+            yield f"the bootstep {step}"
+    for name in ("task_received", "task_rejected", "task_unknown"):
+        if getattr(signals, name).receivers:
+            yield f"the receivers of {name}"
+    if "flower" in sys.modules or find_spec("flower"):
+        yield "your Flower, which does not see them"
+    yield "inspect, ping and terminate of your application, also as health checks"
+    yield "a warm shutdown that waits for as long as a task needs"
+    if find_spec("pytest"):
+        yield "Celery's pytest fixtures, whose worker does not run them; use testing.drain()"
+
+
+def _name_of(step: Any) -> str:
+    return step if isinstance(step, str) else f"{step.__module__}.{step.__qualname__}"

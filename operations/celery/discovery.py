@@ -1,18 +1,32 @@
 """Finds the project's durable tasks. Workers, dispatchers and the admin must know their kinds."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 from importlib import import_module
 from typing import Any
+from weakref import WeakSet
 
-from celery import _state
+from celery import _state, signals
+from celery.fixups.django import DjangoFixup
 from celery.utils.imports import symbol_by_name
+from django.apps import apps
 
-from operations.celery import declaration
-from operations.celery.task import DurableTask
+from operations.celery import declaration, selection
+from operations.observability import logs
 from sekali import discovery
+
+log = logs.get_logger(__name__)
 
 #: The modules of ``shared_task`` and ``app.task``, whose callbacks may run twice.
 _DECORATORS = ("celery.app", "celery.app.base")
+#: The applications for which this process has imported what their workers import.
+_searched: WeakSet[Any] = WeakSet()
+
+
+def add(app: Any) -> None:
+    """For an application of ``make_durable()``, which may be made after Django has started."""
+    discovery.postponed.append(partial(_declare_all, app))
 
 
 def declare_at_start(*, is_imported: bool) -> None:
@@ -20,28 +34,69 @@ def declare_at_start(*, is_imported: bool) -> None:
 
     :param is_imported: the project has imported ``operations.celery``
     """
+    for app in list(selection.applications):
+        for module in (*app.conf.imports, *app.conf.include):
+            try:
+                import_module(module)
+            except Exception as error:  # noqa: BLE001  (only workers imported it until now)
+                discovery.skipped[module] = f"{type(error).__name__}: {error}"
+        _declare(_create_tasks(app))
     if not is_imported and _state.default_app is None and _state._tls.current_app is None:
         return  # asking for the current application would create one
     app = _state.get_current_app()
-    if not (is_imported or issubclass(symbol_by_name(app.task_cls), DurableTask)):
-        return
-    for module in (*app.conf.imports, *app.conf.include):
-        import_module(module)
-    # This creates the tasks. finalize() would also send ``on_after_finalize``, too early for the
-    # modules that beat has yet to import, and they would lose their schedules.
+    has_base_class = selection.has_base_class(symbol_by_name(app.task_cls))
+    if app not in selection.applications and (is_imported or has_base_class):
+        for module in (*app.conf.imports, *app.conf.include):
+            import_module(module)
+        _declare(_create_tasks(app))
+        add(app)
+
+
+def _create_tasks(app: Any) -> dict[str, Any]:
+    # finalize() would also send ``on_after_finalize``, too early for the modules that beat has yet
+    # to import, and they would lose their schedules.
     for create in list(_state._on_app_finalizers) if app.autofinalize and not app.finalized else ():
         if create.__module__ in _DECORATORS:
             create(app)
-    _declare(app._tasks)
-    discovery.postponed.append(partial(_declare_all, app))
+    return dict(app._tasks)
+
+
+def find(app: Any, name: str) -> Any:
+    """The task of this name, or None. A process may send one that it has never imported."""
+    if name not in app._tasks and app not in _searched and apps.ready:
+        try:
+            all_tasks(app)
+        except Exception:
+            log.exception("tasks_not_imported")
+    return app._tasks.get(name)
 
 
 def all_tasks(app: Any = None) -> dict[str, Any]:
     """Import what the project's own worker would import, and return its tasks by name."""
     app = app or _state.get_current_app()
-    app.loader.import_default_modules()
+    _searched.add(app)
+    with _without_django_fixup(app):
+        app.loader.import_default_modules()
     app.finalize()
     return dict(app.tasks)
+
+
+@contextmanager
+def _without_django_fixup(app: Any) -> Iterator[None]:
+    """It would set Django up again, which resets logging, and run the system checks again."""
+    removed = [
+        (fixup.on_import_modules, sender)
+        for each in list(_state._get_active_apps())
+        for fixup in each._fixups
+        for sender in (app, None)  # Celery 5.6 names no sender
+        if isinstance(fixup, DjangoFixup)
+        and signals.import_modules.disconnect(fixup.on_import_modules, sender=sender)
+    ]
+    try:
+        yield
+    finally:
+        for receiver, sender in removed:
+            signals.import_modules.connect(receiver, sender=sender)
 
 
 def _declare_all(app: Any) -> None:
@@ -51,5 +106,5 @@ def _declare_all(app: Any) -> None:
 
 def _declare(tasks: dict[str, Any]) -> None:
     for task in list(tasks.values()):
-        if isinstance(task, DurableTask) and declaration.is_durable(task):
+        if selection.is_relayed(task) or selection.is_durable(task):
             declaration.kind_of(task)

@@ -1,21 +1,86 @@
-"""Logs each call of a durable task that goes to Celery's workers, and so is not durable."""
+"""The calls of durable tasks that are left to Celery, and so are not durable."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any
 
 from celery import signals
+from django.apps import apps
+from django.db import connection
 
+from operations.celery import declaration, selection
+from operations.database import DatabaseUnavailable, execute, persistently
 from operations.observability import logs
 
 log = logs.get_logger(__name__)
 
 #: Celery's own tasks that call another one in a loop.
-_LOOPS = {"celery.map": "map()", "celery.starmap": "starmap() or chunks()"}
+LOOPS = {"celery.map": "map()", "celery.starmap": "starmap() or chunks()"}
 
 _durable_names: set[str] = set()
 _is_accounted_for: ContextVar[bool] = ContextVar("is_accounted_for", default=False)
+_migrated: set[str] = set()
+
+_IS_MIGRATED = """
+SELECT FROM pg_attribute
+WHERE attrelid = to_regclass('operations_operation') AND attname = 'result_until'
+"""
+
+
+def why_not_on_sekali_worker(task: Any, options: Mapping[str, Any]) -> str:
+    """Why this call of a ``DurableTask`` cannot be an operation; empty if it can."""
+    queue = options["queue"]
+    if selection.is_incompatible_library(task):
+        return f"its library serializes it with {task.serializer}"
+    if connection.vendor != "postgresql":
+        return "the default database is not PostgreSQL"
+    if options.get("chord"):
+        return "it is in the header of a chord"
+    if options.get("connection"):
+        return "it names a broker connection"
+    if options.get("serializer", task.serializer) != task.serializer:
+        return "it has its own serializer"
+    for index, name in enumerate(("time_limit", "soft_time_limit")):
+        if options.get(name) and options[name] != declaration.time_limits(task)[index]:
+            return "it has its own time limit"
+    if queue is None:
+        return "it is routed to an exchange"
+    if declaration.kind_of(task, queue) is None:
+        return f"the task lacks sekali={{'queues': [{queue!r}]}}"
+    return ""
+
+
+def why_without_store(app: Any) -> str:
+    """Why this process stores no calls for the project's own workers; empty if it does."""
+    if str(app.conf.broker_write_url).startswith("memory:"):
+        return "its broker is memory://"
+    if not (apps.models_ready and apps.is_installed("operations")):
+        return "Django is not set up with the app 'operations'"
+    if connection.vendor != "postgresql":
+        return "the default database is not PostgreSQL"
+    # Django's test cases and pytest-django replace these methods to forbid queries.
+    methods = connection.ensure_connection, connection.cursor
+    places = {getattr(method, "__module__", "").partition(".")[0] for method in methods}
+    if "pytest_django" in places or type(connection.cursor).__name__ == "_DatabaseFailure":
+        return "this test has no access to the database"
+    return ""
+
+
+def require_tables() -> None:
+    """A data migration may call a task. A missing table must not break its transaction.
+
+    :raises DatabaseUnavailable: Sekali's migrations are not applied yet
+    """
+    if (name := connection.settings_dict["NAME"]) not in _migrated:
+        if not persistently(lambda: execute(_IS_MIGRATED, {})):
+            raise DatabaseUnavailable("Sekali's tables are missing. Run manage.py migrate.")
+        _migrated.add(name)
+
+
+def refuse_key(name: str, own: Mapping[str, Any], why: str) -> None:
+    if own.get("key") is not None:
+        raise ValueError(f"This call of {name} cannot have a key, since {why}.")
 
 
 def report(name: str, why: str) -> None:
@@ -42,8 +107,8 @@ def accounted_for() -> Iterator[None]:
 def _on_publish(sender: str, body: Any, **_: Any) -> None:
     if _is_accounted_for.get():
         return
-    name, through = sender, _LOOPS.get(sender, "send_task()")
-    if sender in _LOOPS:
+    name, through = sender, LOOPS.get(sender, "send_task()")
+    if sender in LOOPS:
         kwargs = body["kwargs"] if isinstance(body, dict) else body[1]  # protocol 1 or 2
         name = kwargs["task"]["task"]
     if name in _durable_names:

@@ -1,82 +1,126 @@
-"""An operation as Celery's ``AsyncResult``. It needs no result backend."""
+"""An operation as Celery's ``AsyncResult``, for a project without a result backend."""
 
 import json
+import time
+from collections.abc import Callable
 from contextlib import suppress
 from functools import lru_cache, partial
 from typing import Any
 
-from celery import states
+from celery import exceptions, states
 from celery.app import app_or_default
 from celery.backends.base import BaseBackend, DisabledBackend
 from celery.exceptions import TaskRevokedError, TimeLimitExceeded, WorkerLostError
 from celery.result import AsyncResult
+from django.apps import apps
 from django.db import connection
 
-from operations.celery import blocking, calls, codec
-from operations.celery.running import LAST_NOTE
+from operations.celery import blocking, codec, running
+from operations.celery.message import operation_id_of, request_id_of
 from operations.celery_kinds import CELERY_PREFIX
 from operations.choices import OPEN, Category, State
-from operations.database import fetch_one, persistently
+from operations.database import Row, fetch_all, persistently
 from operations.errors import OperationFailed
 from operations.handles import Handle
 from operations.kinds import invocation
 
-#: The newest call with this task id. Operations that a task enqueues inherit its request id.
-_READ = f"""
-SELECT id, state, epoch, attempts, result, returned, error, progress, finished_at,
-    payload #>> '{{celery,task}}' AS task, ({LAST_NOTE.format(id="o.id")}) AS note
-FROM operations_operation AS o
-WHERE starts_with(kind, '{CELERY_PREFIX}') AND (id = %(id)s OR (
+#: The calls with this task id. Operations that a task enqueues inherit its request id.
+OF_TASK = f"""
+starts_with(kind, '{CELERY_PREFIX}') AND (id = %(id)s OR (
     request_id = %(request_id)s AND request_id <> '' AND payload #>> '{{celery,id}}' = %(task_id)s
 ))
-ORDER BY seq DESC LIMIT 1
+"""
+_READ = f"""
+SELECT id, state, epoch, attempts, result, returned, error, progress, finished_at,
+    result_until <= statement_timestamp() AS is_forgotten,
+    payload #>> '{{celery,task}}' AS task, ({running.LAST_NOTE.format(id="o.id")}) AS note
+FROM operations_operation AS o WHERE {OF_TASK} ORDER BY seq DESC LIMIT 1
+"""  # noqa: S608
+_FORGET = f"""
+UPDATE operations_operation SET result = NULL, returned = NULL, result_until = statement_timestamp()
+WHERE {OF_TASK} AND finished_at IS NOT NULL
 """  # noqa: S608
 
 
-def _find(task_id: Any) -> dict[str, Any] | None:
+def about_task(sql: str, task_id: Any) -> list[Row]:
+    """Run a statement that names ``OF_TASK``."""
     text = str(task_id)
-    if "\0" in text or connection.vendor != "postgresql":
-        return None
-    ids = {"id": calls.operation_id_of(text), "request_id": calls.request_id_of(text)}
-    read = partial(fetch_one, _READ, {**ids, "task_id": text})
-    return blocking.query(lambda: persistently(read))
+    if "\0" in text or not apps.models_ready or connection.vendor != "postgresql":
+        return []
+    ids = {"id": operation_id_of(text), "request_id": request_id_of(text), "task_id": text}
+    return blocking.query(lambda: persistently(partial(fetch_all, sql, ids)))
 
 
-def cancel(task_id: Any) -> bool:
-    """Cancel the task's operation; return False if it has none. A running attempt goes on."""
-    if task_id is None or not (row := _find(task_id)):
-        return False
-    blocking.query(Handle(row["id"]).cancel)
-    return True
+def _find(task_id: Any) -> Row | None:
+    return next(iter(about_task(_READ, task_id)), None)
 
 
-class Operations(BaseBackend):
-    """Reads operations. For any other id it asks the project's result backend."""
+class Operations(DisabledBackend):
+    """Reads operations. As without any backend, nothing is written and chords are refused."""
 
-    def __init__(self, app: Any) -> None:
-        super().__init__(app, serializer="json")
+    get_state = get_status = BaseBackend.get_state
+    get_result, get_traceback = BaseBackend.get_result, BaseBackend.get_traceback
 
-    def get_task_meta(self, task_id: str, cache: bool = True) -> Any:
-        if row := _find(task_id):
-            return {"task_id": task_id, "children": [], **self._meta(row)}
-        if isinstance(self.app.backend, DisabledBackend):
+    def __init__(self, app: Any, **options: Any) -> None:
+        super().__init__(app, **options | {"serializer": "json"})
+
+    def store_result(self, task_id: str, result: Any, state: str, *_: Any, **options: Any) -> None:
+        """``update_state()`` comes here. The attempt itself records how it ends."""
+        run = running.run_of(task_id)
+        if run and state not in (states.STARTED, states.SUCCESS) and "traceback" not in options:
+            run.report(state, result)
+
+    def get_task_meta(self, task_id: str, cache: bool = True) -> Any:  # noqa: ARG002
+        row = _find(task_id)
+        if row is None or row["is_forgotten"]:
             return {"status": states.PENDING, "result": None}
-        return self.app.backend.get_task_meta(task_id, cache=cache)
+        return {"task_id": task_id, **self._meta(row)}
 
     def wait_for(self, task_id: str, *args: Any, **options: Any) -> Any:
+        return self._wait(task_id, None, *args, **options)
+
+    def wait_for_pending(
+        self,
+        result: Any,
+        on_message: Any = None,
+        callback: Any = None,
+        propagate: bool = True,
+        **options: Any,
+    ) -> Any:
+        result._maybe_set_cache(self._wait(result.id, on_message, **options))
+        return result.maybe_throw(propagate=propagate, callback=callback)
+
+    def _wait(
+        self,
+        task_id: str,
+        on_message: Callable[[Any], object] | None,
+        timeout: float | None = None,
+        interval: float | None = None,
+        on_interval: Callable[[], object] | None = None,
+        **_: Any,
+    ) -> Any:
         if row := _find(task_id):
             # It raises RuntimeError where the caller's transaction keeps the task from starting.
             with suppress(TimeoutError, OperationFailed):
                 blocking.query(lambda: Handle(row["id"]).wait(0))
-        options["interval"] = min(options.get("interval") or 0.1, 0.1)
-        return super().wait_for(task_id, *args, **options)
+        started, last = time.monotonic(), None
+        while True:
+            meta = self.get_task_meta(task_id)
+            if on_message and meta["status"] != states.PENDING and repr(meta) != last:
+                last = repr(meta)
+                on_message(meta)
+            if meta["status"] in states.READY_STATES:
+                return meta
+            if on_interval:
+                on_interval()
+            if timeout is not None and time.monotonic() - started >= timeout:
+                raise exceptions.TimeoutError("The operation timed out.")
+            time.sleep(min(interval or 0.1, 0.1))
 
     def forget(self, task_id: str) -> None:
-        """The operation stays until it is pruned."""
-        if not isinstance(self.app.backend, DisabledBackend):
-            self.app.backend.forget(task_id)
+        about_task(_FORGET, task_id)
 
-    def _meta(self, row: dict[str, Any]) -> dict[str, Any]:
+    def _meta(self, row: Row) -> dict[str, Any]:
         task = self.app.tasks.get(row["task"])
         note = json.loads(row["note"] or "{}")
         status, data = _status(row, note, tracks_start=bool(task and task.track_started))
@@ -85,15 +129,20 @@ class Operations(BaseBackend):
         traceback = None
         if status in states.EXCEPTION_STATES:
             result, traceback = self.exception_to_python(result), note.get("traceback")
-        done = row["finished_at"]
-        return {"status": status, "result": result, "traceback": traceback, "date_done": done}
+        return {
+            "status": status,
+            "result": result,
+            "traceback": traceback,
+            "date_done": row["finished_at"],
+            "children": [DurableResult(id, app=self.app) for id in note.get("children", ())],
+        }
 
 
 #: It keeps no state, and reading Celery's settings for a new one would slow down every call.
 _backend_of = lru_cache(maxsize=8)(Operations)
 
 
-def _status(row: dict[str, Any], note: dict[str, Any], *, tracks_start: bool) -> tuple[str, Any]:
+def _status(row: Row, note: dict[str, Any], *, tracks_start: bool) -> tuple[str, Any]:
     state = row["state"]
     custom = json.loads((row["progress"] or {}).get("celery", "{}"))
     is_ignored = state == State.DONE and note.get("state") == states.IGNORED
@@ -106,21 +155,30 @@ def _status(row: dict[str, Any], note: dict[str, Any], *, tracks_start: bool) ->
         is_retry = note.get("next") and row["attempts"]
         return (states.RETRY, note.get("error")) if is_retry else (states.PENDING, None)
     if state == State.DONE:
-        return states.SUCCESS, invocation.load_result(None, row["result"], row["returned"])
+        data = invocation.load_result(None, row["result"], row["returned"])
+        return states.SUCCESS, codec.unpacked(data) if row["result"] is None else data
     error = row["error"] or {}
     if error.get("category") == "expired":
         return states.REVOKED, TaskRevokedError("expired")
     if state == State.CANCELLED:
         return states.REVOKED, TaskRevokedError("revoked")
+    is_traced = note.get("error") and not note.get("next")
+    is_lost = error.get("category") == Category.WORKER_LOST
+    return states.FAILURE, note["error"] if is_traced and not is_lost else error_of(row)
+
+
+def error_of(row: Row) -> Exception:
+    """The exception for a dead operation whose task has raised none."""
+    error = row["error"] or {}
     if error.get("category") == Category.WORKER_LOST:
-        return states.FAILURE, WorkerLostError("The worker was lost on every attempt.")
-    if error.get("category") == Category.TIMEOUT and (note.get("next") or not note):
-        return states.FAILURE, TimeLimitExceeded()
-    return states.FAILURE, note.get("error") or OperationFailed(row["id"], state, error)
+        return WorkerLostError("The worker was lost on every attempt.")  # type: ignore[no-any-return]
+    if error.get("category") == Category.TIMEOUT:
+        return TimeLimitExceeded()  # type: ignore[no-any-return]
+    return OperationFailed(row["id"], row["state"], error)
 
 
 class DurableResult(AsyncResult):
-    """What ``delay()`` and ``task.AsyncResult(id)`` return."""
+    """What ``delay()`` and ``task.AsyncResult(id)`` of a ``DurableTask`` return."""
 
     def __init__(
         self,
@@ -133,12 +191,8 @@ class DurableResult(AsyncResult):
         app = app_or_default(app)
         super().__init__(id, _backend_of(app), task_name, app, parent)
 
-    def revoke(self, *args: Any, **options: Any) -> None:
-        if not cancel(self.id):
-            super().revoke(*args, **options)
-
     def exists(self) -> bool:
-        return _find(self.id) is not None or self.state != states.PENDING
+        return _find(self.id) is not None
 
     def __reduce_args__(self) -> tuple[Any, ...]:
         return self.id, None, None, None, self.parent

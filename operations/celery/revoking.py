@@ -1,25 +1,63 @@
-"""Makes ``app.control.revoke()`` cancel operations, which no broadcast would reach."""
+"""Makes ``app.control.revoke()`` cancel operations. A worker forgets revocations at a restart."""
 
+from functools import partial
 from typing import Any
 
 from celery.utils.imports import symbol_by_name
 
-from operations.celery import results
+from operations.celery import blocking, left_out, results, selection
+from operations.database import DatabaseUnavailable
+from operations.handles import Handle
+from operations.observability import logs
+
+log = logs.get_logger(__name__)
+
+_CALLS = f"""
+SELECT id, finished_at IS NULL AS is_open, attempts = 0 AND epoch IS NOT NULL AS is_replay
+FROM operations_operation WHERE {results.OF_TASK}
+"""  # noqa: S608
 
 
-class _Cancelling:
+def cancel(task_id: Any, *, spare_replays: bool = False) -> bool:
+    """Cancel the task's operations; return False if it has none. A running attempt goes on."""
+    rows = [] if task_id is None else results.about_task(_CALLS, task_id)
+    for row in rows:
+        if row["is_open"] and not (spare_replays and row["is_replay"]):
+            blocking.query(Handle(row["id"]).cancel)
+    return bool(rows)
+
+
+class Cancelling:
+    """Stands before the application's ``Control`` class."""
+
+    app: Any
+
     def revoke(self, task_id: Any, *args: Any, **options: Any) -> Any:
+        broadcast = super().revoke  # type: ignore[misc]
         ids = task_id if isinstance(task_id, list | tuple | set) else [task_id]
-        others = [id for id in ids if not results.cancel(id)]
+        if self.app in selection.applications:
+            # The project's workers may hold the task, or have to terminate it.
+            try:
+                for id in () if left_out.why_without_store(self.app) else ids:
+                    cancel(id)
+            except DatabaseUnavailable as error:
+                log.warning("database_unavailable", extra={"reason": str(error)})
+            return broadcast(task_id, *args, **options)
+        others = [id for id in ids if not cancel(id)]
         if len(others) < len(ids):
             if not others:
                 return None
             task_id = others
-        return super().revoke(task_id, *args, **options)  # type: ignore[misc]
+        return broadcast(task_id, *args, **options)
+
+
+def _make_control(base: Any, app: Any) -> Any:
+    control = symbol_by_name(base)
+    return type(control.__name__, (Cancelling, control), {})(app=app)
 
 
 def extend_control(app: Any) -> None:
-    control = symbol_by_name(app.control_cls)
-    if not issubclass(control, _Cancelling):
-        app.control_cls = type(control.__name__, (_Cancelling, control), {})
+    """The factory can be pickled with the application, which a class made here could not."""
+    if getattr(app.control_cls, "func", None) is not _make_control:
+        app.control_cls = partial(_make_control, app.control_cls)
         vars(app).pop("control", None)  # Celery caches the instance

@@ -4,6 +4,7 @@ from typing import Any
 
 from rest_framework.exceptions import ValidationError
 
+from operations.celery_kinds import CELERY_PREFIX, problem_with_edit
 from operations.dead_letters import effects
 from operations.dead_letters.obstacles import CannotReplay
 from operations.errors import BadPayload, NotReady
@@ -88,6 +89,10 @@ def input_of(kind: Kind, letter: DeadLetter, payload: Payload) -> Input:
     :raises CannotReplay: the serializer needs more of the request than its user
     :raises rest_framework.exceptions.ValidationError: errors by field
     """
+    assert letter.operation is not None
+    is_task = kind.name.startswith(CELERY_PREFIX)
+    if problem := is_task and problem_with_edit(letter.operation.payload, payload):
+        raise CannotReplay(problem)
     try:
         with chain.around_stored(letter.operation):
             return revalidate(kind, letter.operation, payload)

@@ -8,9 +8,9 @@ from rest_framework import serializers
 
 from operations.choices import Category, LetterState, RunAction, RunState
 from operations.dead_letters.run_results import not_succeeded
-from operations.kinds import UnknownKind, registry
+from operations.kinds.invocation import for_viewers
 from operations.models import Attempt, DeadLetter, LetterGroup, ReplayRun
-from operations.observability.redaction import HIDDEN, redact_value
+from operations.observability.redaction import HIDDEN
 
 #: Bytes that are shown of a message that nobody can read.
 BODY_LIMIT = 4_000
@@ -130,19 +130,9 @@ class LetterDetails(LetterSummary):
         return AttemptRepresentation(attempts[:50], many=True).data
 
     def _shown(self, letter: DeadLetter, payload: Any) -> Any:
-        """Hide secrets and personal fields.
-
-        All fields are hidden if this version does not know which are personal.
-        """
         if self.context.get("sensitive") or not isinstance(payload, dict):
             return payload
-        try:
-            personal = registry.get(letter.kind).personal
-        except UnknownKind:
-            personal = frozenset(payload)
-        return redact_value(
-            {name: HIDDEN if name in personal else value for name, value in payload.items()}
-        )
+        return for_viewers(letter.kind, payload)
 
 
 class GroupRepresentation(serializers.ModelSerializer[LetterGroup]):

@@ -12,12 +12,14 @@ from django.db.models import CharField, Exists, OuterRef, Q, Value
 from django.db.models.functions import Cast, Concat
 from rest_framework.exceptions import ValidationError
 
+from operations.celery_kinds import CELERY_PREFIX, as_new_task
 from operations.choices import State
 from operations.controls import audit
 from operations.controls.audit import Author
 from operations.dead_letters.interventions import NotPossible
 from operations.errors import BadPayload, NotAccepting, NotReady
 from operations.kinds import UnknownKind, registry
+from operations.kinds.payload import Input
 from operations.models import AuditEntry, Operation
 from operations.schedules.stored import repetition_of
 from operations.submission import Submission
@@ -95,5 +97,8 @@ def run_again(id: uuid.UUID, author: Author, reason: str) -> uuid.UUID:
 def _submission(old: Operation) -> Submission:
     submission = repetition_of(old, json.dumps(old.captured) if old.captured else None)
     submission.precondition, submission.request_id = old.precondition, old.request_id
-    submission.has_quota = False
+    submission.has_quota = submission.send = False
+    if old.kind.startswith(CELERY_PREFIX):
+        call = as_new_task(old.payload, str(submission.id))
+        submission.input = Input(call, json.dumps(call), "", call)
     return submission

@@ -7,13 +7,14 @@ from typing import Any
 from django.db.models import Model
 from rest_framework.fields import empty
 
-from operations.errors import BadPayload, BadResult, NotReady
-from operations.kinds import encoding, payload
+from operations.errors import BadPayload, BadResult, NotReady, UnknownKind
+from operations.kinds import encoding, payload, registry
 from operations.kinds.kind import Kind
 from operations.kinds.records import UnknownField
 from operations.kinds.serializer_fields import shape_of, value_of
 from operations.kinds.signature import result_hint
 from operations.observability import logs
+from operations.observability.redaction import HIDDEN, redact_value
 from sekali.conf import conf
 
 __all__ = ["call", "encode_result", "invalidated_keys", "load", "personal_values"]
@@ -131,6 +132,21 @@ def personal_values(kind: Kind, row: Any) -> list[Any]:
         data, fields = json.loads(row.validated).get("data"), shape_of(kind.serializer).fields
         values += [value_of(fields[name], data) for name in kind.personal]
     return [value for value in values if value is not empty]
+
+
+def for_viewers(kind_name: str, stored: dict[str, Any]) -> Any:
+    """Return a payload without its secrets and personal fields.
+
+    All fields are hidden if this version does not know which are personal.
+    """
+    try:
+        kind = registry.get(kind_name)
+    except UnknownKind:
+        return redact_value(dict.fromkeys(stored, HIDDEN))
+    shown = kind.shown(stored) if kind.shown else stored
+    return redact_value(
+        {name: HIDDEN if name in kind.personal else value for name, value in shown.items()}
+    )
 
 
 def invalidated_keys(kind: Kind, claim: Any) -> list[str]:

@@ -1,0 +1,123 @@
+"""``make_durable()``: puts the store underneath a project's Celery application."""
+
+import inspect
+from collections.abc import Iterable
+from functools import partial
+from typing import Any
+
+from celery import Celery, signals
+
+from operations.celery import (
+    claiming,
+    declaration,
+    discovery,
+    left_out,
+    revoking,
+    selection,
+    sending,
+)
+from operations.celery.selection import Selection
+
+#: The options that ``send_task()`` also takes by position.
+_POSITIONAL = list(inspect.signature(Celery.send_task).parameters)[4:]
+
+
+def make_durable(
+    app: Celery, *, only: Iterable[str] | None = None, exclude: Iterable[str] = ()
+) -> None:
+    """Store each call of the application's tasks, so that none is lost::
+
+        app = Celery("mysite")
+        make_durable(app)
+
+    The project keeps its own ``celery worker``, queues and result backend. This can be called
+    before Django is set up, and before the application is configured.
+
+    :param only: patterns for task names, such as ``"billing.*"``. With an empty list no call is
+        stored, while workers still run those that are
+    :param exclude: patterns for the tasks that are left to Celery
+    :raises TypeError: an argument is not a list of patterns
+    """
+    if not isinstance(app, Celery):
+        raise TypeError(f"make_durable() takes a Celery application, not {app!r}.")
+    chosen = Selection(
+        None if only is None else _patterns("only", only), _patterns("exclude", exclude)
+    )
+    install = partial(_install, chosen)
+    # A spawned child gets a new application, to which Celery applies only these.
+    app.fixups = [*app.fixups, install]
+    install(app)
+
+
+def _patterns(option: str, given: Any) -> tuple[str, ...]:
+    if isinstance(given, Iterable) and not isinstance(given, str):
+        patterns = tuple(given)
+        if all(isinstance(pattern, str) for pattern in patterns):
+            return patterns
+    raise TypeError(f"{option} takes a list of patterns, such as ['billing.*'], not {given!r}.")
+
+
+def _install(chosen: Selection, app: Any) -> None:
+    """Nothing here may read the configuration, which would then be fixed."""
+    app = getattr(app, "_get_current_object", lambda: app)()
+    is_installed = app in selection.applications
+    selection.applications[app] = chosen
+    if is_installed:
+        return
+    app.send_task = partial(_send_task, app, vars(app).get("send_task"))
+    backends = {"disabled": "operations.celery.results:Operations"}
+    app.loader.override_backends = backends | app.loader.override_backends
+    revoking.extend_control(app)
+    app.steps["consumer"].add("operations.celery.consuming:Claims")
+    app.steps["worker"].add("operations.worker.project_worker:Upkeep")
+    signals.worker_process_init.connect(claiming.prepare_child)
+    discovery.add(app)
+
+
+def _send_task(
+    app: Any,
+    patched: Any,
+    name: str,
+    args: Any = None,
+    kwargs: Any = None,
+    *more: Any,
+    **options: Any,
+) -> Any:
+    # The class is asked at each call, since Sentry and tests replace its method later.
+    call = partial(patched or partial(type(app).send_task, app), name, args, kwargs)
+    options |= zip(_POSITIONAL, more, strict=False)
+    if isinstance(options.get("producer"), sending.StandIn):
+        return call(**options)  # a ``DurableTask`` that is not selected
+    own = sending.take_own_options(options)
+    sending.strip_ticket(options)
+    if not (why := left_out.why_without_store(app)):
+        task = options.get("task_type") or discovery.find(app, name)
+        why = _why_left_to_celery(app, task, kwargs, options)
+    if why:
+        left_out.refuse_key(name, own, why)
+        return call(**options)
+    kind = declaration.kind_of(task)
+    assert kind is not None
+    return sending.send(task, kind, own, options, call)
+
+
+def _why_left_to_celery(app: Any, task: Any, kwargs: Any, options: dict[str, Any]) -> str:
+    if task is not None and task.name in left_out.LOOPS and "task" in (kwargs or ()):
+        task = discovery.find(app, kwargs["task"]["task"])  # the one that it calls
+    if task is None:
+        return "this project does not define the task"
+    if not (selection.is_relayed(task) and selection.is_durable(task)):
+        return "the task is left to Celery"
+    if app.conf.task_always_eager:
+        return "task_always_eager is set"
+    given = options.get("connection") or getattr(options.get("producer"), "connection", None)
+    if given and _address(given) != _address(app.producer_pool.connections.connection):
+        return "it goes to another broker"
+    if options.get("connection"):
+        options["producer"] = app.amqp.Producer(options.pop("connection"), auto_declare=False)
+    return ""
+
+
+def _address(connection: Any) -> tuple[Any, ...]:
+    hosts = connection.alt or (connection.hostname, connection.port)
+    return connection.transport_cls, connection.virtual_host, *hosts

@@ -1,0 +1,243 @@
+"""The main process of the project's worker: it drops duplicates, and learns of some endings.
+
+A child that was killed, timed out or terminated cannot end its own attempt.
+"""
+
+import json
+import os
+import secrets
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from typing import Any
+
+from celery import bootsteps
+from celery import states as task_states
+from celery.exceptions import Reject, Terminated, TimeLimitExceeded, WorkerLostError
+from celery.utils.imports import symbol_by_name
+from celery.utils.log import get_logger
+from celery.worker import state
+from django.db import transaction
+
+import locks
+from operations import states
+from operations.attempts.claim import Claim
+from operations.attempts.endings import Decided
+from operations.attempts.release import complete_rescue, lease_owner, logging_outage, publish_woken
+from operations.celery import claiming, declaration, dispatching, left_out, running, selection
+from operations.celery.message import OWN
+from operations.celery.own_connection import Loan
+from operations.celery.publishing import Ticket
+from operations.choices import Category
+from operations.database import Row, execute, fetch_one, persistently
+from operations.errors import ClaimLost
+from operations.observability import logs
+from operations.states import cancellation, operation_errors
+from operations.states.ending_types import Dead
+from operations.states.next_up import wake_on_commit
+
+log = logs.get_logger(__name__)
+
+_READ = "SELECT state, announced FROM operations_operation WHERE id = %(id)s"
+#: An older message says nothing about a later attempt, which may have another deadline.
+_IS_OURS = """o.id = %(id)s AND (
+    o.state = 'pending' AND COALESCE(o.epoch, 0) = %(epoch)s OR o.claimed_by = %(claimed_by)s
+) IS TRUE"""
+_TAKE_ANNOUNCEMENT = """
+UPDATE operations_operation SET announced = true
+WHERE id = %(id)s AND (state = 'cancelled' AND announced IS NULL) IS TRUE
+"""
+
+
+class Claims(bootsteps.Step):
+    """Celery makes new strategies and tracers whenever its consumer connects."""
+
+    def __init__(self, parent: Any, **options: Any) -> None:
+        super().__init__(parent, **options)
+        if left_out.why_without_store(parent.app):
+            return
+        update = parent.update_strategies
+
+        def update_strategies() -> None:
+            tasks = [task for task in parent.app.tasks.values() if selection.can_be_claimed(task)]
+            for task in tasks:
+                if not issubclass(base := symbol_by_name(task.Request), _Request):
+                    task.Request = type(base.__name__, (_Request, base), {})
+            update()
+            for task in tasks:
+                parent.strategies[task.name] = _without_duplicates(parent.strategies[task.name])
+            claiming.wrap_tracers(parent.app)
+
+        parent.update_strategies = update_strategies
+
+
+def _without_duplicates(strategy: Callable[..., Any]) -> Callable[..., Any]:
+    def receive(message: Any, body: Any, ack: Any, *args: Any, **options: Any) -> Any:
+        if ticket := Ticket.read(message.headers):
+            dispatching.note_taken(ticket)
+            if _is_duplicate(message, ticket):
+                return ack(get_logger(__name__), (Exception,))
+            if ticket.is_replay:  # the worker remembers an id that has expired
+                state.revoked.discard(message.headers.get("id"))
+        return strategy(message, body, ack, *args, **options)
+
+    return receive
+
+
+def _is_duplicate(message: Any, ticket: Ticket) -> bool:
+    """Celery would announce it, and then lose track of the request that has the same id."""
+    held = getattr(state.requests.get(message.headers.get("id")), "ticket", None)
+    if held and (held.id, held.epoch) == (ticket.id, ticket.epoch):
+        return True
+    if not (ticket.is_resent or (message.delivery_info or {}).get("redelivered")):
+        return False
+    with _own_statements():
+        row = _read(ticket)
+        return row is not None and row["state"] != "pending"
+    return False  # the claim decides
+
+
+def _read(ticket: Ticket) -> Row | None:
+    return persistently(lambda: fetch_one(_READ, {"id": ticket.id}))
+
+
+@contextmanager
+def _own_statements() -> Iterator[None]:
+    """An error would end the worker. Without the statement, the claim expires."""
+    try:
+        with Loan():
+            yield
+    except Exception as error:  # noqa: BLE001
+        log.warning("database_unavailable", extra={"reason": str(error)})
+
+
+class _Request:
+    """Stands before the ``Request`` class of each task."""
+
+    request_dict: dict[str, Any]
+    hostname: str
+    task: Any
+    is_requeued = False
+
+    def __init__(self, *args: Any, **options: Any) -> None:
+        super().__init__(*args, **options)
+        self.ticket = Ticket.read(self.request_dict)
+        if self.ticket:
+            # Named here, so that this process can renew and end the claim of its child.
+            name = f"{self.hostname[:200]}/{os.getpid()}#{secrets.token_hex(8)}"
+            self.ticket = replace(self.ticket, claimed_by=name)
+            self.request_dict[OWN] = self.ticket.header()
+
+    @property
+    def _celery(self) -> Any:
+        return super()
+
+    def on_failure(self, exc_info: Any, *args: Any, **options: Any) -> Any:
+        def as_celery() -> Any:
+            return self._celery.on_failure(exc_info, *args, **options)
+
+        error = getattr(exc_info.exception, "exc", None) or exc_info.exception
+        if not self.ticket or options.get("return_ok") or isinstance(error, Terminated):
+            return as_celery()
+        is_lost = isinstance(error, WorkerLostError | SystemExit | KeyboardInterrupt)
+        if is_lost and not getattr(self.task, "retry_on_worker_lost", False) and self._rescue():
+            # Celery would call ``link_error`` and fail the chord, although the task runs again.
+            state.task_ready(self)
+            self._celery.acknowledge()
+            return self._celery.send_event("task-retried", exception=repr(error), traceback="")
+        return self._end(error, as_celery)
+
+    def on_timeout(self, soft: bool, timeout: float) -> Any:
+        def as_celery() -> Any:
+            return self._celery.on_timeout(soft, timeout)
+
+        if soft or not self.ticket or state.should_terminate:
+            return as_celery()
+        return self._end(TimeLimitExceeded(timeout), as_celery)
+
+    def reject(self, requeue: bool = False) -> Any:
+        self.is_requeued = self.is_requeued or requeue
+        return self._celery.reject(requeue=requeue)
+
+    def cancel(self, *args: Any, **options: Any) -> None:
+        """The worker is shutting down at once, or has lost its broker."""
+        self._celery.cancel(*args, **options)
+        if self.ticket:
+            with _own_statements():
+                complete_rescue(*states.release(self.ticket.claimed_by), publish_woken)
+
+    def _announce_revoked(self, reason: str, terminated: bool, signum: Any, expired: bool) -> None:
+        if not self.ticket or self._cancel_operation(expired=expired) or terminated:
+            self._celery._announce_revoked(reason, terminated, signum, expired)
+            return
+        # It has been announced, or has ended otherwise. A chord must count it only once.
+        state.task_ready(self)
+        self._celery.acknowledge()
+        self._already_revoked = True
+
+    def _cancel_operation(self, *, expired: bool) -> bool:
+        """Return whether it is for this worker to announce that."""
+        ticket = self.ticket
+        assert ticket is not None
+        why = operation_errors.of_expiry() if expired else operation_errors.of_revocation()
+        with _own_statements():
+            _read(ticket)  # it replaces a dead connection
+            with transaction.atomic():
+                rows = cancellation.cancel_where(_IS_OURS, error=json.dumps(why), **vars(ticket))
+                is_first = execute(_TAKE_ANNOUNCEMENT, {"id": ticket.id})
+            for row in rows:
+                _free(row["resource"], ticket)
+                publish_woken(wake_on_commit([row["resource"]]))
+            return bool(is_first) or _read(ticket) is None
+        return True
+
+    def _rescue(self) -> bool:
+        """Return False if the task has run without an operation."""
+        assert self.ticket is not None
+        with _own_statements():
+            if _read(self.ticket) is None:
+                return False
+            end = states.release if state.should_terminate else states.rescue_claims_of
+            complete_rescue(*end(self.ticket.claimed_by), publish_woken)
+        return True
+
+    def _end(self, error: BaseException, as_celery: Callable[[], Any]) -> Any:
+        """Let Celery handle the error, and end the attempt as it has decided."""
+        ticket, kind, row = self.ticket, declaration.kind_of(self.task), None
+        assert ticket is not None and kind is not None  # noqa: PT018
+        with _own_statements():
+            row = persistently(
+                lambda: states.claim_made(ticket.id, kind.name, claimed_by=ticket.claimed_by)
+            )
+        if row is None:
+            return as_celery()
+        claim = Claim(row, kind, claiming.ProjectSession())
+        run = running.Run(
+            self.task, claim, self.request_dict, state=task_states.FAILURE, error=error
+        )
+        try:
+            with run.entered():
+                return as_celery()
+        finally:
+            if self.is_requeued:
+                run.state, run.error = task_states.REJECTED, Reject(error, requeue=True)
+            with _own_statements(), suppress(ClaimLost):
+                _settle(run)
+                _free(row.resource, ticket)
+
+
+def _settle(run: running.Run) -> None:
+    try:
+        run.ending()
+    except Decided as decided:
+        ending = decided.ending()
+        causes = {TimeLimitExceeded: Category.TIMEOUT, WorkerLostError: Category.WORKER_LOST}
+        if isinstance(ending, Dead) and (category := causes.get(type(run.error))):
+            ending = Dead(replace(ending.failure, category=category))
+        publish_woken(run.claim.settle(ending))  # type: ignore[arg-type]
+
+
+def _free(resource: str, ticket: Ticket) -> None:
+    if resource:
+        with logging_outage("lease_not_released"):
+            locks.release(resource, lease_owner(ticket.id, ticket.claimed_by))

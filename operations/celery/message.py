@@ -1,0 +1,206 @@
+"""A task's message, and the payload that stores it.
+
+A payload has ``args`` and ``kwargs``, and under ``celery`` the headers and the canvas. What only
+publishing needs is in ``celery["sekali"]``, which rows of release 0.4 lack. A body that is not JSON
+is never read: ``args`` holds it in Base64.
+"""
+
+import base64
+import hashlib
+import json
+import re
+import uuid
+from contextlib import suppress
+from dataclasses import dataclass, field
+from datetime import datetime
+from types import SimpleNamespace
+from typing import Any
+
+from celery.utils.saferepr import saferepr
+from celery.utils.time import maybe_iso8601, maybe_make_aware
+from celery.worker.strategy import hybrid_to_proto2
+from kombu import serialization
+from kombu.exceptions import EncodeError
+
+from operations.celery import codec
+from operations.errors import BadPayload
+
+#: The header that names a message's operation, and the member of ``celery`` for publishing.
+OWN = "sekali"
+MEMBERS = ("args", "kwargs", "celery")
+
+_CANVAS = ("callbacks", "errbacks", "chain", "chord")
+#: Not stored while they are None.
+_OPTIONAL = ("shadow", "eta", "expires", "group", "group_index", "parent_id", "stamped_headers")
+_PROPERTIES = ("reply_to", "correlation_id")
+_DELIVERY = ("exchange", "routing_key", "priority")
+
+
+@dataclass
+class Message:
+    body: str | bytes
+    content_type: str
+    encoding: str
+    headers: dict[str, Any]
+    #: The other arguments of ``Producer.publish()``.
+    options: dict[str, Any]
+    #: Empty if only the broker knows where its route ends.
+    queue: str
+    #: The name of the application that has sent it.
+    app: str = ""
+    declare: list[Any] = field(default_factory=list)
+    #: Those of ``argsrepr`` and ``kwargsrepr`` that nobody has replaced.
+    default_reprs: tuple[str, ...] = ()
+
+    @classmethod
+    def of(cls, app: Any, body: Any, published: dict[str, Any], queue: str) -> "Message":
+        """From the arguments of ``Producer.publish()``.
+
+        :raises kombu.exceptions.EncodeError: the serializer does not know a type
+        """
+        options = {name: value for name, value in published.items() if value is not None}
+        options["exchange"] = getattr(options["exchange"], "name", options["exchange"])
+        headers, declare = dict(options.pop("headers")), options.pop("declare", [])
+        if isinstance(body, dict):  # protocol 1, whose workers also read protocol 2
+            body, headers, *_ = hybrid_to_proto2(SimpleNamespace(headers=headers), body)
+        content_type, encoding, text = serialization.dumps(body, options.pop("serializer"))
+        for name in ("retry", "retry_policy"):
+            options.pop(name, None)
+        message = cls(
+            text, content_type, encoding, headers, options, queue, app.main or "", declare
+        )
+        reprs = _reprs(app, *body[:2])
+        message.default_reprs = tuple(name for name in reprs if headers.get(name) == reprs[name])
+        return message
+
+    @classmethod
+    def stored(cls, task: Any, payload: dict[str, Any]) -> "Message":
+        """From a payload of this release, or of an earlier one."""
+        request = payload.get("celery")
+        request = dict(request) if isinstance(request, dict) else {}
+        own = request.pop(OWN, {})
+        packed = own.get("packed", {})
+        request |= {
+            name: text if name in _CANVAS else json.loads(text) for name, text in packed.items()
+        }
+        content_type, encoding = own.get("format") or codec.format_of(task.serializer)
+        canvas = {name: request.pop(name, None) for name in _CANVAS}
+        options = codec.decode(own.get("options", {}), "json") | request.pop("delivery_info", {})
+        options |= {name: request.pop(name) for name in _PROPERTIES if name in request}
+        headers = dict.fromkeys(_OPTIONAL) | {"task": task.name} | codec.decode(request, "json")
+        body: str | bytes
+        if own.get("opaque"):
+            body = base64.b64decode(payload["args"])
+        else:
+            data = [payload.get("args"), payload.get("kwargs"), *canvas.values()]
+            if "order" in own:
+                data = codec.in_order(data, iter(own["order"]))
+            args, kwargs, *linked = map(codec.unpacked, data)
+            body = json.dumps([args, kwargs, dict(zip(_CANVAS, linked, strict=True))])
+            headers = _reprs(task.app, args, kwargs) | headers
+        queue = own.get("queue", options.get("routing_key", ""))
+        return cls(body, content_type, encoding, headers, options, queue, own.get("app", ""))
+
+    def payload(self) -> dict[str, Any]:
+        options = dict(self.options)
+        request = {
+            name: value
+            for name, value in self.headers.items()
+            if value is not None or name not in _OPTIONAL
+        }
+        request |= {name: options.pop(name) for name in _PROPERTIES if name in options}
+        request["delivery_info"] = {name: options.pop(name, None) for name in _DELIVERY}
+        request = codec.encode(request, "json")
+        own = {"format": [self.content_type, self.encoding], "queue": self.queue, "app": self.app}
+        own["options"] = _storable_options(options)
+        if data := self._as_json():
+            args, kwargs, canvas = data
+            for name in self.default_reprs:
+                request.pop(name, None)  # it would store the arguments a second time
+            args, kwargs = codec.packed(args), codec.packed(kwargs)
+            request |= {name: canvas[name] for name in _CANVAS if canvas.get(name) is not None}
+        else:
+            body = self.body.encode() if isinstance(self.body, str) else self.body
+            args, kwargs, own["opaque"] = base64.b64encode(body).decode(), {}, True
+        if unfit := [name for name, value in request.items() if not codec.is_storable(value)]:
+            own["packed"] = {name: json.dumps(request.pop(name)) for name in unfit}
+        if data:
+            orders = list(codec.key_orders([args, kwargs, *map(request.get, _CANVAS)]))
+            if any(order != sorted(order) for order in orders):
+                own["order"] = orders
+        return {"args": args, "kwargs": kwargs, "celery": request | {OWN: own}}
+
+    def _as_json(self) -> list[Any] | None:
+        if "json" in self.content_type:
+            with suppress(ValueError):
+                match data := json.loads(self.body):
+                    case [list(), dict(), dict() as canvas] if canvas.keys() <= set(_CANVAS):
+                        return data  # type: ignore[no-any-return]
+        return None
+
+    def request(self, app: Any) -> tuple[Any, Any, dict[str, Any]]:
+        """The arguments, and the request that a worker would make of it. This may unpickle.
+
+        :raises BadPayload: an operator has left arguments that no task could take
+        """
+        accept = serialization.prepare_accept_content(app.conf.accept_content)
+        if "json" in self.content_type:
+            accept = [self.content_type]
+        body = self.body.encode() if isinstance(self.body, str) else self.body
+        args, kwargs, canvas = serialization.loads(
+            body, self.content_type, self.encoding, accept=accept
+        )
+        if not (isinstance(args, list | tuple) and isinstance(kwargs, dict)):
+            raise BadPayload("args must be a list, and kwargs and celery must be objects.")
+        properties = {name: self.options.get(name) for name in _PROPERTIES}
+        delivery = {name: self.options.get(name) for name in _DELIVERY}
+        return args, kwargs, {**self.headers, **properties, **canvas, "delivery_info": delivery}
+
+    def time(self, header: str, app: Any) -> datetime | None:
+        """``eta`` or ``expires``."""
+        moment = maybe_iso8601(self.headers.get(header))
+        return maybe_make_aware(moment, app.timezone) if moment else None
+
+
+def _reprs(app: Any, args: Any, kwargs: Any) -> dict[str, str]:
+    """Celery's defaults for these headers."""
+    levels = app.conf.get("task_repr_maxlevels", 3)
+    return {
+        "argsrepr": saferepr(args, app.amqp.argsrepr_maxsize, maxlevels=levels),
+        "kwargsrepr": saferepr(kwargs, app.amqp.kwargsrepr_maxsize, maxlevels=levels),
+    }
+
+
+def _storable_options(options: dict[str, Any]) -> dict[str, Any]:
+    """Celery passes on any option that it does not know. RabbitMQ's client ignores those."""
+    storable = {}
+    for name, value in options.items():
+        with suppress(EncodeError):
+            data = value if type(value) in (int, bool) else codec.encode(value, "json")
+            if codec.is_storable(data):
+                storable[name] = data
+    return storable
+
+
+def erased(payload: dict[str, Any]) -> dict[str, Any]:
+    """What is left of a payload after the task has succeeded."""
+    request = payload["celery"]
+    kept = {name: request[name] for name in ("id", "task", "parent_id") if name in request}
+    return {"args": [], "kwargs": {}, "celery": kept | {OWN: {"erased": True}}}
+
+
+def request_id_of(task_id: str) -> str:
+    """A task id that the caller chose is no operation's id, since it may be any text, and repeat.
+
+    The operation is found by its request id instead.
+    """
+    if re.fullmatch(r"[\w.:-]{1,128}", task_id, re.ASCII):
+        return task_id
+    return hashlib.sha256(task_id.encode(errors="replace")).hexdigest()
+
+
+def operation_id_of(task_id: str) -> uuid.UUID | None:
+    try:
+        return uuid.UUID(task_id)
+    except ValueError:
+        return None

@@ -1,0 +1,103 @@
+"""Publishes a stored call to the project's own broker, with a header that names its operation."""
+
+import re
+import uuid
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import Any
+
+from celery.backends.redis import RedisBackend
+
+from locks.cache.breaker import Breaker, breaker_for
+from operations.celery.message import OWN, Message
+
+#: One more try replaces a connection that has died since its last use.
+_AT_ONCE = {"max_retries": 1, "interval_start": 0, "interval_step": 0, "interval_max": 0}
+#: With quorum queues, Celery sends a delayed message there. Its routing key begins with the delay.
+_DELAYED, _DELAY = "celery_delayed_27", re.compile(r"^(?:[01]\.){28}")
+
+
+@dataclass(frozen=True)
+class Ticket:
+    """What a message says about its operation."""
+
+    id: uuid.UUID
+    #: The row's ``sent_at`` as a timestamp, and its epoch then.
+    sent: float
+    epoch: int
+    #: The queue and the priority. Messages with the same ones are delivered in order.
+    line: str
+    #: Another message for the same attempt may exist.
+    is_resent: bool = False
+    is_replay: bool = False
+    #: Added by the worker that has received it.
+    claimed_by: str = ""
+
+    def header(self) -> dict[str, Any]:
+        return vars(self) | {"id": str(self.id), "sent": repr(self.sent)}
+
+    @classmethod
+    def read(cls, headers: Any) -> "Ticket | None":
+        """None for a message without an operation."""
+        if not (header := (headers or {}).get(OWN)):
+            return None
+        with suppress(KeyError, TypeError, ValueError, AttributeError):
+            known = {name: header[name] for name in cls.__annotations__ if name in header}
+            return cls(**known | {"id": uuid.UUID(header["id"]), "sent": float(header["sent"])})
+        return None
+
+
+def line_of(queue: str, priority: Any) -> str:
+    return f"{queue} {priority or 0}"
+
+
+def breaker_of(app: Any) -> Breaker:
+    """While it is open, callers leave their messages to the dispatcher."""
+    return breaker_for(f"celery:{app.conf.broker_write_url}")
+
+
+def publish(app: Any, producer: Any, message: Message, ticket: Ticket) -> None:
+    """Its delay is over, and its time to live has run since the call."""
+    headers, options = message.headers | {OWN: ticket.header()}, dict(message.options)
+    now = datetime.now(UTC)
+    if (eta := message.time("eta", app)) and eta > now:
+        headers["eta"] = None  # an operator has ended the delay
+    if options.get("exchange") == _DELAYED:
+        options["routing_key"] = _DELAY.sub("0." * 28, options["routing_key"])
+    if expires := message.time("expires", app):
+        options["expiration"] = (expires - now).total_seconds()
+        if ticket.is_replay:
+            headers["expires"] = None
+        # RabbitMQ would drop the message, and no worker would report that the call has expired.
+        if ticket.is_replay or options["expiration"] < 1:
+            del options["expiration"]
+    declare = message.declare
+    if not declare and message.queue in app.amqp.queues:
+        declare = [app.amqp.queues[message.queue]]
+    send(
+        producer,
+        message.body,
+        content_type=message.content_type,
+        content_encoding=message.encoding,
+        headers=headers,
+        declare=declare,
+        **options,
+    )
+
+
+def send(producer: Any, body: Any, **options: Any) -> None:
+    """Fail at once if the broker is down."""
+    producer.connection.ensure_connection(max_retries=0)
+    producer.publish(body, **options | {"retry": True, "retry_policy": dict(_AT_ONCE)})
+
+
+def check_backend(backend: Any) -> None:
+    """Raise if Redis is down. Subscribing to a result would keep trying for 20 seconds."""
+    if isinstance(backend, RedisBackend):
+        backend.client.ping()
+
+
+def without_delay(exchange: str, routing_key: str) -> tuple[str | None, str]:
+    """The route that a delayed message takes in the end. None stands for any exchange."""
+    return (None, _DELAY.sub("", routing_key)) if exchange == _DELAYED else (exchange, routing_key)

@@ -1,0 +1,70 @@
+"""Which queue a message goes to."""
+
+import re
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from typing import Any
+
+from celery.app import routes
+
+from operations.celery import publishing
+
+
+class _Names(dict[str, str]):
+    def __missing__(self, name: str) -> str:
+        return name
+
+
+def route(task: Any, options: Mapping[str, Any], args: Any, kwargs: Any) -> dict[str, Any]:
+    """Apply ``task_routes``. ``queue`` becomes a name, or None for a route to an exchange."""
+    conf = task.app.conf
+    given = {name: value for name, value in options.items() if value is not None}
+    # Not the application's router: Sekali's own application would fix its queues too early.
+    router = routes.Router(routes.prepare(conf.task_routes), _Names(), app=task.app)
+    routed: dict[str, Any] = router.route(dict(given), task.name, args, kwargs, task)
+    queue = routed.get("queue")
+    if "queue" not in given and given.keys() & {"exchange", "routing_key"}:
+        queue = None
+    return routed | {"queue": getattr(queue, "name", queue)}
+
+
+def own_queue(task: Any) -> str:
+    """Where a call without arguments and options goes."""
+    queue = None
+    with suppress(Exception):  # a router function may need the arguments
+        queue = route(task, {"queue": getattr(task, "queue", None)}, (), {})["queue"]
+    return str(queue or task.app.conf.task_default_queue)
+
+
+def destination(app: Any, published: Mapping[str, Any]) -> str | None:
+    """The queue of a finished message: empty if it is not known, and None for a broadcast."""
+    exchange, key = published["exchange"], published["routing_key"] or ""
+    if getattr(exchange, "type", None) == "fanout":
+        return None
+    exchange, key = publishing.without_delay(getattr(exchange, "name", exchange), key)
+    if exchange == "":
+        return key
+    if exchange is not None and not published.get("declare"):
+        return None  # Celery declares every queue except a ``Broadcast``
+    found = set()
+    for queue in (*app.amqp.queues.values(), *(published.get("declare") or ())):
+        for bound, pattern in _bindings(queue):
+            if exchange is not None and bound.name == exchange and bound.type == "fanout":
+                return None
+            if exchange in (None, bound.name) and _matches(bound.type, pattern or "", key):
+                found.add(queue.name)
+    return None if len(found) > 1 else str(min(found, default=""))
+
+
+def _bindings(queue: Any) -> Iterator[tuple[Any, str]]:
+    for each in (queue, *getattr(queue, "bindings", ())):
+        if getattr(each, "exchange", None) is not None:
+            yield each.exchange, each.routing_key
+
+
+def _matches(type: str, pattern: str, key: str) -> bool:
+    if type != "topic":
+        return pattern == key
+    words = {"*": r"\.[^.]*", "#": r"(?:\.[^.]*)*"}
+    regex = "".join(words.get(word, re.escape(f".{word}")) for word in pattern.split("."))
+    return re.fullmatch(regex, f".{key}") is not None

@@ -1,0 +1,97 @@
+"""Which tasks are durable, and whose workers run them."""
+
+import sys
+from collections.abc import Mapping
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from operations.celery import codec
+from sekali.discovery import is_installed
+
+
+@dataclass(frozen=True)
+class Selection:
+    """The arguments of ``make_durable()``."""
+
+    only: tuple[str, ...] | None
+    exclude: tuple[str, ...]
+
+    def excludes(self, name: str) -> bool:
+        return any(fnmatchcase(name, pattern) for pattern in self.exclude)
+
+    def includes(self, name: str) -> bool:
+        is_named = self.only is None or any(fnmatchcase(name, each) for each in self.only)
+        return is_named and not self.excludes(name)
+
+
+#: The applications that ``make_durable()`` was called for.
+applications: WeakKeyDictionary[Any, Selection] = WeakKeyDictionary()
+
+
+def app_of(task: Any) -> Any:
+    return getattr(task.app, "_get_current_object", lambda: task.app)()
+
+
+def has_base_class(task: Any) -> bool:
+    return getattr(task, "is_durable_task", False)
+
+
+def is_relayed(task: Any) -> bool:
+    """Whether the project's own workers run the task's operations, and not ``sekali_worker``.
+
+    They do so also for a task that is no longer selected, since earlier calls may be waiting.
+    """
+    selection = applications.get(app_of(task))
+    if selection is None or not can_be_claimed(task):
+        return False
+    return not (has_base_class(task) and is_of_project(task)) or (
+        selection.includes(task.name) or selection.excludes(task.name)
+    )
+
+
+def can_be_claimed(task: Any) -> bool:
+    return not has_own_strategy(task) and not _is_sekalis(task)
+
+
+def has_own_strategy(task: Any) -> bool:
+    """Such a task reads its messages by itself, as one of celery-batches does."""
+    return bool(task.Strategy != "celery.worker.strategy:default")
+
+
+def is_durable(task: Any) -> bool:
+    """Whether new calls of the task are stored."""
+    if is_relayed(task):
+        return wants_to_be_durable(task) and applications[app_of(task)].includes(task.name)
+    return has_base_class(task) and should_be_durable(task) and not is_incompatible_library(task)
+
+
+def wants_to_be_durable(task: Any) -> bool:
+    return getattr(task, "sekali", None) is not False
+
+
+def should_be_durable(task: Any) -> bool:
+    """For a ``DurableTask`` on ``sekali_worker``."""
+    return wants_to_be_durable(task) and is_of_project(task) and not has_own_strategy(task)
+
+
+def is_incompatible_library(task: Any) -> bool:
+    """A project can't change such a task, so it is left to Celery and not refused."""
+    if codec.is_json(task.serializer):
+        return False
+    return is_installed(getattr(sys.modules.get(task.__module__), "__file__", None) or "")
+
+
+def is_of_project(task: Any) -> bool:
+    """The tasks of Celery and Sekali are in every application, and inherit its base class."""
+    return not (_is_sekalis(task) or task.name.startswith("celery."))
+
+
+def _is_sekalis(task: Any) -> bool:
+    return task.__module__.partition(".")[0] in ("operations", "locks")
+
+
+def options_of(task: Any) -> Mapping[str, Any]:
+    options = getattr(task, "sekali", None)
+    return options if isinstance(options, Mapping) else {}

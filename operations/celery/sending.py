@@ -1,0 +1,216 @@
+"""Takes a message where Celery publishes it. All of Celery's code before that runs."""
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext, suppress
+from functools import partial
+from typing import Any
+
+from celery.result import task_join_will_block
+from django.db import connection
+from kombu.exceptions import KombuError
+from uuid_utils.compat import uuid7
+
+from operations.celery import blocking, left_out, publishing, routes, running, storing
+from operations.celery.message import OWN, Message
+from operations.celery.publishing import Ticket
+from operations.celery.selection import options_of
+from operations.database import DatabaseUnavailable, execute, persistently
+from operations.kinds import Kind
+from operations.middleware import chain
+from operations.observability import logs
+
+log = logs.get_logger(__name__)
+
+_OWN_OPTIONS = ("key", "scope", "owner")
+#: A task with other options than these relies on its operation.
+_HARMLESS = {"keep_arguments", "personal", "queues", "retention", "key_retention", "critical"}
+#: The dispatcher publishes these.
+OWE = """
+UPDATE operations_operation SET sent_at = NULL, due_at = statement_timestamp()
+WHERE id = ANY(ARRAY(
+    SELECT id FROM operations_operation
+    WHERE id = ANY(%(ids)s::uuid[]) AND (state = 'pending' AND sent_at IS NOT NULL) IS TRUE
+    FOR NO KEY UPDATE SKIP LOCKED
+))
+"""
+
+
+def take_own_options(options: dict[str, Any]) -> dict[str, Any]:
+    stamps = options.get("stamped_headers") or ()
+    return {name: options.pop(name) for name in _OWN_OPTIONS if name in options.keys() - stamps}
+
+
+def strip_ticket(options: dict[str, Any]) -> None:
+    """A retry inherits the headers of its task, and must not name that one's operation."""
+    if OWN in (options.get("headers") or ()):
+        options["headers"] = {
+            name: each for name, each in options["headers"].items() if name != OWN
+        }
+
+
+def send(
+    task: Any, kind: Kind, own: dict[str, Any], options: dict[str, Any], call: Callable[..., Any]
+) -> Any:
+    """Let Celery make the message, and store it.
+
+    :param call: takes ``options``, and passes its ``producer`` and ``task_id`` to ``send_task()``
+    """
+    producer = StandIn(task, kind, own, options)
+    task_id = options.get("task_id") or str(producer.id)
+    _postpone_subscriptions(task.app.backend)
+    with left_out.accounted_for():
+        result = call(**options | {"producer": producer, "task_id": task_id})
+    if producer.task_id in (None, str(task_id)):
+        return result
+    earlier = task.AsyncResult(producer.task_id)  # a key or ``unique`` has led to it
+    earlier.ignored = result.ignored
+    return earlier
+
+
+def _postpone_subscriptions(backend: Any) -> None:
+    """Celery subscribes to the result first. If that fails, the call must still be stored."""
+    if "on_task_call" not in vars(backend):
+
+        def on_task_call(producer: Any, task_id: str) -> Any:
+            subscribe = partial(type(backend).on_task_call, backend, task_id=task_id)
+            if not isinstance(producer, StandIn):
+                return subscribe(producer)
+            if not task_join_will_block():
+                producer.subscription = backend, subscribe
+            return None
+
+        backend.on_task_call = on_task_call
+
+
+class StandIn:
+    """The producer of one call."""
+
+    def __init__(self, task: Any, kind: Kind, own: dict[str, Any], options: dict[str, Any]) -> None:
+        self.task, self.kind, self.own, self.id = task, kind, own, uuid7()
+        self.app = task.app
+        self.is_follow_up = _is_follow_up(options)
+        #: That of a group or of beat. It may be the only one that the pool allows.
+        self.given = options.get("producer") or options.get("publisher")
+        self.subscription: tuple[Any, Callable[[Any], object]] | None = None
+        self.task_id: str | None = None
+        self._is_left = self._is_committed = False
+        #: ``testing.drain()`` is running the caller, and will run this too.
+        self._is_drained = running.current.get() is not None and not running.is_in_worker()
+        self._events: list[Callable[[Any], object]] = []
+
+    @property
+    def connection(self) -> Any:
+        """Celery only asks it which errors are worth a retry."""
+        return self.app.producer_pool.connections.connection
+
+    def publish(self, body: Any, **options: Any) -> Any:
+        if self._is_left:
+            return self._as_before(body, options)
+        if "correlation_id" not in options:
+            return self._announce(body, options)
+        queue = routes.destination(self.app, options) if self.kind.relayed else self.kind.queue
+        if queue is None:
+            left_out.refuse_key(self.task.name, self.own, "it goes to several queues")
+            return self._as_before(body, options)
+        message = Message.of(self.app, body, options, queue)
+        named = storing.named_arguments(self.task, body)
+        on_commit = partial(self._on_commit, message)
+        call = storing.Call(
+            self.task, self.kind, message, named, self.own, self.id, self.is_follow_up, on_commit
+        )
+        needs_store = self._needs_store()
+        try:
+            self.task_id = blocking.query(partial(self._store, call))
+        except DatabaseUnavailable as error:
+            if needs_store:
+                raise
+            left_out.report(self.task.name, f"the database is unavailable: {error}")
+            return self._as_before(body, options)
+        self.given = None  # its owner releases it, perhaps before the commit
+        return None
+
+    def _store(self, call: storing.Call) -> str | None:
+        if self.kind.relayed and connection.in_atomic_block and connection.needs_rollback:
+            if running.run_of(call.message.headers["id"]) is None:
+                log.warning("task_rolled_back", extra={"task": self.task.name})
+                return None  # an error here would hide the one that has broken the transaction
+        elif self.kind.relayed and running.current.get() is None:
+            left_out.require_tables()
+        return call.store()
+
+    def _needs_store(self) -> bool:
+        if not self.kind.relayed or options_of(self.task).keys() - _HARMLESS:
+            return True
+        return any(value is not None for value in self.own.values()) or bool(chain.installed())
+
+    def _as_before(self, body: Any, options: dict[str, Any]) -> Any:
+        self._is_left = True
+        with self._producer() as producer, producer.connection._reraise_as_library_errors():
+            if subscription := self.subscription:
+                self.subscription = None
+                subscription[1](producer)
+            return producer.publish(body, **options)
+
+    def _announce(self, event: Any, options: dict[str, Any]) -> None:
+        """Flower must not show a call that was rolled back, or that its workers will not report."""
+        if self.kind.relayed:
+            self._events.append(lambda producer: publishing.send(producer, event, **options))
+            if self._is_committed:
+                self._on_commit(None, None)
+
+    def _producer(self) -> AbstractContextManager[Any]:
+        return nullcontext(self.given) if self.given else self.app.producer_or_acquire()
+
+    def _on_commit(self, message: Message | None, ticket: Ticket | None) -> None:
+        """The call is safe, so its caller must not notice a failure of the broker."""
+        self._is_committed = True
+        if self._is_drained or not (ticket or self.subscription or self._events):
+            return
+        breaker = publishing.breaker_of(self.app)
+        try:
+            if breaker.may_ask():
+                self._publish(message, ticket)
+                breaker.succeeded()
+                return
+        except Exception as error:  # noqa: BLE001  (each transport has its own)
+            breaker.failed()
+            log.warning("publishing_paused", extra={"task": self.task.name, "reason": str(error)})
+        if ticket:
+            with suppress(DatabaseUnavailable):  # then it is found as a lost message
+                persistently(lambda: execute(OWE, {"ids": [ticket.id]}))
+
+    def _publish(self, message: Message | None, ticket: Ticket | None) -> None:
+        subscription, events, self.subscription, self._events = (
+            self.subscription,
+            self._events,
+            None,
+            [],
+        )
+        with self._producer() as producer:
+            if subscription:
+                publishing.check_backend(subscription[0])
+                subscription[1](producer)
+            if message and ticket:
+                publishing.publish(self.app, producer, message, ticket)
+            for announce in events:
+                with suppress(KombuError):
+                    announce(producer)
+
+
+def _is_follow_up(options: dict[str, Any]) -> bool:
+    """Whether Celery sends this for the running task: a link, a callback or the body of a chord."""
+    if (run := running.current.get()) is None:
+        return False
+    if options.get("parent_id") == run.request["id"]:
+        return True
+    body = run.args if run.task.name == "celery.chord_unlock" else run.request.get("chord")
+    return bool(body and options.get("task_id")) and repr(options["task_id"]) in _as_text(body)
+
+
+def _as_text(signature: Any) -> str:
+    """The ``repr()`` of a signature leaves out its options."""
+    if isinstance(signature, dict):
+        signature = list(signature.values())
+    if isinstance(signature, list | tuple):
+        return " ".join(map(_as_text, signature))
+    return repr(signature)

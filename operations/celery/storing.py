@@ -1,0 +1,146 @@
+"""Stores a finished message as an operation, or as the next attempt of the one that is running."""
+
+import hashlib
+import json
+import uuid
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import Any
+
+from django.db import IntegrityError, connection, transaction
+
+from operations.celery import declaration, publishing, running
+from operations.celery.message import Message, request_id_of
+from operations.celery.publishing import Ticket
+from operations.database import execute, fetch_one
+from operations.errors import KeyReused
+from operations.kinds import Kind
+from operations.kinds.payload import Input
+from operations.submission import Submission, check_key, check_scope, key_text, owner_id
+
+_TASK_ID = "SELECT payload #>> '{celery,id}' AS id FROM operations_operation WHERE id = %(id)s"
+_REPLAYS = "SELECT FROM operations_deadletter WHERE operation_id = %(id)s AND state = 'replayed'"
+
+
+@dataclass
+class Call:
+    """A message, with what its caller has asked of Sekali."""
+
+    task: Any
+    kind: Kind
+    message: Message
+    #: The copies of arguments that templates name.
+    named: dict[str, Any]
+    #: ``key``, ``scope`` and ``owner``.
+    own: dict[str, Any]
+    #: The id of its operation.
+    id: uuid.UUID
+    #: Celery sends it because the running task has ended: the next link of a chain, for example.
+    is_follow_up: bool
+    #: Called after the commit, with the ticket of a message that is due.
+    on_commit: Callable[[Ticket | None], None]
+
+    def store(self) -> str:
+        """Return the task's id, which is that of an earlier call if it has joined one."""
+        run, headers = running.current.get(), self.message.headers
+        if run is None:
+            return self._insert()
+        is_retry = _is_retry(run, headers)
+        if is_retry and run.next_call is None:
+            eta = self.message.time("eta", self.task.app)
+            run.next_call = self.message.payload()
+            run.delay = max((eta - datetime.now(UTC)).total_seconds(), 0) if eta else 0
+            self.on_commit(None)
+            return str(headers["id"])
+        nesting = "replaced_task_nesting"
+        is_replacement = (headers.get(nesting) or 0) > (run.request.get(nesting) or 0)
+        if is_retry:
+            self.own = {"scope": run.claim.scope, "owner": run.claim.owner_id} | self.own
+        elif (self.is_follow_up or is_replacement) and not (
+            self.own.get("key") or self.kind.unique
+        ):
+            self.own["key"], self.is_follow_up = _key_of_follow_up(run, self.kind), True
+        else:
+            self.is_follow_up = False
+        if (is_retry or is_replacement) and run.claim.session.in_transaction:
+            run.postponed.append(self._insert)  # Celery raises next, which would roll it back
+            return str(headers["id"])
+        if headers["id"] != run.request["id"]:
+            run.children.append(headers["id"])
+        return self._insert()
+
+    def _insert(self) -> str:
+        app, task_id = self.task.app, str(self.message.headers["id"])
+        key, scope = key_text(self.own.get("key")), self.own.get("scope") or ""
+        check_key(key)
+        check_scope(scope)
+        submission = Submission(
+            self.kind,
+            id=self.id,
+            request_id="" if task_id == str(self.id) else request_id_of(task_id),
+            key=key,
+            scope=scope,
+            owner=owner_id(self.own.get("owner")),
+            priority=self._rank(),
+            run_after=self.message.time("eta", app),
+            expires=self.message.time("expires", app),
+            send=self.kind.relayed and _can_publish(app),
+        )
+        # No limit applies, since the broker would have taken the message.
+        submission.sent = data = self.named | self.message.payload()
+        submission.input = Input(data, json.dumps(data), "", data)
+        try:
+            operation = submission.accept(lambda: None).operation
+        except KeyReused:
+            if not self.is_follow_up:
+                raise
+            return task_id  # an earlier attempt has sent it, with the result that it had
+        except IntegrityError as error:
+            if "(owner_id)=" not in str(error):
+                raise
+            raise ValueError("owner is not an existing user.") from error
+        if operation["id"] != self.id:
+            earlier = fetch_one(_TASK_ID, {"id": operation["id"]}) or {}
+            return str(earlier.get("id") or operation["id"])
+        if self.kind.relayed or running.has_backend(self.task):
+            line = publishing.line_of(self.message.queue, self.message.options.get("priority"))
+            ticket = Ticket(self.id, operation["created_at"].timestamp(), 0, line)
+            is_due = self.kind.relayed and operation["sent"]
+            with suppress(transaction.TransactionManagementError):  # see ``_can_publish``
+                transaction.on_commit(lambda: self.on_commit(ticket if is_due else None))
+        return task_id
+
+    def _rank(self) -> int:
+        """The priority as Sekali counts it. On Redis, Celery starts the lowest number first."""
+        if not (priority := self.message.options.get("priority")):
+            return 0
+        url = str(self.task.app.conf.broker_url)
+        rank = int(priority) * (-1 if url.startswith(("redis", "sentinel")) else 1)
+        return max(-(2**15), min(rank, 2**15 - 1))
+
+
+def _can_publish(app: Any) -> bool:
+    """Django has no hook for a commit that the project makes by hand."""
+    has_hook = connection.in_atomic_block or connection.get_autocommit()
+    return has_hook and not publishing.breaker_of(app).is_open
+
+
+def _is_retry(run: running.Run, headers: dict[str, Any]) -> bool:
+    is_same = (headers["id"], headers["task"]) == (run.request["id"], run.task.name)
+    return is_same and (headers.get("retries") or 0) > (run.request.get("retries") or 0)
+
+
+def _key_of_follow_up(run: running.Run, kind: Kind) -> str:
+    """The same on the attempt after a lost worker, and another one after a retry or a replay."""
+    claim = run.claim
+    replays = 0 if claim.row.prior_epoch is None else execute(_REPLAYS, {"id": claim.id})
+    run.follow_ups[kind.name] += 1
+    place = replays, run.request.get("retries"), run.follow_ups[kind.name]
+    return f"{claim.id}:{hashlib.sha256(repr(place).encode()).hexdigest()[:12]}"
+
+
+def named_arguments(task: Any, body: Any) -> dict[str, Any]:
+    args, kwargs = (body["args"], body["kwargs"]) if isinstance(body, dict) else body[:2]
+    return declaration.named_arguments(task, args, kwargs)

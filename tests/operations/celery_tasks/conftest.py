@@ -1,0 +1,94 @@
+import sys
+import warnings
+
+import pytest
+from celery import Celery
+from django.contrib.auth.models import Group
+
+from deploy.local import TREE
+from operations.celery import DurableTask, make_durable, own_connection, selection
+from sekali import discovery
+from tests.host.installation import Project
+from tests.lab.fixtures import DATABASE, use_database
+from tests.operations.celery_tasks.site.tasks import Notes, make_app
+
+SITE = "tests.operations.celery_tasks.site"
+
+
+@pytest.fixture(autouse=True)
+def _forget_applications(monkeypatch):
+    warnings.filterwarnings("ignore", "Call to deprecated setex")  # in Celery's result backend
+    monkeypatch.setattr(discovery, "postponed", [])
+    yield
+    selection.applications.clear()
+    own_connection.close_idle()
+
+
+@pytest.fixture
+def durable_app(broker):
+    """With ``make_durable()``, a real broker, and no result backend."""
+    with Celery("shop", set_as_current=False, fixups=[]) as app:
+        make_durable(app)
+        app.conf.broker_url = broker.url
+        yield app
+
+
+@pytest.fixture(params=["make_durable", "DurableTask"])
+def either_app(request, broker, db):
+    class Tenants(Celery):
+        def send_task(self, name, args=None, kwargs=None, **options):
+            options["headers"] = {**(options.get("headers") or {}), "schema": "acme"}
+            return super().send_task(name, args, kwargs, **options)
+
+    Group.objects.all().delete()  # the roles of operators
+    base = DurableTask if request.param == "DurableTask" else None
+    with Tenants("shop", task_cls=base, set_as_current=False, fixups=[]) as app:
+        if base is None:
+            make_durable(app)
+        app.conf.broker_url = broker.url
+        yield app
+
+
+class Site(Project):
+    """Starts the project's own workers. Each sees the database and the broker of the test."""
+
+    def __init__(self, lab, directory, database):
+        times = {"SEKALI_CLAIM_TTL": "3", "SEKALI_LOST_MESSAGE_AGE": "1"}
+        times |= {"SEKALI_LOST_MESSAGE_INTERVAL": "0.5", "SEKALI_DISPATCH_INTERVAL": "0.1"}
+        own = {"DJANGO_SETTINGS_MODULE": f"{SITE}.settings", "REDIS_URL": lab.broker.url}
+        env = {"PYTHONPATH": str(TREE), "C_FORCE_ROOT": "1", **own, **times}
+        super().__init__(lab, sys.executable, directory, database, **env)
+        self.notes = Notes(directory)
+
+    def worker(self, options="-c 2"):
+        command = f"-m celery -A {SITE}.worker worker -l INFO --without-mingle --without-gossip"
+        return self.start(f"{command} {options}", ready="ready.")
+
+    def app(self):
+        return make_app(self.lab.broker.url, self.notes, has_backend="NO_BACKEND" not in self.env)
+
+
+@pytest.fixture
+def site(lab, database, broker, tmp_path):
+    with Site(lab, tmp_path, database) as site:
+        yield site
+
+
+@pytest.fixture(scope="module")
+def _running_site(lab, migrated_template, tmp_path_factory):
+    for server in (lab.postgres, lab.broker):
+        server.start()
+    lab.broker.flush()
+    database = lab.postgres.create(f"{DATABASE}_site", migrated_template)
+    with Site(lab, tmp_path_factory.mktemp("site"), database) as site:
+        site.worker()
+        yield site
+
+
+@pytest.fixture
+def shared_site(_running_site, django_db_blocker):
+    """One prefork worker with two children and a result backend, for all tests of a file."""
+    with django_db_blocker.unblock():
+        use_database(f"{DATABASE}_site")
+        yield _running_site
+        use_database(DATABASE)

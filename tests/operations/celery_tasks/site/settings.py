@@ -1,0 +1,8 @@
+import os
+
+SECRET_KEY = "only for the tests of durable tasks"
+INSTALLED_APPS = ["django.contrib.auth", "django.contrib.contenttypes", "operations", "locks"]
+DATABASES = {
+    "default": {"ENGINE": "django.db.backends.postgresql", "NAME": os.environ["PGDATABASE"]}
+}
+SEKALI_REDIS_URL = os.environ["REDIS_URL"]

@@ -1,0 +1,292 @@
+"""What must be the same with ``make_durable()`` and with ``DurableTask``. ``drain()`` runs them."""
+
+import io
+import json
+import logging
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from unittest import mock
+
+import pytest
+from celery import group
+from celery.exceptions import TaskRevokedError, WorkerLostError
+from django.core.management import CommandError, call_command
+from django.db import connection, transaction
+from django.db.models.functions import Now
+
+from operations import history, operation, states, testing
+from operations.celery import declaration, differences, endings, running
+from operations.controls.audit import Author
+from operations.dead_letters import payload_edit
+from operations.dead_letters.obstacles import CannotReplay
+from operations.dead_letters.representation import LetterDetails
+from operations.dead_letters.run_again import run_again
+from operations.models import DeadLetter, Operation
+from tests.operations.celery_tasks import declare
+
+
+@pytest.fixture
+def task(either_app):
+    return lambda **options: partial(declare, either_app, **options)
+
+
+@pytest.fixture
+def echo(task):
+    return task(name="echo")(lambda value: value)
+
+
+@pytest.fixture
+def backend(either_app, broker):
+    either_app.conf.result_backend = broker.url
+
+
+def everything_stored():
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "SELECT o::text FROM operations_operation o UNION ALL "
+            "SELECT a::text FROM operations_attempt a"
+        )
+        return str(cursor.fetchall())
+
+
+def announce():
+    endings.announce(list(declaration.tasks))
+
+
+def command(*arguments, **options):
+    call_command("sekali_tasks", *arguments, stdout=(out := io.StringIO()), **options)
+    return out.getvalue()
+
+
+def test_a_header_from_the_applications_send_task_arrives(task):
+    result = task(bind=True, name="t")(lambda self: self.request.headers["schema"]).delay()
+    testing.drain()
+    assert result.get() == "acme"
+
+
+def test_every_retry_of_a_run_is_kept_under_one_task_id(task):
+    sent = []
+
+    @task(bind=True)
+    def send(self, mails):
+        for mail in mails:
+            if self.request.retries:
+                sent.append(mail)
+            else:
+                self.retry([[mail]], countdown=60, throw=False)
+
+    result = send.delay(["a", "b", "c"])
+    testing.drain(skip_waits=True)
+    assert sorted(sent) == ["a", "b", "c"]
+    events = history.history(Operation.objects.get(pk=result.id))
+    assert [each.what for each in events].count("another call with this task id") == 2
+
+
+def test_the_tasks_own_rollback_keeps_its_retries_and_drops_its_calls(task, echo):
+    seen = []
+
+    @task(bind=True)
+    def send(self, mail=None):
+        seen.append(mail)
+        if mail is None:
+            with transaction.atomic():
+                echo.delay(1)
+                self.retry(["a"], throw=False)
+                raise self.retry(["b"])
+
+    send.delay()
+    testing.drain(skip_waits=True)
+    assert (set(seen), Operation.objects.count()) == ({None, "a", "b"}, 2)
+
+
+@pytest.mark.parametrize("keep", [False, True])
+def test_arguments_are_stored_once_and_erased_on_success(task, keep):
+    @task(bind=True, sekali={"keep_arguments": keep})
+    def send_code(self, code):
+        if not self.request.retries:
+            raise self.retry(countdown=0)
+
+    send_code.delay("code-739146")
+    assert everything_stored().count("739146") == 1
+    testing.drain(skip_waits=True, crash=True)
+    assert ("739146" in everything_stored()) == keep
+
+
+def test_a_dead_letter_keeps_its_arguments_and_hides_them_by_name(task, echo):
+    @task()
+    def reset(user, token, *more):
+        raise KeyError
+
+    reset.apply_async(["ada", "739146", 3], link=echo.si("739146"), argsrepr="739146")
+    testing.drain()
+    letter = DeadLetter.objects.get()
+    assert LetterDetails(letter).data["payload"]["args"] == ["ada", "[hidden]", 3]
+    assert "739146" not in f"{LetterDetails(letter).data} {history.history(letter.operation)}"
+    assert LetterDetails(letter, context={"sensitive": True}).data["payload"]["args"][1] == "739146"
+
+
+def test_an_operator_can_edit_arguments_but_not_their_format(task):
+    result = task(name="invert")(lambda number: 1 / number).delay(0)
+    testing.drain()
+    letter = DeadLetter.objects.get()
+    old = letter.operation.payload
+    pickled = old["celery"]["sekali"] | {"format": ["application/x-python-serialize", "binary"]}
+    with pytest.raises(CannotReplay, match="cannot be changed"):
+        payload_edit.edited(letter, old | {"celery": old["celery"] | {"sekali": pickled}})
+    edited = payload_edit.edited(letter, old | {"args": [4]})
+    states.replay_edited(letter.pk, edited, revision=1, resource="", by=None, reason="")
+    testing.drain()
+    assert result.get() == 0.25
+
+
+def test_large_arguments_and_results(task):
+    result = task(name="join")(lambda a, b: a + b).delay("a" * 200_000, b="b" * 140_000)
+    testing.drain()
+    assert result.get() == "a" * 200_000 + "b" * 140_000
+
+
+def test_ignore_result_forget_and_result_expires(task, echo):
+    ignored = echo.apply_async(["value-1"], ignore_result=True)
+    forgotten, expired, kept = (echo.delay(f"value-{number}") for number in (2, 3, 4))
+    testing.drain()
+    row = Operation.objects.get(pk=kept.id)
+    assert row.result_until - row.finished_at == timedelta(days=1)
+    forgotten.forget()
+    Operation.objects.filter(pk=expired.id).update(result_until=Now())
+    endings.erase_old_results()
+    assert [f"value-{n}" in everything_stored() for n in (1, 2, 3, 4)] == [False] * 3 + [True]
+    assert (ignored.get(), forgotten.state, expired.state) == (None, "PENDING", "PENDING")
+
+
+def test_children_and_on_message_without_a_backend(task, echo):
+    result, seen = task(name="parent")(lambda: echo.delay(1).id).delay(), []
+    testing.drain()
+    child = result.get(on_message=lambda meta: seen.append(meta["status"]))
+    assert (seen, [(each.id, each.get()) for each in result.children]) == (
+        ["SUCCESS"],
+        [(child, 1)],
+    )
+
+
+@pytest.mark.usefixtures("backend")
+def test_with_a_backend_results_are_celerys_own(either_app, task, echo):
+    plain = task(name="plain", sekali=False)(lambda: 2)
+    result = group(echo.s(1), plain.s()).delay()
+    testing.drain()
+    either_app.backend.mark_as_done(result[1].id, 2)  # as its worker would
+    assert (type(result[0]), result.get(timeout=30)) == (either_app.AsyncResult, [1, 2])
+
+
+@pytest.mark.usefixtures("backend")
+@pytest.mark.parametrize("ending", ["revoked", "expired", "lost"])
+def test_the_backend_learns_of_endings_that_no_tracer_saw(task, echo, settings, ending):
+    told = []
+    errback = task(name="errback")(lambda id: told.append(id))  # noqa: PLW0108
+    expires = -1 if ending == "expired" else None
+    result = echo.apply_async([1], expires=expires, link_error=errback.s())
+    if ending == "revoked":
+        result.revoke()
+    elif ending == "lost":
+        settings.SEKALI_MAX_LOSSES = 1
+        assert states.claim(Operation.objects.get().pk, "celery:echo", claimed_by="p#1", fifo=False)
+        states.rescue_claims_of("p")
+    testing.drain()
+    assert result.state == "PENDING"
+    for _ in range(2):
+        announce()
+        testing.drain()
+    with pytest.raises(WorkerLostError if ending == "lost" else TaskRevokedError):
+        result.get(timeout=30)
+    assert told == ([result.id] if ending == "lost" else [])
+
+
+def test_a_failure_is_reported_once(task, caplog):
+    told = []
+    errback = task(name="errback")(lambda id: told.append(id))  # noqa: PLW0108
+    task(name="broken")(lambda: 1 / 0).apply_async(link_error=errback.s())
+    with caplog.at_level(logging.ERROR):
+        testing.drain()
+    announce()
+    testing.drain()
+    assert (len(told), [each.name for each in caplog.records]) == (1, ["celery.app.trace"])
+
+
+def test_expires_ends_retries(task):
+    @task(bind=True, max_retries=None)
+    def poll(self):
+        raise self.retry(countdown=1)
+
+    result = poll.apply_async(expires=600)
+    testing.drain(once=True)
+    assert result.state == "RETRY"
+    with mock.patch.object(running, "datetime") as clock:
+        clock.now.return_value = datetime.now(UTC) + timedelta(seconds=601)
+        testing.drain(skip_waits=True)
+    assert result.state == "REVOKED"
+
+
+def test_a_call_in_an_async_handler_is_part_of_its_transaction(echo):
+    runs = []
+
+    @operation("t.async", autoretry_for=[OSError])
+    async def handler():
+        runs.append(echo.delay(1))
+        if len(runs) == 1:
+            raise OSError
+
+    handler.enqueue()
+    testing.drain(skip_waits=True)
+    assert [each.state for each in runs] == ["PENDING", "SUCCESS"]
+
+
+def test_a_task_with_its_own_strategy_is_left_to_celery(task):
+    batches = task(name="batches", Strategy="celery_batches:Batches.Strategy")(lambda _calls: None)
+    batches.delay(1)
+    described = differences.describe(batches)
+    assert (Operation.objects.count(), described["durable"]) == (0, False)
+    assert "own strategy" in described["differences"][0]
+
+
+def test_sekali_tasks_names_a_base_class_that_takes_a_lock(either_app, task):
+    class Once(either_app.Task):
+        def apply_async(self, *args, **options):
+            self.acquire_lock()
+            return super().apply_async(*args, **options)
+
+    lines = differences.describe(task(name="once", base=Once)(lambda: None))["differences"]
+    assert "Once takes a lock when it is called, which a rollback leaves behind." in lines
+
+
+def test_a_row_of_the_last_release_runs(task):
+    add = task(name="add", bind=True)(lambda self, x, y: [x + y, self.request.headers["own"]])
+    result = add.delay(0, 0)
+    route = {"exchange": "", "routing_key": "celery", "priority": None}
+    request = {"id": result.id, "task": "add", "retries": 0, "own": 1, "delivery_info": route}
+    typed = {"args": [1], "kwargs": {"y": 2}, "celery": request}
+    Operation.objects.update(payload=typed, validated=None)
+    testing.drain()
+    assert result.get() == [3, 1]
+
+
+def test_waiting_calls_are_listed_and_cancelled(task, echo):
+    spared = task(name="other")(lambda: None).apply_async(countdown=60)
+    first, second = echo.delay(1), echo.apply_async([2], task_id="my id", countdown=60)
+    listed = json.loads(command("waiting", "ec*", json=True))
+    assert [(each["task"], each["id"]) for each in listed] == [
+        ("echo", first.id),
+        ("echo", "my id"),
+    ]
+    assert command("waiting", limit=1).endswith("Waiting calls: 3.\n")
+    for arguments, problem in ([], "Name the calls"), (["typo"], "No such call"):
+        with pytest.raises(CommandError, match=problem):
+            command("cancel", *arguments, reason="test")
+    assert command("cancel", id="my id", reason="test") == "Cancelled calls: 1.\n"
+    assert [each.state for each in (first, second, spared)] == ["PENDING", "REVOKED", "PENDING"]
+
+
+def test_a_cancelled_call_runs_again_under_a_new_task_id(echo):
+    expired = echo.apply_async([1], expires=-1)
+    testing.drain()
+    new = run_again(Operation.objects.get().pk, Author("test"), "test")
+    testing.drain()
+    assert (expired.state, echo.AsyncResult(str(new)).get()) == ("REVOKED", 1)

@@ -1,0 +1,327 @@
+"""What ``make_durable()`` stores and publishes. No worker runs here."""
+
+import base64
+import math
+import pickle
+import sys
+from datetime import timedelta
+from unittest import mock
+
+import pytest
+from celery import Celery, group, signals
+from django.contrib.auth.models import Group
+from django.core.management import call_command
+from django.db import IntegrityError, connection, transaction
+from django.db.models.functions import Now
+from kombu import Exchange, Queue
+from kombu.common import Broadcast
+
+from operations import DatabaseUnavailable, KeyReused, testing
+from operations.celery import (
+    DurableTask,
+    dispatching,
+    left_out,
+    make_durable,
+    publishing,
+    selection,
+)
+from operations.celery.message import Message
+from operations.kinds import registry
+from operations.models import Operation
+from tests.operations import celery_tasks
+
+
+@pytest.fixture
+def app(durable_app, database, monkeypatch):
+    monkeypatch.setattr(dispatching, "_memory", dispatching._Memory())
+    return durable_app
+
+
+@pytest.fixture
+def echo(app):
+    return declare(app)
+
+
+def declare(app, name="echo", **options):
+    return celery_tasks.declare(app, lambda *args, **_: args, name=name, **options)
+
+
+def take(app, queue="celery"):
+    """Empty the queue, and return its messages."""
+    with app.connection_for_write() as broker, broker.channel() as channel:
+        return list(iter(lambda: channel.basic_get(queue, no_ack=True), None))
+
+
+def make_overdue():
+    Operation.objects.update(sent_at=Now() - timedelta(seconds=11), due_at=Now())
+
+
+def resend():
+    return dispatching.resend_lost(["celery:echo"])
+
+
+def test_a_call_is_published_to_its_own_queue_after_the_commit(app, echo):
+    with transaction.atomic():
+        echo.delay("rolled back")
+        transaction.set_rollback(True)
+    with transaction.atomic():
+        result = echo.apply_async([1], queue="urgent", time_limit=5)
+        assert take(app, "urgent") == []
+    (message,) = take(app, "urgent")
+    assert (message.payload[0], message.headers["timelimit"]) == ([1], [5, None])
+    assert message.headers["sekali"]["id"] == str(Operation.objects.get().pk) == result.id
+    assert take(app) == []
+
+
+def test_a_call_in_a_broken_transaction_does_not_hide_its_error(app, echo):
+    def view():
+        try:
+            for _ in range(2):
+                Group.objects.create(name="twice")
+        finally:
+            echo.delay()
+
+    with pytest.raises(IntegrityError), transaction.atomic():
+        view()
+    assert take(app) == []
+
+
+def test_the_configuration_is_not_read_too_early():
+    app = Celery(set_as_current=False, fixups=[])
+    make_durable(app)
+    assert not app.configured
+
+
+def test_a_spawned_childs_copy_is_durable_too(app):
+    copy = pickle.loads(pickle.dumps(Celery.__reduce_keys__(app)))  # noqa: S301
+    assert Celery(**copy, set_as_current=False) in selection.applications
+
+
+@pytest.mark.parametrize("arguments", [{"only": "billing.*"}, {"exclude": [1]}, {"exclude": None}])
+def test_wrong_patterns_are_refused(arguments):
+    with pytest.raises(TypeError, match="list of patterns"):
+        make_durable(Celery(set_as_current=False, fixups=[]), **arguments)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "stored"),
+    [
+        ({}, {"billing.charge", "billing.heartbeat", "mail", "celery.starmap"}),
+        ({"only": ["billing.*"], "exclude": ["*.heartbeat"]}, {"billing.charge"}),
+        ({"only": []}, set()),
+    ],
+)
+def test_only_and_exclude(app, arguments, stored):
+    make_durable(app, **arguments)
+    tasks = [declare(app, name) for name in ("billing.charge", "billing.heartbeat", "mail")]
+    for task in (*tasks, declare(app, "own", sekali=False)):
+        task.delay()
+    tasks[-1].starmap([[1]]).delay()
+    app.send_task("of.another.project")
+    assert {row.kind.removeprefix("celery:") for row in Operation.objects.all()} == stored
+    assert len(take(app)) == 6
+
+
+@pytest.mark.parametrize(("only", "relayed"), [(None, True), ([], False)])
+def test_a_durable_task_moves_to_the_projects_worker_once_it_is_selected(app, only, relayed):
+    make_durable(app, only=only)
+    declare(app, base=DurableTask).apply_async(key="k")
+    assert registry.get(Operation.objects.get().kind).relayed == relayed
+    assert any("sekali" in each.headers for each in take(app)) == relayed
+
+
+def test_a_task_that_was_never_imported_is_found(app, tmp_path, monkeypatch):
+    (tmp_path / "late_tasks.py").write_text("@APP.task(name='late', shared=False)\ndef f(): pass")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr("builtins.APP", app, raising=False)
+    app.conf.imports = ["late_tasks"]
+    app.send_task("late")
+    del sys.modules["late_tasks"]
+    assert Operation.objects.get().kind == "celery:late"
+
+
+def test_a_broadcast_is_left_to_celery(app, echo):
+    topic = Exchange("events", "topic")
+    queues = [Queue("a", topic, "mail.#"), Queue("b", topic, "*.urgent")]
+    app.conf.task_queues = [Broadcast("everyone"), Queue("celery"), *queues]
+    echo.apply_async(queue="everyone")
+    echo.apply_async(exchange="events", routing_key="mail.urgent")
+    assert not Operation.objects.exists()
+    echo.apply_async(exchange="events", routing_key="mail.slow")
+    assert Operation.objects.get().payload["celery"]["sekali"]["queue"] == "a"
+
+
+def test_tests_without_a_store_send_as_before(durable_app):
+    """This test has no access to the database."""
+    echo = declare(durable_app)
+    assert "no access" in left_out.why_without_store(durable_app)
+    echo.delay()
+    with mock.patch.object(connection, "vendor", "sqlite"):
+        echo.delay()
+    with pytest.raises(ValueError, match="cannot have a key"):
+        echo.apply_async(key="k")
+    assert ["sekali" in each.headers for each in take(durable_app)] == [False, False]
+
+
+@pytest.mark.parametrize("conf", [{"task_always_eager": True}, {"broker_url": "memory://"}])
+def test_eager_mode_and_memory_are_left_to_celery(app, echo, conf):
+    app.conf.update(conf)
+    echo.delay()
+    assert not Operation.objects.exists()
+
+
+def test_a_key_gives_the_earlier_result(app, echo):
+    first = echo.apply_async([1], task_id="first", key="k")
+    assert app.send_task("echo", [1], key="k").id == first.id == "first"
+    with pytest.raises(KeyReused):
+        echo.apply_async([2], key="k")
+    assert len(take(app)) == 1
+
+
+def test_signals_and_the_sent_event_see_the_call_once(app, echo):
+    app.conf.task_send_sent_event, seen = True, []
+
+    def note(signal, **_):
+        seen.append(signal.name)
+
+    with mock.patch.object(publishing, "send", wraps=publishing.send) as send:
+        for signal in (signals.before_task_publish, signals.after_task_publish):
+            signal.connect(note, sender="echo")
+        with transaction.atomic():
+            echo.delay()
+            assert not send.called
+        echo.delay()
+    assert seen == ["before_task_publish", "after_task_publish"] * 2
+    assert [call.kwargs["routing_key"] for call in send.mock_calls] == ["celery", "task.sent"] * 2
+
+
+def test_a_group_needs_only_one_producer(app, echo):
+    app.conf.update(broker_pool_limit=1, broker_pool_acquire_timeout=5)
+    group(echo.s(1), echo.s(2)).delay()
+    assert len(take(app)) == 2
+
+
+@pytest.mark.parametrize("protocol", [1, 2])
+@pytest.mark.parametrize("serializer", ["json", "pickle"])
+def test_a_delay_waits_in_the_row_and_then_gives_the_same_message(app, protocol, serializer):
+    app.conf.update(task_protocol=protocol, accept_content=["json", "pickle"])
+    echo = declare(app, serializer=serializer)
+    args = [{"zz": 1, "a": [{"y": 1.5, "x": None}]}, "\0", math.inf]
+    options = {"link": echo.s("\0"), "priority": 3, "headers": {"own": b"\xff"}, "task_id": "same"}
+    echo.apply_async(args, {"bb": 1, "a": 2}, **options)
+    (first,) = take(app)
+    echo.apply_async(args, {"bb": 1, "a": 2}, countdown=600, **options)
+    dispatching.step()
+    assert take(app) == []
+    Operation.objects.filter(asleep=True).update(not_before=Now(), due_at=Now(), asleep=False)
+    with mock.patch("pickle.load", side_effect=AssertionError("only a worker may unpickle")):
+        dispatching.step()
+    (second,) = take(app)
+    first.accept = second.accept = {first.content_type}
+    assert second.decode() == first.decode()
+    assert repr(second.decode()[:2]) == repr(first.decode()[:2])  # also the order of keys
+    assert (second.headers["own"], second.properties["priority"]) == (b"\xff", 3)
+    assert second.headers["eta"] is None  # or the worker would wait for it
+
+
+def test_a_pickled_call_is_hidden_whole(app):
+    declare(app, serializer="pickle").delay("739146")
+    row = Operation.objects.get()
+    assert b"739146" in base64.b64decode(row.payload["args"])
+    assert registry.get(row.kind).shown(row.payload)["args"] == "[hidden]"
+
+
+def test_neither_a_time_to_live_nor_a_native_delay_starts_again(app, echo):
+    delayed = {"exchange": "celery_delayed_27", "routing_key": "0." * 27 + "1.mail"}
+    echo.apply_async(expires=100)
+    message = Message.stored(echo, Operation.objects.get().payload)
+    message.options |= delayed | {"expiration": 5000}
+    ticket = publishing.Ticket.read(take(app)[0].headers)
+    publishing.publish(app, producer := mock.Mock(), message, ticket)
+    published = producer.publish.call_args.kwargs
+    assert published["routing_key"] == "0." * 28 + "mail"
+    assert published["expiration"] < 100
+    assert Operation.objects.get().expires_at
+
+
+def test_a_lost_message_is_sent_again_with_a_growing_delay(app, echo):
+    echo.delay()
+    take(app)
+    assert resend() == 0  # it is not old yet
+    make_overdue()
+    assert resend() == len(take(app)) == 1
+    row = Operation.objects.get()
+    assert row.due_at - row.sent_at == timedelta(seconds=22)
+
+
+def test_in_a_shared_queue_a_message_is_lost_only_once_it_is_overtaken(app, echo):
+    echo.delay("lost")
+    take(app)
+    make_overdue()
+    echo.apply_async(priority=5)
+    echo.delay("later")
+    tickets = {each.properties["priority"]: each for each in take(app)}
+    app.send_task("of.another.project")
+    for priority, resent in (5, 0), (0, 1):
+        assert resend() == 0
+        dispatching.note_taken(publishing.Ticket.read(tickets[priority].headers))
+        assert resend() == resent
+
+
+def test_while_the_broker_is_down_a_call_is_stored_and_nothing_waits_for_it(app, echo, broker):
+    app.conf.result_backend = broker.url
+    echo.delay(0)
+    broker.kill()
+    with mock.patch(
+        "kombu.utils.functional.sleep", side_effect=AssertionError("it waits")
+    ) as sleep:
+        results = [echo.delay(number) for number in (1, 2)]
+        dispatching.step()
+    assert not sleep.called
+    assert Operation.objects.filter(sent_at=None).count() == 2
+    broker.start()
+    broker.flush()
+    publishing.breaker_of(app).succeeded()
+    dispatching.step()
+    assert [each.headers["id"] for each in take(app)] == [each.id for each in results]
+
+
+@pytest.mark.new_database
+def test_while_the_database_is_down_a_call_is_sent_as_before(app, echo, postgres, caplog):
+    echo.delay()
+    inherited = take(app)[0].headers["sekali"]
+    postgres.kill()
+    echo.apply_async(headers={"sekali": inherited})  # as a retry does
+    for task, options in (echo, {"key": "k"}), (declare(app, "a", sekali={"atomic": True}), {}):
+        with pytest.raises(DatabaseUnavailable):
+            task.apply_async(**options)
+    assert ["sekali" in each.headers for each in take(app)] == [False]
+    assert "task_left_to_celery" in caplog.text
+
+
+def test_before_the_migrations_a_call_does_not_break_its_transaction(app, echo, monkeypatch):
+    monkeypatch.setattr(left_out, "_migrated", set())
+    with transaction.atomic():
+        connection.cursor().execute("ALTER TABLE operations_operation RENAME TO not_yet")
+        echo.delay()
+        assert Group.objects.create(name="the transaction goes on")
+        assert len(take(app)) == 1
+        transaction.set_rollback(True)
+
+
+def test_drain_publishes_nothing(app, echo):
+    with transaction.atomic():
+        (echo.s(1) | echo.s()).delay()
+        testing.drain()
+        assert (Operation.objects.filter(state="done").count(), take(app)) == (2, [])
+        transaction.set_rollback(True)
+
+
+def test_sekali_tasks_runs_the_checks_once(broker):
+    with Celery("shop", set_as_current=False) as app:
+        make_durable(app)
+        declare(app)
+        with mock.patch("django.core.checks.run_checks", return_value=[]) as run_checks:
+            call_command("sekali_tasks", skip_checks=False, stdout=(out := mock.Mock()))
+    assert run_checks.call_count == 1
+    assert "echo: durable, queue celery" in str(out.mock_calls)

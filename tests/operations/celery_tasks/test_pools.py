@@ -1,0 +1,102 @@
+"""Tests that start a worker of their own: other pools, shutdowns and outages."""
+
+import os
+import signal
+
+import pytest
+
+from operations.models import Operation
+from tests.lab.waiting import PATIENCE, wait_until
+
+pytestmark = pytest.mark.full
+
+
+def row(result):
+    return Operation.objects.values_list("state", "attempts", "losses").get(pk=result.id)
+
+
+@pytest.mark.parametrize("pool", ["threads", "gevent", "solo", "spawn"])
+def test_each_pool_claims_and_needs_no_result_backend(site, pool):
+    site.env["NO_BACKEND"] = "1"
+    if pool == "spawn":
+        site.env["SPAWN"], pool = "1", "prefork"
+    site.worker(f"-P {pool} -c 1")
+    with site.app() as app:
+        result, seen = app.tasks["reports"].delay(), []
+
+        def on_message(meta):
+            seen.append(meta["status"])
+            site.notes.add(result.id, "go")
+
+        child = result.get(timeout=PATIENCE, on_message=on_message)
+        assert seen == ["PROGRESS", "SUCCESS"]
+        assert app.AsyncResult(child).get(timeout=PATIENCE) == 7
+        assert app.tasks["retries_in_transaction"].delay().get(timeout=PATIENCE)
+        assert row(result) == ("done", 1, 0)
+
+
+def test_a_warm_shutdown_waits_and_keeps_the_claim(site):
+    worker = site.worker("-c 1")
+    with site.app() as app:
+        result = app.tasks["hold_gil"].delay(6)
+        wait_until(lambda: "started" in site.notes.of(result.id))
+        os.kill(worker.pid, signal.SIGTERM)
+        site.worker("-c 1")  # its dispatcher would rescue the task
+        wait_until(lambda: row(result)[0] == "done")
+        assert row(result) == ("done", 1, 0)
+
+
+def test_a_cold_shutdown_gives_the_task_to_the_next_worker(site):
+    worker = site.worker("-c 1")
+    with site.app() as app:
+        result = app.tasks["wait"].delay()
+        wait_until(lambda: "started" in site.notes.of(result.id))
+        os.kill(worker.pid, signal.SIGQUIT)
+        wait_until(lambda: row(result)[0] == "pending")
+        site.notes.add(result.id, "go")
+        site.worker("-c 1")
+        assert result.get(timeout=PATIENCE) == "finished"
+
+
+@pytest.mark.new_database
+@pytest.mark.parametrize("pool", ["prefork", "threads"])
+def test_a_database_error_in_the_claim_is_no_failure_and_does_not_end_the_worker(
+    site, postgres, pool
+):
+    worker = site.worker(f"-P {pool} -c 1")
+    with site.app() as app:
+        running, waiting = app.tasks["wait"].delay(), app.tasks["echo"].delay(1)
+        wait_until(lambda: "started" in site.notes.of(running.id))
+        paused = app.tasks["echo"].apply_async([2], queue="later")
+        postgres.kill()
+        site.notes.add(running.id, "go")
+        wait_until(lambda: "attempt_not_settled" in worker.output())
+        postgres.start()
+        assert (running.get(timeout=PATIENCE), waiting.get(timeout=PATIENCE)) == ("finished", 1)
+
+        postgres.kill()
+        app.control.add_consumer("later")
+        wait_until(lambda: "attempt_interrupted" in worker.output())
+        postgres.start()
+        assert paused.get(timeout=PATIENCE) == 2
+        assert site.notes.of(running.id).count("started") == 1
+        assert "task_failure" not in site.notes.of(paused.id)
+
+
+def test_celerys_worker_for_tests_runs_durable_tasks(site):
+    site.append("worker_test.py", IN_PROCESS)
+    assert site.run("worker_test.py").split() == ["1", "done"]
+
+
+IN_PROCESS = """
+import django
+django.setup()
+from celery.contrib.testing.worker import start_worker
+from operations.models import Operation
+from tests.operations.celery_tasks.site.worker import app
+
+with start_worker(app, perform_ping_check=False):
+    value = app.tasks["echo"].delay(1).get(timeout=100)
+import sys
+print(value, Operation.objects.get().state, file=sys.__stdout__)
+"""
