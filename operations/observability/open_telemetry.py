@@ -53,6 +53,12 @@ def leave_out() -> Iterator[None]:
         yield
 
 
+@contextmanager
+def take_in() -> Iterator[None]:
+    with trace.use_span(trace.INVALID_SPAN):
+        yield
+
+
 def flush() -> None:
     if force_flush := getattr(trace.get_tracer_provider(), "force_flush", None):
         force_flush(2_000)

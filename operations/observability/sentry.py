@@ -7,11 +7,13 @@ tasks are left alone. This works with sentry-sdk 2 and 3.
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from importlib import import_module
 from typing import Any
 
 import sentry_sdk
 from sentry_sdk.integrations.logging import EventHandler
+from sentry_sdk.scope import use_scope
 
 from operations.celery_kinds import CELERY_PREFIX
 from operations.observability import logs
@@ -21,6 +23,8 @@ from operations.observability.stored_text import TEXT_LIMIT
 from operations.observability.traces import Span
 
 _IS_VERSION_2 = sentry_sdk.VERSION.startswith("2.")
+#: The scope that was current before :func:`leave_out`.
+_outside: ContextVar[sentry_sdk.Scope | None] = ContextVar("sekali_sentry_scope", default=None)
 
 
 def is_active() -> bool:
@@ -54,7 +58,17 @@ def leave_out() -> Iterator[None]:
         return
     api = import_module("sentry_sdk.traces")
     unsampled = getattr(api, "NoOpSpan", None) or api.NoOpStreamedSpan  # the latter in version 2
-    with unsampled(scope=sentry_sdk.get_current_scope()):
+    token = _outside.set(sentry_sdk.get_current_scope())
+    try:
+        with sentry_sdk.new_scope() as scope, unsampled(scope=scope):
+            yield
+    finally:
+        _outside.reset(token)
+
+
+@contextmanager
+def take_in() -> Iterator[None]:
+    with use_scope(_outside.get() or sentry_sdk.get_current_scope()):
         yield
 
 

@@ -99,6 +99,13 @@ def unrecorded() -> AbstractContextManager[None]:
 
 
 @contextmanager
+def recorded_again() -> Iterator[None]:
+    """Inside :func:`unrecorded`, for the work that the loop has found."""
+    with _in_each_sdk(lambda recorder: recorder.take_in()):
+        yield
+
+
+@contextmanager
 def _in_each_sdk(block: Callable[[ModuleType], AbstractContextManager[None]]) -> Iterator[None]:
     begun: list[tuple[str, AbstractContextManager[None]]] = []
     try:

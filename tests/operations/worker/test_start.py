@@ -22,6 +22,7 @@ def test_a_demanding_project(stack):
     output = worker.output()
     assert (output.count("task logger at info"), output.count("plain logger")) == (2, 2)
     traces = re.findall(r'^trace: "(.*)"', output, re.MULTILINE)
+    assert traces.count("guest.talk") == 2
     assert [name for name in traces if "operations_" in name and " " in name] == []
 
 
