@@ -39,8 +39,8 @@ def test_every_crash_point_is_reached(stack: Stack) -> None:
     for point in POINTS:
         crash.arm(point, "visit")
     with transaction.atomic():  # so that the first one does not end before the others wait for it
-        for _ in range(3):
-            accept("scripted.fifo", publish=False, script=["sleep:0.2"], on="busy")
+        for kind in ("scripted.fifo", KIND) * 2:  # for one of its own kind, a slot wakes nobody
+            accept(kind, publish=False, script=["sleep:0.2"], on="busy")
     crash.wait("woken.chosen")
     with new_client(stack.api_url) as api:
         api.post("/api/v1/purchases", {"sku": market.product.sku})
