@@ -18,7 +18,7 @@ from django.db.models.functions import Now
 from django.test import TestCase
 
 from locks.transactions import commit_hooks, open_blocks
-from operations import schedules, states
+from operations import schedules
 from operations.attempts import Claim, DeliveryOutcome
 from operations.attempts.executor import Executor
 from operations.attempts.paths import Paths
@@ -31,7 +31,7 @@ from operations.errors import Cancelled
 from operations.handles import Handle
 from operations.kinds import invocation, registry
 from operations.models import Operation, StoredSchedule
-from operations.states import expiry, steps
+from operations.states import expiry, rescue, steps
 from operations.states.ending_types import Done
 
 __all__ = ["drain", "enqueued", "scheduled", "tick"]
@@ -170,7 +170,7 @@ def _attempt(id: uuid.UUID, kind: str, crashed: _Crashes | None) -> DeliveryOutc
                 id, registry.get(kind), None
             )
         except _Crash:
-            states.release(process)
+            rescue.return_claims_of(process)
             Operation.objects.filter(pk=id).update(sent_at=Now())
 
 

@@ -1,6 +1,5 @@
 """The interface of every broker."""
 
-import time
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Sequence
@@ -8,6 +7,7 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from typing import Any
 
+from locks.cache.breaker import Breaker, breaker_for
 from operations.broker.deprecated import DeprecatedMethods
 from operations.broker.messages import Outgoing
 from operations.broker.wake_ups import WakeUps
@@ -54,7 +54,6 @@ class Broker(DeprecatedMethods, ABC):
         self.url = url
         #: Comes before the name of each queue on the server. The methods take names without it.
         self.prefix = name_prefix()
-        self._paused_until = 0.0
         self._wake_ups = WakeUps(self.count_ready)
 
     def arguments(self, queue: str) -> dict[str, Any]:  # noqa: ARG002
@@ -75,7 +74,11 @@ class Broker(DeprecatedMethods, ABC):
 
         Meanwhile only the dispatcher publishes.
         """
-        return time.monotonic() < self._paused_until
+        return self._breaker.is_open
+
+    @property
+    def _breaker(self) -> Breaker:
+        return breaker_for(self.url, "publishing", lambda: conf.SEKALI_PUBLISH_PAUSE)
 
     def try_publish(self, envelope: Envelope) -> bool:
         """Publish one message, unless publishing is paused. A failure pauses it.
@@ -104,8 +107,8 @@ class Broker(DeprecatedMethods, ABC):
                 self._pause(error)
 
     def _pause(self, error: BrokerUnavailable) -> None:
+        self._breaker.failed()
         pause = conf.SEKALI_PUBLISH_PAUSE
-        self._paused_until = time.monotonic() + pause
         details = {"broker": conf.BROKER_URL, "seconds": pause, "reason": str(error)}
         log.warning("publishing_paused", extra=details)
 

@@ -23,6 +23,7 @@ from operations.dead_letters.followed_operations import follow
 from operations.dead_letters.holds import hold_of
 from operations.dead_letters.obstacles import CannotReplay, find_obstacles
 from operations.kinds import UnknownKind, registry
+from operations.kinds.rate import refilled
 from operations.models import DeadLetter, ReplayItem, ReplayRun
 from operations.observability import logs
 from sekali.database import sql_cursor
@@ -113,7 +114,7 @@ def _advance(run: ReplayRun, now: datetime) -> None:
         run.state, run.finished_at = RunState.DONE, now
     elif run.starts_at <= now:
         seconds = (now - max(run.advanced_at, run.starts_at)).total_seconds()
-        run.tokens = min(max(1.0, run.rate), run.tokens + run.rate * seconds)
+        run.tokens = refilled(run.tokens, run.rate, seconds)
         if _too_many_fail(run):
             succeeded, failed = _recent(run)
             _pause(run, f"{failed} of {succeeded + failed} {_FAILED[run.action]}.")

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from operations.dependencies import Dependency, registered
 from operations.kinds import Kind, registry
+from operations.kinds.rate import refilled
 from operations.states import Envelope
 
 #: Operations a second that are sent while a half-open breaker waits for one successful call.
@@ -29,7 +30,9 @@ class DependencyPacing:
 
     def __init__(self) -> None:
         self._dependencies = {kind.name: registered(kind.dependencies) for kind in registry.kinds()}
-        self._buckets: dict[str, _TokenBucket] = defaultdict(_TokenBucket)
+        #: A token bucket for each dependency that has been limited.
+        self._tokens: dict[str, float] = defaultdict(float)
+        self._refilled_at: dict[str, float] = defaultdict(time.monotonic)
 
     def allowances(self, kinds: list[Kind]) -> Iterator[Allowance]:
         """How many operations of these kinds may be sent now.
@@ -47,15 +50,22 @@ class DependencyPacing:
         if unlimited:
             yield Allowance(unlimited, None)
         for limiting, kind_names in limited.items():
-            tokens = (self._buckets[name].refill(rates[name] or 0) for name in limiting)
+            tokens = (self._refill(name, rates[name] or 0) for name in limiting)
             yield Allowance(kind_names, min(tokens))
 
     def record_sent(self, envelopes: list[Envelope]) -> None:
         """Count operations that are about to be sent."""
         for envelope in envelopes:
             for dependency in self._dependencies[envelope.kind]:
-                if dependency.name in self._buckets:
-                    self._buckets[dependency.name].take_one()
+                if dependency.name in self._tokens:
+                    self._tokens[dependency.name] = max(0.0, self._tokens[dependency.name] - 1)
+
+    def _refill(self, name: str, rate: float) -> int:
+        """Returns how many whole tokens there are."""
+        before, now = self._refilled_at[name], time.monotonic()
+        self._tokens[name] = refilled(self._tokens[name], rate, now - before)
+        self._refilled_at[name] = now
+        return int(self._tokens[name])
 
     def _rates_towards_dependencies_of(self, kinds: list[Kind]) -> dict[str, float | None]:
         dependencies = {
@@ -64,28 +74,6 @@ class DependencyPacing:
             for dependency in self._dependencies[kind.name]
         }
         return {name: _rate_towards(dependency) for name, dependency in dependencies.items()}
-
-
-class _TokenBucket:
-    """Tokens that are refilled at a rate. It holds those of one second at most."""
-
-    def __init__(self) -> None:
-        self._tokens = 0.0
-        self._refilled_at = time.monotonic()
-
-    def refill(self, rate: float) -> int:
-        """Add the tokens since the last refill, and return how many whole ones there are.
-
-        :param rate: tokens a second; 0 empties the bucket
-        """
-        now = time.monotonic()
-        added = rate * (now - self._refilled_at)
-        self._tokens = min(max(1.0, rate), self._tokens + added) if rate > 0 else 0.0
-        self._refilled_at = now
-        return int(self._tokens)
-
-    def take_one(self) -> None:
-        self._tokens = max(0.0, self._tokens - 1)
 
 
 def _rate_towards(dependency: Dependency) -> float | None:

@@ -1,4 +1,4 @@
-"""The option ``rate``."""
+"""The option ``rate``, and the token bucket that paces replays and recovering dependencies."""
 
 import math
 import re
@@ -30,3 +30,11 @@ def parse_rate(text: str) -> Rate | None:
     if match[3] == "M" or not (unit := _SECONDS.get(match[3].lower())):  # M may mean a month
         return None
     return Rate(math.ceil(number), int(match[2] or 1) * unit * math.ceil(number) / number)
+
+
+def refilled(tokens: float, rate: float, seconds: float) -> float:
+    """The tokens of a bucket that has gained ``rate`` a second for so long.
+
+    It holds those of one second at most, but always has room for one. A rate of 0 empties it.
+    """
+    return min(max(1.0, rate), tokens + rate * seconds) if rate > 0 else 0.0

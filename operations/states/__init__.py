@@ -4,7 +4,7 @@
 
     accept ──▶ pending ──claim──▶ running ──settle──▶ done, failed or dead
                   ▲                  │
-                  └──────────────────┘  settle (retry), defer, release, rescue
+                  └──────────────────┘  settle (retry), defer, rescue, return_claims_of
 
     pending ──cancel, revoke──▶ cancelled       only if nothing has ever claimed it
     pending ──expire──▶ cancelled               not claimed by its deadline
@@ -55,7 +55,8 @@ from operations.states.heartbeats import renew
 from operations.states.messages import Envelope
 from operations.states.outbox import enqueue_due, requeue, run_now, wake_sleepers
 from operations.states.reading import exists, find
-from operations.states.rescue import Rescued, release, rescue_claims_of, rescue_expired
+from operations.states.rescue import Rescued, rescue_claims_of, rescue_expired
+from operations.states.rescue import return_claims_of as release
 from operations.states.settlement import settle
 
 __all__ = [

@@ -262,34 +262,29 @@ def find_new(id: uuid.UUID) -> dict[str, Any] | None:
     return fetch_one(FIND_NEW, {"id": id})
 
 
-ACCEPT_MANY = f"""
+def _insert_items(caller: str) -> str:
+    """:param caller: the owner, scope, priority, context, unique key and parent of an item"""
+    return f"""
 INSERT INTO operations_operation
-    (id, payload, validated, resource, rate_key, owner_id, scope, priority, captured, parent_step,
+    (id, payload, validated, resource, rate_key,
+     owner_id, scope, priority, captured, unique_key, parent_step,
      kind, payload_revision, state, claimed_by, run_after, not_before, due_at, asleep, expires_at,
      effects_began, attempts, losses, bugs, deferrals, request_id, traceparent, created_at, version,
      on_failure)
-SELECT (item->>0)::uuid, item->1, item->>2, item->>3, item->>4,
-    %(owner)s, %(scope)s, %(priority)s, %(captured)s::jsonb, %(parent_step)s,
+SELECT (item->>0)::uuid, item->1, item->>2, item->>3, item->>4, {caller},
     %(kind)s, %(payload_revision)s, 'pending', '', delayed_to, start, start,
     start > statement_timestamp(), deadline, false, 0, 0, 0, 0, %(request_id)s, %(traceparent)s,
     statement_timestamp(), 1, %(on_failure)s::boolean
 FROM jsonb_array_elements(%(items)s::jsonb) WITH ORDINALITY AS items (item, number), {_TIMES}
-ORDER BY number
 """
+
+
+_ONE_CALLER = "%(owner)s, %(scope)s, %(priority)s, %(captured)s::jsonb, NULL, %(parent_step)s"
+ACCEPT_MANY = f"{_insert_items(_ONE_CALLER)} ORDER BY number"
+_OWN_CALLER = "own.owner_id, own.scope, own.priority, NULLIF(item->6, 'null'), own.unique_key, NULL"
 #: The record gives the owner the type of its column, which depends on the project's users.
 ACCEPT_EACH = f"""
-INSERT INTO operations_operation
-    (id, payload, validated, resource, rate_key, owner_id, scope, priority, captured, unique_key,
-     kind, payload_revision, state, claimed_by, run_after, not_before, due_at, asleep, expires_at,
-     effects_began, attempts, losses, bugs, deferrals, request_id, traceparent, created_at, version,
-     on_failure)
-SELECT (item->>0)::uuid, item->1, item->>2, item->>3, item->>4,
-    own.owner_id, own.scope, own.priority, NULLIF(item->6, 'null'), own.unique_key,
-    %(kind)s, %(payload_revision)s, 'pending', '', delayed_to, start, start,
-    start > statement_timestamp(), deadline, false, 0, 0, 0, 0, %(request_id)s, %(traceparent)s,
-    statement_timestamp(), 1, %(on_failure)s::boolean
-FROM jsonb_array_elements(%(items)s::jsonb) WITH ORDINALITY AS items (item, number), {_TIMES},
-    jsonb_populate_record(NULL::operations_operation, item->5) AS own
+{_insert_items(_OWN_CALLER)}, jsonb_populate_record(NULL::operations_operation, item->5) AS own
 WHERE NOT EXISTS (SELECT FROM {_REFUSING.replace("%(owner)s", "own.owner_id")})
 ORDER BY number
 ON CONFLICT (kind, unique_key) WHERE {_IS_UNIQUE} DO NOTHING

@@ -140,7 +140,7 @@ def rescue_claims_of(
 
 
 #: Without history, unless remote control has ended the process because of its operation.
-RELEASE = f"""
+RETURN_CLAIMS = f"""
 WITH held AS (
     SELECT id, claimed_by, sent_at, epoch, not_before FROM operations_operation
     WHERE state = 'running' AND due_at IS NOT NULL AND starts_with(claimed_by, %(process)s)
@@ -161,7 +161,9 @@ WITH held AS (
 """
 
 
-def release(process: str, *, revoked: bool = False) -> tuple[list[Rescued], list[Envelope]]:
+def return_claims_of(
+    process: str, *, revoked: bool = False
+) -> tuple[list[Rescued], list[Envelope]]:
     """Give back the claims of a process that has ended as it was asked to. Not counted.
 
     :param process: its name in its claims, with its start time
@@ -169,7 +171,7 @@ def release(process: str, *, revoked: bool = False) -> tuple[list[Rescued], list
     :returns: the operations, and messages to publish
     """
     rows = fetch_all(
-        RELEASE,
+        RETURN_CLAIMS,
         {
             "process": _prefix(process),
             "revoked": revoked,

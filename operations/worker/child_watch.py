@@ -14,9 +14,9 @@ from billiard.pool import EX_RECYCLE
 from celery import bootsteps, signals
 from django.db import Error, connections
 
-from operations import states
 from operations.attempts import complete_rescue, publish_woken
 from operations.observability import logs, traces
+from operations.states import rescue
 from operations.worker import prefork
 from operations.worker.task_events import events
 from sekali.conf import conf
@@ -44,16 +44,16 @@ def kill_child(pid: int | None, reason: ExitReason) -> None:
             prefork.kill_with_descendants(pid)
 
 
-def take_back(process: str, reason: ExitReason | None) -> bool:
+def recover_claims(process: str, reason: ExitReason | None) -> bool:
     """End the attempts of a process, or one attempt. Without a reason they count as lost.
 
     :returns: False if the database failed. The dispatcher rescues them once their claims expire
     """
     try:
         if reason in (None, ExitReason.TIMED_OUT):
-            taken = states.rescue_claims_of(process, timed_out=reason is not None)
+            taken = rescue.rescue_claims_of(process, timed_out=reason is not None)
         else:
-            taken = states.release(process, revoked=reason is ExitReason.REVOKED)
+            taken = rescue.return_claims_of(process, revoked=reason is ExitReason.REVOKED)
         for operation in taken[0]:
             events.ended(operation.id, operation.state.value)
         complete_rescue(*taken, publish_woken)
@@ -98,17 +98,17 @@ class ChildWatch(bootsteps.StartStopStep):
             time.sleep(INTERVAL)
             for child in list(prefork.children):
                 if child.exitcode is not None:
-                    self._take_back(child)
+                    self._recover_claims(child)
                 elif time.monotonic() > self._deadline:
                     log.warning("child_killed_at_shutdown", extra={"child_pid": child.pid})
                     kill_child(child.pid, ExitReason.SHUTDOWN)
 
-    def _take_back(self, child: Any) -> None:
+    def _recover_claims(self, child: Any) -> None:
         name, reason = prefork.name_of(child, self._node), child.exit_reason
         reason = reason or (ExitReason.SHUTDOWN if self._deadline < math.inf else None)
         with traces.unrecorded():
-            is_taken_back = take_back(name, reason)
-        if is_taken_back:
+            is_recovered = recover_claims(name, reason)
+        if is_recovered:
             prefork.children.remove(child)
             if child.exitcode == EX_RECYCLE:
                 log.warning("child_replaced", extra={"child_pid": child.pid, **self._limits})

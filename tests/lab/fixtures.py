@@ -15,8 +15,6 @@ from deploy.local.server_account import server_account
 from locks.cache import entries
 from locks.cache.breaker import _breakers
 from operations import submission
-from operations.broker import selection
-from operations.dependencies import circuit_breaker_shared
 from operations.kinds import registry
 from operations.observability import process_counts
 from tests.lab import plugin
@@ -109,10 +107,7 @@ def _forget_kinds(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 @pytest.fixture(autouse=True)
 def _forget_outages():
     """A process avoids a failed server or a refusing kind for a while, also in the next test."""
-    circuit_breaker_shared._server()._ask_again_at = 0
     submission._refused_until.clear()
-    for broker in selection._brokers.values():
-        broker._paused_until = 0
     for breaker in _breakers.values():
         breaker.succeeded()
 

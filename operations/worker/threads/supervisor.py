@@ -33,7 +33,7 @@ from operations.states.claimed_row import ClaimedRow
 from operations.states.ending_types import Defer
 from operations.states.rescue import SHARED
 from operations.worker import prefork
-from operations.worker.child_watch import RELEASE_PATIENCE, ExitReason, take_back
+from operations.worker.child_watch import RELEASE_PATIENCE, ExitReason, recover_claims
 from operations.worker.threads import process
 from operations.worker.threads.channel import Channel, News
 from sekali.celery import app
@@ -235,7 +235,7 @@ class Supervisor:
                 self._stop(0)
         child.has_exited = True
         reason = child.exit_reason or (ExitReason.SHUTDOWN if self._is_stopping else None)
-        if take_back(child.name, reason):
+        if recover_claims(child.name, reason):
             self._children.remove(child)
 
 

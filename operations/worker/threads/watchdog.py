@@ -20,7 +20,7 @@ from operations.attempts.pooled_session import PooledSession
 from operations.errors import ClaimLost
 from operations.observability import logs
 from operations.worker import prefork
-from operations.worker.child_watch import ExitReason, take_back
+from operations.worker.child_watch import ExitReason, recover_claims
 from operations.worker.threads import programs
 from operations.worker.threads.channel import Channel, News
 from sekali.conf import conf
@@ -147,7 +147,7 @@ class Watchdog:
 
     def _end_attempt(self, watched: _Watched, reason: ExitReason) -> None:
         try:
-            take_back(watched.claim.row.claimed_by, reason)
+            recover_claims(watched.claim.row.claimed_by, reason)
         finally:
             watched.is_ended = True
 
