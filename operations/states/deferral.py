@@ -160,6 +160,12 @@ SELECT resource FROM freed
 """
 
 
+def unknown_kind(kind: str) -> Failure:
+    """Why an operation dies, whether a worker or the dispatchers have not known its kind."""
+    cause = Category.UNROUTABLE, "UnknownKind", f"No worker knows the kind {kind!r}."
+    return Failure(*cause, signature=signature(*cause, ""))
+
+
 def expire_waiting(id: uuid.UUID, failure: Failure) -> list[Envelope]:
     """Make a dead letter of a pending operation that was deferred for too long.
 
@@ -204,7 +210,5 @@ def expire_unknown_kinds() -> int:
     parameters = {"known": known, "limit": conf.SEKALI_DEFER_LIMIT}
     for row in fetch_all(MARK_UNKNOWN, parameters, indexed=True):
         if row["too_long"]:
-            cause = Category.UNROUTABLE, "UnknownKind", f"No worker knows the kind {row['kind']!r}."
-            failure = Failure(*cause, signature=signature(*cause, ""))
-            expired += len(_give_up(failure, kind=row["kind"]))
+            expired += len(_give_up(unknown_kind(row["kind"]), kind=row["kind"]))
     return expired
