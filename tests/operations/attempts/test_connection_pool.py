@@ -1,0 +1,59 @@
+"""The pool that threads share: who waits, and who gets an additional connection."""
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from operations.attempts.connection_pool import Pool, ShuttingDown, Use
+from tests.lab.waiting import wait_until
+
+
+@pytest.fixture
+def stopping():
+    return threading.Event()
+
+
+@pytest.fixture
+def pool(as_worker, stopping, monkeypatch):
+    """Its one connection for handlers is lent. The test calls what its thread would."""
+    as_worker()
+    monkeypatch.setattr(Pool, "_tend", lambda _: None)
+    pool = Pool(2, stopping.is_set)
+    loan = pool.lend(Use.TRANSACTION)
+    yield pool
+    pool.take_back(loan)
+    for raw, _ in pool._idle:
+        raw.close()
+
+
+def let_time_pass(pool):
+    for _ in range(100):
+        with pool._lock:
+            pool._relieve_a_stalled_queue()
+            pool._give_places()
+
+
+def test_sekalis_own_statements_do_not_wait_for_handlers(pool):
+    pool.take_back(loan := pool.lend(Use.OWN))
+    assert not loan.raw.closed
+
+
+@pytest.mark.parametrize("use", [Use.QUERY, Use.TRANSACTION])
+def test_a_handler_that_has_begun_gets_one_more_only_when_none_comes_back(pool, use):
+    with ThreadPoolExecutor(1) as thread:
+        lent = thread.submit(pool.lend, use)
+        wait_until(lambda: pool._queues[use].waiting)  # without the pool's thread, for ever
+        let_time_pass(pool)
+        pool.take_back(lent.result())
+
+
+def test_an_operation_that_has_not_begun_waits_until_the_process_stops(pool, stopping):
+    with ThreadPoolExecutor(1) as thread:
+        lent = thread.submit(pool.lend, Use.ADMISSION)
+        waiting = wait_until(lambda: pool._queues[Use.ADMISSION].waiting)
+        let_time_pass(pool)
+        still_waiting = len(waiting)
+        stopping.set()
+        let_time_pass(pool)
+        assert (still_waiting, type(lent.exception())) == (1, ShuttingDown)
