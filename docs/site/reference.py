@@ -197,7 +197,8 @@ def rest() -> Iterator[str]:
 
 def moved() -> Iterator[str]:
     names = {old: [new.replace(":", ".")] for old, new in deprecated.NAMES.items()}
-    pairs = sorted((deprecated.MODULES | names).items())
+    modules = {old: [new] for old, new in deprecated.MOVED.items()}
+    pairs = sorted((deprecated.MODULES | modules | names).items())
     rows = ((f"`{old}`", f"`{'`, `'.join(new)}`") for old, new in pairs if new)
     yield table("Deprecated | Now in", rows)
 

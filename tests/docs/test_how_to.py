@@ -57,6 +57,7 @@ PAGES = {
     "priorities": "assert [Handle(each.pk).wait(60) for each in operations] == [None, None]",
     "recipes": RECIPES,
     "retries": RETRIES,
+    "../scaling": "",
     "schedules": "assert handle.state == 'cancelled'",
     "steps": "assert Group.objects.get(name='acme')",
     "testing": "",

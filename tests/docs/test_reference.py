@@ -55,6 +55,8 @@ def test_the_cron_examples_fire_when_the_page_says():
     assert first_ticks == {
         "*/15 * * * *": "Sat 01 00:15",
         "0 9 * * MON-FRI": "Mon 03 09:00",
+        "0 10 * * SAT-SUN": "Sat 01 10:00",
+        "@weekly": "Sun 02 00:00",
         "0 0 1,15 * *": "Sat 15 00:00",
         "0 18 L * *": "Sun 30 18:00",
         "0 9 * * MON#1": "Mon 03 09:00",
