@@ -16,7 +16,7 @@ from celery.app.trace import TraceInfo, trace_ok_t
 from celery.exceptions import Ignore, SoftTimeLimitExceeded
 from django.db import transaction
 
-from operations.attempts import stored_log
+from operations.attempts import executor, stored_log
 from operations.attempts.claim import Claim
 from operations.attempts.endings import AnyEnding, DeliveryOutcome
 from operations.attempts.executor import Executor
@@ -88,6 +88,8 @@ def _attempt(delivery: running.Delivery) -> DeliveryOutcome | None:
 @cache
 def _collect_logs(_process: int) -> None:
     stored_log.listen()
+    # Celery has its own line for each task.
+    executor.log.logger.addFilter(lambda record: record.msg != "attempt_finished")
 
 
 def _ignored() -> Any:

@@ -6,14 +6,16 @@ A child that was killed, timed out or terminated cannot end its own attempt.
 import json
 import os
 import secrets
+import uuid
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from celery import bootsteps
-from celery import states as task_states
 from celery.exceptions import Reject, Terminated, TimeLimitExceeded, WorkerLostError
+from celery.states import FAILURE, REJECTED
 from celery.utils.imports import symbol_by_name
 from celery.utils.log import get_logger
 from celery.worker import state
@@ -118,6 +120,7 @@ class _Request:
     hostname: str
     task: Any
     is_requeued = False
+    _claim: Claim | None = None
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
@@ -186,7 +189,7 @@ class _Request:
                 rows = cancellation.cancel_where(_IS_OURS, error=json.dumps(why), **vars(ticket))
                 is_first = execute(_TAKE_ANNOUNCEMENT, {"id": ticket.id})
             for row in rows:
-                _free(row["resource"], ticket)
+                _free(row["resource"], ticket.id, ticket.claimed_by)
                 publish_woken(wake_on_commit([row["resource"]]))
             return bool(is_first) or _read(ticket) is None
         return True
@@ -203,27 +206,33 @@ class _Request:
 
     def _end(self, error: BaseException, as_celery: Callable[[], Any]) -> Any:
         """Let Celery handle the error, and end the attempt as it has decided."""
-        ticket, kind, row = self.ticket, declaration.kind_of(self.task), None
-        assert ticket is not None and kind is not None  # noqa: PT018
-        with _own_statements():
-            row = persistently(
-                lambda: states.claim_made(ticket.id, kind.name, claimed_by=ticket.claimed_by)
-            )
-        if row is None:
+        is_first = self._claim is None
+        claim = self._claim = self._claim or self._find_claim()
+        if claim is None:
             return as_celery()
-        claim = Claim(row, kind, claiming.ProjectSession())
-        run = running.Run(
-            self.task, claim, self.request_dict, state=task_states.FAILURE, error=error
-        )
+        run = running.Run(self.task, claim, self.request_dict, state=FAILURE, error=error)
         try:
+            # Celery reports a hard time limit twice. Within a run, ``link_error`` is stored once.
             with run.entered():
                 return as_celery()
         finally:
             if self.is_requeued:
-                run.state, run.error = task_states.REJECTED, Reject(error, requeue=True)
-            with _own_statements(), suppress(ClaimLost):
-                _settle(run)
-                _free(row.resource, ticket)
+                run.state, run.error = REJECTED, Reject(error, requeue=True)
+            if is_first:
+                with _own_statements(), suppress(ClaimLost):
+                    _settle(run)
+                    _free(claim.resource, claim.id, claim.row.claimed_by)
+
+    def _find_claim(self) -> Claim | None:
+        ticket, kind = self.ticket, declaration.kind_of(self.task)
+        assert ticket is not None
+        assert kind is not None
+        session = claiming.ProjectSession()
+        with _own_statements():
+            find = partial(states.claim_made, ticket.id, kind.name, claimed_by=ticket.claimed_by)
+            if row := persistently(find):
+                return Claim(row, kind, session)
+        return None
 
 
 def _settle(run: running.Run) -> None:
@@ -237,7 +246,7 @@ def _settle(run: running.Run) -> None:
         publish_woken(run.claim.settle(ending))  # type: ignore[arg-type]
 
 
-def _free(resource: str, ticket: Ticket) -> None:
+def _free(resource: str, id: uuid.UUID, claimed_by: str) -> None:
     if resource:
         with logging_outage("lease_not_released"):
-            locks.release(resource, lease_owner(ticket.id, ticket.claimed_by))
+            locks.release(resource, lease_owner(id, claimed_by))

@@ -145,7 +145,7 @@ _backend_of = lru_cache(maxsize=8)(Operations)
 def _status(row: Row, note: dict[str, Any], *, tracks_start: bool) -> tuple[str, Any]:
     state = row["state"]
     custom = json.loads((row["progress"] or {}).get("celery", "{}"))
-    is_ignored = state == State.DONE and note.get("state") == states.IGNORED
+    is_ignored = state == State.DONE and note.get("state") in (states.IGNORED, states.RETRY)
     if state == State.RUNNING or is_ignored:
         if custom.get("state") and custom["epoch"] == row["epoch"]:
             return custom["state"], custom["meta"]

@@ -128,7 +128,10 @@ class Run:
             store()
         if self.state == states.REJECTED and self.error.requeue and self.next_call is None:
             self.next_call = stored_call(self.claim)
-        is_done = self.next_call is None and self.state in (states.SUCCESS, states.IGNORED)
+        # The retry of a task that is no longer selected has gone to Celery.
+        is_handed_over = self.state == states.RETRY and self.claim.kind.relayed
+        has_ended_well = self.state in (states.SUCCESS, states.IGNORED) or is_handed_over
+        is_done = self.next_call is None and has_ended_well
         keeps_children = self.children and not has_backend(self.task)
         if self.state != states.SUCCESS or not is_done or keeps_children:
             self.claim.details["celery"] = _note(self)

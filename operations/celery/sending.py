@@ -122,7 +122,8 @@ class StandIn:
         try:
             self.task_id = blocking.query(partial(self._store, call))
         except DatabaseUnavailable as error:
-            if needs_store:
+            # Without its operation, the task would miss the context that middleware captures.
+            if needs_store or chain.capture() or chain.default_scope():
                 raise
             left_out.report(self.task.name, f"the database is unavailable: {error}")
             return self._as_before(body, options)
@@ -141,7 +142,7 @@ class StandIn:
     def _needs_store(self) -> bool:
         if not self.kind.relayed or options_of(self.task).keys() - _HARMLESS:
             return True
-        return any(value is not None for value in self.own.values()) or bool(chain.installed())
+        return any(value is not None for value in self.own.values())
 
     def _as_before(self, body: Any, options: dict[str, Any]) -> Any:
         self._is_left = True

@@ -130,6 +130,18 @@ def test_a_durable_task_moves_to_the_projects_worker_once_it_is_selected(app, on
     assert any("sekali" in each.headers for each in take(app)) == relayed
 
 
+def test_a_waiting_call_of_a_deselected_task_runs_and_hands_its_retry_to_celery(app):
+    polls = celery_tasks.declare(app, lambda self: self.retry(), name="polls", bind=True)
+    polls.delay()
+    take(app)
+    make_durable(app, only=[])
+    testing.drain()
+    assert Operation.objects.get().state == "done"
+    assert [(each.headers["retries"], "sekali" in each.headers) for each in take(app)] == [
+        (1, False)
+    ]
+
+
 def test_a_task_that_was_never_imported_is_found(app, tmp_path, monkeypatch):
     (tmp_path / "late_tasks.py").write_text("@APP.task(name='late', shared=False)\ndef f(): pass")
     monkeypatch.syspath_prepend(tmp_path)

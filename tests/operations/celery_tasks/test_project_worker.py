@@ -82,7 +82,7 @@ def test_the_whole_canvas_is_durable(tasks):
 
 
 def test_retry_and_replace_outlast_the_tasks_own_transaction(tasks):
-    assert "sekali" not in get(tasks.retries_in_transaction.delay())
+    assert get(tasks.retries_in_transaction.delay()) == 1
     assert get(tasks.replaced_in_transaction.delay()) == [1, 2]
 
 

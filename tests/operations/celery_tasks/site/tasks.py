@@ -109,7 +109,7 @@ def make_app(url, notes, *, has_backend=True):  # noqa: C901, PLR0915
         with transaction.atomic():
             if not self.request.retries:
                 raise self.retry(countdown=0)
-        return self.request.headers
+        return self.request.retries
 
     @task(bind=True)
     def replaced_in_transaction(self):
