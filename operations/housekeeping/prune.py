@@ -235,7 +235,7 @@ def is_late(seconds: float) -> bool:
 def _store_retentions() -> None:
     declared = {kind.name: kind.retention for kind in registry.kinds() if kind.retention}
     without = [kind.name for kind in registry.kinds() if not kind.retention]
-    own = {"kinds": list(declared), "retentions": list(declared.values())}
+    own: dict[str, Any] = {"kinds": list(declared), "retentions": list(declared.values())}
     with sql_cursor() as cursor:
         cursor.execute(_STORE_RETENTIONS, own | {"without": without})
 

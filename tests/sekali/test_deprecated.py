@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from importlib import import_module
 from pkgutil import resolve_name
 
 import pytest
@@ -14,6 +15,7 @@ from operations.broker.selection import broker_class
 from operations.dependencies import BreakerState, registered
 from operations.models import Operation
 from operations.states.ending_types import Done
+from sekali import deprecated
 from sekali.deprecated import MODULES, NAMES
 from tests.lab.accepting import accept
 from tests.operations.states.steps import claim
@@ -47,6 +49,13 @@ def test_an_old_name_is_the_one_that_its_warning_recommends(name):
         found = resolve_name(":".join(name.rsplit(".", 1)))
     new = str(warned[0].message).split()[-1].rstrip(".")
     assert found is resolve_name(":".join(new.rsplit(".", 1)))
+
+
+@pytest.mark.parametrize(("old", "new"), deprecated.MOVED.items())
+def test_a_moved_module_is_the_same_under_its_old_path(old, new):
+    package, _, name = old.rpartition(".")
+    assert getattr(__import__(package, fromlist=[name]), name) is import_module(new)
+    assert import_module(old) is import_module(new)
 
 
 def test_a_name_that_never_existed_is_not_found():
