@@ -139,9 +139,12 @@ def _cut(owner: object, name: str, guard: str, instead: str = "") -> None:
 
 
 def _cut_script(module: ModuleType, name: str, guard: str, instead: str = "") -> None:
+    from locks import lua_script
+
     script = copy(getattr(module, name))
     _cut(script, "text", guard, instead)
     script.sha = hashlib.sha1(script.text.encode(), usedforsecurity=False).hexdigest()
+    lua_script._scripts.append(script)
     setattr(module, name, script)
 
 
