@@ -27,7 +27,7 @@ from tests.operations.states.strict_kind import (
     letter_of,
 )
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = pytest.mark.usefixtures("database")
 
 
 def test_it_is_not_woken_sent_or_claimed() -> None:

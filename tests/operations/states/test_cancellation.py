@@ -9,7 +9,7 @@ from operations.states.ending_types import Retry
 from tests.lab.accepting import accept, owner
 from tests.operations.states.steps import FAILURE, RETENTION, claim, in_thread, state_of
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = pytest.mark.usefixtures("database")
 
 
 def test_cancel_takes_only_what_was_never_claimed() -> None:
