@@ -13,7 +13,7 @@ import pytest
 from django.db.models.functions import Now
 from pytest_django import Settings
 
-from operations import crashpoints, states
+from operations import crashpoints, database, states
 from operations.attempts import complete_rescue, execute
 from operations.broker import get_broker
 from operations.choices import RunAction
@@ -122,6 +122,8 @@ class Flows:
         self.crash.arm("purchase.answered")
         assert dies_before(1_000, lambda: self.market.attempt(id))
         expire(id)
+        # On a busy machine, the attempt has lasted long enough for a heartbeat.
+        database.execute("DELETE FROM operations_heartbeat WHERE operation = %(id)s", {"id": id})
         complete_rescue(*states.rescue_expired(), get_broker().publish)
         return id
 
