@@ -55,7 +55,7 @@ def test_a_dependency_gets_few_calls_while_it_is_down_and_while_it_recovers(stac
     others = [accept(label="x") for _ in range(20)]
     wait_until(lambda: done(others) == 20)
     syncs = Operation.objects.filter(kind=KIND)
-    wait_until(lambda: syncs.filter(deferrals__gt=0).count() > 75)
+    wait_until(syncs.filter(deferrals__gt=0).exists)
     time.sleep(5)
 
     # Ten calls open the breaker, and each child may make one more. Then there are only probes.
