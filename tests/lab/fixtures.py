@@ -66,6 +66,20 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
         use_database(DATABASE)
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown(item: pytest.Item) -> Generator[None, None, None]:
+    """Django's flush also deletes what the migrations have stored, such as groups."""
+    marker = item.get_closest_marker("django_db")
+    commits = "transactional_db" in item.fixturenames or (
+        marker and marker.kwargs.get("transaction")
+    )
+    is_flushed = commits and item.funcargs  # a skipped test has none
+    yield
+    if is_flushed:
+        use_database(DATABASE)
+        plugin.lab().postgres.create(DATABASE, TEMPLATE)
+
+
 @pytest.fixture(scope="session", autouse=True)
 def _no_counts_in_the_background():
     """Their thread would call the lease server in any later test, and meet that test's faults."""
