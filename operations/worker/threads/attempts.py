@@ -36,7 +36,8 @@ class AmongOthers(Executor):
     def claim(self, id: Any, kind: Kind, *args: Any, **kwargs: Any) -> Claim | None:
         """An atomic operation stays pending, for any worker, until it has its connection."""
         with ExitStack() as held:
-            if kind.atomic:
+            # The kind of a Celery task is never atomic: its handler opens the transaction.
+            if kind.atomic or getattr(kind.handler, "is_atomic", False):
                 try:
                     persistently(self.session.db.reserve, patience=conf.SEKALI_CLAIM_TTL)
                 except ShuttingDown:

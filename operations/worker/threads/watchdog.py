@@ -113,7 +113,7 @@ class Watchdog:
         if not watched.timer.is_pending:
             # Listed now, because the exception may end a shell and orphan its children.
             watched.overdue = programs.with_descendants(watched.programs)
-        waits = not {"subprocess", "multiprocessing"}.isdisjoint(_calls_of(watched))
+        waits = watched.programs and _waits_for_a_program(watched)
         watched.timer.interrupt()
         if waits and watched.timer.has_fired:  # the exception arrives only when that wait ends
             prefork.kill([*watched.overdue, *programs.with_descendants(watched.programs)])
@@ -158,6 +158,7 @@ class Watchdog:
             self._channel.tell(News.WORN)
 
 
-def _calls_of(watched: _Watched) -> list[str]:
-    """The innermost packages on its stack. Further out is the fork that began this process."""
-    return safe_points.packages(watched.timer.frame())[:4]
+def _waits_for_a_program(watched: _Watched) -> bool:
+    # Only the innermost calls count: further out is the fork that began this process.
+    innermost = safe_points.packages(watched.timer.frame())[:4]
+    return "subprocess" in innermost or "multiprocessing" in innermost

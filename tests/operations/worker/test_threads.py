@@ -51,7 +51,7 @@ def test_waiting_jobs_hold_no_connection(worker, gate):
 def test_an_atomic_operation_is_pending_until_it_has_a_connection(worker, gate):
     holding = jobs("atomic", CONNECTIONS - 1, gate=gate)
     at_gate(gate, CONNECTIONS - 1)
-    cancelled, waiting = jobs("atomic", gate="/"), jobs("atomic", 2, gate="/")
+    cancelled, waiting = jobs("atomic", gate="/"), jobs("atomic", gate="/") | jobs("task", gate="/")
     # These come later, and get additional connections.
     assert {row.state for row in ended(jobs("calling", 2, gate="/"))} == {"done"}
     assert set((cancelled | waiting).values_list("state", "attempts")) == {("pending", 0)}

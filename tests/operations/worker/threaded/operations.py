@@ -57,6 +57,16 @@ def atomic(claim, gate: str) -> None:
     wait_at(gate, claim)
 
 
+def like_a_celery_task(claim, gate: str) -> None:
+    with claim.session.without_timeouts(), claim.fenced():
+        write(claim)
+        wait_at(gate, claim)
+
+
+like_a_celery_task.is_atomic = True
+operation("threaded.task", atomic=False)(like_a_celery_task)
+
+
 @operation("threaded.hooked", time_limit=600, max_retries=0)
 def hooked(claim, gate: str) -> None:
     wait_at(gate, claim)
