@@ -207,7 +207,7 @@ class _Request:
     def _end(self, error: BaseException, as_celery: Callable[[], Any]) -> Any:
         """Let Celery handle the error, and end the attempt as it has decided."""
         is_first = self._claim is None
-        claim = self._claim = self._claim or self._find_claim()
+        claim = self._claim = self._claim or self._find_claim(error)
         if claim is None:
             return as_celery()
         run = running.Run(self.task, claim, self.request_dict, state=FAILURE, error=error)
@@ -223,14 +223,18 @@ class _Request:
                     _settle(run)
                     _free(claim.resource, claim.id, claim.row.claimed_by)
 
-    def _find_claim(self) -> Claim | None:
+    def _find_claim(self, error: BaseException) -> Claim | None:
         ticket, kind = self.ticket, declaration.kind_of(self.task)
         assert ticket is not None
         assert kind is not None
         session = claiming.ProjectSession()
         with _own_statements():
             find = partial(states.claim_made, ticket.id, kind.name, claimed_by=ticket.claimed_by)
-            if row := persistently(find):
+            row = persistently(find)
+            if row is None and not isinstance(error, TimeLimitExceeded | WorkerLostError):
+                # The child could not even read the message. Sending it again would not help.
+                row = states.claim(ticket.id, kind.name, claimed_by=ticket.claimed_by, fifo=False)
+            if row:
                 return Claim(row, kind, session)
         return None
 

@@ -111,7 +111,8 @@ class Message:
         request |= {name: options.pop(name) for name in _PROPERTIES if name in options}
         request["delivery_info"] = {name: options.pop(name, None) for name in _DELIVERY}
         request = codec.encode(request, "json")
-        own = {"format": [self.content_type, self.encoding], "queue": self.queue, "app": self.app}
+        own: dict[str, Any] = {"queue": self.queue, "app": self.app}
+        own["format"] = [self.content_type, self.encoding]
         own["options"] = _storable_options(options)
         if data := self._as_json():
             args, kwargs, canvas = data

@@ -175,7 +175,7 @@ def stored_call(claim: Claim) -> dict[str, Any]:
         return claim.payload
     with _own_connection():
         last = persistently(lambda: fetch_one(LAST_NOTE.format(id="%(id)s"), {"id": claim.id}))
-    return next_call(claim.payload, last and last["note"])
+    return next_call(claim.payload, last["note"] if last else None)
 
 
 def _own_connection() -> AbstractContextManager[object]:

@@ -123,7 +123,9 @@ class Call:
 
 def _can_publish(app: Any) -> bool:
     """Django has no hook for a commit that the project makes by hand."""
-    has_hook = connection.in_atomic_block or connection.get_autocommit()
+    is_open = connection.connection is not None
+    autocommit = connection.autocommit if is_open else connection.settings_dict["AUTOCOMMIT"]
+    has_hook = connection.in_atomic_block or autocommit
     return has_hook and not publishing.breaker_of(app).is_open
 
 

@@ -128,14 +128,14 @@ def test_an_atomic_task_commits_once_and_before_its_result(tasks, name):
     assert not Group.objects.filter(name="never").exists()
 
 
-def test_a_hard_time_limit_is_final_and_calls_link_error(tasks, notes, name):
-    result = tasks.wait.apply_async(time_limit=2, link_error=tasks.tell.si(name=name))
+def test_a_hard_time_limit_is_final_and_calls_link_error(tasks, notes):
+    result = tasks.wait.apply_async(time_limit=2, link_error=tasks.errback.s())
     with pytest.raises(TimeLimitExceeded):
         get(result)
-    wait_until(lambda: notes.of(name))
+    get(tasks.echo.delay(1))  # the main process has handled the limit
     all_ended()
     assert DeadLetter.objects.get(operation=result.id).category == "timeout"
-    assert (ended(result).attempts, notes.of(name)) == (1, ["told"])
+    assert (ended(result).attempts, notes.of(result.id).count("errback")) == (1, 1)
 
 
 def test_reject_with_requeue_reopens_the_operation(tasks, notes):

@@ -40,7 +40,9 @@ def make_app(url, notes, *, has_backend=True):  # noqa: C901, PLR0915
     app.conf.result_backend = url if has_backend else None
 
     def task(**options):
-        return lambda function: app.task(name=function.__name__, shared=False, **options)(function)
+        return lambda function: app.task(name=function.__name__, shared=is_worker, **options)(
+            function
+        )
 
     @task()
     def echo(*args):
@@ -49,6 +51,11 @@ def make_app(url, notes, *, has_backend=True):  # noqa: C901, PLR0915
     @task()
     def tell(*args, name):
         notes.add(name, args[0] if args else "told")
+
+    @task()
+    def errback(id):
+        """With one parameter, Celery sends it as a task instead of calling it."""
+        notes.add(id, "errback")
 
     @task(bind=True)
     def context(self):

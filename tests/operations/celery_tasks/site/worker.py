@@ -9,6 +9,7 @@ notes = Notes(Path.cwd())
 app = make_app(os.environ["REDIS_URL"], notes, has_backend="NO_BACKEND" not in os.environ)
 if "SPAWN" in os.environ:
     app.conf.worker_pool_start_method = "spawn"
+    app.conf.imports = [__name__]
 
 
 class OwnStep(bootsteps.Step):
