@@ -33,7 +33,7 @@ class AmongOthers(Executor):
         self._watchdog, self._channel = watchdog, channel
         self._held, self._is_passed_on = ExitStack(), False
 
-    def claim(self, id: Any, kind: Kind, *args: Any, **kwargs: Any) -> Claim | None:
+    def claim(self, which: Any, kind: Kind, *args: Any, **kwargs: Any) -> Claim | None:
         """An atomic operation stays pending, for any worker, until it has its connection."""
         with ExitStack() as held:
             # The kind of a Celery task is never atomic: its handler opens the transaction.
@@ -43,7 +43,7 @@ class AmongOthers(Executor):
                 except ShuttingDown:
                     return None
                 held.callback(self.session.db.give_back)
-            claim = super().claim(id, kind, *args, **kwargs)
+            claim = super().claim(which, kind, *args, **kwargs)
             if claim is not None and rescue.must_run_alone(claim.row):
                 self._channel.tell(claim.row)
                 self._is_passed_on = True
@@ -72,7 +72,7 @@ class Alone(Executor):
         super().__init__(process, Session())
         self._row = row
 
-    def claim(self, id: uuid.UUID, kind: Kind, sent_at: datetime | None) -> Claim | None:  # noqa: ARG002
+    def claim(self, which: Any, kind: Kind, sent_at: datetime | None) -> Claim | None:  # noqa: ARG002
         row = persistently(lambda: rescue.take_over(self._row, self.claimed_by))
         return None if row is None else Claim(row, kind, self.session)
 
