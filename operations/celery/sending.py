@@ -5,6 +5,8 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from typing import Any
 
+from celery.backends.base import Backend
+from celery.backends.rpc import RPCBackend
 from celery.result import task_join_will_block
 from django.db import connection
 from kombu.exceptions import KombuError
@@ -69,7 +71,8 @@ def send(
 
 def _postpone_subscriptions(backend: Any) -> None:
     """Celery subscribes to the result first. If that fails, the call must still be stored."""
-    if "on_task_call" not in vars(backend):
+    subscribes = type(backend).on_task_call is not Backend.on_task_call
+    if subscribes and "on_task_call" not in vars(backend):
 
         def on_task_call(producer: Any, task_id: str) -> Any:
             subscribe = partial(type(backend).on_task_call, backend, task_id=task_id)
@@ -181,14 +184,12 @@ class StandIn:
                 persistently(lambda: execute(OWE, {"ids": [ticket.id]}))
 
     def _publish(self, message: Message | None, ticket: Ticket | None) -> None:
-        subscription, events, self.subscription, self._events = (
-            self.subscription,
-            self._events,
-            None,
-            [],
-        )
+        subscription, self.subscription = self.subscription, None
+        events, self._events = self._events, []
         with self._producer() as producer:
             if subscription:
+                if isinstance(subscription[0], RPCBackend):  # it uses the broker
+                    producer.connection.ensure_connection(max_retries=0)
                 publishing.check_backend(subscription[0])
                 subscription[1](producer)
             if message and ticket:

@@ -13,8 +13,9 @@ from celery.exceptions import TaskRevokedError, WorkerLostError
 from django.core.management import CommandError, call_command
 from django.db import connection, transaction
 from django.db.models.functions import Now
+from uuid_utils.compat import uuid7
 
-from operations import history, operation, states, testing
+from operations import Enqueuer, history, operation, states, testing
 from operations.celery import declaration, differences, endings, running
 from operations.controls.audit import Author
 from operations.dead_letters import payload_edit
@@ -259,13 +260,28 @@ def test_sekali_tasks_names_a_base_class_that_takes_a_lock(either_app, task):
 
 def test_a_row_of_the_last_release_runs(task):
     add = task(name="add", bind=True)(lambda self, x, y: [x + y, self.request.headers["own"]])
-    result = add.delay(0, 0)
-    route = {"exchange": "", "routing_key": "celery", "priority": None}
-    request = {"id": result.id, "task": "add", "retries": 0, "own": 1, "delivery_info": route}
-    typed = {"args": [1], "kwargs": {"y": 2}, "celery": request}
-    Operation.objects.update(payload=typed, validated=None)
+    route, id = {"exchange": "", "routing_key": "celery", "priority": None}, uuid7()
+    request = {"id": str(id), "task": "add", "retries": 0, "own": 1, "delivery_info": route}
+    # That release stored a call through the kind's own ``enqueue()``.
+    enqueuer = Enqueuer(declaration.kind_of(add), {"id": id})
+    enqueuer.enqueue(args=[1], kwargs={"y": 2}, celery=request)
     testing.drain()
-    assert result.get() == [3, 1]
+    assert add.AsyncResult(str(id)).get() == [3, 1]
+
+
+def test_sekali_tasks_names_what_sekali_worker_lacks(either_app, task):
+    @task(bind=True)
+    def peek(self):
+        return self.request.properties
+
+    either_app.steps["worker"].add("django_structlog.celery.steps:DjangoStructLogInitStep")
+    lost = list(differences.lost_on_sekali_worker(either_app))
+    assert [each for each in lost if "bootstep" in each] == [
+        "the bootstep django_structlog.celery.steps:DjangoStructLogInitStep"
+    ]
+    described = differences.describe(peek)
+    is_named = "request.properties is empty." in described["differences"]
+    assert is_named == (described["worker"] == "sekali_worker")
 
 
 def test_waiting_calls_are_listed_and_cancelled(task, echo):

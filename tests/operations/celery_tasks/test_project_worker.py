@@ -10,6 +10,7 @@ from celery.exceptions import TaskRevokedError, TimeLimitExceeded, WorkerLostErr
 from django.contrib.auth.models import Group
 from django.core.management import call_command
 from django.db import transaction
+from django.utils import translation
 
 from operations import states
 from operations.celery import dispatching
@@ -126,6 +127,14 @@ def test_an_atomic_task_commits_once_and_before_its_result(tasks, name):
     with pytest.raises(KeyError):
         get(tasks.create_then_fail.delay("never"))
     assert not Group.objects.filter(name="never").exists()
+
+
+def test_a_resource_and_middleware(tasks, notes, name, settings):
+    settings.SEKALI_MIDDLEWARE = ["operations.middleware.Locale"]
+    with translation.override("de"):
+        results = [tasks.in_turn.delay(name) for _ in range(4)]
+    assert {ended(result).state for result in results} == {"done"}
+    assert notes.of(name) == ["begins in de", "ends"] * 4
 
 
 def test_a_hard_time_limit_is_final_and_calls_link_error(tasks, notes):

@@ -7,6 +7,7 @@ from contextlib import suppress
 from celery import Celery, group
 from celery.exceptions import Reject
 from django.db import connection, transaction
+from django.utils import translation
 
 from operations.celery import make_durable
 
@@ -72,6 +73,12 @@ def make_app(url, notes, *, has_backend=True):  # noqa: C901, PLR0915
         while "go" not in notes.of(self.request.id):
             time.sleep(0.02)
         return "finished"
+
+    @task(sekali={"resource": "order:{order}"})
+    def in_turn(order):
+        notes.add(order, f"begins in {translation.get_language()}")
+        time.sleep(0.1)
+        notes.add(order, "ends")
 
     @task(bind=True)
     def hold_gil(self, seconds):
