@@ -18,7 +18,8 @@ With :func:`make_durable` the project's own workers run them, and their kinds ar
 ``dispatching``     publishes what has waited, and what was lost
 ``consuming``       the main process of the project's worker
 ``claiming``        its claims; ``own_connection`` has their connections
-``running``         one attempt, through Celery's own tracer
+``tracing``         one attempt, through Celery's own tracer
+``running``         what that attempt has seen, and how it ends
 ``endings``         tells Celery of the endings that no tracer saw
 ``results``         an operation as an ``AsyncResult``
 ``revoking``        ``app.control.revoke()`` for operations

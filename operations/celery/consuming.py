@@ -13,7 +13,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from celery import bootsteps
+from celery import Task, bootsteps
 from celery.exceptions import Reject, Terminated, TimeLimitExceeded, WorkerLostError
 from celery.states import FAILURE, REJECTED
 from celery.utils.imports import symbol_by_name
@@ -143,7 +143,9 @@ class _Request:
         if not self.ticket or options.get("return_ok") or isinstance(error, Terminated):
             return as_celery()
         is_lost = isinstance(error, WorkerLostError | SystemExit | KeyboardInterrupt)
-        if is_lost and not getattr(self.task, "retry_on_worker_lost", False) and self._rescue():
+        # Celery 5.6 ignores this option.
+        is_retried = hasattr(Task, "retry_on_worker_lost") and self.task.retry_on_worker_lost
+        if is_lost and not is_retried and self._rescue():
             # Celery would call ``link_error`` and fail the chord, although the task runs again.
             state.task_ready(self)
             self._celery.acknowledge()

@@ -12,7 +12,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
 from operations.attempts.claim import Claim
-from operations.celery import codec, hiding, routes, running, selection
+from operations.celery import codec, hiding, routes, selection, tracing
 from operations.celery.message import MEMBERS
 from operations.celery.selection import options_of
 from operations.celery_kinds import CELERY_PREFIX, DISPATCHER_STEPS, NO_LIMIT
@@ -68,7 +68,7 @@ def declare(task: Any) -> Kind:
         options["personal"] = [*options["personal"], *MEMBERS]
 
     def handler(claim: Claim, **_: Any) -> Any:
-        return running.run(task, claim)
+        return tracing.run(task, claim)
 
     names = "claim", *MEMBERS, *sorted(_copied(task))
     handler.__signature__ = inspect.Signature(  # type: ignore[attr-defined]

@@ -16,7 +16,7 @@ from django.db.models.functions import Now
 from uuid_utils.compat import uuid7
 
 from operations import Enqueuer, history, operation, states, testing
-from operations.celery import declaration, differences, endings, running
+from operations.celery import declaration, differences, endings, tracing
 from operations.controls.audit import Author
 from operations.dead_letters import payload_edit
 from operations.dead_letters.obstacles import CannotReplay
@@ -220,7 +220,7 @@ def test_expires_ends_retries(task):
     result = poll.apply_async(expires=600)
     testing.drain(once=True)
     assert result.state == "RETRY"
-    with mock.patch.object(running, "datetime") as clock:
+    with mock.patch.object(tracing, "datetime") as clock:
         clock.now.return_value = datetime.now(UTC) + timedelta(seconds=601)
         testing.drain(skip_waits=True)
     assert result.state == "REVOKED"

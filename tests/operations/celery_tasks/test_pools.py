@@ -4,6 +4,7 @@ import os
 import signal
 
 import pytest
+from celery.exceptions import TimeLimitExceeded
 
 from operations.models import Operation
 from tests.lab.waiting import PATIENCE, wait_until
@@ -33,6 +34,11 @@ def test_each_pool_claims_and_needs_no_result_backend(site, pool):
         assert app.AsyncResult(child).get(timeout=PATIENCE) == 7
         assert app.tasks["retries_in_transaction"].delay().get(timeout=PATIENCE)
         assert row(result) == ("done", 1, 0)
+        if pool == "gevent":  # the other pools here have no time limits, or are tested elsewhere
+            late = app.tasks["wait"].apply_async(time_limit=1)
+            with pytest.raises(TimeLimitExceeded):
+                late.get(timeout=PATIENCE)
+            assert row(late) == ("dead", 1, 0)
 
 
 def test_a_warm_shutdown_waits_and_keeps_the_claim(site):

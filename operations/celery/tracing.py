@@ -1,0 +1,173 @@
+"""Runs a task through Celery's own tracer, with its hooks, signals and callbacks."""
+
+import json
+from collections.abc import Callable
+from contextlib import ExitStack
+from datetime import UTC, datetime
+from functools import cache
+from typing import Any
+
+from celery import states
+from celery.app import trace
+from celery.exceptions import Ignore, Reject
+from celery.utils.nodenames import gethostname
+from django.db import transaction
+
+from operations.attempts.claim import Claim
+from operations.attempts.endings import Decided
+from operations.celery import codec
+from operations.celery.message import Message
+from operations.celery.running import (
+    Delivery,
+    Run,
+    as_data,
+    current,
+    delivered,
+    has_backend,
+    is_in_worker,
+    stored_call,
+)
+from operations.celery.selection import options_of
+from operations.database import execute
+from operations.errors import Cancelled, ClaimLost
+from operations.states.ending_types import Done
+
+#: An atomic task has committed. If its worker dies now, the next attempt only reports that.
+_KEEP_RETURNED = """
+UPDATE operations_operation SET payload = jsonb_set(payload, '{celery,sekali_returned}', %(text)s)
+WHERE id = %(id)s
+"""
+
+
+def run(task: Any, claim: Claim) -> Done:
+    """The handler of every task's kind.
+
+    :raises Decided: it failed, or asked for a retry
+    """
+    delivery = delivered.get()
+    task = delivery.task if delivery else task
+    args, kwargs, request = _read(task, claim, delivery)
+    this = Run(task, claim, request, args)
+    is_atomic = options_of(task).get("atomic")
+    with claim.session.without_timeouts():
+        if not is_atomic:
+            return this.ending(_trace(this, args, kwargs, delivery))
+        if delivery or has_backend(task):
+            # The backend must not show a success before its changes are visible.
+            this.awaits_function = True
+            return this.ending(_trace(this, args, kwargs, delivery))
+        with claim.fenced():
+            with ExitStack() as this.savepoint:
+                this.savepoint.enter_context(transaction.atomic())
+                value = _trace(this, args, kwargs, None)
+            try:
+                claim.requested_end = done = this.ending(value)
+            except Decided as decided:
+                failure = decided  # what the hooks have done must commit
+            else:
+                return done
+        raise failure
+
+
+def _read(task: Any, claim: Claim, delivery: Delivery | None) -> tuple[Any, Any, dict[str, Any]]:
+    row = claim.row
+    # An older message may have other arguments than the operation has now.
+    is_latest = delivery and row.queued_at and row.queued_at.timestamp() == delivery.ticket.sent
+    if delivery and is_latest and not claim.kind.debounce:
+        args, kwargs, request = delivery.args, delivery.kwargs, delivery.request
+    else:
+        stored = Message.stored(task, stored_call(claim))
+        stored.headers.pop("sekali_returned", None)
+        if claim.attempt == 1 and row.prior_epoch is not None:
+            stored.headers["expires"] = None  # an operator has replayed it
+        if (expires := stored.time("expires", task.app)) and expires < datetime.now(UTC):
+            raise Cancelled
+        args, kwargs, request = stored.request(task.app)
+        local = delivery.request if delivery else {"hostname": gethostname(), "properties": {}}
+        request = {"id": str(claim.id), **local, **request}
+    request.pop("sekali_returned", None)
+    if row.losses:
+        request["delivery_info"] = {**request["delivery_info"], "redelivered": True}
+    return args, kwargs, request
+
+
+def _trace(this: Run, args: Any, kwargs: Any, delivery: Delivery | None) -> Any:
+    if delivery and not this.awaits_function:
+        tracer = delivery.tracer
+    else:
+        # A worker keeps its tracers, as Celery's does. Tests patch their tasks between calls.
+        tracer = (_kept_tracer if is_in_worker() else _tracer)(this.task)
+    try:
+        with this.entered():
+            outcome = tracer(this.request["id"], args, kwargs, this.request)
+    except Exception as error:  # noqa: BLE001  (from a hook, or from the handling of an error)
+        outcome = this.error = error
+        this.state = states.REJECTED if isinstance(error, Reject) else states.FAILURE
+    else:
+        if outcome.info is not None:
+            this.state, this.error = outcome.info.state, outcome.info.retval
+    if delivery:
+        delivery.outcome = outcome
+    if this.is_lost:
+        raise ClaimLost(this.claim.id)
+    return getattr(outcome, "retval", None)
+
+
+def _tracer(task: Any) -> Any:
+    if options_of(task).get("atomic") and not hasattr(task.run, "commits"):
+        task.run = _committing(task, task.run)
+    # Sentry replaces this function of the module.
+    return trace.build_tracer(task.name, task, app=task.app, Info=_on_error)
+
+
+_kept_tracer = cache(_tracer)
+
+
+def _on_error(state: str, error: BaseException) -> Any:
+    """The tracer calls this before the hooks and ``link_error``, whose effects must stay."""
+    this = current.get()
+    assert this is not None
+    if this.savepoint is not None and this.error is None and state != states.IGNORED:
+        transaction.set_rollback(True)
+        this.savepoint.close()
+    this.error = error
+    return trace.TraceInfo(state, error)
+
+
+def _committing(task: Any, function: Callable[..., Any]) -> Callable[..., Any]:
+    """Celery closes connections around a task, so the transaction must be inside the tracer."""
+
+    def run(*args: Any, **kwargs: Any) -> Any:
+        this = current.get()
+        if not (this and this.awaits_function and this.task.name == task.name):
+            return function(*args, **kwargs)
+        this.awaits_function = False
+        try:
+            return _commit_once(this, lambda: function(*args, **kwargs))
+        except ClaimLost:
+            this.is_lost = True
+            raise Ignore from None
+
+    vars(run).update(vars(function), __wrapped__=function, commits=True)
+    return run
+
+
+def _commit_once(this: Run, function: Callable[[], Any]) -> Any:
+    claim = this.claim
+    if text := claim.payload["celery"].get("sekali_returned"):
+        if not (returned := json.loads(text)):
+            raise Ignore
+        return codec.decode(returned[0], this.task.serializer)
+    ignored = None
+    with claim.fenced():
+        try:
+            returned = [as_data(this.task, value := function())]
+        except Ignore as error:  # such as that of ``replace()``, which is no failure
+            returned, ignored = [], error
+        if this.next_call is None and not transaction.get_rollback():
+            while this.postponed:
+                this.postponed.pop(0)()
+            execute(_KEEP_RETURNED, {"id": claim.id, "text": json.dumps(json.dumps(returned))})
+    if ignored:
+        raise ignored
+    return value
