@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+import traceback
 import uuid
 from collections.abc import Callable
 from contextlib import suppress
@@ -48,7 +49,7 @@ class Call:
         if run is None:
             return self._insert()
         is_retry = _is_retry(run, headers)
-        if is_retry and run.next_call is None:
+        if is_retry and run.next_call is None and not (self.kind.relayed and _goes_on()):
             eta = self.message.time("eta", self.task.app)
             run.next_call = self.message.payload()
             run.delay = max((eta - datetime.now(UTC)).total_seconds(), 0) if eta else 0
@@ -132,6 +133,18 @@ def _can_publish(app: Any) -> bool:
 def _is_retry(run: running.Run, headers: dict[str, Any]) -> bool:
     is_same = (headers["id"], headers["task"]) == (run.request["id"], run.task.name)
     return is_same and (headers.get("retries") or 0) > (run.request.get("retries") or 0)
+
+
+def _goes_on() -> bool:
+    """Whether the task has called ``retry(throw=False)``, which Celery tells nobody.
+
+    The next attempt is stored when this one ends. But the task may go on until its hard time limit,
+    which is final on the project's worker.
+    """
+    for frame, _line in traceback.walk_stack(None):
+        if (frame.f_globals.get("__name__"), frame.f_code.co_name) == ("celery.app.task", "retry"):
+            return not frame.f_locals.get("throw", True)
+    return False
 
 
 def _key_of_follow_up(run: running.Run, kind: Kind) -> str:

@@ -79,8 +79,8 @@ def test_every_retry_of_a_run_is_kept_under_one_task_id(task):
     result = send.delay(["a", "b", "c"])
     testing.drain(skip_waits=True)
     assert sorted(sent) == ["a", "b", "c"]
-    events = history.history(Operation.objects.get(pk=result.id))
-    assert [each.what for each in events].count("another call with this task id") == 2
+    events = [each.what for each in history.history(Operation.objects.get(pk=result.id))]
+    assert events.count("another call with this task id") == Operation.objects.count() - 1
 
 
 def test_the_tasks_own_rollback_keeps_its_retries_and_drops_its_calls(task, echo):
@@ -97,7 +97,8 @@ def test_the_tasks_own_rollback_keeps_its_retries_and_drops_its_calls(task, echo
 
     send.delay()
     testing.drain(skip_waits=True)
-    assert (set(seen), Operation.objects.count()) == ({None, "a", "b"}, 2)
+    assert (len(seen), set(seen)) == (3, {None, "a", "b"})
+    assert not Operation.objects.filter(kind="celery:echo").exists()
 
 
 @pytest.mark.parametrize("keep", [False, True])

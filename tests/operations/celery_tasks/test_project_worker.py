@@ -147,6 +147,12 @@ def test_a_hard_time_limit_is_final_and_calls_link_error(tasks, notes):
     assert (ended(result).attempts, notes.of(result.id).count("errback")) == (1, 1)
 
 
+def test_a_retry_outlasts_the_time_limit_of_the_run_that_made_it(tasks, notes):
+    result = tasks.retries_then_hangs.apply_async(time_limit=5)
+    wait_until(lambda: Operation.objects.get(pk=result.id).state == "dead")
+    wait_until(lambda: "retried" in notes.of(result.id))
+
+
 def test_reject_with_requeue_reopens_the_operation(tasks, notes):
     result = tasks.requeued.delay()
     assert get(result) == "again"

@@ -130,6 +130,13 @@ def make_app(url, notes, *, has_backend=True):  # noqa: C901, PLR0915
         with transaction.atomic():
             return self.replace(group(app.tasks["echo"].s(n) for n in (1, 2)))
 
+    @task(bind=True)
+    def retries_then_hangs(self):
+        if not self.request.retries:
+            self.retry(countdown=3, throw=False, time_limit=600)
+            time.sleep(600)
+        notes.add(self.request.id, "retried")
+
     @task(bind=True, max_retries=None)
     def polls(self):
         raise self.retry(countdown=0.2)
