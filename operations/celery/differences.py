@@ -18,7 +18,7 @@ _USES = {
         "chord headers, send_task(), starmap() and chunks() still need a Celery worker."
     ),
     r"\brequest\.properties\b": "request.properties is empty.",
-    r"\bredelivered\b": "redelivered is set only after a lost worker.",
+    r"\bredelivered\b": "redelivered is set only after a lost worker or a Reject.",
     r"\bterminate=|\.terminate\(": "terminate does not stop a running task.",
     r"\.inspect\(|\.ping\(": "inspect and ping do not reach sekali_worker.",
 }

@@ -161,11 +161,19 @@ def next_call(payload: dict[str, Any], note: str | None) -> dict[str, Any]:
 
 
 def stored_call(claim: Claim) -> dict[str, Any]:
+    return next_call(claim.payload, _last_note(claim))
+
+
+def was_requeued(claim: Claim) -> bool:
+    return bool(json.loads(_last_note(claim) or "{}").get("state") == states.REJECTED)
+
+
+def _last_note(claim: Claim) -> str | None:
     if claim.attempt == 1:
-        return claim.payload
+        return None
     with _own_connection():
         last = persistently(lambda: fetch_one(LAST_NOTE.format(id="%(id)s"), {"id": claim.id}))
-    return next_call(claim.payload, last["note"] if last else None)
+    return last["note"] if last else None
 
 
 def _own_connection() -> AbstractContextManager[object]:

@@ -130,7 +130,8 @@ class StandIn:
                 raise
             left_out.report(self.task.name, f"the database is unavailable: {error}")
             return self._as_before(body, options)
-        self.given = None  # its owner releases it, perhaps before the commit
+        if not self._is_committed:
+            self.given = None  # its owner may release it before the commit
         return None
 
     def _store(self, call: storing.Call) -> str | None:
@@ -157,15 +158,18 @@ class StandIn:
 
     def _announce(self, event: Any, options: dict[str, Any]) -> None:
         """Flower must not show a call that was rolled back, or that its workers will not report."""
-        if self.kind.relayed:
+        if not self.kind.relayed or self._is_drained:
+            return
+        if not self._is_committed:
             self._events.append(lambda producer: publishing.send(producer, event, **options))
-            if self._is_committed:
-                self._on_commit(None, None)
+        elif not publishing.breaker_of(self.app).is_open:
+            with self._producer() as producer:
+                producer.publish(event, **options)  # after an error, Celery keeps the event
 
     def _producer(self) -> AbstractContextManager[Any]:
         return nullcontext(self.given) if self.given else self.app.producer_or_acquire()
 
-    def _on_commit(self, message: Message | None, ticket: Ticket | None) -> None:
+    def _on_commit(self, message: Message, ticket: Ticket | None) -> None:
         """The call is safe, so its caller must not notice a failure of the broker."""
         self._is_committed = True
         if self._is_drained or not (ticket or self.subscription or self._events):
@@ -183,7 +187,7 @@ class StandIn:
             with suppress(DatabaseUnavailable):  # then it is found as a lost message
                 persistently(lambda: execute(OWE, {"ids": [ticket.id]}))
 
-    def _publish(self, message: Message | None, ticket: Ticket | None) -> None:
+    def _publish(self, message: Message, ticket: Ticket | None) -> None:
         subscription, self.subscription = self.subscription, None
         events, self._events = self._events, []
         with self._producer() as producer:
@@ -192,7 +196,7 @@ class StandIn:
                     producer.connection.ensure_connection(max_retries=0)
                 publishing.check_backend(subscription[0])
                 subscription[1](producer)
-            if message and ticket:
+            if ticket:
                 publishing.publish(self.app, producer, message, ticket)
             for announce in events:
                 with suppress(KombuError):

@@ -26,6 +26,7 @@ from operations.celery.running import (
     has_backend,
     is_in_worker,
     stored_call,
+    was_requeued,
 )
 from operations.celery.selection import options_of
 from operations.database import execute
@@ -86,7 +87,8 @@ def _read(task: Any, claim: Claim, delivery: Delivery | None) -> tuple[Any, Any,
         local = delivery.request if delivery else {"hostname": gethostname(), "properties": {}}
         request = {"id": str(claim.id), **local, **request}
     request.pop("sekali_returned", None)
-    if row.losses:
+    says_so = delivery and delivery.request["delivery_info"].get("redelivered")
+    if row.losses or says_so or was_requeued(claim):
         request["delivery_info"] = {**request["delivery_info"], "redelivered": True}
     return args, kwargs, request
 

@@ -13,7 +13,7 @@ from django.contrib.auth.models import Group
 from django.core.management import call_command
 from django.db import IntegrityError, connection, transaction
 from django.db.models.functions import Now
-from kombu import Exchange, Queue
+from kombu import Exchange, Producer, Queue
 from kombu.common import Broadcast
 
 from operations import DatabaseUnavailable, KeyReused, testing
@@ -196,7 +196,7 @@ def test_signals_and_the_sent_event_see_the_call_once(app, echo):
     def note(signal, **_):
         seen.append(signal.name)
 
-    with mock.patch.object(publishing, "send", wraps=publishing.send) as send:
+    with mock.patch.object(Producer, "publish") as send:
         for signal in (signals.before_task_publish, signals.after_task_publish):
             signal.connect(note, sender="echo")
         with transaction.atomic():

@@ -143,7 +143,8 @@ def make_app(url, notes, *, has_backend=True):  # noqa: C901, PLR0915
 
     @task(bind=True, acks_late=True)
     def requeued(self):
-        if notes.add(self.request.id, "ran") == 1:
+        notes.add(self.request.id, "ran")
+        if not self.request.delivery_info["redelivered"]:
             raise Reject("busy", requeue=True)
         return "again"
 
