@@ -10,8 +10,8 @@ from inventory import supplier
 from inventory.caches import INVENTORY
 from inventory.user_inventory import apply_snapshot, lock_inventory_version
 from operations import Claim, DependencyError, NotReady, Refused, UnusableAnswer, operation
-from operations.crashpoints import crash_point
 from operations.dependencies import Dependency
+from sekali.crashpoints import crash_point
 
 Payload = dict[str, Any]
 

@@ -6,9 +6,7 @@ follows it. A handler may take a :class:`Claim`; :class:`Dependency` guards its 
 
 from operations.attempts.claim import Claim
 from operations.database import DatabaseUnavailable
-from operations.decorator import operation
 from operations.dependencies import Dependency
-from operations.enqueueing import Enqueuer
 from operations.errors import (
     BadPayload,
     BadResult,
@@ -26,7 +24,9 @@ from operations.errors import (
     UnknownKind,
     UnusableAnswer,
 )
-from operations.handles import Handle, Progress
+from operations.python_api.decorator import operation
+from operations.python_api.enqueueing import Enqueuer
+from operations.python_api.handles import Handle, Progress
 from operations.submission import submit
 
 __all__ = [

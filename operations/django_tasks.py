@@ -17,12 +17,12 @@ from operations.attempts.claim import Claim
 from operations.attempts.endings import ending_of, stops_process
 from operations.choices import Outcome, State
 from operations.database import persistently
-from operations.enqueueing import Enqueuer
 from operations.errors import BadPayload, ClaimLost, NotReady
 from operations.kinds import Kind, invocation, registry
 from operations.models import Attempt, Operation
 from operations.observability import tracebacks
 from operations.observability.stored_text import TRACEBACK_LIMIT, storable
+from operations.python_api.enqueueing import Enqueuer
 from operations.states.ending_types import Dead, Refusal
 from sekali.conf import conf
 

@@ -18,10 +18,8 @@ from rest_framework.exceptions import ValidationError
 from rest_framework.fields import empty
 from uuid_utils.compat import uuid7
 
-from operations import states
 from operations.broker.after_commit import publish_on_commit
 from operations.controls import load_shedding, quotas
-from operations.crashpoints import crash_point
 from operations.database import DatabaseUnavailable, RowLocked, persistently
 from operations.errors import InvalidKey, KeyReused, NotAccepting, QuotaUsedUp
 from operations.kinds import Kind, Payload, payload, registry
@@ -30,7 +28,10 @@ from operations.kinds.fingerprint import FINGERPRINT_VERSION, digest, essential,
 from operations.kinds.serializer_fields import fields_of, represent, shape_of
 from operations.middleware import chain
 from operations.observability import logs, traces
-from operations.states import Accepted, Envelope, acceptance
+from operations.states import acceptance
+from operations.states.acceptance import Accepted
+from operations.states.messages import Envelope
+from sekali.crashpoints import crash_point
 
 #: How often to start again when the record of a key was pruned between two statements.
 TRIES = 5
@@ -204,7 +205,7 @@ class Submission:
         """
         if self.key is None or self.sent is None:
             return None
-        find = partial(states.find_by_key, owner=self.owner, scope=self.scope, key=self.key)
+        find = partial(acceptance.find_by_key, owner=self.owner, scope=self.scope, key=self.key)
         for name in (self.kind.name, *self.kind.aliases):
             if found := persistently(partial(find, kind=name)):
                 if found.fingerprint == self._fingerprint() or self._means_the_same(found):
@@ -256,7 +257,7 @@ class Submission:
         """
         :raises NotAccepting: the kind accepts no new operations now
         """
-        found = persistently(lambda: states.refusal(self.kind.name, self.owner))
+        found = persistently(lambda: acceptance.refusal(self.kind.name, self.owner))
         owner_and_kind = self.owner, self.kind.name
         if found is None:
             _refused_until.pop(owner_and_kind, None)
@@ -309,7 +310,7 @@ class Submission:
 
     def _insert(self) -> dict[str, Any] | None:
         kind = self.kind
-        return states.accept(
+        return acceptance.accept(
             **self.columns(),
             **self.input_columns(),
             key=self.key,

@@ -28,9 +28,9 @@ from operations.database import execute, fetch_all
 from operations.dependencies import Dependency
 from operations.dependencies.circuit_breaker import Decision
 from operations.errors import Cancelled
-from operations.handles import Handle
 from operations.kinds import invocation, registry
 from operations.models import Operation, StoredSchedule
+from operations.python_api.handles import Handle
 from operations.states import expiry, rescue, steps
 from operations.states.ending_types import Done
 

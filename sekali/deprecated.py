@@ -15,6 +15,15 @@ from typing import Any
 
 #: Modules that moved as a whole. The old path gives the same module, without a warning.
 MOVED = {
+    "operations.celery_kinds": "sekali.celery_kinds",
+    "operations.concurrent_index": "sekali.concurrent_index",
+    "operations.crashpoints": "sekali.crashpoints",
+    "operations.decorator": "operations.python_api.decorator",
+    "operations.enqueueing": "operations.python_api.enqueueing",
+    "operations.handles": "operations.python_api.handles",
+    "operations.history": "operations.controls.history",
+    "operations.refused_servers": "operations.checks.refused_servers",
+    "operations.stored_errors": "operations.states.stored_errors",
     "operations.stored_schedules.changes": "operations.schedules.stored",
     "operations.stored_schedules.ticks": "operations.schedules.ticks",
 }

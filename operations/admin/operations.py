@@ -26,10 +26,17 @@ from operations.admin.signal_page import signal_page
 from operations.admin.situation import situation
 from operations.admin.timeline import timeline
 from operations.choices import Outcome, State
+from operations.controls.history import (
+    find,
+    links,
+    local_log,
+    progress_text,
+    stored_logs,
+    waiting_text,
+)
 from operations.controls.waiting import blocked_by
 from operations.dead_letters import interventions, run_again
 from operations.dead_letters.access import VIEW_SENSITIVE
-from operations.history import find, links, local_log, progress_text, stored_logs, waiting_text
 from operations.models import Attempt, IdempotencyRecord, Operation
 from operations.models.operation import NOT_DONE
 

@@ -5,9 +5,9 @@
 
 from typing import Any
 
-from operations import history
 from operations.admin.pages import address, relative
 from operations.choices import UNSETTLED, State
+from operations.controls import history
 from operations.dead_letters import interventions, run_again
 from operations.models import DeadLetter, Operation
 from operations.observability.redaction import redact

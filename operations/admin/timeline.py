@@ -15,10 +15,10 @@ from django.db.models.functions import Length
 from django.urls import reverse
 from django.utils import timezone
 
-from operations import history
 from operations.admin.pages import address
 from operations.admin.time_axis import TimeAxis
 from operations.choices import Outcome, State
+from operations.controls import history
 from operations.models import Attempt, Operation, Step
 from operations.observability.durations import duration
 from operations.observability.redaction import redact, redact_value

@@ -9,7 +9,6 @@ from rest_framework.exceptions import ErrorDetail, Throttled, ValidationError
 from rest_framework.request import Request
 from rest_framework.response import Response
 
-from operations import states
 from operations.api.operation_filter import listed
 from operations.api.operation_representation import (
     OperationPage,
@@ -22,7 +21,6 @@ from operations.api.request_validation import UNKNOWN_PARAMETER, body_of, refuse
 from operations.api.waiting import wait_if_preferred
 from operations.broker.after_commit import publish_on_commit
 from operations.choices import OPEN, State
-from operations.crashpoints import crash_point
 from operations.database import persistently
 from operations.http import rate_limits, schema
 from operations.http.api_view import ApiView
@@ -32,7 +30,9 @@ from operations.http.middleware import add_log_fields
 from operations.http.pagination import NewestFirst
 from operations.http.problem import ApiProblem
 from operations.kinds import registry
+from operations.states import cancellation, reading
 from operations.states.cancellation import request_cancel
+from sekali.crashpoints import crash_point
 
 #: How often a cancel is tried. The operation may change between the cancel that fails and the
 #: query that finds out why.
@@ -167,7 +167,7 @@ def _find(request: Request, id: str) -> dict[str, Any]:
     :raises ApiProblem: 404
     """
     known = _read_id(request, id)
-    row = persistently(lambda: states.find(known, owner=owner_of(request)))
+    row = persistently(lambda: reading.find(known, owner=owner_of(request)))
     if row is None:
         raise _not_found(id)
     return row
@@ -177,7 +177,7 @@ def _cancel(request: Request, id: str, precondition: Precondition | None) -> dic
     known = _read_id(request, id)
     versions = precondition.versions if precondition else None
     found = persistently(
-        lambda: states.cancel(
+        lambda: cancellation.cancel(
             known,
             owner=owner_of(request),
             versions=None if versions is None else sorted(versions),

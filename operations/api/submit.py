@@ -12,7 +12,6 @@ from operations.api.operation_representation import accepted_response, location
 from operations.api.preconditions import ExpectedVersion, precondition_of
 from operations.api.request_validation import body_of, refuse_query, validate
 from operations.api.submit_schema import SubmitSchema
-from operations.enqueueing import Enqueuer
 from operations.errors import InvalidKey, KeyReused, NotAccepting, QuotaUsedUp
 from operations.http import rate_limits
 from operations.http.api_view import ApiView
@@ -23,7 +22,8 @@ from operations.http.request_ids import ids_of
 from operations.kinds import Kind, registry
 from operations.middleware import chain
 from operations.observability import redaction
-from operations.states import Accepted
+from operations.python_api.enqueueing import Enqueuer
+from operations.states.acceptance import Accepted
 from operations.submission import Submission, check_key, check_scope, owner_id
 
 

@@ -12,9 +12,9 @@ from typing import Any
 from django.db import connection
 from rest_framework.request import Request
 
-from operations import states
 from operations.choices import OPEN
 from operations.database import DatabaseUnavailable, persistently
+from operations.states import reading
 from sekali.conf import conf
 
 #: Seconds between two reads. The pause grows with the time waited, from the first to the second.
@@ -57,7 +57,7 @@ def wait_if_preferred(
         while row["state"] in OPEN and (waited := time.monotonic() - started) < seconds:
             if stopping.wait(min(max(waited / 5, _SHORTEST_PAUSE), _LONGEST_PAUSE)):
                 return row, {}
-            latest = persistently(lambda: states.find(id, owner=owner))
+            latest = persistently(lambda: reading.find(id, owner=owner))
             if latest is None:
                 return row, {}
             row = latest

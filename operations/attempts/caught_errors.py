@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 
 from billiard.exceptions import SoftTimeLimitExceeded
 
-from operations import stored_errors
+from operations.states import stored_errors
 from operations.states.steps import Checkpoint
 
 

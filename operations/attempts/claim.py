@@ -13,22 +13,22 @@ from functools import cached_property, partial
 from itertools import islice
 from typing import Any, NoReturn, ParamSpec, TypeVar, cast, overload
 
-from operations import stored_errors
 from operations.attempts import event_loop, soft_time_limit
 from operations.attempts.awaiting import Awaiting, Completed, Errand
 from operations.attempts.caught_errors import CaughtErrors
 from operations.attempts.fence import FencedClaim
-from operations.crashpoints import crash_point
 from operations.database import persistently
-from operations.enqueueing import insert_many
 from operations.errors import BadResult, Cancelled, ClaimLost
-from operations.handles import Handle
 from operations.kinds import invocation
 from operations.kinds.timetable import TICK
-from operations.states import fence, steps
+from operations.python_api.enqueueing import insert_many
+from operations.python_api.handles import Handle
+from operations.states import steps, stored_errors
+from operations.states.claims import fence
 from operations.states.shared_sql import claim_parameters
 from operations.states.steps import Checkpoint, Suspended
 from sekali.conf import conf
+from sekali.crashpoints import crash_point
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -15,7 +15,7 @@ from django.db import IntegrityError, transaction
 from psycopg.errors import UniqueViolation
 
 from locks import Lease, LeaseUnavailable
-from operations import dependencies, states
+from operations import dependencies
 from operations.attempts import endings, soft_time_limit
 from operations.attempts.claim import Claim
 from operations.attempts.endings import AnyEnding, DeliveryOutcome
@@ -24,21 +24,20 @@ from operations.attempts.release import lease_owner, logging_outage, publish_wok
 from operations.attempts.session import Session
 from operations.attempts.stored_log import StoredLog
 from operations.choices import Category
-from operations.crashpoints import crash_point
 from operations.database import RowLocked, persistently
 from operations.errors import Cancelled, ClaimLost, NotReady
 from operations.kinds import Kind, invocation, is_kind_name, registry
 from operations.middleware import chain
 from operations.observability import logs, process_counts, redaction, traces
 from operations.observability.metrics import UNCLAIMED
-from operations.observability.signature import signature
-from operations.states import cancellation, claims, deferral, rates, steps
+from operations.states import cancellation, claims, deferral, rates, reading, steps
 from operations.states.claimed_row import ClaimedRow
 from operations.states.claims import ClaimRequest
 from operations.states.ending_types import Dead, Defer, Done, Failure, Retry
 from operations.states.line import Line
 from operations.states.steps import Suspended
 from sekali.conf import conf
+from sekali.crashpoints import crash_point
 
 log = logs.get_logger(__name__)
 T = TypeVar("T")
@@ -135,7 +134,7 @@ class Executor:
 
         # A claim may have succeeded although the connection died before its response.
         id, self.line = (None, which) if isinstance(which, Line) else (which, None)
-        made = partial(states.claim_made, id, kind.name, claimed_by=self.claimed_by)
+        made = partial(claims.claim_made, id, kind.name, claimed_by=self.claimed_by)
         try:
             row = patiently(claim, again=lambda: made() or claim())
         except RowLocked:
@@ -155,7 +154,7 @@ class Executor:
         if woken is not None:
             publish_woken(woken)
             outcome = DeliveryOutcome.BUSY
-        elif patiently(lambda: states.exists(id, kind.name)):
+        elif patiently(lambda: reading.exists(id, kind.name)):
             outcome = DeliveryOutcome.DUPLICATE
         else:
             outcome = DeliveryOutcome.UNKNOWN
@@ -285,7 +284,7 @@ class Executor:
             case Done():
                 claim.complete(ending)
             case Defer():
-                claim.woken = states.defer(claim.row, ending)
+                claim.woken = deferral.defer(claim.row, ending)
             case Suspended():
                 claim.woken = steps.suspend(claim.row, ending)
                 crash_point("wait.committed")
@@ -330,18 +329,16 @@ def _log_failure(ending: AnyEnding, error: BaseException) -> None:
 
 
 def defer_unknown_kind(id: uuid.UUID, kind_name: str) -> DeliveryOutcome:
-    """Park an operation whose kind this process does not know: a newer version may know it."""
+    """Defer an operation whose kind this process does not know: a newer version may know it."""
     if not is_kind_name(kind_name):
         return DeliveryOutcome.UNKNOWN
-    too_long = patiently(lambda: states.defer_unknown_kind(id, kind_name))
+    too_long = patiently(lambda: deferral.defer_unknown_kind(id, kind_name))
     if too_long is None:
         return DeliveryOutcome.UNKNOWN
     if not too_long:
         return without_attempt(id, kind_name, DeliveryOutcome.BUSY)
-    message = f"No worker knows the kind {kind_name!r}."
-    cause = signature(Category.UNROUTABLE, "UnknownKind", message, "")
-    failure = Failure(Category.UNROUTABLE, "UnknownKind", message, signature=cause)
-    publish_woken(patiently(lambda: states.expire_waiting(id, failure)))
+    failure = deferral.unknown_kind(kind_name)
+    publish_woken(patiently(lambda: deferral.expire_waiting(id, failure)))
     return without_attempt(id, kind_name, DeliveryOutcome.DEAD)
 
 
@@ -350,7 +347,7 @@ def revoke(id: uuid.UUID) -> bool:
 
     :returns: False if an attempt was made before: it may have had effects, and goes on
     """
-    woken = patiently(lambda: states.revoke(id))
+    woken = patiently(lambda: cancellation.revoke(id))
     cancelled = woken is not None
     log.warning("task_revoked", extra={"operation_id": str(id), "cancelled": cancelled})
     publish_woken(woken or [])

@@ -13,19 +13,19 @@ from locks import Lease
 from locks.cache import invalidation_records
 from locks.cache.invalidation import collecting, drop
 from locks.database import database_alias
-from operations import states
 from operations.attempts import soft_time_limit
 from operations.attempts.progress import Reporter
 from operations.attempts.session import Session
-from operations.crashpoints import crash_point
 from operations.errors import ClaimLost, Refused
 from operations.kinds import Kind, Payload, invocation
 from operations.observability.redaction import redact
 from operations.observability.stored_text import TEXT_LIMIT, storable
-from operations.states import Envelope
+from operations.states import claims, dead_letters, settlement
 from operations.states.claimed_row import ClaimedRow
 from operations.states.ending_types import Dead, Done, Refusal, Retry
+from operations.states.messages import Envelope
 from sekali import deprecated
+from sekali.crashpoints import crash_point
 
 #: How many invalidated cache keys the history of one attempt keeps.
 MOST_KEYS = 50
@@ -166,7 +166,7 @@ class FencedClaim:
                 if self.requested_end is not None:
                     self._end(self.requested_end, keys)
                 elif keys or not step:
-                    states.fence(self.row, _left_to_record(keys))
+                    claims.fence(self.row, _left_to_record(keys))
             elif isinstance(self.requested_end, Refusal):
                 raise Refused(self.requested_end.code, self.requested_end.detail)
         if self.ended is None:
@@ -183,7 +183,7 @@ class FencedClaim:
         # The compensation of a cancelled operation is its child; that of a dead one is not.
         if self.kind.compensates and self.row.parent_step is None:
             dead = uuid.UUID(self.row.payload["operation"])
-            states.finish_discard(dead, retention=self.kind.key_retention)
+            dead_letters.finish_discard(dead, retention=self.kind.key_retention)
         crash_point("handler.returned")
         self.woken = self.settle(ending, keys)
 
@@ -208,7 +208,7 @@ class FencedClaim:
             deprecated.warn("Claim.settle(commit=True)", "transaction.atomic(), which commits")
         keys = [*self._invalidated, *invalidated][:MOST_KEYS]
         details = {**self.details, "calls": self.calls, "invalidated": keys}
-        return states.settle(
+        return settlement.settle(
             self.row,
             ending,
             retention=self.kind.key_retention,
@@ -219,7 +219,7 @@ class FencedClaim:
     def restore(self) -> bool:
         # PostgreSQL may have lost the claim in a crash, and given the resource to another one.
         with suppress(IntegrityError):
-            if row := states.restore(self.row):
+            if row := claims.restore(self.row):
                 self.row, self.epoch = row, row.epoch
                 return True
         return False

@@ -6,11 +6,12 @@ from contextlib import contextmanager
 
 import locks
 from locks.leases.backends.interface import HeldLease
-from operations import states
 from operations.broker import get_broker
-from operations.crashpoints import crash_point
 from operations.observability import logs
-from operations.states import Envelope, Rescued
+from operations.states import claims
+from operations.states.messages import Envelope
+from operations.states.rescue import Rescued
+from sekali.crashpoints import crash_point
 
 log = logs.get_logger(__name__)
 
@@ -66,4 +67,4 @@ def operation_is_running(lease: HeldLease) -> str | None:
         id = uuid.UUID(text)
     except ValueError:
         return None  # not the lease of an operation
-    return f"Operation {id} is running under it." if states.is_running(id, claimed_by) else None
+    return f"Operation {id} is running under it." if claims.is_running(id, claimed_by) else None

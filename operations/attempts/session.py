@@ -26,9 +26,9 @@ from psycopg.sql import quote
 
 from locks.transactions import close_at_once, rollback_requests
 from operations.attempts import closing, session_changes, soft_time_limit, tenants
-from operations.celery_kinds import NO_LIMIT
 from operations.database import DatabaseUnavailable, persistently
 from operations.kinds import registry
+from sekali.celery_kinds import NO_LIMIT
 from sekali.conf import conf
 
 T = TypeVar("T")

@@ -6,7 +6,7 @@ from django.db import transaction
 
 from operations.broker.selection import get_broker
 from operations.observability import logs
-from operations.states import Envelope
+from operations.states.messages import Envelope
 
 log = logs.get_logger(__name__)
 

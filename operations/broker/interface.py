@@ -14,7 +14,7 @@ from operations.broker.wake_ups import WakeUps
 from operations.kinds import registry
 from operations.observability import logs, process_counts
 from operations.observability.metrics import PUBLISHED
-from operations.states import Envelope
+from operations.states.messages import Envelope
 from sekali.celery_settings import name_prefix
 from sekali.conf import conf
 

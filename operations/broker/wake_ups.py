@@ -11,7 +11,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
 
 from operations.kinds import registry
-from operations.states import Envelope
+from operations.states.messages import Envelope
 from sekali.conf import conf
 
 #: Seconds between two wake-ups of a kind whose queue is full of those of other kinds.

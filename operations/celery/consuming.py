@@ -22,7 +22,6 @@ from celery.worker import state
 from django.db import transaction
 
 import locks
-from operations import states
 from operations.attempts.claim import Claim
 from operations.attempts.endings import Decided
 from operations.attempts.release import complete_rescue, lease_owner, logging_outage, publish_woken
@@ -34,7 +33,7 @@ from operations.choices import Category
 from operations.database import Row, execute, fetch_one, persistently
 from operations.errors import ClaimLost
 from operations.observability import logs
-from operations.states import cancellation, operation_errors
+from operations.states import cancellation, claims, operation_errors, rescue
 from operations.states.ending_types import Dead
 from operations.states.next_up import wake_on_commit
 
@@ -169,7 +168,7 @@ class _Request:
         self._celery.cancel(*args, **options)
         if self.ticket:
             with _own_statements():
-                complete_rescue(*states.release(self.ticket.claimed_by), publish_woken)
+                complete_rescue(*rescue.return_claims_of(self.ticket.claimed_by), publish_woken)
 
     def _announce_revoked(self, reason: str, terminated: bool, signum: Any, expired: bool) -> None:
         if not self.ticket or self._cancel_operation(expired=expired) or terminated:
@@ -202,7 +201,7 @@ class _Request:
         with _own_statements():
             if _read(self.ticket) is None:
                 return False
-            end = states.release if state.should_terminate else states.rescue_claims_of
+            end = rescue.return_claims_of if state.should_terminate else rescue.rescue_claims_of
             complete_rescue(*end(self.ticket.claimed_by), publish_woken)
         return True
 
@@ -231,11 +230,11 @@ class _Request:
         assert kind is not None
         session = claiming.ProjectSession()
         with _own_statements():
-            find = partial(states.claim_made, ticket.id, kind.name, claimed_by=ticket.claimed_by)
+            find = partial(claims.claim_made, ticket.id, kind.name, claimed_by=ticket.claimed_by)
             row = persistently(find)
             if row is None and not isinstance(error, TimeLimitExceeded | WorkerLostError):
                 # The child could not even read the message. Sending it again would not help.
-                row = states.claim(ticket.id, kind.name, claimed_by=ticket.claimed_by, fifo=False)
+                row = claims.claim(ticket.id, kind.name, claimed_by=ticket.claimed_by, fifo=False)
             if row:
                 return Claim(row, kind, session)
         return None

@@ -15,11 +15,11 @@ from operations.attempts.claim import Claim
 from operations.celery import codec, hiding, routes, selection, tracing
 from operations.celery.message import MEMBERS
 from operations.celery.selection import options_of
-from operations.celery_kinds import CELERY_PREFIX, DISPATCHER_STEPS, NO_LIMIT
 from operations.errors import UnknownKind
 from operations.kinds import Kind, registry
 from operations.kinds.kind import names_in
 from sekali.annotations import signature_of
+from sekali.celery_kinds import CELERY_PREFIX, DISPATCHER_STEPS, NO_LIMIT
 
 #: What ``sekali=`` takes. For retries, time limits and schedules, Celery's own options apply.
 OPTIONS = frozenset(

@@ -12,7 +12,6 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
-from operations import states
 from operations.broker import lost_messages
 from operations.celery import declaration, endings, publishing, running, selection
 from operations.celery.message import OWN, Message
@@ -21,7 +20,8 @@ from operations.celery.sending import OWE
 from operations.database import Row, execute, fetch_all
 from operations.kinds import registry
 from operations.observability import logs
-from operations.states import Envelope, outbox
+from operations.states import outbox
+from operations.states.messages import Envelope
 from operations.states.shared_sql import IN_LINE
 from sekali.conf import conf
 
@@ -103,7 +103,7 @@ def _send_due(kinds: set[str]) -> None:
             if publishing.breaker_of(app).is_open:
                 due.remove(kind)
                 continue
-            ids = [envelope.id for envelope in states.enqueue_due([kind], BATCH)]
+            ids = [envelope.id for envelope in outbox.enqueue_due([kind], BATCH)]
             _publish(ids, _new_producer)
             if len(ids) < BATCH or time.monotonic() > until:
                 due.remove(kind)
@@ -113,7 +113,7 @@ def send_woken(woken: Sequence[Envelope]) -> None:
     """A worker has freed a resource. What has waited for it need not wait for the next round."""
     for kind, count in Counter(envelope.kind for envelope in woken).items():
         if kind in declaration.tasks and registry.get(kind).relayed:
-            ids = [envelope.id for envelope in states.enqueue_due([kind], count)]
+            ids = [envelope.id for envelope in outbox.enqueue_due([kind], count)]
             _publish(ids, lambda app: app.producer_or_acquire())
 
 

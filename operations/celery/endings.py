@@ -18,10 +18,10 @@ from kombu.exceptions import KombuError
 
 from operations.celery import declaration, publishing, results, running, selection
 from operations.celery.message import Message
-from operations.celery_kinds import CELERY_PREFIX
 from operations.choices import State
 from operations.database import Row, execute, fetch_all, fetch_one
 from operations.observability import logs
+from sekali.celery_kinds import CELERY_PREFIX
 
 log = logs.get_logger(__name__)
 

@@ -17,12 +17,12 @@ from django.db import connection
 
 from operations.celery import blocking, codec, running
 from operations.celery.message import operation_id_of, request_id_of
-from operations.celery_kinds import CELERY_PREFIX
 from operations.choices import OPEN, Category, State
 from operations.database import Row, fetch_all, persistently
 from operations.errors import OperationFailed
-from operations.handles import Handle
 from operations.kinds import invocation
+from operations.python_api.handles import Handle
+from sekali.celery_kinds import CELERY_PREFIX
 
 #: The calls with this task id. Operations that a task enqueues inherit its request id.
 OF_TASK = f"""

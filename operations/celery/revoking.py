@@ -7,8 +7,8 @@ from celery.utils.imports import symbol_by_name
 
 from operations.celery import blocking, left_out, results, selection
 from operations.database import DatabaseUnavailable
-from operations.handles import Handle
 from operations.observability import logs
+from operations.python_api.handles import Handle
 
 log = logs.get_logger(__name__)
 

@@ -10,12 +10,12 @@ from typing import Any
 from django.db import transaction
 from django.db.models.functions import Now
 
-from operations import states
 from operations.controls import audit
 from operations.controls.audit import Author
 from operations.database import fetch_all
 from operations.kinds import registry
 from operations.models import KindControl
+from operations.states import outbox
 
 #: Bounds of a rate limit, in operations a second. To start none, an operator pauses the kind.
 MIN_RATE, MAX_RATE = 0.001, 1_000_000
@@ -75,7 +75,7 @@ def change(kind_name: str, author: Author, reason: str, **values: Any) -> Contro
         )
     if after != before and (before.held or after.held):
         # Workers decide anew what to park.
-        while states.requeue(kind_name, BATCH) == BATCH:
+        while outbox.requeue(kind_name, BATCH) == BATCH:
             pass
     return after
 

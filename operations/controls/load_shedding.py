@@ -15,11 +15,11 @@ the load, so it does not count.
 
 import time
 
-from operations.celery_kinds import CELERY_PREFIX
 from operations.database import execute, fetch_all
 from operations.kinds import Kind, registry
 from operations.observability import logs
 from operations.states.shared_sql import BACKLOG, BLOCKED_BY_DEAD
+from sekali.celery_kinds import CELERY_PREFIX
 from sekali.conf import conf
 
 log = logs.get_logger(__name__)

@@ -10,12 +10,11 @@ from typing import Any
 
 from django.db import transaction
 
-from operations import states
 from operations.broker.after_commit import publish_on_commit
 from operations.controls import audit
 from operations.controls.audit import Author
 from operations.models import Operation
-from operations.states import steps
+from operations.states import outbox, steps
 from operations.states.cancellation import request_cancel
 
 
@@ -26,7 +25,7 @@ class NotPossible(Exception):
 def _run_now(ids: list[uuid.UUID]) -> Collection[uuid.UUID]:
     # Skipping any other wait would make it time out.
     sleeping = Operation.objects.filter(pk__in=ids, waiting__type="sleep").select_for_update()
-    return states.run_now(ids) + steps.skip_waits(list(sleeping.values_list("pk", flat=True)))
+    return outbox.run_now(ids) + steps.skip_waits(list(sleeping.values_list("pk", flat=True)))
 
 
 def _cancel(ids: list[uuid.UUID]) -> Collection[uuid.UUID]:

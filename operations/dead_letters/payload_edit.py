@@ -4,7 +4,6 @@ from typing import Any
 
 from rest_framework.exceptions import ValidationError
 
-from operations.celery_kinds import CELERY_PREFIX, problem_with_edit
 from operations.dead_letters import effects
 from operations.dead_letters.obstacles import CannotReplay
 from operations.errors import BadPayload, NotReady
@@ -13,6 +12,7 @@ from operations.kinds.payload import Input, revalidate
 from operations.kinds.serializer_fields import MISMATCH
 from operations.middleware import chain
 from operations.models import DeadLetter
+from sekali.celery_kinds import CELERY_PREFIX, problem_with_edit
 
 
 def edited(letter: DeadLetter, data: dict[str, Any]) -> Payload:

@@ -12,18 +12,18 @@ from typing import Any
 
 from django.db import DataError
 
-from operations import states
 from operations.broker import Broker, DeadMessage
 from operations.choices import Category
-from operations.crashpoints import crash_point
 from operations.dead_letters.message_diagnosis import Diagnosis, diagnose
 from operations.observability import logs
 from operations.observability.redaction import redact
 from operations.observability.signature import signature
 from operations.observability.stored_text import MESSAGE_LIMIT, storable
-from operations.states import Envelope
+from operations.states import deferral
 from operations.states.ending_types import Failure
+from operations.states.messages import Envelope
 from sekali.conf import conf
+from sekali.crashpoints import crash_point
 from sekali.database import sql_cursor
 
 log = logs.get_logger(__name__)
@@ -141,7 +141,7 @@ def _defer_operation(found: Diagnosis) -> list[Envelope] | None:
         recorded
     """
     assert found.operation is not None
-    too_long = states.defer_unknown_kind(found.operation, found.task)
+    too_long = deferral.defer_unknown_kind(found.operation, found.task)
     if too_long is None:
         return None
     log.warning(
@@ -153,7 +153,7 @@ def _defer_operation(found: Diagnosis) -> list[Envelope] | None:
     message = "Its messages have gone to the dead letter queue for too long."
     cause = signature(Category.UNROUTABLE, "UndeliverableMessages", message, found.task)
     failure = Failure(Category.UNROUTABLE, "UndeliverableMessages", message, signature=cause)
-    return states.expire_waiting(found.operation, failure)
+    return deferral.expire_waiting(found.operation, failure)
 
 
 def _as_json(value: Any, depth: int = 0) -> Any:

@@ -12,7 +12,6 @@ from django.db import transaction
 from rest_framework.exceptions import ValidationError
 from uuid_utils.compat import uuid7
 
-from operations import states
 from operations.choices import LetterState
 from operations.controls import audit
 from operations.controls.audit import Author
@@ -24,6 +23,7 @@ from operations.kinds import registry
 from operations.kinds.compensation import COMPENSATION_SUFFIX
 from operations.kinds.payload import derived_columns
 from operations.models import DeadLetter
+from operations.states import dead_letters
 from operations.submission import submit
 
 
@@ -45,7 +45,7 @@ def replay(
         elif payload is not None:
             done = _replay_edited(letter, payload, by, reason)
         else:
-            done = states.replay(letter.pk, by=by.user, reason=reason)
+            done = dead_letters.replay(letter.pk, by=by.user, reason=reason)
         if done:
             action = "letter.replay" if payload is None else "letter.edit"
             _record(action, letter, LetterState.REPLAYED, by, reason or "None was given.")
@@ -67,7 +67,7 @@ def discard(
     compensation = compensation or uuid7()
     with transaction.atomic():
         if letter.operation_id is None:
-            closed = states.close_letter(
+            closed = dead_letters.close_letter(
                 letter.pk, LetterState.DISCARDED, by=by.user, reason=reason
             )
             state: str | None = LetterState.DISCARDED if closed else None
@@ -89,7 +89,7 @@ def _replay_edited(letter: DeadLetter, payload: dict[str, Any], by: Author, reas
     derived = derived_columns(kind, input, id=operation.pk, owner=operation.owner_id)
     if kind.compensates:  # a compensation has the resource of the operation that it undoes
         derived["resource"] = operation.resource
-    return states.replay_edited(
+    return dead_letters.replay_edited(
         letter.pk,
         json.loads(input.payload),
         validated=input.validated,
@@ -105,7 +105,7 @@ def _discard_operation(
     letter: DeadLetter, compensation: uuid.UUID, by: Author, reason: str
 ) -> str | None:
     kind = registry.get(letter.kind)
-    return states.discard(
+    return dead_letters.discard(
         letter.pk,
         compensation=kind.name + COMPENSATION_SUFFIX if kind.compensate else None,
         compensation_id=compensation,
@@ -118,7 +118,7 @@ def _discard_operation(
 def _recheck(letter: DeadLetter, by: Author, reason: str) -> bool:
     kind = drift.recheck_kind_of(letter.kind)
     assert kind is not None
-    if not states.close_letter(letter.pk, LetterState.REPLAYED, by=by.user, reason=reason):
+    if not dead_letters.close_letter(letter.pk, LetterState.REPLAYED, by=by.user, reason=reason):
         return False
     data = {"drift": letter.error_type, "subject": (letter.headers or {}).get("subject", "")}
     try:

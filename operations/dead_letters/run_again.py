@@ -12,7 +12,6 @@ from django.db.models import CharField, Exists, OuterRef, Q, Value
 from django.db.models.functions import Cast, Concat
 from rest_framework.exceptions import ValidationError
 
-from operations.celery_kinds import CELERY_PREFIX, as_new_task
 from operations.choices import State
 from operations.controls import audit
 from operations.controls.audit import Author
@@ -23,6 +22,7 @@ from operations.kinds.payload import Input
 from operations.models import AuditEntry, Operation
 from operations.schedules.stored import repetition_of
 from operations.submission import Submission
+from sekali.celery_kinds import CELERY_PREFIX, as_new_task
 
 #: An operation that has expired is ``cancelled``.
 STATES = (State.FAILED, State.CANCELLED)

@@ -17,7 +17,6 @@ from uuid_utils.compat import uuid7
 
 from operations.choices import ItemState, LetterState, RunAction, RunState
 from operations.controls.audit import Author
-from operations.crashpoints import crash_point
 from operations.dead_letters import letter_filter, review
 from operations.dead_letters.followed_operations import follow
 from operations.dead_letters.holds import hold_of
@@ -26,6 +25,7 @@ from operations.kinds import UnknownKind, registry
 from operations.kinds.rate import refilled
 from operations.models import DeadLetter, ReplayItem, ReplayRun
 from operations.observability import logs
+from sekali.crashpoints import crash_point
 from sekali.database import sql_cursor
 
 log = logs.get_logger(__name__)

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from operations.dependencies import Dependency, registered
 from operations.kinds import Kind, registry
 from operations.kinds.rate import refilled
-from operations.states import Envelope
+from operations.states.messages import Envelope
 
 #: Operations a second that are sent while a half-open breaker waits for one successful call.
 PROBE_RATE = 1.0

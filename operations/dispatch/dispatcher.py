@@ -12,13 +12,10 @@ from contextlib import contextmanager
 from django.db import InterfaceError, OperationalError, connection
 
 from locks.cache import invalidation_records
-from operations import states
 from operations.attempts import complete_rescue
 from operations.broker import Broker, BrokerUnavailable
-from operations.celery_kinds import DISPATCHER_STEPS
 from operations.controls import kind_history
 from operations.controls.load_shedding import LoadShedding
-from operations.crashpoints import crash_point
 from operations.database import Row, execute, is_read_only
 from operations.dead_letters import groups
 from operations.dead_letters.recorder import Recorder
@@ -30,9 +27,11 @@ from operations.kinds import registry
 from operations.observability import logs, process_counts
 from operations.observability.metrics import ROUNDS
 from operations.schedules import Scheduler
-from operations.states import expiry, next_up, outbox, rates
+from operations.states import expiry, next_up, outbox, rates, rescue
 from operations.states.steps import deliver_signals, wake_parents
+from sekali.celery_kinds import DISPATCHER_STEPS
 from sekali.conf import conf
+from sekali.crashpoints import crash_point
 
 log = logs.get_logger(__name__)
 
@@ -120,12 +119,12 @@ class Dispatcher:
         :raises BrokerUnavailable: the broker does not answer; operations were rescued all the same
         """
         invalidation_records.apply_due()
-        complete_rescue(*states.rescue_expired(), lambda _: None)  # this round wakes workers
+        complete_rescue(*rescue.rescue_expired(), lambda _: None)  # this round wakes workers
         wake_parents()
         deliver_signals()
         self._load_shedding.update()
         batch = conf.SEKALI_DISPATCH_BATCH
-        self._has_more_sleepers = states.wake_sleepers(batch) >= batch
+        self._has_more_sleepers = outbox.wake_sleepers(batch) >= batch
         self._sweep()
         self._unthrottle()
         self._every(conf.SEKALI_LOST_MESSAGE_INTERVAL, self._unmark_overdue)

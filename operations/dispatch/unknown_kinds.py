@@ -1,8 +1,8 @@
 """Operations that wait because no dispatcher has imported the module that declares their kind."""
 
-from operations import states
 from operations.database import fetch_all
 from operations.observability import logs
+from operations.states import deferral
 from operations.states.shared_sql import BACKLOG
 
 log = logs.get_logger(__name__)
@@ -30,6 +30,6 @@ def waiting() -> dict[str, int]:
 
 def report_and_expire() -> None:
     """Say why they wait, and make dead letters of those that have waited too long."""
-    states.expire_unknown_kinds()
+    deferral.expire_unknown_kinds()
     for kind, number in waiting().items():
         log.warning("kind_unknown", extra={"kind": kind, "waiting": number, "remedy": REMEDY})

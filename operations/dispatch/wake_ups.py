@@ -15,11 +15,12 @@ from datetime import datetime
 
 from operations.broker import Broker, lost_messages, wake_ups
 from operations.controls import kind_controls
-from operations.crashpoints import crash_point
 from operations.dispatch.dependency_pacing import DependencyPacing
 from operations.kinds import Kind, registry
-from operations.states import Envelope, next_up, outbox, rates
+from operations.states import next_up, outbox, rates
+from operations.states.messages import Envelope
 from sekali.conf import conf
+from sekali.crashpoints import crash_point
 
 #: The shortest pause before the next look at a limited kind, in seconds.
 SHORTEST_PAUSE = 0.03

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
-RUNBOOK = (Path(__file__).parent.parent / "runbook").resolve()
+RUNBOOK = (Path(__file__).parent / "runbook").resolve()
 
 
 @dataclass(frozen=True)

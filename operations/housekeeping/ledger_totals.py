@@ -18,7 +18,7 @@ from collections import defaultdict
 
 from django.db import transaction
 
-from operations.celery_kinds import IS_PLANNED_RETRY
+from sekali.celery_kinds import IS_PLANNED_RETRY
 from sekali.database import sql_cursor
 
 #: Upper bounds of the buckets of all histograms, in seconds.

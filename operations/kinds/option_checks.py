@@ -6,11 +6,11 @@ from typing import Any
 
 from rest_framework import serializers
 
-from operations.celery_kinds import NO_LIMIT
 from operations.kinds.kind import Kind, is_kind_name, names_in
 from operations.kinds.rate import MAX_COUNT
 from operations.kinds.serializer_fields import child_of, fields_of, shape_of
 from operations.kinds.timetable import timetable_problems
+from sekali.celery_kinds import NO_LIMIT
 
 #: What a template may name besides the fields of the payload.
 _OWN_FIELDS = frozenset({"owner", "id"})

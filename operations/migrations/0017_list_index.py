@@ -8,7 +8,7 @@ it read all that wait from this index, for the claim of one.
 from django.db import models
 from django.db.models import F, Q
 
-from operations.concurrent_index import AddIndexConcurrently, RemoveIndexConcurrently
+from sekali.concurrent_index import AddIndexConcurrently, RemoveIndexConcurrently
 from sekali.migration import PostgresMigration
 
 

@@ -3,7 +3,7 @@
 from django.conf import settings
 from django.db import migrations, models
 
-from operations.concurrent_index import SHORT_LOCK_WAIT
+from sekali.concurrent_index import SHORT_LOCK_WAIT
 from sekali.migration import PostgresMigration
 
 # An entry may lose the link to its author, whose name stays. The log may be emptied only together

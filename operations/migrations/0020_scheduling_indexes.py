@@ -3,7 +3,7 @@
 from django.db import migrations, models
 from django.db.models import F, Func, Q
 
-from operations.concurrent_index import (
+from sekali.concurrent_index import (
     AddIndexConcurrently,
     AddUniqueConcurrently,
     RemoveIndexConcurrently,

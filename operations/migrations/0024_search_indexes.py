@@ -2,7 +2,7 @@
 
 from django.db import models
 
-from operations.concurrent_index import AddIndexConcurrently
+from sekali.concurrent_index import AddIndexConcurrently
 from sekali.migration import PostgresMigration
 
 

@@ -2,7 +2,7 @@
 
 from django.db import migrations, models
 
-from operations.concurrent_index import SHORT_LOCK_WAIT
+from sekali.concurrent_index import SHORT_LOCK_WAIT
 from sekali.migration import PostgresMigration
 
 

@@ -5,7 +5,7 @@ Both changes commit together, also when a process of an older version makes them
 
 from django.db import migrations
 
-from operations.concurrent_index import SHORT_LOCK_WAIT
+from sekali.concurrent_index import SHORT_LOCK_WAIT
 from sekali.migration import PostgresMigration
 
 # The id is a UUIDv7: the time in milliseconds, the version, and the rest of a random UUID.

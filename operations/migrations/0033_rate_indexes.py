@@ -3,7 +3,7 @@
 from django.db import models
 from django.db.models import F, Q
 
-from operations.concurrent_index import AddIndexConcurrently
+from sekali.concurrent_index import AddIndexConcurrently
 from sekali.migration import PostgresMigration
 
 

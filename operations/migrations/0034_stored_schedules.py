@@ -3,7 +3,7 @@
 from django.conf import settings
 from django.db import migrations, models
 
-from operations.concurrent_index import SHORT_LOCK_WAIT
+from sekali.concurrent_index import SHORT_LOCK_WAIT
 from sekali.migration import PostgresMigration
 
 OWNER = models.ForeignKey(settings.AUTH_USER_MODEL, models.CASCADE, null=True, related_name="+")

@@ -2,8 +2,8 @@
 
 from django.db import migrations, models
 
-from operations.concurrent_index import SHORT_LOCK_WAIT
 from operations.models.array_field import ArrayField
+from sekali.concurrent_index import SHORT_LOCK_WAIT
 from sekali.migration import PostgresMigration
 
 

@@ -6,7 +6,7 @@ Earlier releases can use the new ones in place of the old.
 from django.db import models
 from django.db.models import Q
 
-from operations.concurrent_index import AddIndexConcurrently, RemoveIndexConcurrently
+from sekali.concurrent_index import AddIndexConcurrently, RemoveIndexConcurrently
 from sekali.migration import PostgresMigration
 
 IN_LINE = Q(finished_at__isnull=True, asleep=False) & ~Q(state="running")

@@ -9,7 +9,7 @@ So all that runs on a resource has the same ``first_slot``, and the unique index
 
 from django.db import migrations
 
-from operations.concurrent_index import SHORT_LOCK_WAIT
+from sekali.concurrent_index import SHORT_LOCK_WAIT
 from sekali.migration import PostgresMigration
 
 # Resources share 256 locks, so that no transaction can fill PostgreSQL's table of locks.

@@ -2,7 +2,7 @@
 
 from django.db import migrations
 
-from operations.concurrent_index import SHORT_LOCK_WAIT
+from sekali.concurrent_index import SHORT_LOCK_WAIT
 from sekali.migration import PostgresMigration
 
 GENERATED = "ALTER TABLE operations_operation ALTER COLUMN seq SET GENERATED {}"

@@ -7,7 +7,7 @@ from importlib import import_module
 
 from django.db import migrations, models
 
-from operations.concurrent_index import SHORT_LOCK_WAIT
+from sekali.concurrent_index import SHORT_LOCK_WAIT
 from sekali.migration import PostgresMigration
 
 # Plans are kept, also those that were made while the table was empty. Comparing rows keeps the

@@ -15,12 +15,12 @@ import sentry_sdk
 from sentry_sdk.integrations.logging import EventHandler
 from sentry_sdk.scope import use_scope
 
-from operations.celery_kinds import CELERY_PREFIX
 from operations.observability import logs
 from operations.observability.redaction import redact, redact_value
 from operations.observability.signature import innermost_own_frame, normalised, signature
 from operations.observability.stored_text import TEXT_LIMIT
 from operations.observability.traces import Span
+from sekali.celery_kinds import CELERY_PREFIX
 
 _IS_VERSION_2 = sentry_sdk.VERSION.startswith("2.")
 #: The scope that was current before :func:`leave_out`.

@@ -59,6 +59,7 @@ from operations.states.rescue import Rescued, rescue_claims_of, rescue_expired
 from operations.states.rescue import return_claims_of as release
 from operations.states.settlement import settle
 
+# Deprecated aliases of what earlier releases exported. Import from the modules, and add none.
 __all__ = [
     "Accepted",
     "Envelope",

@@ -17,11 +17,11 @@ from celery.worker.consumer import consumer as stock
 from celery.worker.state import maybe_shutdown
 
 from operations.broker import get_broker
-from operations.crashpoints import crash_point
 from operations.observability import liveness, logs, running_workers
 from operations.worker import task_events
 from operations.worker.kind_tasks import DEFER_UNKNOWN_KIND, UNKNOWN_TASK
 from sekali.conf import conf
+from sekali.crashpoints import crash_point
 
 log = logs.get_logger(__name__)
 

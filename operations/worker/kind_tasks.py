@@ -23,12 +23,12 @@ from operations.attempts import Claim, DeliveryOutcome, defer_unknown_kind, revo
 from operations.attempts.executor import Executor
 from operations.attempts.session import Session
 from operations.broker.messages import SENT_AT, sent_at_of
-from operations.celery_kinds import CELERY_PREFIX
 from operations.kinds import registry
 from operations.observability import logs
 from operations.worker import prefork, pulling, task_events
 from operations.worker.child_watch import ExitReason, kill_child
 from operations.worker.task_events import events
+from sekali.celery_kinds import CELERY_PREFIX
 from sekali.celery_settings import name_prefix
 from sekali.conf import conf
 

@@ -13,13 +13,14 @@ from datetime import datetime
 from celery.worker import state
 from django.db import Error
 
-from operations import dependencies, states
+from operations import dependencies
 from operations.attempts import Claim, DeliveryOutcome
 from operations.attempts.executor import Executor, patiently, without_attempt
 from operations.broker import BrokerUnavailable, get_broker, wake_ups
 from operations.kinds import Kind
-from operations.states import Envelope, reading
+from operations.states import outbox, reading
 from operations.states.line import Line
+from operations.states.messages import Envelope
 
 #: Seconds after which a slot claims nothing more for its message.
 TURN = 0.25
@@ -124,6 +125,6 @@ class Turn:
         try:
             room = 0 if broker.paused else wake_ups.most() - broker.count_ready(self._kind.queue)
             if room > 0:
-                broker.try_publish_all(states.enqueue_due([self._kind.name], room))
+                broker.try_publish_all(outbox.enqueue_due([self._kind.name], room))
         except (BrokerUnavailable, Error):
             return  # the dispatcher sends them

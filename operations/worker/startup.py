@@ -19,12 +19,12 @@ from operations.attempts import session, stored_log
 from operations.broker import get_broker
 from operations.broker.queue_names import HOUSEKEEPING
 from operations.broker.transport import Connection
+from operations.checks.refused_servers import log_refusals
 from operations.database import close_if_in_transaction
 from operations.dependencies.bulkhead import set_pool
 from operations.kinds import registry
 from operations.observability import logs, process_counts, traces
 from operations.observability.readiness import tell_ready
-from operations.refused_servers import log_refusals
 from operations.worker import kind_tasks, logging_setup, prefork, remote_control
 from operations.worker.migrating import wait_for_migrations
 from sekali import discovery, env

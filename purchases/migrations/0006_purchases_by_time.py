@@ -1,6 +1,6 @@
 from django.db import migrations, models
 
-from operations.concurrent_index import AddIndexConcurrently
+from sekali.concurrent_index import AddIndexConcurrently
 
 
 class Migration(migrations.Migration):

@@ -12,14 +12,14 @@ from rest_framework import serializers
 
 from operations import Claim, operation, submit
 from operations.choices import OPEN, State
-from operations.crashpoints import crash_point
 from operations.dead_letters.system_user import system_user
 from operations.models import Operation
-from operations.states import Accepted
+from operations.states.acceptance import Accepted
 from purchases import states
 from purchases.compensation import undo_charge, undo_payment, when_decided
 from purchases.gateway_dependency import PAYMENTS
 from purchases.models import PurchaseState
+from sekali.crashpoints import crash_point
 
 REPAIR_KIND = "purchases.repair"
 

@@ -9,8 +9,8 @@ from django.db import Error, connection
 
 from operations import DatabaseUnavailable
 from operations.database import execute, fetch_all
-from operations.enqueueing import Enqueuer
 from operations.kinds import registry
+from operations.python_api.enqueueing import Enqueuer
 
 TICK = "scripted.tick"
 BATCH = 20

@@ -15,8 +15,8 @@ from django.db import DatabaseError, connection
 from django.db.models import Max
 
 from operations.choices import State
-from operations.crashpoints import POINTS
 from operations.models import Operation
+from sekali.crashpoints import POINTS
 from tests.failure_lab.bad_jobs import fill_the_pools
 from tests.lab.crash import Crash
 from tests.lab.launching.termination import kill

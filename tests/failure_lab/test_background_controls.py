@@ -9,10 +9,11 @@ from unittest import mock
 import pytest
 from django.db import OperationalError
 
-from operations import enqueueing, operation, schedules, testing
+from operations import operation, schedules, testing
 from operations.database import execute
 from operations.kinds import registry
 from operations.models import Operation, Schedule
+from operations.python_api import enqueueing
 from operations.schedules import declared, ticks
 from operations.states import acceptance, rescue
 from tests.failure_lab import background_work, checker

@@ -7,11 +7,11 @@ from django.db import transaction
 from django.utils import timezone
 
 from operations.choices import RunAction
-from operations.crashpoints import POINTS
 from operations.dead_letters import replay_runs
 from operations.dead_letters.letter_filter import LetterFilter
 from operations.models import Operation
 from purchases.reconciliation.repair_operation import submit_repair
+from sekali.crashpoints import POINTS
 from tests.lab.accepting import accept, backlog, operator, owner
 from tests.lab.crash import Crash
 from tests.lab.processes import Stack

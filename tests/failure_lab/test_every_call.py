@@ -13,7 +13,7 @@ import pytest
 from django.db.models.functions import Now
 from pytest_django import Settings
 
-from operations import crashpoints, database, states
+from operations import database, states
 from operations.attempts import complete_rescue, execute
 from operations.broker import get_broker
 from operations.choices import RunAction
@@ -24,6 +24,7 @@ from operations.kinds.compensation import COMPENSATION_SUFFIX
 from operations.models import Operation, ReplayRun, Step
 from operations.states import steps
 from operations.submission import submit
+from sekali import crashpoints
 from tests.failure_lab import checker
 from tests.failure_lab.run import drain
 from tests.lab.accepting import accept, operator, owner

@@ -27,13 +27,13 @@ from operations import (
     OperationNotFound,
     QuotaUsedUp,
     Refused,
-    enqueueing,
     operation,
     submission,
 )
 from operations.choices import State
 from operations.kinds import invocation
 from operations.models import DeadLetter, IdempotencyRecord, KindControl, Operation
+from operations.python_api import enqueueing
 from operations.states import claims
 from tests.operations.kinds.declared import Input, deploy, run
 from tests.operations.states.steps import claim, in_thread
@@ -445,7 +445,7 @@ async def steps(claim: Claim) -> None:
 def test_mypy_checks_the_arguments(tmp_path):
     """An ignore comment without its error fails too."""
     config = tmp_path / "mypy.ini"
-    modules = "operations,operations.decorator,operations.enqueueing,operations.handles"
+    modules = "operations,operations.python_api.*"
     config.write_text(
         f"[mypy]\nwarn_unused_ignores = 1\nfollow_imports = skip\ncache_dir = {tmp_path}\n"
         "no_site_packages = 1\n"

@@ -15,7 +15,7 @@ from django.db import OperationalError, connection
 from django.db.migrations.loader import MigrationLoader
 from django_migration_linter import MigrationLinter
 
-from operations.concurrent_index import AddIndexConcurrently, RemoveIndexConcurrently
+from sekali.concurrent_index import AddIndexConcurrently, RemoveIndexConcurrently
 from tests.lab.waiting import wait_until
 
 pytestmark = pytest.mark.usefixtures("database")  # as AddIndexConcurrently demands

@@ -11,8 +11,9 @@ from django.db import transaction
 from django.utils import timezone
 from rest_framework import serializers
 
-from operations import NotReady, Refused, history, operation, states, testing
+from operations import NotReady, Refused, operation, states, testing
 from operations.choices import Category
+from operations.controls import history
 from operations.controls.audit import Author
 from operations.dead_letters import review
 from operations.models import DeadLetter, Operation

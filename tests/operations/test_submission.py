@@ -35,7 +35,7 @@ def test_a_replay_during_the_pruning_of_its_key_succeeds(user, monkeypatch):
         IdempotencyRecord.objects.all().delete()
         return find(**arguments)
 
-    monkeypatch.setattr(states, "find_by_key", prune_and_find)
+    monkeypatch.setattr(states.acceptance, "find_by_key", prune_and_find)
     second = submit_one(user)
     assert not second.replayed
     assert IdempotencyRecord.objects.get().operation_id == second.operation["id"]
@@ -95,7 +95,7 @@ def test_an_operation_is_found_whose_answer_was_lost(
                 cursor.execute("SELECT pg_terminate_backend(pg_backend_pid())")
         return row
 
-    monkeypatch.setattr(states, "accept", accept_and_lose)
+    monkeypatch.setattr(states.acceptance, "accept", accept_and_lose)
     accepted = submit_one(user)
     assert not accepted.replayed
     assert accepted.operation["id"] == lost[0]["id"]

@@ -24,8 +24,8 @@ from gunicorn.workers.gthread import ThreadWorker
 from operations.api import waiting
 from operations.api.health import count_missing_migrations
 from operations.checks import TAGS
+from operations.checks.refused_servers import log_refusals
 from operations.http import problem
-from operations.refused_servers import log_refusals
 from sekali.conf import conf
 
 _LARGEST_PROXIED_BODY = 3 * 1024**2

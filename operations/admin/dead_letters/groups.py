@@ -17,10 +17,10 @@ from operations.admin.late_form import LateForm
 from operations.admin.pages import relative, show, two_lines
 from operations.admin.read_only import ReadOnlyAdmin, SearchForm
 from operations.admin.timeline import timeline
+from operations.controls.history import links
 from operations.dead_letters import access, groups
 from operations.dead_letters.letter_filter import LetterFilter
 from operations.dead_letters.representation import LetterDetails, LetterSummary
-from operations.history import links
 from operations.models import DeadLetter, LetterGroup
 
 #: Dead letters that the page of a group shows.

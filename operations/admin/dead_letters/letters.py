@@ -19,11 +19,11 @@ from operations.admin.pages import badge, link, relative, show, two_lines
 from operations.admin.read_only import ReadOnlyAdmin
 from operations.admin.timeline import timeline
 from operations.choices import LetterState
+from operations.controls.history import links
 from operations.dead_letters import access, effects, letter_filter
 from operations.dead_letters.blocked_operations import with_blocked
 from operations.dead_letters.letter_filter import FilterForm, InvalidFilter, LetterFilter
 from operations.dead_letters.representation import LetterDetails, LetterSummary
-from operations.history import links
 from operations.kinds.compensation import COMPENSATION_SUFFIX
 from operations.models import DeadLetter
 

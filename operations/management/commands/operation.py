@@ -9,9 +9,9 @@ from django.utils import timezone
 from rest_framework.exceptions import ParseError
 
 from locks.management.base import ReportCommand
+from operations.controls.history import Event, find, history, links, local_log, stored_logs
 from operations.dead_letters import interventions
 from operations.dead_letters.run_again import run_again
-from operations.history import Event, find, history, links, local_log, stored_logs
 from operations.http import json_parser
 from operations.management.author import add_author_arguments, author_of
 from operations.models import Operation

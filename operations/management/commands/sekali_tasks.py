@@ -12,12 +12,12 @@ from locks.management.base import ReportCommand
 from locks.management.table import aligned
 from operations.celery import differences, discovery, selection
 from operations.celery.message import operation_id_of, request_id_of
-from operations.celery_kinds import CELERY_PREFIX
 from operations.choices import State
 from operations.dead_letters import interventions
 from operations.management.author import add_author_arguments, author_of
 from operations.models import Operation
 from operations.observability.durations import local
+from sekali.celery_kinds import CELERY_PREFIX
 
 #: How many calls one transaction cancels.
 BATCH = 1000

@@ -22,13 +22,13 @@ from typing import Any
 from billiard.pool import SIG_SOFT_TIMEOUT
 from django.db import Error, connections
 
-from operations import states
 from operations.attempts import publish_woken
 from operations.dependencies.bulkhead import set_pool
 from operations.errors import ClaimLost
 from operations.kinds import registry
 from operations.observability import logs
 from operations.observability.readiness import tell_ready
+from operations.states import deferral
 from operations.states.claimed_row import ClaimedRow
 from operations.states.ending_types import Defer
 from operations.states.rescue import SHARED
@@ -187,7 +187,7 @@ class Supervisor:
             delay = conf.SEKALI_PARK_DELAY * random.uniform(0.5, 1.5)  # noqa: S311
             why = "Its worker was lost before, so it waits for a process of its own."
             with suppress(ClaimLost, Error):  # the dispatcher rescues it then
-                publish_woken(states.defer(row, Defer(delay, why, began=False)))
+                publish_woken(deferral.defer(row, Defer(delay, why, began=False)))
             return
         node, kind = row.claimed_by.rpartition("/")[0], registry.get(row.kind)
         child = self._fork(partial(process.run_alone, row=row, node=node), node, None, None)

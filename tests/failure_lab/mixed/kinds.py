@@ -6,8 +6,8 @@ from datetime import timedelta
 
 from operations import Handle, operation
 from operations.database import execute, fetch_all
-from operations.enqueueing import Enqueuer
 from operations.kinds import registry
+from operations.python_api.enqueueing import Enqueuer
 from tests.lab.scripted.models import Effect
 
 ALONE, SHARED, LIMITED = "mixed.alone", "mixed.shared", "mixed.limited"

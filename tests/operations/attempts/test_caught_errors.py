@@ -14,9 +14,10 @@ from django.contrib.auth.models import Group
 from django.core.exceptions import ValidationError
 from django.db import IntegrityError, transaction
 
-from operations import BadPayload, Cancelled, DependencyError, NotReady, Refused, stored_errors
+from operations import BadPayload, Cancelled, DependencyError, NotReady, Refused
 from operations.attempts.caught_errors import CaughtErrors
 from operations.models import DeadLetter, Step
+from operations.states import stored_errors
 from operations.testing import drain
 from tests.operations.attempts.running import failures, row, write, written
 from tests.operations.attempts.test_steps import replay, start, undo

@@ -9,9 +9,9 @@ import pytest
 from django.conf import settings
 
 from operations.broker import get_broker
-from operations.crashpoints import crash_point
 from operations.models import Attempt, Operation
 from operations.states import Envelope, steps
+from sekali.crashpoints import crash_point
 from tests.lab.accepting import accept
 from tests.lab.crash import Crash
 from tests.lab.process import Process

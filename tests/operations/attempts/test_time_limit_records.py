@@ -6,7 +6,7 @@ import pytest
 
 from operations import operation
 from operations.attempts import soft_time_limit
-from operations.history import history
+from operations.controls.history import history
 from operations.models import DeadLetter
 from tests.operations.attempts.running import attempt
 

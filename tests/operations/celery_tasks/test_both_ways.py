@@ -15,8 +15,9 @@ from django.db import connection, transaction
 from django.db.models.functions import Now
 from uuid_utils.compat import uuid7
 
-from operations import Enqueuer, history, operation, states, testing
+from operations import Enqueuer, operation, states, testing
 from operations.celery import declaration, differences, endings, tracing
+from operations.controls import history
 from operations.controls.audit import Author
 from operations.dead_letters import payload_edit
 from operations.dead_letters.obstacles import CannotReplay

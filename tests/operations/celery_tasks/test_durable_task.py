@@ -18,11 +18,11 @@ from django.utils import translation
 
 from operations import KeyReused, NotAccepting, operation, testing
 from operations.celery import DurableTask, declaration, differences
-from operations.celery_kinds import NO_LIMIT
 from operations.controls import kind_history
+from operations.controls.history import progress_text
 from operations.controls.load_shedding import LoadShedding
-from operations.history import progress_text
 from operations.models import DeadLetter, Operation
+from sekali.celery_kinds import NO_LIMIT
 
 pytestmark = pytest.mark.django_db
 

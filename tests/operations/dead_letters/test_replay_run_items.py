@@ -160,7 +160,7 @@ def test_a_letter_that_always_raises_an_error_does_not_stop_the_others(
         done = replay(letter, **options)
         return done if letter == good.pk else 1 // 0 > 0
 
-    monkeypatch.setattr(states, "replay", broken)
+    monkeypatch.setattr(states.dead_letters, "replay", broken)
     run = advance(start(), 2)
     assert counts(run) == (0, 1, 0, 0, 1)
     assert notes(run) == ["Unexpected error (see the log): ZeroDivisionError"]

@@ -18,9 +18,9 @@ from operations.dead_letters.replay_runs import pause
 from operations.dependencies import calling
 from operations.doctor import examine, servers, work
 from operations.doctor.finding import Check
-from operations.handles import Handle
 from operations.models import Attempt, DeadLetter, Operation
 from operations.observability.running_workers import Capacity, announce
+from operations.python_api.handles import Handle
 from tests.lab.accepting import accept, operator
 from tests.operations.attempts.running import attempt
 from tests.operations.dead_letters.dead import dead_letter

@@ -5,8 +5,8 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.db import connection
 
-from operations.handles import Handle
 from operations.models import Attempt, DeadLetter
+from operations.python_api.handles import Handle
 from tests.lab.waiting import wait_until
 from tests.operations.worker.test_sekali_worker import is_gone
 from tests.operations.worker.threaded.helpers import at_gate, ended, jobs, labels, start

@@ -3,13 +3,15 @@
 import functools
 import inspect
 from collections.abc import Callable, Coroutine
-from typing import Any, Generic, ParamSpec, Protocol, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, Unpack, overload
 
 from rest_framework.serializers import Serializer
 
-from operations.attempts.claim import Claim
-from operations.enqueueing import Enqueuer
 from operations.kinds.registry import Options, register
+from operations.python_api.enqueueing import Enqueuer
+
+if TYPE_CHECKING:
+    from operations.attempts.claim import Claim
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -26,7 +28,7 @@ class Declared(Enqueuer[P, R], Generic[F, P, R]):
 
 
 class _WithClaim(Protocol[P, R_co]):
-    def __call__(self, claim: Claim, *args: P.args, **kwargs: P.kwargs) -> R_co: ...
+    def __call__(self, claim: "Claim", *args: P.args, **kwargs: P.kwargs) -> R_co: ...
 
 
 class _Decorator(Protocol):

@@ -18,11 +18,11 @@ from uuid_utils import uuid7
 from operations.controls import quotas
 from operations.database import persistently
 from operations.errors import OperationNotFound
-from operations.handles import Handle, Handles
 from operations.kinds import Kind, payload
 from operations.kinds.cron import ambiguity
 from operations.kinds.option_checks import is_duration
 from operations.kinds.timetable import Timetable
+from operations.python_api.handles import Handle, Handles
 from operations.schedules import stored
 from operations.states import acceptance
 from operations.submission import Submission, check_key, check_scope, key_text, owner_id

@@ -14,13 +14,13 @@ from django.core.management.base import BaseCommand, SystemCheckError
 from django.db import DEFAULT_DB_ALIAS, connections
 
 from operations.broker.selection import broker_class
-from operations.celery_kinds import NO_LIMIT
 from operations.kinds import registry
 from operations.kinds.cron import ambiguity
 from operations.kinds.serializer_fields import shape_of
 from operations.middleware import chain
 from operations.observability import logs
 from sekali import discovery, env
+from sekali.celery_kinds import NO_LIMIT
 from sekali.conf import conf, environment
 from sekali.database import require_postgres
 from sekali.library_versions import check_versions

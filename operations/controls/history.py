@@ -14,8 +14,6 @@ from django.db.models import Case, Count, Model, Q, QuerySet, When
 from locks import LeaseUnavailable
 from locks.leases.held_leases import held_leases
 from locks.models import InvalidationRecord
-from operations import stored_errors
-from operations.celery_kinds import CELERY_PREFIX
 from operations.choices import State
 from operations.controls import waiting
 from operations.kinds import UnknownKind, registry
@@ -27,7 +25,9 @@ from operations.models.attempt_log import AttemptLog
 from operations.observability.durations import duration, local
 from operations.observability.redaction import hiding, redact
 from operations.observability.stored_text import MESSAGE_LIMIT, storable
+from operations.states import stored_errors
 from operations.states.steps import ERROR
+from sekali.celery_kinds import CELERY_PREFIX
 from sekali.conf import conf
 
 

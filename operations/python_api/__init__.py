@@ -1,0 +1,4 @@
+"""What application code calls: ``@operation``, ``enqueue()`` and handles.
+
+``operations`` exports their public names.
+"""
