@@ -97,6 +97,8 @@ class Message:
                 data = codec.in_order(data, iter(own["order"]))
             args, kwargs, *linked = map(codec.unpacked, data)
             body = json.dumps([args, kwargs, dict(zip(_CANVAS, linked, strict=True))])
+            if isinstance(args, list) and not own.get("list"):
+                args = tuple(args)
             headers = _reprs(task.app, args, kwargs) | headers
         queue = own.get("queue", options.get("routing_key", ""))
         return cls(body, content_type, encoding, headers, options, queue, own.get("app", ""))
@@ -116,6 +118,8 @@ class Message:
         own["options"] = _storable_options(options)
         if data := self._as_json():
             args, kwargs, canvas = data
+            if str(request.get("argsrepr")).startswith("["):
+                own["list"] = True  # and not a tuple, as that of ``delay()`` is
             for name in self.default_reprs:
                 request.pop(name, None)  # it would store the arguments a second time
             args, kwargs = codec.packed(args), codec.packed(kwargs)

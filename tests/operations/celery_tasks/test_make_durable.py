@@ -236,6 +236,14 @@ def test_a_delay_waits_in_the_row_and_then_gives_the_same_message(app, protocol,
     assert second.headers["eta"] is None  # or the worker would wait for it
 
 
+@pytest.mark.parametrize("args", [(1,), [1]])
+def test_the_repr_of_the_arguments_is_not_stored_but_comes_back(echo, args):
+    echo.apply_async(args)
+    payload = Operation.objects.get().payload
+    assert "argsrepr" not in payload["celery"]
+    assert Message.stored(echo, payload).headers["argsrepr"] == repr(args)
+
+
 def test_a_pickled_call_is_hidden_whole(app):
     declare(app, serializer="pickle").delay("739146")
     row = Operation.objects.get()
