@@ -1,0 +1,21 @@
+import os
+
+from celery import Celery
+
+ADD_ONS = os.environ.get("ADD_ONS", "").split()
+
+if "tenants" in ADD_ONS:
+    from tenant_schemas_celery.app import CeleryApp as Celery
+
+app = Celery("mysite")
+if os.environ["SEKALI"] in ("claims", "durable"):
+    from operations.celery import make_durable
+
+    make_durable(app, **({"only": []} if os.environ["SEKALI"] == "claims" else {}))
+app.config_from_object("django.conf:settings", namespace="CELERY")
+app.autodiscover_tasks()
+
+if "structlog" in ADD_ONS:
+    from django_structlog.celery.steps import DjangoStructLogInitStep
+
+    app.steps["worker"].add(DjangoStructLogInitStep)

@@ -1,0 +1,50 @@
+"""The manual's order of deploying and removing, with old and new processes side by side."""
+
+from itertools import pairwise
+
+import pytest
+
+from tests.docs.pages import read
+from tests.lab.waiting import wait_until
+from tests.own_worker.drill import Drill
+
+pytestmark = pytest.mark.full
+
+#: The values of ``$SEKALI``. "claims" is ``make_durable(app, only=[])``.
+RELEASES = ["installed", "claims", "durable", "claims", "installed"]
+
+
+def test_no_task_is_lost_or_runs_twice_in_the_order_of_the_manual(new_shop):
+    assert "make_durable(app, only=[])" in read("how-to/move-from-celery")
+    drill = Drill(shop := new_shop("installed", EARLY_RESEND="1"))
+    old_worker = shop.worker("-c 1", name="first")
+
+    for number, (old, new) in enumerate(pairwise(RELEASES)):
+        if new == "installed":
+            # The manual's waits before the line is deleted.
+            shop.wait_until_settled()
+            drill.send("single('end-of-queue')", SEKALI=old)
+            drill.wait_for_start("end-of-queue")
+        new_worker = shop.worker("-c 1", name=f"release-{number}", SEKALI=new)
+        for caller in (old, new):
+            drill.send(f"mixed('{number}-{caller}', seconds=0.05)", SEKALI=caller)
+        assert old_worker.terminate(timeout=100) == 0
+        old_worker = new_worker
+        if new == "claims" and old == "installed":
+            assert not shop.stored_calls()
+
+    drill.wait_for_ends()
+    assert shop.stored_calls()
+    assert shop.open_calls() == []
+    assert drill.repeated() == []
+
+
+def test_a_stored_call_runs_twice_if_a_worker_lacks_the_line(new_shop):
+    """The negative control, and the reason for the first step."""
+    drill = Drill(shop := new_shop("durable", EARLY_RESEND="1"))
+    old_worker = shop.worker("-c 1", SEKALI="installed")
+    drill.send("single('too-early')")
+    drill.wait_for_ends()
+    old_worker.terminate()
+    shop.worker("-c 1")
+    wait_until(drill.repeated)
