@@ -85,6 +85,7 @@ nav:
       - Behaviour:
           - reference/jobs.md
           - reference/handlers.md
+          - reference/celery.md
           - reference/values.md
           - reference/steps.md
           - reference/schedules.md

@@ -68,6 +68,7 @@ SETTINGS = """
 DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": "mysite"}}
 EMAIL_BACKEND = "django.core.mail.backends.locmem.EmailBackend"
 SEKALI_RETRY_BACKOFF = [0.1, 0.1]
+CELERY_BROKER_URL = SEKALI_REDIS_URL
 PASSWORD_HASHERS = ["django.contrib.auth.hashers.MD5PasswordHasher"]
 """
 
@@ -93,11 +94,14 @@ def project(lab, migrated_template, tmp_path_factory):
         install = "".join(code for _, file, code in blocks(read("install")) if file)
         settings = f"INSTALLED_APPS = tuple(INSTALLED_APPS)\n{install}{SETTINGS}"
         project.append("mysite/settings.py", on_test_servers(settings, project))
+        project.append("mysite/__init__.py", "from mysite.celery import app")
+        project.env |= {"DJANGO_SETTINGS_MODULE": "mysite.settings", "C_FORCE_ROOT": "1"}
         for page in PAGES:
             add_app(project, page)
         migrate = commands(f"makemigrations {' '.join(map(app_of, PAGES))}", "migrate")
         project.shell(migrate + "User.objects.create_user('admin', password='password')")
         project.start("manage.py sekali_worker --concurrency 1", ready="ready")
+        project.start("-m celery -A mysite worker --concurrency 1 -l INFO", ready=" ready.")
         server = f"manage.py runserver --noreload {project.host}"
         project.start(server, url=f"http://{project.host}")
         yield project
