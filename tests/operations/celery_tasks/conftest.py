@@ -1,8 +1,10 @@
 import sys
 import warnings
+from contextlib import contextmanager
 
 import pytest
 from celery import Celery
+from celery.backends.redis import RedisBackend
 from django.contrib.auth.models import Group
 
 from deploy.local import TREE
@@ -24,10 +26,23 @@ def _forget_applications(monkeypatch):
     own_connection.close_idle()
 
 
+@contextmanager
+def closing(app):
+    """Celery leaves the sockets of a result backend to the garbage collector, in a later test."""
+    with app:
+        try:
+            yield app
+        finally:
+            if isinstance(backend := app.backend, RedisBackend):
+                backend.result_consumer.stop()
+                backend.result_consumer._pubsub = None  # or a deleted result would reconnect
+                backend.client.connection_pool.disconnect()
+
+
 @pytest.fixture
 def durable_app(broker):
     """With ``make_durable()``, a real broker, and no result backend."""
-    with Celery("shop", set_as_current=False, fixups=[]) as app:
+    with closing(Celery("shop", set_as_current=False, fixups=[])) as app:
         make_durable(app)
         app.conf.broker_url = broker.url
         yield app
@@ -42,7 +57,7 @@ def either_app(request, broker, db):
 
     Group.objects.all().delete()  # the roles of operators
     base = DurableTask if request.param == "DurableTask" else None
-    with Tenants("shop", task_cls=base, set_as_current=False, fixups=[]) as app:
+    with closing(Tenants("shop", task_cls=base, set_as_current=False, fixups=[])) as app:
         if base is None:
             make_durable(app)
         app.conf.broker_url = broker.url
@@ -65,7 +80,8 @@ class Site(Project):
         return self.start(f"{command} {options}", ready="ready.")
 
     def app(self):
-        return make_app(self.lab.broker.url, self.notes, has_backend="NO_BACKEND" not in self.env)
+        has_backend = "NO_BACKEND" not in self.env
+        return closing(make_app(self.lab.broker.url, self.notes, has_backend=has_backend))
 
 
 @pytest.fixture
