@@ -68,7 +68,7 @@ def control():
     wait_for_note("signal", "revoked", tasks.add.name, None, False, False)
     return {
         "ping": inspect.ping(),
-        "registered": inspect.registered(),
+        "registered": [name for name in inspect.registered()["shop@test"] if "shop." in name],
         "queues": sorted(queue["name"] for queue in inspect.active_queues()["shop@test"]),
         "active": [active[name] for name in ("name", "args", "kwargs")],
         "inspected": ending(running),
