@@ -44,13 +44,15 @@ def calls():
 def results():
     parent = tasks.parent.delay()
     parent.get()
-    seen = {"children": [[child.id, child.get()] for child in parent.children], "messages": []}
+    seen = {"children": [[child.id, child.get()] for child in parent.children]}
     parent.forget()
     seen["forgotten"] = app.AsyncResult(parent.id).state
 
     progress = tasks.progress.delay()
     Path("listening.open").touch()
-    progress.get(on_message=lambda message: seen["messages"].append(message["status"]))
+    messages = []  # also those of other tasks that this process has called
+    progress.get(on_message=messages.append)
+    seen["messages"] = [each["status"] for each in messages if each["task_id"] == progress.id]
 
     unheard = tasks.unheard.delay()
     wait_for_note("signal", "postrun", tasks.unheard.name, "SUCCESS", None, None)
