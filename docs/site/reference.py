@@ -191,8 +191,8 @@ def rest() -> Iterator[str]:
         yield f"### {name}"
         yield ", ".join(f"`{value!r}`" for value in schema.get("enum", ()))
         fields = schema.get("properties", {}).items()
-        rows = ((f"`{k}`", type_of(v), v.get("description", "").split("\n")[0]) for k, v in fields)
-        yield table("Field | Type | Meaning", rows)
+        cells = ((f"`{k}`", type_of(v), v.get("description", "").split("\n")[0]) for k, v in fields)
+        yield table("Field | Type | Meaning", cells)
 
 
 def moved() -> Iterator[str]:
