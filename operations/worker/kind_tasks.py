@@ -24,7 +24,7 @@ from operations.attempts.executor import Executor
 from operations.attempts.session import Session
 from operations.broker.messages import SENT_AT, sent_at_of
 from operations.kinds import registry
-from operations.observability import logs
+from operations.observability import logs, traces
 from operations.worker import prefork, pulling, task_events
 from operations.worker.child_watch import ExitReason, kill_child
 from operations.worker.task_events import events
@@ -141,7 +141,8 @@ class KindTask(Task):
         except (ValueError, TypeError, AttributeError):
             return self._reject(task_id, request, "its arguments are not the id of an operation")
         try:
-            outcome = self._deliver(id, request)
+            with traces.unrecorded():
+                outcome = self._deliver(id, request)
         except Exception:
             log.exception("message_failed", extra={"operation_id": str(id), "kind": self.name})
             outcome = None  # the dispatcher sends another one
@@ -174,6 +175,7 @@ class KindTask(Task):
             or self.app.conf.worker_max_tasks_per_child
         )
 
+    @traces.recorded_again()
     def _attempt(
         self, message: dict[str, Any], executor: Executor, claim: Claim
     ) -> DeliveryOutcome | None:
