@@ -31,7 +31,7 @@ class _Backlog:
     """What this dispatcher has seen of a kind that has due work. Times are monotonic."""
 
     front: tuple[int, str, int]
-    #: When workers last took something.
+    #: When workers last took something, or a rate lets them.
     moved_at: float = field(default_factory=time.monotonic)
     #: The last wake-up since then, and the seconds after which it may be lost.
     sent_at: float = -math.inf
@@ -94,8 +94,11 @@ class Waker:
     def _plan(self, backlog: _Backlog, wait: float | None) -> None:
         """Come back when a rate has room. Without such a time, the pauses grow."""
         now = time.monotonic()
-        wait = (now - backlog.moved_at) / 2 if wait in (None, math.inf) else wait
-        self.again_at = min(self.again_at, now + max(SHORTEST_PAUSE, wait or 0))
+        if wait is None or wait == math.inf:
+            wait = (now - backlog.moved_at) / 2
+        else:
+            backlog.moved_at = now + wait  # workers will use that room at once
+        self.again_at = min(self.again_at, now + max(SHORTEST_PAUSE, wait))
 
     def _wake(self, kind: Kind, count: int, is_moving: bool) -> int:
         backlog, now = self._backlogs[kind.name], time.monotonic()
