@@ -137,7 +137,11 @@ def history(operation: Operation) -> list[Event]:
             *_steps(operation),
         ]
         accepted, *later = milestones(operation)
-    past = sorted([accepted, *past, *later], key=lambda event: event.at or operation.created_at)
+    # An operation is ready at the very time of its replay, which is the cause.
+    past = sorted(
+        [accepted, *past, *later],
+        key=lambda event: (event.at or operation.created_at, event.what == _READY),
+    )
     return [
         *past,
         _present(operation),
@@ -221,7 +225,7 @@ def _acceptance(operation: Operation) -> Iterator[Event]:
 def _attempt(attempt: Attempt) -> Iterator[Event]:
     """Its wait for a worker, its beginning, its calls and its end."""
     if attempt.queued_at:
-        yield Event(attempt.queued_at, "ready for a worker", {})
+        yield Event(attempt.queued_at, _READY, {})
     yield Event(
         attempt.started_at, "attempt began", {"epoch": attempt.epoch, "worker": attempt.worker}
     )

@@ -229,7 +229,7 @@ def check_pruning() -> Iterator[Finding]:
     if prune.is_late(PRUNING_TIME):
         yield Finding(
             "Expired operations should have been deleted more than a day ago.",
-            "Check that manage.py sekali_worker is running, or lower SEKALI_PRUNE_INTERVAL.",
+            "Check that manage.py sekali_worker is running.",
         )
 
 

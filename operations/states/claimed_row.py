@@ -46,6 +46,8 @@ class ClaimedRow:
     captured: dict[str, Any] | None = None
     unique_key: str | None = None
     counted: list[int] = field(default_factory=list)
+    #: An operator limits how many of its kind run, or start.
+    is_limited: bool = False
     received_at: float = field(default_factory=time.monotonic, compare=False)
 
     @property

@@ -138,7 +138,8 @@ class ClaimRequest:
             execute(LOCK_RESOURCE, {"id": id}, prepared=True)
             parameters |= {"locked": True, "checks_resource": True, "controlled": controlled}
             parameters["counted"] |= controlled
-            return fetch_one(next_up.CLAIM, parameters, prepared=True)
+            row = fetch_one(next_up.CLAIM, parameters, prepared=True)
+        return row and {**row, "is_limited": controlled}
 
 
 #: ``FOR UPDATE`` is the only lock that conflicts with that of ``acceptance.JOIN_UNIQUE``.

@@ -1,8 +1,12 @@
 """What a worker process knows about the operations of a kind that start next.
 
-Finding them costs more than claiming one, most of all while old index entries cannot be vacuumed.
-So a process remembers the result of a look for a moment, and its threads share it. This reserves
-nothing: another worker may take any of them, and the claim checks every condition again.
+Finding them costs more than claiming one, so a process remembers the result of a look for a moment,
+and its threads share it. This reserves nothing: another worker may take any of them, and the claim
+checks every condition again.
+
+A look starts at the head of an index, which keeps the entries of past operations until a vacuum.
+The more of those it passes, the longer its result is used. Meanwhile a worker without work only
+looks behind the last operation that it took.
 """
 
 import math
@@ -25,9 +29,8 @@ from operations.states.claims import ClaimRequest
 
 #: Seconds for which a look is used, and so for which a new operation can be overtaken.
 FRESH = 0.05
-#: A look is used for ``SHARE`` times as long as it took, but at most for ``LONGEST`` seconds. After
-#: one that took more than ``SLOW`` seconds, even a worker without work does not look sooner.
-SLOW, SHARE, LONGEST = 0.005, 20, 2.0
+#: Seconds that it is used for each page of the index that it has read, and at most.
+PER_PAGE, LONGEST = 0.002, 1.0
 #: The fewest operations that a look asks for, and the most that one claim chooses from.
 FEW = 8
 
@@ -41,18 +44,19 @@ class Line:
         self.has_news = False
         self._rows: deque[Row] = deque()
         self._lock, self._looking = threading.Lock(), threading.Lock()
-        self._looked_at, self._took, self._is_complete = -math.inf, (0.0, 0.0), False
+        self._looked_at, self._lasts, self._is_complete = -math.inf, 0.0, False
+        self._last: Row | None = None
         self._used = 0
 
     def peek(self, count: int) -> list[uuid.UUID]:
         with self._lock:
             return [row["id"] for row in islice(self._rows, count)]
 
-    def add(self, id: uuid.UUID, resource: str) -> None:
+    def add(self, row: Row) -> None:
         """Note a new operation. It is next if the last look has left nothing else."""
         with self._lock:
             if self._is_complete and not self._rows:
-                self._rows.append({"id": id, "resource": resource})
+                self._rows.append(row)
 
     def continue_with(self, id: uuid.UUID, resource: str) -> None:
         """Note an operation whose resource has just become free for it."""
@@ -107,16 +111,15 @@ class Line:
             self._used += len(used)
             while self._rows and self._rows[0]["id"] in used:
                 self._rows.popleft()
-        if claimed and (lane := rows[len(skipped)].get("lane")):
-            next_up.served[self.kind.name] = lane
+        if claimed and "lane" in (row := rows[len(skipped)]):
+            self._last, next_up.served[self.kind.name] = row, row["lane"]
         if skipped and self.kind.unique:
             claims.knock(skipped)
         return used
 
     @property
     def is_fresh(self) -> bool:
-        lasts = min(max(FRESH, SHARE * min(self._took)), LONGEST)
-        return time.monotonic() < self._looked_at + lasts
+        return time.monotonic() < self._looked_at + min(max(FRESH, self._lasts), LONGEST)
 
     def _look(self, passed: Set[uuid.UUID] = frozenset(), *, thorough: bool = False) -> bool:
         """Look again. Return whether that has found anything besides ``passed``.
@@ -126,15 +129,17 @@ class Line:
         with self._looking:
             if self.is_fresh and self._rows and not passed:
                 return True  # another thread has just looked
-            if self.is_fresh and self._is_complete and min(self._took) > SLOW:
-                return False  # what is new has a wake-up, or the dispatcher sends one
             size = min(max(FEW, 2 * self._used), next_up.PAGE) + len(passed)
-            found = (next_up.choose if thorough else next_up.look)(self.kind, size)
-            rows = [row for row in found.rows if row["id"] not in passed]
+            is_costly = self._lasts > FRESH and self.is_fresh
+            if is_costly and self._is_complete and self._last and not thorough:
+                rows = next_up.look_behind(self.kind, self._last, size)
+            else:
+                look = next_up.choose if thorough else next_up.look
+                rows, self._is_complete, pages = look(self.kind, size)
+                self._looked_at, self._lasts = time.monotonic(), pages * PER_PAGE
+            rows = [row for row in rows if row["id"] not in passed]
             with self._lock:
-                self._rows, self._used, self._is_complete = deque(rows), 0, found.is_complete
-                self._looked_at, self._took = time.monotonic(), (self._took[1], found.took)
-                self.has_news = True
+                self._rows, self._used, self.has_news = deque(rows), 0, True
             return bool(rows)
 
 

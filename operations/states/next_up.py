@@ -54,8 +54,11 @@ PLACE_KEPT = 10
 #:
 #: Each ``ORDER BY`` keeps the planner on an index, also in a plan made while the table is empty.
 #: ``COALESCE`` hides the conditions from it: if it expected no row to pass, it would sort the line.
+#: ``held_kinds`` stands apart, or its volatile function would make it read all contenders.
 ADMITTED = f"""
-WITH line AS NOT MATERIALIZED (
+WITH held_kinds AS MATERIALIZED (
+    SELECT kind FROM {HELD}
+), line AS NOT MATERIALIZED (
     SELECT * FROM operations_operation
     WHERE resource = o.resource AND resource <> '' AND {IN_LINE} AND seq >= {FIRST_SEQ}
       AND COALESCE(kind <> ALL(%(blockable_kinds)s::text[]) OR cancel_requested OR (
@@ -73,7 +76,7 @@ WITH line AS NOT MATERIALIZED (
         AND (id = ANY(%(asking)s::uuid[]) OR (
             (parked
                 OR COALESCE(sent_at, due_at) > statement_timestamp() - %(kept)s * interval '1 s')
-            AND throttled IS NULL AND kind <> ALL(ARRAY(SELECT kind FROM {HELD}))
+            AND throttled IS NULL AND kind <> ALL(ARRAY(SELECT kind FROM held_kinds))
         ))
         AND (kind <> ALL(%(fifo_kinds)s::text[]) OR cancel_requested
             OR id = (SELECT id FROM line ORDER BY priority * -1, seq LIMIT 1)),
@@ -122,7 +125,9 @@ def _of_all_kinds() -> dict[str, Any]:
     }
 
 
-#: ``next`` is the first of ``ids`` that is pending and not locked. It is claimed if it may start.
+#: ``next`` is the first of ``ids`` that is pending and not locked. It is claimed if it is ``allowed``
+#: to start.
+#:
 #: The epoch is the fencing token: every later statement of the worker names it, and ``claimed_by``.
 #:
 #: The unique index on (resource, slot) of running rows settles simultaneous claims. A trigger
@@ -146,11 +151,31 @@ def _of_all_kinds() -> dict[str, Any]:
 CLAIM = f"""
 WITH next AS MATERIALIZED (
     SELECT prior.* FROM unnest((SELECT %(ids)s::uuid[])) AS candidate, LATERAL (
-        SELECT id, epoch, started_at FROM operations_operation
+        SELECT id, kind, resource, rate_key, not_before, expires_at, epoch, started_at
+        FROM operations_operation
         WHERE id = candidate AND (state = 'pending' AND kind = %(kind)s) IS TRUE
         FOR NO KEY UPDATE SKIP LOCKED
     ) AS prior
     LIMIT 1
+), allowed AS MATERIALIZED (
+    SELECT id FROM next AS o
+    WHERE o.not_before <= statement_timestamp()
+      AND {IS_EXPIRED} IS NOT TRUE
+      AND NOT EXISTS (
+          SELECT FROM operations_kindcontrol AS control
+          WHERE control.kind = o.kind AND (paused OR (
+              %(limited)s AND (rate IS NOT NULL OR max_running IS NOT NULL)
+              AND (NOT %(locked)s OR max_running <= (
+                  SELECT count(*) FROM operations_operation
+                  WHERE kind = control.kind AND state = 'running' AND due_at IS NOT NULL
+              ))
+          ))
+      )
+      AND (NOT %(counted)s OR NOT EXISTS (
+          SELECT FROM {RATES}, operations_starts(rate.kind, rate.key, rate.period, true)
+          WHERE (started < starts) IS NOT TRUE
+      ))
+      AND (o.resource = '' OR (%(checks_resource)s AND o.id IN ({ADMITTED})))
 ), claimed AS (
     UPDATE operations_operation AS o
     SET state = 'running',
@@ -175,24 +200,7 @@ WITH next AS MATERIALIZED (
         unique_key = CASE WHEN NOT %(debounced)s THEN o.unique_key END,
         on_failure = CASE WHEN NOT o.on_failure THEN false ELSE %(on_failure)s::boolean END,
         version = o.version + 1
-    WHERE o.id = (SELECT id FROM next)
-      AND o.not_before <= statement_timestamp()
-      AND {IS_EXPIRED} IS NOT TRUE
-      AND NOT EXISTS (
-          SELECT FROM operations_kindcontrol AS control
-          WHERE control.kind = o.kind AND (paused OR (
-              %(limited)s AND (rate IS NOT NULL OR max_running IS NOT NULL)
-              AND (NOT %(locked)s OR max_running <= (
-                  SELECT count(*) FROM operations_operation
-                  WHERE kind = control.kind AND state = 'running' AND due_at IS NOT NULL
-              ))
-          ))
-      )
-      AND (NOT %(counted)s OR NOT EXISTS (
-          SELECT FROM {RATES}, operations_starts(rate.kind, rate.key, rate.period, true)
-          WHERE (started < starts) IS NOT TRUE
-      ))
-      AND (o.resource = '' OR (%(checks_resource)s AND o.id IN ({ADMITTED})))
+    WHERE o.id = (SELECT id FROM allowed)
     RETURNING {CLAIMED_COLUMNS}, o.rate_key
 ), start AS (
     INSERT INTO operations_ratestart (kind, key, until)
@@ -310,10 +318,12 @@ def sweep(after: Row | None = None) -> Row | None:
 LANE = "COALESCE(owner_id::text, '') || ':' || scope"
 _IS_WANTED = "(%(besides)s::text[] IS NULL OR resource <> ALL(%(besides)s::text[]))"
 
-#: The first operations in the order of their index. There is always a row, for ``took``.
+_PAGES_READ = "pg_stat_get_xact_blocks_fetched('operations_unsent'::regclass)"
+
+#: The first operations in the order of their index. There is always a row, for ``pages``.
 _FIRST = f"""
-SELECT first.*, extract(epoch FROM clock_timestamp() - statement_timestamp())::float8 AS took
-FROM (SELECT) AS one LEFT JOIN (
+SELECT first.*, {_PAGES_READ} - before AS pages
+FROM {_PAGES_READ} AS before LEFT JOIN (
     SELECT id, resource, seq, priority * -1 AS rank, {LANE} AS lane,
         {LANE} <= %(served)s::text AS has_had_turn
     FROM operations_operation
@@ -354,8 +364,8 @@ class Look(NamedTuple):
     rows: list[Row]
     #: No other operation of the kind is due.
     is_complete: bool
-    #: How long PostgreSQL took to find the first, in seconds.
-    took: float = 0
+    #: The pages of the index that it took to find them. Entries stay there until a vacuum.
+    pages: int = 0
 
 
 def look(kind: Kind, size: int, besides: Collection[str] = ()) -> Look:
@@ -375,7 +385,21 @@ def look(kind: Kind, size: int, besides: Collection[str] = ()) -> Look:
         row["turn"] = turns[row["rank"], row["lane"]]
         turns[row["rank"], row["lane"]] += 1
     rows.sort(key=lambda row: (row["rank"], row["turn"], row["has_had_turn"]))
-    return Look(rows[:size], not is_cut_off, first[0]["took"])
+    return Look(rows[:size], not is_cut_off, first[-1]["pages"])
+
+
+_BEHIND = f"""
+SELECT id, resource, seq, priority * -1 AS rank, {LANE} AS lane FROM operations_operation
+WHERE kind = %(kind)s AND NOT parked AND {IS_DUE}
+  AND priority * -1 = %(rank)s::int AND {LANE} = %(lane)s AND seq > %(seq)s::bigint
+ORDER BY seq LIMIT (SELECT %(size)s::int)
+"""
+
+
+def look_behind(kind: Kind, last: Row, size: int) -> list[Row]:
+    """The operations that follow one in its lane. This passes no entry of an earlier operation."""
+    place = {name: last[name] for name in ("rank", "lane", "seq")}
+    return fetch_all(_BEHIND, {**place, "kind": kind.name, "size": size}, prepared=True)
 
 
 def choose(kind: Kind, size: int) -> Look:
@@ -398,7 +422,7 @@ def choose(kind: Kind, size: int) -> Look:
         ids = [row["id"] for row in found.rows]  # the same again if they are locked
         if len(ready) >= size or (found.is_complete and not has_woken) or ids == before:
             rows = sorted(ready.values(), key=lambda row: row["rank"])
-            return Look(rows[:size], found.is_complete and len(rows) <= size, found.took)
+            return Look(rows[:size], found.is_complete and len(rows) <= size, found.pages)
         if page >= PAGE:  # the rest of a very long line is parked by later calls
             seen |= {row["resource"] for row in found.rows} - {""}
         page, before = max(page, min(4 * page, PAGE)), ids

@@ -55,13 +55,13 @@ def rate_parameters(kind: Kind | None) -> dict[str, Any]:
     }
 
 
-#: The kinds of which nothing can start now. ``until`` is known only for a rate.
+#: The kinds of which nothing can start now. ``until`` is known only for a rate. A count for
+#: each control would look so costly to PostgreSQL that it might compile the statement at each run.
 HELD = f"""(
     SELECT kind::text, NULL::timestamptz AS until FROM operations_kindcontrol AS control
-    WHERE paused OR max_running IS NOT NULL AND max_running <= (
-        SELECT count(*) FROM operations_operation
-        WHERE kind = control.kind AND state = 'running' AND due_at IS NOT NULL
-    )
+    WHERE paused OR max_running IS NOT NULL AND max_running <= cardinality(array_positions(ARRAY(
+        SELECT kind FROM operations_operation WHERE state = 'running' AND due_at IS NOT NULL
+    ), control.kind))
     UNION ALL
     SELECT rate.kind, lapses_at FROM (
         SELECT kind::text, kind::text AS rate_of, {_OPERATORS_RATE} FROM operations_kindcontrol

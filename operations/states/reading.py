@@ -4,6 +4,7 @@ import uuid
 from typing import Any
 
 from operations.database import fetch_one
+from operations.states.next_up import LANE
 from operations.states.shared_sql import IS_OWNED, VISIBLE_COLUMNS
 
 FIND = f"""
@@ -17,8 +18,9 @@ def find(id: uuid.UUID, *, owner: int) -> dict[str, Any] | None:
     return fetch_one(FIND, {"id": id, "owner": owner}, prepared=True)
 
 
-NAMED = """
-SELECT state = 'pending' AND sent_at IS NOT NULL AS is_marked, resource,
+NAMED = f"""
+SELECT id, resource, seq, priority * -1 AS rank, {LANE} AS lane,
+    state = 'pending' AND sent_at IS NOT NULL AS is_marked,
     state = 'pending' AND NOT parked AND due_at <= statement_timestamp() AS is_due
 FROM operations_operation WHERE id = %(id)s AND kind IS NOT DISTINCT FROM %(kind)s
 """

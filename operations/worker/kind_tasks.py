@@ -136,7 +136,7 @@ class KindTask(Task):
     def _take(self, task_id: str, args: Any, kwargs: Any, request: dict[str, Any]) -> Any:
         """Return what a tracer does: the result, the failure, the run time and a text."""
         try:
-            (text,) = () if kwargs else args
+            (text,) = [] if kwargs else args
             id = uuid.UUID(text)
         except (ValueError, TypeError, AttributeError):
             return self._reject(task_id, request, "its arguments are not the id of an operation")

@@ -73,7 +73,7 @@ class Turn:
             if sent_at:
                 line.held_at = max(sent_at, line.held_at or sent_at)
             if named["is_due"]:
-                line.add(id, named["resource"])
+                line.add(named)
             outcome = _NOTHING if self._breaker() == "open" else self._next()
             if outcome is _NOTHING:
                 why = DeliveryOutcome.BUSY if named["is_due"] else DeliveryOutcome.DUPLICATE
@@ -94,7 +94,10 @@ class Turn:
         if line.has_news and self._breaker() == "closed":
             line.has_news = False
             self._wake(wake_ups.most())
-        return self._attempt(executor, claim)
+        outcome = self._attempt(executor, claim)
+        if claim.row.is_limited:  # the next one has waited for this one's place
+            line.held_at = claim.row.created_at + claim.row.age
+        return outcome
 
     def only(
         self, id: uuid.UUID, sent_at: datetime | None, *, name_next: bool = False

@@ -29,15 +29,17 @@ def test_it_tells_everything_in_order() -> None:
     events = history(Operation.objects.get())
     assert [event.what for event in events] == [
         "accepted",
+        "ready for a worker",
         "attempt began",
         "attempt ended: dead",
         "dead letter",
         "replayed",
+        "ready for a worker",
         "attempt began",
         "attempt ended: done",
         "now done",
     ]
-    assert events[2].details["message"] == "<b>no answer</b>"
+    assert events[3].details["message"] == "<b>no answer</b>"
     client = Client()
     client.force_login(User.objects.create_superuser("root"))
     for page in (f"operation/{letter.operation_id}", f"deadletter/{letter.pk}"):

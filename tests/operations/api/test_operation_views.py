@@ -5,7 +5,6 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
-from django.db.models import F
 from django.db.models.functions import Now
 
 from operations import states
@@ -272,10 +271,10 @@ class TestCancel:
         assert api.http.post(path).status_code == 200
 
     def test_the_next_operation_on_the_resource_is_woken(self, api: Client) -> None:
-        """Its message is sent together with the answer."""
+        """It does not wait for the dispatcher."""
         resource = {"on": "of this test alone"}
         first = api.post(body=resource)
         second = api.post(body=resource).json()["id"]
-        Operation.objects.filter(pk=second).update(sent_at=None, due_at=F("due_at"))
+        Operation.objects.filter(pk=second).update(parked=True)
         assert api.post(f"{first.headers['Location']}/cancel").status_code == 200
-        assert Operation.objects.get(pk=second).sent_at is not None
+        assert not Operation.objects.get(pk=second).parked

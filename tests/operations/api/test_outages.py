@@ -134,8 +134,8 @@ def test_requests_are_accepted_while_the_broker_is_down(
     not_ready = problem(client.get("/readyz"), 503, "unavailable")
     assert (not_ready["database"], not_ready["broker"] == "ok") == ("ok", False)
     assert client.get("/healthz").status_code == 200
-    # Publishing is paused, so the rows are marked unsent and the dispatcher sends them.
-    assert Operation.objects.filter(sent_at=None).count() > 100
+    # Publishing is paused, so most requests do not try it.
+    assert 0 < len(stack.apis[0].events("publishing_paused")) < 100
     server.recover()
     wait_until(lambda: client.get("/readyz").status_code == 200)
     stack.start(apis=1, workers=1, dispatchers=1, sandbox=False)
@@ -155,7 +155,7 @@ def test_a_broker_that_accepts_connections_and_never_answers_costs_a_bounded_tim
             answers = many(client, 100)
     assert answers == {202}
     # After a time-out, requests leave publishing to the dispatcher.
-    assert Operation.objects.filter(sent_at=None).count() > 50
+    assert 0 < len(stack.apis[0].events("publishing_paused")) < 50
 
 
 @pytest.mark.req("A7")

@@ -78,7 +78,10 @@ def client(stack: Stack) -> Iterator[Client]:
 def test_a_new_operation_needs_two_statements_and_two_round_trips(
     client: Client, wire: Wire, stack: Stack
 ) -> None:
-    """Authentication 1, accept 1; publish 1. The rate limit needs one for several requests."""
+    """Authentication 1, accept 1; the broker 1: a wake-up, or the length of a full queue.
+
+    The rate limit needs one for several requests.
+    """
     wire.reset()
     for n in range(TIMES):
         assert client.post(body={"number": n}).status_code == 202
@@ -86,7 +89,7 @@ def test_a_new_operation_needs_two_statements_and_two_round_trips(
     assert sorted(statements.values()) == [TIMES, TIMES], statements
     assert {name.split()[0] for name in statements} == {"SELECT", "WITH"}
     assert wire.commands(stack.lab.cache)["evalsha"] <= TIMES / 5
-    assert wire.commands(stack.lab.broker)["lpush"] == TIMES
+    assert wire.commands(stack.lab.broker)["lpush"] <= 4
     assert TIMES <= wire.round_trips(stack.lab.broker) < 1.7 * TIMES
 
 

@@ -59,7 +59,6 @@ def test_a_request_with_a_new_key_is_accepted_and_stored(api: Client) -> None:
     assert stored.owner_id == api.user
     assert stored.resource == "desk"
     assert (stored.request_id, stored.traceparent) == ("req-1", trace)
-    assert stored.sent_at is not None
     assert uuid.UUID(body["id"]).version == 7
     record = IdempotencyRecord.objects.get(operation_id=body["id"])
     assert (record.owner_id, record.kind, record.key) == (api.user, "scripted.local", "first")

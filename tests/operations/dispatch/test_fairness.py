@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 from django.db import connection
 from django.db.models import F
-from django.db.models.functions import Mod
+from django.db.models.functions import Mod, Now
 from django.test.utils import CaptureQueriesContext
 
 from operations import states
@@ -18,6 +18,7 @@ from operations.states.line import FEW
 from tests.lab.accepting import accept, backlog, owner
 from tests.lab.query_plans import explained
 from tests.lab.waiting import wait_until
+from tests.operations.attempts.running import sql
 from tests.operations.states.steps import RETENTION, claim, pull
 
 KIND = "scripted.local"
@@ -113,6 +114,28 @@ def test_a_backlog_costs_a_look_for_many_claims(database, monkeypatch):
     with CaptureQueriesContext(connection) as statements:
         assert all(pulled(200, line.Line(registry.get(KIND))))
     assert len(statements) < 220
+
+
+@pytest.mark.new_database
+@pytest.mark.parametrize("is_guarded", [True, False])
+def test_entries_that_await_a_vacuum_are_not_read_for_each_job(database, monkeypatch, is_guarded):
+    """Also what came without a wake-up is found, behind the last operation."""
+    monkeypatch.setattr(line, "PER_PAGE", 10 if is_guarded else 0)
+    monkeypatch.setattr(line, "LONGEST", 3600)
+    sql("ALTER TABLE operations_operation SET (autovacuum_enabled = off)")
+    backlog(10_000, user=owner())
+    Operation.objects.update(state="cancelled", finished_at=Now(), due_at=None)
+    known = line.Line(registry.get(KIND))
+
+    def pages_of_a_job():
+        id = one()
+        with explained() as statements:
+            assert pull(KIND, known).id == id
+            assert pull(KIND, known) is None
+        return sum(statement.pages for statement in statements)
+
+    pages_of_a_job()
+    assert (pages_of_a_job() < 100) == is_guarded
 
 
 @pytest.mark.full
