@@ -30,6 +30,8 @@ from operations.states.steps import ERROR
 from sekali.celery_kinds import CELERY_PREFIX
 from sekali.conf import conf
 
+_READY = "ready for a worker"
+
 
 class Event(NamedTuple):
     """Something that happened to an operation.

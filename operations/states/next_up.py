@@ -125,8 +125,8 @@ def _of_all_kinds() -> dict[str, Any]:
     }
 
 
-#: ``next`` is the first of ``ids`` that is pending and not locked. It is claimed if it is ``allowed``
-#: to start.
+#: ``next`` is the first of ``ids`` that is pending and not locked. It is claimed if it is
+#: ``allowed`` to start.
 #:
 #: The epoch is the fencing token: every later statement of the worker names it, and ``claimed_by``.
 #:
