@@ -139,11 +139,14 @@ def history(operation: Operation) -> list[Event]:
             *_steps(operation),
         ]
         accepted, *later = milestones(operation)
-    # An operation is ready at the very time of its replay, which is the cause.
-    past = sorted(
-        [accepted, *past, *later],
-        key=lambda event: (event.at or operation.created_at, event.what == _READY),
-    )
+    events = [accepted, *past, *later]
+    # A replay is noted just after it has made the operation ready. So that event stays with the
+    # next one, which is the beginning of its attempt.
+    times = [
+        events[index + (event.what == _READY)].at or operation.created_at
+        for index, event in enumerate(events)
+    ]
+    past = [events[index] for index in sorted(range(len(events)), key=times.__getitem__)]
     return [
         *past,
         _present(operation),
