@@ -58,7 +58,7 @@ def leave_out() -> Iterator[None]:
         return
     api = import_module("sentry_sdk.traces")
     unsampled = getattr(api, "NoOpSpan", None) or api.NoOpStreamedSpan  # the latter in version 2
-    token = _outside.set(sentry_sdk.get_current_scope())
+    token = _outside.set(sentry_sdk.Scope.get_current_scope())
     try:
         with sentry_sdk.new_scope() as scope, unsampled(scope=scope):
             yield
@@ -68,7 +68,7 @@ def leave_out() -> Iterator[None]:
 
 @contextmanager
 def take_in() -> Iterator[None]:
-    with use_scope(_outside.get() or sentry_sdk.get_current_scope()):
+    with use_scope(_outside.get() or sentry_sdk.Scope.get_current_scope()):
         yield
 
 
