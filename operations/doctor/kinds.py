@@ -9,7 +9,7 @@ from operations.dead_letters import groups
 from operations.dependencies import registered
 from operations.dispatch import unknown_kinds
 from operations.doctor.finding import Finding
-from operations.kinds import registry
+from operations.kinds import Kind, registry
 from operations.models import LetterGroup
 from operations.observability.durations import duration
 from operations.observability.running_workers import queues_by_worker
@@ -109,12 +109,17 @@ def examine_kinds() -> list[KindHealth]:
             status,
             recent.get(status.kind, kind_history.Activity()),
             {n: breakers[n] for n in registry.get(status.kind).dependencies if n in breakers},
-            None if consumed is None else status.queue in consumed,
+            _has_worker(registry.get(status.kind), consumed),
             status.kind in with_letters,
         )
         for status in kind_status.list_kinds()
     ]
     return sorted(found, key=lambda k: (-len(k.symptoms), -k.status.pending, -k.recent.attempts))
+
+
+def _has_worker(kind: Kind, consumed: set[str] | None) -> bool | None:
+    """A project's own Celery workers do not announce their queues. Without one, calls are late."""
+    return kind.relayed or (None if consumed is None else kind.queue in consumed)
 
 
 def check_unknown_kinds() -> Iterator[Finding]:

@@ -33,6 +33,9 @@ STANDSTILL = 60
 
 def check_workers() -> Iterator[Finding]:
     """Every queue has a worker that consumes it."""
+    kinds = list(registry.kinds())
+    if kinds and all(kind.relayed for kind in kinds):
+        return  # the project's own workers include a dispatcher, whose check notices them
     workers = queues_by_worker()
     if not workers:
         yield Finding("No worker is running.", "Start one: manage.py sekali_worker", "backlog")

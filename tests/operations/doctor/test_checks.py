@@ -1,6 +1,7 @@
 """Each check of the doctor finds its problem. Those of a platform at work are in other tests."""
 
 from collections.abc import Callable
+from dataclasses import replace
 from datetime import timedelta
 from urllib.parse import urlsplit
 
@@ -18,6 +19,8 @@ from operations.dead_letters.replay_runs import pause
 from operations.dependencies import calling
 from operations.doctor import examine, servers, work
 from operations.doctor.finding import Check
+from operations.doctor.kinds import examine_kinds
+from operations.kinds import registry
 from operations.models import Attempt, DeadLetter, Operation
 from operations.observability.running_workers import Capacity, announce
 from operations.python_api.handles import Handle
@@ -109,6 +112,14 @@ def test_a_problem_is_found_and_only_then(
     (found,) = check()
     assert problem in found.problem
     assert found.action
+
+
+@pytest.mark.parametrize("relayed", [True, False])
+def test_a_project_with_only_celery_tasks_needs_no_sekali_worker(monkeypatch, relayed):
+    kind = replace(registry.get("scripted.local"), relayed=relayed)
+    monkeypatch.setattr(registry, "_kinds", {kind.name: kind})
+    assert bool(list(work.check_workers())) != relayed
+    assert [health.has_worker for health in examine_kinds()] == [relayed]
 
 
 def test_an_old_lease_is_found_with_its_holder(settings: LazySettings) -> None:
