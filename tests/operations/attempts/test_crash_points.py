@@ -75,8 +75,9 @@ def test_a_worker_child_dies_between_two_commits_and_before_it_wakes_the_next(
     crash = Crash(stack)
     stack.add_worker(concurrency=4)
     crash.arm("woken.chosen")
-    # Only an operation without a message is woken, so nobody else may send the second one.
-    ids = [accept("scripted.split", on="r", label="x", publish=False) for _ in range(2)]
+    # The second one needs a wake-up only if it is of another kind, and has no message.
+    kinds = "scripted.split", "scripted.local"
+    ids = [accept(kind, on="r", label="x", publish=False) for kind in kinds]
     get_broker().publish([Envelope(ids[0], "scripted.split")])
     crash.wait("woken.chosen")
     stack.add_dispatcher()

@@ -46,7 +46,7 @@ def run(
             client.config_resetstat()
         if wire is not None:
             wire.replies = 0
-        get_broker().publish([Envelope(id, kind) for id in ids])
+        get_broker().publish([Envelope(ids[0], kind)])
         _wait_for(observer, ids)
 
 
@@ -55,16 +55,22 @@ def _wait_for(observer: psycopg.Connection[tuple[object, ...]], ids: list[uuid.U
     wait_until(lambda: observer.execute(done, [ids]).fetchone() == (len(ids),))
 
 
-def test_an_attempt_with_local_effects_costs_seven_round_trips(
+def test_an_attempt_with_local_effects_costs_six_round_trips(
     stack: Stack, observer: psycopg.Connection[tuple[object, ...]]
 ) -> None:
-    """Claim, BEGIN, the effect, reset, settle, COMMIT, wake. And acquire and release the lease."""
+    """Claim, BEGIN, the effect, settle, COMMIT, wake. And acquire and release the lease.
+
+    How many attempts share a look depends on the speed of the machine, so looks are left out.
+    """
     with Proxy(stack.database_url) as wire:
         stack.env["DATABASE_URL"] = wire.url
         stack.start(apis=0, workers=0, dispatchers=0, sandbox=False)
         stack.add_worker(concurrency=1)
         run(stack, observer, "scripted.local", wire)
-        assert round(wire.replies / OPERATIONS) == 7
+        (looks,) = observer.execute(
+            "SELECT sum(calls) FROM pg_stat_statements WHERE query ~ 'has_had_turn|is_marked'"
+        ).fetchone()
+        assert round((wire.replies - looks) / OPERATIONS) == 6
     with stack.lab.locks.client() as client:
         scripts = client.info("commandstats")["cmdstat_evalsha"]["calls"]
     assert round(scripts / OPERATIONS) == 2

@@ -100,7 +100,7 @@ def test_one_whose_messages_fail_for_too_long_dies_and_the_next_one_gets_its_mes
     platform.stack.add_dispatcher()
     wait_until(lambda: Operation.objects.get(pk=first).state == "dead", timeout=15)
     wait_until(lambda: platform.count_ready(KIND) >= 2, timeout=8)
-    assert Operation.objects.get(pk=second).sent_at is not None
+    assert not Operation.objects.get(pk=second).parked
 
 
 def test_text_that_postgresql_cannot_store_is_escaped(platform: Platform) -> None:
