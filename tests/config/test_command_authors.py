@@ -8,7 +8,7 @@ from django.contrib.auth.models import User
 from deploy.local import TREE
 from locks import Lease
 from operations.models import AuditEntry
-from tests.lab.accepting import accept
+from tests.lab.accepting import accept, backlog
 from tests.lab.processes import Stack
 from tests.operations.dead_letters.dead import dead_letter
 from tests.operations.dead_letters.runs import start
@@ -33,6 +33,7 @@ def test_every_command_finds_an_author(stack: Stack) -> None:
     User.objects.create(username="leaving")
     Lease("forgotten", ttl=60).acquire()
     letter, run = dead_letter(), start()
+    backlog(1, "celery:shop.send")
     commands = [
         ["tokens", "issue", "leaving"],
         ["second_factor", "leaving"],
@@ -41,6 +42,7 @@ def test_every_command_finds_an_author(stack: Stack) -> None:
         ["replay_runs", "cancel", str(run.pk), "--reason=r"],
         ["dead_letters", "discard", str(letter.pk), "--reason=r"],
         ["operation", str(accept(publish=False)), "--cancel", "--reason=r"],
+        ["sekali_tasks", "cancel", "shop.*", "--reason=r"],
         ["leases", "--release=forgotten", "--reason=r"],
     ]
     assert {command[0] for command in commands} == _commands_with_an_author()

@@ -64,7 +64,7 @@ def test_a_decision_waits_for_the_newer_version(stack: Stack) -> None:
     run = start()
     wait_until(lambda: stack.dispatchers[0].events("replay_run_needs_newer_version"))
     stack.add_dispatcher(env=NEWER)
-    wait_until(lambda: counts(run) == (0, 30, 0, 0, 0), timeout=20)
+    wait_until(lambda: counts(run)[1] >= 10)  # no more, while no worker takes them
     wait_until(lambda: stack.workers[0].events("task_unknown", task=SHARED))
     stack.add_worker(env=NEWER)
     wait_until(lambda: counts(run) == (0, 0, 30, 0, 0), timeout=40)
