@@ -6,7 +6,7 @@ from typing import Any
 
 from operations.kinds import registry
 from operations.models import ReplayRun
-from operations.states.shared_sql import BLOCKED_BY_DEAD
+from operations.states.shared_sql import BLOCKED_BY_DEAD, IN_LINE, LINE_ORDER
 from sekali.database import sql_cursor
 
 
@@ -15,7 +15,7 @@ class Progress:
     """
     :param ended: how many have ended since the last step of the run, by the new state of the item
     :param open: how many have not ended
-    :param queued: of these, how many wait for a worker, or for a limit of their kind
+    :param queued: of these, how many wait for a worker or a limit, and not for their resource
     :param begun: attempts that have begun since the last step
     """
 
@@ -32,7 +32,11 @@ WITH seen AS (
         o.state = 'pending' AND NOT o.parked AND (
             o.sent_at IS NOT NULL OR o.throttled IS TRUE
             OR GREATEST(o.due_at, o.not_before) <= statement_timestamp()
-        ) AS queued,
+        ) AND (o.resource = '' OR o.id = (
+            SELECT id FROM operations_operation
+            WHERE resource = o.resource AND resource <> '' AND {IN_LINE}
+            ORDER BY {LINE_ORDER} LIMIT 1
+        )) AS queued,
         o.started_at > %(last_step)s AS begun,
         CASE
             WHEN EXISTS (SELECT 1 FROM operations_deadletter AS later
