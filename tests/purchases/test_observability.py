@@ -80,6 +80,14 @@ def _make(stack: Stack, received: Receiver) -> Story:
     crash = Crash(stack)
     stack.start()
     Market.opened(SandboxControls(stack.sandbox_url))
+    # First, since the child that replaces a killed one is forked while Sentry's thread is sending.
+    failed = str(
+        accept("scripted.local", script=["tell"], extra="\n".join(text for text, _ in SECRETS))
+    )
+    accept("scripted.personal", label="Alice")
+    wait_until(lambda: DeadLetter.objects.count() == 2)
+    for text in (failed, "cannot be paid"):
+        wait_until(lambda text=text: text in str(received.sentry_items("event")), every=0.2)
     crash.arm("purchase.answered")
     sent = {"X-Request-ID": "first", "traceparent": f"00-{TRACE}-{PLACE}-01"}
     with new_client(stack.api_url, "customer") as client:
@@ -90,16 +98,9 @@ def _make(stack: Stack, received: Receiver) -> Story:
     crash.wait("purchase.answered")
     (worker,) = stack.workers
     wait_until(lambda: worker.events("attempt_finished", operation_id=purchase, outcome="done"))
-    failed = str(
-        accept("scripted.local", script=["tell"], extra="\n".join(text for text, _ in SECRETS))
-    )
-    accept("scripted.personal", label="Alice")
-    wait_until(lambda: DeadLetter.objects.count() == 2)
     # Threads send them, which end with their processes.
     traced = {KIND, "payments", "scripted.local", "POST api/v1/purchases"}
     wait_until(lambda: traced <= {span.name for span in received.spans()}, every=0.2)
-    for text in (failed, "cannot be paid"):
-        wait_until(lambda text=text: text in str(received.sentry_items("event")), every=0.2)
     wait_until(
         lambda: {KIND, "POST api/v1/purchases"} <= {s["name"] for s in received.sentry_spans()},
         every=0.2,
