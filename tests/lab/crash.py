@@ -1,8 +1,11 @@
 """Kills or pauses a process when its code reaches a named point."""
 
 import shutil
+from collections.abc import Callable
 from pathlib import Path
+from uuid import UUID
 
+from operations.models import Operation
 from tests.lab.processes import Stack
 from tests.lab.waiting import wait_until
 
@@ -27,6 +30,24 @@ class Crash:
     def disarm(self, point: str) -> None:
         """Kill nobody, if the point was not reached yet."""
         (self._directory / point).unlink(missing_ok=True)
+
+    def lead_to(self, point: str, accept: Callable[[], UUID]) -> list[UUID]:
+        """Accept work without a message until the dispatcher reaches the point; return its ids.
+
+        A worker that is still pulling may take an operation before the dispatcher sees it.
+        """
+        ids = [accept()]
+
+        def reached() -> bool:
+            is_taken = Operation.objects.get(pk=ids[-1]).state != "pending"
+            if not (self._directory / point).exists():
+                return True
+            if is_taken:
+                ids.append(accept())
+            return False
+
+        wait_until(reached, message=f"{point} was not reached")
+        return ids
 
     def wait(self, point: str, timeout: float = 15) -> int:
         """Wait until a process has reached the point; return its process id."""

@@ -124,10 +124,11 @@ def test_a_dispatcher_dies_at_every_point(stack: Stack) -> None:
     dispatcher = stack.dispatchers[0]
     for point in ("dispatch.taken", "dispatch.published"):
         crash.arm(point)
-        id = accept(publish=False, label="x")
+        ids = crash.lead_to(point, lambda: accept(publish=False, label="x"))
         crash.wait(point)
         revive(dispatcher)
-        done_once(id)
+        for id in ids:
+            done_once(id)
     # Rescued, but the lease of the lost attempt is still held.
     crash.arm("lease.acquired", "kill-parent")
     crash.arm("rescue.committed")

@@ -85,7 +85,7 @@ def test_dispatchers_are_killed(platform: Platform) -> None:
     ids = []
     for point in DISPATCHER:
         crash.arm(point)
-        ids.append(accept(KIND, publish=False, label="x"))
+        ids += crash.lead_to(point, lambda: accept(KIND, publish=False, label="x"))
         crash.wait(point)
         revive(dispatcher)
         expect_done_once(ids)
@@ -162,7 +162,10 @@ def test_servers_are_killed(platform: Platform, victim: str, times: int | None) 
         stopped = []
         for point in filter(None, points):
             crash.arm(point, "stop")
-            ids.append(accept(KIND, publish=point not in DISPATCHER, on=point, label="x"))
+            if point in DISPATCHER:
+                ids += crash.lead_to(point, lambda: accept(KIND, publish=False, label="x"))
+            else:
+                ids.append(accept(KIND, on=point, label="x"))
             stopped.append(_stopped_at(crash, point))
         server.kill()
         server.start()
