@@ -7,8 +7,8 @@ from django.core.checks import Tags, register
 from django.utils.module_loading import import_string
 
 from locks.leases.forced_release import register_guard
-from operations import checks
 from operations.attempts.release import operation_is_running
+from operations.diagnostics import checks
 from sekali import project_checks, unmigrated
 from sekali.discovery import discover
 

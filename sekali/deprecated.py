@@ -13,16 +13,20 @@ from pkgutil import resolve_name
 from types import ModuleType
 from typing import Any
 
-#: Modules that moved as a whole. The old path gives the same module, without a warning.
+#: Modules and packages that moved whole. The old path gives the same module, without a warning.
 MOVED = {
     "operations.celery_kinds": "sekali.celery_kinds",
+    "operations.checks": "operations.diagnostics.checks",
     "operations.concurrent_index": "sekali.concurrent_index",
     "operations.crashpoints": "sekali.crashpoints",
     "operations.decorator": "operations.python_api.decorator",
+    "operations.dispatch.unknown_kinds": "operations.states.unknown_kinds",
+    "operations.doctor": "operations.diagnostics.doctor",
     "operations.enqueueing": "operations.python_api.enqueueing",
+    "operations.exporter": "operations.diagnostics.exporter",
     "operations.handles": "operations.python_api.handles",
     "operations.history": "operations.controls.history",
-    "operations.refused_servers": "operations.checks.refused_servers",
+    "operations.refused_servers": "operations.diagnostics.checks.refused_servers",
     "operations.stored_errors": "operations.states.stored_errors",
     "operations.stored_schedules.changes": "operations.schedules.stored",
     "operations.stored_schedules.ticks": "operations.schedules.ticks",
@@ -131,6 +135,11 @@ def renamed(old: str, new: str) -> Any:
     return property(read)
 
 
+def _new_path(module: str) -> str | None:
+    package, _, name = module.rpartition(".")
+    return f"{MOVED[package]}.{name}" if package in MOVED else MOVED.get(module)
+
+
 class _MovedModules(MetaPathFinder, Loader):
     """Makes ``MOVED`` and ``MODULES`` importable without a file for each.
 
@@ -139,13 +148,15 @@ class _MovedModules(MetaPathFinder, Loader):
 
     def find_spec(self, fullname: str, *_: object, **__: object) -> ModuleSpec | None:
         is_ours = fullname in MODULES and fullname.startswith(("locks.", "operations."))
-        return ModuleSpec(fullname, self, is_package=True) if is_ours or fullname in MOVED else None
+        is_found = is_ours or _new_path(fullname)
+        return ModuleSpec(fullname, self, is_package=True) if is_found else None
 
     def exec_module(self, module: ModuleType) -> None:
-        if module.__name__ in MOVED:
-            sys.modules[module.__name__] = import_module(MOVED[module.__name__])
+        if new := _new_path(module.__name__):
+            sys.modules[module.__name__] = import_module(new)
         else:
             vars(module)["__getattr__"] = aliases(module.__name__)
 
 
-sys.meta_path.append(_MovedModules())
+# Python's own finder would load the modules of a moved package a second time.
+sys.meta_path.insert(0, _MovedModules())

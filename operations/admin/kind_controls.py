@@ -18,7 +18,7 @@ from operations.admin.reason_field import ReasonField
 from operations.controls import kind_controls
 from operations.dead_letters import access
 from operations.dead_letters.letter_filter import LetterFilter
-from operations.doctor.kinds import examine_kinds
+from operations.diagnostics.doctor.kinds import examine_kinds
 from operations.kinds.fields import IntegerField, NumberField
 from operations.models import KindControl
 

@@ -8,7 +8,7 @@ from django.http import HttpRequest, JsonResponse
 
 from operations.controls.kind_status import list_kinds
 from operations.dead_letters import groups, unfinished_runs
-from operations.doctor import examine
+from operations.diagnostics.doctor import examine
 
 
 def live_numbers(request: HttpRequest) -> JsonResponse:

@@ -17,9 +17,9 @@ from operations.admin.pages import capped, refuse, relative, show
 from operations.admin.read_only import bounded_count, bounded_queries
 from operations.admin.search import STATES, matching
 from operations.choices import State
-from operations.doctor import examine
-from operations.doctor.finding import RUNBOOK
-from operations.doctor.kinds import examine_kinds
+from operations.diagnostics.doctor import examine
+from operations.diagnostics.doctor.finding import RUNBOOK
+from operations.diagnostics.doctor.kinds import examine_kinds
 from operations.models import Operation, Overview, Worker
 from operations.observability import running_workers
 

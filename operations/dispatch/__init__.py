@@ -4,6 +4,5 @@
 ``dispatcher``         makes the rounds
 ``wake_ups``           sends a message for due work that has no taker
 ``dependency_pacing``  sends little to a dependency that is down or recovers
-``unknown_kinds``      says why operations of an unknown kind wait
 =====================  =====================================================
 """

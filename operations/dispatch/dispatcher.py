@@ -20,14 +20,13 @@ from operations.database import Row, execute, is_read_only
 from operations.dead_letters import groups
 from operations.dead_letters.recorder import Recorder
 from operations.dead_letters.run_progress import advance_runs
-from operations.dispatch import unknown_kinds
 from operations.dispatch.wake_ups import Waker
 from operations.housekeeping.statistics import analyze_outgrown_tables
 from operations.kinds import registry
 from operations.observability import logs, process_counts
 from operations.observability.metrics import ROUNDS
 from operations.schedules import Scheduler
-from operations.states import expiry, next_up, outbox, rates, rescue
+from operations.states import expiry, next_up, outbox, rates, rescue, unknown_kinds
 from operations.states.steps import deliver_signals, wake_parents
 from sekali.celery_kinds import DISPATCHER_STEPS
 from sekali.conf import conf

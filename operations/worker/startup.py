@@ -14,14 +14,14 @@ from django.db import connections
 from kombu.entity import Queue
 
 from locks.leases.process_identity import set_process_name
-from operations import checks
 from operations.attempts import session, stored_log
 from operations.broker import get_broker
 from operations.broker.queue_names import HOUSEKEEPING
 from operations.broker.transport import Connection
-from operations.checks.refused_servers import log_refusals
 from operations.database import close_if_in_transaction
 from operations.dependencies.bulkhead import set_pool
+from operations.diagnostics import checks
+from operations.diagnostics.checks.refused_servers import log_refusals
 from operations.kinds import registry
 from operations.observability import logs, process_counts, traces
 from operations.observability.readiness import tell_ready

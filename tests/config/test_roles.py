@@ -13,7 +13,7 @@ from django.db.migrations.state import ProjectState
 from psycopg import errors
 from psycopg.rows import dict_row
 
-from operations.doctor import servers, work
+from operations.diagnostics.doctor import servers, work
 from sekali.migration import PostgresMigration
 from tests.lab.services import PostgresServer
 

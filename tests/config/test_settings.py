@@ -14,7 +14,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management import call_command
 
 from deploy.local.command import Command
-from operations import checks
+from operations.diagnostics import checks
 from sekali import env
 from tests.lab.services import Lab
 

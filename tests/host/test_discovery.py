@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 from django.apps import AppConfig
 
-from operations import checks
+from operations.diagnostics import checks
 from sekali import discovery
 
 MISSING = "import a_missing_library\n"

@@ -14,9 +14,9 @@ from rest_framework.test import APIRequestFactory, force_authenticate
 from operations import Handle, Refused, operation, schedules, submit, testing
 from operations.api import SubmitView
 from operations.attempts.executor import execute
-from operations.checks import check_middleware
 from operations.controls.audit import Author
 from operations.dead_letters import review
+from operations.diagnostics.checks import check_middleware
 from operations.housekeeping import personal_data
 from operations.models import DeadLetter, Operation
 from tests.operations.attempts.running import failures, row, write, written

@@ -6,7 +6,7 @@ import pytest
 from django.db import connection
 from pytest_django import Settings
 
-from operations.checks.refused_servers import refusals
+from operations.diagnostics.checks.refused_servers import refusals
 from tests.lab.process import Process
 from tests.lab.processes import Stack
 from tests.lab.services import PostgresServer, ValkeyServer

@@ -9,8 +9,8 @@ from django.utils import timezone
 
 from operations import operation, schedules
 from operations.broker import get_broker
-from operations.checks import check_cron
 from operations.controls import kind_controls
+from operations.diagnostics.checks import check_cron
 from operations.dispatch.dispatcher import Dispatcher
 from operations.kinds import registry
 from operations.kinds.cron import ambiguity

@@ -58,6 +58,14 @@ def test_a_moved_module_is_the_same_under_its_old_path(old, new):
     assert import_module(old) is import_module(new)
 
 
+def test_the_modules_of_a_moved_package_are_not_loaded_twice():
+    assert import_module("operations.doctor.work") is import_module(
+        "operations.diagnostics.doctor.work"
+    )
+    with pytest.raises(ModuleNotFoundError):
+        import_module("operations.doctor.nothing")
+
+
 def test_a_name_that_never_existed_is_not_found():
     with pytest.raises(ImportError):
         from locks.held import nothing  # noqa: F401

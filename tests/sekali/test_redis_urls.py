@@ -16,7 +16,7 @@ from locks import Lease, LeaseUnavailable
 from locks.cache.server import CacheServer
 from locks.sentinel import client_for
 from operations.broker import BrokerUnavailable, get_broker
-from operations.doctor import servers
+from operations.diagnostics.doctor import servers
 from operations.http.rate_limits import Counters
 from sekali.redis_urls import completed
 from tests.lab.accepting import accept

@@ -23,8 +23,8 @@ from gunicorn.workers.gthread import ThreadWorker
 
 from operations.api import waiting
 from operations.api.health import count_missing_migrations
-from operations.checks import TAGS
-from operations.checks.refused_servers import log_refusals
+from operations.diagnostics.checks import TAGS
+from operations.diagnostics.checks.refused_servers import log_refusals
 from operations.http import problem
 from sekali.conf import conf
 

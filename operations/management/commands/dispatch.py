@@ -8,8 +8,8 @@ from django.core.management.base import BaseCommand
 
 from operations.attempts import session
 from operations.broker import get_broker
-from operations.checks import TAGS, exit_without_postgres
-from operations.checks.refused_servers import log_refusals
+from operations.diagnostics.checks import TAGS, exit_without_postgres
+from operations.diagnostics.checks.refused_servers import log_refusals
 from operations.dispatch.dispatcher import Dispatcher
 from operations.observability import traces
 from operations.observability.liveness import show_life

@@ -9,8 +9,8 @@ from typing import Any
 
 from locks import LeaseUnavailable
 from locks.management.base import ReportCommand
-from operations.doctor import examine
-from operations.doctor.finding import RUNBOOK, Finding
+from operations.diagnostics.doctor import examine
+from operations.diagnostics.doctor.finding import RUNBOOK, Finding
 from operations.observability.running_workers import capacities, queues_by_worker
 from sekali.one_line import one_line
 

@@ -8,8 +8,8 @@ from typing import Any
 from django.core.management.base import CommandError, CommandParser
 
 from locks.management.base import ReportCommand
-from operations.checks import TAGS
-from operations.exporter.server import make_exporter
+from operations.diagnostics.checks import TAGS
+from operations.diagnostics.exporter.server import make_exporter
 from operations.observability import traces
 from operations.observability.metrics import METRICS
 from operations.observability.readiness import tell_ready

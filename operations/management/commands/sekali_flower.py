@@ -7,7 +7,7 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.utils.module_loading import import_string
 
-from operations.checks import TAGS
+from operations.diagnostics.checks import TAGS
 from sekali.celery import app
 
 

@@ -24,7 +24,7 @@ from django.utils.autoreload import get_child_arguments
 from operations.attempts import session
 from operations.broker import get_broker
 from operations.broker.queue_names import HOUSEKEEPING
-from operations.checks import TAGS, exit_without_postgres
+from operations.diagnostics.checks import TAGS, exit_without_postgres
 from operations.kinds import registry
 from operations.observability.logs import TextFormatter
 from operations.observability.running_workers import THREADS_CAPACITY, Capacity

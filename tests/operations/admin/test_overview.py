@@ -12,7 +12,7 @@ from django.db import connection, transaction
 from django.db.models.functions import Now
 
 from operations.admin.live_numbers import live_numbers
-from operations.doctor.kinds import examine_kinds
+from operations.diagnostics.doctor.kinds import examine_kinds
 from operations.http import tokens
 from operations.kinds import registry
 from operations.models import ApiToken, Operation

@@ -7,7 +7,7 @@ import redis
 
 from operations.broker import BrokerUnavailable, get_broker
 from operations.broker.queue_names import DEAD_LETTER
-from operations.doctor.servers import check_queues
+from operations.diagnostics.doctor.servers import check_queues
 from operations.states import Envelope
 from tests.lab.rabbitmq import RabbitServer
 from tests.operations.broker.bad_messages import KIND

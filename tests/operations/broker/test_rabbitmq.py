@@ -17,7 +17,7 @@ from operations.broker.interface import Broker
 from operations.broker.queue_names import DEAD_LETTER
 from operations.broker.rabbitmq import DEAD_LETTER_EXCHANGE, RabbitBroker, _dead_message
 from operations.dead_letters.recorder import Recorder
-from operations.doctor.servers import check_broker
+from operations.diagnostics.doctor.servers import check_broker
 from operations.models import DeadLetter, Operation
 from operations.states import Envelope
 from tests.lab.accepting import accept

@@ -17,9 +17,9 @@ from locks import Lease
 from operations import DependencyError
 from operations.dead_letters.replay_runs import pause
 from operations.dependencies import calling
-from operations.doctor import examine, servers, work
-from operations.doctor.finding import Check
-from operations.doctor.kinds import examine_kinds
+from operations.diagnostics.doctor import examine, servers, work
+from operations.diagnostics.doctor.finding import Check
+from operations.diagnostics.doctor.kinds import examine_kinds
 from operations.kinds import registry
 from operations.models import Attempt, DeadLetter, Operation
 from operations.observability.running_workers import Capacity, announce

@@ -13,7 +13,7 @@ from locks.models import InvalidationRecord
 from operations.controls import kind_controls
 from operations.controls.audit import Author
 from operations.dead_letters import review
-from operations.doctor.examination import CHECKS
+from operations.diagnostics.doctor.examination import CHECKS
 from operations.models import DeadLetter, Operation
 from tests.lab.accepting import accept, backlog, operator
 from tests.lab.processes import Stack

@@ -4,7 +4,7 @@ import pytest
 
 from locks import Lease
 from operations.broker import get_broker
-from operations.doctor import servers
+from operations.diagnostics.doctor import servers
 from tests.lab.accepting import accept
 from tests.locks.conftest import spare  # noqa: F401
 

@@ -3,8 +3,8 @@
 import httpx
 import pytest
 
-from operations.exporter import operation_metrics
-from operations.exporter.collector import SOURCES
+from operations.diagnostics.exporter import operation_metrics
+from operations.diagnostics.exporter.collector import SOURCES
 from operations.observability import metrics
 from operations.observability.metrics import METRICS
 from tests.lab.processes import Stack

@@ -11,8 +11,8 @@ from locks.cache.consistency_audit import audit
 from locks.leases import counters as lease_counters
 from locks.leases.fenced_update import fenced_update
 from locks.leases.release import release
-from operations.exporter import cache_metrics, lease_metrics
-from operations.exporter.sample import Samples, Summary
+from operations.diagnostics.exporter import cache_metrics, lease_metrics
+from operations.diagnostics.exporter.sample import Samples, Summary
 from operations.observability import metrics
 from operations.observability.metrics import Metric
 from tests.lab.accepting import accept

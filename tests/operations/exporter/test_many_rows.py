@@ -6,8 +6,8 @@ import pytest
 from django.db import connection
 from django.db.models.functions import Now
 
-from operations.exporter import cache_metrics, operation_metrics
-from operations.exporter.sample import Samples
+from operations.diagnostics.exporter import cache_metrics, operation_metrics
+from operations.diagnostics.exporter.sample import Samples
 from operations.housekeeping import ledger_totals
 from operations.housekeeping.ledger_totals import NotCountedYet
 from operations.models import Operation

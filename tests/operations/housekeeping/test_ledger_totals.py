@@ -11,7 +11,7 @@ from django.db.models.functions import Now
 from operations import states
 from operations.attempts.claim import Claim
 from operations.choices import Category
-from operations.exporter import operation_metrics
+from operations.diagnostics.exporter import operation_metrics
 from operations.housekeeping import ledger_totals, prune
 from operations.kinds import registry
 from operations.models import Attempt, DeadLetter, LedgerPosition, LedgerTotal

@@ -11,7 +11,7 @@ from django.db import connection
 from django.utils import timezone
 
 from operations import operation
-from operations.doctor.work import check_pruning
+from operations.diagnostics.doctor.work import check_pruning
 from operations.housekeeping import prune
 from operations.kinds import registry
 from operations.models import IdempotencyRecord, Operation

@@ -6,7 +6,8 @@ import pydantic
 import pytest
 from django.core.exceptions import ImproperlyConfigured
 
-from operations import checks, operation, testing
+from operations import operation, testing
+from operations.diagnostics import checks
 from operations.kinds import registry
 from operations.kinds.rate import parse_rate
 from tests.operations.attempts.running import row

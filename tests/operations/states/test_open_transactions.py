@@ -12,8 +12,8 @@ from operations import operation, states
 from operations.attempts.executor import Executor
 from operations.attempts.session import Session
 from operations.broker import get_broker
+from operations.diagnostics.doctor import work
 from operations.dispatch.dispatcher import Dispatcher
-from operations.doctor import work
 from operations.models import Operation, Schedule, Step
 from operations.schedules import Scheduler
 from operations.states import steps

@@ -3,7 +3,7 @@
 import pytest
 
 from operations import states
-from operations.doctor.work import check_time_limits
+from operations.diagnostics.doctor.work import check_time_limits
 from operations.kinds import registry
 from operations.models import Operation
 from operations.states import next_up

@@ -7,12 +7,12 @@ from locks import LeaseUnavailable
 from operations.controls import kind_history, kind_status
 from operations.dead_letters import groups
 from operations.dependencies import registered
-from operations.dispatch import unknown_kinds
-from operations.doctor.finding import Finding
+from operations.diagnostics.doctor.finding import Finding
 from operations.kinds import Kind, registry
 from operations.models import LetterGroup
 from operations.observability.durations import duration
 from operations.observability.running_workers import queues_by_worker
+from operations.states import unknown_kinds
 
 #: Seconds within which a due operation should start.
 START_TIME = 300

@@ -9,7 +9,7 @@
 ================  ==================================================================
 """
 
-from operations.doctor.examination import examine
-from operations.doctor.finding import Finding
+from operations.diagnostics.doctor.examination import examine
+from operations.diagnostics.doctor.finding import Finding
 
 __all__ = ["Finding", "examine"]

@@ -18,7 +18,7 @@ _UNKNOWN = "SELECT kind FROM operations_kindcontrol WHERE unknown_since IS NOT N
 _WAITING = f"""
 SELECT kind, count(*) AS number FROM {BACKLOG} AS o WHERE kind = ANY(%(kinds)s::text[])
 GROUP BY kind ORDER BY kind
-"""  # noqa: S608
+"""
 
 
 def waiting() -> dict[str, int]:

@@ -1,7 +1,7 @@
 """Circuit breakers and retry budgets."""
 
 from operations import dependencies
-from operations.exporter.sample import Sample, Samples
+from operations.diagnostics.exporter.sample import Sample, Samples
 from operations.observability import metrics
 
 _STATES = ("closed", "open", "half-open", "recovering")

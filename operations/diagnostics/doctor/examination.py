@@ -3,8 +3,8 @@
 import time
 from collections.abc import Iterable, Iterator
 
-from operations.doctor import kinds, servers, work
-from operations.doctor.finding import Check, Finding
+from operations.diagnostics.doctor import kinds, servers, work
+from operations.diagnostics.doctor.finding import Check, Finding
 
 #: By name: the server that a check asks first, and the check.
 CHECKS: dict[str, tuple[str, Check]] = {

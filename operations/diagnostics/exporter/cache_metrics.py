@@ -5,7 +5,7 @@ from collections import defaultdict
 from locks.cache import entries, invalidation_records
 from locks.cache.metrics import totals
 from locks.cache.server import CacheServer
-from operations.exporter.sample import Sample, Samples, Summary
+from operations.diagnostics.exporter.sample import Sample, Samples, Summary
 from operations.observability import metrics
 
 _SUMMARIES = {

@@ -8,7 +8,7 @@ from wsgiref.simple_server import WSGIRequestHandler, make_server
 from prometheus_client import CollectorRegistry, make_wsgi_app
 from prometheus_client.exposition import ThreadingWSGIServer
 
-from operations.exporter.collector import SekaliCollector
+from operations.diagnostics.exporter.collector import SekaliCollector
 from operations.observability import logs
 from sekali.conf import conf
 

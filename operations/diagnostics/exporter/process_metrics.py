@@ -3,7 +3,7 @@
 from collections import Counter, defaultdict
 
 from operations.broker.queue_names import HOUSEKEEPING
-from operations.exporter.sample import Distribution, Sample, Samples
+from operations.diagnostics.exporter.sample import Distribution, Sample, Samples
 from operations.http import request_counts
 from operations.kinds import registry
 from operations.observability import metrics, process_counts

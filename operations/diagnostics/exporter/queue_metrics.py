@@ -2,7 +2,7 @@
 
 from operations.broker import get_broker
 from operations.broker.queue_names import DEAD_LETTER, HOUSEKEEPING
-from operations.exporter.sample import Sample, Samples
+from operations.diagnostics.exporter.sample import Sample, Samples
 from operations.kinds import registry
 from operations.observability import metrics
 

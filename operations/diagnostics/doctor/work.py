@@ -10,8 +10,8 @@ from locks.leases.held_leases import held_leases, is_old
 from operations import dependencies
 from operations.choices import LetterState, RunState
 from operations.database import fetch_all
-from operations.doctor.finding import Finding
-from operations.doctor.kinds import examine_kinds
+from operations.diagnostics.doctor.finding import Finding
+from operations.diagnostics.doctor.kinds import examine_kinds
 from operations.housekeeping import prune
 from operations.kinds import registry
 from operations.models import DeadLetter, ReplayRun

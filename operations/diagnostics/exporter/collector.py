@@ -19,7 +19,7 @@ from prometheus_client.core import (
 )
 from prometheus_client.registry import Collector
 
-from operations.exporter import (
+from operations.diagnostics.exporter import (
     cache_metrics,
     dependency_metrics,
     lease_metrics,
@@ -27,7 +27,7 @@ from operations.exporter import (
     process_metrics,
     queue_metrics,
 )
-from operations.exporter.sample import Distribution, Sample, Samples, Summary
+from operations.diagnostics.exporter.sample import Distribution, Sample, Samples, Summary
 from operations.observability import logs
 from operations.observability.metrics import METRICS, SOURCE_SECONDS, SOURCE_UP, Metric
 

@@ -5,7 +5,7 @@ from collections import defaultdict
 from locks import LeaseUnavailable
 from locks.leases.held_leases import held_leases
 from locks.leases.metrics import totals
-from operations.exporter.sample import Sample, Samples, Summary
+from operations.diagnostics.exporter.sample import Sample, Samples, Summary
 from operations.observability import metrics, process_counts
 from sekali.conf import conf
 

@@ -17,8 +17,8 @@ from locks.sentinel import client_for, place_of
 from operations.broker import get_broker
 from operations.broker.queue_names import DEAD_LETTER, HOUSEKEEPING
 from operations.broker.redis import connect
-from operations.checks import TAGS
-from operations.doctor.finding import Finding
+from operations.diagnostics.checks import TAGS
+from operations.diagnostics.doctor.finding import Finding
 from operations.kinds import registry
 from operations.observability.running_workers import capacities, queues_by_worker
 from sekali.conf import conf
