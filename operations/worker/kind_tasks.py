@@ -25,7 +25,7 @@ from operations.attempts.session import Session
 from operations.broker.messages import SENT_AT, sent_at_of
 from operations.kinds import registry
 from operations.observability import logs, traces
-from operations.worker import prefork, pulling, task_events
+from operations.worker import prefork, pulling, remote_control, task_events
 from operations.worker.child_watch import ExitReason, kill_child
 from operations.worker.task_events import events
 from sekali.celery_kinds import CELERY_PREFIX
@@ -78,11 +78,12 @@ class OperationRequest(PlainRequest):
         return False
 
     def terminate(self, pool: Any, signal: Any = None) -> None:
-        if signal in _DEADLY:
-            kill_child(self.worker_pid, ExitReason.REVOKED)
-            if hasattr(pool, "terminate_task"):
-                pool.terminate_task(self.id)
-        super().terminate(pool, signal)
+        for request in remote_control.running(self.id) or [self]:
+            if signal in _DEADLY:
+                kill_child(request.worker_pid, ExitReason.REVOKED)
+                if hasattr(pool, "terminate_task"):
+                    pool.terminate_task(self.id)
+            Request.terminate(request, pool, signal)
 
     def cancel(self, *args: Any, **kwargs: Any) -> None:
         kill_child(self.worker_pid, ExitReason.SHUTDOWN)

@@ -5,11 +5,13 @@ mailbox belongs to one connection. A second worker of the same name cannot have 
 that restarts while the old connection is still open.
 """
 
+from collections.abc import Iterable, Iterator
 from typing import Any
 
-from celery.worker import pidbox
+from celery.worker import control, pidbox
 from celery.worker.consumer import control as stock
 from celery.worker.control import Panel, control_command, inspect_command
+from celery.worker.state import active_requests, requests, reserved_requests
 
 from operations.observability import logs
 from sekali.conf import conf
@@ -53,10 +55,30 @@ class Control(stock.Control):
 def restrict() -> None:
     """Anyone who can write to the broker can send commands, so most need a setting."""
     inspect_command()(stats)
+    control._find_requests_by_id = _find_requests
     if not conf.WORKER_REMOTE_CONTROL:
         for name, command in list(Panel.meta.items()):
             if name in _NOT_ONLY_READING or (command.type == "control" and name not in _EVENTS):
                 control_command(name=name, alias=command.alias)(_refuse)
+
+
+def _find_requests(ids: Iterable[str]) -> Iterator[Any]:
+    """Celery keeps one request for each id, so a duplicate message would hide a running attempt."""
+    for id in ids:
+        found = running(id) or _with_id(reserved_requests, id)
+        if request := found[0] if found else requests.get(id):
+            yield request
+
+
+def running(id: str) -> list[Any]:
+    """The requests with this id that the pool has begun. Any of them may have the attempt."""
+    return _with_id(active_requests, id)
+
+
+def _with_id(held: Any, id: str) -> list[Any]:
+    # Threads change these weak sets, and only the inner set can be copied in one step.
+    alive = (reference() for reference in held.data.copy())
+    return [request for request in alive if request is not None and request.id == id]
 
 
 def _refuse(_state: Any, **_: Any) -> dict[str, str]:

@@ -2,10 +2,13 @@
 
 import uuid
 from collections.abc import Iterator
+from functools import partial
 
 import pytest
 from celery import current_app
 
+from operations.broker import get_broker
+from operations.broker.messages import Outgoing
 from operations.kinds import registry
 from operations.models import Attempt, Operation
 from operations.worker.kind_tasks import REVOKED
@@ -13,6 +16,7 @@ from tests.lab.accepting import accept
 from tests.lab.processes import Stack
 from tests.lab.scripted.models import Effect
 from tests.lab.waiting import wait_until
+from tests.operations.worker.threaded.helpers import at_gate, ended, jobs, start
 
 KIND = "scripted.local"
 
@@ -87,6 +91,28 @@ def test_a_terminated_attempt_is_made_again_and_not_counted(stack: Stack, contro
     outcomes = Attempt.objects.filter(operation_id=id).order_by("epoch")
     assert list(outcomes.values_list("outcome", flat=True)) == ["revoked", "done"]
     assert Effect.objects.filter(operation_id=id).count() == 1
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("processes", "options"), [(3, ()), (1, ("--threads", "3"))])
+def test_one_attempt_is_found_and_terminated_after_a_duplicate(stack, tmp_path, processes, options):
+    worker = start(stack, *options, processes=processes, WORKER_REMOTE_CONTROL="1")
+    first, second = rows = jobs("atomic", 2, gate=(gate := tmp_path / "gate"))
+    at_gate(gate, 2)
+    dropped = partial(worker.events, "message_without_attempt", operation_id=str(first.id))
+    before = len(dropped())
+    get_broker()._send([Outgoing(first.kind, str(first.id), first.kind)])
+    wait_until(lambda: len(dropped()) > before)
+    with current_app.connection_for_write(stack.broker_url) as connection:
+        control = Remote(connection)
+        wait_until(lambda: [len(each) for each in control("active")[0].values()] == [2])
+        (found,) = control("query_task", ids=[str(first.id)])[0].values()
+        assert [state for state, _ in found.values()] == ["active"]
+        control("revoke", task_id=str(first.id), terminate=True)
+    assert wait_until(Attempt.objects.filter(outcome="revoked").first).operation_id == first.id
+    gate.touch()
+    assert ended(rows)[1].state == "done"
+    assert Attempt.objects.filter(operation=second).count() == 1
 
 
 @pytest.mark.full

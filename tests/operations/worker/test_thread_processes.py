@@ -5,10 +5,9 @@ import signal
 from datetime import timedelta
 
 import pytest
-from celery import current_app
 from django.db import connection
 
-from operations.models import Attempt, DeadLetter, Heartbeat
+from operations.models import DeadLetter, Heartbeat
 from tests.lab.waiting import wait_until
 from tests.operations.worker.test_sekali_worker import is_gone
 from tests.operations.worker.threaded.helpers import at_gate, ended, jobs, labels, start
@@ -122,16 +121,3 @@ def test_behind_pgbouncer(stack, pooler, tmp_path):
     gate.touch()
     assert {(row.state, row.attempts) for row in ended(rows)} == {("done", 1)}
     assert labels(rows) == ["after"] * 10 + ["before"] * 10
-
-
-@pytest.mark.full
-def test_remote_control_terminates_one_attempt(stack, tmp_path):
-    start(stack, "--threads", "3", WORKER_REMOTE_CONTROL="1")
-    rows = jobs("atomic", 2, gate=(gate := tmp_path / "gate"))
-    at_gate(gate, 2)
-    with current_app.connection_for_write(stack.broker_url) as broker:
-        current_app.control.revoke(str(rows[0].id), terminate=True, connection=broker)
-    assert wait_until(Attempt.objects.filter(outcome="revoked").first).operation_id == rows[0].id
-    gate.touch()
-    assert ended(rows)[1].state == "done"
-    assert Attempt.objects.filter(operation=rows[1]).count() == 1
