@@ -39,11 +39,10 @@ from operations.states.next_up import wake_on_commit
 
 log = logs.get_logger(__name__)
 
-_READ = "SELECT state, announced FROM operations_operation WHERE id = %(id)s"
-#: An older message says nothing about a later attempt, which may have another deadline.
-_IS_OURS = """o.id = %(id)s AND (
-    o.state = 'pending' AND COALESCE(o.epoch, 0) = %(epoch)s OR o.claimed_by = %(claimed_by)s
-) IS TRUE"""
+#: Each attempt gets a message of its own, so an older one says nothing about a later attempt.
+_IS_AWAITED = "o.state = 'pending' AND COALESCE(o.epoch, 0) = %(epoch)s"
+_READ = f"SELECT {_IS_AWAITED} AS is_awaited FROM operations_operation o WHERE id = %(id)s"  # noqa: S608
+_IS_OURS = f"o.id = %(id)s AND ({_IS_AWAITED} OR o.claimed_by = %(claimed_by)s) IS TRUE"
 _TAKE_ANNOUNCEMENT = """
 UPDATE operations_operation SET announced = true
 WHERE id = %(id)s AND (state = 'cancelled' AND announced IS NULL) IS TRUE
@@ -94,12 +93,12 @@ def _is_duplicate(message: Any, ticket: Ticket) -> bool:
         return False
     with _own_statements():
         row = _read(ticket)
-        return row is not None and row["state"] != "pending"
+        return row is not None and not row["is_awaited"]
     return False  # the claim decides
 
 
 def _read(ticket: Ticket) -> Row | None:
-    return persistently(lambda: fetch_one(_READ, {"id": ticket.id}))
+    return persistently(lambda: fetch_one(_READ, vars(ticket)))
 
 
 @contextmanager

@@ -1,7 +1,9 @@
 """Takes a message where Celery publishes it. All of Celery's code before that runs."""
 
+import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -20,6 +22,7 @@ from operations.database import DatabaseUnavailable, execute, persistently
 from operations.kinds import Kind
 from operations.middleware import chain
 from operations.observability import logs
+from sekali.conf import conf
 
 log = logs.get_logger(__name__)
 
@@ -90,7 +93,7 @@ class StandIn:
 
     def __init__(self, task: Any, kind: Kind, own: dict[str, Any], options: dict[str, Any]) -> None:
         self.task, self.kind, self.own, self.id = task, kind, own, uuid7()
-        self.app = task.app
+        self.app, self._began = task.app, time.monotonic()
         self.is_follow_up = _is_follow_up(options)
         #: That of a group or of beat. It may be the only one that the pool allows.
         self.given = options.get("producer") or options.get("publisher")
@@ -197,7 +200,9 @@ class StandIn:
                 publishing.check_backend(subscription[0])
                 subscription[1](producer)
             if ticket:
-                publishing.publish(self.app, producer, message, ticket)
+                # After a long transaction, the dispatcher may already have taken it for lost.
+                is_late = time.monotonic() - self._began >= conf.SEKALI_LOST_MESSAGE_AGE
+                publishing.publish(self.app, producer, message, replace(ticket, is_resent=is_late))
             for announce in events:
                 with suppress(KombuError):
                     announce(producer)

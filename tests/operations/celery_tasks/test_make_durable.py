@@ -19,6 +19,7 @@ from kombu.common import Broadcast
 from operations import DatabaseUnavailable, KeyReused, testing
 from operations.celery import (
     DurableTask,
+    consuming,
     dispatching,
     left_out,
     make_durable,
@@ -286,6 +287,37 @@ def test_in_a_shared_queue_a_message_is_lost_only_once_it_is_overtaken(app, echo
         assert resend() == 0
         dispatching.note_taken(publishing.Ticket.read(tickets[priority].headers))
         assert resend() == resent
+
+
+def announced(messages):
+    """Those that a worker passes to Celery, which sends ``task_received``."""
+    strategy = mock.Mock()
+    for message in messages:
+        consuming._without_duplicates(strategy)(message, None, mock.Mock(), mock.Mock(), [])
+    return [call.args[0] for call in strategy.mock_calls]
+
+
+def test_only_the_dispatchers_message_starts_a_later_attempt(app):
+    """After ``Reject`` or a lost worker, the broker may also deliver the first one again."""
+    polls = celery_tasks.declare(app, lambda self: self.retry(countdown=0), name="polls", bind=True)
+    polls.delay()
+    (first,) = take(app)
+    first.delivery_info["redelivered"] = True
+    assert announced([first]) == [first]
+    testing.drain(once=True)
+    dispatching.step()
+    (second,) = take(app)
+    assert announced([first, second]) == [second]
+
+
+@pytest.mark.parametrize(("age", "count"), [(0, 0), (1000, 1)])
+def test_a_message_after_a_long_transaction_may_be_a_duplicate(app, echo, settings, age, count):
+    """The worker spares itself the query for any other message."""
+    settings.SEKALI_LOST_MESSAGE_AGE = age
+    echo.delay()
+    messages = take(app)
+    testing.drain()
+    assert len(announced(messages)) == count
 
 
 def test_while_the_broker_is_down_a_call_is_stored_and_nothing_waits_for_it(app, echo, broker):

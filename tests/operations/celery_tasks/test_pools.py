@@ -5,6 +5,7 @@ import signal
 
 import pytest
 from celery.exceptions import TimeLimitExceeded
+from django.db import connection
 
 from operations.models import Operation
 from tests.lab.waiting import PATIENCE, wait_until
@@ -79,6 +80,8 @@ def test_a_database_error_in_the_claim_is_no_failure_and_does_not_end_the_worker
         wait_until(lambda: "attempt_not_settled" in worker.output())
         postgres.start()
         assert (running.get(timeout=PATIENCE), waiting.get(timeout=PATIENCE)) == ("finished", 1)
+        connection.close()
+        wait_until(lambda: row(waiting)[0] == "done")  # the backend has its result earlier
 
         postgres.kill()
         app.control.add_consumer("later")

@@ -156,7 +156,9 @@ def test_a_retry_outlasts_the_time_limit_of_the_run_that_made_it(tasks, notes):
 def test_reject_with_requeue_reopens_the_operation(tasks, notes):
     result = tasks.requeued.delay()
     assert get(result) == "again"
-    assert (ended(result).state, notes.of(result.id).count("ran")) == ("done", 2)
+    assert ended(result).state == "done"
+    get(tasks.echo.delay(1))  # the worker has read the message that Celery has requeued
+    assert notes.of(result.id) == ["task_received", "task_prerun", "ran"] * 2
 
 
 def test_a_duplicate_sends_no_signal_and_terminate_still_finds_the_task(app, tasks, notes):

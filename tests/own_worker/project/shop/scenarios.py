@@ -49,9 +49,9 @@ def results():
     seen["forgotten"] = app.AsyncResult(parent.id).state
 
     progress = tasks.progress.delay()
-    Path("listening.open").touch()
     messages = []  # also those of other tasks that this process has called
-    progress.get(on_message=messages.append)
+    # Celery passes on no message of a task that has ended before get() listens.
+    progress.get(on_message=messages.append, on_interval=Path("listening.open").touch)
     seen["messages"] = [each["status"] for each in messages if each["task_id"] == progress.id]
 
     unheard = tasks.unheard.delay()

@@ -10,6 +10,8 @@ NAMES = ("received", "prerun", "postrun", "success", "failure", "retry", "revoke
 def _receiver(name):
     def receive(sender=None, request=None, state=None, expired=None, terminated=None, **_):
         task = request.task_name if name == "received" else getattr(sender, "name", None)
+        if name == "postrun" and state is None:
+            return  # a child that is being killed may or may not get this far
         if task != "shop.tasks.never_ready" or name == "revoked":  # its count depends on speed
             note("signal", name, task, state, expired, terminated)
 
