@@ -1,4 +1,4 @@
-"""An operation as Celery's ``AsyncResult``, for a project without a result backend."""
+"""An operation as Celery's ``AsyncResult``: without a result backend, or for a ``DurableTask``."""
 
 import json
 import time
@@ -71,10 +71,7 @@ class Operations(DisabledBackend):
             run.report(state, result)
 
     def get_task_meta(self, task_id: str, cache: bool = True) -> Any:  # noqa: ARG002
-        row = _find(task_id)
-        if row is None or row["is_forgotten"]:
-            return {"status": states.PENDING, "result": None}
-        return {"task_id": task_id, **self._meta(row)}
+        return self._meta(task_id, _find(task_id))
 
     def wait_for(self, task_id: str, *args: Any, **options: Any) -> Any:
         return self._wait(task_id, None, *args, **options)
@@ -120,7 +117,9 @@ class Operations(DisabledBackend):
     def forget(self, task_id: str) -> None:
         about_task(_FORGET, task_id)
 
-    def _meta(self, row: Row) -> dict[str, Any]:
+    def _meta(self, task_id: str, row: Row | None) -> dict[str, Any]:
+        if row is None or row["is_forgotten"]:
+            return {"status": states.PENDING, "result": None}
         task = self.app.tasks.get(row["task"])
         note = json.loads(row["note"] or "{}")
         status, data = _status(row, note, tracks_start=bool(task and task.track_started))
@@ -130,6 +129,7 @@ class Operations(DisabledBackend):
         if status in states.EXCEPTION_STATES:
             result, traceback = self.exception_to_python(result), note.get("traceback")
         return {
+            "task_id": task_id,
             "status": status,
             "result": result,
             "traceback": traceback,
@@ -140,6 +140,31 @@ class Operations(DisabledBackend):
 
 #: It keeps no state, and reading Celery's settings for a new one would slow down every call.
 _backend_of = lru_cache(maxsize=8)(Operations)
+
+
+class _BeforeBackend(Operations):
+    """Stands before the project's result backend, which learns of some endings only later."""
+
+    def __init__(self, app: Any, projects: Any) -> None:
+        vars(self).update(vars(_backend_of(app)))
+        self._projects = projects
+        # A group waits for all its results in the project's backend.
+        self.supports_native_join = projects.supports_native_join
+        self.add_pending_result = projects.add_pending_result
+        self.remove_pending_result = projects.remove_pending_result
+
+    def _meta(self, task_id: str, row: Row | None) -> dict[str, Any]:
+        stored = super()._meta(task_id, row)
+        # Only the backend knows a call that was left to Celery, or that has replaced this one.
+        if row is None or row["state"] == State.DONE:
+            known: dict[str, Any] = self._projects.get_task_meta(task_id)
+            if known["status"] in states.READY_STATES or stored["status"] != states.SUCCESS:
+                return known
+        return stored
+
+    def forget(self, task_id: str) -> None:
+        super().forget(task_id)
+        self._projects.forget(task_id)
 
 
 def _status(row: Row, note: dict[str, Any], *, tracks_start: bool) -> tuple[str, Any]:
@@ -183,16 +208,20 @@ class DurableResult(AsyncResult):
     def __init__(
         self,
         id: str,
-        backend: Any = None,  # noqa: ARG002  (copies and pickles pass it)
+        backend: Any = None,
         task_name: str | None = None,
         app: Any = None,
         parent: Any = None,
     ) -> None:
         app = app_or_default(app)
-        super().__init__(id, _backend_of(app), task_name, app, parent)
+        backend = backend or app.backend
+        if not isinstance(backend, Operations):
+            is_disabled = isinstance(backend, DisabledBackend)
+            backend = _backend_of(app) if is_disabled else _BeforeBackend(app, backend)
+        super().__init__(id, backend, task_name, app, parent)
 
     def exists(self) -> bool:
-        return _find(self.id) is not None
+        return _find(self.id) is not None or self.state != states.PENDING
 
     def __reduce_args__(self) -> tuple[Any, ...]:
         return self.id, None, None, None, self.parent

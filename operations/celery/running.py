@@ -83,8 +83,10 @@ class Run:
     #: The ids of the tasks that it has called, and how often it has called each follow-up.
     children: list[str] = field(default_factory=list)
     follow_ups: Counter[str] = field(default_factory=Counter)
-    #: Holds the changes of an atomic task that commits together with the end of its attempt.
+    #: Holds the changes of an atomic task on ``sekali_worker``, and of its hooks.
     savepoint: ExitStack | None = None
+    #: Writes such a task's success to the result backend.
+    success: Callable[[], object] | None = None
     #: An atomic task that commits when its function returns has not called that yet.
     awaits_function: bool = False
     is_lost: bool = False

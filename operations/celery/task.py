@@ -70,9 +70,9 @@ class DurableTask(DjangoTask):
 
     def AsyncResult(self, task_id: str, **kwargs: Any) -> Any:  # noqa: N802
         is_stored = selection.is_durable(self) and connection.vendor == "postgresql"
-        if self.app.conf.task_always_eager or not is_stored or running.has_backend(self):
+        if self.app.conf.task_always_eager or not is_stored or selection.is_relayed(self):
             return super().AsyncResult(task_id, **kwargs)
-        return DurableResult(task_id, task_name=self.name, app=self.app, **kwargs)
+        return DurableResult(task_id, self.backend, self.name, self.app, **kwargs)
 
     def update_state(
         self, task_id: Any = None, state: str | None = None, meta: Any = None, **kwargs: Any

@@ -4,11 +4,12 @@ import json
 from collections.abc import Callable
 from contextlib import ExitStack
 from datetime import UTC, datetime
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
 from celery import states
 from celery.app import trace
+from celery.app.task import Context
 from celery.exceptions import Ignore, Reject
 from celery.utils.nodenames import gethostname
 from django.db import transaction
@@ -25,6 +26,7 @@ from operations.celery.running import (
     delivered,
     has_backend,
     is_in_worker,
+    run_of,
     stored_call,
     was_requeued,
 )
@@ -32,6 +34,7 @@ from operations.celery.selection import options_of
 from operations.database import execute
 from operations.errors import Cancelled, ClaimLost
 from operations.states.ending_types import Done
+from sekali.conf import conf
 
 #: An atomic task has committed. If its worker dies now, the next attempt only reports that.
 _KEEP_RETURNED = """
@@ -49,25 +52,73 @@ def run(task: Any, claim: Claim) -> Done:
     task = delivery.task if delivery else task
     args, kwargs, request = _read(task, claim, delivery)
     this = Run(task, claim, request, args)
-    is_atomic = options_of(task).get("atomic")
+    is_atomic = bool(options_of(task).get("atomic"))
     with claim.session.without_timeouts():
-        if not is_atomic:
-            return this.ending(_trace(this, args, kwargs, delivery))
-        if delivery or has_backend(task):
-            # The backend must not show a success before its changes are visible.
-            this.awaits_function = True
-            return this.ending(_trace(this, args, kwargs, delivery))
-        with claim.fenced():
-            with ExitStack() as this.savepoint:
-                this.savepoint.enter_context(transaction.atomic())
-                value = _trace(this, args, kwargs, None)
-            try:
-                claim.requested_end = done = this.ending(value)
-            except Decided as decided:
-                failure = decided  # what the hooks have done must commit
+        if is_atomic and not (delivery or claim.kind.relayed):
+            return _run_in_transaction(this, args, kwargs)
+        this.awaits_function = is_atomic
+        return this.ending(_trace(this, args, kwargs, delivery))
+
+
+def _run_in_transaction(this: Run, args: Any, kwargs: Any) -> Done:
+    """On ``sekali_worker``, the transaction of an atomic task also holds its hooks."""
+    claim, task = this.claim, this.task
+    if returned := _kept_returned(this):
+        request = Context(this.request, args=args, kwargs=kwargs)
+        stores = not task.ignore_result
+        this.success = partial(task.backend.mark_as_done, request.id, returned[0], request, stores)
+        _report_success(this)
+        return this.ending(returned[0])
+    if has_backend(task):
+        _postpone_success(task.backend)
+    ending: Done | Decided
+    with claim.fenced():
+        with ExitStack() as this.savepoint:
+            this.savepoint.enter_context(transaction.atomic())
+            value = _trace(this, args, kwargs, None)
+        try:
+            ending = this.ending(value)
+        except Decided as decided:
+            ending = decided  # what the hooks have done must commit
+        else:
+            if this.success:
+                _keep_returned(this, [value])
             else:
-                return done
-        raise failure
+                claim.requested_end = ending
+    if isinstance(ending, Decided):
+        raise ending
+    _report_success(this)
+    return ending
+
+
+def _postpone_success(backend: Any) -> None:
+    """The backend must not show a success before its changes are visible."""
+    if hasattr(backend.mark_as_done, "postpones"):
+        return
+    original = backend.mark_as_done
+
+    def mark_as_done(
+        task_id: str, result: Any, request: Any = None, store_result: bool = True, **options: Any
+    ) -> None:
+        write = partial(original, task_id, result, request, store_result, **options)
+        this = run_of(task_id)
+        if this is None or this.savepoint is None:
+            write()
+            return
+        if store_result:  # a value that it cannot take fails the task, as it would have
+            backend.encode(backend.prepare_value(result))
+        this.success = write
+
+    mark_as_done.postpones = True  # type: ignore[attr-defined]
+    backend.mark_as_done = mark_as_done
+
+
+def _report_success(this: Run) -> None:
+    try:
+        if this.success:
+            this.success()
+    except Exception as error:  # the task has committed, so it must not end as a failure
+        raise Decided(error, retry_in=conf.SEKALI_CLAIM_TTL) from error
 
 
 def _read(task: Any, claim: Claim, delivery: Delivery | None) -> tuple[Any, Any, dict[str, Any]]:
@@ -103,6 +154,7 @@ def _trace(this: Run, args: Any, kwargs: Any, delivery: Delivery | None) -> Any:
         with this.entered():
             outcome = tracer(this.request["id"], args, kwargs, this.request)
     except Exception as error:  # noqa: BLE001  (from a hook, or from the handling of an error)
+        _roll_back(this)
         outcome = this.error = error
         this.state = states.REJECTED if isinstance(error, Reject) else states.FAILURE
     else:
@@ -129,11 +181,17 @@ def _on_error(state: str, error: BaseException) -> Any:
     """The tracer calls this before the hooks and ``link_error``, whose effects must stay."""
     this = current.get()
     assert this is not None
-    if this.savepoint is not None and this.error is None and state != states.IGNORED:
-        transaction.set_rollback(True)
-        this.savepoint.close()
+    if state != states.IGNORED:
+        _roll_back(this)
     this.error = error
     return trace.TraceInfo(state, error)
+
+
+def _roll_back(this: Run) -> None:
+    if this.savepoint is not None:
+        transaction.set_rollback(True)
+        this.savepoint.close()
+        this.savepoint = this.success = None
 
 
 def _committing(task: Any, function: Callable[..., Any]) -> Callable[..., Any]:
@@ -155,21 +213,32 @@ def _committing(task: Any, function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _commit_once(this: Run, function: Callable[[], Any]) -> Any:
-    claim = this.claim
-    if text := claim.payload["celery"].get("sekali_returned"):
-        if not (returned := json.loads(text)):
+    if (returned := _kept_returned(this)) is not None:
+        if not returned:
             raise Ignore
-        return codec.decode(returned[0], this.task.serializer)
+        return returned[0]
     ignored = None
-    with claim.fenced():
+    with this.claim.fenced():
         try:
-            returned = [as_data(this.task, value := function())]
+            returned = [function()]
         except Ignore as error:  # such as that of ``replace()``, which is no failure
             returned, ignored = [], error
         if this.next_call is None and not transaction.get_rollback():
             while this.postponed:
                 this.postponed.pop(0)()
-            execute(_KEEP_RETURNED, {"id": claim.id, "text": json.dumps(json.dumps(returned))})
+            _keep_returned(this, returned)
     if ignored:
         raise ignored
-    return value
+    return returned[0]
+
+
+def _keep_returned(this: Run, returned: list[Any]) -> None:
+    """:param returned: the task's value, or nothing if it has raised ``Ignore``"""
+    text = json.dumps([as_data(this.task, value) for value in returned])
+    execute(_KEEP_RETURNED, {"id": this.claim.id, "text": json.dumps(text)})
+
+
+def _kept_returned(this: Run) -> list[Any] | None:
+    """None unless an earlier attempt has committed."""
+    text = this.claim.payload["celery"].get("sekali_returned")
+    return [codec.decode(data, this.task.serializer) for data in json.loads(text)] if text else None

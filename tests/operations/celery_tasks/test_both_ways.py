@@ -10,6 +10,7 @@ from unittest import mock
 import pytest
 from celery import group
 from celery.exceptions import TaskRevokedError, WorkerLostError
+from django.contrib.auth.models import Group
 from django.core.management import CommandError, call_command
 from django.db import connection, transaction
 from django.db.models.functions import Now
@@ -24,6 +25,7 @@ from operations.dead_letters.obstacles import CannotReplay
 from operations.dead_letters.representation import LetterDetails
 from operations.dead_letters.run_again import run_again
 from operations.models import DeadLetter, Operation
+from tests.lab.waiting import PATIENCE
 from tests.operations.celery_tasks import declare
 
 
@@ -172,17 +174,63 @@ def test_children_and_on_message_without_a_backend(task, echo):
 
 
 @pytest.mark.usefixtures("backend")
-def test_with_a_backend_results_are_celerys_own(either_app, task, echo):
+@pytest.mark.parametrize("order", [1, -1])
+def test_with_a_backend_a_group_may_mix_durable_and_plain_tasks(either_app, task, echo, order):
     plain = task(name="plain", sekali=False)(lambda: 2)
-    result = group(echo.s(1), plain.s()).delay()
+    result = group([echo.s(1), plain.s()][::order]).delay()
+
+    def work():
+        testing.drain()
+        either_app.backend.mark_as_done(result.results[::order][1].id, 2)  # as its worker would
+
+    assert result.get(timeout=PATIENCE, on_interval=work) == [1, 2][::order]
+
+
+@pytest.mark.usefixtures("backend")
+def test_with_a_backend_a_task_can_be_replaced_by_a_group(either_app, task, echo):
+    """``DurableTask`` leaves the parts of the chord to Celery, whose worker this test plays."""
+    result = task(name="t", bind=True)(lambda self: self.replace(group(echo.s(1)))).delay()
     testing.drain()
-    either_app.backend.mark_as_done(result[1].id, 2)  # as its worker would
-    assert (type(result[0]), result.get(timeout=30)) == (either_app.AsyncResult, [1, 2])
+    if Operation.objects.count() == 1:
+        assert result.state == "PENDING"
+        either_app.backend.mark_as_done(result.id, [1])
+    assert result.get(timeout=PATIENCE) == [1]
+
+
+@pytest.mark.usefixtures("backend")
+def test_with_a_backend_ignore_result_forget_and_children(either_app, task, echo):
+    ignored = echo.apply_async(["value-1"], ignore_result=True)
+    parent = task(name="parent")(lambda: echo.delay("x" * 300_000).id).delay()
+    testing.drain()
+    assert [(each.id, len(each.get())) for each in parent.children] == [(parent.get(), 300_000)]
+    parent.forget()
+    assert parent.state == either_app.AsyncResult(parent.id).state == "PENDING"
+    assert (ignored.result, "value-1" in everything_stored()) == (None, False)
+
+
+@pytest.mark.usefixtures("backend")
+def test_an_atomic_task_commits_once_and_only_then_tells_the_backend(either_app, task):
+    @task(sekali={"atomic": True})
+    def create(name):
+        return Group.objects.create(name=name).name
+
+    depths, store = [], either_app.backend.store_result
+
+    def store_result(*args, **options):
+        depths.append(len(connection.atomic_blocks))
+        return store(*args, **options)
+
+    result = create.delay("once")
+    with mock.patch.object(either_app.backend, "store_result", store_result):
+        testing.drain(crash=True)
+    assert set(depths) == {len(connection.atomic_blocks)}
+    assert (either_app.AsyncResult(result.id).result, Group.objects.count()) == ("once", 1)
 
 
 @pytest.mark.usefixtures("backend")
 @pytest.mark.parametrize("ending", ["revoked", "expired", "lost"])
 def test_the_backend_learns_of_endings_that_no_tracer_saw(task, echo, settings, ending):
+    """Until the dispatcher has announced them, the backend is the negative control."""
     told = []
     errback = task(name="errback")(lambda id: told.append(id))  # noqa: PLW0108
     expires = -1 if ending == "expired" else None
@@ -194,6 +242,7 @@ def test_the_backend_learns_of_endings_that_no_tracer_saw(task, echo, settings, 
         assert states.claim(Operation.objects.get().pk, "celery:echo", claimed_by="p#1", fifo=False)
         states.rescue_claims_of("p")
     testing.drain()
+    result = echo.app.AsyncResult(result.id)
     assert result.state == "PENDING"
     for _ in range(2):
         announce()
