@@ -30,7 +30,7 @@ from operations.kinds import Kind, invocation, is_kind_name, registry
 from operations.middleware import chain
 from operations.observability import logs, process_counts, redaction, traces
 from operations.observability.metrics import UNCLAIMED
-from operations.states import cancellation, claims, deferral, rates, reading, steps
+from operations.states import cancellation, claims, deferral, rates, reading, steps, unknown_kinds
 from operations.states.claimed_row import ClaimedRow
 from operations.states.claims import ClaimRequest
 from operations.states.ending_types import Dead, Defer, Done, Failure, Retry
@@ -330,16 +330,12 @@ def _log_failure(ending: AnyEnding, error: BaseException) -> None:
 
 def defer_unknown_kind(id: uuid.UUID, kind_name: str) -> DeliveryOutcome:
     """Defer an operation whose kind this process does not know: a newer version may know it."""
-    if not is_kind_name(kind_name):
+    found = is_kind_name(kind_name) and patiently(lambda: unknown_kinds.defer(id, kind_name))
+    if not found:
         return DeliveryOutcome.UNKNOWN
-    too_long = patiently(lambda: deferral.defer_unknown_kind(id, kind_name))
-    if too_long is None:
-        return DeliveryOutcome.UNKNOWN
-    if not too_long:
-        return without_attempt(id, kind_name, DeliveryOutcome.BUSY)
-    failure = deferral.unknown_kind(kind_name)
-    publish_woken(patiently(lambda: deferral.expire_waiting(id, failure)))
-    return without_attempt(id, kind_name, DeliveryOutcome.DEAD)
+    publish_woken(found.woken)
+    outcome = DeliveryOutcome.DEAD if found.dead else DeliveryOutcome.BUSY
+    return without_attempt(id, kind_name, outcome)
 
 
 def revoke(id: uuid.UUID) -> bool:

@@ -19,7 +19,7 @@ from operations.observability import logs
 from operations.observability.redaction import redact
 from operations.observability.signature import signature
 from operations.observability.stored_text import MESSAGE_LIMIT, storable
-from operations.states import deferral
+from operations.states import unknown_kinds
 from operations.states.ending_types import Failure
 from operations.states.messages import Envelope
 from sekali.conf import conf
@@ -28,6 +28,7 @@ from sekali.database import sql_cursor
 
 log = logs.get_logger(__name__)
 
+_UNDELIVERABLE = "Its messages have gone to the dead letter queue for too long."
 #: Messages that are read at once.
 BATCH = 20
 #: Most batches of one run.
@@ -141,19 +142,15 @@ def _defer_operation(found: Diagnosis) -> list[Envelope] | None:
         recorded
     """
     assert found.operation is not None
-    too_long = deferral.defer_unknown_kind(found.operation, found.task)
-    if too_long is None:
+    cause = Category.UNROUTABLE, "UndeliverableMessages", _UNDELIVERABLE
+    failure = Failure(*cause, signature=signature(*cause, found.task))
+    if (deferred := unknown_kinds.defer(found.operation, found.task, failure)) is None:
         return None
     log.warning(
         "operation_deferred",
         extra={"operation_id": str(found.operation), "kind": found.task, "reason": found.detail},
     )
-    if not too_long:
-        return []
-    message = "Its messages have gone to the dead letter queue for too long."
-    cause = signature(Category.UNROUTABLE, "UndeliverableMessages", message, found.task)
-    failure = Failure(Category.UNROUTABLE, "UndeliverableMessages", message, signature=cause)
-    return deferral.expire_waiting(found.operation, failure)
+    return deferred.woken
 
 
 def _as_json(value: Any, depth: int = 0) -> Any:

@@ -8,7 +8,7 @@
 
     pending ──cancel, revoke──▶ cancelled       only if nothing has ever claimed it
     pending ──expire──▶ cancelled               not claimed by its deadline
-    pending ──expire_waiting──▶ dead
+    pending ──give_up──▶ dead                   if no process knows its kind
     running ──rescue──▶ dead                    after too many lost workers
     dead ──replay──▶ pending
     dead ──discard──▶ cancelled                 after a compensation, if effects must be undone
@@ -36,16 +36,12 @@ from operations.states.dead_letters import (
     replay,
     replay_edited,
 )
-from operations.states.deferral import (
-    defer,
-    defer_unknown_kind,
-    expire_unknown_kinds,
-    expire_waiting,
-)
+from operations.states.deferral import defer
 from operations.states.deprecated import (
     OwnerOverWindow,
     due_kinds,
     enqueue_lost,
+    expire_waiting,
     mark_unsent,
     owners_over_window,
     park,
@@ -58,6 +54,8 @@ from operations.states.reading import exists, find
 from operations.states.rescue import Rescued, rescue_claims_of, rescue_expired
 from operations.states.rescue import return_claims_of as release
 from operations.states.settlement import settle
+from operations.states.unknown_kinds import expire as expire_unknown_kinds
+from operations.states.unknown_kinds import postpone as defer_unknown_kind
 
 # Deprecated aliases of what earlier releases exported. Import from the modules, and add none.
 __all__ = [

@@ -6,8 +6,9 @@ from datetime import datetime
 from typing import NamedTuple
 
 from operations.database import execute, fetch_all
-from operations.states import outbox
+from operations.states import outbox, unknown_kinds
 from operations.states.deferral import set_aside
+from operations.states.ending_types import Failure
 from operations.states.messages import Envelope, messages
 from operations.states.shared_sql import IN_LINE
 from sekali.conf import conf
@@ -37,6 +38,11 @@ def postpone(limit: int) -> int:  # noqa: ARG001
 def park(id: uuid.UUID, kind: str) -> bool:
     """Deprecated: ``deferral.set_aside`` for a caller that publishes nothing."""
     return set_aside(id, kind) is not None
+
+
+def expire_waiting(id: uuid.UUID, failure: Failure) -> list[Envelope]:
+    """Deprecated: make a dead letter of a pending operation that was deferred for too long."""
+    return unknown_kinds.give_up("", id, failure).woken
 
 
 def due_kinds() -> dict[str, int]:
