@@ -89,7 +89,7 @@ class DeliveryOutcome(enum.Enum):
 
 
 def stops_process(error: BaseException) -> bool:
-    """Whether the worker is stopping this process. Its main process then releases the claim."""
+    """Whether the worker is stopping this process. Its main process then returns the claim."""
     # Celery's pool turns a signal into sys.exit(number - 256).
     return isinstance(error, SystemExit) and error.code in range(-255, signal.NSIG - 256)
 

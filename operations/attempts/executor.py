@@ -179,7 +179,7 @@ class Executor:
             for dependency in dependencies.registered(claim.kind.dependencies):
                 if refusal := dependency.refusal(endings.seconds_deferred(claim)):
                     raise refusal
-            if not patiently(lambda: claims.release_unique_key(claim.row)):
+            if not patiently(lambda: claims.drop_unique_key(claim.row)):
                 delay = min(conf.SEKALI_PARK_DELAY, endings.seconds_deferred(claim) / 4 + HANDOVER)
                 raise NotReady(delay, "A transaction that has enqueued it is still open.")
         except NotReady as cause:

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 from operations.database import fetch_all
 from operations.kinds import registry
-from operations.states.shared_sql import BACKLOG, BLOCKED_BY_DEAD
+from operations.states.shared_sql import BACKLOG, BLOCKED_BY_DEAD, RUNNING
 
 
 @dataclass(frozen=True)
@@ -52,7 +52,7 @@ SELECT * FROM (
     ) AS o GROUP BY kind
 ) AS pending FULL JOIN (
     SELECT kind, count(*) AS running FROM operations_operation
-    WHERE state = 'running' AND due_at IS NOT NULL GROUP BY kind
+    WHERE {RUNNING} GROUP BY kind
 ) AS running USING (kind) FULL JOIN (
     SELECT kind, accepting, paused, rate, max_running,
         shed_until > statement_timestamp() AS shedding

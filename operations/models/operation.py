@@ -40,9 +40,10 @@ class Operation(PinnedModel):
     epoch = models.BigIntegerField(null=True, help_text="The fencing token of the last claim.")
     claimed_by = models.CharField(max_length=255, blank=True, default="")
     not_before = models.DateTimeField(help_text="No claim before this time.")
-    # The dispatcher leaves the row alone until this time, and then does what is overdue: it wakes
-    # a sleeper, sends a message, replaces one that is lost, or rescues a claim without a heartbeat.
-    # A parked row is left alone for longer. Only `not_before` holds back a claim.
+    # When the row's present wait ends, and others may take it up. It waits for its delay, for its
+    # own message, for room in its rate, or, while it runs, for the worker that has the claim. A
+    # time in the past says since when it has been due, and NULL that it has ended. Only
+    # `not_before` holds back a claim.
     due_at = models.DateTimeField(null=True, help_text="When the dispatcher looks at it next.")
     sent_at = models.DateTimeField(
         null=True, help_text="When the message was sent last; empty: it must be sent."
@@ -126,7 +127,7 @@ class Operation(PinnedModel):
             ),
         ]
         indexes: ClassVar = [
-            # What the dispatcher has to send, by priority and lane; see ``states.next_up``.
+            # What workers pull, by priority and lane; see ``states.next_up``.
             models.Index(
                 F("kind"),
                 F("parked"),
@@ -163,7 +164,7 @@ class Operation(PinnedModel):
                 condition=Q(asleep=True, finished_at__isnull=True),
                 name="operations_sleepers",
             ),
-            # What waits for the rate of its key, in the order of release.
+            # What waits for the rate of its key, in the order in which it gets room.
             models.Index(
                 F("kind"),
                 F("rate_key"),
@@ -184,8 +185,8 @@ class Operation(PinnedModel):
                 condition=Q(parent_step__isnull=False),
                 name="operations_children",
             ),
-            # What runs. Only a statement that names `due_at` can use this index. Otherwise the
-            # planner would read all of it for one resource while it expects an empty table.
+            # What runs. Only a statement with ``shared_sql.RUNNING`` can use this index. Otherwise
+            # the planner would read all of it for one resource while it expects an empty table.
             models.Index(
                 fields=["due_at"],
                 condition=Q(due_at__isnull=False, state="running"),

@@ -16,6 +16,7 @@ from operations.states.shared_sql import (
     CLAIM_IS_HELD,
     CLAIMED_COLUMNS,
     INVALIDATE,
+    RUNNING,
     claim_parameters,
     invalidation_parameters,
 )
@@ -151,7 +152,7 @@ WHERE id = (SELECT id FROM operations_operation WHERE {CLAIM_IS_HELD} FOR UPDATE
 CLOSE_UNIQUE_KEY = f"UPDATE operations_operation SET unique_key = id::text WHERE {CLAIM_IS_HELD}"
 
 
-def release_unique_key(claim: ClaimedRow) -> bool:
+def drop_unique_key(claim: ClaimedRow) -> bool:
     """From now on the same ``unique`` value makes a new operation. Call it before the handler.
 
     :returns: False while a transaction that has joined this operation is open. The handler must
@@ -186,7 +187,7 @@ FIND_CLAIM = f"""
 SELECT o.id, {CLAIMED_COLUMNS}, o.epoch AS prior_epoch, o.started_at AS prior_started_at
 FROM operations_operation AS o
 WHERE (%(id)s::uuid IS NULL OR o.id = %(id)s::uuid)
-  AND o.state = 'running' AND o.due_at IS NOT NULL AND o.claimed_by = %(claimed_by)s
+  AND {RUNNING} AND o.claimed_by = %(claimed_by)s
 """
 
 

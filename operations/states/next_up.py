@@ -34,6 +34,7 @@ from operations.states.shared_sql import (
     IS_DUE,
     IS_EXPIRED,
     LINE_ORDER,
+    RUNNING,
 )
 
 #: The most operations that one statement reads or parks.
@@ -167,7 +168,7 @@ WITH next AS MATERIALIZED (
               %(limited)s AND (rate IS NOT NULL OR max_running IS NOT NULL)
               AND (NOT %(locked)s OR max_running <= (
                   SELECT count(*) FROM operations_operation
-                  WHERE kind = control.kind AND state = 'running' AND due_at IS NOT NULL
+                  WHERE kind = control.kind AND {RUNNING}
               ))
           ))
       )

@@ -19,7 +19,7 @@ from typing import Any
 from operations.database import INDEXES_ONLY, execute, fetch_all, fetch_one, read_committed
 from operations.kinds import Kind, registry
 from operations.states.claimed_row import ClaimedRow
-from operations.states.shared_sql import IS_DUE
+from operations.states.shared_sql import IS_DUE, RUNNING
 
 #: The keys of a kind that one call puts back, and the starts that one statement deletes.
 BATCH = 2_000
@@ -60,7 +60,7 @@ def rate_parameters(kind: Kind | None) -> dict[str, Any]:
 HELD = f"""(
     SELECT kind::text, NULL::timestamptz AS until FROM operations_kindcontrol AS control
     WHERE paused OR max_running IS NOT NULL AND max_running <= cardinality(array_positions(ARRAY(
-        SELECT kind FROM operations_operation WHERE state = 'running' AND due_at IS NOT NULL
+        SELECT kind FROM operations_operation WHERE {RUNNING}
     ), control.kind))
     UNION ALL
     SELECT rate.kind, lapses_at FROM (

@@ -18,6 +18,7 @@ from operations.states.shared_sql import (
     CLAIM_IS_HELD,
     INSERT_ATTEMPTS,
     INSERT_DEAD_LETTERS,
+    RUNNING,
     claim_parameters,
     failure_parameters,
 )
@@ -74,7 +75,7 @@ FROM freed
 RESCUE = f"""
 WITH lost AS (
     SELECT id, claimed_by, sent_at, epoch, not_before, losses FROM operations_operation AS o
-    WHERE state = 'running' AND due_at IS NOT NULL AND (
+    WHERE {RUNNING} AND (
         starts_with(claimed_by, %(process)s)
         OR %(process)s::text IS NULL AND due_at <= statement_timestamp() AND NOT {CLAIM_IS_ALIVE}
     )
@@ -143,7 +144,7 @@ def rescue_claims_of(
 RETURN_CLAIMS = f"""
 WITH held AS (
     SELECT id, claimed_by, sent_at, epoch, not_before FROM operations_operation
-    WHERE state = 'running' AND due_at IS NOT NULL AND starts_with(claimed_by, %(process)s)
+    WHERE {RUNNING} AND starts_with(claimed_by, %(process)s)
     FOR NO KEY UPDATE
 ), freed AS (
     UPDATE operations_operation AS o

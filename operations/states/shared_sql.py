@@ -34,6 +34,9 @@ def claim_parameters(claim: ClaimedRow) -> dict[str, Any]:
     return {"id": claim.id, "epoch": claim.epoch, "claimed_by": claim.claimed_by}
 
 
+#: Running, spelled so that it matches the index of all running operations.
+RUNNING = "state = 'running' AND due_at IS NOT NULL"
+
 #: Has the claim on the running ``o`` time left, of its own or by a heartbeat?
 CLAIM_IS_ALIVE = """
 (o.due_at > statement_timestamp() OR EXISTS (

@@ -1,4 +1,4 @@
-"""Takes back the operation of a child that has died, and bounds the shutdown.
+"""Recovers the claim of a child that has died, and bounds the shutdown.
 
 Celery only marks such a task as failed, and waits for running tasks without limit. A thread does
 the work, because the event loop stands still during a shutdown and while the broker is down.
@@ -24,8 +24,8 @@ from sekali.conf import conf
 log = logs.get_logger(__name__)
 
 INTERVAL = 0.1
-#: Seconds for which a worker that stops tries to release its operations.
-RELEASE_PATIENCE = 3.0
+#: Seconds for which a worker that stops tries to recover its claims.
+RECOVERY_PATIENCE = 3.0
 
 
 class ExitReason(enum.Enum):
@@ -91,7 +91,7 @@ class ChildWatch(bootsteps.StartStopStep):
 
     def _finish_shutdown(self, **_: object) -> None:
         self._deadline = 0
-        self._thread.join(RELEASE_PATIENCE)
+        self._thread.join(RECOVERY_PATIENCE)
 
     def _watch(self) -> None:
         while prefork.children or self._deadline:

@@ -15,7 +15,7 @@ import yaml
 from deploy.local import TREE
 from deploy.local.command import Command
 from deploy.local.django_checks import PRODUCTION
-from operations.worker.child_watch import RELEASE_PATIENCE
+from operations.worker.child_watch import RECOVERY_PATIENCE
 from sekali import env
 from tests.deploy.container_image import FILE, Image, read_image
 from tests.lab.process import Process
@@ -75,7 +75,7 @@ def test_servers_start_before_the_platform_and_end_after_it() -> None:
 def test_the_time_to_stop_is_longer_than_that_of_the_processes() -> None:
     grace = env.VARIABLES["SEKALI_SHUTDOWN_GRACE"].default
     assert seconds(SERVICES["api"]["stop_grace_period"]) > grace + 1
-    assert seconds(SERVICES["worker"]["stop_grace_period"]) > grace + RELEASE_PATIENCE + 1
+    assert seconds(SERVICES["worker"]["stop_grace_period"]) > grace + RECOVERY_PATIENCE + 1
 
 
 def test_mounted_files_exist_and_passwords_are_never_written_down() -> None:

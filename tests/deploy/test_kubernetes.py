@@ -11,7 +11,7 @@ import yaml
 from deploy.local import TREE
 from operations.kinds import registry
 from operations.observability.metrics import METRICS
-from operations.worker.child_watch import RELEASE_PATIENCE
+from operations.worker.child_watch import RECOVERY_PATIENCE
 from sekali import env
 from sekali.conf import short_names
 
@@ -107,7 +107,7 @@ def test_a_worker_may_end_its_attempts() -> None:
         env.VARIABLES["SEKALI_TIME_LIMIT"].default, *(kind.time_limit for kind in registry.kinds())
     )
     assert longest < float(given["value"])
-    assert float(given["value"]) + RELEASE_PATIENCE < pod["terminationGracePeriodSeconds"]
+    assert float(given["value"]) + RECOVERY_PATIENCE < pod["terminationGracePeriodSeconds"]
 
 
 def test_an_api_may_answer_its_requests() -> None:

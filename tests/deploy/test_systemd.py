@@ -21,7 +21,7 @@ from deploy.local import TREE, platform_commands
 from deploy.local.ports import HOST
 from deploy.local.private_files import private_directory
 from deploy.local.server_account import server_account
-from operations.worker.child_watch import RELEASE_PATIENCE
+from operations.worker.child_watch import RECOVERY_PATIENCE
 from sekali import env
 from tests.lab.process import Process
 from tests.lab.processes import Stack
@@ -42,7 +42,7 @@ def test_the_time_to_stop_is_longer_than_that_of_the_processes() -> None:
     grace = env.VARIABLES["SEKALI_SHUTDOWN_GRACE"].default
     assert float(option("sekali-api.service", "TimeoutStopSec")) > grace + 1
     worker = float(option("sekali-worker@.service", "TimeoutStopSec"))
-    assert worker > grace + RELEASE_PATIENCE + 1
+    assert worker > grace + RECOVERY_PATIENCE + 1
 
 
 def test_each_service_starts_a_role_and_the_target_starts_services() -> None:

@@ -116,7 +116,7 @@ def test_a_missed_merge_is_found(mixed, monkeypatch):
         return found(invariants.a_handler_sees_every_call_that_it_stands_for)
 
     assert deliver_while_a_caller_has_merged() == []
-    monkeypatch.setattr(claims, "release_unique_key", lambda _: True)
+    monkeypatch.setattr(claims, "drop_unique_key", lambda _: True)
     (missed,) = deliver_while_a_caller_has_merged()
     assert missed.endswith("saw the calls [] of [2]")
 

@@ -347,7 +347,7 @@ def test_unique_merges_only_into_an_operation_that_has_not_started(servers):
     assert run(first.id).state == "pending"  # waits for its retry
     second = job.enqueue(0)
     assert run(first.id).attempts == 2
-    assert claims.release_unique_key(claim(second.id, job.kind.name).row)
+    assert claims.drop_unique_key(claim(second.id, job.kind.name).row)
     assert len({first, second, job.enqueue(0)}) == 3
 
 

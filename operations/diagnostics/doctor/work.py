@@ -17,7 +17,7 @@ from operations.kinds import registry
 from operations.models import DeadLetter, ReplayRun
 from operations.observability.durations import duration
 from operations.observability.running_workers import queues_by_worker
-from operations.states.shared_sql import CLAIM_IS_ALIVE
+from operations.states.shared_sql import CLAIM_IS_ALIVE, RUNNING
 from sekali.conf import conf
 from sekali.database import sql_cursor
 
@@ -95,7 +95,7 @@ WITH busy AS (
         array_agg(DISTINCT kind) AS kinds, min(id::text) AS example,
         extract(epoch FROM statement_timestamp() - max(started_at))::float8 AS seconds
     FROM operations_operation AS o
-    WHERE state = 'running' AND due_at IS NOT NULL AND {CLAIM_IS_ALIVE}
+    WHERE {RUNNING} AND {CLAIM_IS_ALIVE}
     GROUP BY 1
 ), recent AS (
     SELECT kind, worker, started_at, finished_at FROM operations_attempt
@@ -250,10 +250,10 @@ def check_time_limits() -> Iterator[Finding]:
                 )
 
 
-_RUNNING_LONG = """
+_RUNNING_LONG = f"""
 SELECT id, kind, extract(epoch FROM statement_timestamp() - started_at)::float8
 FROM operations_operation
-WHERE state = 'running' AND due_at IS NOT NULL
+WHERE {RUNNING}
   AND started_at < statement_timestamp() - %s * interval '1 second'
 ORDER BY started_at LIMIT 10
-"""
+"""  # noqa: S608

@@ -33,7 +33,7 @@ from operations.states.claimed_row import ClaimedRow
 from operations.states.ending_types import Defer
 from operations.states.rescue import SHARED
 from operations.worker import prefork
-from operations.worker.child_watch import RELEASE_PATIENCE, ExitReason, recover_claims
+from operations.worker.child_watch import RECOVERY_PATIENCE, ExitReason, recover_claims
 from operations.worker.threads import process
 from operations.worker.threads.channel import Channel, News
 from sekali.celery import app
@@ -59,7 +59,7 @@ class Child:
     place: int | None
     is_worn: bool = False
     is_retiring: bool = False
-    #: It has exited, and stays listed until its operations are taken back.
+    #: It has exited, and stays listed until its claims are recovered.
     has_exited: bool = False
     #: Seconds since it said anything; None before the first time.
     silence: float | None = None
@@ -103,7 +103,7 @@ class Supervisor:
             signal.signal(number, self._on_signal)
         signal.signal(SIG_SOFT_TIMEOUT, lambda *_: None)  # until a fork has set its own handler
         while self._deadline == math.inf or (
-            self._children and time.monotonic() < self._deadline + RELEASE_PATIENCE
+            self._children and time.monotonic() < self._deadline + RECOVERY_PATIENCE
         ):
             began = time.monotonic()
             if self._deadline == math.inf:

@@ -192,7 +192,7 @@ class NextUp(RuleBasedStateMachine):
             self.start(job, row)
 
     def start(self, job, row):
-        assert claims.release_unique_key(row)
+        assert claims.drop_unique_key(row)
         assert (row.resource, row.payload["on"]) == (job.resource,) * 2, "other arguments"
         job.state, job.has_begun, self.claims[job.id] = "running", True, row
         self.model.starts[job.rate_key] += job.kind in RATED
@@ -218,7 +218,7 @@ class NextUp(RuleBasedStateMachine):
             with psycopg.connect(self.url) as caller:
                 caller.execute(JOIN, [job.id])
                 row = states.claim(job.id, job.kind, claimed_by="w", fifo=False)
-                assert not claims.release_unique_key(row)
+                assert not claims.drop_unique_key(row)
                 states.defer(row, Defer(0, "A transaction is open.", began=False))
             job.is_closed = True
             self.enqueue("m.unique", on)
