@@ -25,7 +25,15 @@ import locks
 from operations.attempts.claim import Claim
 from operations.attempts.endings import Decided
 from operations.attempts.release import complete_rescue, lease_owner, logging_outage, publish_woken
-from operations.celery import claiming, declaration, dispatching, left_out, running, selection
+from operations.celery import (
+    claiming,
+    declaration,
+    dispatching,
+    left_out,
+    publishing,
+    running,
+    selection,
+)
 from operations.celery.message import OWN
 from operations.celery.own_connection import Loan
 from operations.celery.publishing import Ticket
@@ -36,6 +44,7 @@ from operations.observability import logs
 from operations.states import cancellation, claims, operation_errors, rescue
 from operations.states.ending_types import Dead
 from operations.states.next_up import wake_on_commit
+from sekali.conf import conf
 
 log = logs.get_logger(__name__)
 
@@ -43,6 +52,7 @@ log = logs.get_logger(__name__)
 _IS_AWAITED = "o.state = 'pending' AND COALESCE(o.epoch, 0) = %(epoch)s"
 _READ = f"SELECT {_IS_AWAITED} AS is_awaited FROM operations_operation o WHERE id = %(id)s"  # noqa: S608
 _IS_OURS = f"o.id = %(id)s AND ({_IS_AWAITED} OR o.claimed_by = %(claimed_by)s) IS TRUE"
+_EXISTS = "SELECT FROM operations_operation WHERE id = %(id)s"
 _TAKE_ANNOUNCEMENT = """
 UPDATE operations_operation SET announced = true
 WHERE id = %(id)s AND (state = 'cancelled' AND announced IS NULL) IS TRUE
@@ -65,13 +75,14 @@ class Claims(bootsteps.Step):
                     task.Request = type(base.__name__, (_Request, base), {})
             update()
             for task in tasks:
-                parent.strategies[task.name] = _without_duplicates(parent.strategies[task.name])
+                strategy = parent.strategies[task.name]
+                parent.strategies[task.name] = _without_duplicates(strategy, parent)
             claiming.wrap_tracers(parent.app)
 
         parent.update_strategies = update_strategies
 
 
-def _without_duplicates(strategy: Callable[..., Any]) -> Callable[..., Any]:
+def _without_duplicates(strategy: Callable[..., Any], consumer: Any) -> Callable[..., Any]:
     def receive(message: Any, body: Any, ack: Any, *args: Any, **options: Any) -> Any:
         if ticket := Ticket.read(message.headers):
             dispatching.note_taken(ticket)
@@ -79,9 +90,30 @@ def _without_duplicates(strategy: Callable[..., Any]) -> Callable[..., Any]:
                 return ack(get_logger(__name__), (Exception,))
             if ticket.is_replay:  # the worker remembers an id that has expired
                 state.revoked.discard(message.headers.get("id"))
+        elif id := publishing.unconfirmed_id(message.headers):
+            is_stored = None
+            with _own_statements():
+                is_stored = persistently(lambda: execute(_EXISTS, {"id": id}))
+            if is_stored is None:
+                return _receive_later(consumer, message)
+            if is_stored:  # the dispatcher sends that call
+                return ack(get_logger(__name__), (Exception,))
         return strategy(message, body, ack, *args, **options)
 
     return receive
+
+
+def _receive_later(consumer: Any, message: Any) -> None:
+    """It stays unacknowledged, as Celery's delayed messages do, and holds up no other."""
+    connection, qos = consumer.connection, consumer.qos
+
+    def receive() -> None:
+        if consumer.connection is connection:  # otherwise the broker has taken it back
+            qos.decrement_eventually()
+            consumer.create_task_handler()(message)
+
+    qos.increment_eventually()
+    consumer.timer.call_after(conf.SEKALI_LOST_MESSAGE_AGE, receive)
 
 
 def _is_duplicate(message: Any, ticket: Ticket) -> bool:

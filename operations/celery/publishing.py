@@ -48,6 +48,17 @@ class Ticket:
         return None
 
 
+def unconfirmed(id: uuid.UUID) -> dict[str, Any]:
+    """The header of a call that may have been stored, although the database has not said so."""
+    return {OWN: {"unconfirmed": str(id)}}
+
+
+def unconfirmed_id(headers: Any) -> uuid.UUID | None:
+    with suppress(KeyError, TypeError, ValueError, AttributeError):
+        return uuid.UUID(headers[OWN]["unconfirmed"])
+    return None
+
+
 def line_of(queue: str, priority: Any) -> str:
     return f"{queue} {priority or 0}"
 

@@ -18,7 +18,7 @@ from operations.celery import blocking, left_out, publishing, routes, running, s
 from operations.celery.message import OWN, Message
 from operations.celery.publishing import Ticket
 from operations.celery.selection import options_of
-from operations.database import DatabaseUnavailable, execute, persistently
+from operations.database import DatabaseUnavailable, execute, is_read_only, persistently
 from operations.kinds import Kind
 from operations.middleware import chain
 from operations.observability import logs
@@ -132,6 +132,8 @@ class StandIn:
             if needs_store or chain.capture() or chain.default_scope():
                 raise
             left_out.report(self.task.name, f"the database is unavailable: {error}")
+            if call.has_reached_database and not is_read_only(error.__cause__ or error):
+                options["headers"] = options["headers"] | publishing.unconfirmed(self.id)
             return self._as_before(body, options)
         if not self._is_committed:
             self.given = None  # its owner may release it before the commit

@@ -10,12 +10,13 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any
 
+import psycopg
 from django.db import IntegrityError, connection, transaction
 
 from operations.celery import declaration, publishing, running
 from operations.celery.message import Message, request_id_of
 from operations.celery.publishing import Ticket
-from operations.database import execute, fetch_one
+from operations.database import execute, fetch_one, persistently
 from operations.errors import KeyReused
 from operations.kinds import Kind
 from operations.kinds.payload import Input
@@ -42,6 +43,8 @@ class Call:
     is_follow_up: bool
     #: Called after the commit, with the ticket of a message that is due.
     on_commit: Callable[[Ticket | None], None]
+    #: After an error, the operation may exist all the same: only the response may have been lost.
+    has_reached_database: bool = False
 
     def store(self) -> str:
         """Return the task's id, which is that of an earlier call if it has joined one."""
@@ -92,6 +95,9 @@ class Call:
         # No limit applies, since the broker would have taken the message.
         submission.sent = data = self.named | self.message.payload()
         submission.input = Input(data, json.dumps(data), "", data)
+        if self.kind.relayed and not (connection.in_atomic_block or _is_connected()):
+            persistently(lambda: execute("SELECT", {}))
+        self.has_reached_database = True
         try:
             operation = submission.accept(lambda: None).operation
         except KeyReused:
@@ -120,6 +126,16 @@ class Call:
         url = str(self.task.app.conf.broker_url)
         rank = int(priority) * (-1 if url.startswith(("redis", "sentinel")) else 1)
         return max(-(2**15), min(rank, 2**15 - 1))
+
+
+def _is_connected() -> bool:
+    """Without a round trip. A server that has stopped has closed its end of the socket."""
+    if connection.connection is not None:
+        with suppress(psycopg.OperationalError):
+            for _ in ("its last message", "the end of the stream"):
+                connection.connection.pgconn.consume_input()
+            return True
+    return False
 
 
 def _can_publish(app: Any) -> bool:

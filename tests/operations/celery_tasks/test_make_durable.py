@@ -293,7 +293,8 @@ def announced(messages):
     """Those that a worker passes to Celery, which sends ``task_received``."""
     strategy = mock.Mock()
     for message in messages:
-        consuming._without_duplicates(strategy)(message, None, mock.Mock(), mock.Mock(), [])
+        receive = consuming._without_duplicates(strategy, consumer=None)
+        receive(message, None, mock.Mock(), mock.Mock(), [])
     return [call.args[0] for call in strategy.mock_calls]
 
 

@@ -2,12 +2,15 @@
 
 import os
 import signal
+from functools import partial
+from unittest import mock
 
 import pytest
 from celery.exceptions import TimeLimitExceeded
-from django.db import connection
+from django.db import OperationalError, connection
 
 from operations.models import Operation
+from operations.states import acceptance
 from tests.lab.waiting import PATIENCE, wait_until
 
 pytestmark = pytest.mark.full
@@ -90,6 +93,36 @@ def test_a_database_error_in_the_claim_is_no_failure_and_does_not_end_the_worker
         assert paused.get(timeout=PATIENCE) == 2
         assert site.notes.of(running.id).count("started") == 1
         assert "task_failure" not in site.notes.of(paused.id)
+
+
+@pytest.mark.new_database
+def test_a_call_whose_commit_is_in_doubt_runs_once(site, postgres):
+    """The connection dies before or after the insert has committed, and the server stays down."""
+    with site.app() as app:
+        tell, accept, results = app.tasks["tell"], acceptance.accept, []
+
+        def accept_and_die(*, commits, **columns):
+            if commits:
+                accept(**columns)
+            postgres.kill()
+            raise OperationalError("server closed the connection unexpectedly")
+
+        for name in ("stored", "not stored"):
+            postgres.start()
+            dying = partial(accept_and_die, commits=name == "stored")
+            with mock.patch.object(acceptance, "accept", dying):
+                results.append(tell.delay(name=name))
+        worker = site.worker("-c 1 --prefetch-multiplier 1")
+        wait_until(lambda: worker.output().count("database_unavailable") >= 2)
+        # A call that has never reached the database waits neither for it nor behind the others.
+        assert app.tasks["echo"].delay(1).get(timeout=PATIENCE) == 1
+
+        postgres.start()
+        for result in results:
+            result.get(timeout=PATIENCE)
+        wait_until(lambda: row(results[0])[0] == "done")
+        assert Operation.objects.count() == 1
+        assert [site.notes.of(name) for name in ("stored", "not stored")] == [["told"]] * 2
 
 
 def test_celerys_worker_for_tests_runs_durable_tasks(site):
