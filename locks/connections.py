@@ -31,6 +31,19 @@ def send(pool: redis.ConnectionPool, commands: Sequence[Command]) -> list[Any]:
     return replies
 
 
+def send_or_reconnect(pool: redis.ConnectionPool, commands: Sequence[Command]) -> list[Any]:
+    """:func:`send`, once more on a new connection, which finds a restarted server or a new primary.
+
+    A silent server is not asked again, so that the caller waits for only one time-out.
+    """
+    try:
+        return send(pool, commands)
+    except redis.TimeoutError:
+        raise
+    except RedisError:
+        return send(pool, commands)
+
+
 def _send(pool: redis.ConnectionPool, commands: Sequence[Command]) -> list[Any]:
     pipeline = redis.client.Pipeline(pool, {}, transaction=False, shard_hint=None)
     for command in commands:

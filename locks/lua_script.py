@@ -11,13 +11,13 @@ _scripts: list["LuaScript"] = []
 class LuaScript:
     """The text of one script, and the hash by which a server finds the script in its cache."""
 
-    def __init__(self, module_file: str, name: str) -> None:
+    def __init__(self, module_file: str, *names: str) -> None:
         """
         :param module_file: ``__file__`` of a module beside the directory ``lua``
-        :param name: name of the file in ``lua``, without ``.lua``
+        :param names: of the files in ``lua`` that make up the script, without ``.lua``
         """
-        path = Path(module_file).parent / "lua" / f"{name}.lua"
-        self.text = path.read_text(encoding="utf-8")
+        paths = (Path(module_file).parent / "lua" / f"{name}.lua" for name in names)
+        self.text = "".join(path.read_text(encoding="utf-8") for path in paths)
         self.sha = hashlib.sha1(self.text.encode(), usedforsecurity=False).hexdigest()
         _scripts.append(self)
 

@@ -26,13 +26,12 @@ from django.conf import settings
 from django.core.cache import caches
 from django_redis.cache import RedisCache
 from redis.exceptions import RedisError, ResponseError
-from redis.exceptions import TimeoutError as RedisTimeout
 
 from locks.cache import budget, counters
 from locks.cache.breaker import breaker_for
 from locks.cache.errors import CacheUnavailable
 from locks.cache.keys import token_of
-from locks.connections import Command, send
+from locks.connections import Command, send_or_reconnect
 from locks.lua_script import LuaScript
 from locks.sentinel import place_of
 from locks.shared_pool import in_turns, shared_pool
@@ -247,13 +246,7 @@ class CacheServer:
         """The answers to the commands; the counts are sent with them."""
         name = self._full_key(_COUNTS)
         sent = [*commands, *(("HINCRBY", name, *count) for count in counts.items())]
-        try:
-            return send(self._pool, sent)[: len(commands)]
-        except RedisTimeout:
-            raise
-        except RedisError:
-            # A new connection finds a restarted server or a new primary.
-            return send(self._pool, sent)[: len(commands)]
+        return send_or_reconnect(self._pool, sent)[: len(commands)]
 
 
 @cache

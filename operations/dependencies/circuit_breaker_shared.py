@@ -5,16 +5,14 @@ while, and each decides by its own ``circuit_breaker_local``.
 """
 
 import json
-from collections.abc import Callable
-from functools import cache
-from pathlib import Path
 from typing import Any
 
-import redis
 from redis.exceptions import RedisError
 
 from locks.cache.breaker import breaker_for
-from locks.shared_pool import shared_client
+from locks.connections import send_or_reconnect
+from locks.lua_script import LuaScript
+from locks.shared_pool import shared_pool
 from operations.dependencies.circuit_breaker import (
     BreakerPolicy,
     BreakerState,
@@ -29,7 +27,10 @@ log = logs.get_logger(__name__)
 
 #: Seconds for which a server that did not answer is not asked again.
 PAUSE = 2.0
-_LUA = Path(__file__).parent / "lua"
+_SCRIPTS = {
+    name: LuaScript(__file__, "prelude", name)
+    for name in ("admit", "record_result", "read_state", "read_statistics")
+}
 
 
 class SharedStateUnavailable(Exception):
@@ -134,49 +135,19 @@ class SharedBreaker:
         )
 
     def _run(self, script: str, *arguments: object) -> Any:
-        return _server().run(script, self._keys, self._policy, *arguments)
-
-
-class _Server:
-    """The Lua scripts on one server. Any number of threads may use it."""
-
-    def __init__(self, url: str, timeout: float) -> None:
-        self._url = url
-        self._client = shared_client(url, timeout)
-        prelude = (_LUA / "prelude.lua").read_text(encoding="utf-8")
-        self._scripts: dict[str, Callable[..., Any]] = {
-            name: self._client.register_script(
-                prelude + (_LUA / f"{name}.lua").read_text(encoding="utf-8")
-            )
-            for name in ("admit", "record_result", "read_state", "read_statistics")
-        }
-
-    def run(self, script: str, keys: list[str], *arguments: object) -> Any:
-        breaker = breaker_for(self._url, "dependencies", lambda: PAUSE)
+        url = conf.LOCKS_URL
+        command = _SCRIPTS[script].command(self._keys, self._policy, *arguments)
+        breaker = breaker_for(url, "dependencies", lambda: PAUSE)
         if not breaker.may_ask():
             raise SharedStateUnavailable
         try:
-            reply = self._tried_twice(lambda: self._scripts[script](keys=keys, args=arguments))
+            (reply,) = send_or_reconnect(shared_pool(url, conf.LOCKS_TIMEOUT), [command])
+            if isinstance(reply, RedisError):
+                raise reply
         except (RedisError, OSError) as error:
-            fields = {"server": self._url, "reason": str(error), "seconds": PAUSE}
+            fields = {"server": url, "reason": str(error), "seconds": PAUSE}
             log.warning("shared_breakers_unavailable", extra=fields)
             breaker.failed()
             raise SharedStateUnavailable from error
         breaker.succeeded()
         return reply
-
-    def _tried_twice(self, call: Callable[[], Any]) -> Any:
-        """A connection that has died while it was idle is only noticed by the first call."""
-        try:
-            return call()
-        except redis.ConnectionError:
-            return call()
-
-
-@cache
-def _server_at(url: str, timeout: float) -> _Server:
-    return _Server(url, timeout)
-
-
-def _server() -> _Server:
-    return _server_at(conf.LOCKS_URL, conf.LOCKS_TIMEOUT)

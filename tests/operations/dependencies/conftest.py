@@ -2,7 +2,6 @@
 
 import secrets
 import time
-from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any
 
@@ -12,7 +11,6 @@ from pytest_django import Settings
 from operations.dependencies import (
     BreakerPolicy,
     Dependency,
-    circuit_breaker_shared,
 )
 from tests.lab.closed_port import CLOSED_PORT
 from tests.lab.services import ValkeyServer
@@ -31,13 +29,6 @@ def make() -> Make:
         )
 
     return make
-
-
-@pytest.fixture(autouse=True)
-def _server_asked_again() -> Iterator[None]:
-    """After a test that stopped the server, the next one asks it again at once."""
-    yield
-    circuit_breaker_shared._server_at.cache_clear()
 
 
 @pytest.fixture(params=["shared", "alone"])

@@ -2,7 +2,6 @@
 
 import json
 import secrets
-from collections.abc import Iterator
 from contextlib import suppress
 from io import StringIO
 
@@ -19,7 +18,6 @@ from operations.dependencies import (
     RetryBudget,
     SharedStateUnavailable,
     calling,
-    circuit_breaker_shared,
     list_statuses,
 )
 from tests.lab.processes import Stack
@@ -31,8 +29,8 @@ from tests.operations.dependencies.test_outage import many
 
 
 @pytest.fixture
-def dependency(locks: ValkeyServer) -> Iterator[Dependency]:
-    yield Dependency(
+def dependency(locks: ValkeyServer) -> Dependency:
+    return Dependency(
         f"test-{secrets.token_hex(4)}",
         connect_timeout=0.2,
         total_timeout=0.5,
@@ -41,7 +39,6 @@ def dependency(locks: ValkeyServer) -> Iterator[Dependency]:
         ),
         budget=RetryBudget(share=0.5, floor=0.1, window=100),
     )
-    circuit_breaker_shared._server_at.cache_clear()
 
 
 def call(dependency: Dependency, *, fails: bool = False, retry: bool = False) -> None:
@@ -149,11 +146,9 @@ def test_the_admin_shows_the_breakers_of_each_kind(locks: ValkeyServer) -> None:
     page = browser.get("/admin/operations/kindcontrol/").content.decode()
     assert "supplier: closed" in page
     locks.kill()
-    circuit_breaker_shared._server_at.cache_clear()
     wait_until(lambda: not SUPPLIER.breaker_state().shared)
     page = browser.get("/admin/operations/kindcontrol/").content.decode()
     assert "supplier: unknown" in page
-    circuit_breaker_shared._server_at.cache_clear()
 
 
 @pytest.mark.full
