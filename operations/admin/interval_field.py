@@ -6,13 +6,9 @@ from typing import Any
 
 from django import forms
 
-_UNITS = {
-    **dict.fromkeys(("", "s", "sec", "secs", "second", "seconds"), 1),
-    **dict.fromkeys(("m", "min", "mins", "minute", "minutes"), 60),
-    **dict.fromkeys(("h", "hr", "hrs", "hour", "hours"), 3_600),
-    **dict.fromkeys(("d", "day", "days"), 86_400),
-    **dict.fromkeys(("w", "week", "weeks"), 7 * 86_400),
-}
+from operations.kinds.rate import SECONDS
+
+_UNITS = {"": 1, **SECONDS, **dict.fromkeys(("w", "week", "weeks"), 7 * 86_400)}
 _EXAMPLES = "such as 90 s, 15 min, 2 h or 1 day"
 _PART = r"([0-9]+(?:\.[0-9]+)?) ?([a-z]*) ?"
 #: What Django reads in one way only: days with hours, minutes and seconds; and ISO 8601.

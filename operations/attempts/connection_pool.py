@@ -7,7 +7,6 @@ which the holders of all connections wait. So when no connection has come back f
 pool opens one more, and closes it later. Psycopg's pool can do neither.
 """
 
-import asyncio
 import enum
 import os
 import socket
@@ -26,6 +25,7 @@ import psycopg
 from django.db import DEFAULT_DB_ALIAS, OperationalError, connections
 from psycopg.pq import TransactionStatus
 
+from locks.leases.side_thread import has_event_loop
 from operations.attempts import session
 from operations.observability import logs
 
@@ -280,7 +280,7 @@ class Pool:
 
         Not in another thread, where a receiver's log line might wait for the lock of this one.
         """
-        if _is_async():  # where Django refuses to connect
+        if has_event_loop():  # where Django refuses to connect
             with ThreadPoolExecutor(1) as helper:
                 return helper.submit(self._open).result()
         own = connections[DEFAULT_DB_ALIAS]
@@ -294,14 +294,6 @@ class Pool:
             connections[DEFAULT_DB_ALIAS] = own
         self.execute_wrappers, db.connection = db.execute_wrappers, None
         return raw
-
-
-def _is_async() -> bool:
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return False
-    return True
 
 
 def _is_alive(raw: Connection) -> bool:

@@ -1,13 +1,10 @@
 """Celery lets async code call ``delay()`` and read results, but Django refuses its queries."""
 
-import asyncio
-import contextvars
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor, wait
+from concurrent.futures import wait
 from typing import TypeVar
 
-from django.db import connections
-
+from locks.leases import side_thread
 from operations.attempts import event_loop
 
 T = TypeVar("T")
@@ -18,13 +15,11 @@ PATIENCE = 10
 
 def query(function: Callable[[], T]) -> T:
     """Call the function. In an event loop, block it meanwhile, as Celery's own calls do."""
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        pass
-    else:
-        return _on_own_thread(function) if event_loop.is_current() else _on_new_thread(function)
-    return function()
+    if not side_thread.has_event_loop():
+        return function()
+    if event_loop.is_current():
+        return _on_own_thread(function)
+    return side_thread.start(function).result()
 
 
 def _on_own_thread(function: Callable[[], T]) -> T:
@@ -35,14 +30,3 @@ def _on_own_thread(function: Callable[[], T]) -> T:
             "The thread of this attempt is busy. Use 'await sync_to_async(task.delay)(...)'."
         )
     return future.result()
-
-
-def _on_new_thread(function: Callable[[], T]) -> T:
-    def closing() -> T:
-        try:
-            return function()
-        finally:
-            connections.close_all()
-
-    with ThreadPoolExecutor(1) as thread:
-        return thread.submit(contextvars.copy_context().run, closing).result()

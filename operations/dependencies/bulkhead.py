@@ -14,7 +14,6 @@ a worker of two processes could never call. For protection by the bulkhead, star
 separate workers for other queues. The same holds for the threads of a process.
 """
 
-import asyncio
 import fcntl
 import math
 import os
@@ -26,6 +25,8 @@ import time
 from collections.abc import Hashable, Iterator
 from contextlib import contextmanager
 from typing import NamedTuple
+
+from locks.leases.side_thread import has_event_loop
 
 #: Bytes in the file for each dependency; a worker cannot have more places.
 _STRIDE = 10_000
@@ -161,7 +162,8 @@ class _ThreadPlaces:
             if not has_room():
                 latest, _ = next(reversed(self._taken.values()))
                 is_slow = time.monotonic() - latest > MAX_WAIT
-                if is_slow or _is_in_event_loop() or not self._freed.wait_for(has_room, MAX_WAIT):
+                # A wait in an event loop would stop the very calls that could free a place.
+                if is_slow or has_event_loop() or not self._freed.wait_for(has_room, MAX_WAIT):
                     return False
             self._taken.setdefault(holder, (time.monotonic(), set()))[1].add(call)
             return True
@@ -174,15 +176,6 @@ class _ThreadPlaces:
                 if not calls:
                     del self._taken[holder]
                     self._freed.notify()
-
-
-def _is_in_event_loop() -> bool:
-    """A wait there would stop the very calls that could free a place."""
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return False
-    return True
 
 
 def _taken_at(file: int, place: int) -> float:

@@ -6,7 +6,8 @@ from typing import NamedTuple
 
 #: Each start is a row until its period is over, and a claim counts those of its key.
 MAX_COUNT = 100_000
-_SECONDS = {
+#: The length of each unit of time.
+SECONDS = {
     **dict.fromkeys(("s", "sec", "secs", "second", "seconds"), 1),
     **dict.fromkeys(("m", "min", "mins", "minute", "minutes"), 60),
     **dict.fromkeys(("h", "hr", "hrs", "hour", "hours"), 3600),
@@ -27,7 +28,7 @@ def parse_rate(text: str) -> Rate | None:
     match = _RATE.fullmatch(text)
     if not match or not 0.001 <= (number := float(match[1])) <= MAX_COUNT:
         return None
-    if match[3] == "M" or not (unit := _SECONDS.get(match[3].lower())):  # M may mean a month
+    if match[3] == "M" or not (unit := SECONDS.get(match[3].lower())):  # M may mean a month
         return None
     return Rate(math.ceil(number), int(match[2] or 1) * unit * math.ceil(number) / number)
 
