@@ -29,6 +29,7 @@ LIBRARIES = (
     Library("billiard", untested="5"),
     Library("celery", "5.6", "6"),
     Library("Django", "5.2", "7"),
+    Library("djangorestframework", "3.15", "4"),
     Library("flower", untested="3"),
     Library("httpcore", untested="2"),
     Library("httpx", untested="1"),
@@ -36,6 +37,7 @@ LIBRARIES = (
     Library("psycopg", "3.2", "4"),
     Library("redis", "4.5.2", "9"),
     Library("redis", "6.1", beside="kombu>=5.7"),
+    Library("sentry-sdk", untested="4"),
 )
 
 

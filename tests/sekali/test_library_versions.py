@@ -23,7 +23,11 @@ def test_the_locked_versions_are_supported():
 
 @pytest.mark.parametrize(
     ("name", "version", "id"),
-    [("celery", "5.5.3", "operations.E030"), ("httpx", "1.0.dev3", "operations.W030")],
+    [
+        ("celery", "5.5.3", "operations.E030"),
+        ("httpx", "1.0.dev3", "operations.W030"),
+        ("sentry-sdk", "4.0", "operations.W030"),
+    ],
 )
 def test_an_unsupported_version_is_named(monkeypatch, name, version, id):
     assert name in messages(monkeypatch, **{name: version})[id]
