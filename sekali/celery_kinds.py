@@ -34,4 +34,6 @@ def as_new_task(payload: dict[str, Any], id: str) -> dict[str, Any]:
     """The same call under another task id, since workers discard one that was revoked."""
     left_out = ("eta", "expires", "chord", "group", "group_index", "sekali_returned")
     request = {name: value for name, value in payload["celery"].items() if name not in left_out}
+    if request.get("root_id") == request.get("id"):
+        request["root_id"] = id
     return payload | {"celery": request | {"id": id, "correlation_id": id}}

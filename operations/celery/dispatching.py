@@ -70,6 +70,8 @@ RETURNING id
 class _Memory:
     #: By line, when the latest message was sent that the worker of this process has taken.
     taken: dict[str, float] = field(default_factory=dict)
+    #: The same at the last search. The worker has since claimed or held what it had prefetched.
+    passed: dict[str, float] = field(default_factory=dict)
     next_search: float = 0
 
 
@@ -120,6 +122,7 @@ def send_woken(woken: Sequence[Envelope]) -> None:
 def resend_lost(kinds: list[str]) -> int:
     """Publish again what has left its queue and was not claimed. Returns how many."""
     lost: dict[uuid.UUID, float] = {}
+    passed, _memory.passed = _memory.passed, _memory.taken.copy()
     with ExitStack() as stack:
         queues = _Queues(stack)
         for row in fetch_all(_OVERDUE, {"kinds": kinds}, indexed=True):
@@ -127,7 +130,7 @@ def resend_lost(kinds: list[str]) -> int:
             request = running.next_call(first, row["note"])["celery"]
             own, route = request.get(OWN) or {}, request.get("delivery_info") or {}
             queue = own.get("queue", route.get("routing_key", ""))
-            taken = _memory.taken.get(publishing.line_of(queue, route.get("priority")), 0)
+            taken = passed.get(publishing.line_of(queue, route.get("priority")), 0)
             app = _app_of(declaration.tasks[row["kind"]], own.get("app", ""))
             if lost_messages.is_lost(
                 is_overdue=True,

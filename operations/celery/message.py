@@ -66,6 +66,8 @@ class Message:
         content_type, encoding, text = serialization.dumps(body, options.pop("serializer"))
         for name in ("retry", "retry_policy"):
             options.pop(name, None)
+        if headers.get("expires"):
+            options.pop("expiration", None)  # publishing derives it from that header
         message = cls(
             text, content_type, encoding, headers, options, queue, app.main or "", declare
         )
@@ -191,7 +193,7 @@ def erased(payload: dict[str, Any]) -> dict[str, Any]:
     """What is left of a payload after the task has succeeded."""
     request = payload["celery"]
     kept = {name: request[name] for name in ("id", "task", "parent_id") if name in request}
-    return {"args": [], "kwargs": {}, "celery": kept | {OWN: {"erased": True}}}
+    return {"args": [], "kwargs": {}, "celery": kept}
 
 
 def request_id_of(task_id: str) -> str:

@@ -77,12 +77,11 @@ def publish(app: Any, producer: Any, message: Message, ticket: Ticket) -> None:
     if options.get("exchange") == _DELAYED:
         options["routing_key"] = _DELAY.sub("0." * 28, options["routing_key"])
     if expires := message.time("expires", app):
-        options["expiration"] = (expires - now).total_seconds()
         if ticket.is_replay:
             headers["expires"] = None
-        # RabbitMQ would drop the message, and no worker would report that the call has expired.
-        if ticket.is_replay or options["expiration"] < 1:
-            del options["expiration"]
+        # RabbitMQ would drop one with less, and no worker would report that the call has expired.
+        elif (left := (expires - now).total_seconds()) >= 1:
+            options["expiration"] = left
     declare = message.declare
     if not declare and message.queue in app.amqp.queues:
         declare = [app.amqp.queues[message.queue]]

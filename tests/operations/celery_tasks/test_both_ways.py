@@ -25,6 +25,7 @@ from operations.dead_letters.obstacles import CannotReplay
 from operations.dead_letters.representation import LetterDetails
 from operations.dead_letters.run_again import run_again
 from operations.models import DeadLetter, Operation
+from operations.observability.redaction import redact_value
 from tests.lab.waiting import PATIENCE
 from tests.operations.celery_tasks import declare
 
@@ -127,6 +128,8 @@ def test_a_dead_letter_keeps_its_arguments_and_hides_them_by_name(task, echo):
     letter = DeadLetter.objects.get()
     assert LetterDetails(letter).data["payload"]["args"] == ["ada", "[hidden]", 3]
     assert "739146" not in f"{LetterDetails(letter).data} {history.history(letter.operation)}"
+    # The negative control: the rule for operations, which goes by the payload's keys.
+    assert "739146" in str(redact_value(letter.operation.payload)["args"])
     assert LetterDetails(letter, context={"sensitive": True}).data["payload"]["args"][1] == "739146"
 
 
@@ -357,3 +360,21 @@ def test_a_cancelled_call_runs_again_under_a_new_task_id(echo):
     new = run_again(Operation.objects.get().pk, Author("test"), "test")
     testing.drain()
     assert (expired.state, echo.AsyncResult(str(new)).get()) == ("REVOKED", 1)
+
+
+def test_a_failed_call_runs_again_with_its_retries_and_without_its_key(task):
+    stock = []
+
+    @task(bind=True, throws=(IndexError,), sekali={"resource": "shelf:{shelf}"})
+    def take(self, shelf):
+        if not self.request.retries:
+            raise self.retry(countdown=0)
+        return stock.pop()
+
+    failed = take.apply_async([7], key="k", task_id="own id")
+    testing.drain(skip_waits=True)
+    stock.append("book")
+    new = run_again(Operation.objects.get().pk, Author("test"), "test")
+    testing.drain(skip_waits=True)
+    assert (failed.state, take.AsyncResult(str(new)).get()) == ("FAILURE", "book")
+    assert Operation.objects.values_list("resource", "attempts").get(pk=new) == ("shelf:7", 2)

@@ -30,6 +30,7 @@ from operations.celery.message import Message
 from operations.kinds import registry
 from operations.models import Operation
 from tests.operations import celery_tasks
+from tests.operations.admin.test_operations import confirmation
 
 
 @pytest.fixture
@@ -265,6 +266,22 @@ def test_neither_a_time_to_live_nor_a_native_delay_starts_again(app, echo):
     assert Operation.objects.get().expires_at
 
 
+@pytest.mark.parametrize("serializer", ["json", "pickle"])
+def test_run_again_in_the_admin_publishes_a_call_that_workers_accept(app, admin_client, serializer):
+    app.conf.accept_content = ["json", "pickle"]
+    echo = declare(app, serializer=serializer)
+    old = echo.apply_async([1], queue="urgent", task_id="old", countdown=600, expires=900)
+    old.revoke()
+    assert "Enqueued 1 new" in confirmation(admin_client, "run_again", Operation.objects.get().pk)()
+    dispatching.step()
+    (message,) = take(app, "urgent")
+    message.accept, new = {message.content_type}, str(Operation.objects.get(state="pending").pk)
+    assert list(message.decode()[0]) == [1]
+    names = ("id", "root_id", "eta", "expires")
+    assert [message.headers[name] for name in names] == [new, new, None, None]
+    assert "expiration" not in message.properties
+
+
 def test_a_lost_message_is_sent_again_with_a_growing_delay(app, echo):
     echo.delay()
     take(app)
@@ -286,6 +303,7 @@ def test_in_a_shared_queue_a_message_is_lost_only_once_it_is_overtaken(app, echo
     for priority, resent in (5, 0), (0, 1):
         assert resend() == 0
         dispatching.note_taken(publishing.Ticket.read(tickets[priority].headers))
+        assert resend() == 0  # the worker may have prefetched both a moment ago
         assert resend() == resent
 
 

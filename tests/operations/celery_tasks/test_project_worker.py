@@ -14,6 +14,8 @@ from django.utils import translation
 
 from operations import states
 from operations.celery import dispatching
+from operations.controls.audit import Author
+from operations.dead_letters.run_again import run_again
 from operations.models import DeadLetter, Operation
 from tests.lab.waiting import PATIENCE, wait_until
 
@@ -228,6 +230,15 @@ def test_a_replay_runs_although_the_worker_remembers_its_id_as_revoked(app, task
     app.control.revoke(result.id, reply=True, timeout=PATIENCE, limit=1)
     assert states.replay(DeadLetter.objects.get(operation=result.id).pk, by=None)
     assert (ended(result).state, ended(result).result) == ("done", "mended")
+
+
+def test_a_revoked_call_with_a_resource_runs_again_under_a_new_id(app, tasks, notes, name):
+    result = tasks.in_turn.apply_async([name], countdown=600)
+    app.control.revoke(result.id, reply=True, timeout=PATIENCE, limit=1)
+    new = app.AsyncResult(str(run_again(ended(result).pk, Author("test"), "test")))
+    get(new)
+    assert (ended(new).resource, len(notes.of(name))) == (f"order:{name}", 2)
+    assert result.state == "REVOKED"
 
 
 def test_a_call_waits_for_its_commit_and_a_lost_message_is_sent_again(tasks):
