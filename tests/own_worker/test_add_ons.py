@@ -18,6 +18,10 @@ def stored_tasks(shop):
     return {task for task, _ in shop.stored_calls()}
 
 
+def sekali_worker(shop):
+    return shop.project.start("manage.py sekali_worker -c 1", ready="ready")
+
+
 def test_tenant_schemas_celery_runs_each_task_in_the_schema_of_its_caller(new_shop):
     def observe(shop):
         worker = shop.worker("-c 1")
@@ -59,7 +63,7 @@ def test_sentry_gets_each_failure_once_in_the_trace_of_the_caller(new_shop, lab)
         with receiver(lab.port()) as sentry:
             shop = new_shop(stage, ADD_ONS="sentry", SENTRY_DSN=sentry.env["SENTRY_DSN"])
             # Without child processes, all that is left is sent when the worker ends.
-            worker = shop.worker("-P solo")
+            worker = sekali_worker(shop) if stage == "base" else shop.worker("-P solo")
             trace = shop.evaluate(SCENARIOS, "sentry()")
             wait_until(lambda: len(sentry.sentry_items("check_in")) >= 2)
             wait_until(lambda: sentry.sentry_items("event"))
@@ -79,9 +83,15 @@ def test_sentry_gets_each_failure_once_in_the_trace_of_the_caller(new_shop, lab)
         "errors": [("ValueError", True)],
         "check-ins": {"in_progress": False, "ok": True},
     }
-    durable, seen = observe("durable")
-    assert seen == expected
-    assert stored_tasks(durable) == {"shop.tasks.broken", "shop.tasks.echo"}
+    for stage in ("durable", "base"):
+        durable, seen = observe(stage)
+        assert seen == expected
+        assert stored_tasks(durable) == {"shop.tasks.broken", "shop.tasks.echo"}
+
+
+def test_a_durable_task_keeps_the_statement_timeout_of_a_receiver(new_shop):
+    sekali_worker(shop := new_shop("base"))
+    assert shop.evaluate("shop.tasks", "statement_timeout.delay().get()") == "77s"
 
 
 def test_flower_shows_the_worker_and_its_tasks(new_shop, lab):

@@ -8,8 +8,9 @@ from functools import partial
 from unittest import mock
 
 import pytest
-from celery import group
-from celery.exceptions import TaskRevokedError, WorkerLostError
+from celery import chord, group
+from celery.app.task import Context
+from celery.exceptions import ChordError, TaskRevokedError, WorkerLostError
 from django.contrib.auth.models import Group
 from django.core.management import CommandError, call_command
 from django.db import connection, transaction
@@ -105,6 +106,26 @@ def test_the_tasks_own_rollback_keeps_its_retries_and_drops_its_calls(task, echo
     assert not Operation.objects.filter(kind="celery:echo").exists()
 
 
+def test_the_tasks_own_rollback_keeps_its_replacement(task, echo):
+    @task(bind=True)
+    def outer(self):
+        with transaction.atomic():
+            return self.replace(echo.s("replaced"))
+
+    result = outer.delay()
+    testing.drain()
+    assert result.get() == "replaced"
+
+
+def test_what_follows_a_task_is_stored_once_although_it_ran_twice(task, echo):
+    runs = []
+    first = task(name="first")(lambda: runs.append(1))
+    (first.s().set(link=echo.si("callback")) | echo.si("next")).delay()
+    testing.drain(crash=True)
+    assert len(runs) > 1
+    assert Operation.objects.filter(kind="celery:echo").count() == 2
+
+
 @pytest.mark.parametrize("keep", [False, True])
 def test_arguments_are_stored_once_and_erased_on_success(task, keep):
     @task(bind=True, sekali={"keep_arguments": keep})
@@ -198,6 +219,21 @@ def test_with_a_backend_a_task_can_be_replaced_by_a_group(either_app, task, echo
         assert result.state == "PENDING"
         either_app.backend.mark_as_done(result.id, [1])
     assert result.get(timeout=PATIENCE) == [1]
+
+
+@pytest.mark.usefixtures("backend")
+def test_a_failing_chord_raises_what_celery_does(either_app, task, echo):
+    part = task(name="broken")(lambda: 1 / 0).s()
+    result = chord([part], echo.s()).delay()
+    testing.drain()
+    if not Operation.objects.exists():  # ``DurableTask`` leaves the part to Celery's worker
+        with either_app.connection_for_write() as broker, broker.channel() as channel:
+            message = channel.basic_get("celery", no_ack=True)
+        request = Context(message.headers | message.payload[2])
+        either_app.backend.mark_as_failure(request.id, ZeroDivisionError(), request=request)
+    with pytest.raises((ChordError, ZeroDivisionError)):
+        result.get(timeout=PATIENCE)
+    assert "ZeroDivisionError" in repr(result.result)
 
 
 @pytest.mark.usefixtures("backend")

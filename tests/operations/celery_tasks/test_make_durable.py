@@ -17,6 +17,7 @@ from kombu import Exchange, Producer, Queue
 from kombu.common import Broadcast
 
 from operations import DatabaseUnavailable, KeyReused, testing
+from operations.broker import lost_messages
 from operations.celery import (
     DurableTask,
     consuming,
@@ -73,6 +74,14 @@ def test_a_call_is_published_to_its_own_queue_after_the_commit(app, echo):
     assert (message.payload[0], message.headers["timelimit"]) == ([1], [5, None])
     assert message.headers["sekali"]["id"] == str(Operation.objects.get().pk) == result.id
     assert take(app) == []
+
+
+def test_a_plain_call_is_published_although_its_transaction_rolls_back(app):
+    """The negative control."""
+    with transaction.atomic():
+        declare(app, sekali=False).delay()
+        transaction.set_rollback(True)
+    assert len(take(app)) == 1
 
 
 def test_a_call_in_a_broken_transaction_does_not_hide_its_error(app, echo):
@@ -307,6 +316,16 @@ def test_in_a_shared_queue_a_message_is_lost_only_once_it_is_overtaken(app, echo
         assert resend() == resent
 
 
+def test_a_timer_alone_would_repeat_a_message_that_is_still_queued(app, echo):
+    """The negative control."""
+    echo.delay()
+    make_overdue()
+    assert resend() == 0
+    with mock.patch.object(lost_messages, "is_lost", lambda *, is_overdue, **_: is_overdue):
+        resend()
+    assert len(take(app)) == 2
+
+
 def announced(messages):
     """Those that a worker passes to Celery, which sends ``task_received``."""
     strategy = mock.Mock()
@@ -327,6 +346,8 @@ def test_only_the_dispatchers_message_starts_a_later_attempt(app):
     dispatching.step()
     (second,) = take(app)
     assert announced([first, second]) == [second]
+    del first.headers["sekali"]  # the negative control
+    assert announced([first, second]) == [first, second]
 
 
 @pytest.mark.parametrize(("age", "count"), [(0, 0), (1000, 1)])

@@ -7,7 +7,8 @@ ADD_ONS = os.environ.get("ADD_ONS", "").split()
 if "tenants" in ADD_ONS:
     from tenant_schemas_celery.app import CeleryApp as Celery
 
-app = Celery("mysite")
+BASE = "operations.celery.DurableTask" if os.environ["SEKALI"] == "base" else None
+app = Celery("mysite", task_cls=BASE)
 if os.environ["SEKALI"] in ("claims", "durable"):
     from operations.celery import make_durable
 

@@ -1,4 +1,7 @@
-"""``$SEKALI`` says how far the switch has come: absent, installed, claims or durable."""
+"""``$SEKALI`` says how far the switch has come: absent, installed, claims or durable.
+
+With "base", the project uses ``DurableTask`` instead.
+"""
 
 import os
 

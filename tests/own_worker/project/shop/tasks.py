@@ -37,12 +37,16 @@ def routed():
     return routed.request.delivery_info["routing_key"]
 
 
-@shared_task(bind=True)
-def context(self):
-    request = self.request
+@shared_task
+def statement_timeout():
     with connection.cursor() as cursor:
         cursor.execute("SHOW statement_timeout")
-        session = [cursor.fetchone()[0], connection.in_atomic_block]
+        return cursor.fetchone()[0]
+
+
+@shared_task(bind=True)
+def context(self):
+    request, session = self.request, [statement_timeout.run(), connection.in_atomic_block]
     named = ("id", "root_id", "hostname", "retries", "timelimit", "delivery_info", "own")
     return [[request.get(name) for name in named], request.properties["app_id"], session]
 
