@@ -173,12 +173,12 @@ def was_requeued(claim: Claim) -> bool:
 def _last_note(claim: Claim) -> str | None:
     if claim.attempt == 1:
         return None
-    with _own_connection():
+    with own_connection():
         last = persistently(lambda: fetch_one(LAST_NOTE.format(id="%(id)s"), {"id": claim.id}))
     return last["note"] if last else None
 
 
-def _own_connection() -> AbstractContextManager[object]:
+def own_connection() -> AbstractContextManager[object]:
     return Loan() if delivered.get() else nullcontext()
 
 
@@ -222,7 +222,7 @@ def _done(this: Run, value: Any) -> Done:
 
 
 def _erase_retries(claim: Claim) -> None:
-    with _own_connection(), suppress(DatabaseUnavailable):
+    with own_connection(), suppress(DatabaseUnavailable):
         parameters = claim_parameters(claim.row) | {"call": json.dumps(stored_call(claim))}
         persistently(lambda: execute(_ERASE_RETRIES, parameters))
 

@@ -5,9 +5,10 @@ import json
 import traceback
 import uuid
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any
 
 import psycopg
@@ -16,7 +17,7 @@ from django.db import IntegrityError, connection, transaction
 from operations.celery import declaration, publishing, running
 from operations.celery.message import Message, request_id_of
 from operations.celery.publishing import Ticket
-from operations.database import execute, fetch_one, persistently
+from operations.database import Row, execute, fetch_one, persistently
 from operations.errors import KeyReused
 from operations.kinds import Kind
 from operations.kinds.payload import Input
@@ -95,29 +96,40 @@ class Call:
         # No limit applies, since the broker would have taken the message.
         submission.sent = data = self.named | self.message.payload()
         submission.input = Input(data, json.dumps(data), "", data)
-        if self.kind.relayed and not (connection.in_atomic_block or _is_connected()):
-            persistently(lambda: execute("SELECT", {}))
-        self.has_reached_database = True
-        try:
-            operation = submission.accept(lambda: None).operation
-        except KeyReused:
-            if not self.is_follow_up:
-                raise
-            return task_id  # an earlier attempt has sent it, with the result that it had
-        except IntegrityError as error:
-            if "(owner_id)=" not in str(error):
-                raise
-            raise ValueError("owner is not an existing user.") from error
-        if operation["id"] != self.id:
-            earlier = fetch_one(_TASK_ID, {"id": operation["id"]}) or {}
-            return str(earlier.get("id") or operation["id"])
+        # Celery closes the project's connection after each task. A new one would cost more than
+        # the rest of the call.
+        with running.own_connection() if _commits_at_once() else nullcontext():
+            if (operation := self._accept(submission)) is None:
+                return task_id
+            if operation["id"] != self.id:
+                earlier = fetch_one(_TASK_ID, {"id": operation["id"]}) or {}
+                return str(earlier.get("id") or operation["id"])
         if self.kind.relayed or running.has_backend(self.task):
             line = publishing.line_of(self.message.queue, self.message.options.get("priority"))
             ticket = Ticket(self.id, operation["created_at"].timestamp(), 0, line)
             is_due = self.kind.relayed and operation["sent"]
-            with suppress(transaction.TransactionManagementError):  # see ``_can_publish``
-                transaction.on_commit(lambda: self.on_commit(ticket if is_due else None))
+            committed = partial(self.on_commit, ticket if is_due else None)
+            if connection.in_atomic_block:
+                transaction.on_commit(committed)
+            elif _commits_at_once():
+                committed()
         return task_id
+
+    def _accept(self, submission: Submission) -> Row | None:
+        """None for a follow-up that an earlier attempt has sent, with the result that it had."""
+        if self.kind.relayed and not (connection.in_atomic_block or _is_connected()):
+            persistently(lambda: execute("SELECT", {}))
+        self.has_reached_database = True
+        try:
+            return submission.accept(lambda: None).operation
+        except KeyReused:
+            if not self.is_follow_up:
+                raise
+            return None
+        except IntegrityError as error:
+            if "(owner_id)=" not in str(error):
+                raise
+            raise ValueError("owner is not an existing user.") from error
 
     def _rank(self) -> int:
         """The priority as Sekali counts it. On Redis, Celery starts the lowest number first."""
@@ -138,11 +150,14 @@ def _is_connected() -> bool:
     return False
 
 
+def _commits_at_once() -> bool:
+    is_open = connection.connection is not None
+    return bool(connection.autocommit if is_open else connection.settings_dict["AUTOCOMMIT"])
+
+
 def _can_publish(app: Any) -> bool:
     """Django has no hook for a commit that the project makes by hand."""
-    is_open = connection.connection is not None
-    autocommit = connection.autocommit if is_open else connection.settings_dict["AUTOCOMMIT"]
-    has_hook = connection.in_atomic_block or autocommit
+    has_hook = connection.in_atomic_block or _commits_at_once()
     return has_hook and not publishing.breaker_of(app).is_open
 
 

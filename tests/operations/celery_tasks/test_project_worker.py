@@ -67,6 +67,12 @@ def test_the_worker_is_the_projects_own(app, tasks, notes):
     assert app.control.ping(timeout=PATIENCE, limit=1)
 
 
+def test_a_call_of_a_task_outside_a_transaction_opens_no_connection(tasks):
+    result = tasks.calls.delay()
+    assert get(result) is False
+    assert ended(result.children[0]).state == "done"
+
+
 def test_any_serializer_and_size(app, tasks):
     pickled = tasks.echo.apply_async([Fraction(1, 2), "x"], serializer="pickle", countdown=0.1)
     large = app.send_task("echo", ["x" * 300_000], compression="zlib", countdown=0.1)

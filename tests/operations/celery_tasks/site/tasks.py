@@ -67,6 +67,13 @@ def make_app(url, notes, *, has_backend=True):  # noqa: C901, PLR0915
         flags = request.delivery_info["redelivered"], connection.in_atomic_block
         return [request.headers, request.properties["correlation_id"], timeout, *flags]
 
+    @task()
+    def calls():
+        """Whether a call has opened the project's connection."""
+        connection.close()
+        app.tasks["echo"].delay(1)
+        return connection.connection is not None
+
     @task(bind=True)
     def wait(self):
         notes.add(self.request.id, "started")
