@@ -100,6 +100,16 @@ _statements: WeakKeyDictionary[psycopg.Connection[Any], _Statements] = WeakKeyDi
 _on_connect: list[str] = []
 
 
+def persistent_settings(db: BaseDatabaseWrapper, role: str) -> dict[str, Any]:
+    """The project's settings of this database, for a connection that Sekali keeps open."""
+    options = {**_KEEP_ALIVE, **db.settings_dict["OPTIONS"]}
+    options["fallback_application_name"] = f"sekali-{role}"
+    options.pop("pool", None)  # its threads do not survive a fork
+    # No health check: ``persistently`` repeats the first statement if the connection is dead.
+    kept = {"CONN_MAX_AGE": None, "CONN_HEALTH_CHECKS": False, "AUTOCOMMIT": True}
+    return {**db.settings_dict, **kept, "OPTIONS": options}
+
+
 def configure(role: str) -> None:
     """Give this process and its forks persistent connections with time-outs.
 
@@ -109,13 +119,7 @@ def configure(role: str) -> None:
     db: Any = connections[DEFAULT_DB_ALIAS]
     db.close()
     db.close_pool()
-    options = {**_KEEP_ALIVE, **db.settings_dict["OPTIONS"]}
-    options["fallback_application_name"] = f"sekali-{role}"
-    options.pop("pool", None)  # its threads do not survive a fork
-    # No health check: ``persistently`` repeats the first statement if the connection is dead.
-    db.settings_dict.update(
-        OPTIONS=options, CONN_MAX_AGE=None, CONN_HEALTH_CHECKS=False, AUTOCOMMIT=True
-    )
+    db.settings_dict.update(persistent_settings(db, role))
     db.queries_log.clear()
     db.force_debug_cursor = True  # until the first connection, to find ``_on_connect``
     connection_created.connect(_set_up)

@@ -52,7 +52,6 @@ log = logs.get_logger(__name__)
 _IS_AWAITED = "o.state = 'pending' AND COALESCE(o.epoch, 0) = %(epoch)s"
 _READ = f"SELECT {_IS_AWAITED} AS is_awaited FROM operations_operation o WHERE id = %(id)s"  # noqa: S608
 _IS_OURS = f"o.id = %(id)s AND ({_IS_AWAITED} OR o.claimed_by = %(claimed_by)s) IS TRUE"
-_EXISTS = "SELECT FROM operations_operation WHERE id = %(id)s"
 _TAKE_ANNOUNCEMENT = """
 UPDATE operations_operation SET announced = true
 WHERE id = %(id)s AND (state = 'cancelled' AND announced IS NULL) IS TRUE
@@ -93,7 +92,7 @@ def _without_duplicates(strategy: Callable[..., Any], consumer: Any) -> Callable
         elif id := publishing.unconfirmed_id(message.headers):
             is_stored = None
             with _own_statements():
-                is_stored = persistently(lambda: execute(_EXISTS, {"id": id}))
+                is_stored = _read(id) is not None
             if is_stored is None:
                 return _receive_later(consumer, message)
             if is_stored:  # the dispatcher sends that call
@@ -124,13 +123,14 @@ def _is_duplicate(message: Any, ticket: Ticket) -> bool:
     if not (ticket.is_resent or (message.delivery_info or {}).get("redelivered")):
         return False
     with _own_statements():
-        row = _read(ticket)
+        row = _read(ticket.id, ticket.epoch)
         return row is not None and not row["is_awaited"]
     return False  # the claim decides
 
 
-def _read(ticket: Ticket) -> Row | None:
-    return persistently(lambda: fetch_one(_READ, vars(ticket)))
+def _read(id: uuid.UUID, epoch: int = 0) -> Row | None:
+    parameters = {"id": id, "epoch": epoch}
+    return persistently(lambda: fetch_one(_READ, parameters, prepared=True))
 
 
 @contextmanager
@@ -216,21 +216,21 @@ class _Request:
         assert ticket is not None
         why = operation_errors.of_expiry() if expired else operation_errors.of_revocation()
         with _own_statements():
-            _read(ticket)  # it replaces a dead connection
+            _read(ticket.id)  # it replaces a dead connection
             with transaction.atomic():
                 rows = cancellation.cancel_where(_IS_OURS, error=json.dumps(why), **vars(ticket))
                 is_first = execute(_TAKE_ANNOUNCEMENT, {"id": ticket.id})
             for row in rows:
                 _free(row["resource"], ticket.id, ticket.claimed_by)
                 publish_woken(wake_on_commit([row["resource"]]))
-            return bool(is_first) or _read(ticket) is None
+            return bool(is_first) or _read(ticket.id) is None
         return True
 
     def _rescue(self) -> bool:
         """Return False if the task has run without an operation."""
         assert self.ticket is not None
         with _own_statements():
-            if _read(self.ticket) is None:
+            if _read(self.ticket.id) is None:
                 return False
             end = rescue.return_claims_of if state.should_terminate else rescue.rescue_claims_of
             complete_rescue(*end(self.ticket.claimed_by), publish_woken)

@@ -219,7 +219,6 @@ def _new_producer(app: Any) -> Iterator[Any]:
 def _message_of(task: Any, row: Row, *, is_resent: bool) -> tuple[Message, Ticket]:
     message = Message.stored(task, running.next_call(row["payload"], row["note"]))
     message.headers.setdefault("id", str(row["id"]))
-    message.headers.pop("sekali_returned", None)
     line = publishing.line_of(message.queue, message.options.get("priority"))
     is_replay = row["attempts"] == 0 and row["epoch"] is not None
     sent = row["sent_at"].timestamp()

@@ -111,8 +111,7 @@ def _tell(task: Any, row: Row) -> None:
     request = Context(
         {"id": str(row["id"])} | headers, args=args, kwargs=kwargs, hostname=gethostname()
     )
-    is_ignored = task.ignore_result if request.ignore_result is None else request.ignore_result
-    stores = not is_ignored or task.store_errors_even_if_ignored
+    stores = not running.ignores_result(task, request) or task.store_errors_even_if_ignored
     if row["state"] == State.CANCELLED:
         expires = message.time("expires", task.app)
         is_expired = bool(expires and expires < datetime.now(UTC))

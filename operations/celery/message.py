@@ -81,6 +81,7 @@ class Message:
         request = payload.get("celery")
         request = dict(request) if isinstance(request, dict) else {}
         own = request.pop(OWN, {})
+        request.pop("sekali_returned", None)  # it is no header, see ``tracing``
         packed = own.get("packed", {})
         request |= {
             name: text if name in _CANVAS else json.loads(text) for name, text in packed.items()

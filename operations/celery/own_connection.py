@@ -13,10 +13,10 @@ from typing import Any
 from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.utils import load_backend
 
+from operations.attempts.session import persistent_settings
+
 #: The most connections that the tasks of one process use for their claims.
 MOST = 4
-# Without these, a connection to a host that has vanished blocks for many minutes.
-_KEEP_ALIVE = {"connect_timeout": 3, "keepalives_idle": 10, "tcp_user_timeout": 20_000}
 
 _idle: list[Any] = []
 _room = threading.Semaphore(MOST)
@@ -25,16 +25,8 @@ _inherited: list[Any] = []
 
 
 def _create() -> Any:
-    settings = connections[DEFAULT_DB_ALIAS].settings_dict
-    options = {**_KEEP_ALIVE, **settings["OPTIONS"], "fallback_application_name": "sekali-claims"}
-    options.pop("pool", None)
-    own = {
-        "OPTIONS": options,
-        "CONN_MAX_AGE": None,
-        "CONN_HEALTH_CHECKS": False,
-        "AUTOCOMMIT": True,
-    }
-    db = load_backend(settings["ENGINE"]).DatabaseWrapper(settings | own, DEFAULT_DB_ALIAS)
+    settings = persistent_settings(connections[DEFAULT_DB_ALIAS], "claims")
+    db = load_backend(settings["ENGINE"]).DatabaseWrapper(settings, DEFAULT_DB_ALIAS)
     db.inc_thread_sharing()
     db.is_sekalis = True
     return db

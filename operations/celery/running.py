@@ -157,6 +157,11 @@ def has_backend(task: Any) -> bool:
     return not isinstance(task.backend, DisabledBackend)
 
 
+def ignores_result(task: Any, request: Any) -> bool:
+    of_call = request.get("ignore_result")
+    return bool(task.ignore_result if of_call is None else of_call)
+
+
 def next_call(payload: dict[str, Any], note: str | None) -> dict[str, Any]:
     """The call of an operation that has made an attempt: that of its last ``retry()``, if any."""
     return (note and json.loads(note).get("next")) or payload
@@ -206,8 +211,7 @@ def _done(this: Run, value: Any) -> Done:
         payload = json.dumps(message.erased(this.claim.payload))
         if this.claim.row.prior_epoch is not None:
             _erase_retries(this.claim)
-    is_ignored = this.request.get("ignore_result")
-    if value is None or (task.ignore_result if is_ignored is None else is_ignored):
+    if value is None or ignores_result(task, this.request):
         return Done(None, payload=payload)
     data = as_data(task, value)
     if data is None and not has_backend(task):

@@ -25,6 +25,7 @@ from operations.celery.running import (
     current,
     delivered,
     has_backend,
+    ignores_result,
     is_in_worker,
     run_of,
     stored_call,
@@ -65,7 +66,7 @@ def _run_in_transaction(this: Run, args: Any, kwargs: Any) -> Done:
     claim, task = this.claim, this.task
     if returned := _kept_returned(this):
         request = Context(this.request, args=args, kwargs=kwargs)
-        stores = not task.ignore_result
+        stores = not ignores_result(task, this.request)
         this.success = partial(task.backend.mark_as_done, request.id, returned[0], request, stores)
         _report_success(this)
         return this.ending(returned[0])
@@ -129,7 +130,6 @@ def _read(task: Any, claim: Claim, delivery: Delivery | None) -> tuple[Any, Any,
         args, kwargs, request = delivery.args, delivery.kwargs, delivery.request
     else:
         stored = Message.stored(task, stored_call(claim))
-        stored.headers.pop("sekali_returned", None)
         if claim.attempt == 1 and row.prior_epoch is not None:
             stored.headers["expires"] = None  # an operator has replayed it
         if (expires := stored.time("expires", task.app)) and expires < datetime.now(UTC):
@@ -137,7 +137,6 @@ def _read(task: Any, claim: Claim, delivery: Delivery | None) -> tuple[Any, Any,
         args, kwargs, request = stored.request(task.app)
         local = delivery.request if delivery else {"hostname": gethostname(), "properties": {}}
         request = {"id": str(claim.id), **local, **request}
-    request.pop("sekali_returned", None)
     says_so = delivery and delivery.request["delivery_info"].get("redelivered")
     if row.losses or says_so or was_requeued(claim):
         request["delivery_info"] = {**request["delivery_info"], "redelivered": True}
