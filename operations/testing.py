@@ -218,6 +218,10 @@ class _TestSession(Session):
     def in_transaction(self) -> bool:
         return len(open_blocks(self.db)) > self._depth
 
+    @property
+    def may_commit_early(self) -> bool:
+        return False  # crashes are simulated, and constraints checked, after the last statement
+
     def run(self, handler: Callable[[], T]) -> T:
         self.remember_settings()  # the test may have changed them
         with self.db.execute_wrapper(self._autocommit) if self._depth else nullcontext():

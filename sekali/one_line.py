@@ -7,9 +7,11 @@ def one_line(text: object) -> str:
     These are control characters, which a terminal obeys, and marks that turn the direction of a
     text, so that it reads as another one.
     """
+    if (text := str(text)).isprintable():
+        return text
     return "".join(
         char if char.isprintable() else "\\n" if char == "\n" else f"\\u{ord(char):04x}"
-        for char in str(text)
+        for char in text
     )
 
 

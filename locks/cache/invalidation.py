@@ -57,6 +57,8 @@ class Collected:
 
     def keys(self) -> list[str]:
         """Each key once, without those whose savepoint was rolled back."""
+        if not self._calls:
+            return []
         markers = {hook[1] for hook in commit_hooks(connections[database_alias()])}
         return list(
             dict.fromkeys(key for keys, marker in self._calls if marker in markers for key in keys)

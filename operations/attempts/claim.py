@@ -64,9 +64,16 @@ class Claim(FencedClaim):
     def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Run database work exactly once: it commits together with its stored result."""
         if not self._enter(name, "step"):
-            with self._noting_errors(name), self._transaction(name):
-                self._store(name, "step", result=_stored(function(*args, **kwargs)))
+
+            def checkpoint(is_last: bool) -> None:
+                try:
+                    self._store(name, "step", result=result, is_last=is_last)
+                except Cancelled:
+                    self.row = replace(self.row, cancel_requested=True)
                 self._stop_if_cancelled()
+
+            with self._noting_errors(name), self._transaction(name, checkpoint):
+                result = _stored(function(*args, **kwargs))
                 crash_point("step.ran")
             crash_point("step.committed")
         return cast("T", self._leave(name, function))
@@ -413,9 +420,11 @@ class Claim(FencedClaim):
             self._errors.unstored.pop(row, None)
 
     @contextmanager
-    def _transaction(self, step: str = "") -> Iterator[None]:
+    def _transaction(
+        self, step: str = "", checkpoint: Callable[[bool], None] | None = None
+    ) -> Iterator[None]:
         try:
-            with super()._transaction(step):
+            with super()._transaction(step, checkpoint):
                 yield
         except Exception as error:
             self._errors.disown(error)

@@ -11,8 +11,7 @@ from datetime import datetime
 from functools import partial
 from typing import Any, TypeVar
 
-from django.db import IntegrityError, transaction
-from psycopg.errors import UniqueViolation
+from django.db import transaction
 
 from locks import Lease, LeaseUnavailable
 from operations import dependencies
@@ -24,7 +23,7 @@ from operations.attempts.release import lease_owner, logging_outage, publish_wok
 from operations.attempts.session import Session
 from operations.attempts.stored_log import StoredLog
 from operations.choices import Category
-from operations.database import RowLocked, persistently
+from operations.database import Rider, RowLocked, persistently
 from operations.errors import Cancelled, ClaimLost, NotReady
 from operations.kinds import Kind, invocation, is_kind_name, registry
 from operations.middleware import chain
@@ -34,7 +33,7 @@ from operations.states import cancellation, claims, deferral, rates, reading, st
 from operations.states.claimed_row import ClaimedRow
 from operations.states.claims import ClaimRequest
 from operations.states.ending_types import Dead, Defer, Done, Failure, Retry
-from operations.states.line import Line
+from operations.states.line import Early, Line
 from operations.states.steps import Suspended
 from sekali.conf import conf
 from sekali.crashpoints import crash_point
@@ -69,6 +68,7 @@ class Executor:
         self.session = session
         #: Where the claim came from, if this process has chosen the operation.
         self.line: Line | None = None
+        self._early: Early | None = None
 
     def execute(self, id: uuid.UUID, kind: Kind, sent_at: datetime | None) -> DeliveryOutcome:
         """Make an attempt at this operation, if it can be claimed."""
@@ -123,27 +123,39 @@ class Executor:
     def claim(self, which: uuid.UUID | Line, kind: Kind, sent_at: datetime | None) -> Claim | None:
         """Claim one operation, or the next of a line. Return None if none can start."""
         soft_time_limit.reset()
-        # A handler that is not atomic may call another service before its first commit.
-        durable = not kind.atomic
-        request = ClaimRequest(
-            kind.name, self.claimed_by, kind.fifo, durable, sent_at, self.limited
-        )
+        request = self._request(kind, sent_at)
+        id, self.line = (None, which) if isinstance(which, Line) else (which, None)
 
         def claim() -> ClaimedRow | None:
-            return which.claim(request) if isinstance(which, Line) else request.first_of([which])[1]
+            if isinstance(which, Line):
+                early, self._early = self._early, None
+                return which.claim(request, early)
+            return request.first_of([which])[1]
 
-        # A claim may have succeeded although the connection died before its response.
-        id, self.line = (None, which) if isinstance(which, Line) else (which, None)
-        made = partial(claims.claim_made, id, kind.name, claimed_by=self.claimed_by)
+        def again() -> ClaimedRow | None:
+            """A claim may have succeeded although the connection died before its response."""
+            return claims.claim_made(id, kind.name, claimed_by=self.claimed_by) or claim()
+
+        is_in_doubt = self.may_have_claimed and self._early and self._early.rider.rows is None
         try:
-            row = patiently(claim, again=lambda: made() or claim())
+            row = patiently(again if is_in_doubt else claim, again=again)
         except RowLocked:
             return None
-        except IntegrityError as error:
-            if not isinstance(error.__cause__, UniqueViolation):
-                raise
-            return None  # another operation took the resource at the same moment
         return None if row is None else Claim(row, kind, self.session)
+
+    def claim_early(self, line: Line) -> Rider | None:
+        """Return a claim to send behind another attempt's commit. :meth:`claim` must follow."""
+        self._early = line.claim_early(self._request(line.kind, line.held_at))
+        return self._early.rider if self._early else None
+
+    @property
+    def may_have_claimed(self) -> bool:
+        return self._early is not None and self._early.rider.may_have_run
+
+    def _request(self, kind: Kind, sent_at: datetime | None) -> ClaimRequest:
+        # A handler that is not atomic may call another service before its first commit.
+        durable = not kind.atomic
+        return ClaimRequest(kind.name, self.claimed_by, kind.fifo, durable, sent_at, self.limited)
 
     def park(self, id: uuid.UUID, kind: Kind) -> DeliveryOutcome:
         """Have an operation sent again when it can start. Drop any other message."""

@@ -3,7 +3,7 @@
 import os
 import threading
 import uuid
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import Any
 
@@ -16,8 +16,10 @@ from locks.database import database_alias
 from operations.attempts import soft_time_limit
 from operations.attempts.progress import Reporter
 from operations.attempts.session import Session
+from operations.database import Rider
 from operations.errors import ClaimLost, Refused
 from operations.kinds import Kind, Payload, invocation
+from operations.middleware import chain
 from operations.observability.redaction import redact
 from operations.observability.stored_text import TEXT_LIMIT, storable
 from operations.states import claims, dead_letters, settlement
@@ -67,6 +69,8 @@ class FencedClaim:
         self.woken: list[Envelope] = []
         self.details: dict[str, Any] = {}
         self.calls: list[dict[str, Any]] = []
+        #: Returns the claim of the worker's next operation, to send behind the last commit.
+        self.next_claim: Callable[[], Rider | None] | None = None
         self._invalidated: list[str] = []
         self._interruption: BaseException | None = None
         self._is_fenced = False
@@ -140,10 +144,13 @@ class FencedClaim:
             raise ClaimLost(self.id)
 
     @contextmanager
-    def _transaction(self, step: str = "") -> Iterator[None]:
+    def _transaction(
+        self, step: str = "", checkpoint: Callable[[bool], None] | None = None
+    ) -> Iterator[None]:
         """The claim is checked last, so that the operation's row is locked only for a moment.
 
-        :param step: the block stores this step's checkpoint, which is such a check too
+        :param step: this step's checkpoint is stored, which is such a check too
+        :param checkpoint: stores it after the block, and is told whether the commit may follow
         """
         self._check_can_continue()
         self.reporter.flush()
@@ -159,12 +166,19 @@ class FencedClaim:
                     yield
             finally:
                 self._is_fenced = False
-            if not self.session.rollback_requested:
+            # ``before_fence`` refuses a step that has asked for a rollback.
+            if checkpoint or not self.session.rollback_requested:
                 keys += {*invocation.invalidated_keys(self.kind, self), *collected.keys()}
                 self.session.before_fence(is_last=self.kind.atomic)
                 self.reporter.flush()
+                may_commit = self.session.may_commit_early
+                if checkpoint:
+                    checkpoint(may_commit and not keys and self.requested_end is None)
                 if self.requested_end is not None:
-                    self._end(self.requested_end, keys)
+                    # Otherwise the project's code runs after the commit, and may take any time.
+                    is_over = self.kind.atomic and self.session.ends_with_commit
+                    is_over = is_over and not chain.surrounds_attempts()
+                    self._end(self.requested_end, keys, is_last=may_commit, is_over=is_over)
                 elif keys or not step:
                     claims.fence(self.row, _left_to_record(keys))
             elif isinstance(self.requested_end, Refusal):
@@ -176,16 +190,26 @@ class FencedClaim:
         # The handler has returned outside a transaction.
         keys = invocation.invalidated_keys(self.kind, self)
         with transaction.atomic() if self.kind.compensates else nullcontext():
-            self._end(ending, keys)
+            is_alone = not self.session.db.in_atomic_block
+            self._end(ending, keys, is_last=is_alone, is_over=True)
         self._committed(ending, keys)
 
-    def _end(self, ending: Done | Refusal, keys: list[str]) -> None:
+    def _end(
+        self, ending: Done | Refusal, keys: list[str], *, is_last: bool, is_over: bool
+    ) -> None:
+        """
+        :param is_last: this statement may commit
+        :param is_over: none of the project's code runs for this attempt afterwards
+        """
         # The compensation of a cancelled operation is its child; that of a dead one is not.
         if self.kind.compensates and self.row.parent_step is None:
             dead = uuid.UUID(self.row.payload["operation"])
             dead_letters.finish_discard(dead, retention=self.kind.key_retention)
         crash_point("handler.returned")
-        self.woken = self.settle(ending, keys)
+        next_claim = None
+        if is_over and not keys:  # the cache may be slow
+            next_claim, self.next_claim = self.next_claim, None
+        self.woken = self.settle(ending, keys, is_last=is_last, next_claim=next_claim)
 
     def _committed(self, ending: Done | Refusal | None, keys: list[str]) -> None:
         self.effects_began, self.ended = True, ending
@@ -203,6 +227,8 @@ class FencedClaim:
         invalidated: Sequence[str] = (),
         *,
         commit: bool = False,
+        is_last: bool = False,
+        next_claim: Callable[[], Rider | None] | None = None,
     ) -> list[Envelope]:
         if commit:
             deprecated.warn("Claim.settle(commit=True)", "transaction.atomic(), which commits")
@@ -214,6 +240,8 @@ class FencedClaim:
             retention=self.kind.key_retention,
             invalidated=_left_to_record(invalidated),
             details={name: values for name, values in details.items() if values},
+            is_last=is_last,
+            next_claim=next_claim,
         )
 
     def restore(self) -> bool:

@@ -24,7 +24,7 @@ from django.utils import timezone, translation
 from psycopg.pq import ExecStatus, TransactionStatus
 from psycopg.sql import quote
 
-from locks.transactions import close_at_once, rollback_requests
+from locks.transactions import close_at_once, commit_hooks, rollback_requests
 from operations.attempts import closing, session_changes, soft_time_limit, tenants
 from operations.database import DatabaseUnavailable, persistently
 from operations.kinds import registry
@@ -269,6 +269,17 @@ class Session:
         """Whether the handler called ``set_rollback(True)``, as opposed to hiding an error."""
         is_sound = self._status() in (TransactionStatus.IDLE, TransactionStatus.INTRANS)
         return self._rollbacks[-1:] == [True] and is_sound and transaction.get_rollback()
+
+    @property
+    def may_commit_early(self) -> bool:
+        """Whether a statement may take the COMMIT along, which ``atomic()`` would send next."""
+        is_plain = getattr(self.db.commit, "__func__", None) is BaseDatabaseWrapper.commit
+        return is_plain and not self.db.savepoint_ids
+
+    @property
+    def ends_with_commit(self) -> bool:
+        """Whether the commit leaves the session clean, and only the claim's own hook to run."""
+        return len(commit_hooks(self.db)) == 1 and not session_changes.of(self._raw()).needs_reset
 
     def run(self, handler: Callable[[], T]) -> T:
         """Run a handler so that it leaves nothing behind for the next one."""

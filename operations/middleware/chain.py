@@ -83,6 +83,10 @@ def capture() -> str | None:
     return json.dumps(values) if values else None
 
 
+def surrounds_attempts() -> bool:
+    return any(hasattr(each, "around") for each in installed().values())
+
+
 @contextmanager
 def around(claim: Any) -> Iterator[None]:
     """Enter each ``around()`` for one attempt.

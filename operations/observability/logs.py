@@ -162,10 +162,8 @@ class TextFormatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         level = self._painted(f"{record.levelname:<8}", _COLOURS.get(record.levelname, _PLAIN))
         event = self._painted(f"{visible(_event_of(record)):<24}", _BOLD)
-        fields = " ".join(
-            f"{self._painted(f'{name}=', _FAINT)}{_shown(value)}"
-            for name, value in _fields_of(record).items()
-        )
+        field = self._painted("%s=", _FAINT) + "%s"
+        fields = " ".join([field % (n, _shown(value)) for n, value in _fields_of(record).items()])
         clock = f"{self.formatTime(record, '%H:%M:%S')}.{int(record.msecs):03d}"
         text = f"{clock} {level} {event} {fields}".rstrip()
         if record.exc_info:
@@ -180,4 +178,6 @@ def _shown(value: object) -> str:
     """The value as it is if it is one word, else as JSON."""
     if isinstance(value, str) and value.isprintable() and value and " " not in value:
         return value
+    if type(value) in (int, float):
+        return repr(value)
     return json.dumps(value, default=str)

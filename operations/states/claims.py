@@ -6,7 +6,11 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any
 
-from operations.database import Row, array, execute, fetch_all, fetch_one, read_committed
+from django.db import IntegrityError
+from psycopg.errors import UniqueViolation
+
+from operations.database import Rider, Row, array, execute, fetch_all, fetch_one, read_committed
+from operations.database.prepared import Statement
 from operations.errors import ClaimLost
 from operations.kinds import registry
 from operations.states import next_up, rates
@@ -63,7 +67,7 @@ def claim(
     :raises IntegrityError: another operation took the resource at the same moment
     """
     request = ClaimRequest(kind, claimed_by, fifo, durable, sent_at, limited)
-    return request.first_of([id])[1]
+    return request.outcome(request.send([id]))[1]
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,18 +82,32 @@ class ClaimRequest:
     limited: bool = True
 
     def first_of(
-        self, ids: Sequence[uuid.UUID], *, on_resources: bool = True
+        self, ids: Sequence[uuid.UUID], *, on_resources: bool = True, rider: Rider | None = None
     ) -> tuple[uuid.UUID | None, ClaimedRow | None]:
         """Try to claim the first of these operations that is pending and not locked.
 
         :param on_resources: with False none of them has a resource, which shortens the statement
+        :param rider: from :meth:`rider`, for the same arguments. If it has run, this reads its rows
         :returns: its id, and the claim if it may start
-        :raises IntegrityError: another operation took the resource at the same moment
         """
-        parameters = self.parameters(ids, on_resources=on_resources)
-        return self.outcome(fetch_one(next_up.CLAIM, parameters, prepared=True))
+        try:
+            if rider is None or (rows := rider.rows) is None:
+                rows = self.send(ids, on_resources=on_resources)
+            return self.outcome(rows)
+        except IntegrityError as error:
+            if not isinstance(error.__cause__, UniqueViolation):
+                raise
+            return ids[0], None  # another operation took the resource at the same moment
 
-    def parameters(self, ids: Sequence[uuid.UUID], *, on_resources: bool = True) -> dict[str, Any]:
+    def send(self, ids: Sequence[uuid.UUID], *, on_resources: bool = True) -> list[Row]:
+        parameters = self._parameters(ids, on_resources=on_resources)
+        return fetch_all(next_up.CLAIM, parameters, prepared=True)
+
+    def rider(self, ids: Sequence[uuid.UUID], *, on_resources: bool) -> Rider:
+        """The statement of :meth:`first_of`, to send behind a commit."""
+        return Rider(Statement(next_up.CLAIM, self._parameters(ids, on_resources=on_resources)))
+
+    def _parameters(self, ids: Sequence[uuid.UUID], *, on_resources: bool = True) -> dict[str, Any]:
         """Those of ``next_up.CLAIM``, for a try without locks."""
         known = registry.find(self.kind)
         rated = known if self.limited and known and known.rate else None
@@ -113,14 +131,14 @@ class ClaimRequest:
             "controlled": False,
         }
 
-    def outcome(self, row: Row | None) -> tuple[uuid.UUID | None, ClaimedRow | None]:
+    def outcome(self, rows: list[Row]) -> tuple[uuid.UUID | None, ClaimedRow | None]:
         """Read the result of a try without locks, and try again with them if that can help."""
-        if row is None:
+        if not rows:
             return None, None
-        id = row["id"]
+        id, row = rows[0]["id"], dict(rows[0])
         if row["epoch"] is None and self._needs_locks():
-            row = self._claim_with_locks(id)
-        if row is None or row["epoch"] is None:
+            row = self._claim_with_locks(id) or row
+        if row["epoch"] is None:
             return id, None
         del row["rate_key"]
         row["counted"] = row["counted"] or []
@@ -132,7 +150,7 @@ class ClaimRequest:
         return bool(execute(IS_LIMITED, {"kind": self.kind}, prepared=True))
 
     def _claim_with_locks(self, id: uuid.UUID) -> Row | None:
-        parameters = self.parameters([id])
+        parameters = self._parameters([id])
         with read_committed():
             lock_control = f"{IS_LIMITED} FOR NO KEY UPDATE"
             controlled = self.limited and execute(lock_control, parameters, prepared=True) > 0

@@ -17,11 +17,9 @@ from collections import deque
 from collections.abc import Set
 from datetime import datetime
 from itertools import islice
+from typing import NamedTuple
 
-from django.db import IntegrityError
-from psycopg.errors import UniqueViolation
-
-from operations.database import Row
+from operations.database import Rider, Row
 from operations.kinds import Kind
 from operations.states import claims, next_up
 from operations.states.claimed_row import ClaimedRow
@@ -33,6 +31,13 @@ FRESH = 0.05
 PER_PAGE, LONGEST = 0.002, 1.0
 #: The fewest operations that a look asks for, and the most that one claim chooses from.
 FEW = 8
+
+
+class Early(NamedTuple):
+    """A claim that is sent behind the commit of the attempt before."""
+
+    candidates: list[Row]
+    rider: Rider
 
 
 class Line:
@@ -67,23 +72,26 @@ class Line:
         """Whether an operation may be able to start."""
         return bool(self.is_fresh and self._rows) or self._look()
 
-    def claim(self, request: ClaimRequest) -> ClaimedRow | None:
+    def claim_early(self, request: ClaimRequest) -> Early | None:
+        """Choose what to claim behind a commit. :meth:`claim` reads the result."""
+        if not (rows := self._candidates()):
+            return None
+        return Early(rows, request.rider(_ids(rows), on_resources=_have_resources(rows)))
+
+    def claim(self, request: ClaimRequest, early: Early | None = None) -> ClaimedRow | None:
         """Claim the next operation that can start, if there is one."""
         passed: set[uuid.UUID] = set()
         is_crowded = False
         while len(passed) < next_up.PAGE:
-            if not (rows := self.candidates()):
+            rows, rider = early or (self._candidates(), None)
+            early = None
+            while not rows:
                 if not self._look(passed, thorough=is_crowded):
-                    break
-                rows = self.candidates(however_old=True)
-            ids = [row["id"] for row in rows]
-            try:
-                tried, claimed = request.first_of(ids, on_resources=has_resources(rows))
-            except IntegrityError as error:
-                if not isinstance(error.__cause__, UniqueViolation):
-                    raise
-                tried, claimed = ids[0], None  # another took the resource at the same moment
-            used = self.used(rows, tried, claimed)
+                    return None
+                rows = self._candidates(however_old=True)
+            on_resources = _have_resources(rows)
+            tried, claimed = request.first_of(_ids(rows), on_resources=on_resources, rider=rider)
+            used = self._use(rows, tried, claimed)
             if claimed:
                 return claimed
             if tried is None or is_crowded:
@@ -92,19 +100,19 @@ class Line:
                 is_crowded, self._looked_at = True, -math.inf
         return None
 
-    def candidates(self, *, however_old: bool = False) -> list[Row]:
-        """The operations for one claim. Report its result to :meth:`used`."""
+    def _candidates(self, *, however_old: bool = False) -> list[Row]:
+        """The operations for one claim. Report its result to :meth:`_use`."""
         with self._lock:
             rows = list(islice(self._rows, FEW)) if however_old or self.is_fresh else []
             if rows:  # so that another thread does not try the same one at the same time
                 self._rows.popleft()
         return rows
 
-    def used(
+    def _use(
         self, rows: list[Row], tried: uuid.UUID | None, claimed: ClaimedRow | None
     ) -> list[uuid.UUID]:
         """Forget the candidates up to the one that a claim has tried, and return their ids."""
-        ids = [row["id"] for row in rows]
+        ids = _ids(rows)
         skipped = ids if tried is None else ids[: ids.index(tried)]
         used = ids[: len(skipped) + 1]
         with self._lock:
@@ -131,6 +139,8 @@ class Line:
                 return True  # another thread has just looked
             size = min(max(FEW, 2 * self._used), next_up.PAGE) + len(passed)
             is_costly = self._lasts > FRESH and self.is_fresh
+            # After a look that was cut off, the workers that it has woken wake the next ones.
+            was_complete = self._is_complete
             if is_costly and self._is_complete and self._last and not thorough:
                 rows = next_up.look_behind(self.kind, self._last, size)
             else:
@@ -139,9 +149,14 @@ class Line:
                 self._looked_at, self._lasts = time.monotonic(), pages * PER_PAGE
             rows = [row for row in rows if row["id"] not in passed]
             with self._lock:
-                self._rows, self._used, self.has_news = deque(rows), 0, True
+                self._rows, self._used = deque(rows), 0
+                self.has_news |= was_complete
             return bool(rows)
 
 
-def has_resources(rows: list[Row]) -> bool:
+def _ids(rows: list[Row]) -> list[uuid.UUID]:
+    return [row["id"] for row in rows]
+
+
+def _have_resources(rows: list[Row]) -> bool:
     return any(row["resource"] for row in rows)

@@ -22,6 +22,7 @@ from typing import Any, NamedTuple
 from django.db import transaction
 
 from operations.database import Row, array, fetch_all, persistently
+from operations.database.prepared import Statement
 from operations.kinds import Kind, registry
 from operations.states import bookmarks, rates
 from operations.states.bookmarks import FIRST_SEQ, FIRST_SLOT, SLOTS
@@ -257,12 +258,20 @@ def wake(resources: Collection[str], *, asking: Iterable[uuid.UUID] = ()) -> lis
     """
     if not resources:
         return []
-    parameters = {
-        **rule_parameters(asking),
-        "resources": array(resources),
-        "alone": not transaction.get_connection().in_atomic_block,
-    }
-    rows = persistently(partial(fetch_all, WAKE, parameters, prepared=True))
+    is_alone = not transaction.get_connection().in_atomic_block
+    statement = waking(resources, asking, is_alone)
+    return woken(persistently(partial(fetch_all, *statement, prepared=True)))
+
+
+def waking(
+    resources: Collection[str], asking: Iterable[uuid.UUID] = (), is_alone: bool = True
+) -> Statement:
+    """The statement of :func:`wake`. :func:`woken` reads its rows."""
+    parameters = {**rule_parameters(asking), "resources": array(resources), "alone": is_alone}
+    return Statement(WAKE, parameters)
+
+
+def woken(rows: list[Row]) -> list[Envelope]:
     return [Envelope(row["id"], row["kind"]) for row in rows if row["id"]]
 
 
@@ -272,10 +281,10 @@ def wake_on_commit(resources: Iterable[str]) -> list[Envelope]:
     :returns: a list that the commit fills with the wake-ups. Unless the caller publishes them, the
         dispatcher finds the operations in its next round
     """
-    woken: list[Envelope] = []
+    envelopes: list[Envelope] = []
     if names := set(resources) - {""}:
-        transaction.on_commit(lambda: woken.extend(wake(names)), robust=True)
-    return woken
+        transaction.on_commit(lambda: envelopes.extend(wake(names)), robust=True)
+    return envelopes
 
 
 #: Jumps through the index to the first parked operation of each kind on each resource, so a long
@@ -333,25 +342,32 @@ FROM {_PAGES_READ} AS before LEFT JOIN (
 ) AS first ON true
 """
 
-#: An equal share from each of the next lanes. ``UNION`` ends the walk when it has come full circle.
+#: An equal share from each of the next lanes. The walk finds the first operation of each, and
+#: ``UNION`` ends it when it has come full circle.
 _IN_TURN = f"""
 WITH RECURSIVE due AS NOT MATERIALIZED (
     SELECT id, resource, seq, priority * -1 AS rank, {LANE} AS lane FROM operations_operation
     WHERE kind = %(kind)s AND NOT parked AND {IS_DUE} AND {_IS_WANTED}
       AND priority * -1 = %(rank)s::int
-), circle(name, is_start) AS (
-    SELECT %(served)s::text, true
+), circle(id, resource, seq, rank, lane) AS (
+    SELECT NULL::uuid, NULL::text, NULL::bigint, NULL::int, %(served)s::text
     UNION
-    SELECT COALESCE(
-        (SELECT lane FROM due WHERE lane > name ORDER BY lane LIMIT 1),
-        (SELECT lane FROM due ORDER BY lane LIMIT 1)
-    ), false FROM circle
-), lanes AS MATERIALIZED (
-    SELECT name FROM circle WHERE NOT is_start LIMIT (SELECT %(size)s::int)
+    SELECT id, resource::text, seq, rank, lane FROM (SELECT lane AS last FROM circle) AS walk,
+    LATERAL (
+        (SELECT * FROM due WHERE lane > last ORDER BY lane, seq LIMIT 1)
+        UNION ALL (SELECT * FROM due ORDER BY lane, seq LIMIT 1)
+        LIMIT 1
+    ) AS next
+), first AS MATERIALIZED (
+    SELECT * FROM circle WHERE id IS NOT NULL LIMIT (SELECT %(size)s::int)
 )
-SELECT share.*, lane <= %(served)s::text AS has_had_turn FROM lanes CROSS JOIN LATERAL (
-    SELECT * FROM due WHERE lane = name
-    ORDER BY seq LIMIT (SELECT ceil(%(size)s::int::float8 / count(*)) FROM lanes)
+SELECT *, lane <= %(served)s::text AS has_had_turn FROM (
+    SELECT * FROM first
+    UNION ALL
+    SELECT behind.* FROM first CROSS JOIN LATERAL (
+        SELECT * FROM due WHERE lane = first.lane AND seq > first.seq
+        ORDER BY seq LIMIT (SELECT ceil(%(size)s::int::float8 / count(*)) - 1 FROM first)
+    ) AS behind
 ) AS share
 """
 
@@ -468,12 +484,12 @@ def _admitted(due: list[Row], kind: Kind) -> list[Row]:
             crowded.append(row["resource"])
         else:
             first.setdefault(row["resource"], []).append(row["id"])
-    woken = wake(crowded, asking=(id for each in first.values() for id in each))
+    unparked = wake(crowded, asking=(id for each in first.values() for id in each))
     admitted = [
         {**row, "id": id}
         for row in due
         for id in (first.pop(row["resource"], []) if row["resource"] else [row["id"]])
     ]
     # A resource may have been freed between the two statements.
-    freed = {each.id for each in woken} - {row["id"] for row in admitted}
+    freed = {each.id for each in unparked} - {row["id"] for row in admitted}
     return admitted + [row for row in due if row["id"] in freed]

@@ -1,19 +1,19 @@
 """Settlement: running → done, failed, dead, or pending for a retry."""
 
 import json
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from datetime import timedelta
 from typing import Any
 
 from operations.choices import Category, Outcome, State
-from operations.database import execute
+from operations.database import Aborted, Rider, execute, fetch_last
 from operations.errors import ClaimLost
 from operations.observability.stored_text import RETRY_TRACEBACK_LIMIT
 from operations.states import operation_errors
 from operations.states.claimed_row import ClaimedRow
 from operations.states.ending_types import Dead, Done, Refusal, Retry
 from operations.states.messages import Envelope
-from operations.states.next_up import wake_on_commit
+from operations.states.next_up import wake_on_commit, waking, woken
 from operations.states.shared_sql import (
     AFTER_DELAY,
     CLAIM_IS_HELD,
@@ -21,6 +21,7 @@ from operations.states.shared_sql import (
     INSERT_DEAD_LETTERS,
     INVALIDATE,
     KEEP_KEYS,
+    LOST,
     claim_parameters,
     failure_parameters,
     invalidation_parameters,
@@ -60,6 +61,7 @@ WITH freed AS (
     {INVALIDATE}
 )"""
 SETTLE = f"{_SETTLED} SELECT FROM freed"
+SETTLE_LAST = f"{_SETTLED} SELECT operations_abort('{LOST}') WHERE NOT EXISTS (SELECT FROM freed)"
 #: A statement of its own, since the triggers of dead letters also run when no row is inserted.
 SETTLE_DEAD = f"{_SETTLED}, letter AS ({INSERT_DEAD_LETTERS}) SELECT FROM freed"
 
@@ -72,6 +74,8 @@ def settle(
     invalidated: Sequence[str] = (),
     details: dict[str, Any] | None = None,
     commit: bool = False,  # noqa: ARG001
+    is_last: bool = False,
+    next_claim: Callable[[], Rider | None] | None = None,
 ) -> list[Envelope]:
     """End the attempt, write its history, and wake the next operation on its resource.
 
@@ -79,6 +83,9 @@ def settle(
     :param invalidated: keys of the cache to record as invalidated
     :param details: what the history keeps of the attempt besides
     :param commit: deprecated and ignored; the enclosing ``atomic()`` commits
+    :param is_last: no statement follows in this transaction, so it may commit at once
+    :param next_claim: returns the worker's next claim, to send behind that commit. A freed
+        resource may change what is next, so then the statement that wakes it goes instead
     :returns: messages to publish after the commit
     :raises ClaimLost: the claim is lost, and the transaction must be rolled back
     """
@@ -95,7 +102,18 @@ def settle(
         **_ending_parameters(ending),
         **invalidation_parameters(invalidated),
     }
-    if not execute(SETTLE_DEAD if isinstance(ending, Dead) else SETTLE, parameters, prepared=True):
+    statement = SETTLE_DEAD if isinstance(ending, Dead) else SETTLE
+    if is_last and statement is SETTLE:
+        rider = None
+        if next_claim:
+            rider = Rider(waking([claim.resource])) if claim.resource else next_claim()
+        try:
+            fetch_last(SETTLE_LAST, parameters, rider)
+        except Aborted:
+            raise ClaimLost(claim.id) from None
+        if claim.resource and rider and rider.rows is not None:
+            return woken(rider.rows)
+    elif not execute(statement, parameters, prepared=True):
         raise ClaimLost(claim.id)
     return wake_on_commit([claim.resource])
 

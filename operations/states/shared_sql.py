@@ -37,6 +37,9 @@ def claim_parameters(claim: ClaimedRow) -> dict[str, Any]:
 #: Running, spelled so that it matches the index of all running operations.
 RUNNING = "state = 'running' AND due_at IS NOT NULL"
 
+#: The reasons for which a statement stops the COMMIT behind it, see ``database.fetch_last``.
+LOST, CANCELLED = "the claim is lost", "the operation is cancelled"
+
 #: Has the claim on the running ``o`` time left, of its own or by a heartbeat?
 CLAIM_IS_ALIVE = """
 (o.due_at > statement_timestamp() OR EXISTS (

@@ -8,17 +8,32 @@ import uuid
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
+from functools import partial
 from typing import Any
 
 from django.db import transaction
 
-from operations.database import Row, execute, fetch_all, fetch_one, read_committed
-from operations.errors import ClaimLost
+from operations.database import (
+    Aborted,
+    Row,
+    execute,
+    fetch_all,
+    fetch_last,
+    fetch_one,
+    read_committed,
+)
+from operations.errors import Cancelled, ClaimLost
 from operations.kinds import encoding
 from operations.states.claimed_row import ClaimedRow
 from operations.states.messages import Envelope
 from operations.states.next_up import wake_on_commit
-from operations.states.shared_sql import CLAIM_IS_HELD, VISIBLE_COLUMNS, claim_parameters
+from operations.states.shared_sql import (
+    CANCELLED,
+    CLAIM_IS_HELD,
+    LOST,
+    VISIBLE_COLUMNS,
+    claim_parameters,
+)
 
 #: Of one operation. Every run after a wait or a retry reads them all.
 MAX_STEPS = 10_000
@@ -96,18 +111,23 @@ WITH held AS (
         bugs = CASE WHEN %(progress)s THEN 0 ELSE bugs END,
         deferred_since = CASE WHEN NOT %(progress)s THEN deferred_since END
     WHERE %(changes_row)s AND id = (SELECT id FROM held)
+), stored AS (
+    INSERT INTO operations_step
+        (operation_id, name, type, result, timed_out, until, attempt, started_at, finished_at)
+    SELECT id, %(name)s, %(type)s, %(result)s, %(timed_out)s,
+        statement_timestamp() + %(seconds)s::float8 * interval '1 second', attempts,
+        statement_timestamp() - %(took)s::float8 * interval '1 second',
+        CASE WHEN %(finished)s THEN statement_timestamp() END
+    FROM held
+    ON CONFLICT (operation_id, name) DO UPDATE
+    SET result = excluded.result, timed_out = excluded.timed_out, finished_at = excluded.finished_at
+    WHERE excluded.type <> 'step' AND (%(finished)s OR NOT %(effects)s)
+    RETURNING {_COLUMNS}, (SELECT cancel_requested FROM held)
 )
-INSERT INTO operations_step
-    (operation_id, name, type, result, timed_out, until, attempt, started_at, finished_at)
-SELECT id, %(name)s, %(type)s, %(result)s, %(timed_out)s,
-    statement_timestamp() + %(seconds)s::float8 * interval '1 second', attempts,
-    statement_timestamp() - %(took)s::float8 * interval '1 second',
-    CASE WHEN %(finished)s THEN statement_timestamp() END
-FROM held
-ON CONFLICT (operation_id, name) DO UPDATE
-SET result = excluded.result, timed_out = excluded.timed_out, finished_at = excluded.finished_at
-WHERE excluded.type <> 'step' AND (%(finished)s OR NOT %(effects)s)
-RETURNING {_COLUMNS}, (SELECT cancel_requested FROM held)
+SELECT stored.* FROM (SELECT) AS once LEFT JOIN stored ON true
+WHERE CASE WHEN NOT %(is_last)s THEN id IS NOT NULL
+    WHEN id IS NULL THEN operations_abort('{LOST}')
+    WHEN cancel_requested THEN operations_abort('{CANCELLED}') ELSE true END
 """
 
 
@@ -129,12 +149,15 @@ def store(
     seconds: float | None = None,
     took: float = 0,
     effects_began: bool = False,
+    is_last: bool = False,
 ) -> tuple[Checkpoint, bool]:
     """Store a step, or the beginning of a wait of ``seconds``. This is also a fence.
 
     :param took: seconds since the step began
     :param effects_began: the row is known to say so already
+    :param is_last: no statement follows in this transaction, so it may commit at once
     :returns: the step, and whether the operation was asked to cancel
+    :raises Cancelled: with ``is_last``, it was asked to cancel, and the transaction is aborted
     :raises ClaimLost: the claim is lost, and the transaction must be rolled back
     """
     parameters = {
@@ -148,13 +171,19 @@ def store(
         "timed_out": timed_out,
         "seconds": seconds,
         "took": took,
+        "is_last": is_last,
     }
     parameters["changes_row"] = (parameters["effects"] and not effects_began) or (
         parameters["progress"] and after_progress(claim) is not claim
     )
-    row = fetch_one(STORE, parameters, prepared=True)
-    if row is None:
+    fetch = fetch_last if is_last else partial(fetch_all, prepared=True)
+    try:
+        rows = fetch(STORE, parameters)
+    except Aborted as reason:
+        raise Cancelled() if str(reason) == CANCELLED else ClaimLost(claim.id) from None
+    if not rows:
         raise ClaimLost(claim.id)
+    row = rows[0]
     cancel_requested = row.pop("cancel_requested")
     return Checkpoint(**row), cancel_requested
 

@@ -17,6 +17,7 @@ from operations import dependencies
 from operations.attempts import Claim, DeliveryOutcome
 from operations.attempts.executor import Executor, patiently, without_attempt
 from operations.broker import BrokerUnavailable, get_broker, wake_ups
+from operations.database import Rider
 from operations.kinds import Kind
 from operations.states import outbox, reading
 from operations.states.line import Line
@@ -54,6 +55,10 @@ class Turn:
     ) -> None:
         self._kind, self._new_executor, self._attempt = kind, new_executor, attempt
         self._line = _lines.get(kind.name) or _lines.setdefault(kind.name, Line(kind))
+        #: When the turn ends, on the monotonic clock.
+        self._until = 0.0
+        #: The executor of the next attempt, once the current one has begun to settle.
+        self._following: Executor | None = None
 
     def pull(
         self, id: uuid.UUID, sent_at: datetime | None, seconds: float
@@ -62,7 +67,7 @@ class Turn:
 
         :returns: the outcome of the last attempt, or why there was none
         """
-        until, kind, line = time.monotonic() + seconds, self._kind, self._line
+        self._until, kind, line = time.monotonic() + seconds, self._kind, self._line
         named = patiently(lambda: reading.named(id, kind.name))
         if named is None:
             return without_attempt(id, kind.name, DeliveryOutcome.UNKNOWN)
@@ -78,22 +83,38 @@ class Turn:
             if outcome is _NOTHING:
                 why = DeliveryOutcome.BUSY if named["is_due"] else DeliveryOutcome.DUPLICATE
                 return without_attempt(id, kind.name, why, is_expected=True)
-        # While a dependency recovers, the dispatcher sends one message for each call.
-        while outcome not in (None, _NOTHING) and self._breaker() == "closed":
-            if time.monotonic() < until and state.should_stop is None:
+        while True:
+            # What was claimed behind a commit must run, whatever has happened since.
+            if self._following and self._following.may_have_claimed:
+                outcome = self._next()
+            # While a dependency recovers, the dispatcher sends one message for each call.
+            elif outcome in (None, _NOTHING) or self._breaker() != "closed":
+                return outcome
+            elif self._has_time():
                 outcome = self._next()
             else:
                 self._wake(1 if patiently(line.has_more) else 0)
-                break
-        return outcome
+                return outcome
+
+    def _has_time(self) -> bool:
+        return time.monotonic() < self._until and state.should_stop is None
+
+    def _claim_early(self) -> Rider | None:
+        # Asking a breaker may mean waiting for Redis, and this runs inside a transaction.
+        if not self._has_time() or self._kind.dependencies:
+            return None
+        self._following = self._new_executor()
+        return self._following.claim_early(self._line)
 
     def _next(self) -> DeliveryOutcome | None:
-        executor, line = self._new_executor(), self._line
+        executor, line = self._following or self._new_executor(), self._line
+        self._following = None
         if (claim := executor.claim(line, self._kind, line.held_at)) is None:
             return _NOTHING
         if line.has_news and self._breaker() == "closed":
             line.has_news = False
             self._wake(wake_ups.most())
+        claim.next_claim = self._claim_early
         outcome = self._attempt(executor, claim)
         if claim.row.is_limited:  # the next one has waited for this one's place
             line.held_at = claim.row.created_at + claim.row.age

@@ -15,11 +15,12 @@ from operations.attempts.endings import AnyEnding
 from operations.attempts.executor import Executor
 from operations.attempts.pooled_session import PooledSession
 from operations.attempts.session import Session
-from operations.database import persistently
+from operations.database import Rider, persistently
 from operations.errors import ClaimLost
 from operations.kinds import Kind
 from operations.states import rescue
 from operations.states.claimed_row import ClaimedRow
+from operations.states.line import Line
 from operations.worker.threads.channel import Channel
 from operations.worker.threads.watchdog import Watchdog
 from sekali.conf import conf
@@ -36,8 +37,7 @@ class AmongOthers(Executor):
     def claim(self, which: Any, kind: Kind, *args: Any, **kwargs: Any) -> Claim | None:
         """An atomic operation stays pending, for any worker, until it has its connection."""
         with ExitStack() as held:
-            # The kind of a Celery task is never atomic: its handler opens the transaction.
-            if kind.atomic or getattr(kind.handler, "is_atomic", False):
+            if _is_atomic(kind):
                 try:
                     persistently(self.session.db.reserve, patience=conf.SEKALI_CLAIM_TTL)
                 except ShuttingDown:
@@ -52,6 +52,9 @@ class AmongOthers(Executor):
                 self._held = held.pop_all()
         return claim
 
+    def claim_early(self, line: Line) -> Rider | None:
+        return None if _is_atomic(line.kind) else super().claim_early(line)
+
     def attempt(self, claim: Claim) -> DeliveryOutcome:
         with self._held, self._watchdog.watching(claim, self.session):
             return super().attempt(claim)
@@ -63,6 +66,11 @@ class AmongOthers(Executor):
 
     def park(self, id: uuid.UUID, kind: Kind) -> DeliveryOutcome:
         return DeliveryOutcome.DEFERRED if self._is_passed_on else super().park(id, kind)
+
+
+def _is_atomic(kind: Kind) -> bool:
+    """The kind of a Celery task never says so: its handler opens the transaction."""
+    return kind.atomic or getattr(kind.handler, "is_atomic", False)
 
 
 class Alone(Executor):

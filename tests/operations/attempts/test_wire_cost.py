@@ -55,10 +55,10 @@ def _wait_for(observer: psycopg.Connection[tuple[object, ...]], ids: list[uuid.U
     wait_until(lambda: observer.execute(done, [ids]).fetchone() == (len(ids),))
 
 
-def test_an_attempt_with_local_effects_costs_six_round_trips(
+def test_an_attempt_with_local_effects_costs_four_round_trips(
     stack: Stack, observer: psycopg.Connection[tuple[object, ...]]
 ) -> None:
-    """Claim, BEGIN, the effect, settle, COMMIT, wake. And acquire and release the lease.
+    """Claim; BEGIN; the effect; settle, COMMIT and wake. And acquire and release the lease.
 
     How many attempts share a look depends on the speed of the machine, so looks are left out.
     """
@@ -70,7 +70,7 @@ def test_an_attempt_with_local_effects_costs_six_round_trips(
         (looks,) = observer.execute(
             "SELECT sum(calls) FROM pg_stat_statements WHERE query ~ 'has_had_turn|is_marked'"
         ).fetchone()
-        assert round((wire.replies - looks) / OPERATIONS) == 6
+        assert round((wire.replies - looks) / OPERATIONS) == 4
     with stack.lab.locks.client() as client:
         scripts = client.info("commandstats")["cmdstat_evalsha"]["calls"]
     assert round(scripts / OPERATIONS) == 2

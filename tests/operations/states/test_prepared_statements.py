@@ -3,6 +3,7 @@
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
+import psycopg
 import pytest
 from django.db import DataError, IntegrityError, OperationalError, connection, transaction
 from django.db.backends.signals import connection_created
@@ -14,7 +15,7 @@ from hypothesis import strategies as st
 from pytest_django import Settings
 
 from operations.choices import State
-from operations.database import execute, fetch_all, fetch_one
+from operations.database import execute, fetch_all, fetch_one, prepared
 
 pytestmark = pytest.mark.usefixtures("database")
 
@@ -134,6 +135,48 @@ def test_the_first_statement_of_a_transaction_is_part_of_it() -> None:
         execute(ADD, {"n": 1}, prepared=True)
         transaction.set_rollback(True)
     assert stored() == []
+
+
+@pytest.mark.usefixtures("numbers")
+def test_a_project_may_have_psycopg_prepare_its_own_queries(monkeypatch):
+    """Psycopg then drops all plans of the session at each rollback."""
+    monkeypatch.setattr(connection.connection, "prepare_threshold", 0)
+    for number in range(2):
+        with transaction.atomic():
+            execute(ADD, {"n": number}, prepared=True)
+            with transaction.atomic():
+                psycopg.Cursor(connection.connection).execute("SELECT 1")
+                transaction.set_rollback(True)
+            assert stored() == [*range(number + 1)]
+
+
+def test_a_first_statement_begins_its_transaction_at_the_projects_level(monkeypatch):
+    connection.ensure_connection()
+    level = psycopg.IsolationLevel.REPEATABLE_READ
+    monkeypatch.setattr(connection.connection, "isolation_level", level)
+    with transaction.atomic():
+        row = fetch_one("SHOW transaction_isolation", {}, prepared=True)
+    assert row == {"transaction_isolation": "repeatable read"}
+
+
+def test_a_session_keeps_a_limited_number_of_plans(monkeypatch):
+    monkeypatch.setattr(prepared, "MOST", 3)
+    for number in range(10):
+        assert fetch_one(f"SELECT {number} AS n", {}, prepared=True) == {"n": number}
+        assert prepared_on_server() <= 4
+
+
+def test_a_statement_may_run_inside_a_pipeline_of_the_project():
+    connection.ensure_connection()
+    with connection.connection.pipeline():
+        execute("SELECT 1", {}, prepared=True)
+    assert fetch_one("SELECT 2 AS n", {}, prepared=True) == {"n": 2}
+
+
+def test_a_session_that_the_server_has_ended_gives_an_operational_error():
+    with pytest.raises(OperationalError, match="terminating connection"):
+        execute("SELECT pg_terminate_backend(pg_backend_pid()), pg_sleep(9)", {}, prepared=True)
+    connection.close()
 
 
 def test_a_statement_whose_own_commit_fails_has_no_result() -> None:

@@ -5,14 +5,13 @@ import re
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, nullcontext
-from functools import cache
+from dataclasses import dataclass
 from typing import Any, TypeVar
 from uuid import UUID
-from weakref import WeakKeyDictionary
 
 import psycopg
-from django.db import Error as DjangoError
 from django.db import (
+    DatabaseError,
     InterfaceError,
     InternalError,
     OperationalError,
@@ -22,12 +21,10 @@ from django.db import (
 )
 from django.db.backends.base.base import BaseDatabaseWrapper
 from psycopg import errors as pg
-from psycopg.pq import Format
 from psycopg.rows import dict_row
-from psycopg.sql import quote
-from psycopg.types.string import StrDumper, StrDumperUnknown
 
 from locks.transactions import close_at_once
+from operations.database.prepared import COMMIT, LOADERS, Array, Plans, Result, Statement
 from sekali.conf import conf
 from sekali.database import require_postgres
 
@@ -50,6 +47,20 @@ class RowLocked(DatabaseUnavailable):
     """Another transaction held the row for longer than ``lock_timeout``."""
 
 
+class Aborted(Exception):
+    """A statement has called ``operations_abort()``. The argument is the reason that it gave."""
+
+
+@dataclass
+class Rider:
+    """A statement that is sent behind a commit, and runs in a transaction of its own."""
+
+    statement: Statement
+    #: It has run, or may have although its response is lost.
+    may_have_run: bool = False
+    rows: list[Row] | None = None
+
+
 def fetch_all(
     sql: str, parameters: Row, *, prepared: bool = False, indexed: bool = False
 ) -> list[Row]:
@@ -60,7 +71,7 @@ def fetch_all(
     :param indexed: avoid sequential scans; for statements that read all of a partial index, whose
         size PostgreSQL overestimates. Ignored in a transaction, where it would affect other queries
     """
-    return _run(sql, parameters, prepared, indexed)[0]
+    return _run(sql, parameters, prepared, indexed).rows
 
 
 def fetch_one(sql: str, parameters: Row, *, prepared: bool = False) -> Row | None:
@@ -71,13 +82,25 @@ def fetch_one(sql: str, parameters: Row, *, prepared: bool = False) -> Row | Non
 
 def execute(sql: str, parameters: Row, *, prepared: bool = False, indexed: bool = False) -> int:
     """Run a statement and return how many rows it changed."""
-    return _run(sql, parameters, prepared, indexed)[1]
+    return _run(sql, parameters, prepared, indexed).row_count
 
 
-class _Array(str):
-    """An array as PostgreSQL writes it. The statement gives it a type."""
+def fetch_last(sql: str, parameters: Row, rider: Rider | None = None) -> list[Row]:
+    """Run the last statement of a transaction, and send the COMMIT in the same round trip.
 
-    __slots__ = ()
+    The statement must call ``operations_abort()`` where the transaction must not commit. The
+    enclosing ``atomic()`` then has only its hooks left to run. It also makes the commit where
+    statements cannot be prepared, and the rider is then not sent.
+
+    :raises Aborted: the statement has stopped the transaction
+    """
+    try:
+        return _run(sql, parameters, prepared=True, commit=True, rider=rider).rows
+    except DatabaseError as error:
+        cause = error.__cause__
+        if isinstance(cause, psycopg.Error) and cause.sqlstate == "SK001":
+            raise Aborted(cause.diag.message_primary) from error
+        raise
 
 
 def array(values: Iterable[object]) -> str:
@@ -86,7 +109,7 @@ def array(values: Iterable[object]) -> str:
         value.hex if isinstance(value, UUID) else '"' + _SPECIAL.sub(r"\\\g<0>", str(value)) + '"'
         for value in values
     )
-    return _Array("{" + ",".join(items) + "}")
+    return Array("{" + ",".join(items) + "}")
 
 
 _SPECIAL = re.compile(r'["\\]')
@@ -94,112 +117,83 @@ _SPECIAL = re.compile(r'["\\]')
 INDEXES_ONLY = "SET LOCAL enable_seqscan = off; SET LOCAL jit = off; "
 #: A migration has changed the type of a column, or something has reset the session.
 _OUTDATED = (pg.FeatureNotSupported, pg.InvalidSqlStatementName)
-#: Psycopg's own loaders. Django's leave JSON as text, and drop the time zone without ``USE_TZ``.
-_LOADERS = {
-    oid: psycopg.adapters.get_loader(oid, Format.TEXT)
-    for oid in map(psycopg.adapters.types.get_oid, ("jsonb", "timestamptz"))
-}
-_is_direct: WeakKeyDictionary[psycopg.Connection[Any], bool] = WeakKeyDictionary()
 
 
-def _run(sql: str, parameters: Row, prepared: bool, indexed: bool) -> tuple[list[Row], int]:
+def _run(
+    sql: str,
+    parameters: Row,
+    prepared: bool,
+    indexed: bool = False,
+    *,
+    commit: bool = False,
+    rider: Rider | None = None,
+) -> Result:
     database = connections["default"]
     require_postgres(database)
     # Among threads, ``attempts.borrower`` borrows the connection.
     with getattr(database, "briefly", nullcontext)(), database.wrap_database_errors:
-        if prepared and _can_prepare(database):
-            return _run_prepared(database, *_specialized(sql, parameters))
+        if prepared and (plans := _plans_of(database)):
+            database.validate_no_broken_transaction()
+            statements = [Statement(sql, parameters)]
+            if rider or (commit and database.in_atomic_block):
+                statements.append(COMMIT)
+            return _run_prepared(database, plans, statements, rider)
         # Also with ``server_side_binding``, which allows only one statement at a time.
-        with _cursor(psycopg.ClientCursor, database) as cursor:
+        with database.cursor() as cursor:
+            raw = cursor.cursor = psycopg.ClientCursor(database.connection, row_factory=dict_row)
+            for oid, loader in LOADERS.items():
+                raw.adapters.register_loader(oid, loader)
             prefix = INDEXES_ONLY if indexed and database.autocommit else ""
-            return _read(cursor, prefix + sql, parameters)
+            cursor.execute(prefix + sql, parameters)
+            while raw.nextset():
+                pass
+            return Result([] if raw.rownumber is None else raw.fetchall(), raw.rowcount)
 
 
 def _run_prepared(
-    database: BaseDatabaseWrapper, query: str, values: list[Any]
-) -> tuple[list[Row], int]:
+    database: BaseDatabaseWrapper, plans: Plans, statements: list[Statement], rider: Rider | None
+) -> Result:
+    if rider:
+        rider.may_have_run = True
+    results, error = plans.run([*statements, rider.statement] if rider else statements)
     session = database.connection
-    # By statement. A cursor that repeats its statement knows how to convert values and columns.
-    cursors = vars(session).setdefault("sekali_cursors", {})
-    if query in cursors:
-        cursor = database.make_cursor(cursors[query])
-    else:
-        cursor = _cursor(psycopg.RawCursor, database)
-        cursors[query] = cursor.cursor
-        # An untyped string could not stand for both text and varchar in one statement.
-        cursor.adapters.register_dumper(str, StrDumper)
-        cursor.adapters.register_dumper(_Array, StrDumperUnknown)
-        cursor.cursor.row_factory = cache(dict_row)  # the columns are the same each time
-    # Django turns preparing off, and it stays off for the project's own queries.
-    threshold, session.prepare_threshold = session.prepare_threshold, 0
-    try:
-        return _read(cursor, query, values)
-    except DjangoError as error:
-        if not isinstance(error.__cause__, _OUTDATED):
-            raise
-        # A rollback makes psycopg forget what it has prepared.
-        if not database.autocommit:
-            raise OperationalError(f"Repeat the transaction: {error}") from error
-        with session.transaction(force_rollback=True):
-            pass
-        return _read(cursor, query, values)
-    finally:
-        session.prepare_threshold = threshold
+    if rider and not session.closed:
+        rider.may_have_run, rider.rows = not error, None if error else results[-1].rows
+    if isinstance(error, _OUTDATED):
+        plans.forget()
+    if error is None or len(results) >= len(statements):  # the rider's owner will try again
+        return results[0]
+    if database.autocommit and COMMIT in statements and not session.closed:
+        session.rollback()
+    if not isinstance(error, _OUTDATED):
+        raise error
+    if not database.autocommit:
+        raise OperationalError(f"Repeat the transaction: {error}") from error
+    results, error = plans.run(statements[:1])
+    if error:
+        raise error
+    return results[0]
 
 
-def _cursor(cls: Any, database: BaseDatabaseWrapper) -> Any:
-    wrapper = database.cursor()
-    wrapper.cursor = cls(database.connection, row_factory=dict_row)
-    for oid, loader in _LOADERS.items():
-        wrapper.cursor.adapters.register_loader(oid, loader)
-    return wrapper
-
-
-def _read(cursor: Any, sql: str, parameters: Row | list[Any]) -> tuple[list[Row], int]:
-    raw = cursor.cursor
-    cursor.execute(sql, parameters)
-    while raw.nextset():
-        pass
-    return [] if raw.rownumber is None else raw.fetchall(), raw.rowcount
-
-
-def _can_prepare(database: BaseDatabaseWrapper) -> bool:
+def _plans_of(database: BaseDatabaseWrapper) -> Plans | None:
+    """None: statements cannot be prepared on this connection, or not now."""
     if database.connection is None or conf.SEKALI_ROLE != "worker":
         # Here Django connects, checks the health, and stops a test that may not use the database.
         database.cursor().close()
     # Wrappers may rewrite the statement, and connecting may add one. The query log should show the
     # statement's values.
     if conf.DATABASE_POOLED or database.execute_wrappers or database.queries_logged:
-        return False
+        return None
     session = database.connection
-    if session not in _is_direct:
+    if session.closed or session.pgconn.pipeline_status:
+        return None
+    if "sekali_plans" not in vars(session):
         # A pooler invents the process id that it announces, since it lends many sessions.
         (pid,) = session.execute("SELECT pg_backend_pid()").fetchone()
-        _is_direct[session] = pid == session.info.backend_pid
-    return _is_direct[session]
-
-
-def _specialized(sql: str, parameters: Row) -> tuple[str, list[Any]]:
-    """Write NULL, booleans and empty strings into the statement, and return it with the rest.
-
-    PostgreSQL sets up every part of a plan whenever it runs. Given these constants, it leaves out
-    the parts that they switch off, so an option costs nothing where it is not used.
-    """
-    constants = [
-        (name, value)
-        for name, value in parameters.items()
-        if value is None or type(value) is bool or value == ""
-    ]
-    query, names = _numbered(sql, tuple(constants))
-    return query, [parameters[name] for name in names]
-
-
-@cache
-def _numbered(sql: str, constants: tuple[tuple[str, Any], ...]) -> tuple[str, list[str]]:
-    """Replace ``%(name)s`` by ``$1``. Psycopg would do so at every call of a long statement."""
-    written = {name: quote(value) for name, value in constants}
-    names = sorted(set(re.findall(r"%\((\w+)\)s", sql)) - written.keys())
-    return sql % (written | {name: f"${n}" for n, name in enumerate(names, 1)}), names
+        is_direct = pid == session.info.backend_pid and psycopg.capabilities.has_pipeline()
+        session.sekali_plans = Plans(session) if is_direct else None
+    plans: Plans | None = session.sekali_plans
+    return plans
 
 
 def persistently(

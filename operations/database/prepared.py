@@ -1,0 +1,202 @@
+"""Statements that a session plans once, and of which several can share a round trip.
+
+This uses psycopg's wrapper of libpq. Its cursors would send each statement of a pipeline by itself
+and wait at each BEGIN, which takes as long as separate round trips.
+"""
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cache
+from itertools import count
+from typing import Any, NamedTuple
+
+import psycopg
+from psycopg import abc, generators
+from psycopg.adapt import PyFormat, Transformer
+from psycopg.errors import error_from_result
+from psycopg.pq import ExecStatus, Format, TransactionStatus
+from psycopg.pq.abc import PGresult
+from psycopg.sql import quote
+from psycopg.types.string import StrDumper, StrDumperUnknown
+
+Row = dict[str, Any]
+
+#: Psycopg's own loaders. Django's leave JSON as text, and drop the time zone without ``USE_TZ``.
+LOADERS: dict[int, Any] = {
+    oid: psycopg.adapters.get_loader(oid, Format.TEXT)
+    for oid in map(psycopg.adapters.types.get_oid, ("jsonb", "timestamptz"))
+}
+#: The most plans that one session keeps.
+MOST = 200
+
+_numbers = count()
+
+
+class Array(str):
+    """An array as PostgreSQL writes it. The statement gives it a type."""
+
+    __slots__ = ()
+
+
+class Statement(NamedTuple):
+    sql: str
+    parameters: Row
+
+
+COMMIT = Statement("COMMIT", {})
+
+
+class Result(NamedTuple):
+    rows: list[Row]
+    #: How many rows the statement has changed or returned.
+    row_count: int
+
+
+@dataclass(slots=True)
+class _Plan:
+    text: str
+    types: tuple[int, ...]
+    #: Converts the rows, once it has seen the ``columns``.
+    loader: abc.Transformer
+    columns: list[str] | None = None
+    #: Empty until the server has the plan.
+    name: bytes = b""
+
+    def read(self, answer: PGresult) -> Result:
+        if not answer.ntuples:
+            return Result([], answer.command_tuples or 0)
+        self.loader.set_pgresult(answer, set_loaders=self.columns is None)
+        if self.columns is None:
+            self.columns = [(answer.fname(n) or b"").decode() for n in range(answer.nfields)]
+        rows = self.loader.load_rows(0, answer.ntuples, tuple)
+        return Result([dict(zip(self.columns, row, strict=True)) for row in rows], len(rows))
+
+
+class Plans:
+    """The prepared statements of one connection. The project's own queries are not affected."""
+
+    def __init__(self, raw: psycopg.Connection[Any]) -> None:
+        self._raw, self._cursor = raw, psycopg.ClientCursor(raw)
+        self._plans: dict[tuple[str, tuple[int, ...]], _Plan] = {}
+        adapters = self._cursor.adapters
+        for oid, loader in LOADERS.items():
+            adapters.register_loader(oid, loader)
+        # An untyped string could not stand for both text and varchar in one statement.
+        adapters.register_dumper(str, StrDumper)
+        adapters.register_dumper(Array, StrDumperUnknown)
+        self._dumper = Transformer(self._cursor)
+
+    def run(self, statements: Sequence[Statement]) -> tuple[list[Result], psycopg.Error | None]:
+        """Run statements in one round trip. An error skips those behind it.
+
+        :returns: the results of those that have succeeded, and the error
+        :raises OperationalError: the connection is lost, so any of them may have run
+        """
+        raw = self._raw
+        # Where psycopg prepares the project's queries, it drops all plans after each rollback.
+        if raw.prepare_threshold is not None or len(self._plans) > MOST:
+            self._tidy()
+        begin = self._begin(statements)
+        commands = [self._command(*each) for each in (*begin, *statements)]
+        with raw.lock:
+            try:
+                answers = raw.wait(self._exchange(commands))
+            finally:
+                if not raw.closed and raw.pgconn.pipeline_status:  # answers are still on their way
+                    raw.pgconn.finish()
+        results: list[Result] = []
+        for answer in answers:
+            if answer.status == ExecStatus.FATAL_ERROR:
+                # An error behind the last result is that of this statement's own commit.
+                return results[len(begin) : len(commands) - 1], self._error(answer)
+            results.append(commands[len(results)][0].read(answer))
+        return results[len(begin) :], None
+
+    def forget(self) -> None:
+        """A migration has changed the type of a column, or something has reset the session."""
+        self._plans.clear()
+
+    def _begin(self, statements: Sequence[Statement]) -> list[Statement]:
+        """Psycopg begins a transaction only when one of its own cursors runs a query."""
+        raw = self._raw
+        if raw.pgconn.transaction_status != TransactionStatus.IDLE:
+            return []
+        if raw.autocommit:
+            return [Statement("BEGIN", {})] if COMMIT in statements else []
+        level = f"ISOLATION LEVEL {raw.isolation_level.name}" if raw.isolation_level else ""
+        access = "READ ONLY" if raw.read_only else ""
+        return [Statement(f"BEGIN {level.replace('_', ' ')} {access}", {})]
+
+    def _command(self, sql: str, parameters: Row) -> tuple[_Plan, Sequence[Any]]:
+        text, values = _specialized(sql, parameters)
+        dumped = self._dumper.dump_sequence(values, [PyFormat.TEXT] * len(values))
+        key = text, self._dumper.types or ()
+        if (plan := self._plans.get(key)) is None:
+            plan = self._plans[key] = _Plan(*key, Transformer(self._cursor))
+        return plan, dumped
+
+    def _exchange(self, commands: list[tuple[_Plan, Sequence[Any]]]) -> abc.PQGen[list[PGresult]]:
+        pgconn = self._raw.pgconn
+        for plan, _ in commands:
+            if not plan.name:
+                name = b"sekali_%d" % next(_numbers)
+                pgconn.send_prepare(name, plan.text.encode(), plan.types)
+                if (answer := (yield from generators.execute(pgconn))[0]).error_message:
+                    return [answer]
+                plan.name = name
+        pgconn.enter_pipeline_mode()
+        for plan, values in commands:
+            pgconn.send_query_prepared(plan.name, values)
+        pgconn.pipeline_sync()
+        yield from generators.send(pgconn)
+        answers: list[PGresult] = []
+        try:
+            while not self._raw.closed:
+                more = yield from generators.fetch_many(pgconn)
+                if more and more[0].status == ExecStatus.PIPELINE_SYNC:
+                    pgconn.exit_pipeline_mode()
+                    return answers
+                answers += more
+            raise psycopg.OperationalError("the connection is lost")
+        except psycopg.OperationalError:
+            if any(answer.status == ExecStatus.FATAL_ERROR for answer in answers):
+                return answers  # the server has said why
+            raise
+
+    def _error(self, answer: PGresult) -> psycopg.Error:
+        error = error_from_result(answer, self._raw.info.encoding)
+        # An error that libpq has made itself has no SQLSTATE.
+        return error if error.sqlstate else psycopg.OperationalError(str(error))
+
+    def _tidy(self) -> None:
+        names = self._cursor.execute("SELECT name FROM pg_prepared_statements").fetchall()
+        kept = {name.encode() for (name,) in names}
+        self._plans = {key: plan for key, plan in self._plans.items() if plan.name in kept}
+        if len(self._plans) > MOST:
+            dropped = (f"DEALLOCATE {plan.name.decode()};" for plan in self._plans.values())
+            self._cursor.execute("".join(dropped))
+            self.forget()
+
+
+def _specialized(sql: str, parameters: Row) -> tuple[str, list[Any]]:
+    """Write NULL, booleans and empty strings into the statement, and return it with the rest.
+
+    PostgreSQL sets up every part of a plan whenever it runs. Given these constants, it leaves out
+    the parts that they switch off, so an option costs nothing where it is not used.
+    """
+    constants = [
+        (name, value)
+        for name, value in parameters.items()
+        if value is None or type(value) is bool or value == ""
+    ]
+    query, names = _numbered(sql, tuple(constants))
+    return query, [parameters[name] for name in names]
+
+
+@cache
+def _numbered(sql: str, constants: tuple[tuple[str, Any], ...]) -> tuple[str, list[str]]:
+    """Replace ``%(name)s`` by ``$1``."""
+    written = {name: quote(value) for name, value in constants}
+    names = sorted(set(re.findall(r"%\((\w+)\)s", sql)) - written.keys())
+    return sql % (written | {name: f"${n}" for n, name in enumerate(names, 1)}), names
