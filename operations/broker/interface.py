@@ -54,7 +54,7 @@ class Broker(DeprecatedMethods, ABC):
         self.url = url
         #: Comes before the name of each queue on the server. The methods take names without it.
         self.prefix = name_prefix()
-        self._wake_ups = WakeUps(self.count_ready)
+        self.wake_ups = WakeUps(self.count_ready)
 
     def arguments(self, queue: str) -> dict[str, Any]:  # noqa: ARG002
         """The arguments with which every process and every release must declare a queue."""
@@ -102,7 +102,7 @@ class Broker(DeprecatedMethods, ABC):
         """Publish those of these wake-ups that are needed. After a failure the dispatcher does."""
         if envelopes and not self.paused:
             try:
-                self.publish(self._wake_ups.wanted(envelopes))
+                self.publish(self.wake_ups.wanted(envelopes))
             except BrokerUnavailable as error:
                 self._pause(error)
 

@@ -41,10 +41,14 @@ class WakeUps:
         self._sent_at |= dict.fromkeys((each.kind for each in wanted), time.monotonic())
         return wanted
 
+    def room(self, queue: str) -> int:
+        """How many more messages the queue takes now. It is negative if it has too many."""
+        return most() - self._count_ready(queue)
+
     def _fitting(self, queue: str, envelopes: list[Envelope]) -> list[Envelope]:
         room = self._room[queue]
         if room <= 0:
-            room = most() - self._count_ready(queue)
+            room = self.room(queue)
         self._room[queue] = room - len(envelopes)
         if room > 0:
             return envelopes[:room]

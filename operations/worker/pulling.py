@@ -147,7 +147,7 @@ class Turn:
     def _name_next(self) -> None:
         broker = get_broker()
         try:
-            room = 0 if broker.paused else wake_ups.most() - broker.count_ready(self._kind.queue)
+            room = 0 if broker.paused else broker.wake_ups.room(self._kind.queue)
             if room > 0:
                 broker.try_publish_all(outbox.enqueue_due([self._kind.name], room))
         except (BrokerUnavailable, Error):

@@ -14,7 +14,7 @@ from operations.attempts.executor import Executor
 from operations.attempts.session import Session
 from operations.database.prepared import Plans
 from operations.kinds import registry
-from operations.models import Attempt, Operation
+from operations.models import Attempt, KindControl, Operation
 from operations.states import line, next_up
 from operations.worker import pulling
 from tests.operations.attempts.running import elsewhere, failures, row, sql, write, written
@@ -177,3 +177,12 @@ def test_a_backend_with_its_own_commit_is_not_bypassed(monkeypatch):
     monkeypatch.setattr(connection, "commit", own_commit)
     pull(job)
     assert open_at_commit == ["INTRANS"]
+
+
+@pytest.mark.parametrize("max_running", [1, None])
+def test_a_wait_for_max_running_is_no_wait_for_a_worker(max_running):
+    first, second = two_of(effect)
+    KindControl.objects.update_or_create(kind=first.kind, defaults={"max_running": max_running})
+    pull(first)
+    before, after = (row(each).history.get() for each in (first, second))
+    assert (after.queued_at > before.started_at) == bool(max_running)
