@@ -177,7 +177,8 @@ def _run_prepared(
 
 def _plans_of(database: BaseDatabaseWrapper) -> Plans | None:
     """None: statements cannot be prepared on this connection, or not now."""
-    if database.connection is None or conf.SEKALI_ROLE != "worker":
+    is_own = conf.SEKALI_ROLE == "worker" or hasattr(database, "is_sekalis")
+    if database.connection is None or not is_own:
         # Here Django connects, checks the health, and stops a test that may not use the database.
         database.cursor().close()
     # Wrappers may rewrite the statement, and connecting may add one. The query log should show the

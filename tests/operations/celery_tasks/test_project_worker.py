@@ -244,7 +244,7 @@ def test_a_revoked_call_with_a_resource_runs_again_under_a_new_id(app, tasks, no
     new = app.AsyncResult(str(run_again(ended(result).pk, Author("test"), "test")))
     get(new)
     assert (ended(new).resource, len(notes.of(name))) == (f"order:{name}", 2)
-    assert result.state == "REVOKED"
+    wait_until(lambda: result.state == "REVOKED")
 
 
 def test_a_call_waits_for_its_commit_and_a_lost_message_is_sent_again(tasks):
