@@ -16,6 +16,8 @@ from operations.http import tokens
 from tests.docs.pages import blocks, read
 from tests.lab.waiting import wait_until
 
+pytestmark = pytest.mark.usefixtures("own_kinds")
+
 
 @isolate_apps("inventory")
 def test_the_operation_in_the_readme_works(db):

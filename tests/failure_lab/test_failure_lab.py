@@ -12,6 +12,8 @@ from tests.failure_lab.mixed.kinds import DEBOUNCED, LONG, SCARCE, SCHEDULED
 from tests.failure_lab.run import Plan, run
 from tests.operations.broker.conftest import Platform
 
+pytestmark = pytest.mark.usefixtures("own_kinds")
+
 SECONDS = float(os.environ.get("CHAOS_SECONDS", "20"))
 #: The same faults in each run of the suite; `make chaos` without a seed takes another one.
 SEED = int(os.environ.get("CHAOS_SEED", "7") or random.randrange(1_000_000))

@@ -29,6 +29,8 @@ from tests.failure_lab.mixed.kinds import call, of
 from tests.lab.waiting import wait_until
 from tests.operations.states.steps import claim, in_thread
 
+pytestmark = pytest.mark.usefixtures("own_kinds")
+
 DAY = timedelta(days=1)
 
 

@@ -2,6 +2,7 @@
 
 =====================  ================================================================
 ``fixtures``           the pytest fixtures ``postgres``, ``broker``, ``stack`` …
+``own_kinds``          the fixture for tests that declare kinds, and a check of all others
 ``services``           PostgreSQL and Valkey servers, to be paused, killed and restarted
 ``rabbitmq``           the same for RabbitMQ
 ``pgbouncer``          the same for pgbouncer

@@ -4,6 +4,7 @@ They are registered after pytest-django, because they replace its test database.
 """
 
 from collections.abc import Callable, Generator, Iterator
+from urllib.parse import urlsplit
 
 import pytest
 from django.conf import settings as django_settings
@@ -12,16 +13,14 @@ from django.db import connections
 from pytest_django import DjangoDbBlocker
 
 from deploy.local.server_account import server_account
-from locks.cache import entries
 from locks.cache.breaker import _breakers
-from operations import submission
-from operations.kinds import registry
 from operations.observability import process_counts
 from tests.lab import plugin
 from tests.lab.fork_server import hash_passwords_quickly
 from tests.lab.pgbouncer import PoolerServer, pgbouncer
 from tests.lab.processes import Stack
 from tests.lab.reused_database import ReusedDatabase
+from tests.lab.server import Server
 from tests.lab.services import DATABASE, TEMPLATE, Lab, PostgresServer, ValkeyServer
 from tests.lab.template_database import migrate_template
 from tests.sandbox.process import SandboxProcess, sandbox_process
@@ -106,24 +105,6 @@ def early_resend(settings, monkeypatch):
     """For tests that lose messages. On a busy machine it also duplicates some that are not lost."""
     monkeypatch.setenv("SEKALI_LOST_MESSAGE_AGE", "1")
     settings.SEKALI_LOST_MESSAGE_AGE = 1.0
-
-
-@pytest.fixture(autouse=True)
-def _forget_kinds(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """What a test registers is not known to the next one, whose workers do not know it either."""
-    monkeypatch.setattr(registry, "_kinds", dict(registry._kinds))
-    before = [(entry.invalidated_by, list(entry.invalidated_by)) for entry in entries()]
-    yield
-    for kinds, earlier in before:
-        kinds[:] = earlier
-
-
-@pytest.fixture(autouse=True)
-def _forget_outages():
-    """A process avoids a failed server or a refusing kind for a while, also in the next test."""
-    submission._refused_until.clear()
-    for breaker in _breakers.values():
-        breaker.succeeded()
 
 
 @pytest.fixture(scope="session")
@@ -259,6 +240,7 @@ def shared_stack(module_stack, django_db_blocker):
     ``start()`` only starts what is missing. For tests that disturb nothing and look only at their
     own rows. Do not use ``stack`` in the same file: the two would take each other's messages.
     """
+    make_available(*module_stack.lab.servers)
     with django_db_blocker.unblock():
         use_database(f"{DATABASE}_shared")
         yield module_stack
@@ -281,8 +263,18 @@ def shared_sandbox(session_sandbox: SandboxProcess) -> SandboxProcess:
     return session_sandbox
 
 
+def make_available(*servers: Server) -> None:
+    """Make them run. This process may still avoid one that was down, and asks it again now."""
+    for server in servers:
+        server.recover()
+        address = urlsplit(server.url).netloc.rpartition("@")[2]
+        for (url, _), breaker in list(_breakers.items()):
+            if address in url:
+                breaker.succeeded()
+
+
 def _valkey(server: ValkeyServer) -> Iterator[ValkeyServer]:
-    server.start()
+    make_available(server)
     server.flush()
     yield server
     server.recover()

@@ -61,7 +61,8 @@ def pytest_configure(config: pytest.Config) -> None:
     )
     config.addinivalue_line("markers", "new_database: no earlier test has used its ``database``")
     # After pytest-django, so that these fixtures replace its test database.
-    config.pluginmanager.register(importlib.import_module("tests.lab.fixtures"), "lab-fixtures")
+    for name in ("fixtures", "own_kinds"):
+        config.pluginmanager.register(importlib.import_module(f"tests.lab.{name}"), f"lab-{name}")
 
 
 def pytest_unconfigure() -> None:

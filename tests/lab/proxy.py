@@ -13,6 +13,18 @@ from tests.lab.waiting import PATIENCE
 #: Applies a fault to a request (connection, bytes); returns whether to forward the request.
 Fault = Callable[["_Link", bytes], bool]
 
+_used_ports: set[int] = set()
+
+
+def _listen() -> socket.socket:
+    """On a port that no earlier proxy had, because this process may still avoid that address."""
+    while True:
+        listener = socket.create_server(("127.0.0.1", 0))
+        if (port := listener.getsockname()[1]) not in _used_ports:
+            _used_ports.add(port)
+            return listener
+        listener.close()
+
 
 class Proxy:
     """A proxy for the server at ``url``. Clients connect to ``proxy.url``.
@@ -24,7 +36,7 @@ class Proxy:
     def __init__(self, url: str) -> None:
         parts = urlsplit(url)
         self.lead_to(url)
-        self._listener = socket.create_server(("127.0.0.1", 0))
+        self._listener = _listen()
         self.port: int = self._listener.getsockname()[1]
         credentials, at, _ = parts.netloc.rpartition("@")
         netloc = f"{credentials}{at}127.0.0.1:{self.port}"

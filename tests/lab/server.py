@@ -32,6 +32,8 @@ class Embeddable(Protocol):
 class Server:
     """A server. Every method can be called in every state."""
 
+    url: str
+
     def __init__(self, launcher: Launcher, server: Embeddable | None, log: Path) -> None:
         self._launcher = launcher
         self._server = server

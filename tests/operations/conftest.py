@@ -10,7 +10,7 @@ from pytest_django import DjangoDbBlocker
 from inventory.operations import SUPPLIER
 from operations import DependencyError, NotReady
 from operations.dependencies import calling
-from tests.lab.fixtures import use_database
+from tests.lab.fixtures import make_available, use_database
 from tests.lab.processes import Stack
 from tests.lab.services import DATABASE, Lab, ValkeyServer
 from tests.lab.waiting import wait_until
@@ -33,8 +33,7 @@ def api_stack(
 @pytest.fixture
 def api(api_stack: Stack, django_db_blocker: DjangoDbBlocker) -> Iterator[Client]:
     """A client with a new user. Meanwhile Django in this process uses the API's database."""
-    for server in api_stack.lab.servers:
-        server.recover()
+    make_available(*api_stack.lab.servers)
     api_stack.apis[0].start()
     with django_db_blocker.unblock():
         use_database(f"{DATABASE}_api")

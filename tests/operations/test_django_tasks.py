@@ -19,6 +19,8 @@ from operations.django_tasks import Backend, base, exceptions, signals
 from operations.models import DeadLetter, Operation
 from tests.lab.accepting import operator
 
+pytestmark = pytest.mark.usefixtures("own_kinds")
+
 TASKS = {"BACKEND": "operations.django_tasks.Backend", "QUEUES": ["default", "mail"]}
 
 

@@ -28,7 +28,6 @@ from operations import (
     QuotaUsedUp,
     Refused,
     operation,
-    submission,
 )
 from operations.choices import State
 from operations.kinds import invocation
@@ -37,6 +36,8 @@ from operations.python_api import enqueueing
 from operations.states import claims
 from tests.operations.kinds.declared import Input, deploy, run
 from tests.operations.states.steps import claim, in_thread
+
+pytestmark = pytest.mark.usefixtures("own_kinds")
 
 
 def send_receipt(order_id: int, total: Decimal = Decimal(1)) -> Decimal:
@@ -327,8 +328,7 @@ def test_enqueue_many_says_which_item_is_wrong(db, monkeypatch, unique, wrong):
     assert not Operation.objects.exists()
 
 
-def test_enqueue_many_respects_quotas_and_a_stopped_kind(db, receipt, settings, monkeypatch):
-    monkeypatch.setattr(submission, "_refused_until", {})
+def test_enqueue_many_respects_quotas_and_a_stopped_kind(db, receipt, settings):
     settings.SEKALI_OWNER_OPEN = 1
     with pytest.raises(QuotaUsedUp):
         receipt.using(owner=User.objects.create()).enqueue_many([{"order_id": 1}] * 2)

@@ -21,7 +21,7 @@ from operations.housekeeping import personal_data
 from operations.models import DeadLetter, Operation
 from tests.operations.attempts.running import failures, row, write, written
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("own_kinds")]
 
 tenant = ContextVar("tenant", default=None)
 seen = []

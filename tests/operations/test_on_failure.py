@@ -20,7 +20,7 @@ from operations.models import DeadLetter, Operation
 from operations.states.ending_types import Failure, Refusal
 from tests.operations.attempts.running import failures, row, write, written
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("own_kinds")]
 
 
 @pytest.fixture

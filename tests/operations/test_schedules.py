@@ -21,6 +21,8 @@ from tests.lab.accepting import backlog, operator
 from tests.lab.waiting import wait_until
 from tests.operations.states.steps import in_thread
 
+pytestmark = pytest.mark.usefixtures("own_kinds")
+
 NAME = "test.report"
 HOUR = timedelta(hours=1)
 

@@ -23,6 +23,8 @@ from operations.schedules import Scheduler, stored, ticks
 from tests.lab.accepting import operator
 from tests.operations.states.steps import in_thread
 
+pytestmark = pytest.mark.usefixtures("own_kinds")
+
 HOUR = timedelta(hours=1)
 
 

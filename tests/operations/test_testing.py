@@ -16,7 +16,7 @@ from operations.models import Attempt, DeadLetter, KindControl, Operation
 from tests.lab.scripted.models import Effect
 from tests.operations.attempts.running import failures, row, write, written
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("own_kinds")]
 
 
 def send():

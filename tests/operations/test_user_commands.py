@@ -17,6 +17,8 @@ from operations.models import DeadLetter, IdempotencyRecord, Operation
 from operations.testing import drain
 from tests.lab.accepting import accept, owner
 
+pytestmark = pytest.mark.usefixtures("own_kinds")
+
 
 def run(module, *arguments):
     out = io.StringIO()

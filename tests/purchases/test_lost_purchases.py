@@ -22,6 +22,8 @@ from purchases.models import Purchase
 from tests.purchases.market import KIND, PRICE, SKU, Market, error_code
 from tests.purchases.reconciliation.runs import charge, open_drifts, run
 
+pytestmark = pytest.mark.usefixtures("own_kinds")
+
 REQUEST = {"sku": SKU, "quantity": 2}
 
 

@@ -8,6 +8,8 @@ import pytest
 from operations import testing
 from tests.operations.attempts.running import failures
 
+pytestmark = pytest.mark.usefixtures("own_kinds")
+
 #: From Python 3.14 on, annotations are lazy without it.
 FUTURE = "from __future__ import annotations\n" if sys.version_info < (3, 14) else ""
 PROGRAM = """

@@ -24,7 +24,7 @@ from tests.operations.dead_letters.pages import LETTERS
 from tests.operations.dead_letters.pages import read as page_of
 from tests.operations.dead_letters.test_commands import read, run
 
-pytestmark = pytest.mark.usefixtures("db", "locks")
+pytestmark = pytest.mark.usefixtures("own_kinds", "db", "locks")
 DAY = timedelta(days=1)
 
 

@@ -17,7 +17,7 @@ from tests.operations.dead_letters.dead import KIND, advance, die, succeed
 from tests.operations.dead_letters.pages import read
 from tests.operations.dead_letters.runs import notes, start
 
-pytestmark = pytest.mark.usefixtures("database", "locks", "broker")
+pytestmark = pytest.mark.usefixtures("own_kinds", "database", "locks", "broker")
 LIST = "/admin/operations/operation/"
 SCHEDULES = "/admin/operations/schedule/"
 DAY = timedelta(days=1)

@@ -22,7 +22,7 @@ from tests.operations.dead_letters.dead import KIND, dead_letter, succeed
 from tests.operations.dead_letters.pages import read
 from tests.operations.states.steps import claim
 
-pytestmark = pytest.mark.usefixtures("database", "locks", "broker")
+pytestmark = pytest.mark.usefixtures("own_kinds", "database", "locks", "broker")
 ADMIN = "/admin/operations/"
 
 

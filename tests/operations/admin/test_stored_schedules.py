@@ -15,7 +15,7 @@ from operations.kinds import registry
 from operations.models import AuditEntry, Operation, Schedule, StoredSchedule
 from tests.operations.admin.test_operations import confirmation
 
-pytestmark = pytest.mark.usefixtures("db")
+pytestmark = pytest.mark.usefixtures("own_kinds", "db")
 LIST, STORED = "/admin/operations/schedule/", "/admin/operations/storedschedule/"
 FORM = {
     "name": "weekly",

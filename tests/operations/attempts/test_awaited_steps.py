@@ -17,7 +17,7 @@ from operations.testing import drain
 from tests.operations.attempts.running import failures, row, write, written
 from tests.operations.attempts.test_steps import start
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("own_kinds")]
 
 awrite = sync_to_async(write)
 

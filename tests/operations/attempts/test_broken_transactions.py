@@ -18,7 +18,7 @@ from tests.lab.accepting import accept
 from tests.lab.scripted.models import Effect
 
 pytestmark = [
-    pytest.mark.usefixtures("database", "broker", "locks", "cache_server"),
+    pytest.mark.usefixtures("own_kinds", "database", "broker", "locks", "cache_server"),
 ]
 
 KIND, SPLIT = "scripted.local", "scripted.split"

@@ -6,6 +6,8 @@ from operations.django_tasks import base, signals
 from operations.models import Operation
 from tests.operations.attempts.running import attempt, elsewhere, sql
 
+pytestmark = pytest.mark.usefixtures("own_kinds")
+
 
 @base.task
 def send_mail():

@@ -22,6 +22,8 @@ from tests.lab.waiting import wait_until
 from tests.operations.attempts.running import attempt, elsewhere, failures, row, sql, write, written
 from tests.operations.attempts.test_steps import start
 
+pytestmark = pytest.mark.usefixtures("own_kinds")
+
 awrite = sync_to_async(write)
 
 

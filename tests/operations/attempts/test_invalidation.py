@@ -25,6 +25,8 @@ from tests.lab.services import Lab
 from tests.lab.waiting import wait_until
 from tests.operations.api.client import new_client
 
+pytestmark = pytest.mark.usefixtures("own_kinds")
+
 
 @pytest.fixture
 def counter(database, cache_server, locks, broker, settings):

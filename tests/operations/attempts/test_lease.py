@@ -18,7 +18,7 @@ from tests.lab.waiting import wait_until
 from tests.operations.attempts.running import attempt, failures, sql, write, written
 from tests.operations.states.steps import expire
 
-pytestmark = pytest.mark.usefixtures("database", "broker", "locks")
+pytestmark = pytest.mark.usefixtures("own_kinds", "database", "broker", "locks")
 
 
 @pytest.fixture

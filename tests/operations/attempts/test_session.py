@@ -20,6 +20,8 @@ from tests.lab.scripted.models import Counter
 from tests.lab.waiting import wait_until
 from tests.operations.attempts.running import attempt, elsewhere, failures, sql, write, written
 
+pytestmark = pytest.mark.usefixtures("own_kinds")
+
 TENANT = contextvars.ContextVar("tenant", default="")
 
 

@@ -17,6 +17,8 @@ from tests.lab.scripted.models import Counter
 from tests.lab.waiting import wait_until
 from tests.operations.attempts.running import attempt, elsewhere, row, sql, write, written
 
+pytestmark = pytest.mark.usefixtures("own_kinds")
+
 LOCKS = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND objid = 51"
 
 

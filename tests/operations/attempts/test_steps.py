@@ -16,7 +16,7 @@ from operations.testing import drain
 from tests.lab.accepting import owner
 from tests.operations.attempts.running import failures, row, write, written
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("own_kinds")]
 
 
 def start(body, **options):

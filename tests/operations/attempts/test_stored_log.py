@@ -17,6 +17,8 @@ from tests.lab.accepting import accept, owner
 from tests.lab.waiting import wait_until
 from tests.operations.attempts.running import attempt, sql, write, written
 
+pytestmark = pytest.mark.usefixtures("own_kinds")
+
 log = logging.getLogger("shop.emails")
 
 

@@ -12,6 +12,8 @@ from operations.attempts import tenants
 from tests.lab.scripted.models import Counter
 from tests.operations.attempts.running import attempt, failures, sql
 
+pytestmark = pytest.mark.usefixtures("own_kinds")
+
 
 @pytest.fixture(autouse=True, params=[False, True], ids=["always set", "set once"])
 def _tenants(as_worker, settings, request):

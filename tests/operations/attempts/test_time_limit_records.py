@@ -10,6 +10,8 @@ from operations.controls.history import history
 from operations.models import DeadLetter
 from tests.operations.attempts.running import attempt
 
+pytestmark = pytest.mark.usefixtures("own_kinds")
+
 
 @pytest.mark.parametrize("style", ["atomic", "plain", "finish"])
 def test_a_swallowed_limit_is_done_and_recorded(as_worker, caplog, style):

@@ -17,6 +17,7 @@ from operations.broker.rabbitmq import RabbitBroker
 from operations.kinds import registry
 from operations.models import Operation
 from tests.lab.accepting import accept
+from tests.lab.fixtures import make_available
 from tests.lab.processes import Stack
 from tests.lab.rabbitmq import RabbitServer, rabbitmq
 from tests.lab.services import Lab, ValkeyServer
@@ -79,7 +80,7 @@ def rabbit_server(lab: Lab) -> Iterator[RabbitServer]:
 
 def empty(server: RabbitServer) -> None:
     """Make the server run with all queues, and no messages in them."""
-    server.recover()
+    make_available(server)
     # The connections of this process remember which queues they have declared in earlier tests.
     if used := selection._brokers.pop((os.getpid(), server.url), None):
         used._pool.force_close_all()

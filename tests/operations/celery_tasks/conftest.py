@@ -11,14 +11,15 @@ from deploy.local import TREE
 from operations.celery import DurableTask, make_durable, own_connection, selection
 from sekali import discovery
 from tests.host.installation import Project
-from tests.lab.fixtures import DATABASE, use_database
+from tests.lab.fixtures import DATABASE, make_available, use_database
 from tests.operations.celery_tasks.site.tasks import Notes, make_app
 
 SITE = "tests.operations.celery_tasks.site"
 
 
 @pytest.fixture(autouse=True)
-def _forget_applications(monkeypatch):
+def _own_applications(own_kinds, monkeypatch):
+    """Each test here makes its own Celery applications, whose tasks become kinds."""
     warnings.filterwarnings("ignore", "Call to deprecated setex")  # in Celery's result backend
     monkeypatch.setattr(discovery, "postponed", [])
     yield
@@ -104,6 +105,7 @@ def _running_site(lab, migrated_template, tmp_path_factory):
 @pytest.fixture
 def shared_site(_running_site, django_db_blocker):
     """One prefork worker with two children and a result backend, for all tests of a file."""
+    make_available(_running_site.lab.broker)
     with django_db_blocker.unblock():
         use_database(f"{DATABASE}_site")
         yield _running_site

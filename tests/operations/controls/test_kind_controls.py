@@ -26,6 +26,8 @@ from tests.operations.api.client import Client
 from tests.operations.api.expect import problem
 from tests.operations.controls.scripted_kind import KIND, TESTER, change, claimed, pending, sent
 
+pytestmark = pytest.mark.usefixtures("own_kinds")
+
 database_only = pytest.mark.usefixtures("database")
 
 

@@ -22,7 +22,7 @@ from tests.lab.services import ValkeyServer
 from tests.lab.waiting import PATIENCE
 from tests.operations.controls.scripted_kind import KIND
 
-pytestmark = pytest.mark.usefixtures("database")
+pytestmark = pytest.mark.usefixtures("own_kinds", "database")
 
 
 @pytest.fixture(autouse=True)

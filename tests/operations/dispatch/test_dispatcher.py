@@ -27,6 +27,8 @@ from tests.lab.services import ValkeyServer
 from tests.lab.waiting import wait_until
 from tests.operations.states.steps import pull
 
+pytestmark = pytest.mark.usefixtures("own_kinds")
+
 QUEUE = "scripted.local"
 #: How many wake-ups a queue holds by default.
 FEW = 4

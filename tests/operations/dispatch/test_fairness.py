@@ -21,6 +21,8 @@ from tests.lab.waiting import wait_until
 from tests.operations.attempts.running import sql
 from tests.operations.states.steps import RETENTION, claim, pull
 
+pytestmark = pytest.mark.usefixtures("own_kinds")
+
 KIND = "scripted.local"
 IN_BROKER = Operation.objects.filter(state="pending", sent_at__isnull=False)
 

@@ -19,6 +19,8 @@ from tests.lab.query_plans import explained
 from tests.operations.states import strict_kind
 from tests.operations.states.steps import RETENTION, claim
 
+pytestmark = pytest.mark.usefixtures("own_kinds")
+
 LATER = timedelta(days=3)
 KIND = "test.remind"
 

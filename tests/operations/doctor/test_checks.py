@@ -31,7 +31,7 @@ from tests.operations.dead_letters.runs import start
 from tests.operations.states.steps import claim
 
 pytestmark = [
-    pytest.mark.usefixtures("database", "broker", "locks"),
+    pytest.mark.usefixtures("own_kinds", "database", "broker", "locks"),
 ]
 
 

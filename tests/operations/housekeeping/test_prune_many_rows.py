@@ -18,7 +18,7 @@ from operations.models import IdempotencyRecord, Operation
 from tests.lab.accepting import owner
 from tests.lab.services import DATABASE, Lab
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("own_kinds")]
 
 _OLD = """
 WITH old AS (

@@ -6,7 +6,7 @@ from rest_framework import serializers
 from operations import KeyReused, submit
 from tests.operations.kinds.declared import Input, declare, deploy
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("own_kinds")]
 
 
 def is_replay(data):

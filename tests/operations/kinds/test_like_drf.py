@@ -17,6 +17,8 @@ from rest_framework import serializers as s
 from operations import submit
 from tests.operations.kinds.declared import deploy, run, schema
 
+pytestmark = pytest.mark.usefixtures("own_kinds")
+
 urlpatterns = [path("groups/<int:pk>", lambda *_: HttpResponse(), name="group")]
 
 TEXT = st.text(st.characters(codec="utf-8", exclude_characters="\x00"), max_size=5)

@@ -13,6 +13,8 @@ from operations.kinds.rate import parse_rate
 from tests.operations.attempts.running import row
 from tests.operations.kinds.declared import Input, declare
 
+pytestmark = pytest.mark.usefixtures("own_kinds")
+
 ODD = [
     *(0, -1, 1.5, 10**30, float("nan"), True, "x", "{", "5", b"x", [], ["x"], [1], [[]], [None]),
     *({"a": 1}, timedelta(1), [timedelta(1)], object(), int, [int], ValueError("x"), print, ...),

@@ -10,6 +10,8 @@ from operations import operation, testing
 from operations.kinds import encoding
 from tests.operations.attempts.running import failures
 
+pytestmark = pytest.mark.usefixtures("own_kinds")
+
 
 class Report(pydantic.BaseModel):
     title: str

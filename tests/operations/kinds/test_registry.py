@@ -10,6 +10,8 @@ from operations.kinds import UnknownKind, operation, registry
 from operations.kinds.kind import RESOURCE_LIMIT
 from tests.operations.kinds.declared import Input, declare
 
+pytestmark = pytest.mark.usefixtures("own_kinds")
+
 
 @pytest.mark.parametrize(
     ("options", "said"),

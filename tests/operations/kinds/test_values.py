@@ -26,6 +26,8 @@ from tests.operations.attempts.running import failures, row
 from tests.operations.kinds.declared import deploy, schema
 from tests.operations.kinds.records import SECRET, STANDARD, Colour, record, state
 
+pytestmark = pytest.mark.usefixtures("own_kinds")
+
 
 class Price(pydantic.BaseModel):
     cents: Annotated[int, pydantic.AfterValidator(lambda n: n * 100)]

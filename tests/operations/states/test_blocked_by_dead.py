@@ -27,7 +27,7 @@ from tests.operations.states.strict_kind import (
     letter_of,
 )
 
-pytestmark = pytest.mark.usefixtures("database")
+pytestmark = pytest.mark.usefixtures("own_kinds", "database")
 
 
 def test_it_is_not_woken_sent_or_claimed() -> None:

@@ -16,7 +16,7 @@ from tests.operations.attempts.running import elsewhere, sql
 from tests.operations.states.steps import FAILURE, RETENTION
 from tests.operations.states.strict_kind import accept_one, claim, due, kill
 
-pytestmark = pytest.mark.usefixtures("database", "broker")
+pytestmark = pytest.mark.usefixtures("own_kinds", "database", "broker")
 
 LOCAL, FIFO = "scripted.local", "scripted.fifo"
 #: A claim as the first releases make it, without a slot and without a look at bookmarks.

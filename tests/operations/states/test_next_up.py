@@ -21,7 +21,7 @@ from tests.operations.attempts.running import attempt, row, sql
 from tests.operations.states.steps import RETENTION, in_thread
 from tests.operations.states.strict_kind import accept_one, claim, due, kill
 
-pytestmark = pytest.mark.usefixtures("database", "broker")
+pytestmark = pytest.mark.usefixtures("own_kinds", "database", "broker")
 
 LOCAL = "scripted.local"
 

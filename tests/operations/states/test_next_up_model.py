@@ -30,6 +30,8 @@ from operations.states.ending_types import Defer, Done, Retry
 from tests.lab.accepting import operator
 from tests.operations.states.steps import FAILURE, RETENTION, pull
 
+pytestmark = pytest.mark.usefixtures("own_kinds")
+
 DAY = timedelta(days=1)
 KINDS = {
     "m.alone": {},

@@ -22,7 +22,7 @@ from tests.lab.waiting import wait_until
 from tests.operations.attempts.running import attempt, elsewhere, row, sql
 from tests.operations.states.steps import in_thread
 
-pytestmark = pytest.mark.usefixtures("database", "broker", "locks")
+pytestmark = pytest.mark.usefixtures("own_kinds", "database", "broker", "locks")
 
 DAY = timedelta(days=1)
 

@@ -10,6 +10,8 @@ from operations.states import next_up
 from tests.lab.accepting import backlog, owner
 from tests.lab.query_plans import explained
 
+pytestmark = pytest.mark.usefixtures("own_kinds")
+
 WAITING = 1_500
 KINDS = [kind.name for kind in registry.kinds()]
 

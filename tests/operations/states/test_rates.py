@@ -33,7 +33,7 @@ from tests.operations.attempts.running import attempt, row, sql
 from tests.operations.states.steps import FAILURE, RETENTION, in_thread, pull
 from tests.operations.states.strict_kind import claim, kill, letter_of
 
-pytestmark = pytest.mark.usefixtures("database", "broker")
+pytestmark = pytest.mark.usefixtures("own_kinds", "database", "broker")
 
 KIND = "t.rated"
 

@@ -18,6 +18,8 @@ from tests.lab.processes import answers
 from tests.lab.waiting import wait_until
 from tests.operations.worker.test_sekali_worker import django, start
 
+pytestmark = pytest.mark.usefixtures("own_kinds")
+
 PROJECT = {"DJANGO_SETTINGS_MODULE": "tests.operations.worker.pulling.settings"}
 
 

@@ -26,6 +26,8 @@ from tests.operations.dead_letters.dead import advance
 from tests.purchases.market import PRICE, Market
 from tests.purchases.reconciliation.runs import charge, compare_all, open_drifts, run
 
+pytestmark = pytest.mark.usefixtures("own_kinds")
+
 ADDRESS = "/admin/operations/deadletter/"
 
 
