@@ -16,7 +16,7 @@ _STATES = {
     "ok": ("SUCCESS", "done"),
     "refuse": ("FAILURE", "failed"),
     "payload": ("FAILURE", "dead"),
-    "later:60": ("RETRY", "pending"),
+    "later:600": ("RETRY", "pending"),
 }
 
 

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 import pytest
+from django.db import transaction
 from django.db.models import Count
 
 from inventory.caches import PRODUCT
@@ -168,8 +169,9 @@ def test_an_operation_whose_only_wake_up_is_lost_is_found(stack: Stack) -> None:
     stack.start(apis=0, sandbox=False)
     lost = accept("scripted.split", publish=False)
     for _ in range(3):  # each shows that the dispatcher has made a round
-        id = accept("scripted.local", publish=False)
-        claim(id)
+        with transaction.atomic():  # or the worker that pulls the last one might take it
+            id = accept("scripted.local", publish=False)
+            claim(id)
         expire(id)
         wait_until(Operation.objects.filter(pk=id, losses=1).exists)
     evidence = checker.Evidence([], [], 0, [], [], [], {}, 0)

@@ -91,9 +91,9 @@ def test_an_attempt_whose_claim_was_lost_counts(stack: Stack, crash: Crash) -> N
     holder, _ = lose_claim(stack, id, crash)
     os.kill(holder, signal.SIGCONT)
     wait_until(lambda: Attempt.objects.filter(operation_id=id, outcome="retry").exists())
-    assert Operation.objects.get(pk=id).attempts == 1
     stack.start(apis=0, sandbox=False)
     wait_until(lambda: Operation.objects.get(pk=id).state == "done")
+    assert Operation.objects.get(pk=id).attempts == 2
     assert Effect.objects.filter(operation_id=id).count() == 1
 
 

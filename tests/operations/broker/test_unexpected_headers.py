@@ -51,12 +51,11 @@ def test_unexpected_headers_have_no_effect(platform: Platform) -> None:
     """Each message leads to one attempt, at once, with the time limits of its kind."""
     platform.stack.start(apis=0, sandbox=False, dispatchers=0)
     before = members(platform.stack.workers[0])
-    ids = [accept(KIND, publish=False) for _ in strange()]
-    for id, (embed, headers) in zip(ids, strange(), strict=True):
+    for embed, headers in strange():  # one at a time, or the first message would start them all
+        id = accept(KIND, publish=False)
         platform.send(message(id, embed, headers))
-    done = Operation.objects.filter(id__in=ids, state="done")
-    wait_until(lambda: done.count() == len(ids), timeout=20)
-    assert Attempt.objects.count() == len(ids)
+        wait_until(Operation.objects.filter(pk=id, state="done").exists)
+    assert Attempt.objects.count() == len(strange())
     assert members(platform.stack.workers[0]) == before
 
 

@@ -15,7 +15,7 @@ from tests.lab.waiting import wait_until
 def test_a_lease_shows_the_worker_that_holds_it(stack: Stack) -> None:
     """The node name, the pid of the child, and the operation with its claim as the owner."""
     stack.start(apis=0, dispatchers=0, sandbox=False)
-    id = accept(on="r", script=["sleep:30"])
+    id = accept(on="r", script=["sleep:600"])
     (seen,) = wait_until(held_leases, timeout=15) or []
     assert seen.process == f"worker-1@{HOST}"
     assert seen.owner.startswith(f"{id}:")
