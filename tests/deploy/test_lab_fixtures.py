@@ -7,9 +7,12 @@ import pytest
 from django.contrib.auth.models import Group, User
 from django.db import connection
 
+from operations import operation
+from operations.kinds import registry
 from operations.models import Operation
 from tests.lab import waiting
 from tests.lab.accepting import accept
+from tests.lab.own_kinds import KindsBefore
 from tests.lab.proxy import Proxy
 
 
@@ -49,6 +52,14 @@ def test_a_few_rows_cost_neither_a_copy_nor_a_connection(database, reused_databa
     assert (Operation.objects.count(), User.objects.count()) == (0, 0)
     assert Group.objects.exists()
     assert one("SELECT pg_backend_pid()") == backend
+
+
+def test_a_kind_that_stays_behind_fails_its_test_and_is_removed():
+    before = KindsBefore()
+    operation("t.left")(lambda: None)
+    with pytest.raises(pytest.fail.Exception, match=r"own_kinds.*t\.left"):
+        before.restore()
+    assert registry.find("t.left") is None
 
 
 def test_a_closed_proxy_leaves_no_port_and_no_thread(cache_server):

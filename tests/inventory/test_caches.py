@@ -205,6 +205,7 @@ def served(stack: Stack) -> Stack:
     return stack.start(apis=1, workers=0, dispatchers=0, sandbox=False)
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.req("E7")
 @pytest.mark.parametrize("state", ["frozen", "killed"])
 def test_without_the_cache_every_answer_is_correct(served: Stack, state: str) -> None:

@@ -34,6 +34,7 @@ UNCHANGED = ["{}", "W/{}", "{gzip}", '"x", {}', 'W/"x" ,\t{}, "y"', "nonsense, {
 CHANGED = ['"x"', '"{}"', "", "nonsense", '"', "W/", ",,,", '*, "x"', "\xff", "9" * 4000]
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("path", PATHS)
 def test_if_none_match(api: Api, path: str) -> None:
     """Lists, weak tags and ``*`` as in RFC 9110. An invalid header matches nothing."""
@@ -165,6 +166,7 @@ PRECONDITIONS: list[tuple[str | None, Any, int]] = [
 ]
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("ask", [buy, sync])
 def test_preconditions(api: Api, ask: Ask) -> None:
     """In the header, in the body, or in both; then both must hold. An accepted one is stored

@@ -17,6 +17,7 @@
 ``time_limit``         interrupts the test's own code after some seconds
 ``scripts``            runs Python code in a process of its own
 ``requirements``       writes the page that shows which test proves which requirement
+``matrix``             the marker that leaves variants of a test to the slow suite
 ``plugin``, ``skips``  pytest plugins: settings of the test run, and accepted skips
 =====================  ================================================================
 

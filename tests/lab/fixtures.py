@@ -38,8 +38,11 @@ SHORT_TIMEOUTS = {
 }
 
 _ONE = f"{DATABASE}_one"
-#: Tests with these markers get a copy of the template, and none of the lab's sessions is in it.
-_OWN_COPY = ("new_database", "full", "release")
+API_DATABASE = f"{DATABASE}_api"
+#: The databases to which Django stays connected after a test, with their fixtures.
+_KEPT = {_ONE: "database", API_DATABASE: "api_stack"}
+#: Slow tests get a copy of the template, and none of the lab's sessions is in it.
+_SLOW = ("full", "release")
 _LAST_FILE = pytest.StashKey[object]()
 
 hash_passwords_quickly()
@@ -58,10 +61,11 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Django stays connected to ``database`` only for the next test of the file that uses it."""
+    """Django stays connected only for the next test of the file, if that has the same database."""
     is_next = item.config.stash.get(_LAST_FILE, None) == item.path
     item.config.stash[_LAST_FILE] = item.path
-    if _current_database() == _ONE and not (is_next and "database" in item.fixturenames):
+    fixture = _KEPT.get(_current_database())
+    if fixture and not (is_next and fixture in item.fixturenames):
         use_database(DATABASE)
 
 
@@ -177,7 +181,8 @@ def database(
     Django in the test's process uses it too. A test that needs a new connection, or files without
     deleted rows, has the marker ``new_database``.
     """
-    has_own_copy = any(map(request.node.get_closest_marker, _OWN_COPY))
+    marked = request.node.get_closest_marker
+    has_own_copy = marked("new_database") or (not marked("matrix") and any(map(marked, _SLOW)))
     with django_db_blocker.unblock():
         if _current_database() != _ONE:
             use_database(_ONE)

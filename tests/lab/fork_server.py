@@ -26,7 +26,9 @@ from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple, NoReturn
 
 import django
+from django.conf import settings
 from django.contrib.auth.hashers import PBKDF2PasswordHasher
+from django.db.migrations.loader import MigrationLoader
 
 _PACKAGES = (
     "billiard.popen_fork",
@@ -37,25 +39,41 @@ _PACKAGES = (
     "celery.app.log",
     "celery.apps.beat",
     "celery.apps.worker",
+    "celery.backends.base",
     "celery.bin.celery",  # with the commands of others, such as Flower
     "celery.concurrency.prefork",
+    "celery.contrib.django.task",
+    "celery.fixups.django",
     "celery.worker.autoscale",
     "celery.worker.components",
     "celery.worker.consumer",
     "celery.worker.loops",
     "celery.worker.pidbox",
     "celery.worker.strategy",
+    "cronsim",
+    "django.contrib.admin",
+    "django.contrib.messages",
     "django.contrib.postgres.fields",
+    "django.contrib.postgres.operations",
+    "django.contrib.staticfiles.finders",
     "django.core.management",
     "django.db.backends.postgresql.base",
+    "django.db.migrations.autodetector",
+    "django.db.migrations.executor",
     "django.forms.models",
     "django.test",
     "django.views.debug",
+    "django_redis.client",
+    "gunicorn.app.base",
+    "gunicorn.workers.gthread",
     "httptools",
     "httpx",
     "kombu.transport.pyamqp",
     "kombu.transport.redis",
+    "markdown_it",
+    "packaging.requirements",
     "prometheus_client",
+    "python_ipware",
     "redis.asyncio",
     "requests",
     "rest_framework.compat",
@@ -63,7 +81,9 @@ _PACKAGES = (
     "sqlite3",
     "stripe._payment_intent",
     "stripe._stripe_client",
+    "uuid_utils.compat",
     "uvloop",
+    "whitenoise",
 )
 #: What programs of a role import after Django has loaded the apps.
 _PLATFORM = {
@@ -95,6 +115,7 @@ def main() -> NoReturn:
     with _loading():
         for package in _PACKAGES:
             _preload(package)
+    assert not settings.configured, "one of the packages has read the settings"
     hash_passwords_quickly()
     _serve(socket.socket(fileno=int(sys.argv[1])), _Environments())
 
@@ -194,6 +215,8 @@ def _load_platform(request: dict[str, Any]) -> bool:
         django.setup()
         for module in _PLATFORM.get(request["env"].get("SEKALI_ROLE"), ()):
             _preload(module)
+        if request["env"].get("SEKALI_ROLE") == "api":  # it checks that they are applied
+            MigrationLoader(None, load=False).load_disk()
         return threading.active_count() == 1 and not os.fstat(output.fileno()).st_size
 
 
@@ -255,6 +278,8 @@ def _become(request: dict[str, Any], descriptors: list[int]) -> None:
 
 
 def _enter(request: dict[str, Any]) -> None:
+    if (path := request["env"].get("PYTHONPATH", "")) != os.environ.get("PYTHONPATH", ""):
+        sys.path[1:1] = filter(None, path.split(os.pathsep))  # behind the program's directory
     os.environ.clear()
     os.environ.update(request["env"])
     os.chdir(request["cwd"])

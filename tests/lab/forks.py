@@ -62,12 +62,11 @@ class ForkServer:
         self._process: subprocess.Popen[bytes] | None = None
 
     def can_run(self, command: Command) -> bool:
-        """Whether it is a Python program with the import path of this process, on Linux."""
+        """Whether it is a Python program that runs in this repository, on Linux."""
         return (
             sys.platform == "linux"
             and list(command.argv[:2]) == [sys.executable, "-u"]
             and command.account is None
-            and command.env.get("PYTHONPATH") == os.environ.get("PYTHONPATH")
             and "LD_PRELOAD" not in command.env  # only a new program loads it
             and command.cwd == TREE
         )

@@ -1,4 +1,4 @@
-"""A process keeps its kinds for good, so a test that changes them must work on a copy."""
+"""A process keeps its kinds for good, so a test that changes them must say so."""
 
 from collections.abc import Iterator
 
@@ -9,24 +9,38 @@ from operations import submission
 from operations.kinds import registry
 
 
-@pytest.fixture
-def own_kinds(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """The test may declare and remove kinds, and they may refuse its operations."""
-    monkeypatch.setattr(registry, "_kinds", dict(registry._kinds))
-    monkeypatch.setattr(submission, "_refused_until", {})
-    before = [(entry.invalidated_by, list(entry.invalidated_by)) for entry in entries()]
-    yield
-    for kinds, earlier in before:
-        kinds[:] = earlier
+class KindsBefore:
+    """The kinds of this process before a test, and which of them had refused operations."""
+
+    def __init__(self) -> None:
+        self.may_change = False
+        self._kinds, self._refusals = dict(registry._kinds), dict(submission._refused_until)
+        self._invalidators = [(each.invalidated_by, [*each.invalidated_by]) for each in entries()]
+
+    def restore(self) -> None:
+        """Undo any change. One that was not announced fails the test."""
+        kinds, refusals = registry._kinds, submission._refused_until
+        changed = {n for n in {*self._kinds, *kinds} if self._kinds.get(n) is not kinds.get(n)}
+        changed |= {name for (_, name), _ in refusals.items() - self._refusals.items()}
+        for table, before in ((kinds, self._kinds), (refusals, self._refusals)):
+            if list(table.items()) != list(before.items()):
+                table.clear()
+                table.update(before)
+        for names, earlier in self._invalidators:
+            names[:] = earlier
+        if changed and not self.may_change:
+            pytest.fail(f"Use the fixture own_kinds: the test has changed {sorted(changed)}.")
 
 
 @pytest.fixture(autouse=True)
-def _kinds_stay_as_they_are() -> Iterator[None]:
-    """Fail the test that makes a change, instead of a later one that meets it."""
-    kinds, refusals = registry._kinds, submission._refused_until
-    before, refused = dict(kinds), dict(refusals)
-    yield
-    changed = {name for name in {*before, *kinds} if before.get(name) is not kinds.get(name)}
-    changed |= {name for (_, name), _ in refusals.items() - refused.items()}
-    if changed:
-        pytest.fail(f"Use the fixture own_kinds: the test has changed {sorted(changed)}.")
+def kinds_before() -> Iterator[KindsBefore]:
+    """Fails the test that makes a change, instead of a later one that meets it."""
+    before = KindsBefore()
+    yield before
+    before.restore()
+
+
+@pytest.fixture
+def own_kinds(kinds_before: KindsBefore) -> None:
+    """The test may declare and remove kinds, and they may refuse its operations."""
+    kinds_before.may_change = True

@@ -7,6 +7,7 @@ from collections import Counter
 
 import psutil
 import pytest
+from hypothesis.internal.conjecture import providers
 
 #: The files whose slow tests take longest, as the end of ``make test-slow`` lists them.
 LONGEST = (
@@ -36,9 +37,16 @@ LONGEST = (
 #: Roughly the seconds that a test with such a fixture takes.
 _COSTS = {"stack": 3, "platform": 3, "database": 0.15}
 
+# Until the end of the collection. Loading Django and the tests leaves hardly any garbage.
+gc.disable()
+
 
 def _file_of(test):
     return test.nodeid.partition("::")[0]
+
+
+def _is_slow(test):
+    return bool(test.get_closest_marker("full") and not test.get_closest_marker("matrix"))
 
 
 @pytest.hookimpl(trylast=True)
@@ -46,10 +54,10 @@ def pytest_collection_modifyitems(items):
     """Long files come first. At the end, one would keep a process busy while the others idle."""
     seconds = Counter()
     for item in items:
-        is_slow = item.get_closest_marker("full") is not None
+        is_slow = _is_slow(item)
         cost = max((_COSTS.get(name, 0) for name in getattr(item, "fixturenames", ())), default=0)
         seconds[_file_of(item)] += 0.05 + cost + 5 * is_slow
-    slow = {_file_of(item) for item in items if item.get_closest_marker("full")}
+    slow = {_file_of(item) for item in items if _is_slow(item)}
     place = {file: number for number, file in enumerate(LONGEST) if file in slow}
     rank = {file: (place.get(file, len(LONGEST)), -took, file) for file, took in seconds.items()}
     items.sort(key=lambda item: rank[_file_of(item)])
@@ -58,12 +66,11 @@ def pytest_collection_modifyitems(items):
 @pytest.hookimpl(wrapper=True)
 def pytest_collection():
     """What collecting imports stays for good, so the garbage collector need not look at it."""
-    gc.disable()
     try:
         return (yield)
     finally:
         gc.freeze()
-        gc.set_threshold(20_000)  # most of what a test allocates is gone by then
+        gc.set_threshold(100_000)  # most of what a test allocates is gone by then
         gc.enable()
 
 
@@ -75,6 +82,15 @@ def pytest_make_collect_report(collector):
     with collector.path.open("rb") as source:
         fcntl.flock(source, fcntl.LOCK_EX)
         return (yield)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item):
+    """Only ``-rP`` shows the output of a test that has passed, so no other run passes it on."""
+    report = yield
+    if report.passed and not {"P", "A"} & set(item.config.option.reportchars):
+        report.sections = []
+    return report
 
 
 class Report:
@@ -100,3 +116,6 @@ class Report:
 
 def pytest_configure(config):
     config.pluginmanager.register(Report(), "lab-report")
+    # Hypothesis would parse the whole repository in each process, for constants to try as values.
+    # Any edit would then also change the examples of tests with a fixed seed.
+    providers._get_local_constants = providers.Constants

@@ -5,14 +5,15 @@ from contextlib import suppress
 
 import pytest
 from django.conf import settings
+from django.db import connection
 from pytest_django import DjangoDbBlocker
 
 from inventory.operations import SUPPLIER
 from operations import DependencyError, NotReady
 from operations.dependencies import calling
-from tests.lab.fixtures import make_available, use_database
+from tests.lab.fixtures import API_DATABASE, make_available, use_database
 from tests.lab.processes import Stack
-from tests.lab.services import DATABASE, Lab, ValkeyServer
+from tests.lab.services import Lab, ValkeyServer
 from tests.lab.waiting import wait_until
 from tests.operations.api.client import Client, new_client
 
@@ -24,7 +25,7 @@ def api_stack(
     """An API without workers, so operations stay pending."""
     for server in lab.servers:
         server.start()
-    url = lab.postgres.create(f"{DATABASE}_api", migrated_template)
+    url = lab.postgres.create(API_DATABASE, migrated_template)
     with Stack(lab, url, name="api") as stack:
         stack.start(workers=0, dispatchers=0, sandbox=False)
         yield stack
@@ -36,10 +37,11 @@ def api(api_stack: Stack, django_db_blocker: DjangoDbBlocker) -> Iterator[Client
     make_available(*api_stack.lab.servers)
     api_stack.apis[0].start()
     with django_db_blocker.unblock():
-        use_database(f"{DATABASE}_api")
+        is_connected = connection.connection is not None and connection.is_usable()
+        if not is_connected or connection.settings_dict["NAME"] != API_DATABASE:
+            use_database(API_DATABASE)
         with new_client(api_stack.api_url) as client:
             yield client
-        use_database(DATABASE)
 
 
 @pytest.fixture

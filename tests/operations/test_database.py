@@ -85,6 +85,7 @@ def test_in_a_transaction_nothing_is_tried_again() -> None:
     assert statement.calls == 1
 
 
+@pytest.mark.matrix
 @pytest.mark.usefixtures("broker", "locks")
 @pytest.mark.parametrize("kind", ["scripted.local", "scripted.split"])
 @pytest.mark.parametrize(
@@ -109,6 +110,7 @@ def test_statements_are_prepared_anew_on_the_spot(kind: str, change: bytes) -> N
     assert [once() for _ in range(2)] == [DeliveryOutcome.DONE] * 2
 
 
+@pytest.mark.matrix
 @pytest.mark.usefixtures("broker", "locks")
 @pytest.mark.parametrize("kind", ["scripted.local", "scripted.split"])
 @pytest.mark.parametrize("code", ["55P03", "40P01", "57014"])

@@ -31,6 +31,7 @@ def test_a_decline_whose_answer_was_lost_is_found(market: Market) -> None:
     assert market.agrees()
 
 
+@pytest.mark.matrix(quick=2)
 @pytest.mark.parametrize(
     ("meanwhile", "code"),
     [

@@ -77,6 +77,7 @@ def test_without_cancelling_the_paused_worker_charges(
         market.agrees()
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("mode", ["drop_reply", "error"])
 @pytest.mark.parametrize("call", ["find", "refund"])
 def test_a_refund_is_made_once_whichever_call_fails(
@@ -95,6 +96,7 @@ def test_a_refund_is_made_once_whichever_call_fails(
     assert_undone(market, paid, "refunded")
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("mode", ["drop_reply", "error"])
 @pytest.mark.parametrize("call", ["retrieve", "cancel"])
 def test_a_payment_is_cancelled_whichever_call_fails(

@@ -37,6 +37,7 @@ def send(market, id, number=1, mode="ok"):
     market.sandbox.faults()
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("forgotten", [False, True])
 @pytest.mark.parametrize("ending", ["replay", "discard"])
 def test_whatever_was_sent_there_is_one_charge_or_none(market, forgotten, ending):

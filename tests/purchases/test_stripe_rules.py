@@ -18,6 +18,7 @@ def statuses(market):
     return [status for *_, status in market.ledger()]
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("delay", [0, 1])
 @pytest.mark.parametrize("creates", [False, True])
 def test_a_500_that_succeeds_later_charges_once(market, delay, creates):

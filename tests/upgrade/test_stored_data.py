@@ -63,7 +63,6 @@ def upgraded(request, lab, tmp_path_factory):
     for server in (lab.broker, lab.locks, lab.cache):
         server.flush()
     url = lab.postgres.create(f"release_{release}")
-    # With a PYTHONPATH of their own, the processes could not start as forks.
     env = {"EXTRA_APPS": "tests.upgrade.released.parcels"}
     with (
         Stack(lab, url, env=env, name=release) as stack,

@@ -86,6 +86,7 @@ def _counter(source: None, cache_server, settings) -> None:
     Counter.objects.create(name="a", value=0)
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("name", ENTRIES)
 def test_no_read_returns_a_value_that_was_invalidated_before_it(name: str) -> None:
     running = ReadersAndWriter(ENTRIES[name])

@@ -25,9 +25,11 @@ class Broken(Exception):
 
 def past_its_ttl(cached: CachedCounter) -> None:
     """Cache the value and let it expire, so that it may only be served stale."""
-    cached.get()
+    key = f"sekali:1:{cached.entry.key(name='a')}"
     with lab().cache.client() as client:
-        let_it_expire(client, f"sekali:1:{cached.entry.key(name='a')}")
+        # On a busy machine a call to the cache may time out, and then nothing is stored.
+        wait_until(lambda: cached.get() and client.exists(key))
+        let_it_expire(client, key)
 
 
 @pytest.fixture
@@ -176,9 +178,9 @@ def test_too_many_loads_are_refused_after_a_bounded_time(
 def test_a_reader_with_an_expired_value_is_not_refused(
     lenient: CachedCounter, settings: Settings
 ) -> None:
+    past_its_ttl(lenient)
     settings.CACHE_LOADS = 1
     settings.CACHE_LOAD_WAIT = 0.05
-    past_its_ttl(lenient)
     busy = CachedCounter()
     held = busy.held_up()
     assert lenient.get() == 1

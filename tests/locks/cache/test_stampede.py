@@ -52,6 +52,7 @@ def counters(source: None, lab: Lab) -> None:
 
 
 @pytest.mark.req("E5")
+@pytest.mark.full
 def test_a_missing_hot_key_is_loaded_once(processes: ReaderProcesses) -> None:
     """The other readers wait for it."""
     readings, loads = processes.read("patient", "hot", READERS, LOAD)

@@ -141,6 +141,7 @@ def test_a_stuck_approval_gets_its_signal_from_the_page_and_from_the_command(chi
     assert "does not wait" in page_of(chief, url)
 
 
+@pytest.mark.matrix(quick=2)
 @pytest.mark.parametrize(("typed", "value"), [("", None), ('""', ""), ("[]", []), ("0", 0)])
 def test_an_empty_value_stays_what_it_is(chief, approval, typed, value):
     chief.post(f"{LIST}{approval.id}/signal/", {"name": "manager", "value": typed, "reason": "x"})

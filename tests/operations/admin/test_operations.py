@@ -47,6 +47,7 @@ def remind():
     return remind
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("end", [lambda _: None, succeed, die], ids=["pending", "done", "dead"])
 def test_one_box_finds_an_operation_by_any_identifier(chief, end):
     accept(publish=False)
@@ -180,6 +181,7 @@ def test_the_timeline_shows_steps_waits_and_children(chief, staff, remind):
     assert f"{LIST}{id}/change/" in read(chief, f"{LIST}{child}/change/")
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("owned", [True, False])
 def test_a_keyless_operation_is_replayed_and_its_long_sleep_holds_up_no_run(chief, owned):
     @operation("shop.nap", atomic=False)

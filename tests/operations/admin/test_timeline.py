@@ -60,7 +60,7 @@ def test_each_attempt_step_and_wait_is_one_row(chief):
         if failures:
             raise failures.pop()
 
-    @operation("shop.ship", atomic=False)
+    @operation("shop.ship", atomic=False, retry_backoff=DAY)
     def ship(claim) -> None:
         claim.step("reserve", lambda: None)
         claim.call("label", send)

@@ -26,11 +26,12 @@ def paths(document: Any) -> Any:
 
 
 def test_the_document_is_served_as_yaml_and_json(api: Client) -> None:
-    served = yaml.safe_load(api.get("/api/schema").text)
+    text = api.get("/api/schema").text
+    served = yaml.load(text, yaml.CSafeLoader)
     assert served["components"]["securitySchemes"]["bearer"]["scheme"] == "bearer"
     as_json = api.get("/api/schema", {"Accept": "application/json"})
     assert as_json.json()["paths"].keys() == served["paths"].keys()
-    assert api.get("/api/schema?version=2&lang=de").text == api.get("/api/schema").text
+    assert api.get("/api/schema?version=2&lang=de").text == text
 
 
 def test_an_unknown_format_is_refused_in_json(api: Client) -> None:
@@ -111,6 +112,7 @@ def test_the_root_redirects_to_the_documentation(api: Client) -> None:
     assert refused.headers["Allow"] == "GET, HEAD"
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("path", ["/api/docs", "/api/schema"])
 def test_the_documentation_answers_any_query_and_refuses_other_methods(
     api: Client, path: str

@@ -9,7 +9,7 @@ import pytest
 from operations.models import Operation
 from tests.lab.processes import Stack
 from tests.lab.scripted import models as scripted
-from tests.lab.services import DATABASE, ValkeyServer
+from tests.lab.services import DATABASE, Lab, ValkeyServer
 from tests.operations.api.client import Client, new_client
 
 TIMES = 30
@@ -58,17 +58,17 @@ class Wire:
 
 
 @pytest.fixture
-def wire(stack: Stack) -> Iterator[Wire]:
-    with stack.lab.postgres.connect(f"{DATABASE}_one") as session:
-        yield Wire(stack, session)
+def wire(shared_stack: Stack) -> Iterator[Wire]:
+    with shared_stack.lab.postgres.connect(f"{DATABASE}_shared") as session:
+        yield Wire(shared_stack, session)
 
 
 @pytest.fixture
-def client(stack: Stack) -> Iterator[Client]:
+def client(shared_stack: Stack) -> Iterator[Client]:
     """A client of an API with one thread. The first requests open its connections."""
-    stack.env["SEKALI_API_THREADS"] = "1"
-    stack.start(workers=0, dispatchers=0, sandbox=False)
-    with new_client(stack.api_url) as client:
+    shared_stack.env["SEKALI_API_THREADS"] = "1"
+    shared_stack.start(workers=0, dispatchers=0, sandbox=False)
+    with new_client(shared_stack.api_url) as client:
         location = client.post(key="warm").headers["Location"]
         client.post(key="warm")
         client.get(location)
@@ -76,7 +76,7 @@ def client(stack: Stack) -> Iterator[Client]:
 
 
 def test_a_new_operation_needs_two_statements_and_two_round_trips(
-    client: Client, wire: Wire, stack: Stack
+    client: Client, wire: Wire, lab: Lab
 ) -> None:
     """Authentication 1, accept 1; the broker 1: a wake-up, or the length of a full queue.
 
@@ -88,13 +88,13 @@ def test_a_new_operation_needs_two_statements_and_two_round_trips(
     statements = wire.statements()
     assert sorted(statements.values()) == [TIMES, TIMES], statements
     assert {name.split()[0] for name in statements} == {"SELECT", "WITH"}
-    assert wire.commands(stack.lab.cache)["evalsha"] <= TIMES / 5
-    assert wire.commands(stack.lab.broker)["lpush"] <= 4
-    assert TIMES <= wire.round_trips(stack.lab.broker) < 1.7 * TIMES
+    assert wire.commands(lab.cache)["evalsha"] <= TIMES / 5
+    assert wire.commands(lab.broker)["lpush"] <= 4
+    assert TIMES <= wire.round_trips(lab.broker) < 1.7 * TIMES
 
 
 def test_a_replay_needs_two_statements_after_authentication(
-    client: Client, wire: Wire, stack: Stack
+    client: Client, wire: Wire, lab: Lab
 ) -> None:
     """The insert finds the key taken, and the lookup follows. It sends no message."""
     for n in range(TIMES):
@@ -104,7 +104,7 @@ def test_a_replay_needs_two_statements_after_authentication(
         assert "Idempotent-Replayed" in client.post(body={"number": n}, key=f"k{n}").headers
     statements = wire.statements()
     assert sorted(statements.values()) == [TIMES] * 3, statements
-    assert not wire.commands(stack.lab.broker)
+    assert not wire.commands(lab.broker)
 
 
 def test_a_replay_with_if_match_needs_one_statement_after_authentication(
@@ -120,7 +120,7 @@ def test_a_replay_with_if_match_needs_one_statement_after_authentication(
 
 @pytest.mark.req("A8")
 def test_a_status_needs_one_statement_after_authentication(
-    client: Client, wire: Wire, stack: Stack
+    client: Client, wire: Wire, lab: Lab
 ) -> None:
     """Also for a 304. Polling changes nothing."""
     location = client.post().headers["Location"]
@@ -132,7 +132,7 @@ def test_a_status_needs_one_statement_after_authentication(
     statements = wire.statements()
     assert sorted(statements.values()) == [2 * TIMES] * 2, statements
     assert all(name.startswith("SELECT") for name in statements)
-    assert not wire.commands(stack.lab.broker)
+    assert not wire.commands(lab.broker)
     assert Operation.objects.values().get(pk=location.rpartition("/")[2]) == before
 
 

@@ -22,6 +22,7 @@ pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("own_kinds")]
 awrite = sync_to_async(write)
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("crash", [False, True])
 def test_a_whole_workflow_takes_effect_once(crash):
     keys, threads = [], set()

@@ -47,6 +47,7 @@ def pages_of_a_claim(id: uuid.UUID, kind: str = "scripted.local", *, claimed: bo
     return min(pages)
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.django_db
 @pytest.mark.parametrize(
     ("kind", "resource", "analyzed"),

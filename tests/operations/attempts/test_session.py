@@ -305,6 +305,7 @@ def test_a_dry_run_is_done_but_a_hidden_database_error_is_not(as_worker):
     assert written() == []
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("before", ["nothing", "write", "dry savepoint"])
 @pytest.mark.parametrize("save", [Counter.save, lambda row: Counter.objects.bulk_create([row])])
 def test_a_hidden_error_that_never_reached_the_database_is_no_dry_run(as_worker, before, save):

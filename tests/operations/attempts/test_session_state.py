@@ -82,6 +82,7 @@ def test_the_orm_changes_no_session_unless_it_calls_a_function_that_may(db):
     assert changes.has_state
 
 
+@pytest.mark.matrix(quick=2)
 @pytest.mark.parametrize("guarded", [True, False])
 @pytest.mark.parametrize("then", ["step", "query", "swallowed query"])
 def test_an_attempt_does_not_go_on_without_its_state(

@@ -19,6 +19,8 @@ from operations.states import line, next_up
 from operations.worker import pulling
 from tests.operations.attempts.running import elsewhere, failures, row, sql, write, written
 
+pytestmark = pytest.mark.usefixtures("own_kinds")
+
 
 @pytest.fixture(autouse=True)
 def worker(as_worker, monkeypatch):

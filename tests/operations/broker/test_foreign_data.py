@@ -14,7 +14,7 @@ from tests.lab.accepting import accept
 from tests.lab.services import ValkeyServer
 from tests.operations.broker.bad_messages import KIND
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = pytest.mark.usefixtures("database")
 
 
 def _message(header: bytes) -> bytes:

@@ -92,6 +92,7 @@ NO_RATES += [
 ]
 
 
+@pytest.mark.matrix(quick=2)
 @pytest.mark.django_db
 @pytest.mark.parametrize("text", NO_RATES)
 def test_only_a_plain_number_is_a_rate_in_a_text(text: str) -> None:

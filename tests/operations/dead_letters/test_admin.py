@@ -92,6 +92,7 @@ def test_the_filter_is_kept_in_every_address(admin: Client) -> None:
     assert "Nothing matches" in read(admin, f"{LETTERS}?q=other")
 
 
+@pytest.mark.matrix(quick=2)
 @pytest.mark.parametrize("typo", ["knid=x", "kind=", "q=x", "kind=a&kind=b", "state=x"])
 def test_a_mistyped_filter_discards_nothing(admin, typo):
     dead_letter()

@@ -18,6 +18,7 @@ def dependency() -> Dependency:
     return Dependency(f"test-{secrets.token_hex(4)}", connect_timeout=0.2, total_timeout=0.5)
 
 
+@pytest.mark.matrix(quick=2)
 @pytest.mark.parametrize(("size", "places"), [(1, 1), (2, 2), (3, 3), (4, 3), (7, 6)])
 def test_the_number_of_places_is_rounded_up(dependency: Dependency, size: int, places: int) -> None:
     """Otherwise one of two processes could never call."""

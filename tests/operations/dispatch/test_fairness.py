@@ -68,6 +68,7 @@ def test_what_a_small_lane_leaves_goes_to_a_large_one(db):
     assert small in sent[:2]
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("analyzed", [False, True])
 @pytest.mark.parametrize("spread", [{}, {"scope": F("seq")}, {"resource": F("seq")}])
 def test_choosing_does_not_read_the_backlog(database, analyzed, spread):
@@ -84,6 +85,7 @@ def pulled(count, line=None):
     return [pull(KIND, line) for _ in range(count)]
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("lanes", [2, 3, 3 * FEW])
 @pytest.mark.parametrize("keeps_its_look", [True, False], ids=["short jobs", "long jobs"])
 def test_a_worker_serves_lanes_in_turn(db, monkeypatch, lanes, keeps_its_look):

@@ -18,7 +18,7 @@ from operations.models import IdempotencyRecord, Operation
 from tests.lab.accepting import owner
 from tests.lab.services import DATABASE, Lab
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("own_kinds")]
+pytestmark = pytest.mark.usefixtures("own_kinds", "database")
 
 _OLD = """
 WITH old AS (
@@ -74,6 +74,7 @@ def entries_read(sql: str = _ENTRIES_READ) -> int:
     return int(count)
 
 
+@pytest.mark.new_database
 def test_pruning_during_a_backup_reads_each_row_a_few_times(
     lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -81,7 +82,7 @@ def test_pruning_during_a_backup_reads_each_row_a_few_times(
     monkeypatch.setattr(prune, "BATCH", 20)
     rows = 2_000
     store_old(rows)
-    with lab.postgres.connect(DATABASE) as backup:
+    with lab.postgres.connect(f"{DATABASE}_one") as backup:
         backup.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
         backup.execute("SELECT count(*) FROM operations_operation")
         before = entries_read()
@@ -113,6 +114,7 @@ def store_ended(kind: str, days: int, count: int = 1, state: str = "done") -> No
         cursor.execute(_ENDED, {"ids": ids, "kind": kind, "state": state, "ended": ended})
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("state", ["done", "failed", "cancelled"])
 def test_each_kind_has_its_own_retention(state: str) -> None:
     declare("t.brief", timedelta(hours=1))

@@ -77,9 +77,8 @@ def check_every_direction(hint, value, name):
     assert SECRET not in json.dumps([row(handle).payload, row(handle).result])
 
 
-@pytest.mark.parametrize(
-    "seed", [*range(3), *(pytest.param(n, marks=pytest.mark.full) for n in range(3, 20))]
-)
+@pytest.mark.matrix(quick=1)
+@pytest.mark.parametrize("seed", range(20))
 def test_random_records_arrive_as_they_were_sent(db, seed):
     random = Random(seed)
     for n in range(12):
@@ -285,6 +284,7 @@ def as_model(name, fields):
     return pydantic.create_model(name, **{n: (int, default) for n, default in fields.items()})
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("make", [as_dataclass, as_model])
 @pytest.mark.parametrize("direction", ["argument", "signal"])
 def test_a_field_that_the_worker_does_not_know_defers(db, release, make, direction):
@@ -324,6 +324,7 @@ def basket(line):
     return make_dataclass("Basket", [("lines", list[line]), ("percent", int, field(default=0))])
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("hint", "wrap"),
     [
@@ -491,6 +492,7 @@ def test_a_huge_result_is_a_dead_letter(db, settings, make):
     assert "SEKALI_RESULT_LIMIT" in DeadLetter.objects.get().message
 
 
+@pytest.mark.matrix(quick=2)
 @pytest.mark.parametrize("make", [*HUGE.values(), circle], ids=[*HUGE, "circle"])
 def test_a_huge_signal_or_result_of_a_step_is_refused(db, make):
     handle = operation("t.step", atomic=False)(lambda claim: claim.step("a", make)).enqueue()

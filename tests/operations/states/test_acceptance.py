@@ -9,7 +9,7 @@ from operations.models import IdempotencyRecord, Operation
 from tests.lab.accepting import accept, backlog, owner
 from tests.lab.services import ValkeyServer
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = pytest.mark.usefixtures("database")
 
 
 def test_accept_inserts_operation_and_record_or_neither() -> None:

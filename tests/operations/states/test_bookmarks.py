@@ -125,6 +125,7 @@ def test_the_slots_do_not_move_while_one_is_taken(held):
     elsewhere(lambda: claim_the_other(IntegrityError))
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("is_first", [True, False])
 def test_a_claim_with_an_old_snapshot_fails_if_the_bookmark_has_moved(database, held, is_first):
     if not is_first:
@@ -160,6 +161,7 @@ def test_a_late_commit_is_not_passed(held):
     assert claim(late, FIFO)
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("away", ["asleep", "retry", "dead"])
 def test_what_comes_back_is_not_passed(held, away):
     id = local.using(run_after=timedelta(days=away == "asleep")).enqueue(on="r").id

@@ -29,6 +29,7 @@ FILLED = {
 }
 
 
+@pytest.mark.matrix(quick=2)
 @pytest.mark.django_db
 @pytest.mark.parametrize("state", [*State, "lost"])
 def test_only_columns_that_fit_the_state_are_stored(state: str) -> None:

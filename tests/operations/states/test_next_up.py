@@ -75,6 +75,7 @@ def test_a_kind_without_workers_keeps_its_place_only_for_a_while():
     assert claim(second, "scripted.split")
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize(("limit", "starts"), [({"rate": 0.01}, 1), ({"max_running": 2}, 2)])
 def test_limits_hold_for_messages_that_piled_up(limit, starts):
     backlog(8, sent=True)
@@ -156,6 +157,7 @@ def test_parked_operations_cost_the_dispatcher_nothing():
     assert cost(200) + 10 > cost(2_000)
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("obstacle", ["a paused kind", "a dead one"])
 def test_the_sweep_does_not_read_a_line_that_cannot_move(obstacle):
     KindControl.objects.create(kind="scripted.split", paused=True)

@@ -404,6 +404,7 @@ def test_throttled_keys_cost_other_work_nearly_nothing(keys):
     assert sum(count for count, _ in found) < 2 * sum(count for count, _ in few), found[0]
 
 
+@pytest.mark.matrix(quick=2)
 @pytest.mark.parametrize("rate_key", ["", "{account}"])
 @pytest.mark.parametrize("rate", [10, 100])
 def test_the_dispatcher_comes_back_when_room_opens(rate, rate_key, settings, monkeypatch, broker):

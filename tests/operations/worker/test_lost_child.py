@@ -3,6 +3,8 @@
 import os
 import signal
 
+import pytest
+
 from operations.models import Attempt, Operation
 from tests.lab.accepting import accept
 from tests.lab.processes import Stack
@@ -12,6 +14,7 @@ from tests.lab.waiting import wait_until
 KILLS = 3
 
 
+@pytest.mark.full
 def test_a_killed_child_is_rescued_by_its_worker(stack: Stack) -> None:
     """The claim would not expire during this test."""
     stack.env |= {"SEKALI_CLAIM_TTL": "900", "SEKALI_LEASE_TTL": "900"}

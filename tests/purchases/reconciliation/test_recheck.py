@@ -157,6 +157,7 @@ def test_what_can_be_repaired_now_is_repaired_by_a_replay(market: Market, browse
     assert open_drifts() == []
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("helps", [True, False])
 def test_a_replay_tries_one_more_repair(market: Market, browser: Browser, helps: bool) -> None:
     """It reports the drift again if this repair has no effect either."""
