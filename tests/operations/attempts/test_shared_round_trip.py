@@ -19,7 +19,7 @@ from operations.states import line, next_up
 from operations.worker import pulling
 from tests.operations.attempts.running import elsewhere, failures, row, sql, write, written
 
-pytestmark = pytest.mark.usefixtures("own_kinds")
+pytestmark = pytest.mark.usefixtures("own_kinds", "locks")
 
 
 @pytest.fixture(autouse=True)
