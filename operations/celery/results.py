@@ -146,7 +146,7 @@ class _BeforeBackend(Operations):
     """Stands before the project's result backend, which learns of some endings only later."""
 
     def __init__(self, app: Any, projects: Any) -> None:
-        vars(self).update(vars(_backend_of(app)))
+        self.__dict__.update(vars(_backend_of(app)))  # without reading the settings again
         self._projects = projects
         # A group waits for all its results in the project's backend.
         self.supports_native_join = projects.supports_native_join
