@@ -11,6 +11,8 @@ _NEVER_IN = frozenset({"logging", "importlib", "_frozen_importlib"})
 _RATHER_NOT_IN = frozenset({"operations", "locks", "sekali", "redis", "contextlib", "asgiref"})
 #: The functions of ``threading`` that take or release a lock for their caller.
 _LOCKING = frozenset({"acquire", "release", "__enter__", "__exit__"})
+#: A function of the ORM that names one of these writes.
+_WRITING = frozenset({"atomic", "mark_for_rollback_on_error"})
 
 
 def _outwards(frame: FrameType | None) -> Iterator[tuple[str, str]]:
@@ -20,7 +22,7 @@ def _outwards(frame: FrameType | None) -> Iterator[tuple[str, str]]:
         frame = frame.f_back
 
 
-def packages(frame: FrameType | None) -> list[str]:
+def _packages(frame: FrameType | None) -> list[str]:
     return [module.partition(".")[0] for module, _ in _outwards(frame)]
 
 
@@ -37,16 +39,35 @@ def manages_connection(frame: FrameType | None) -> bool:
     return False
 
 
+def orm_write(frame: FrameType | None) -> FrameType | None:
+    """The outermost call such as ``save()``. Any exception in it breaks the transaction."""
+    found = None
+    while frame is not None:
+        is_orm = str(frame.f_globals.get("__name__")).startswith("django.db.models.")
+        if is_orm and not _WRITING.isdisjoint(frame.f_code.co_names):
+            found = frame
+        frame = frame.f_back
+    return found
+
+
 def suits_the_database(frame: FrameType | None, *, insist: bool) -> bool:
     """Inside psycopg, an exception leaves the connection with an answer that nobody reads."""
-    return not manages_connection(frame) and (insist or "psycopg" not in packages(frame))
+    return not manages_connection(frame) and (insist or "psycopg" not in _packages(frame))
 
 
 def suits_other_threads(frame: FrameType | None, *, insist: bool) -> bool:
-    if frame is None or _takes_lock(frame):
+    if frame is None or _takes_lock(frame) or _finalizes(frame):
         return False
-    stack = packages(frame)
+    stack = _packages(frame)
     return _NEVER_IN.isdisjoint(stack) and (insist or stack[0] not in _RATHER_NOT_IN)
+
+
+def _finalizes(frame: FrameType) -> bool:
+    """Python ignores an exception in a finalizer, so the handler would never get it."""
+    return any(
+        function == "__del__" or module in ("weakref", "_weakrefset")
+        for module, function in _outwards(frame)
+    )
 
 
 def _takes_lock(frame: FrameType) -> bool:

@@ -8,7 +8,8 @@ A process with one attempt calls :func:`expire` from a signal's handler. One wit
 :meth:`Timer.interrupt` from another thread. The functions here concern the calling thread.
 
 Neither raises in the middle of a query, which would leave the connection unusable. The query is
-cancelled instead, and the exception takes the place of its error, or of the next query.
+cancelled instead, and the exception takes the place of its error, or of the next query. A write of
+the ORM gets a moment to finish, so that the handler's transaction stays usable.
 """
 
 import _thread
@@ -31,7 +32,7 @@ from django.db import InternalError
 from django.db.transaction import TransactionManagementError
 from psycopg.pq import TransactionStatus
 
-from operations.attempts import safe_points
+from operations.attempts import cancelled_reads, safe_points
 from operations.observability import logs
 
 log = logs.get_logger(__name__)
@@ -40,6 +41,8 @@ log = logs.get_logger(__name__)
 QUERY_GRACE = 0.25
 #: Seconds after the limit for which a handler may stay in a call to Sekali, and in psycopg.
 PATIENCE, DATABASE_PATIENCE = 1.0, 5.0
+#: And in a write of the ORM, such as ``save()``.
+WRITE_PATIENCE = 1.0
 
 
 class Timer:
@@ -56,6 +59,8 @@ class Timer:
         self.is_pending = False
         self.has_fired = self.repeats_signal = False
         self._expired_at, self._cancelled_at = math.inf, -math.inf
+        #: Where another thread has injected the exception.
+        self._injected_at: tuple[int, int] | None = None
         self.cancel: Callable[[], object] | None = None
         #: The connection for whose answer the thread waits.
         self.query: psycopg.Connection[Any] | None = None
@@ -81,6 +86,11 @@ class Timer:
         """Seconds since the limit has expired."""
         return time.monotonic() - self._expired_at
 
+    @property
+    def is_blocked(self) -> bool:
+        """Whether the thread is still in the call during which the exception was injected."""
+        return self._injected_at == _place(self.frame())
+
     def note_expiry(self) -> None:
         if not self.is_pending:
             self._expired_at, self.is_pending = time.monotonic(), True
@@ -97,7 +107,7 @@ class Timer:
             if not self.handler_is_running:
                 return
             frame = self.frame()
-            place = frame and frame.f_lasti
+            place = _place(frame)
             if self.cancel is not None and not safe_points.runs_awaited_function(frame):
                 self.fire()
                 self.cancel()
@@ -105,11 +115,12 @@ class Timer:
                 self.suits_the_database(frame)
                 and safe_points.suits_other_threads(frame, insist=self.overdue > PATIENCE)
                 # The thread may have had a turn meanwhile.
-                and (self.frame(), frame and frame.f_lasti) == (frame, place)
+                and _place(self.frame()) == place
             ):
                 ctypes.pythonapi.PyThreadState_SetAsyncExc(
                     ctypes.c_ulong(self._thread), ctypes.py_object(SoftTimeLimitExceeded)
                 )
+                self._injected_at = place
                 self.fire()
             else:
                 self._cancel_query()
@@ -117,7 +128,8 @@ class Timer:
     def repeat_signal(self) -> None:
         """From another thread, after a signal that came at a bad moment."""
         while True:
-            time.sleep(0.01)
+            # Each signal restarts psycopg's wait, which must end for the signal to be handled.
+            time.sleep(0.01 if self.query is None else QUERY_GRACE / 2)
             with self.lock:
                 if not (self.is_pending and self.handler_is_running):
                     return
@@ -130,13 +142,18 @@ class Timer:
         return sys._current_frames().get(self._thread)
 
     def suits_the_database(self, frame: FrameType | None) -> bool:
-        return safe_points.suits_the_database(frame, insist=self.overdue > DATABASE_PATIENCE)
+        insist = self.overdue > DATABASE_PATIENCE
+        return safe_points.suits_the_database(frame, insist=insist) and not self.spared_write(frame)
+
+    def spared_write(self, frame: FrameType | None) -> FrameType | None:
+        return safe_points.orm_write(frame) if self.overdue < WRITE_PATIENCE else None
 
     def _cancel_query(self) -> None:
         """The caller holds the lock, so the request cannot hit a later query."""
-        raw = self.query
+        raw, frame = self.query, self.frame()
         is_due = min(self.overdue, time.monotonic() - self._cancelled_at) > QUERY_GRACE
-        if raw is not None and is_due and not safe_points.manages_connection(self.frame()):
+        is_spared = safe_points.manages_connection(frame) or self.spared_write(frame)
+        if raw is not None and is_due and not is_spared:
             with suppress(psycopg.Error):
                 raw.cancel_safe(timeout=1)
             self._cancelled_at = time.monotonic()
@@ -152,6 +169,10 @@ class Timer:
         with self.lock:
             previous, self.handler_is_running = self.handler_is_running, handler_is_running
         return previous
+
+
+def _place(frame: FrameType | None) -> tuple[int, int]:
+    return id(frame), frame.f_lasti if frame else -1
 
 
 class _Current(threading.local):
@@ -198,7 +219,10 @@ def watch_queries() -> None:
     def watched_wait(raw: psycopg.Connection[Any], *args: Any, **kwargs: Any) -> Any:
         own = _current.timer
         if own.is_pending:
-            _interrupt_between_queries(own, raw)
+            if write := own.spared_write(sys._getframe()):
+                _interrupt_after(own, write)
+            else:
+                _interrupt_between_queries(own, raw)
         own.query = raw
         try:
             return wait(raw, *args, **kwargs)
@@ -212,6 +236,20 @@ def watch_queries() -> None:
                     pass
 
     psycopg.Connection.wait = watched_wait  # type: ignore[method-assign,assignment]
+    cancelled_reads.protect(lambda: _current.timer.cancel is not None)
+
+
+def _interrupt_after(own: Timer, write: FrameType) -> None:
+    """In a loop of writes, another thread would hardly ever find this one between two of them."""
+
+    def on_event(frame: FrameType, event: str, _: object) -> None:
+        if frame is write and event == "return":
+            sys.setprofile(None)
+            with own.lock:
+                raise_if_expired()
+
+    if sys.getprofile() is None:
+        sys.setprofile(on_event)
 
 
 def _interrupt_between_queries(own: Timer, raw: psycopg.Connection[Any]) -> None:

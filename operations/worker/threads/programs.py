@@ -1,56 +1,79 @@
 """The processes that an attempt on a thread has started, so that its time limits end them too.
 
-The operating system knows only which process has started another, and not which attempt.
+Linux knows which thread has started a process, by whatever means. But a coroutine starts its
+processes on threads that all attempts share, so those are noted in the attempt's context.
 """
 
 import os
 import subprocess
-from collections.abc import Iterator
+import threading
+import time
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import wraps
+from multiprocessing.process import BaseProcess
+from pathlib import Path
 from typing import Any
 
 import psutil
 
 from operations.worker import prefork
 
-_started: ContextVar[list[psutil.Process] | None] = ContextVar("programs", default=None)
+#: The first attempt that needs one of these starts it for the whole process.
+_SHARED = ("multiprocessing.forkserver", "multiprocessing.resource_tracker")
+
+
+class Programs:
+    def __init__(self) -> None:
+        self._thread, self._began = threading.get_native_id(), time.monotonic()
+        self.noted: list[psutil.Process] = []
+
+    def running(self) -> list[psutil.Process]:
+        """With their descendants. Once the attempt has ended, this includes those of the next."""
+        own = [each for each in {*self.noted, *self._of_thread()} if each.is_running()]
+        return [*own, *(each for process in own for each in prefork.descendants(process.pid))]
+
+    def _of_thread(self) -> Iterator[psutil.Process]:
+        with suppress(OSError):
+            for pid in Path(f"/proc/self/task/{self._thread}/children").read_text().split():
+                with suppress(OSError, psutil.Error):
+                    process = psutil.Process(int(pid))
+                    command = " ".join(process.cmdline())
+                    if self._is_recent(pid) and not any(name in command for name in _SHARED):
+                        yield process
+
+    def _is_recent(self, pid: str) -> bool:
+        """In the kernel's ticks since the boot. Psutil's times may be wrong by a second."""
+        started = int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[19])
+        began = time.clock_gettime(time.CLOCK_BOOTTIME) - time.monotonic() + self._began
+        return started >= int(began * os.sysconf("SC_CLK_TCK"))
+
+
+_current: ContextVar[Programs | None] = ContextVar("programs", default=None)
 
 
 def install() -> None:
-    """asyncio and ``multiprocessing`` start their processes with these two as well."""
-    popen, fork = subprocess.Popen.__init__, os.fork
-
-    @wraps(popen)
-    def noting_popen(self: Any, *args: Any, **kwargs: Any) -> None:
-        popen(self, *args, **kwargs)
-        _note(self.pid)
-
-    def noting_fork() -> int:
-        if pid := fork():
-            _note(pid)
-        return pid
-
-    subprocess.Popen.__init__, os.fork = noting_popen, noting_fork  # type: ignore[method-assign]
+    """asyncio starts its processes with ``Popen`` as well."""
+    subprocess.Popen.__init__ = _noting(subprocess.Popen.__init__)  # type: ignore[method-assign]
+    BaseProcess.start = _noting(BaseProcess.start)  # type: ignore[method-assign]
 
 
-def _note(pid: int) -> None:
-    if (started := _started.get()) is not None:
-        with suppress(psutil.Error):
-            started.append(psutil.Process(pid))
+def _noting(start: Callable[..., None]) -> Any:
+    @wraps(start)
+    def noting(process: Any, *args: Any, **kwargs: Any) -> None:
+        start(process, *args, **kwargs)
+        if (programs := _current.get()) is not None:
+            with suppress(psutil.Error):
+                programs.noted.append(psutil.Process(process.pid))
+
+    return noting
 
 
 @contextmanager
-def collecting() -> Iterator[list[psutil.Process]]:
-    started: list[psutil.Process] = []
-    token = _started.set(started)
+def collecting() -> Iterator[Programs]:
+    token = _current.set(programs := Programs())
     try:
-        yield started
+        yield programs
     finally:
-        _started.reset(token)
-
-
-def with_descendants(started: list[psutil.Process]) -> list[psutil.Process]:
-    running = [process for process in started.copy() if process.is_running()]
-    return [*running, *(each for process in running for each in prefork.descendants(process.pid))]
+        _current.reset(token)

@@ -15,7 +15,7 @@ from functools import partial
 
 import psutil
 
-from operations.attempts import Claim, safe_points, soft_time_limit
+from operations.attempts import Claim, soft_time_limit
 from operations.attempts.pooled_session import PooledSession
 from operations.errors import ClaimLost
 from operations.observability import logs
@@ -31,6 +31,8 @@ log = logs.get_logger(__name__)
 TICK, HURRIED_TICK = 0.1, 0.005
 #: Seconds after the soft limit for which the watchdog hurries.
 HURRY = 2.0
+#: Seconds after the soft limit at which a thread that has not moved is taken to wait for a program.
+BLOCKED = 0.25
 
 
 @dataclass(eq=False)
@@ -39,7 +41,7 @@ class _Watched:
     session: PooledSession
     timer: soft_time_limit.Timer
     thread: int
-    programs: list[psutil.Process]
+    programs: programs.Programs
     #: The programs that ran when the soft limit expired, with their descendants.
     overdue: list[psutil.Process] = field(default_factory=list)
     #: The watchdog has given it up, and has stored its ending.
@@ -105,18 +107,16 @@ class Watchdog:
         if elapsed >= kind.time_limit:
             self._give_up(watched, ExitReason.TIMED_OUT)
         elif (overdue := elapsed - kind.soft_time_limit) >= 0 and not timer.has_fired:
-            self._interrupt(watched)
+            if not timer.is_pending:
+                # Listed now, because the exception may end a shell and orphan its children.
+                watched.overdue = watched.programs.running()
+            timer.interrupt()
             return HURRIED_TICK if overdue < HURRY else TICK
+        elif overdue > BLOCKED and timer.is_blocked:  # the exception arrives when its call ends
+            running = watched.programs.running()
+            if timer.is_blocked:  # so they are not the next attempt's
+                prefork.kill([*watched.overdue, *running])
         return TICK
-
-    def _interrupt(self, watched: _Watched) -> None:
-        if not watched.timer.is_pending:
-            # Listed now, because the exception may end a shell and orphan its children.
-            watched.overdue = programs.with_descendants(watched.programs)
-        waits = watched.programs and _waits_for_a_program(watched)
-        watched.timer.interrupt()
-        if waits and watched.timer.has_fired:  # the exception arrives only when that wait ends
-            prefork.kill([*watched.overdue, *programs.with_descendants(watched.programs)])
 
     def _give_up(self, watched: _Watched, reason: ExitReason) -> None:
         claim = watched.claim
@@ -125,6 +125,7 @@ class Watchdog:
                 return
             self._watched.remove(watched)
             self._stuck.add(watched)
+            watched.overdue += watched.programs.running()
             claim.lost.set()
             watched.session.cut_off(partial(ClaimLost, claim.id))
         frame = watched.timer.frame()
@@ -136,7 +137,7 @@ class Watchdog:
             "reason": "time_limit" if reason is ExitReason.TIMED_OUT else "remote control",
             "stack": " > ".join(place) if frame else "",
         }
-        prefork.kill([*watched.overdue, *programs.with_descendants(watched.programs)])
+        prefork.kill(watched.overdue)
         log.error("thread_given_up", extra=fields)
         self._retire("One of its threads is stuck.")
         if len(self._stuck) * 2 >= self._threads:  # too few are left to wait for its turn
@@ -156,9 +157,3 @@ class Watchdog:
             self._is_worn = True
             log.warning("process_retiring", extra={"reason": why})
             self._channel.tell(News.WORN)
-
-
-def _waits_for_a_program(watched: _Watched) -> bool:
-    # Only the innermost calls count: further out is the fork that began this process.
-    innermost = safe_points.packages(watched.timer.frame())[:4]
-    return "subprocess" in innermost or "multiprocessing" in innermost

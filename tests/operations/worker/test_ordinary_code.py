@@ -104,17 +104,33 @@ def test_the_soft_limit_arrives_as_itself_and_the_handler_can_write_afterwards(k
 
 
 @pytest.mark.full
-def test_a_transaction_that_the_soft_limit_has_aborted_is_no_bug():
-    (row,) = ended(ordinary("late_atomic", how="long query"))
-    last = row.history.get()
-    assert (last.category, last.error_type) == ("timeout", "SoftTimeLimitExceeded")
+@pytest.mark.parametrize(
+    ("kind", "how"),
+    [
+        *(("late_atomic", how) for how in ("long query", "short queries", "short writes")),
+        ("late_atomic_awaited", "long query"),
+    ],
+)
+def test_an_atomic_handler_keeps_its_earlier_writes_and_can_add_more(kind, how):
+    assert_done_at_once(rows := ordinary(kind, how=how))
+    assert labels(rows) == ["before", "caught"]
 
 
 @pytest.mark.full
-def test_a_program_ends_with_its_timed_out_attempt():
-    ended(rows := ordinary("parent") | ordinary("parent_awaited"))
-    pids = labels(rows)
-    assert len(pids) == 2
+def test_a_transaction_that_the_soft_limit_has_aborted_commits_nothing_and_is_no_bug():
+    rows = ordinary("late_atomic", how="long write") | ordinary("careless")
+    found = {(row.history.get().category, row.history.get().error_type) for row in ended(rows)}
+    assert (found, labels(rows)) == ({("timeout", "SoftTimeLimitExceeded")}, [])
+
+
+@pytest.mark.full
+def test_a_program_ends_with_its_timed_out_attempt(tmp_path):
+    rows = ordinary("shell", file=(file := tmp_path / "pid"))
+    for kind in ("parent", "parent_awaited", "spawning", "forking"):
+        rows |= ordinary(kind)
+    ended(rows)
+    pids = [*labels(rows), file.read_text()]
+    assert len(pids) == 5
     wait_until(lambda: all(is_gone(int(pid)) for pid in pids))
 
 

@@ -66,6 +66,16 @@ def test_one_process_takes_work_however_many_have_stuck_threads(stack, tmp_path)
 
 
 @pytest.mark.full
+def test_a_time_out_spares_what_an_earlier_attempt_on_its_thread_has_started(stack):
+    start(stack, "--threads", "1")
+    program = ended(jobs("launching"))[0].result
+    assert ended(jobs("hasty", how="sleep"))[0].state == "dead"
+    ended(jobs("calling", gate="/"))
+    assert not is_gone(program)
+    os.kill(program, signal.SIGKILL)
+
+
+@pytest.mark.full
 def test_no_process_outlives_its_supervisor(stack):
     worker = start(stack, "--threads", "2")
     children = [child.pid for child in worker.children()]

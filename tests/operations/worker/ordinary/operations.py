@@ -1,23 +1,31 @@
 import asyncio
 import logging
+import multiprocessing
+import os
 import subprocess
 import threading
 import time
+import uuid
 from contextlib import closing, nullcontext, suppress
 
 from asgiref.sync import sync_to_async
 from celery.exceptions import SoftTimeLimitExceeded
 from django.db import connection, transaction
+from django.db.models import Func
 
 from operations import operation
+from operations.attempts import soft_time_limit
 from operations.database import fetch_one
 from tests.lab.scripted.models import Counter, Effect
 from tests.operations.worker.threaded.operations import select, write
 
 log = logging.getLogger(__name__)
 lock = threading.Lock()
+# On a busy machine, a short write may take a second.
+soft_time_limit.WRITE_PATIENCE = 3
 
 SHOW = "SELECT current_setting('statement_timeout') AS timeout"
+SLEEP = Func(template="pg_sleep(600)::text")
 PATIENT = {"time_limit": 600, "max_retries": 0}
 HASTY = {"soft_time_limit": 1, **PATIENT}
 
@@ -110,6 +118,11 @@ def be_busy(how):
         elif how == "other database":
             with closing(connection.copy()) as other, other.cursor() as cursor:
                 cursor.execute("SELECT pg_sleep(600)")
+        elif how == "short writes":
+            Counter.objects.filter(name="none").update(value=1)
+            Counter.objects.create(name=uuid.uuid4().hex).delete()
+        elif how == "long write":
+            Effect.objects.create(operation_id=uuid.uuid4(), epoch=0, label=SLEEP)
         elif how == "program":
             subprocess.run(["sleep", "600"], check=False)
         elif how != "python":
@@ -136,7 +149,24 @@ async def late_awaited(claim, how: str):
 
 @operation("ordinary.late_atomic", **HASTY)
 def late_atomic(claim, how: str):
+    write(claim, "before")
     catch_the_limit(claim, how)
+
+
+@operation("ordinary.late_atomic_awaited", **HASTY)
+async def late_atomic_awaited(claim, how: str):
+    await sync_to_async(write)(claim, "before")
+    try:
+        await sync_to_async(be_busy)(how)
+    except SoftTimeLimitExceeded:
+        await sync_to_async(write)(claim, "caught")
+
+
+@operation("ordinary.careless", **HASTY)
+def careless(claim):
+    with suppress(Exception):
+        be_busy("long query")
+    write(claim)
 
 
 @operation("ordinary.parent", atomic=False, **HASTY)
@@ -150,6 +180,25 @@ async def parent_awaited(claim):
     program = await asyncio.create_subprocess_exec("sleep", "600")
     await sync_to_async(write)(claim, str(program.pid))
     await program.wait()
+
+
+@operation("ordinary.shell", atomic=False, soft_time_limit=3, time_limit=5)
+def shell(claim, file: str):
+    if claim.attempt == 1:
+        os.system(f"sleep 600 & echo $! > {file}; wait")  # noqa: S605
+
+
+@operation("ordinary.spawning", atomic=False, **HASTY)
+def spawning(claim):
+    write(claim, str(os.posix_spawnp("sleep", ["sleep", "600"], os.environ)))
+    be_busy("python")
+
+
+@operation("ordinary.forking", atomic=False, **HASTY)
+def forking(claim):
+    (fork := multiprocessing.get_context("fork").Process(target=time.sleep, args=[600])).start()
+    write(claim, str(fork.pid))
+    fork.join()
 
 
 @operation("ordinary.acquiring", atomic=False, **HASTY)

@@ -80,6 +80,13 @@ def blocked(claim) -> None:
         time.sleep(600)
 
 
+@operation("threaded.launching", atomic=False)
+def launching() -> int:
+    pid = os.posix_spawnp("sleep", ["sleep", "600"], os.environ)
+    time.sleep(0.05)  # the kernel counts in hundredths of a second
+    return pid
+
+
 @operation("threaded.setting", atomic=False, time_limit=600)
 def setting(claim, gate: str, sql: str) -> list[str]:
     """Return a setting before and after the statement."""
