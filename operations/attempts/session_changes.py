@@ -2,7 +2,8 @@
 
 A statement counts as a change unless it is known to be harmless: it reads or writes rows, and calls
 only functions that PostgreSQL declares free of side effects. That covers what the ORM writes. A
-wrong guess therefore costs a reset, and never a setting.
+wrong guess therefore costs a reset, and never a setting. A table or view with code of its own is
+judged in ``hidden_changes``.
 """
 
 import enum
@@ -14,6 +15,8 @@ from weakref import WeakKeyDictionary
 
 import psycopg
 from psycopg.sql import Composable
+
+from operations.attempts import hidden_changes
 
 #: The words that may stand before a bracket. A function in SQL or PL/pgSQL can do anything.
 _HARMLESS_WORDS = """
@@ -28,6 +31,8 @@ _HARMLESS_BUT_VOLATILE = (
     *("pg_advisory_xact_lock", "pg_try_advisory_xact_lock", "pg_notify", "pg_sleep"),
 )
 _harmless: set[str] = set()
+#: The tables and views whose use may change the session.
+_changing: set[str] = set()
 
 _LOCAL_SETTING = re.compile(
     r"(?:^|(?<=;))\s*set\s+(?:local|constraints|transaction)\b"
@@ -53,6 +58,8 @@ class Reach(enum.Enum):
 
 def reach_of(sql: str) -> Reach:
     text, local_settings = _LOCAL_SETTING.subn("select ", sql.lower())
+    if _changing and not _changing.isdisjoint(hidden_changes.words(text)):
+        return Reach.SESSION
     text = _TABLE.sub(r"\1\2 ,", text)
     if (
         all(map(_ON_ROWS.match, text.split(";")))
@@ -102,6 +109,7 @@ def watch(raw: psycopg.Connection[Any], *, has_tenant: bool) -> None:
     """
     if not _harmless:
         words = [word for (word,) in psycopg.ClientCursor(raw).execute(_HARMLESS_WORDS)]
+        _changing.update(hidden_changes.relations(raw))
         _harmless.update([*words, *_HARMLESS_BUT_VOLATILE])
     if raw not in _changes:
         base: Any = raw.cursor_factory

@@ -82,6 +82,65 @@ def test_the_orm_changes_no_session_unless_it_calls_a_function_that_may(db):
     assert changes.has_state
 
 
+@pytest.fixture
+def read_catalogue(db, monkeypatch):
+    """As a new process does. What it learns ends with the test."""
+
+    def read():
+        monkeypatch.setattr(session_changes, "_harmless", set())
+        monkeypatch.setattr(session_changes, "_changing", set())
+        monkeypatch.setattr(session_changes, "_remembered_reach", reach_of)
+        Session().remember_settings()
+        return session_changes.of(connection.connection)
+
+    return read
+
+
+def define(statements):
+    with connection.cursor() as cursor:
+        cursor.execute(statements)
+
+
+BECOME = """
+CREATE FUNCTION become() RETURNS text LANGUAGE sql AS $$ SELECT set_config('a.a', 'a', false) $$;
+"""
+
+
+@pytest.mark.parametrize(
+    ("body", "has_state"),
+    [
+        ("PERFORM set_config('a.a', NEW.name, false)", True),
+        ("PERFORM set_config('a.a', 'a', false), set_config('a.b', 'b', true)", True),
+        ("-- who asks\n SET a.a = 1", True),
+        ("EXECUTE 'SET a.a = 1'", True),
+        ("PERFORM become()", True),
+        ("PERFORM set_config('a.a', lower(NEW.name), true); SET LOCAL a.b = 1", False),
+        ("UPDATE scripted_effect\n SET epoch = 1; PERFORM pg_advisory_xact_lock(1)", False),
+    ],
+)
+def test_a_trigger_counts_if_it_may_change_the_session(read_catalogue, body, has_state):
+    define(f"""{BECOME}
+        CREATE FUNCTION fired() RETURNS trigger LANGUAGE plpgsql
+        AS $$ BEGIN {body}; RETURN NEW; END $$;
+        CREATE TRIGGER fired BEFORE INSERT ON scripted_counter FOR EACH ROW EXECUTE FUNCTION fired()
+    """)
+    changes = read_catalogue()
+    Counter.objects.create(name="a")
+    assert changes.has_state == has_state
+    assert session_changes._changing <= {"scripted_counter"}
+
+
+@pytest.mark.parametrize(
+    ("column", "has_state"),
+    [("set_config('a.a', 'a', false)", True), ("become()", True), ("lower('A')", False)],
+)
+def test_so_does_a_view(read_catalogue, column, has_state):
+    define(f"{BECOME} CREATE VIEW inside AS SELECT {column}; CREATE VIEW outside AS TABLE inside")
+    changes = read_catalogue()
+    sql("SELECT * FROM outside")
+    assert changes.has_state == has_state
+
+
 @pytest.mark.matrix(quick=2)
 @pytest.mark.parametrize("guarded", [True, False])
 @pytest.mark.parametrize("then", ["step", "query", "swallowed query"])

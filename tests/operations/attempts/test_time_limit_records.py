@@ -1,11 +1,12 @@
 """What the log, the timeline and the dead letter say about a soft time limit."""
 
+import sys
 from contextlib import suppress
 
 import pytest
 
 from operations import operation
-from operations.attempts import soft_time_limit
+from operations.attempts import safe_points, soft_time_limit
 from operations.controls.history import history
 from operations.models import DeadLetter
 from tests.operations.attempts.running import attempt
@@ -39,3 +40,17 @@ def test_the_dead_letter_names_the_option(as_worker):
     message = DeadLetter.objects.get().message
     assert "soft_time_limit of 7 s" in message
     assert " time_limit" in message
+
+
+def test_no_exception_is_injected_into_a_finalizer_which_would_ignore_it():
+    suitable = []
+
+    class Finalized:
+        def look(self):
+            suitable.append(safe_points.suits_other_threads(sys._getframe(), insist=True))
+
+        def __del__(self):
+            self.look()
+
+    Finalized().look()
+    assert suitable == [True, False]
