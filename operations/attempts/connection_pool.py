@@ -17,6 +17,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
+from operator import attrgetter
 from queue import SimpleQueue
 from typing import Any
 from weakref import WeakSet
@@ -26,7 +27,7 @@ from django.db import DEFAULT_DB_ALIAS, OperationalError, connections
 from psycopg.pq import TransactionStatus
 
 from locks.leases.side_thread import has_event_loop
-from operations.attempts import session
+from operations.attempts import session, soft_time_limit
 from operations.observability import logs
 
 log = logs.get_logger(__name__)
@@ -37,7 +38,7 @@ Connection = psycopg.Connection[Any]
 CONNECT_PATIENCE = 10.0
 #: Seconds between two looks at the threads that wait.
 TICK = 0.1
-#: Seconds for which an additional connection may be lent again without another wait.
+#: Seconds for which an additional connection may serve single queries without another wait.
 LINGER = 10.0
 #: Seconds after which an unused connection is closed: an additional one, and any but the last.
 SURPLUS_IDLE, MAX_IDLE = 1.0, 60.0
@@ -60,9 +61,15 @@ class ShuttingDown(Exception):
 
 
 @dataclass(eq=False)
+class _Waiter:
+    attempt_began: float
+    #: The thread reads True when it has a place, and False if it will get none.
+    answer: SimpleQueue[bool] = field(default_factory=SimpleQueue)
+
+
+@dataclass(eq=False)
 class _Queue:
-    #: Each thread reads True from its own when it has a place, and False if it will get none.
-    waiting: deque[SimpleQueue[bool]] = field(default_factory=deque)
+    waiting: deque[_Waiter] = field(default_factory=deque)
     lent: int = 0
     #: So many may be lent although the pool is exhausted, until ``allowed_until``.
     allowed: int = 0
@@ -125,12 +132,11 @@ class Pool:
         if self._pid != os.getpid():
             self._inherited += self._idle, self._loans
             self._start()
-        queue = self._queues[use]
-        answer: SimpleQueue[bool] = SimpleQueue()
+        queue, waiter = self._queues[use], _Waiter(soft_time_limit.timer().began)
         with self._lock:
-            queue.waiting.append(answer)
+            queue.waiting.append(waiter)
             self._give_places()
-        if not answer.get():
+        if not waiter.answer.get():
             raise ShuttingDown
         try:
             raw = self._connection(lifted)
@@ -186,16 +192,21 @@ class Pool:
 
     def _give_places(self) -> None:
         while self._admission.waiting and self._is_stopping():
-            self._admission.waiting.popleft().put(False)
+            self._admission.waiting.popleft().answer.put(False)
         while ready := [each for each in self._turns if each.waiting and self._has_room(each)]:
             for queue in ready:
                 queue.stalled = 0
             queue = ready[0]
             self._turns.remove(queue)
             self._turns.append(queue)
-            self._lent += 1
-            queue.lent += 1
-            queue.waiting.popleft().put(True)
+            self._give_place(queue, queue.waiting[0])
+
+    def _give_place(self, queue: _Queue, waiter: _Waiter) -> None:
+        queue.waiting.remove(waiter)
+        self._lent += 1
+        queue.lent += 1
+        queue.stalled = 0
+        waiter.answer.put(True)
 
     def _free_place(self, queue: _Queue) -> None:
         self._lent -= 1
@@ -229,10 +240,17 @@ class Pool:
         statuses = {loan.raw.pgconn.transaction_status for loan in self._loans.copy()}
         if statuses <= {TransactionStatus.ACTIVE}:
             ticks *= 10
-        for queue in self._queues.values():
-            if queue.stalled >= ticks and queue is not self._admission:
+        for use, queue in self._queues.items():
+            if queue.stalled < ticks or use is Use.ADMISSION:
+                continue
+            if use is Use.TRANSACTION:
+                # Any thread but the lock's holder would keep the connection, and wait too. The
+                # holder has mostly come furthest, or has only just taken its lock.
+                oldest = min(queue.waiting, key=attrgetter("attempt_began"))
+                self._give_place(queue, queue.waiting[-1] if queue.lent % 2 else oldest)
+            else:
                 queue.allowed, queue.allowed_until = queue.lent + 1, now + LINGER
-                return True
+            return True
         return False
 
     def _take_unused(self) -> list[Connection]:

@@ -50,8 +50,9 @@ class Timer:
 
     def __init__(self) -> None:
         self._thread = threading.get_ident()
+        self.began = time.monotonic()
         #: When the clock started, and since when it stands still.
-        self._clock: tuple[float, float | None] = time.monotonic(), None
+        self._clock: tuple[float, float | None] = self.began, None
         #: While another thread holds it, the attempt cannot leave its handler.
         self.lock = threading.Lock()
         self.handler_is_running = False

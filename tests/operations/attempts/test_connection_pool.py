@@ -5,6 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from operations.attempts import soft_time_limit
 from operations.attempts.connection_pool import Pool, ShuttingDown, Use
 from tests.lab.waiting import wait_until
 
@@ -27,8 +28,8 @@ def pool(as_worker, stopping, monkeypatch):
         raw.close()
 
 
-def let_time_pass(pool):
-    for _ in range(100):
+def let_time_pass(pool, ticks=100):
+    for _ in range(ticks):
         with pool._lock:
             pool._relieve_a_stalled_queue()
             pool._give_places()
@@ -46,6 +47,27 @@ def test_a_handler_that_has_begun_gets_one_more_only_when_none_comes_back(pool, 
         wait_until(lambda: pool._queues[use].waiting)  # without the pool's thread, for ever
         let_time_pass(pool)
         pool.take_back(lent.result())
+
+
+def test_the_likely_holders_of_a_lock_get_one_first(pool):
+    """Those are the oldest attempt, and the one that has asked last."""
+    waiting, loans = pool._queues[Use.TRANSACTION].waiting, []
+
+    def borrow(began):
+        soft_time_limit.timer().began = began
+        return pool.lend(Use.TRANSACTION)
+
+    with ThreadPoolExecutor(4) as threads:
+        for began in (2, 1, 3, 4):
+            loans.append(threads.submit(borrow, began))
+            wait_until(lambda: len(waiting) == len(loans))
+        while len(waiting) > 2:
+            let_time_pass(pool, 1)
+        left = [waiter.attempt_began for waiter in waiting]
+        let_time_pass(pool, 200)
+        for loan in loans:
+            pool.take_back(loan.result())
+    assert left == [2, 3]
 
 
 def test_an_operation_that_has_not_begun_waits_until_the_process_stops(pool, stopping):

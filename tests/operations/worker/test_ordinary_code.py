@@ -3,7 +3,7 @@
 import pytest
 from django.db import connection
 
-from operations.models import Attempt
+from operations.models import Attempt, Operation
 from tests.lab.scripted.models import Counter
 from tests.lab.waiting import wait_until
 from tests.operations.worker.test_sekali_worker import is_gone
@@ -87,9 +87,25 @@ def test_an_attempt_that_has_lost_its_settings_is_retried():
     assert row.history.earliest("epoch").error_type == "SessionLost"
 
 
+@pytest.mark.parametrize(
+    ("task", "calls", "written"),
+    [
+        ("locking", 12, [""]),
+        ("hooked", 6, ["True"]),
+        pytest.param("late", 1, ["before", "caught"], marks=pytest.mark.full),
+    ],
+)
+def test_a_celery_task_behaves_the_same(task, calls, written):
+    (caller,) = ended(ordinary("delaying", name=task, calls=calls))
+    assert_done_at_once(rows := Operation.objects.filter(pk__in=caller.result["ids"]))
+    wait_until(lambda: labels(rows) == written * calls)
+
+
 def test_a_celery_task_enqueues_without_the_workers_timeouts():
-    workers, in_a_query, in_enqueue = ended(ordinary("unlimited"))[0].result
-    assert workers != in_a_query == in_enqueue
+    (caller,) = ended(ordinary("delaying", name="unlimited", calls=1))
+    assert_done_at_once(rows := Operation.objects.filter(pk__in=caller.result["ids"]))
+    in_a_query, in_enqueue = labels(rows)
+    assert caller.result["timeout"] != in_a_query == in_enqueue
 
 
 BUSY = ("python", "long query", "short queries", "transactions", "other database", "program")

@@ -15,7 +15,6 @@ from django.db.models import Func
 
 from operations import operation
 from operations.attempts import soft_time_limit
-from operations.database import fetch_one
 from tests.lab.scripted.models import Counter, Effect
 from tests.operations.worker.threaded.operations import select, write
 
@@ -24,7 +23,6 @@ lock = threading.Lock()
 # On a busy machine, a short write may take a second.
 soft_time_limit.WRITE_PATIENCE = 3
 
-SHOW = "SELECT current_setting('statement_timeout') AS timeout"
 SLEEP = Func(template="pg_sleep(600)::text")
 PATIENT = {"time_limit": 600, "max_retries": 0}
 HASTY = {"soft_time_limit": 1, **PATIENT}
@@ -51,8 +49,7 @@ def logging_a_model(claim):
     log.warning("%s", Lazy())
 
 
-@operation("ordinary.locking", atomic=False, **PATIENT)
-def locking(claim):
+def lock_around_queries(claim):
     with transaction.atomic(), lock:
         write(claim)
     with lock:
@@ -61,8 +58,7 @@ def locking(claim):
             Effect.objects.count()
 
 
-@operation("ordinary.hooked", **PATIENT)
-def hooked(claim):
+def add_hook(claim):
     session = select("SELECT pg_backend_pid()")
 
     def hook():
@@ -71,6 +67,10 @@ def hooked(claim):
         write(claim, str(select("SELECT pg_backend_pid()") == session))
 
     transaction.on_commit(hook)
+
+
+operation("ordinary.locking", atomic=False, **PATIENT)(lock_around_queries)
+operation("ordinary.hooked", **PATIENT)(add_hook)
 
 
 @operation("ordinary.setting", atomic=False, **PATIENT)
@@ -101,14 +101,6 @@ def dropped(claim):
     session = select("SELECT pg_backend_pid()")
     claim.call("drop", drop)
     claim.step("write", lambda: write(claim, select("SELECT current_setting('app.tenant', true)")))
-
-
-@operation("ordinary.unlimited", atomic=False)
-def unlimited(claim) -> list[str]:
-    """As a durable Celery task, whose ``delay()`` is one of Sekali's statements."""
-    workers = select(SHOW)
-    with claim.session.without_timeouts():
-        return [workers, select(SHOW), fetch_one(SHOW, {})["timeout"]]
 
 
 def be_busy(how):
