@@ -85,14 +85,16 @@ def in_flight(side, options):
     threads = _size(options, 1000)
 
     def measure(side):
-        """There are more jobs than threads, so that some start while others end."""
-        figures = side.drain_calls(3 * threads, 10)
+        """The calls last until no more begin. With more jobs, some start while others end."""
+        side.patience = 300  # no job ends until all threads have called
+        figures = side.drain_calls(3 * threads, "lull")
         lost = side.count("operations_operation WHERE losses > 0 OR attempts > 1")
         kept = {unit: figures[unit] for unit in ("calls at once", "MiB", "connections")}
         return kept | {"lost claims": lost}
 
     name = f"{2 * threads:,} in flight"
-    return {name: Case(side("sekali", workers=_threads(options, threads)), measure, 1)}, [
+    ours = side("sekali", workers=_threads(options, threads), BENCH_LONG_CALLS="1")
+    return {name: Case(ours, measure, 1)}, [
         Comparison(name, None, 2 * threads, unit="calls at once"),
         Comparison(name, None, 600, 300, unit="MiB"),
         Comparison(name, None, 30, unit="connections"),
@@ -376,7 +378,7 @@ class Section(NamedTuple):
 
 SECTIONS = {
     "waiting": Section("Jobs that wait half a second for a service", waiting, 150),
-    "in-flight": Section("Jobs that wait ten seconds", in_flight, 60),
+    "in-flight": Section("Jobs that all wait at once", in_flight, 60),
     "accept": Section("Requests", accept, 75),
     "latency": Section("Latency at half load", latency, 75),
     "enqueue": Section("Enqueueing", enqueue, 55),

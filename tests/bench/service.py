@@ -1,18 +1,22 @@
 """A slow HTTP service: ``python -m tests.bench.service PORT``.
 
-``GET /0.5`` answers after half a second. ``GET /peak`` answers with the most requests that have
-waited at once since it was last asked. The service shares the CPU with the workers that are
-measured, so it parses no more than it must.
+``GET /0.5`` answers after half a second. ``GET /lull`` answers when no request has come for three
+seconds. ``GET /peak`` answers with the most requests that have waited at once since it was last
+asked. The service shares the CPU with the workers that are measured, so it parses no more than it
+must.
 """
 
 import asyncio
 import sys
+import time
+from typing import ClassVar
 
 from deploy.local.ports import HOST
 
 
 class Connection(asyncio.Protocol):
-    waiting = peak = 0
+    waiting = peak = last_request = 0
+    held: ClassVar = []
 
     def connection_made(self, transport):
         self.transport, self.received = transport, b""
@@ -26,7 +30,11 @@ class Connection(asyncio.Protocol):
             self.answer(b"%d" % Connection.peak)
             Connection.peak = 0
         else:
-            asyncio.get_running_loop().call_later(float(path), self.finish)
+            Connection.last_request = time.monotonic()
+            if path == b"lull":
+                self.held.append(self)
+            else:
+                asyncio.get_running_loop().call_later(float(path), self.finish)
             Connection.waiting += 1
             Connection.peak = max(Connection.peak, Connection.waiting)
 
@@ -40,7 +48,11 @@ class Connection(asyncio.Protocol):
 
 async def serve(port):
     server = await asyncio.get_running_loop().create_server(Connection, HOST, port, backlog=4096)
-    await server.serve_forever()
+    async with server:
+        while True:
+            await asyncio.sleep(0.5)
+            while Connection.held and time.monotonic() > Connection.last_request + 3:
+                Connection.held.pop().finish()
 
 
 if __name__ == "__main__":

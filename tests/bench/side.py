@@ -88,6 +88,8 @@ class Side(ExitStack):
     :param prepare: fills its database, once
     """
 
+    patience = PATIENCE
+
     def __init__(self, lab, broker, tool, *, workers=None, prepare=None, **env):
         super().__init__()
         self.lab, self.broker, self.tool, self.prepare = lab, broker, tool, prepare
@@ -254,7 +256,7 @@ class Side(ExitStack):
             now = time.monotonic()
             if done > progress:
                 progress, since = done, now
-            is_late = now > PATIENCE + min(since, began + (done - first) / _SLOWEST)
+            is_late = now > self.patience + min(since, began + (done - first) / _SLOWEST)
             if is_late or not all(process.is_running for process in self.processes):
                 raise RuntimeError(
                     f"{self.tool} is at {done} of {count:.0f} jobs after {now - began:.0f} s"

@@ -56,6 +56,8 @@ REST_FRAMEWORK = {
 SEKALI_REDIS_URL = os.environ["LOCKS_URL"]
 SEKALI_BROKER_URL = os.environ["BROKER_URL"]
 SEKALI_WORKER_EVENTS = "BENCH_EVENTS" in os.environ
+if "BENCH_LONG_CALLS" in os.environ:
+    SEKALI_SOFT_TIME_LIMIT, SEKALI_TIME_LIMIT = 300, 330
 DRAMATIQ_BROKER = {
     "BROKER": "dramatiq.brokers.redis.RedisBroker",
     "OPTIONS": {"url": os.environ["BROKER_URL"]},

@@ -63,7 +63,7 @@ def pooled_step(number):
 def _http():
     import urllib3  # only the workers that make calls pay for its memory
 
-    return urllib3.PoolManager(maxsize=1000, retries=False, timeout=60)
+    return urllib3.PoolManager(maxsize=1000, retries=False, timeout=600)
 
 
 def call_service():
