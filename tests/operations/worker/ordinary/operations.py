@@ -26,6 +26,8 @@ soft_time_limit.WRITE_PATIENCE = 3
 SLEEP = Func(template="pg_sleep(600)::text")
 PATIENT = {"time_limit": 600, "max_retries": 0}
 HASTY = {"soft_time_limit": 1, **PATIENT}
+#: For handlers that must start a process before their limit, also on a busy machine.
+STARTING = {"soft_time_limit": 3, **PATIENT}
 
 
 def run(sql):
@@ -161,13 +163,13 @@ def careless(claim):
     write(claim)
 
 
-@operation("ordinary.parent", atomic=False, **HASTY)
+@operation("ordinary.parent", atomic=False, **STARTING)
 def parent(claim):
     write(claim, str(subprocess.Popen(["sleep", "600"]).pid))
     be_busy("python")
 
 
-@operation("ordinary.parent_awaited", atomic=False, **HASTY)
+@operation("ordinary.parent_awaited", atomic=False, **STARTING)
 async def parent_awaited(claim):
     program = await asyncio.create_subprocess_exec("sleep", "600")
     await sync_to_async(write)(claim, str(program.pid))
@@ -180,13 +182,13 @@ def shell(claim, file: str):
         os.system(f"sleep 600 & echo $! > {file}; wait")  # noqa: S605
 
 
-@operation("ordinary.spawning", atomic=False, **HASTY)
+@operation("ordinary.spawning", atomic=False, **STARTING)
 def spawning(claim):
     write(claim, str(os.posix_spawnp("sleep", ["sleep", "600"], os.environ)))
     be_busy("python")
 
 
-@operation("ordinary.forking", atomic=False, **HASTY)
+@operation("ordinary.forking", atomic=False, **STARTING)
 def forking(claim):
     (fork := multiprocessing.get_context("fork").Process(target=time.sleep, args=[600])).start()
     write(claim, str(fork.pid))

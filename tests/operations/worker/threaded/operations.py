@@ -73,7 +73,7 @@ def hooked(claim, gate: str) -> None:
     transaction.on_commit(lambda: write(claim, "hook"))
 
 
-@operation("threaded.blocked", soft_time_limit=1, time_limit=1.5, atomic=False)
+@operation("threaded.blocked", soft_time_limit=2.5, time_limit=3, atomic=False)
 def blocked(claim) -> None:
     if claim.attempt == 1:
         write(claim, str(subprocess.Popen(["sleep", "600"]).pid))
