@@ -55,7 +55,18 @@ _current: ContextVar[Programs | None] = ContextVar("programs", default=None)
 
 def install() -> None:
     """asyncio starts its processes with ``Popen`` as well."""
-    subprocess.Popen.__init__ = _noting(subprocess.Popen.__init__)  # type: ignore[method-assign]
+    popen, lock = subprocess.Popen.__init__, threading.RLock()
+
+    @wraps(popen)
+    def without_forks(*args: Any, **kwargs: Any) -> None:
+        # A neighbour's fork would inherit the pipes, and this attempt would wait for its end.
+        with lock:
+            popen(*args, **kwargs)
+
+    os.register_at_fork(
+        before=lock.acquire, after_in_parent=lock.release, after_in_child=lock.release
+    )
+    subprocess.Popen.__init__ = _noting(without_forks)  # type: ignore[method-assign]
     BaseProcess.start = _noting(BaseProcess.start)  # type: ignore[method-assign]
 
 

@@ -91,6 +91,11 @@ def test_a_fork_and_the_next_attempt_get_connections_of_their_own(worker):
     assert len(labels(after)) == 2 * CONNECTIONS
 
 
+@pytest.mark.full
+def test_a_fork_holds_up_no_program_of_another_thread(worker):
+    assert ended(jobs("forking_beside"))[0].state == "done"
+
+
 def test_lastval_never_returns_the_value_of_another_attempt(worker):
     assert "use RETURNING" in ended(jobs("last_id"))[0].result
 

@@ -6,6 +6,7 @@ import os
 import signal
 import subprocess
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
@@ -85,6 +86,20 @@ def launching() -> int:
     pid = os.posix_spawnp("sleep", ["sleep", "600"], os.environ)
     time.sleep(0.05)  # the kernel counts in hundredths of a second
     return pid
+
+
+@operation("threaded.forking_beside", atomic=False, time_limit=600)
+def forking_beside() -> None:
+    """Forks stay alive while another thread starts programs and reads their output."""
+    context, forks = multiprocessing.get_context("fork"), []
+    with ThreadPoolExecutor(1) as neighbour:
+        outputs = [neighbour.submit(subprocess.check_output, ["true"]) for _ in range(20)]
+        while len(forks) < 10 and not outputs[-1].done():
+            forks.append(context.Process(target=time.sleep, args=[600]))
+            forks[-1].start()
+    for fork in forks:
+        fork.kill()
+        fork.join()
 
 
 @operation("threaded.setting", atomic=False, time_limit=600)
