@@ -369,6 +369,7 @@ def test_half_a_request_stores_nothing(api, wire):
     assert count(api) == 0
 
 
+@pytest.mark.matrix(quick=2)
 @pytest.mark.parametrize("size", [65_537, 200_000, 2_500_000, 3_000_000])
 def test_a_large_body_is_refused_and_the_next_request_works(api, size):
     for _ in range(5):

@@ -60,6 +60,7 @@ def test_head_returns_the_headers_of_get(api: Api, path: str) -> None:
     assert api.head("products/none").status_code == 404
 
 
+@pytest.mark.matrix(quick=2)
 @pytest.mark.parametrize("path", [*PATHS, "operations", "products/none", "operations/none", "no"])
 def test_caches_may_store_an_answer_for_its_user_only(api: Api, path: str) -> None:
     """Because of ``Vary``, other caches separate users too. Errors are not stored."""

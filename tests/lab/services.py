@@ -33,6 +33,7 @@ from tests.lab.forks import QuickLauncher
 from tests.lab.launching.launcher import Launcher
 from tests.lab.scratch_directory import hold, remove_abandoned, scratch
 from tests.lab.server import Server
+from tests.lab.waiting import PATIENCE
 
 ROLE = "sekali"
 DATABASE = "sekali_tests"
@@ -183,8 +184,16 @@ class ValkeyServer(Server):
 
     def flush(self) -> None:
         """Delete all keys."""
-        with self.client() as client:
-            client.flushdb()
+        # Most tests begin with this, and a whole client costs several times as much.
+        options = redis.connection.parse_url(self.url)
+        connection = options.pop("connection_class", redis.Connection)(
+            **options, protocol=2, socket_timeout=PATIENCE, driver_info=None
+        )
+        try:
+            connection.send_command("FLUSHDB")
+            connection.read_response()
+        finally:
+            connection.disconnect()
 
     def rewind(self, seconds: float) -> None:
         """Wait so long, then restore the data of before, as a restart from an old file does."""

@@ -198,6 +198,7 @@ def test_a_full_bulkhead_defers_a_purchase_before_its_first_effect(market: Marke
     assert market.agrees()
 
 
+@pytest.mark.matrix(quick=2)
 @pytest.mark.req("F2")
 @pytest.mark.parametrize(
     ("change", "constraint"),

@@ -221,6 +221,7 @@ def run(machine: type[Reads], entry: CacheEntry[int], examples: int) -> None:
     )
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("name", ENTRIES)
 def test_no_read_is_older_than_an_acknowledged_invalidation(
     machine: type[Reads], name: str

@@ -121,6 +121,7 @@ def weigh_later(*_) -> Awaitable[Parcel]:
     return weigh()
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("function", [weigh, weigh_later])
 @pytest.mark.parametrize("how", ["astep", "acall"])
 def test_the_annotation_finds_a_class_that_has_moved(how, function, monkeypatch):
@@ -233,6 +234,7 @@ def test_a_timeout_inside_the_function_is_a_caught_error():
     assert (row(handle).state, calls) == ("done", [1])
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("then", ["card", "debit"])
 @pytest.mark.parametrize("how", ["acall", "astep", "plain astep"])
 def test_after_a_timeout_around_a_step_only_that_step_may_follow(how, then):

@@ -61,6 +61,7 @@ def test_a_handler_can_invalidate_more(counter: None) -> None:
     assert sorted(keys) == sorted([COUNTER.key(name=name) for name in "aba"])
 
 
+@pytest.mark.matrix(quick=2)
 @pytest.mark.parametrize("step", ["refuse", "dependency", "bug", "later", "payload"])
 def test_an_attempt_without_effect_invalidates_nothing(counter: None, step: str) -> None:
     attempt("scripted.cached", step)

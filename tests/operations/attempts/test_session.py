@@ -229,6 +229,7 @@ def test_a_live_handler_may_wait_longer_than_the_idle_limit(
     assert (state, written()) == (("done", ["x"]) if guarded else ("pending", []))
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize(
     "options",
     [

@@ -26,6 +26,7 @@ def test_the_number_of_places_is_rounded_up(dependency: Dependency, size: int, p
         assert held == places
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("waited", [0, 60, 3000])
 def test_the_delay_after_a_full_bulkhead_does_not_grow(
     locks: ValkeyServer, dependency: Dependency, waited: float

@@ -421,6 +421,7 @@ def workflow(cls, hint):
     deploy(None, handler, "t.flow", atomic=False)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("make", [as_dataclass, as_model])
 @pytest.mark.parametrize("name", ["Refund", "Renamed"])
 def test_the_annotation_of_a_step_finds_a_class_that_has_moved(db, release, make, name):
@@ -483,6 +484,7 @@ def test_huge_arguments_are_refused(settings, make):
             submit(job.kind.name, key="k", data={"value": make()})
 
 
+@pytest.mark.matrix(quick=2)
 @pytest.mark.parametrize(
     "make", [*(HUGE | ENDLESS).values(), itertools.count], ids=[*HUGE, *ENDLESS, "generator"]
 )

@@ -76,13 +76,10 @@ def test_neither_attempt_nor_letter_nor_log_tells_what_is_personal() -> None:
 
 
 @pytest.mark.usefixtures("database", "broker", "locks")
-def test_no_sample_is_stored_or_shown() -> None:
+@pytest.mark.matrix(quick=5)
+@pytest.mark.parametrize(("text", "secret"), SECRETS)
+def test_no_sample_is_stored_or_shown(text: str, secret: str) -> None:
     """Neither with the attempt nor with the dead letter, nor by the admin and the commands."""
-    for text, secret in SECRETS:
-        fail_with(text, secret)
-
-
-def fail_with(text, secret):
     id = accept("scripted.local", publish=False, script=["tell"], extra=text)
     assert execute(id, "scripted.local", process="test/1.1") is DeliveryOutcome.DEAD
     attempt, letter = Attempt.objects.get(operation=id), DeadLetter.objects.get(operation=id)

@@ -352,7 +352,7 @@ def run_machine(database, broker, monkeypatch):
     )
 
 
-@pytest.mark.parametrize("examples", [6, pytest.param(70, marks=pytest.mark.full)])
+@pytest.mark.parametrize("examples", [4, pytest.param(70, marks=pytest.mark.full)])
 def test_the_database_follows_the_model(run_machine, examples):
     run_machine(examples)
 

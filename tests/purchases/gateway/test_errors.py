@@ -30,6 +30,7 @@ def test_without_an_api_key_nothing_is_sent(sandbox: SandboxProcess, settings: S
         charge()
 
 
+@pytest.mark.matrix(quick=6)
 @pytest.mark.parametrize(
     "answer",
     [
