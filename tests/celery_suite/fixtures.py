@@ -4,11 +4,13 @@ import json
 import os
 import zlib
 from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 
 import celery.contrib.testing.app
 import celery.contrib.testing.worker
 import django
+from celery.app.control import Control
 
 from tests.celery_suite.application import DURABLE, new_app
 
@@ -23,6 +25,24 @@ _outcomes = {}
 def pytest_configure():
     if DURABLE:
         django.setup()
+        Control.purge = _purge_and_cancel
+
+
+def _purge_and_cancel(control, connection=None):
+    """Celery's tests purge the queue to be rid of calls, which would come back in a later test."""
+    from operations.celery.publishing import Ticket
+    from operations.python_api.handles import Handle
+
+    with control.app.connection_or_acquire(connection) as broker, broker.channel() as channel:
+        purged = [
+            message
+            for queue in control.app.amqp.queues
+            for message in iter(partial(channel.basic_get, queue, no_ack=True), None)
+        ]
+    for message in purged:
+        if ticket := Ticket.read(message.headers):
+            Handle(ticket.id).cancel()
+    return len(purged)
 
 
 def pytest_collection_modifyitems(items):
