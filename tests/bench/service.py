@@ -51,8 +51,11 @@ async def serve(port):
     async with server:
         while True:
             await asyncio.sleep(0.5)
-            while Connection.held and time.monotonic() > Connection.last_request + 3:
-                Connection.held.pop().finish()
+            if time.monotonic() > Connection.last_request + 3:
+                # A hundred a second. Thousands of threads that wake at once only fight for the GIL.
+                for number, held in enumerate(Connection.held):
+                    asyncio.get_running_loop().call_later(number / 100, held.finish)
+                Connection.held.clear()
 
 
 if __name__ == "__main__":
