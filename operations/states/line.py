@@ -137,15 +137,18 @@ class Line:
         with self._looking:
             if self.is_fresh and self._rows and not passed:
                 return True  # another thread has just looked
-            size = min(max(FEW, 2 * self._used), next_up.PAGE) + len(passed)
+            size = min(FEW + self._used * 5 // 4, next_up.PAGE) + len(passed)
             is_costly = self._lasts > FRESH and self.is_fresh
             # After a look that was cut off, the workers that it has woken wake the next ones.
             was_complete = self._is_complete
             if is_costly and self._is_complete and self._last and not thorough:
                 rows = next_up.look_behind(self.kind, self._last, size)
             else:
-                look = next_up.choose if thorough else next_up.look
-                rows, self._is_complete, pages = look(self.kind, size)
+                rows, self._is_complete, pages = (
+                    next_up.choose(self.kind, size)
+                    if thorough
+                    else next_up.look(self.kind, size, is_deep=not was_complete)
+                )
                 self._looked_at, self._lasts = time.monotonic(), pages * PER_PAGE
             rows = [row for row in rows if row["id"] not in passed]
             with self._lock:

@@ -385,18 +385,22 @@ class Look(NamedTuple):
     pages: int = 0
 
 
-def look(kind: Kind, size: int, besides: Collection[str] = ()) -> Look:
+def look(kind: Kind, size: int, besides: Collection[str] = (), *, is_deep: bool = False) -> Look:
     """The next due operations in the order of the rule. It changes and locks nothing.
 
     :param besides: resources to leave out
+    :param is_deep: far more are likely to be due, so the highest priority alone may be enough
     """
     parameters = {"kind": kind.name, "size": size, "served": served.get(kind.name, "")}
     parameters["besides"] = array(besides) if besides else None
-    first = fetch_all(_FIRST, parameters, prepared=True)
+    wanted = 1 if is_deep else size
+    first = fetch_all(_FIRST, {**parameters, "size": wanted}, prepared=True)
     rows = [row for row in first if row["id"]]
-    if is_cut_off := len(rows) == size:  # so the last priority may have further lanes
+    if is_cut_off := len(rows) == wanted:  # so the last priority may have further lanes
         shares = fetch_all(_IN_TURN, {**parameters, "rank": rows[-1]["rank"]}, prepared=True)
         rows = list({row["seq"]: row for row in (*shares, *rows)}.values())
+        if is_deep and len(rows) < size:
+            return look(kind, size, besides)
     turns = Counter[tuple[int, str]]()
     for row in rows:
         row["turn"] = turns[row["rank"], row["lane"]]
