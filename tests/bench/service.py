@@ -52,9 +52,8 @@ async def serve(port):
         while True:
             await asyncio.sleep(0.5)
             if time.monotonic() > Connection.last_request + 3:
-                # A hundred a second. Thousands of threads that wake at once only fight for the GIL.
-                for number, held in enumerate(Connection.held):
-                    asyncio.get_running_loop().call_later(number / 100, held.finish)
+                for held in Connection.held:
+                    held.finish()
                 Connection.held.clear()
 
 
