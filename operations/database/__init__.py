@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import TypeVar
 from uuid import UUID
 
 import psycopg
@@ -25,10 +25,10 @@ from psycopg.rows import dict_row
 
 from locks.transactions import close_at_once
 from operations.database.prepared import COMMIT, LOADERS, Array, Plans, Result, Statement
+from operations.database.prepared import Row as Row
 from sekali.conf import conf
 from sekali.database import require_postgres
 
-Row = dict[str, Any]
 T = TypeVar("T")
 
 #: How often a statement is tried that fails on a serialization failure or a deadlock.

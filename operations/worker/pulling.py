@@ -1,8 +1,8 @@
 """What a worker's slot does with a message: it pulls operations of that kind for a short turn.
 
-Each attempt has its own claim and transaction, and a slot claims only what it starts at once. So a
-slow job delays no other, and a crash costs no other an attempt. At the end of its turn the slot
-sends the message on, which lets the other kinds of the worker have theirs.
+Each attempt has its own claim and transaction. The next claim is sent with the commit at the
+earliest, so a slow job delays no other, and a handler's crash costs no other an attempt. At the end
+of its turn the slot sends the message on, which lets the other kinds of the worker have theirs.
 """
 
 import time

@@ -221,7 +221,8 @@ class Side(ExitStack):
         with self.lab.broker.client() as client:
             client.flushall()
         if isinstance(self.broker, RabbitServer):
-            self.broker.evaluate("[rabbit_amqqueue:purge(Q) || Q <- rabbit_amqqueue:list()].")
+            # The mailbox of a worker that has just ended may vanish meanwhile.
+            self.broker.evaluate("[catch rabbit_amqqueue:purge(Q) || Q <- rabbit_amqqueue:list()].")
 
     @contextmanager
     def without_backlog(self):
