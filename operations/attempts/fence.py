@@ -69,7 +69,7 @@ class FencedClaim:
         self.woken: list[Envelope] = []
         self.details: dict[str, Any] = {}
         self.calls: list[dict[str, Any]] = []
-        #: Returns the claim of the worker's next operation, to send behind the last commit.
+        # Returns the claim of the worker's next operation, to send behind the last commit.
         self.next_claim: Callable[[], Rider | None] | None = None
         self._invalidated: list[str] = []
         self._interruption: BaseException | None = None
