@@ -28,6 +28,7 @@ from psycopg.pq import TransactionStatus
 
 from locks.leases.side_thread import has_event_loop
 from operations.attempts import session, soft_time_limit
+from operations.database import is_alive
 from operations.observability import logs
 
 log = logs.get_logger(__name__)
@@ -289,7 +290,7 @@ class Pool:
                 newest_first = range(len(self._idle) - 1, -1, -1)
                 fitting = (n for n in newest_first if session.is_lifted(self._idle[n][0]) == lifted)
                 raw, _ = self._idle.pop(next(fitting, -1))
-            if _is_alive(raw):
+            if is_alive(raw):
                 return raw
             raw.close()
 
@@ -312,13 +313,3 @@ class Pool:
             connections[DEFAULT_DB_ALIAS] = own
         self.execute_wrappers, db.connection = db.execute_wrappers, None
         return raw
-
-
-def _is_alive(raw: Connection) -> bool:
-    """Without a round trip: a server that ends a session sends a message, and then closes it."""
-    try:
-        raw.pgconn.consume_input()
-        raw.pgconn.consume_input()
-    except psycopg.Error:
-        return False
-    return not raw.closed

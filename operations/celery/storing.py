@@ -5,19 +5,18 @@ import json
 import traceback
 import uuid
 from collections.abc import Callable
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any
 
-import psycopg
 from django.db import IntegrityError, connection, transaction
 
 from operations.celery import declaration, publishing, running
 from operations.celery.message import Message, request_id_of
 from operations.celery.publishing import Ticket
-from operations.database import Row, execute, fetch_one, persistently
+from operations.database import Row, execute, fetch_one, is_alive, persistently
 from operations.errors import KeyReused
 from operations.kinds import Kind
 from operations.kinds.payload import Input
@@ -141,13 +140,7 @@ class Call:
 
 
 def _is_connected() -> bool:
-    """Without a round trip. A server that has stopped has closed its end of the socket."""
-    if connection.connection is not None:
-        with suppress(psycopg.OperationalError):
-            for _ in ("its last message", "the end of the stream"):
-                connection.connection.pgconn.consume_input()
-            return True
-    return False
+    return connection.connection is not None and is_alive(connection.connection)
 
 
 def _commits_at_once() -> bool:

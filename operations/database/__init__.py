@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
-from typing import TypeVar
+from typing import Any, TypeVar
 from uuid import UUID
 
 import psycopg
@@ -271,6 +271,16 @@ def close_if_in_transaction(connection: BaseDatabaseWrapper) -> None:
         return
     if connection.in_atomic_block or not connection.autocommit:
         close_at_once(connection)
+
+
+def is_alive(raw: psycopg.Connection[Any]) -> bool:
+    """Without a round trip: a server that ends a session sends a message, and then closes it."""
+    try:
+        raw.pgconn.consume_input()
+        raw.pgconn.consume_input()
+    except psycopg.Error:
+        return False
+    return not raw.closed
 
 
 def is_read_only(error: BaseException) -> bool:
