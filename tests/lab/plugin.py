@@ -61,7 +61,7 @@ def pytest_configure(config: pytest.Config) -> None:
     )
     config.addinivalue_line("markers", "new_database: no earlier test has used its ``database``")
     # After pytest-django, so that these fixtures replace its test database.
-    for name in ("own_kinds", "fixtures"):
+    for name in ("leaks", "own_kinds", "fixtures"):
         config.pluginmanager.register(importlib.import_module(f"tests.lab.{name}"), f"lab-{name}")
 
 

@@ -21,5 +21,6 @@ def as_worker(database, broker, settings):
 
     yield configure
     connection_created.disconnect(session._set_up)
+    connection.force_debug_cursor = False  # otherwise that receiver does this
     connection.close()
     connection.settings_dict.update(before)
