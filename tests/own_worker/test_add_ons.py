@@ -22,21 +22,28 @@ def sekali_worker(shop):
     return shop.project.start("manage.py sekali_worker -c 1", ready="ready")
 
 
+def start_workers(shop):
+    """Beside ``sekali_worker``, the project's worker runs the tasks that stay with Celery."""
+    return [shop.worker("-c 1"), *([sekali_worker(shop)] if shop.env["SEKALI"] == "base" else [])]
+
+
 def test_tenant_schemas_celery_runs_each_task_in_the_schema_of_its_caller(new_shop):
     def observe(shop):
-        worker = shop.worker("-c 1")
+        workers = start_workers(shop)
         seen = shop.evaluate("clients.scenario", "run()")
-        worker.terminate()
+        for worker in workers:
+            worker.terminate()
         return seen
 
     expected = observe(new_shop("absent", ADD_ONS="tenants"))
     for name, results in expected.items():
         assert {row for result in results for row in result} == {f"{name}: row of {name}"}
 
-    durable = new_shop("durable", ADD_ONS="tenants")
-    assert observe(durable) == expected
-    assert stored_tasks(durable) == {"clients.tasks.look"}
-    assert durable.open_calls() == []
+    for stage in ("durable", "base"):
+        durable = new_shop(stage, ADD_ONS="tenants")
+        assert observe(durable) == expected
+        assert stored_tasks(durable) == {"clients.tasks.look"}
+        assert durable.open_calls() == []
 
 
 def test_django_celery_email_celery_batches_and_django_structlog(new_shop):
@@ -56,6 +63,21 @@ def test_django_celery_email_celery_batches_and_django_structlog(new_shop):
     assert "djcelery_email_send_multiple" in stored_tasks(durable)
     assert "shop.clicks.count_clicks" not in stored_tasks(durable)
     assert durable.open_calls() == []
+
+
+def test_django_celery_email_and_celery_batches_with_the_base_class(new_shop):
+    workers = start_workers(shop := new_shop("base", ADD_ONS="email batches"))
+    shop.evaluate(SCENARIOS, "[email(), batches()]")
+    for worker in workers:
+        worker.terminate()
+    assert sorted(shop.notes("mail")) == [
+        ["a@shop.test", [200_000]],
+        ["b@shop.test", []],
+        ["c@shop.test", []],
+    ]
+    assert shop.notes("clicks") == [[["a", "b", "c"]]]
+    assert stored_tasks(shop) == {"djcelery_email_send_multiple"}
+    assert shop.open_calls() == []
 
 
 def test_sentry_gets_each_failure_once_in_the_trace_of_the_caller(new_shop, lab):

@@ -8,6 +8,8 @@ if "tenants" in ADD_ONS:
     from tenant_schemas_celery.app import CeleryApp as Celery
 
 BASE = "operations.celery.DurableTask" if os.environ["SEKALI"] == "base" else None
+if BASE and "tenants" in ADD_ONS:
+    BASE = "mysite.tenant_task.DurableTenantTask"
 app = Celery("mysite", task_cls=BASE)
 if os.environ["SEKALI"] in ("claims", "durable"):
     from operations.celery import make_durable
