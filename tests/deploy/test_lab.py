@@ -136,6 +136,28 @@ def test_ci_accepts_only_known_skips(tmp_path: Path, ci: str, code: int) -> None
 
 
 @pytest.mark.full
+def test_the_test_fails_that_leaves_the_connection_changed(tmp_path):
+    (tmp_path / "test_leaking.py").write_text(
+        textwrap.dedent("""
+            from django.db import connection
+
+            def test_leaking():
+                connection.force_debug_cursor = True
+
+            def test_next():
+                pass
+        """)
+    )
+    command = [sys.executable, "-m", "pytest", "-c", "pyproject.toml", "-p", "no:cacheprovider"]
+    done = subprocess.run(
+        [*command, str(tmp_path)], cwd=TREE, capture_output=True, text=True, check=False
+    )
+
+    assert "2 passed, 1 error" in done.stdout, done.stdout
+    assert "ERROR at teardown of test_leaking" in done.stdout
+
+
+@pytest.mark.full
 def test_no_time_out_ends_the_run_while_a_failure_is_reported(tmp_path: Path) -> None:
     (tmp_path / "conftest.py").write_text(
         textwrap.dedent("""
