@@ -11,16 +11,20 @@ from django.db import transaction
 
 from locks.cache import CacheEntry, invalidation_records
 from tests.lab.scripted.models import Counter
-from tests.lab.waiting import PATIENCE
+from tests.lab.waiting import PATIENCE, wait_until
 from tests.locks.cache.cached_counter import in_thread, make_due
 from tests.locks.cache.without_tokens import without_tokens
 
 READERS = 6
 
 
+def after_query() -> None:
+    time.sleep(0.001)  # so that a write can happen in between
+
+
 def load(name: str) -> int:
     value = Counter.objects.values_list("value", flat=True).get(name=name)
-    time.sleep(0.001)  # so that a write can happen in between
+    after_query()
     return value
 
 
@@ -70,8 +74,8 @@ class ReadersAndWriter:
                 self.too_old.append((floor, value or 0))
 
     @contextmanager
-    def readers(self) -> Iterator[None]:
-        going = [in_thread(self._read) for _ in range(READERS)]
+    def readers(self, count: int = READERS) -> Iterator[None]:
+        going = [in_thread(self._read) for _ in range(count)]
         try:
             yield
         finally:
@@ -101,12 +105,16 @@ def test_no_read_returns_a_value_that_was_invalidated_before_it(name: str) -> No
     assert running.reads > READERS
 
 
-def test_without_the_token_some_read_does() -> None:
-    """The negative control."""
-    running = ReadersAndWriter(ENTRIES["plain"])
-    deadline = time.monotonic() + 120
-    with without_tokens(), running.readers():
-        while not running.too_old and time.monotonic() < deadline:
-            running.write()
-            time.sleep(0.01)
-    assert running.too_old
+def test_without_the_token_some_read_does(monkeypatch) -> None:
+    """The negative control. Its write comes between the query and the store of a load."""
+    running, queried = ReadersAndWriter(ENTRIES["plain"]), threading.Event()
+
+    def wait_for_the_write():
+        queried.set()
+        wait_until(lambda: running.acknowledged)
+
+    monkeypatch.setitem(globals(), "after_query", wait_for_the_write)
+    with without_tokens(), running.readers(1):
+        assert queried.wait(PATIENCE)
+        running.write()
+        assert wait_until(lambda: running.too_old)[0] == (1, 0)
