@@ -26,6 +26,8 @@ _MORE_THAN_A_READ = re.compile(
 )
 #: They name the exception, and surround every handler.
 _WORKER = ("operations.", "celery.", "billiard.")
+#: What each module calls the exception.
+_names: dict[str, set[str]] = {}
 
 
 def protect(is_in_coroutine: Callable[[], bool]) -> None:
@@ -66,8 +68,23 @@ def _reads_in_transaction(query: object, raw: psycopg.Connection[Any]) -> bool:
 def _expects_the_limit(frame: FrameType | None) -> bool:
     """Code that catches every exception also catches database errors, so it needs ``atomic()``."""
     while frame is not None:
-        is_named = SoftTimeLimitExceeded.__name__ in frame.f_code.co_names
-        if is_named and not str(frame.f_globals.get("__name__")).startswith(_WORKER):
+        if not _names_of_the_limit(frame.f_globals).isdisjoint(frame.f_code.co_names):
             return True
         frame = frame.f_back
     return False
+
+
+def _names_of_the_limit(namespace: dict[str, Any]) -> set[str]:
+    """A module may import it under another name, or keep it in a tuple of exceptions."""
+    module = str(namespace.get("__name__"))
+    if (names := _names.get(module)) is None:
+        aliases = (name for name, value in list(namespace.items()) if _is_the_limit(value))
+        names = set() if module.startswith(_WORKER) else {SoftTimeLimitExceeded.__name__, *aliases}
+        _names[module] = names
+    return names
+
+
+def _is_the_limit(value: object) -> bool:
+    # Neither ``isinstance`` nor ``==``, which would evaluate a lazy object.
+    members = value if type(value) is tuple else (value,)
+    return any(member is SoftTimeLimitExceeded for member in members)

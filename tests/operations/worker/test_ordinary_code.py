@@ -125,6 +125,7 @@ def test_the_soft_limit_arrives_as_itself_and_the_handler_can_write_afterwards(k
     [
         *(("late_atomic", how) for how in ("long query", "short queries", "short writes")),
         ("late_atomic_awaited", "long query"),
+        ("late_atomic_by_alias", "long query"),
     ],
 )
 def test_an_atomic_handler_keeps_its_earlier_writes_and_can_add_more(kind, how):

@@ -147,6 +147,18 @@ def late_atomic(claim, how: str):
     catch_the_limit(claim, how)
 
 
+TOO_LATE = (TimeoutError, SoftTimeLimitExceeded)
+
+
+@operation("ordinary.late_atomic_by_alias", **HASTY)
+def late_atomic_by_alias(claim, how: str):
+    write(claim, "before")
+    try:
+        be_busy(how)
+    except TOO_LATE:
+        write(claim, "caught")
+
+
 @operation("ordinary.late_atomic_awaited", **HASTY)
 async def late_atomic_awaited(claim, how: str):
     await sync_to_async(write)(claim, "before")
