@@ -63,8 +63,8 @@ class Executor:
     #: Whether the rate and concurrency limits of kinds count.
     limited = True
 
-    def __init__(self, process: str, session: Session) -> None:
-        self.claimed_by = f"{process}#{secrets.token_hex(4)}"
+    def __init__(self, process: str, session: Session, claimed_by: str = "") -> None:
+        self.claimed_by = claimed_by or f"{process}#{secrets.token_hex(4)}"
         self.session = session
         #: Where the claim came from, if this process has chosen the operation.
         self.line: Line | None = None
@@ -130,7 +130,7 @@ class Executor:
             if isinstance(which, Line):
                 early, self._early = self._early, None
                 return which.claim(request, early)
-            return request.first_of([which])[1]
+            return request.first_of([which], on_resources=bool(kind.resource))[1]
 
         def again() -> ClaimedRow | None:
             """A claim may have succeeded although the connection died before its response."""

@@ -56,7 +56,8 @@ class _Tracer:
     def __call__(self, id: str, args: Any, kwargs: Any, request: Any = None) -> Any:
         if (ticket := Ticket.read(request)) is None:
             return self.tracer(id, args, kwargs, request)
-        request = {name: value for name, value in request.items() if name != OWN}
+        request = request.copy()
+        del request[OWN]
         delivery = running.Delivery(self.task, self.tracer, ticket, args, kwargs, request)
         if _attempt(delivery) is DeliveryOutcome.UNKNOWN:
             # The database has lost it, so the message is all that is left of the call.
@@ -130,8 +131,7 @@ class ProjectExecutor(Executor):
     """Uses Sekali's own connection for everything but the task."""
 
     def __init__(self, ticket: Ticket) -> None:
-        super().__init__("", ProjectSession())
-        self.claimed_by = ticket.claimed_by or self.claimed_by
+        super().__init__("", ProjectSession(), ticket.claimed_by)
         self._loan = Loan()
 
     def execute(self, id: Any, kind: Kind, sent_at: Any) -> DeliveryOutcome:
@@ -144,7 +144,8 @@ class ProjectExecutor(Executor):
 
     def release(self, claim: Claim) -> None:
         super().release(claim)
-        dispatching.send_woken(claim.woken)
+        if claim.woken:
+            dispatching.send_woken(claim.woken)
 
     def is_fatal(self, error: BaseException) -> bool:
         """The pool is ending the task, and the main process learns why."""

@@ -172,7 +172,8 @@ def stored_call(claim: Claim) -> dict[str, Any]:
 
 
 def was_requeued(claim: Claim) -> bool:
-    return bool(json.loads(_last_note(claim) or "{}").get("state") == states.REJECTED)
+    note = _last_note(claim)
+    return bool(note and json.loads(note).get("state") == states.REJECTED)
 
 
 def _last_note(claim: Claim) -> str | None:

@@ -4,7 +4,6 @@ import uuid
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
-from typing import Any
 
 from django.db import IntegrityError
 from psycopg.errors import UniqueViolation
@@ -67,7 +66,7 @@ def claim(
     :raises IntegrityError: another operation took the resource at the same moment
     """
     request = ClaimRequest(kind, claimed_by, fifo, durable, sent_at, limited)
-    return request.outcome(request.send([id]))[1]
+    return request.outcome(fetch_all(*request.statement([id]), prepared=True))[1]
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,35 +85,29 @@ class ClaimRequest:
     ) -> tuple[uuid.UUID | None, ClaimedRow | None]:
         """Try to claim the first of these operations that is pending and not locked.
 
-        :param on_resources: with False none of them has a resource, which shortens the statement
-        :param rider: from :meth:`rider`, for the same arguments. If it has run, this reads its rows
+        :param on_resources: with False they probably have no resource, which shortens the plan
+        :param rider: the :meth:`statement` for the same arguments. If it has run, this reads it
         :returns: its id, and the claim if it may start
         """
         try:
             if rider is None or (rows := rider.rows) is None:
-                rows = self.send(ids, on_resources=on_resources)
+                rows = fetch_all(*self.statement(ids, on_resources=on_resources), prepared=True)
+            if rows and rows[0]["has_resource"] and not on_resources:
+                return self.first_of(ids)
             return self.outcome(rows)
         except IntegrityError as error:
             if not isinstance(error.__cause__, UniqueViolation):
                 raise
             return ids[0], None  # another operation took the resource at the same moment
 
-    def send(self, ids: Sequence[uuid.UUID], *, on_resources: bool = True) -> list[Row]:
-        parameters = self._parameters(ids, on_resources=on_resources)
-        return fetch_all(next_up.CLAIM, parameters, prepared=True)
-
-    def rider(self, ids: Sequence[uuid.UUID], *, on_resources: bool) -> Rider:
-        """The statement of :meth:`first_of`, to send behind a commit."""
-        return Rider(Statement(next_up.CLAIM, self._parameters(ids, on_resources=on_resources)))
-
-    def _parameters(self, ids: Sequence[uuid.UUID], *, on_resources: bool = True) -> dict[str, Any]:
-        """Those of ``next_up.CLAIM``, for a try without locks."""
+    def statement(self, ids: Sequence[uuid.UUID], *, on_resources: bool = True) -> Statement:
+        """The claim, as a try without locks."""
         known = registry.find(self.kind)
         rated = known if self.limited and known and known.rate else None
         parameters = next_up.rule_parameters(ids) | rates.rate_parameters(rated)
         if self.fifo and not (known and known.fifo):
             parameters["fifo_kinds"] = array([*registry.fifo(), self.kind])
-        return parameters | {
+        parameters |= {
             "ids": parameters["asking"],
             "kind": self.kind,
             "claimed_by": self.claimed_by,
@@ -130,6 +123,7 @@ class ClaimRequest:
             "locked": False,
             "controlled": False,
         }
+        return Statement(next_up.CLAIM, parameters)
 
     def outcome(self, rows: list[Row]) -> tuple[uuid.UUID | None, ClaimedRow | None]:
         """Read the result of a try without locks, and try again with them if that can help."""
@@ -140,7 +134,7 @@ class ClaimRequest:
             row = self._claim_with_locks(id) or row
         if row["epoch"] is None:
             return id, None
-        del row["rate_key"]
+        del row["rate_key"], row["has_resource"]
         row["counted"] = row["counted"] or []
         return id, ClaimedRow(kind=self.kind, claimed_by=self.claimed_by, **row)
 
@@ -150,7 +144,7 @@ class ClaimRequest:
         return bool(execute(IS_LIMITED, {"kind": self.kind}, prepared=True))
 
     def _claim_with_locks(self, id: uuid.UUID) -> Row | None:
-        parameters = self._parameters([id])
+        parameters = self.statement([id]).parameters
         with read_committed():
             lock_control = f"{IS_LIMITED} FOR NO KEY UPDATE"
             controlled = self.limited and execute(lock_control, parameters, prepared=True) > 0

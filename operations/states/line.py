@@ -76,7 +76,7 @@ class Line:
         """Choose what to claim behind a commit. :meth:`claim` reads the result."""
         if not (rows := self._candidates()):
             return None
-        return Early(rows, request.rider(_ids(rows), on_resources=_have_resources(rows)))
+        return Early(rows, Rider(request.statement(_ids(rows), on_resources=_have_resources(rows))))
 
     def claim(self, request: ClaimRequest, early: Early | None = None) -> ClaimedRow | None:
         """Claim the next operation that can start, if there is one."""

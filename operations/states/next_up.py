@@ -211,6 +211,7 @@ WITH next AS MATERIALIZED (
     RETURNING id
 )
 SELECT next.id, next.epoch AS prior_epoch, next.started_at AS prior_started_at, claimed.*,
+    next.resource <> '' AS has_resource,
     CASE WHEN %(counted)s THEN ARRAY(SELECT id FROM start) END AS counted
 FROM next LEFT JOIN claimed ON true,
     set_config('synchronous_commit',

@@ -30,6 +30,14 @@ def test_a_claim_takes_an_operation_once() -> None:
     assert Operation.objects.get(pk=id).attempts == 1
 
 
+def test_a_resource_counts_although_the_worker_expects_none():
+    """The operation may be older than its kind's declaration."""
+    request = claims.ClaimRequest("scripted.local", "n/1.1#a", fifo=False)
+    first, second = accept(publish=False, on="r"), accept(publish=False, on="r")
+    assert request.first_of([first], on_resources=False)[1].resource == "r"
+    assert request.first_of([second], on_resources=False) == (second, None)
+
+
 def test_epochs_grow_across_operations() -> None:
     """The fencing tokens of two operations can be compared."""
     first, second = accept(publish=False), accept(publish=False)
