@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 import psycopg
 import pytest
-from django.db import connection
+from django.db import connection, transaction
 
 from operations.broker import get_broker
 from operations.states import Envelope
@@ -37,17 +37,17 @@ def run(
 
     :param wire: counts the answers of these attempts
     """
-    with observer.cursor() as cursor:
-        warm_up = accept(kind, on="warm-up")
-        _wait_for(observer, [warm_up])
+    _wait_for(observer, [accept(kind, on="warm-up")])
+    # The worker may still be looking for more, and must find none before the counting begins.
+    with transaction.atomic():
         ids = [accept(kind, publish=False, on=f"r{n}") for n in range(OPERATIONS)]
-        cursor.execute("SELECT pg_stat_statements_reset()")
+        observer.execute("SELECT pg_stat_statements_reset()")
         with stack.lab.locks.client() as client:
             client.config_resetstat()
         if wire is not None:
             wire.replies = 0
-        get_broker().publish([Envelope(ids[0], kind)])
-        _wait_for(observer, ids)
+    get_broker().publish([Envelope(ids[0], kind)])
+    _wait_for(observer, ids)
 
 
 def _wait_for(observer: psycopg.Connection[tuple[object, ...]], ids: list[uuid.UUID]) -> None:
