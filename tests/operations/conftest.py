@@ -4,9 +4,8 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 
 import pytest
-from django.conf import settings
 from django.db import connection
-from pytest_django import DjangoDbBlocker
+from pytest_django import DjangoDbBlocker, Settings
 
 from inventory.operations import SUPPLIER
 from operations import DependencyError, NotReady
@@ -16,6 +15,7 @@ from tests.lab.processes import Stack
 from tests.lab.services import Lab, ValkeyServer
 from tests.lab.waiting import wait_until
 from tests.operations.api.client import Client, new_client
+from tests.operations.dependencies.breaker_calls import keep_open
 
 
 @pytest.fixture(scope="session")
@@ -45,8 +45,9 @@ def api(api_stack: Stack, django_db_blocker: DjangoDbBlocker) -> Iterator[Client
 
 
 @pytest.fixture
-def supplier_fails(locks: ValkeyServer) -> Iterator[Callable[[], None]]:
-    """Opens the circuit breaker of the supplier."""
+def supplier_fails(locks: ValkeyServer, settings: Settings) -> Iterator[Callable[[], None]]:
+    """Opens the circuit breaker of the supplier for the rest of the test."""
+    settings.LOCKS_TIMEOUT = 5  # after a time-out, only this process would count the failures
 
     def fail() -> None:
         for _ in range(settings.SEKALI_BREAKER_MINIMUM):
@@ -56,6 +57,7 @@ def supplier_fails(locks: ValkeyServer) -> Iterator[Callable[[], None]]:
                 SUPPLIER.call(),
             ):
                 raise DependencyError(SUPPLIER.name)
+        keep_open(SUPPLIER, locks)
         wait_until(lambda: SUPPLIER.breaker_state().state == "open")
 
     yield fail

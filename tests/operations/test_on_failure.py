@@ -41,6 +41,7 @@ def export(told):
         resource="r",
         order="fifo",
         on_dead="block",
+        retry_backoff=[600] * 4,  # or a slow drain() would also make the retry
     )
     def export(claim, total: Decimal, how: str = "dies"):
         write(claim, "exported")

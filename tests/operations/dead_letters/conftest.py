@@ -42,7 +42,6 @@ def admin(staff: Login) -> Client:
 
 
 @pytest.fixture(autouse=True)
-def _independent_of_speed(monkeypatch, settings):
-    """On a slow machine too, a step does all it may, and an open breaker stays open."""
+def _independent_of_speed(monkeypatch):
+    """On a slow machine too, a step does all it may."""
     monkeypatch.setattr(run_progress, "SECONDS", 120)
-    settings.SEKALI_BREAKER_COOLDOWN = 60

@@ -2,12 +2,13 @@
 
 import uuid
 from typing import Any
+from unittest import mock
 
 from django.db import connection
 
 from operations import states
 from operations.choices import Category
-from operations.dead_letters.run_progress import advance_runs
+from operations.dead_letters import run_progress
 from operations.models import DeadLetter, ReplayRun
 from operations.states.ending_types import Dead, Done, Failure
 from tests.lab.accepting import accept
@@ -42,7 +43,9 @@ def advance(run: ReplayRun, steps: int = 1) -> ReplayRun:
     for _ in range(steps):
         # At this rate a step would otherwise do one letter for each millisecond since the last.
         ReplayRun.objects.filter(pk=run.pk, rate=1_000).update(tokens=1_000)
-        advance_runs()
+        # A slow round would otherwise end before it reaches this run.
+        with mock.patch.object(run_progress, "SECONDS", 120):
+            run_progress.advance_runs()
     run.refresh_from_db()
     return run
 

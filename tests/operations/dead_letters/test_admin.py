@@ -10,6 +10,7 @@ from django.contrib.auth.models import Group, Permission, User
 from django.db import connection
 from django.test import Client
 from django.test.utils import CaptureQueriesContext
+from pytest_django import Settings
 
 from operations.controls import kind_controls
 from operations.models import AuditEntry, DeadLetter, Operation, ReplayRun
@@ -27,8 +28,11 @@ from tests.operations.states.steps import state_of
 pytestmark = pytest.mark.usefixtures("database")
 
 
-def test_an_operator_finds_the_worst_cause_and_replays_it(admin: Client) -> None:
+def test_an_operator_finds_the_worst_cause_and_replays_it(
+    admin: Client, settings: Settings
+) -> None:
     """From the list of causes to the end of the run."""
+    settings.SEKALI_UNDO_TIME = 600
     rare = dead_letter(how=failure("b" * 64, "rare trouble"))
     often = [dead_letter(how=failure("a" * 64, "no answer")) for _ in range(2)]
     page = read(admin, GROUPS)

@@ -67,8 +67,9 @@ def test_what_dies_again_has_a_new_letter_outside_of_the_run() -> None:
     assert (again.state, again.pk > run.last_letter) == ("open", True)
 
 
-def test_until_it_starts_a_cancel_undoes_the_decision() -> None:
+def test_until_it_starts_a_cancel_undoes_the_decision(settings: Any) -> None:
     """Nothing has happened to any letter."""
+    settings.SEKALI_UNDO_TIME = 600
     dead_letter()
     run = start()
     for _ in range(3):

@@ -8,6 +8,7 @@ from operations.dependencies import (
     BreakerPolicy,
     Dependency,
 )
+from tests.lab.services import ValkeyServer
 
 QUICK = BreakerPolicy(
     window=2,
@@ -33,6 +34,12 @@ def fail(dependency: Dependency, times: int = 1, error: BaseException | None = N
             made += 1
             raise raised
     return made
+
+
+def keep_open(dependency: Dependency, locks: ValkeyServer) -> None:
+    """Extend the cooldown of an open breaker. A setting cannot, once the dependency exists."""
+    with locks.client() as client:
+        client.hincrby(f"sekali:dependency:{dependency.name}", "open_until", 600_000)
 
 
 def succeed(dependency: Dependency) -> bool:

@@ -40,8 +40,9 @@ def either(request: pytest.FixtureRequest, locks: ValkeyServer, settings: Settin
 
 
 @pytest.fixture
-def pass_time(locks, monkeypatch):
+def pass_time(locks, monkeypatch, settings):
     """``pass_time(30)`` ages all breakers by 30 seconds, the shared ones and this process's."""
+    settings.LOCKS_TIMEOUT = 10  # after a time-out, the breaker of this process would decide
     passed = 0.0
     clock = SimpleNamespace(monotonic=lambda: time.monotonic() + passed)
     monkeypatch.setattr("operations.dependencies.circuit_breaker_local.time", clock)

@@ -17,6 +17,7 @@ from operations.models import Attempt, DeadLetter, Operation
 from tests.lab.accepting import accept, owner
 from tests.lab.closed_port import CLOSED_PORT
 from tests.lab.services import ValkeyServer
+from tests.operations.dependencies.breaker_calls import keep_open
 
 KIND = "inventory.sync"
 
@@ -32,6 +33,7 @@ def forget_state() -> None:
 def _closed_breaker(locks: ValkeyServer, settings: Any) -> Iterator[None]:
     """A supplier that does not answer, with a breaker that has counted nothing."""
     settings.SUPPLIER_URL = f"http://127.0.0.1:{CLOSED_PORT}"
+    settings.LOCKS_TIMEOUT = 5  # after a time-out, the breaker of this process would decide
     with locks.client() as client:
         client.delete(f"sekali:dependency:{SUPPLIER.name}")
         forget_state()
@@ -55,12 +57,15 @@ def wait_too_long(operation: Operation) -> None:
     )
 
 
-def test_an_open_breaker_defers_without_an_attempt_and_then_gives_up(settings: Any) -> None:
+def test_an_open_breaker_defers_without_an_attempt_and_then_gives_up(
+    settings: Any, locks: ValkeyServer
+) -> None:
     """A deferred operation that never started can still be cancelled."""
     operation, other = (Operation.objects.get(pk=accept(KIND, user=owner(n))) for n in "ab")
     for _ in range(settings.SEKALI_BREAKER_MINIMUM):
         with suppress(DependencyError), SUPPLIER.call():
             raise DependencyError(SUPPLIER.name)
+    keep_open(SUPPLIER, locks)
     forget_state()
     for deferrals in (1, 2, 3):
         assert attempt(operation) == DeliveryOutcome.DEFERRED

@@ -38,6 +38,7 @@ def test_a_healthy_platform_has_no_problem(stack: Stack) -> None:
     with stack.lab.postgres.connect(f"{DATABASE}_one") as session:
         session.execute(f"REVOKE TRUNCATE ON operations_auditentry FROM {ROLE}")
         session.execute("REVOKE CREATE ON SCHEMA public FROM pg_database_owner")
+    stack.env |= {"LOCKS_TIMEOUT": "5", "CACHE_TIMEOUT": "5"}  # a time-out counts as a problem
     stack.start(apis=0, sandbox=False)
     wait_until(lambda: doctor(stack) == (0, {}))
     assert re.search(rf"^worker-1@\S+ consumes .*\b{KIND}\b", stack.manage("doctor"), re.MULTILINE)

@@ -10,6 +10,7 @@ from locks.cache import counters as cache_counters
 from locks.cache.consistency_audit import audit
 from locks.leases import counters as lease_counters
 from locks.leases.fenced_update import fenced_update
+from locks.leases.held_leases import held_leases
 from locks.leases.release import release
 from operations.diagnostics.exporter import cache_metrics, lease_metrics
 from operations.diagnostics.exporter.sample import Samples, Summary
@@ -50,6 +51,7 @@ def test_the_metrics_of_leases(locks: ValkeyServer) -> None:
     wait_until(lambda: lost.lost)
     with pytest.raises(LeaseLost):
         lost.renew()
+    wait_until(lambda: len(held_leases()) == 1)  # it ends in the store later than for its holder
     Counter.objects.create(name="c", value=7)
     assert not fenced_update(Counter.objects.filter(name="c"), 6, column="value")
     value = reader(lease_metrics.leases)
