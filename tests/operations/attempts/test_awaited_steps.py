@@ -265,7 +265,7 @@ def test_after_a_timeout_around_a_step_only_that_step_may_follow(how, then):
             timed_out.set()
             await method(then, lambda *_: write(claim, then))
 
-    handle = start(work)
+    handle = start(work, retry_backoff=[600])
     drain()
     if then == "card":
         assert (row(handle).state, written()) == ("done", ["card"]), failures()

@@ -270,7 +270,7 @@ def test_no_fallback_follows_a_step_that_took_effect(how, transactional_db):
 
 
 def test_an_error_whose_class_has_gone_does_not_repeat_the_step():
-    with_fallback("call", lambda claim: claim.sleep("pause", 1), [ConnectionError()])
+    with_fallback("call", lambda claim: claim.sleep("pause", 600), [ConnectionError()])
     drain()
     step = Step.objects.get(type="error")
     step.result = step.result.replace("builtins:ConnectionError", "gone:Error")

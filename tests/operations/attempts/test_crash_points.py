@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from django.conf import settings
+from django.db import transaction
 
 from operations.broker import get_broker
 from operations.models import Attempt, Operation
@@ -140,9 +141,10 @@ def test_a_dispatcher_dies_at_every_point(stack: Stack) -> None:
     done_once(id)
     # The broker lost all messages, and the dispatcher dies while it repairs that.
     stack.scale_workers(0)
-    ids = [accept(label="x") for _ in range(20)]
-    crash.arm("broker.forgotten")
-    stack.lab.broker.flush()
+    with transaction.atomic():  # or the dispatcher might pass the point before it is armed
+        ids = [accept(label="x") for _ in range(20)]
+        crash.arm("broker.forgotten")
+        stack.lab.broker.flush()
     crash.wait("broker.forgotten")
     revive(dispatcher)
     stack.scale_workers(1)
@@ -176,7 +178,7 @@ def test_a_worker_stopped_past_its_ttl_comes_back_and_changes_nothing(stack: Sta
 
 @pytest.mark.req("B4")
 @pytest.mark.full
-@short_ttls
+@short_ttls(DATABASE_IDLE_IN_TRANSACTION_TIMEOUT=3.5, SEKALI_CLAIM_TTL=4)
 def test_a_long_attempt_keeps_its_claim_and_lease(stack: Stack) -> None:
     """It runs longer than the TTL of both, and is not rescued."""
     stack.start(apis=0, sandbox=False)

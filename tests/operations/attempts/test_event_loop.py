@@ -212,7 +212,7 @@ def test_the_soft_limit_cancels_the_coroutine_which_can_clean_up(db, expire, pla
             cleaned.append(asyncio.create_task(claim.acall("a", lambda _: hang(claim))))
             await asyncio.Event().wait()
 
-    handle = start(work, atomic=place == "handler")
+    handle = start(work, atomic=place == "handler", retry_backoff=[600])
     drain()
     ended = Attempt.objects.get()
     assert (ended.category, ended.error_type) == ("timeout", "SoftTimeLimitExceeded")

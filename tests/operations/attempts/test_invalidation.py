@@ -3,6 +3,7 @@
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from django.conf import LazySettings
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connection, connections, transaction
 from django.test.utils import CaptureQueriesContext
@@ -248,8 +249,11 @@ def test_a_declaration_with_an_unknown_hole_is_refused() -> None:
 
 
 @pytest.mark.full
-def test_the_invalidation_of_a_worker_that_dies_after_its_commit_is_repaired(stack: Stack) -> None:
+def test_the_invalidation_of_a_worker_that_dies_after_its_commit_is_repaired(
+    stack: Stack, settings: LazySettings
+) -> None:
     """It dies before it deletes the cache entry, which is deleted within seconds."""
+    settings.CACHE_TIMEOUT = 10  # after a time-out this process would read the database
     crash = Crash(stack)
     stack.start(apis=0, workers=1, dispatchers=0, sandbox=False)
     Counter.objects.create(name="a", value=1)
@@ -266,9 +270,12 @@ def test_the_invalidation_of_a_worker_that_dies_after_its_commit_is_repaired(sta
 
 
 @pytest.mark.full
-def test_an_invalidation_lost_in_a_black_hole_is_repaired_after_it(lab: Lab, stack: Stack) -> None:
+def test_an_invalidation_lost_in_a_black_hole_is_repaired_after_it(
+    lab: Lab, stack: Stack, settings: LazySettings
+) -> None:
     """The cache cannot be reached at the commit. Operations go on, and readers get
     the new value within seconds after the cache is back."""
+    settings.CACHE_TIMEOUT = 10  # after a time-out this process would read the database
     with Proxy(lab.cache.url) as wire:
         stack.env["CACHE_URL"] = wire.url
         stack.start(apis=0, workers=1, dispatchers=1, sandbox=False)

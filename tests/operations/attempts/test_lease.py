@@ -34,7 +34,8 @@ def begin(handle):
     return row
 
 
-def test_while_other_code_holds_the_lease_an_operation_waits_uncounted(work):
+def test_while_other_code_holds_the_lease_an_operation_waits_uncounted(work, settings):
+    settings.SEKALI_PARK_DELAY = 600  # once the first is due again, the second cannot be claimed
     other = Lease("r", ttl=600)
     assert other.acquire()
     kept, cancelled = work.enqueue(), work.enqueue()

@@ -53,9 +53,9 @@ def test_each_becomes_a_dead_letter_and_none_ends_a_worker(platform: Platform) -
         platform.send(message)
     letters = expect_letters(len(bad))
     platform.works()
+    wait_until(lambda: platform.count_ready("dead_letter") == 0)  # they leave it after the commit
     assert DeadLetter.objects.count() == len(bad)
     assert members(worker) == before
-    assert platform.count_ready("dead_letter") == 0
     assert {message.name: names_of(message, letters) for message in bad} == {
         message.name: [message.error] for message in bad
     }

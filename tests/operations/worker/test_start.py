@@ -17,7 +17,9 @@ def test_a_demanding_project(stack):
     worker = start(stack, DJANGO_SETTINGS_MODULE="tests.operations.worker.guest.demanding")
     ran = [run("guest.talk") for _ in range(2)]
     assert len({Attempt.objects.get(operation=each).worker.partition("#")[0] for each in ran}) == 1
-    wait_until(lambda: "trace: " in worker.output() and "attempt_finished" in worker.output())
+    wait_until(lambda: "attempt_finished" in worker.output())
+    # A thread sends each trace after its attempt, and a child that ends does not wait for it.
+    wait_until(lambda: worker.output().count('trace: "guest.talk"') >= 2)
     assert worker.terminate() == 0
     output = worker.output()
     assert (output.count("task logger at info"), output.count("plain logger")) == (2, 2)

@@ -3,7 +3,7 @@
 import psutil
 import pytest
 from django.core.management import CommandError, call_command
-from django.db import connection
+from django.db import connection, transaction
 
 from operations.models import Attempt, DeadLetter
 from operations.python_api.handles import Handle
@@ -51,9 +51,11 @@ def test_waiting_jobs_hold_no_connection(worker, gate):
 def test_an_atomic_operation_is_pending_until_it_has_a_connection(worker, gate):
     holding = jobs("atomic", CONNECTIONS - 1, gate=gate)
     at_gate(gate, CONNECTIONS - 1)
-    cancelled, waiting = jobs("atomic", gate="/"), jobs("atomic", gate="/") | jobs("task", gate="/")
-    # These come later, and get additional connections.
-    assert {row.state for row in ended(jobs("calling", 2, gate="/"))} == {"done"}
+    with transaction.atomic():  # or repeated wake-ups for those that wait might take all threads
+        cancelled = jobs("atomic", gate="/")
+        waiting = jobs("atomic", gate="/") | jobs("task", gate="/")
+        later = jobs("calling", 2, gate="/")  # these get additional connections
+    assert {row.state for row in ended(later)} == {"done"}
     assert set((cancelled | waiting).values_list("state", "attempts")) == {("pending", 0)}
     Handle(cancelled.get().id).cancel()
     gate.touch()
@@ -136,7 +138,10 @@ def test_a_stuck_thread_loses_its_attempt_and_its_neighbours_finish(worker, gate
 @pytest.mark.full
 def test_a_handler_cannot_end_as_done_after_its_hard_limit(worker):
     (row,) = ended(jobs("stubborn"))
-    assert Attempt.objects.filter(operation=row).earliest("epoch").error_type == "TimeLimitExceeded"
+    first = Attempt.objects.filter(operation=row).earliest("epoch")
+    assert first.error_type == "TimeLimitExceeded"
+    # Until its process retires, that one may take the jobs of the next test.
+    wait_until(lambda: is_gone(int(first.worker.partition("/")[2].partition(".")[0])))
 
 
 @pytest.mark.full
