@@ -73,7 +73,8 @@ def test_a_call_commits_with_its_caller(add):
     assert (result.get(), copy.copy(result).state) == (3, "SUCCESS")
 
 
-def test_a_backlog_refuses_operations_but_no_tasks(add, settings):
+def test_a_backlog_refuses_operations_but_no_tasks(add, settings, monkeypatch):
+    monkeypatch.setattr("operations.controls.load_shedding.INTERVAL", 600)  # a refusal lasts
     settings.SEKALI_SHED_DEPTH, control = 2, operation("t.add")(plus)
     for number in range(3):
         add.delay(number)

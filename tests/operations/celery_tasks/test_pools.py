@@ -23,6 +23,7 @@ def row(result):
 @pytest.mark.parametrize("pool", ["threads", "gevent", "solo", "spawn"])
 def test_each_pool_claims_and_needs_no_result_backend(site, pool):
     site.env["NO_BACKEND"] = "1"
+    del site.env["SEKALI_CLAIM_TTL"]  # a starved worker would lose a short claim
     if pool == "spawn":
         site.env["SPAWN"], pool = "1", "prefork"
     site.worker(f"-P {pool} -c 1")
@@ -73,6 +74,9 @@ def test_a_cold_shutdown_gives_the_task_to_the_next_worker(site):
 def test_a_database_error_in_the_claim_is_no_failure_and_does_not_end_the_worker(
     site, postgres, pool
 ):
+    # The claim expires in the outage. With a lower age, the worker has less time to renew it
+    # before its dispatcher rescues it.
+    site.env["SEKALI_LOST_MESSAGE_AGE"] = "2"
     worker = site.worker(f"-P {pool} -c 1")
     with site.app() as app:
         running, waiting = app.tasks["wait"].delay(), app.tasks["echo"].delay(1)

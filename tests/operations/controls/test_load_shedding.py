@@ -19,7 +19,14 @@ from tests.operations.controls.scripted_kind import KIND, pending
 pytestmark = pytest.mark.usefixtures("database")
 
 
+@pytest.fixture
+def lasting_refusals(monkeypatch):
+    """Otherwise one expires after three seconds, for which the test may be stalled."""
+    monkeypatch.setattr(load_shedding, "INTERVAL", 600)
+
+
 @pytest.mark.req("A11")
+@pytest.mark.usefixtures("lasting_refusals")
 def test_a_long_backlog_refuses_and_the_wait_grows_with_it(
     broker: ValkeyServer, settings: Settings
 ) -> None:
@@ -58,6 +65,7 @@ def test_a_long_backlog_refuses_and_the_wait_grows_with_it(
     assert states.refusal(KIND, owner()) is None
 
 
+@pytest.mark.usefixtures("lasting_refusals")
 def test_an_old_backlog_refuses_unless_its_operations_started_before(
     broker: ValkeyServer, settings: Settings
 ) -> None:
@@ -78,6 +86,7 @@ def test_a_refusal_expires_without_a_dispatcher(broker: ValkeyServer) -> None:
     assert states.refusal(KIND, owner()) is None
 
 
+@pytest.mark.usefixtures("lasting_refusals")
 def test_an_owner_with_a_long_backlog_is_refused_before_the_others(
     broker: ValkeyServer, settings: Settings
 ) -> None:
@@ -95,6 +104,7 @@ def test_an_owner_with_a_long_backlog_is_refused_before_the_others(
     assert states.refusal(KIND, owner("another")) is not None
 
 
+@pytest.mark.usefixtures("lasting_refusals")
 def test_an_owner_whose_operations_wait_for_long_is_refused_before_the_others(
     broker: ValkeyServer, settings: Settings
 ) -> None:

@@ -53,7 +53,8 @@ def test_it_is_sent_at_its_time_whatever_became_of_the_broker(db, broker, remind
     assert strict_kind.due(KIND) == [id]
 
 
-def test_it_is_no_backlog_and_its_age_counts_from_its_time(db, remind, settings):
+def test_it_is_no_backlog_and_its_age_counts_from_its_time(db, remind, settings, monkeypatch):
+    monkeypatch.setattr("operations.controls.load_shedding.INTERVAL", 600)  # a refusal lasts
     settings.SEKALI_SHED_DEPTH = 2
     remind.using(run_after=LATER, owner=owner()).enqueue()
     remind.using(run_after=2 * LATER, owner=owner()).enqueue_many([{}] * 5)

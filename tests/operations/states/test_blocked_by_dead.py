@@ -155,8 +155,9 @@ def test_operators_see_what_waits_for_their_decision() -> None:
     assert report.blocked == 0
 
 
-def test_blocked_operations_do_not_start_load_shedding() -> None:
+def test_blocked_operations_do_not_start_load_shedding(monkeypatch: pytest.MonkeyPatch) -> None:
     """Their age is no sign of too much load."""
+    monkeypatch.setattr("operations.controls.load_shedding.INTERVAL", 600)  # a refusal lasts
     kill(accept_one())
     for id in (accept_one(), accept_one("scripted.fifo", on="x")):
         Operation.objects.filter(pk=id).update(created_at=Now() - timedelta(days=2))

@@ -104,7 +104,8 @@ def test_sleepers_of_one_kind_do_not_delay_those_of_another():
     assert not Operation.objects.get(pk=other).asleep
 
 
-def test_load_shedding_refuses_operations_without_an_owner(settings):
+def test_load_shedding_refuses_operations_without_an_owner(settings, monkeypatch):
+    monkeypatch.setattr("operations.controls.load_shedding.INTERVAL", 600)  # a refusal lasts
     settings.SEKALI_SHED_DEPTH = 100
     backlog(101)
     LoadShedding().update()

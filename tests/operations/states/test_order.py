@@ -18,7 +18,8 @@ from tests.lab.waiting import wait_until
 BLOCKED = "scripted.strict"
 BLOCKED_WITH_COMPENSATION = "scripted.strict-split"
 
-pytestmark = [pytest.mark.full, pytest.mark.short_timeouts]
+# Only the tests that kill a worker have short time-outs, which would also hit a starved one.
+pytestmark = [pytest.mark.full, pytest.mark.usefixtures("early_resend")]
 
 
 def accept_three(kind: str, first_script: list[str]) -> list[uuid.UUID]:
@@ -64,6 +65,7 @@ def labels() -> list[str]:
 
 
 @pytest.mark.req("B10")
+@pytest.mark.short_timeouts
 def test_fifo_keeps_the_order_over_retries_and_lost_workers(stack: Stack) -> None:
     """Across two workers; first the first one fails, then its worker dies."""
     crash = Crash(stack)
@@ -98,11 +100,13 @@ def test_with_on_dead_continue_the_next_one_runs(stack: Stack) -> None:
     assert Operation.objects.get(pk=ids[0]).state == "dead"
 
 
-@pytest.mark.short_timeouts(
-    SEKALI_SOFT_TIME_LIMIT=600, SEKALI_TIME_LIMIT=610, SEKALI_VISIBILITY_TIMEOUT=1300
-)
 def test_a_busy_resource_does_not_delay_others(stack: Stack) -> None:
     """Its operations leave the queue and do not occupy a worker."""
+    stack.env |= {
+        "SEKALI_SOFT_TIME_LIMIT": "600",
+        "SEKALI_TIME_LIMIT": "610",
+        "SEKALI_VISIBILITY_TIMEOUT": "1300",
+    }
     stack.start(apis=0, sandbox=False)
     busy = [accept(on="busy", label="busy", script=["sleep:500"]) for _ in range(20)]
     wait_until(Operation.objects.filter(state="running").exists)
@@ -141,7 +145,7 @@ def test_a_discard_lets_the_next_one_run(stack: Stack) -> None:
     assert labels() == ["second", "third"]
 
 
-@pytest.mark.parametrize("killed", [False, True])
+@pytest.mark.parametrize("killed", [False, pytest.param(True, marks=pytest.mark.short_timeouts)])
 def test_a_discard_with_compensation_lets_the_next_one_run_afterwards(
     stack: Stack, killed: bool
 ) -> None:
