@@ -3,6 +3,7 @@
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from io import StringIO
+from itertools import pairwise
 
 import pytest
 from django.contrib.auth.models import User
@@ -15,7 +16,7 @@ from operations.api.kind_control_views import KindChange
 from operations.broker import get_broker
 from operations.controls import kind_controls
 from operations.dispatch.dispatcher import Dispatcher
-from operations.models import AuditEntry, KindControl, Operation, RateStart
+from operations.models import Attempt, AuditEntry, KindControl, Operation, RateStart
 from tests.lab.processes import Stack
 from tests.lab.services import ValkeyServer
 from tests.lab.waiting import wait_until
@@ -148,4 +149,7 @@ def test_no_more_than_the_limit_run_at_once(stack: Stack, client: Client) -> Non
         return Operation.objects.filter(id__in=ids, state="done").count() == len(ids)
 
     wait_until(all_done, timeout=40)
-    assert most == 2
+    assert most <= 2
+    # This process may have been stalled while two ran, so the history must show that they did.
+    attempts = Attempt.objects.filter(operation__in=ids).order_by("started_at")
+    assert any(later.started_at < earlier.finished_at for earlier, later in pairwise(attempts))

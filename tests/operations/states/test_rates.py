@@ -1,5 +1,6 @@
 """``rate=`` and ``rate_key=``."""
 
+import time
 from datetime import timedelta
 from types import SimpleNamespace
 
@@ -411,21 +412,25 @@ def test_the_dispatcher_comes_back_when_room_opens(rate, rate_key, settings, mon
     """On a clock that only the dispatcher's pauses advance, with workers that claim at once."""
     settings.SEKALI_DISPATCH_INTERVAL = 25
     many(declare(rate=f"{rate}/m", rate_key=rate_key), "a" * (2 * rate + 1))
-    clock, starts, pauses = SimpleNamespace(now=0.0), [], []
+    clock, starts, pauses = SimpleNamespace(now=0.0, most_pauses=60), [], []
     for module in (dispatching, wake_ups):
         monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: clock.now))
 
     def pause(seconds):
         if get_broker().count_ready(KIND):
             broker.flush()
+            began = time.monotonic()
             while claimed := pull(KIND):
                 states.settle(claimed, Done(None), retention=RETENTION)
                 starts.append(clock.now)
+            # Starts that a slow machine has spread out lapse one by one, with a pause for each.
+            spread = (time.monotonic() - began) / wake_ups.SHORTEST_PAUSE
+            clock.most_pauses = max(clock.most_pauses, 30 + spread)
         pauses.append(seconds)
         clock.now += seconds
         RateStart.objects.update(until=F("until") - timedelta(seconds=seconds))
         ThrottledKey.objects.update(due_at=F("due_at") - timedelta(seconds=seconds))
-        return len(starts) > 2 * rate or len(pauses) > 60
+        return len(starts) > 2 * rate or len(pauses) > clock.most_pauses
 
     Dispatcher(get_broker()).run(pause)
     assert len(starts) == 2 * rate + 1, "it polls"

@@ -261,15 +261,27 @@ def test_every_order_of_events_ends_well(examples: int) -> None:
     run(examples)
 
 
-@pytest.fixture
-def unguarded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Workers settle without a look at their claim."""
-    unguarded = settlement.SETTLE.replace(CLAIM_IS_HELD, "id = %(id)s")
-    monkeypatch.setattr(settlement, "SETTLE", unguarded)
+def fail_after_the_successor_has_finished() -> None:
+    life = Life()
+    life.request("scripted.local", dies=False)
+    life.deliver("a", 0, again=False, dies=False)
+    life.time_passes()
+    life.dispatch(dies=False)
+    life.deliver("b", 0, again=False, dies=False)
+    life.finish("b", dies=False)
+    life.fail("a", Retry(FAILURE, 0))
+    life.all_is_well()
 
 
 @pytest.mark.full
-def test_without_the_guard_some_order_does_damage(unguarded: None) -> None:
-    """The negative control. Random orders would find it in most runs only."""
+def test_without_the_guard_some_order_does_damage(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The negative control: workers settle without a look at their claim.
+
+    Random orders would find it in most runs only. Even with ``derandomize`` they vary, since
+    Hypothesis draws constants from the modules that the process has imported.
+    """
+    fail_after_the_successor_has_finished()
+    unguarded = settlement.SETTLE.replace(CLAIM_IS_HELD, "id = %(id)s")
+    monkeypatch.setattr(settlement, "SETTLE", unguarded)
     with pytest.raises((AssertionError, IntegrityError)):
-        run(100)
+        fail_after_the_successor_has_finished()
