@@ -3,11 +3,12 @@
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from redis import ConnectionPool
 from redis.exceptions import TimeoutError as RedisTimeout
 
 from locks.connections import send
+from locks.shared_pool import shared_pool
 from tests.lab.proxy import Proxy
+from tests.lab.waiting import PATIENCE
 from tests.locks.conftest import SpareServers
 
 CONNECTIONS = 4
@@ -17,14 +18,15 @@ def test_a_silent_failover_costs_one_time_out(spare: SpareServers) -> None:
     """Not one for each connection to the old server."""
     old, new = spare("old"), spare("new")
     with Proxy(old.url) as way:
-        pool = ConnectionPool.from_url(way.url, socket_timeout=0.5)
+        # They have the same connections.
+        pool, hasty = shared_pool(way.url, PATIENCE), shared_pool(way.url, 0.5)
         wait = ("BLPOP", "nothing", 0.1)
         with ThreadPoolExecutor(CONNECTIONS) as threads:
             list(threads.map(lambda _: send(pool, [wait]), range(CONNECTIONS)))
         old.stop()
         way.lead_to(new.url)
         with pytest.raises(RedisTimeout):
-            send(pool, [("PING",)])
+            send(hasty, [("PING",)])
         for _ in range(CONNECTIONS):
             assert send(pool, [("PING",)]) == [b"PONG"]
         pool.disconnect()

@@ -15,6 +15,7 @@ from operations.broker import get_broker
 from operations.http.rate_limits import Counters
 from tests.lab.sentinels import Sentinels
 from tests.lab.threads import together
+from tests.lab.waiting import wait_until
 
 LONG = 60
 
@@ -37,7 +38,12 @@ def test_all_parts_use_one_connection(database, spare, settings):
 def test_a_connection_has_the_time_out_of_its_present_user(spare):
     url = spare("shared").url
     patient, hasty = shared_client(url, LONG), shared_client(url, 0.2, LONG)
-    assert patient.client_id() == hasty.client_id()
+    ours = patient.client_id()
+    connection = hasty.connection_pool.get_connection()
+    connection.send_command("CLIENT", "ID")
+    wait_until(connection.can_read)  # a busy machine may need longer than the time-out
+    assert connection.read_response() == ours
+    hasty.connection_pool.release(connection)
     assert patient.blpop("nothing", 1) is None
     with pytest.raises(RedisTimeout):
         hasty.blpop("nothing", 30)

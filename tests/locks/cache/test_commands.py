@@ -81,12 +81,14 @@ def test_caches_shows_counters_and_waiting_records(cached: CachedCounter) -> Non
 
 
 def test_caches_fails_when_invalidations_wait_too_long(
-    cached: CachedCounter, settings: Settings
+    cached: CachedCounter, settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """So that a script notices it. The state is printed nevertheless."""
+    settings.CACHE_REPAIR_DELAY = 600
+    monkeypatch.setattr(invalidation_records, "LATE", 600)
     cached.put()
     cached.count_up()
-    wait_since(settings.CACHE_REPAIR_DELAY + invalidation_records.LATE - 2)
+    wait_since(settings.CACHE_REPAIR_DELAY + invalidation_records.LATE - 300)
     output_of("caches", "--state")
     wait_since(settings.CACHE_REPAIR_DELAY + invalidation_records.LATE)
     out, why = refused("caches", "--state", "--json")

@@ -94,6 +94,11 @@ def _counter(source: None, cache_server, settings) -> None:
 @pytest.mark.parametrize("name", ENTRIES)
 def test_no_read_returns_a_value_that_was_invalidated_before_it(name: str) -> None:
     running = ReadersAndWriter(ENTRIES[name])
+
+    def write_and_see_reads() -> bool:
+        running.write()
+        return running.reads > READERS
+
     with running.readers():
         for number in range(60):
             running.write()
@@ -101,8 +106,9 @@ def test_no_read_returns_a_value_that_was_invalidated_before_it(name: str) -> No
                 make_due()
                 invalidation_records.apply_due()
             time.sleep(0.002 * (number % 3))
+        # The readers may still be connecting to the database, so the writes go on.
+        wait_until(write_and_see_reads)
     assert running.too_old == []
-    assert running.reads > READERS
 
 
 def test_without_the_token_some_read_does(monkeypatch) -> None:

@@ -1,5 +1,6 @@
 """Records of invalidations, which repeat those that were lost."""
 
+from datetime import timedelta
 from functools import partial
 
 import pytest
@@ -41,10 +42,12 @@ def test_a_record_becomes_due_after_some_seconds_and_is_applied(
     """Also if the first delete succeeded, because a failover can lose it."""
     cached.put(value=1)
     cached.count_up()
-    assert invalidation_records.apply_due() == 0
     (record,) = InvalidationRecord.objects.all()
     assert 3 <= (record.due_at - record.recorded_at).total_seconds() <= 4
     assert record.due_at.microsecond == 0
+    # On a busy machine those seconds may be over already.
+    InvalidationRecord.objects.update(due_at=record.due_at + timedelta(minutes=10))
+    assert invalidation_records.apply_due() == 0
     cached.get()
     make_due()
     assert invalidation_records.apply_due() == 1

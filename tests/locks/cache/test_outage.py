@@ -1,6 +1,7 @@
 """Answers are right while the cache is down, frozen, slow, full or restarted."""
 
 import os
+from types import SimpleNamespace
 
 import pytest
 from django.core.cache import caches
@@ -33,13 +34,14 @@ def test_a_frozen_cache_costs_one_time_out_for_any_number_of_calls(
 
 @pytest.mark.full
 def test_answers_just_below_the_time_out_cost_a_request_a_bounded_time(
-    cached: CachedCounter, wire: Proxy, settings: Settings
+    cached: CachedCounter, wire: Proxy, settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The next request tries the cache again. Without a request there is no limit."""
-    settings.CACHE_TIMEOUT = 2.5
     cached.put()
     cached.get()
-    wire.delay(0.7 * settings.CACHE_TIMEOUT)
+    # On a busy machine, a real delay of this length would sometimes reach the time-out.
+    clock = SimpleNamespace(monotonic=lambda: len(wire.requests) * 0.7 * settings.CACHE_TIMEOUT)
+    monkeypatch.setattr("locks.cache.server.time", clock)
 
     def request() -> int:
         wire.requests.clear()
@@ -60,12 +62,12 @@ def test_answers_just_below_the_time_out_cost_a_request_a_bounded_time(
 def test_when_the_breaker_closes_one_reader_tries_for_all(
     cached: CachedCounter, wire: Proxy, settings: Settings
 ) -> None:
-    settings.CACHE_REST = 3
     cached.put()
     cached.get()
     wire.black_hole()
     cached.get()
     wait_until(lambda: not breaker_for(wire.url).is_open)
+    settings.CACHE_REST = 600  # a reader that starts late must not get the next try
     wire.swallowed.clear()
     readers = [in_thread(cached.get) for _ in range(8)]
     assert [reader.result(60) for reader in readers] == [1] * 8

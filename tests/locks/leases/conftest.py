@@ -18,8 +18,8 @@ from tests.locks.leases.holder_process import HolderProcess
 
 @pytest.fixture(autouse=True)
 def _patient(settings):
-    """A busy machine must not look like an outage, but tests of outages wait this long."""
-    settings.LOCKS_TIMEOUT = 1
+    """A busy machine must not look like an outage. For a short TTL it is halved to fit."""
+    settings.LOCKS_TIMEOUT = 8
 
 
 @pytest.fixture

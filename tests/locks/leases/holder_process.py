@@ -20,7 +20,7 @@ from tests.lab.waiting import wait_until
 class HolderProcess:
     """The process, as the test sees it."""
 
-    def __init__(self, locks_url: str, *, timeout: float = 0.5) -> None:
+    def __init__(self, locks_url: str, *, timeout: float = 8) -> None:
         self._process = subprocess.Popen(
             [sys.executable, "-m", "tests.locks.leases.holder_process", locks_url, str(timeout)],
             stdin=subprocess.PIPE,

@@ -1,5 +1,6 @@
 """What a lease guarantees, with each backend."""
 
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
@@ -8,8 +9,9 @@ import pytest
 from django.db import connections
 
 from locks import Lease, LeaseError, LeaseHeld, LeaseLost, release
+from locks.leases.backends.postgres import PostgresBackend
 from locks.leases.metrics import totals
-from tests.lab.waiting import poll, wait_until
+from tests.lab.waiting import PATIENCE, poll, wait_until
 from tests.locks.cache.cached_counter import in_thread
 
 
@@ -182,14 +184,24 @@ def test_a_lease_with_a_named_owner_has_no_fence(store: str) -> None:
     assert fenced.fence > 0
 
 
-def test_a_waiter_gets_the_lease_when_it_is_released(store, locks):
-    Lease("a", ttl=600 if store == "valkey" else 2, owner="holder").acquire()
+def test_a_waiter_gets_the_lease_when_it_is_released(store, locks, monkeypatch):
+    # Postgres has no list of waiters that the test could look at.
+    has_waited, wait = threading.Event(), PostgresBackend.wait
+
+    def wait_visibly(*arguments):
+        has_waited.set()
+        wait(*arguments)
+
+    monkeypatch.setattr(PostgresBackend, "wait", wait_visibly)
+    Lease("a", ttl=600, owner="holder").acquire()
     waiter = in_thread(Lease("a", ttl=600, wait=60).acquire)
     if store == "valkey":
         with locks.client() as client:
             wait_until(lambda: client.info("clients")["blocked_clients"])
-        time.sleep(0.1)
-        release("a", "holder")
+    else:
+        assert has_waited.wait(PATIENCE)
+    time.sleep(0.1)
+    release("a", "holder")
     assert waiter.result()
     counted = totals()
     assert counted["waited"] == 1

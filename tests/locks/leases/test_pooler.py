@@ -13,7 +13,6 @@ from pytest_django import Settings
 from locks import Lease, LeaseLost, fenced_update
 from locks.leases.held_leases import held_leases
 from tests.lab.pgbouncer import PoolerServer
-from tests.lab.waiting import wait_until
 from tests.locks.leases.fenced_counter import FencedCounter, new_counter
 
 pytestmark = pytest.mark.full
@@ -82,13 +81,14 @@ def _sessions() -> int:
         return int(cursor.fetchone()[0])
 
 
-def test_lost_leases_are_noticed_behind_the_pooler(pooled: PoolerServer) -> None:
+def test_lost_leases_are_noticed_behind_the_pooler(pooled: PoolerServer, pass_time) -> None:
     """Whichever session each call gets."""
-    lease = Lease("a", ttl=2)
+    lease = Lease("a", ttl=600)
     assert lease.acquire()
     assert not Lease("a", ttl=5).acquire()
     successor = Lease("a", ttl=60)
-    wait_until(successor.acquire)
+    pass_time(600)
+    assert successor.acquire()
     with pytest.raises(LeaseLost):
         lease.renew()
     assert not lease.release()

@@ -1,6 +1,5 @@
 """Holders in other processes that are paused, killed, blocked or forked."""
 
-import time
 from collections.abc import Callable
 
 import pytest
@@ -11,6 +10,7 @@ from locks.leases.metrics import totals
 from tests.lab.proxy import Proxy
 from tests.lab.services import ValkeyServer
 from tests.lab.waiting import wait_until
+from tests.locks.leases.conftest import wake_the_renewal_thread
 from tests.locks.leases.holder_process import HolderProcess, in_a_child
 
 StartHolder = Callable[[], HolderProcess]
@@ -41,8 +41,8 @@ def test_a_process_paused_between_request_and_answer_does_not_hold_the_lease(
     """
     with HolderProcess(proxy.url, timeout=10) as process, locks.client() as client:
         process.ask("acquire", key="warm", ttl=60)
-        proxy.keep_reply(b"locks:lease:a")
-        # It must be paused before it tries again, after a quarter of the TTL.
+        for _ in range(2):  # on a busy machine it tries again before it is paused
+            proxy.keep_reply(b"locks:lease:a")
         process.tell("acquire", key="a", ttl=6)
         wait_until(lambda: client.exists("locks:lease:a"))
         process.stop()
@@ -77,6 +77,8 @@ def test_a_process_whose_interpreter_was_blocked_for_less_keeps_the_lease(
     for _ in range(3):
         process.ask("hold the gil", seconds=2.1)
         assert process.ask("lost") is False
+        # A renewal needs the interpreter several times, which the next round would prevent.
+        wait_until(lambda: process.ask("remaining") > 4)
     assert process.ask("exit") is None
 
 
@@ -145,16 +147,21 @@ def test_a_forked_child_does_not_use_the_connections_of_its_parent(locks: Valkey
 
 
 @pytest.mark.full
-def test_a_forked_child_has_its_own_renewal_thread(locks: ValkeyServer) -> None:
+def test_a_forked_child_has_its_own_renewal_thread(locks: ValkeyServer, pass_time) -> None:
+    def is_renewed(lease: Lease) -> bool:
+        pass_time(0.5 * lease.ttl)
+        wake_the_renewal_thread()
+        wait_until(lambda: lease.remaining() > 0.8 * lease.ttl)
+        return lease.held
 
-    def outlive_a_ttl() -> bool:
-        with Lease("b", ttl=2, owner="child") as lease:
-            time.sleep(2.2)
-            return lease.held
+    def hold_another() -> bool:
+        with Lease("b", ttl=600, owner="child") as lease:
+            return is_renewed(lease)
 
-    with Lease("a", ttl=2, owner="parent") as lease:
-        assert in_a_child(outlive_a_ttl) == "True"
-        assert lease.held
+    # The time that passes in the child also ages this lease in the store.
+    with Lease("a", ttl=6000, owner="parent") as lease:
+        assert in_a_child(hold_another) == "True"
+        assert is_renewed(lease)
 
 
 def test_a_forked_child_does_not_send_the_counts_of_its_parent(locks: ValkeyServer) -> None:

@@ -9,8 +9,9 @@ import pytest
 import redis
 
 from locks import Lease, release
+from locks.leases.backends.valkey.backend import ValkeyBackend
 from tests.lab.services import ValkeyServer
-from tests.lab.waiting import wait_until
+from tests.lab.waiting import poll, wait_until
 from tests.locks.leases.holder_process import HolderProcess
 
 
@@ -125,6 +126,8 @@ def test_a_killed_waiter_delays_the_others_by_one_ttl_at_most(
 ) -> None:
     """The waiter that a release has woken up may be dead or paused."""
     dead, stopped = holder(), holder()
+    for process in (dead, stopped):
+        process.ask("lost")  # they take long to start, and the short lease must not span that
     with (
         Lease("a", ttl=3, owner="holder") as lease,
         locks.client() as client,
@@ -144,15 +147,15 @@ def test_a_killed_waiter_delays_the_others_by_one_ttl_at_most(
 
 @pytest.mark.full
 def test_a_waiter_goes_on_waiting_when_the_lease_is_renewed(locks: ValkeyServer) -> None:
-    lease = Lease("a", ttl=2, owner="holder")
+    """It tries again when the lease would have ended without the renewal."""
+    lease = Lease("a", ttl=600, owner="holder")
     lease.acquire()
-    with ThreadPoolExecutor(1) as threads:
+    with locks.client() as client, ThreadPoolExecutor(1) as threads:
+        client.pexpire("locks:lease:a", 3000)
         later = threads.submit(Lease("a", ttl=600, owner="me", wait=60).acquire)
-        end = time.monotonic() + 2.5
-        while time.monotonic() < end:
-            lease.renew()
-            assert not later.done()
-            time.sleep(0.05)
+        wait_until(waiting(client, 1))
+        lease.renew()
+        assert not poll(later.done, 3.5)
         lease.release()
         assert later.result(60)
 
@@ -161,15 +164,20 @@ class TimeLimit(Exception):
     pass
 
 
-def test_an_interrupted_waiter_is_removed_from_the_list(locks: ValkeyServer) -> None:
+def test_an_interrupted_waiter_is_removed_from_the_list(locks: ValkeyServer, monkeypatch) -> None:
     """A soft time limit interrupts the wait."""
     Lease("a", ttl=600, owner="holder").acquire()
 
     def strike(*_: object) -> None:
         raise TimeLimit
 
+    def wait_with_a_limit(*arguments, wait=ValkeyBackend.wait):
+        """If the limit began earlier, it could interrupt the first try instead."""
+        signal.setitimer(signal.ITIMER_REAL, 0.3)
+        wait(*arguments)
+
+    monkeypatch.setattr(ValkeyBackend, "wait", wait_with_a_limit)
     before = signal.signal(signal.SIGALRM, strike)
-    signal.setitimer(signal.ITIMER_REAL, 0.3)
     try:
         with pytest.raises(TimeLimit):
             Lease("a", ttl=600, owner="me", wait=60).acquire()
