@@ -134,7 +134,7 @@ def test_waiters_get_their_response_when_the_process_stops(stack):
 
 def test_a_restart_loses_no_request(stack: Stack) -> None:
     """Clients that never pause, with kept connections and new ones."""
-    stack.env["SEKALI_SHUTDOWN_GRACE"] = "50"
+    stack.env |= {"SEKALI_SHUTDOWN_GRACE": "50", "SEKALI_RATE_LIMIT": "1000000"}
     api = stack.add_api(processes=2)
     has_ended = threading.Event()
     with new_client(stack.api_url) as client:

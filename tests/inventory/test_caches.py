@@ -198,6 +198,7 @@ def test_a_precondition_is_checked_against_the_database(api: Api) -> None:
 def served(stack: Stack) -> Stack:
     """An API in a process of its own."""
     stack.env["CACHE_TIMEOUT"] = "1"
+    stack.env["CACHE_LOAD_WAIT"] = "60"  # without the cache, requests queue for the slots of loads
     for number in range(30):
         Product.objects.create(
             sku=f"sku-{number:02}", name="N", price_minor=1, currency="eur", available=1

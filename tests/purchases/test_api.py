@@ -141,8 +141,12 @@ def test_a_changed_product_is_not_bought(
         assert answer["ETag"] == '"2"'
 
 
-def test_accepting_a_purchase_needs_one_sql_statement(api: Api) -> None:
+def test_accepting_a_purchase_needs_one_sql_statement(
+    api: Api, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """After the one for authentication."""
+    # The price that an earlier test has left in memory could expire between the two requests.
+    monkeypatch.setattr("inventory.known_products.FRESH", float("inf"))
     api.post("purchases", {"sku": "sku-a"})
 
     with CaptureQueriesContext(connection) as statements:

@@ -15,7 +15,7 @@ from operations.http import tokens
 from operations.models import IdempotencyRecord, Operation
 from tests.lab.crash import Crash
 from tests.lab.processes import Stack
-from tests.lab.waiting import wait_until
+from tests.lab.waiting import poll, wait_until
 from tests.lab.without_tls import WITHOUT_TLS
 from tests.purchases.market import PRICE, SKU, Market
 from tests.sandbox.controls import SandboxControls
@@ -82,8 +82,13 @@ def test_one_purchase_one_effect(stack: Stack) -> None:
     )
     assert sync.status_code == 202, sync.text
     assert end_of(get, sync.headers["Location"])["state"] == "done"
-    items = {item["sku"]: item["quantity"] for item in get("/api/v1/inventory").json()["items"]}
-    assert items == {SKU: 2, "sku-1": 1, "sku-scarce": 1}
+
+    def items() -> dict[str, int]:
+        return {item["sku"]: item["quantity"] for item in get("/api/v1/inventory").json()["items"]}
+
+    # The cached inventory is deleted after the commit. Waiting for its TTL would prove nothing.
+    poll(lambda: "sku-1" in items(), 30)
+    assert items() == {SKU: 2, "sku-1": 1, "sku-scarce": 1}
     sandbox.close()
 
 
