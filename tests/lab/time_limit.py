@@ -22,9 +22,9 @@ def interrupted_after(seconds: float) -> Iterator[None]:
 
     before = signal.signal(signal.SIGUSR1, interrupt)
     timer = threading.Timer(seconds, os.kill, (os.getpid(), signal.SIGUSR1))
-    timer.start()
     try:
         with pytest.raises(OutOfTimeError):
+            timer.start()
             yield
     finally:
         timer.join()
