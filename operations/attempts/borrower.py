@@ -74,22 +74,23 @@ class Borrower(DatabaseWrapper):
             self.for_handler, self.is_brief = before
             self.return_if_idle()
 
-    def reserve(self) -> None:
+    def reserve(self, line: object = None) -> None:
         """Wait for the connection of an atomic operation, and keep it until :meth:`give_back`.
 
-        :raises ShuttingDown: the process starts no more attempts
+        :param line: where the operation is pulled from, unless a message names it
+        :raises NotAdmitted: this thread should not wait any longer
         """
-        self._borrow(Use.ADMISSION)
+        self._borrow(Use.ADMISSION, line)
         self._is_reserved = True
 
-    def _borrow(self, use: Use) -> None:
+    def _borrow(self, use: Use, line: object = None) -> None:
         if self.connection is not None or self.in_atomic_block:
             return
         if self._is_reserved:  # it has lost the connection with which it was admitted
             use = Use.TRANSACTION
         with soft_time_limit.postponed(), soft_time_limit.timer().stopped():
             with self.wrap_database_errors:
-                loan = self.loan = self.lender.lend(use, lifted=self.is_lifted)
+                loan = self.loan = self.lender.lend(use, lifted=self.is_lifted, line=line)
             self.connection, self.autocommit = loan.raw, True
             self.closed_in_transaction = self.needs_rollback = self.errors_occurred = False
             try:

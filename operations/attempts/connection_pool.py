@@ -43,6 +43,8 @@ TICK = 0.1
 LINGER = 10.0
 #: Seconds after which an unused connection is closed: an additional one, and any but the last.
 SURPLUS_IDLE, MAX_IDLE = 1.0, 60.0
+#: Ticks without an admission, after which only one thread keeps waiting for each line.
+CROWD_PATIENCE = 10
 
 
 class Use(enum.Enum):
@@ -57,13 +59,15 @@ class Use(enum.Enum):
     ADMISSION = enum.auto()
 
 
-class ShuttingDown(Exception):
-    """The process admits no more atomic operations."""
+class NotAdmitted(Exception):
+    """The process is stopping, or another thread already waits to pull from the same line."""
 
 
 @dataclass(eq=False)
 class _Waiter:
     attempt_began: float
+    #: The line from which it wants to pull, if any operation of it will do.
+    line: object = None
     #: The thread reads True when it has a place, and False if it will get none.
     answer: SimpleQueue[bool] = field(default_factory=SimpleQueue)
 
@@ -124,21 +128,21 @@ class Pool:
         self._idle: list[tuple[Connection, float]] = []
         threading.Thread(target=self._tend, name="connection-pool", daemon=True).start()
 
-    def lend(self, use: Use, *, lifted: bool = False) -> Loan:
+    def lend(self, use: Use, *, lifted: bool = False, line: object = None) -> Loan:
         """Wait for a connection.
 
         :param lifted: its queries have the project's time-outs, and not the worker's
-        :raises ShuttingDown: only for an admission
+        :raises NotAdmitted: only for an admission
         """
         if self._pid != os.getpid():
             self._inherited += self._idle, self._loans
             self._start()
-        queue, waiter = self._queues[use], _Waiter(soft_time_limit.timer().began)
+        queue, waiter = self._queues[use], _Waiter(soft_time_limit.timer().began, line)
         with self._lock:
             queue.waiting.append(waiter)
             self._give_places()
         if not waiter.answer.get():
-            raise ShuttingDown
+            raise NotAdmitted
         try:
             raw = self._connection(lifted)
         except BaseException:
@@ -222,6 +226,7 @@ class Pool:
             time.sleep(TICK)
             with self._lock:
                 has_grown, unused = self._relieve_a_stalled_queue(), self._take_unused()
+                self._send_spare_threads_away()
                 self._give_places()
             for raw in unused:
                 raw.close()
@@ -253,6 +258,17 @@ class Pool:
                 queue.allowed, queue.allowed_until = queue.lent + 1, now + LINGER
             return True
         return False
+
+    def _send_spare_threads_away(self) -> None:
+        """Wake-ups keep coming for what stays pending. They would take all threads from others."""
+        if self._admission.stalled >= CROWD_PATIENCE:
+            lines = set()
+            for waiter in list(self._admission.waiting):
+                if waiter.line in lines:
+                    self._admission.waiting.remove(waiter)
+                    waiter.answer.put(False)
+                elif waiter.line is not None:
+                    lines.add(waiter.line)
 
     def _take_unused(self) -> list[Connection]:
         unused = []

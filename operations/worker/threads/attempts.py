@@ -7,10 +7,11 @@ operation dead (``states.rescue``). The last try of each runs in a process of it
 import uuid
 from contextlib import ExitStack
 from datetime import datetime
+from functools import partial
 from typing import Any
 
 from operations.attempts import Claim, DeliveryOutcome
-from operations.attempts.connection_pool import ShuttingDown
+from operations.attempts.connection_pool import NotAdmitted
 from operations.attempts.endings import AnyEnding
 from operations.attempts.executor import Executor
 from operations.attempts.pooled_session import PooledSession
@@ -38,9 +39,12 @@ class AmongOthers(Executor):
         """An atomic operation stays pending, for any worker, until it has its connection."""
         with ExitStack() as held:
             if _is_atomic(kind):
+                reserve = partial(
+                    self.session.db.reserve, which if isinstance(which, Line) else None
+                )
                 try:
-                    persistently(self.session.db.reserve, patience=conf.SEKALI_CLAIM_TTL)
-                except ShuttingDown:
+                    persistently(reserve, patience=conf.SEKALI_CLAIM_TTL)
+                except NotAdmitted:
                     return None
                 held.callback(self.session.db.give_back)
             claim = super().claim(which, kind, *args, **kwargs)

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from operations.attempts import soft_time_limit
-from operations.attempts.connection_pool import Pool, ShuttingDown, Use
+from operations.attempts.connection_pool import NotAdmitted, Pool, Use
 from tests.lab.waiting import wait_until
 
 
@@ -32,6 +32,7 @@ def let_time_pass(pool, ticks=100):
     for _ in range(ticks):
         with pool._lock:
             pool._relieve_a_stalled_queue()
+            pool._send_spare_threads_away()
             pool._give_places()
 
 
@@ -78,4 +79,19 @@ def test_an_operation_that_has_not_begun_waits_until_the_process_stops(pool, sto
         still_waiting = len(waiting)
         stopping.set()
         let_time_pass(pool)
-        assert (still_waiting, type(lent.exception())) == (1, ShuttingDown)
+        assert (still_waiting, type(lent.exception())) == (1, NotAdmitted)
+
+
+def test_one_thread_keeps_waiting_for_each_line_and_for_each_named_operation(pool, stopping):
+    waiting, asked = pool._queues[Use.ADMISSION].waiting, []
+    with ThreadPoolExecutor(5) as threads:
+        for line in ("a", "b", "a", None, None):
+            asked.append(threads.submit(pool.lend, Use.ADMISSION, line=line))
+            wait_until(lambda: len(waiting) == len(asked))
+        let_time_pass(pool, 1)
+        at_first = len(waiting)
+        let_time_pass(pool)
+        left = [waiter.line for waiter in waiting]
+        stopping.set()
+        let_time_pass(pool)
+    assert (at_first, left) == (5, ["a", "b", None, None])

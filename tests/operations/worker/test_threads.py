@@ -3,8 +3,10 @@
 import psutil
 import pytest
 from django.core.management import CommandError, call_command
-from django.db import connection, transaction
+from django.db import connection
 
+from operations.broker import get_broker
+from operations.broker.messages import Outgoing
 from operations.models import Attempt, DeadLetter
 from operations.python_api.handles import Handle
 from tests.lab.waiting import wait_until
@@ -51,10 +53,9 @@ def test_waiting_jobs_hold_no_connection(worker, gate):
 def test_an_atomic_operation_is_pending_until_it_has_a_connection(worker, gate):
     holding = jobs("atomic", CONNECTIONS - 1, gate=gate)
     at_gate(gate, CONNECTIONS - 1)
-    with transaction.atomic():  # or repeated wake-ups for those that wait might take all threads
-        cancelled = jobs("atomic", gate="/")
-        waiting = jobs("atomic", gate="/") | jobs("task", gate="/")
-        later = jobs("calling", 2, gate="/")  # these get additional connections
+    cancelled = jobs("atomic", gate="/")
+    waiting = jobs("atomic", gate="/") | jobs("task", gate="/")
+    later = jobs("calling", 2, gate="/")  # these get additional connections
     assert {row.state for row in ended(later)} == {"done"}
     assert set((cancelled | waiting).values_list("state", "attempts")) == {("pending", 0)}
     Handle(cancelled.get().id).cancel()
@@ -62,6 +63,19 @@ def test_an_atomic_operation_is_pending_until_it_has_a_connection(worker, gate):
     assert {(row.state, row.attempts) for row in ended(holding | waiting)} == {("done", 1)}
     assert (cancelled.get().state, labels(cancelled)) == ("cancelled", [])
     wait_until(lambda: sessions() <= CONNECTIONS + 2)
+
+
+def test_wake_ups_for_an_operation_without_a_connection_do_not_take_all_threads(worker, gate):
+    holding = jobs("atomic", CONNECTIONS - 1, gate=gate)
+    at_gate(gate, CONNECTIONS - 1)
+    waiting = jobs("atomic", gate="/")
+    row, broker = waiting.get(), get_broker()
+    broker._send([Outgoing(row.kind, str(row.id), row.kind, None, "")] * 2 * THREADS)
+    wait_until(lambda: not broker.count_ready(row.kind))
+    assert ended(jobs("calling", gate="/"))[0].state == "done"
+    assert set(holding.values_list("state", flat=True)) == {"running"}
+    gate.touch()
+    assert {(row.state, row.attempts) for row in ended(holding | waiting)} == {("done", 1)}
 
 
 @pytest.mark.parametrize(
