@@ -21,6 +21,8 @@ from operations.dependencies import deadline
 
 #: Seconds; system calls do not accept infinity.
 _NO_LIMIT = 1e6
+#: Bytes that are written at once. They fit into a socket that is ready for more.
+_SLICE = 16_384
 #: A client makes 100 requests at once, and keeps no connection while it has more than 20. With
 #: higher limits, the time that it needs to choose a connection grows with their square.
 THREADS_PER_CLIENT = 16
@@ -130,7 +132,10 @@ class _Stream(httpcore.NetworkStream):
         return self._stream.read(max_bytes, _at_most(timeout, httpcore.ReadTimeout))
 
     def write(self, buffer: bytes, timeout: float | None = None) -> None:
-        self._stream.write(buffer, _at_most(timeout, httpcore.WriteTimeout))
+        # httpcore would give each system call the whole time-out again.
+        for start in range(0, len(buffer), _SLICE):
+            part = buffer[start : start + _SLICE]
+            self._stream.write(part, _at_most(timeout, httpcore.WriteTimeout))
 
     def close(self) -> None:
         self._stream.close()

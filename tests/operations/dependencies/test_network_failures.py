@@ -92,6 +92,24 @@ def test_a_response_that_arrives_byte_by_byte_is_given_up_in_time(
         wire.close()
 
 
+def test_an_upload_that_is_read_slowly_is_given_up_in_time() -> None:
+    """No single write waits for long, and the server would take the whole body in the end."""
+    size, received = 64 * 2**20, []
+
+    def sip(connection: socket.socket, over: threading.Event) -> None:
+        while not over.wait(0.02) and (part := connection.recv(2**18)):
+            received.append(len(part))
+
+    wire = Wire(sip)
+    client = BoundedClient(timeout=None)
+    try:
+        with pytest.raises(httpx.TimeoutException), within(0.5):
+            client.of_this_process().post(f"http://{wire.address}", content=bytes(size))
+        assert sum(received) < size / 2
+    finally:
+        wire.close()
+
+
 def test_a_call_with_many_requests_ends_with_the_total_time_out(locks: ValkeyServer) -> None:
     """Though the client has no time-out, and each request is quick."""
     patient = BoundedClient(timeout=None)
