@@ -11,15 +11,18 @@ import re
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from functools import wraps
+from functools import cache
 from types import FrameType
 from typing import Any
 
 import psycopg
 from billiard.exceptions import SoftTimeLimitExceeded
+from django.db import connections
+from django.db.backends.signals import connection_created
 from psycopg.pq import TransactionStatus
 
 _SAVEPOINT = "sekali_read"
+_UNDO = f"ROLLBACK TO {_SAVEPOINT}; RELEASE {_SAVEPOINT}"
 _SELECT = re.compile(r"[\s(]*(?:select|with)\b", re.IGNORECASE)
 _MORE_THAN_A_READ = re.compile(
     r";\s*\S|\b(?:insert|update|delete|merge|into|share|pg_export_snapshot)\b", re.IGNORECASE
@@ -31,32 +34,49 @@ _names: dict[str, set[str]] = {}
 
 
 def protect(is_in_coroutine: Callable[[], bool]) -> None:
-    """
+    """Apply this to the cursors of Django's connections. Sekali's own statements use other ones.
+
     :param is_in_coroutine: whether the query is for a coroutine, whose stack is another thread's
     """
-    execute = psycopg.ClientCursor.execute
 
-    @wraps(execute)
-    def protected(cursor: Any, query: Any, *args: Any, **kwargs: Any) -> Any:
-        raw = cursor.connection
-        if not (
-            _reads_in_transaction(query, raw)
-            and (is_in_coroutine() or _expects_the_limit(sys._getframe(1)))
-            and not _MORE_THAN_A_READ.search(query)
-        ):
-            return execute(cursor, query, *args, **kwargs)
-        query = f"SAVEPOINT {_SAVEPOINT}; {query}\n; RELEASE {_SAVEPOINT}"
-        try:
-            execute(cursor, query, *args, **kwargs)
-        except SoftTimeLimitExceeded as error:
-            if isinstance(error.__context__, psycopg.errors.QueryCanceled):
-                with suppress(psycopg.Error):  # it was cancelled before its savepoint
-                    raw.execute(f"ROLLBACK TO {_SAVEPOINT}; RELEASE {_SAVEPOINT}", prepare=False)
-            raise
-        cursor.nextset()
-        return cursor
+    def install(connection: Any, **_: Any) -> None:
+        raw = connection.connection
+        base = raw.cursor_factory if isinstance(raw, psycopg.Connection) else object
+        # With a pool, Django announces the same connection again for each use.
+        if issubclass(base, psycopg.ClientCursor) and not hasattr(base, "protects_reads"):
+            raw.cursor_factory = _protecting(base, is_in_coroutine)
 
-    psycopg.ClientCursor.execute = protected  # type: ignore[method-assign,assignment]
+    connection_created.connect(install, weak=False)
+    for each in connections.all(initialized_only=True):
+        install(each)
+
+
+@cache
+def _protecting(base: Any, is_in_coroutine: Callable[[], bool]) -> Any:
+    class Cursor(base):  # type: ignore[misc]
+        __slots__ = ()
+        protects_reads = True
+
+        def execute(self, query: Any, *args: Any, **kwargs: Any) -> Any:
+            raw = self.connection
+            if not (
+                _reads_in_transaction(query, raw)
+                and (is_in_coroutine() or _expects_the_limit(sys._getframe(1)))
+                and not _MORE_THAN_A_READ.search(query)
+            ):
+                return super().execute(query, *args, **kwargs)
+            query = f"SAVEPOINT {_SAVEPOINT}; {query}\n; RELEASE {_SAVEPOINT}"
+            try:
+                super().execute(query, *args, **kwargs)
+            except SoftTimeLimitExceeded as error:
+                if isinstance(error.__context__, psycopg.errors.QueryCanceled):
+                    with suppress(psycopg.Error):  # it was cancelled before its savepoint
+                        raw.execute(_UNDO, prepare=False)
+                raise
+            self.nextset()
+            return self
+
+    return Cursor
 
 
 def _reads_in_transaction(query: object, raw: psycopg.Connection[Any]) -> bool:

@@ -129,9 +129,9 @@ def _keep_executors_apart(loop: Any) -> None:
     """A handler's default executor serves only its own attempt, as under ``asyncio.run()``."""
     run_in_executor = loop.run_in_executor
 
-    def run(executor: Executor | None, function: Any, *args: Any) -> Any:
+    def run(executor: Executor | None, func: Any, *args: Any) -> Any:
         own = _executors.get([])
-        return run_in_executor(own[-1] if executor is None and own else executor, function, *args)
+        return run_in_executor(own[-1] if executor is None and own else executor, func, *args)
 
     async def shut_down(*_: Any, **__: Any) -> None:
         for executor in _executors.get([]):

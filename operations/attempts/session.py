@@ -327,7 +327,7 @@ class Session:
     def _may_close(self) -> bool:
         """A handler may give up its own state by closing the connection, but not middleware's."""
         if self._has_state():
-            if self.db.connection.closed or self.db.errors_occurred:
+            if self.db.connection.closed:
                 self._is_lost = True
             elif self._has_middleware_state:
                 self._is_lost = self.db.in_atomic_block

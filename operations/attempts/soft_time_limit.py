@@ -33,6 +33,7 @@ from django.db.transaction import TransactionManagementError
 from psycopg.pq import TransactionStatus
 
 from operations.attempts import cancelled_reads, safe_points
+from operations.database.prepared import was_cancelled
 from operations.observability import logs
 
 log = logs.get_logger(__name__)
@@ -43,6 +44,10 @@ QUERY_GRACE = 0.25
 PATIENCE, DATABASE_PATIENCE = 1.0, 5.0
 #: And in a write of the ORM, such as ``save()``.
 WRITE_PATIENCE = 1.0
+
+
+#: A frame and its instruction. Not the frame's id, which the next call of its function may get.
+_Place = tuple[FrameType | None, int]
 
 
 class Timer:
@@ -61,7 +66,7 @@ class Timer:
         self.has_fired = self.repeats_signal = False
         self._expired_at, self._cancelled_at = math.inf, -math.inf
         #: Where another thread has injected the exception.
-        self._injected_at: tuple[int, int] | None = None
+        self._injected_at: _Place | None = None
         self.cancel: Callable[[], object] | None = None
         #: The connection for whose answer the thread waits.
         self.query: psycopg.Connection[Any] | None = None
@@ -169,11 +174,12 @@ class Timer:
         """Set ``handler_is_running``, and return what it was."""
         with self.lock:
             previous, self.handler_is_running = self.handler_is_running, handler_is_running
+            self._injected_at = None  # the exception has arrived, and the frame can be freed
         return previous
 
 
-def _place(frame: FrameType | None) -> tuple[int, int]:
-    return id(frame), frame.f_lasti if frame else -1
+def _place(frame: FrameType | None) -> _Place:
+    return frame, frame.f_lasti if frame else -1
 
 
 class _Current(threading.local):
@@ -226,7 +232,10 @@ def watch_queries() -> None:
                 _interrupt_between_queries(own, raw)
         own.query = raw
         try:
-            return wait(raw, *args, **kwargs)
+            answers = wait(raw, *args, **kwargs)
+            if own.is_pending and was_cancelled(answers):
+                _interrupt_between_queries(own, raw)
+            return answers
         except psycopg.errors.QueryCanceled:
             _interrupt_between_queries(own, raw)
             raise

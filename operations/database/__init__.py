@@ -240,7 +240,7 @@ def persistently(
                 _pause(min(CONTENTION_PAUSE, 0.004 * 2**contended))
                 continue
             died = was_connected and (database.connection is None or database.connection.closed)
-            database.close()
+            _drop(database)
             if died and not reconnected:
                 reconnected = True
             elif time.monotonic() < deadline:
@@ -249,6 +249,12 @@ def persistently(
                 # PostgreSQL repeats itself on further lines.
                 reason = str(error).partition("\n")[0] or type(error).__name__
                 raise DatabaseUnavailable(reason) from error
+
+
+def _drop(database: BaseDatabaseWrapper) -> None:
+    if database.connection is not None:
+        database.connection.close()  # first, so that an attempt sees that its session is lost
+    database.close()
 
 
 @contextmanager

@@ -15,7 +15,7 @@ import psycopg
 from psycopg import abc, generators
 from psycopg.adapt import PyFormat, Transformer
 from psycopg.errors import error_from_result
-from psycopg.pq import ExecStatus, Format, TransactionStatus
+from psycopg.pq import DiagnosticField, ExecStatus, Format, TransactionStatus
 from psycopg.pq.abc import PGresult
 from psycopg.sql import quote
 from psycopg.types.string import StrDumper, StrDumperUnknown
@@ -177,6 +177,15 @@ class Plans:
             dropped = (f"DEALLOCATE {plan.name.decode()};" for plan in self._plans.values())
             self._cursor.execute("".join(dropped))
             self.forget()
+
+
+def was_cancelled(answers: object) -> bool:
+    """For what ``Connection.wait()`` returns. Here an error is an answer, and is raised later."""
+    return isinstance(answers, list) and any(
+        # A cursor on the server returns rows instead.
+        hasattr(each, "error_field") and each.error_field(DiagnosticField.SQLSTATE) == b"57014"
+        for each in answers
+    )
 
 
 def _specialized(sql: str, parameters: Row) -> tuple[str, list[Any]]:

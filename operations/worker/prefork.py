@@ -156,7 +156,8 @@ def _on_soft_time_limit(*_: object) -> None:
     """billiard raises wherever the child is. In an attempt only the handler may be interrupted."""
     if not current_task:
         return  # the signal is late
-    if not getattr(current_task, "is_operation", False):
+    # A plain task that a handler calls like a function becomes the current one.
+    if not (getattr(current_task, "is_operation", False) or soft_time_limit.timer().recording):
         raise SoftTimeLimitExceeded
     interrupt_handler()
 

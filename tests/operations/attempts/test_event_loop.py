@@ -44,6 +44,19 @@ def test_attempts_share_a_loop_that_plain_handlers_do_not_use(db):
     assert row(first).result == row(second).result != row(plain).result
 
 
+def test_the_loop_takes_the_keyword_arguments_of_asyncio(db):
+    async def by_name():
+        loop = asyncio.get_running_loop()
+        loop.set_default_executor(executor=ThreadPoolExecutor(1))
+        number = await loop.run_in_executor(executor=None, func=lambda: 7)
+        await loop.shutdown_default_executor()
+        return number
+
+    handle = start(by_name)
+    drain()
+    assert row(handle).result == 7
+
+
 def test_a_default_executor_serves_only_the_attempt_that_set_it(db):
     def helper():
         return asyncio.to_thread(lambda: threading.current_thread().name.rpartition("_")[0])

@@ -4,7 +4,7 @@ from contextlib import contextmanager, nullcontext, suppress
 
 import pytest
 from django.contrib.auth.models import User
-from django.db import connection, transaction
+from django.db import DatabaseError, connection, transaction
 from django.db.backends.signals import connection_created
 from django.db.models import Count, F, Func, Max, Value
 from django.db.models.functions import Cast, Coalesce, Lower, Now, TruncDay
@@ -198,6 +198,20 @@ def test_a_handler_that_closes_its_connection_gives_up_only_its_own_state(as_wor
     assert attempt(work.enqueue()).result == [False, None]
     middleware("SET app.tenant = 'a'")
     assert attempt(work.enqueue()).result[1] == "a"
+
+
+def test_a_handler_may_close_its_connection_after_an_error(as_worker):
+    @operation("t.recovering", atomic=False)
+    def work():
+        sql("SET work_mem = '9MB'")
+        try:
+            sql("SELECT no_such_function()")
+        except DatabaseError:
+            connection.close()
+        return sql("SELECT 1")
+
+    as_worker()
+    assert attempt(work.enqueue()).result == 1
 
 
 @pytest.mark.parametrize("by", ["middleware", "handler"])

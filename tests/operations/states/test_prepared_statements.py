@@ -251,3 +251,8 @@ def test_rows_are_the_same_with_any_options_of_the_project(prepared, settings, m
     sql = "SELECT %(at)s AS at, %(data)s::jsonb AS data"
     rows = fetch_all(sql, {"at": at, "data": '"7"'}, prepared=prepared, indexed=True)
     assert rows == [{"at": at, "data": "7"}]
+
+
+def test_the_rows_of_a_cursor_on_the_server_are_no_cancellation():
+    """The soft time limit asks this about whatever a wait for the database has returned."""
+    assert not prepared.was_cancelled([("57014",)])

@@ -108,7 +108,16 @@ def test_a_celery_task_enqueues_without_the_workers_timeouts():
     assert caller.result["timeout"] != in_a_query == in_enqueue
 
 
-BUSY = ("python", "long query", "short queries", "transactions", "other database", "program")
+@pytest.mark.parametrize("kind", ["looking", "looking_awaited"])
+def test_a_handler_that_may_catch_the_soft_limit_sees_the_operation_it_has_enqueued(kind):
+    assert_done_at_once(rows := ordinary(kind))
+    assert rows.get().result == "pending"
+
+
+BUSY = (
+    *("python", "long query", "short queries", "transactions", "other database", "program"),
+    "enqueue",
+)
 
 
 @pytest.mark.parametrize("kind", ["late", pytest.param("late_awaited", marks=pytest.mark.full)])
@@ -124,6 +133,7 @@ def test_the_soft_limit_arrives_as_itself_and_the_handler_can_write_afterwards(k
     ("kind", "how"),
     [
         *(("late_atomic", how) for how in ("long query", "short queries", "short writes")),
+        ("late_atomic", "plain task"),
         ("late_atomic_awaited", "long query"),
         ("late_atomic_by_alias", "long query"),
     ],
@@ -149,6 +159,11 @@ def test_a_program_ends_with_its_timed_out_attempt(tmp_path):
     pids = [*labels(rows), file.read_text()]
     assert len(pids) == 5
     wait_until(lambda: all(is_gone(int(pid)) for pid in pids))
+
+
+@pytest.mark.full
+def test_a_program_that_starts_after_the_soft_limit_may_finish():
+    assert [row.result for row in ended(ordinary("falling_back", 3))] == [0] * 3
 
 
 @pytest.mark.full

@@ -9,12 +9,14 @@ import uuid
 from contextlib import closing, nullcontext, suppress
 
 from asgiref.sync import sync_to_async
+from celery import shared_task
 from celery.exceptions import SoftTimeLimitExceeded
 from django.db import connection, transaction
 from django.db.models import Func
 
 from operations import operation
 from operations.attempts import soft_time_limit
+from operations.database import fetch_one
 from tests.lab.scripted.models import Counter, Effect
 from tests.operations.worker.threaded.operations import select, write
 
@@ -72,7 +74,7 @@ def add_hook(claim):
 
 
 operation("ordinary.locking", atomic=False, **PATIENT)(lock_around_queries)
-operation("ordinary.hooked", **PATIENT)(add_hook)
+hooked = operation("ordinary.hooked", **PATIENT)(add_hook)
 
 
 @operation("ordinary.setting", atomic=False, **PATIENT)
@@ -109,6 +111,10 @@ def be_busy(how):
     while True:
         if how == "long query":
             select("SELECT pg_sleep(600)")
+        elif how == "enqueue":  # it may wait for a row, in a statement of this type
+            fetch_one("SELECT pg_sleep(600)", {}, prepared=True)
+        elif how == "plain task":
+            plain_task("long query")
         elif how == "other database":
             with closing(connection.copy()) as other, other.cursor() as cursor:
                 cursor.execute("SELECT pg_sleep(600)")
@@ -122,6 +128,9 @@ def be_busy(how):
         elif how != "python":
             with transaction.atomic() if how == "transactions" else nullcontext():
                 Effect.objects.exists()
+
+
+plain_task = shared_task(be_busy, name="ordinary.plain_task")
 
 
 def catch_the_limit(claim, how):
@@ -168,6 +177,25 @@ async def late_atomic_awaited(claim, how: str):
         await sync_to_async(write)(claim, "caught")
 
 
+def enqueue_and_look():
+    handle = hooked.enqueue()
+    handle.refresh()
+    return handle.state
+
+
+@operation("ordinary.looking", **PATIENT)
+def looking() -> str:
+    try:
+        return enqueue_and_look()
+    except SoftTimeLimitExceeded:
+        return "too late"
+
+
+@operation("ordinary.looking_awaited", **PATIENT)
+async def looking_awaited() -> str:
+    return await sync_to_async(enqueue_and_look)()
+
+
 @operation("ordinary.careless", **HASTY)
 def careless(claim):
     with suppress(Exception):
@@ -186,6 +214,13 @@ async def parent_awaited(claim):
     program = await asyncio.create_subprocess_exec("sleep", "600")
     await sync_to_async(write)(claim, str(program.pid))
     await program.wait()
+
+
+@operation("ordinary.falling_back", atomic=False, **STARTING)
+def falling_back() -> int:
+    with suppress(SoftTimeLimitExceeded):
+        subprocess.run(["sleep", "600"], check=False)
+    return subprocess.run(["sleep", "1"], check=False).returncode
 
 
 @operation("ordinary.shell", atomic=False, soft_time_limit=3, time_limit=5)
