@@ -160,6 +160,8 @@ class Executor:
     def park(self, id: uuid.UUID, kind: Kind) -> DeliveryOutcome:
         """Have an operation sent again when it can start. Drop any other message."""
         try:
+            if kind.unique:
+                patiently(lambda: claims.knock([id]))
             woken = patiently(lambda: deferral.set_aside(id, kind.name))
         except RowLocked:
             woken = []  # it still counts as sent, so the dispatcher finds its message lost

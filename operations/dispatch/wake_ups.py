@@ -71,6 +71,8 @@ class Waker:
                 backlog = self._backlogs[name]
                 if name in held or allowed is not None:
                     backlog.held_at = due[name].seen_at
+                if name in held:  # workers drop its wake-ups now, so none is worth waiting for
+                    backlog.sent_at, backlog.delay = -math.inf, 0
                 if name in limited:
                     self._plan(backlog, held.get(name))
                 if name in held or left <= 0:

@@ -4,7 +4,7 @@ import math
 import re
 from typing import NamedTuple
 
-#: Each start is a row until its period is over, and a claim counts those of its key.
+#: Each start is a row until its period is over.
 MAX_COUNT = 100_000
 #: The length of each unit of time.
 SECONDS = {

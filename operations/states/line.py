@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 from operations.database import Rider, Row
 from operations.kinds import Kind
-from operations.states import claims, next_up
+from operations.states import claims, next_up, rates
 from operations.states.claimed_row import ClaimedRow
 from operations.states.claims import ClaimRequest
 
@@ -60,7 +60,8 @@ class Line:
     def add(self, row: Row) -> None:
         """Note a new operation. It is next if the last look has left nothing else."""
         with self._lock:
-            if self._is_complete and not self._rows:
+            # A look does not see throttled operations, which have waited for the same room.
+            if self._is_complete and not self._rows and not self.kind.rate_key:
                 self._rows.append(row)
 
     def continue_with(self, id: uuid.UUID, resource: str) -> None:
@@ -137,6 +138,8 @@ class Line:
         with self._looking:
             if self.is_fresh and self._rows and not passed:
                 return True  # another thread has just looked
+            if self.kind.rate_key:  # or new operations would get the room before the dispatcher
+                rates.unthrottle([self.kind])
             size = min(FEW + self._used * 5 // 4, next_up.PAGE) + len(passed)
             is_costly = self._lasts > FRESH and self.is_fresh
             # After a look that was cut off, the workers that it has woken wake the next ones.
@@ -150,6 +153,8 @@ class Line:
                     else next_up.look(self.kind, size, is_deep=not was_complete)
                 )
                 self._looked_at, self._lasts = time.monotonic(), pages * PER_PAGE
+                if thorough and not rows:  # a limit may hide a backlog, which must start first
+                    self._looked_at = -math.inf
             rows = [row for row in rows if row["id"] not in passed]
             with self._lock:
                 self._rows, self._used = deque(rows), 0

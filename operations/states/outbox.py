@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from operations.database import execute, fetch_all
 from operations.kinds import Kind, registry
-from operations.states import next_up
+from operations.states import claims, next_up
 from operations.states.messages import Envelope, messages
 from operations.states.next_up import LANE
 from operations.states.shared_sql import IN_LINE, IS_DUE
@@ -134,6 +134,8 @@ def enqueue_due(
             parameters = {"ids": list(lanes), "limit": most - len(marked), "lost_after": age}
             sent = {row["id"]: row for row in fetch_all(_MARK_SENT, parameters, indexed=True)}
             marked += messages(sent[id] for id in lanes if id in sent)
+            if kind.unique and len(sent) < len(lanes):
+                claims.knock([id for id in lanes if id not in sent])
             if sent:
                 next_up.served[name] = lanes[marked[-1].id]
             if len(rows) < wanted or wanted >= next_up.PAGE:

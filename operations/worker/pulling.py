@@ -17,9 +17,10 @@ from operations import dependencies
 from operations.attempts import Claim, DeliveryOutcome
 from operations.attempts.executor import Executor, patiently, without_attempt
 from operations.broker import BrokerUnavailable, get_broker, wake_ups
+from operations.controls import kind_controls
 from operations.database import Rider
 from operations.kinds import Kind
-from operations.states import outbox, reading
+from operations.states import next_up, outbox, rates, reading
 from operations.states.line import Line
 from operations.states.messages import Envelope
 
@@ -127,12 +128,28 @@ class Turn:
 
         :param name_next: send the messages of the next operations
         """
+        name_next = name_next and self._breaker() == "closed"
+        if name_next and patiently(lambda: self._would_overtake(id)):
+            self._name_next(at_least=1)
+            return without_attempt(id, self._kind.name, DeliveryOutcome.BUSY, is_expected=True)
         executor = self._new_executor()
         if (claim := executor.claim(id, self._kind, sent_at)) is None:
             return executor.park(id, self._kind)
-        if name_next and self._breaker() == "closed":
+        if name_next:
             self._name_next()
         return self._attempt(executor, claim)
+
+    def _would_overtake(self, id: uuid.UUID) -> bool:
+        """A limit keeps a backlog out of the queue, so a new call's message finds that empty."""
+        kind = self._kind
+        if not (kind.rate or kind.name in kind_controls.held_kinds()):
+            return False
+        named = reading.named(id, kind.name)
+        if named is None or named["is_marked"] or not named["is_due"]:
+            return False
+        if kind.rate_key:
+            rates.unthrottle([kind])
+        return any(first["id"] != id for first in next_up.choose(kind, 1).rows)
 
     def _breaker(self) -> str:
         """The state of the least available dependency."""
@@ -144,10 +161,10 @@ class Turn:
         line = self._line
         get_broker().wake([Envelope(id, line.kind.name, line.held_at) for id in line.peek(count)])
 
-    def _name_next(self) -> None:
+    def _name_next(self, at_least: int = 0) -> None:
         broker = get_broker()
         try:
-            room = 0 if broker.paused else broker.wake_ups.room(self._kind.queue)
+            room = 0 if broker.paused else max(at_least, broker.wake_ups.room(self._kind.queue))
             if room > 0:
                 broker.try_publish_all(outbox.enqueue_due([self._kind.name], room))
         except (BrokerUnavailable, Error):

@@ -17,7 +17,7 @@ from operations.broker import get_broker
 from operations.dispatch import wake_ups
 from operations.dispatch.dispatcher import Dispatcher
 from operations.kinds import registry
-from operations.models import BrokerMark, Operation
+from operations.models import BrokerMark, Operation, RateStart
 from operations.states.ending_types import Done
 from tests.lab.accepting import accept, backlog
 from tests.lab.processes import Stack
@@ -145,6 +145,22 @@ def test_a_message_lost_in_a_shared_queue_is_sent_again_ever_more_rarely(client,
     assert not resent_after(10_000, with_workers=False)
     found = [resent_after(seconds, with_workers=True) for seconds in (1, 1799, 1, 1)]
     assert found == [True, False, True, False]
+
+
+@database_only
+def test_a_rate_that_has_room_again_gets_a_message_in_a_shared_queue(client):
+    """The front of its line need not have moved, since lanes take turns."""
+    job = operation("t.rated", queue="shared", rate="1/h")(lambda: None)
+    _, other = (job.using(scope=scope).enqueue() for scope in "ab")
+    client.delete("shared")
+    client.lpush("shared", "of another sender")
+    dispatcher = Dispatcher(get_broker())
+    assert rounds(dispatcher) == 1
+    client.ltrim("shared", -1, -1)
+    assert states.claim(other.id, "t.rated", claimed_by="w", fifo=False)
+    assert dispatcher.round() == 0
+    RateStart.objects.update(until=F("until") - timedelta(hours=1))
+    assert rounds(dispatcher) == 1
 
 
 @database_only

@@ -16,7 +16,7 @@ from operations.diagnostics.doctor import work
 from operations.dispatch.dispatcher import Dispatcher
 from operations.models import Operation, Schedule, Step
 from operations.schedules import Scheduler
-from operations.states import steps
+from operations.states import outbox, steps
 from operations.states.line import Line
 from tests.lab.waiting import wait_until
 from tests.operations.attempts.running import attempt, elsewhere, row, sql
@@ -58,12 +58,13 @@ def test_a_joined_operation_starts_only_after_the_commit_and_holds_no_worker(ind
 
 
 @pytest.mark.matrix(quick=1)
+@pytest.mark.parametrize("way", ["pulled", "woken", "sent"])
 @pytest.mark.parametrize(
     "options",
     [{}, {"expires": DAY}, {"debounce": timedelta(seconds=1), "max_delay": timedelta(seconds=1)}],
     ids=["unique", "expires", "debounce"],
 )
-def test_callers_that_overlap_do_not_keep_a_merged_operation_from_starting(options):
+def test_callers_that_overlap_do_not_keep_a_merged_operation_from_starting(options, way):
     job = operation("t.merged", unique="all", **options)(lambda: None)
     first = job.enqueue()
     Operation.objects.update(created_at=Now() - DAY, not_before=Now(), due_at=Now(), asleep=False)
@@ -75,9 +76,16 @@ def test_callers_that_overlap_do_not_keep_a_merged_operation_from_starting(optio
                 joined.append(job.enqueue().id)
                 stopping.wait(0.1)
 
+    def sent():
+        outbox.enqueue_due([job.kind.name], 10)
+        return [first.id] if row(first).sent_at else []
+
     def has_run():
         executor = Executor("w", Session())
-        if claim := executor.claim(Line(job.kind), job.kind, None):
+        if way != "pulled":
+            for id in [first.id] if way == "woken" else sent():
+                executor.execute(id, job.kind, None)
+        elif claim := executor.claim(Line(job.kind), job.kind, None):
             executor.attempt(claim)
         return row(first).state == "done"
 

@@ -23,7 +23,7 @@ from operations.housekeeping.statistics import analyze_outgrown_tables
 from operations.kinds import registry
 from operations.kinds.rate import parse_rate
 from operations.models import Operation, RateStart, ThrottledKey
-from operations.states import deferral, next_up, rates
+from operations.states import deferral, line, next_up, rates, reading
 from operations.states.ending_types import Done, Retry
 from operations.testing import drain
 from tests.lab.accepting import operator
@@ -218,6 +218,20 @@ def test_a_caller_takes_no_room_from_the_backlog(rate_key):
     an_hour_passes()
     job.enqueue()
     assert work() == ids[2:]
+
+
+@pytest.mark.parametrize("rate_key", ["", "{account}"])
+def test_the_message_of_a_new_call_starts_the_backlog(rate_key, monkeypatch):
+    """It reaches a worker that has just found no room, and comes before the dispatcher."""
+    monkeypatch.setattr(line, "FRESH", 600)
+    monkeypatch.setattr(line, "LONGEST", 600)
+    job = declare(rate="2/h", rate_key=rate_key)
+    ids, known = many(job, "aaaa"), line.Line(job.kind)
+    assert [pull(KIND, known).id for _ in range(2)] == ids[:2]
+    assert pull(KIND, known) is None
+    an_hour_passes()
+    known.add(reading.named(job.enqueue().id, KIND))
+    assert [pull(KIND, known).id for _ in range(2)] == ids[2:]
 
 
 def test_no_second_has_more_starts_than_the_rate():

@@ -12,8 +12,10 @@ from deploy.local.ports import HOST
 from operations import operation
 from operations.broker import get_broker
 from operations.broker.messages import Outgoing
+from operations.controls import kind_controls
 from operations.models import DeadLetter, Operation
 from operations.states import Envelope
+from tests.lab.accepting import operator
 from tests.lab.processes import answers
 from tests.lab.waiting import wait_until
 from tests.operations.worker.test_sekali_worker import django, start
@@ -133,6 +135,16 @@ def test_what_relies_on_tasks_gets_one_per_attempt(stack, job, obstacle):
         job.enqueue()
     start(stack, "--no-dispatcher", OBSTACLE=obstacle, **PROJECT)
     assert count_tasks() == 9
+
+
+@pytest.mark.full
+def test_with_a_message_for_each_attempt_a_new_call_does_not_pass_a_limited_backlog(stack, job):
+    kind_controls.change("pulling.job", operator(), "a test", max_running=1)
+    waiting = [each.id for each in job.enqueue_many([{}] * 2)]
+    stack.lab.broker.flush()
+    get_broker().publish([Envelope(job.enqueue().id, "pulling.job")])
+    start(stack, "--no-dispatcher", OBSTACLE="rate_limit", **PROJECT)
+    assert wait_until(effects)[0] == waiting[0]
 
 
 @pytest.mark.full
