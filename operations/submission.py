@@ -111,6 +111,8 @@ class Submission:
     sent: Payload | None = None
     input: payload.Input | None = None
     is_partial: bool = False
+    #: Only requests with the same variant count as the same under ``unique``.
+    variant: str = ""
 
     def __post_init__(self) -> None:
         if self.kind.alias_of:
@@ -290,7 +292,8 @@ class Submission:
         if not self.kind.unique:
             return None
         values = payload.template_values(self.kind, self.input)
-        return self.kind.unique_key_of(owner=self.owner, scope=self.scope, payload=values)
+        key = self.kind.unique_key_of(owner=self.owner, scope=self.scope, payload=values)
+        return digest({"key": key, "variant": self.variant}) if self.variant else key
 
     def input_columns(self) -> dict[str, Any]:
         """The id of the new row, and the values that depend on the input."""
@@ -321,6 +324,7 @@ class Submission:
             precondition=self.precondition,
             retention=kind.key_retention,
             send=self.send and kind.relayed,
+            has_rate=bool(kind.rate),
         )
 
     def _insert_within(self, quota: quotas.Quota) -> dict[str, Any] | None:

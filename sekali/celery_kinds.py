@@ -1,6 +1,5 @@
 """What the rest of Sekali must know about the kinds of ``operations.celery``."""
 
-from collections.abc import Callable
 from typing import Any
 
 #: Begins their names, which therefore never replace the task itself in a worker's registry.
@@ -11,8 +10,8 @@ NO_LIMIT = 10**9
 IS_PLANNED_RETRY = (
     f"(outcome = 'retry' AND error_type = 'Retry' AND starts_with(kind, '{CELERY_PREFIX}'))"
 )
-#: Every dispatcher calls these in each round. A project without durable tasks has none.
-DISPATCHER_STEPS: list[Callable[[], object]] = []
+#: The members of a payload's ``celery`` that name a call. They outlast a debounce.
+IDENTITY = ("id", "correlation_id", "root_id", "parent_id")
 
 
 def problem_with_edit(old: dict[str, Any], new: dict[str, Any]) -> str:

@@ -119,5 +119,7 @@ def _why_left_to_celery(app: Any, task: Any, kwargs: Any, options: dict[str, Any
 
 
 def _address(connection: Any) -> tuple[Any, ...]:
-    hosts = connection.alt or (connection.hostname, connection.port)
+    # kombu fills in the default port when it copies a connection, as for its pool.
+    port = connection.port or connection.transport.default_connection_params.get("port")
+    hosts = connection.alt or (connection.hostname, port)
     return connection.transport_cls, connection.virtual_host, *hosts

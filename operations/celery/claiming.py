@@ -5,18 +5,19 @@ must send no signal.
 """
 
 import os
+import traceback
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
-from functools import cache
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from functools import cache, partial
 from typing import Any, TypeVar
 
 from billiard.einfo import ExceptionInfo
 from celery import states as task_states
 from celery.app.trace import TraceInfo, trace_ok_t
 from celery.exceptions import Ignore, SoftTimeLimitExceeded
-from django.db import transaction
+from django.db import Error, connections, transaction
 
-from operations.attempts import executor, stored_log
+from operations.attempts import closing, executor, stored_log
 from operations.attempts.claim import Claim
 from operations.attempts.endings import AnyEnding, DeliveryOutcome
 from operations.attempts.executor import Executor
@@ -27,6 +28,7 @@ from operations.celery.own_connection import Loan
 from operations.celery.publishing import Ticket
 from operations.database import DatabaseUnavailable
 from operations.kinds import Kind
+from operations.middleware import chain
 from operations.observability import logs
 
 log = logs.get_logger(__name__)
@@ -72,8 +74,7 @@ def _attempt(delivery: running.Delivery) -> DeliveryOutcome | None:
     token = running.delivered.set(delivery)
     try:
         _collect_logs(os.getpid())
-        kind = declaration.kind_of(delivery.task)
-        assert kind is not None
+        kind = declaration.stored_kind(delivery.task, delivery.ticket.kind)
         return ProjectExecutor(delivery.ticket).execute(delivery.ticket.id, kind, None)
     except Exception as error:
         # It is no failure of the task. The dispatcher sends the message again.
@@ -100,6 +101,29 @@ def _ignored() -> Any:
     except Ignore as error:
         info = TraceInfo(task_states.IGNORED, error)
         return trace_ok_t(ExceptionInfo(internal=True), info, None, None)
+
+
+@contextmanager
+def _keeping_sessions_of_middleware() -> Iterator[None]:
+    """Celery closes connections around a task, which is inside middleware. Close them after it."""
+    spared = set()
+
+    def may_close(db: Any) -> bool:
+        modules = (frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(None))
+        if "celery.fixups.django" not in modules:
+            return True
+        spared.add(db)
+        return False
+
+    try:
+        with ExitStack() as stack:
+            for db in connections.all() if chain.surrounds_attempts() else ():
+                stack.enter_context(closing.only_if(db, partial(may_close, db)))
+            yield
+    finally:
+        for db in spared:
+            with suppress(Error):
+                db.close()
 
 
 class ProjectSession(Session):
@@ -139,7 +163,7 @@ class ProjectExecutor(Executor):
             return super().execute(id, kind, sent_at)
 
     def run(self, claim: Claim) -> AnyEnding:
-        with self._loan.suspended():
+        with self._loan.suspended(), _keeping_sessions_of_middleware():
             return super().run(claim)
 
     def release(self, claim: Claim) -> None:

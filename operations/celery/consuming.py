@@ -8,7 +8,7 @@ import os
 import secrets
 import uuid
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -40,6 +40,7 @@ from operations.celery.publishing import Ticket
 from operations.choices import Category
 from operations.database import Row, execute, fetch_one, persistently
 from operations.errors import ClaimLost
+from operations.middleware import chain
 from operations.observability import logs
 from operations.states import cancellation, claims, operation_errors, rescue
 from operations.states.ending_types import Dead
@@ -50,7 +51,9 @@ log = logs.get_logger(__name__)
 
 #: Each attempt gets a message of its own, so an older one says nothing about a later attempt.
 _IS_AWAITED = "o.state = 'pending' AND COALESCE(o.epoch, 0) = %(epoch)s"
-_READ = f"SELECT {_IS_AWAITED} AS is_awaited FROM operations_operation o WHERE id = %(id)s"  # noqa: S608
+_READ = f"""
+SELECT {_IS_AWAITED} AS is_awaited, captured, scope FROM operations_operation o WHERE id = %(id)s
+"""  # noqa: S608
 _IS_OURS = f"o.id = %(id)s AND ({_IS_AWAITED} OR o.claimed_by = %(claimed_by)s) IS TRUE"
 _TAKE_ANNOUNCEMENT = """
 UPDATE operations_operation SET announced = true
@@ -117,8 +120,9 @@ def _receive_later(consumer: Any, message: Any) -> None:
 
 def _is_duplicate(message: Any, ticket: Ticket) -> bool:
     """Celery would announce it, and then lose track of the request that has the same id."""
-    held = getattr(state.requests.get(message.headers.get("id")), "ticket", None)
-    if held and (held.id, held.epoch) == (ticket.id, ticket.epoch):
+    request: Any = state.requests.get(message.headers.get("id"))
+    held = getattr(request, "ticket", None)
+    if held and (held.id, held.epoch) == (ticket.id, ticket.epoch) and _is_alive(request):
         return True
     if not (ticket.is_resent or (message.delivery_info or {}).get("redelivered")):
         return False
@@ -126,6 +130,14 @@ def _is_duplicate(message: Any, ticket: Ticket) -> bool:
         row = _read(ticket.id, ticket.epoch)
         return row is not None and not row["is_awaited"]
     return False  # the claim decides
+
+
+def _is_alive(request: Any) -> bool:
+    """When it reconnects, Celery 5.6 discards prefetched requests, but still finds them by id."""
+    scheduled = getattr(state, "scheduled_requests", ())
+    return any(
+        request in each for each in (state.reserved_requests, state.active_requests, scheduled)
+    )
 
 
 def _read(id: uuid.UUID, epoch: int = 0) -> Row | None:
@@ -170,17 +182,31 @@ class _Request:
             return self._celery.on_failure(exc_info, *args, **options)
 
         error = getattr(exc_info.exception, "exc", None) or exc_info.exception
+        if isinstance(error, Reject):
+            with self._callers_context():
+                return as_celery()
         if not self.ticket or options.get("return_ok") or isinstance(error, Terminated):
             return as_celery()
         is_lost = isinstance(error, WorkerLostError | SystemExit | KeyboardInterrupt)
         # Celery 5.6 ignores this option.
         is_retried = hasattr(Task, "retry_on_worker_lost") and self.task.retry_on_worker_lost
         if is_lost and not is_retried and self._rescue():
-            # Celery would call ``link_error`` and fail the chord, although the task runs again.
-            state.task_ready(self)
-            self._celery.acknowledge()
-            return self._celery.send_event("task-retried", exception=repr(error), traceback="")
+            return self._report_retry(error)
         return self._end(error, as_celery)
+
+    def _callers_context(self) -> AbstractContextManager[None]:
+        """For the ``link_error`` that Celery sends from here, where no middleware runs."""
+        if self.ticket and chain.installed():
+            with _own_statements():
+                if row := _read(self.ticket.id):
+                    return chain.inheriting(row["captured"], row["scope"])
+        return nullcontext()
+
+    def _report_retry(self, error: BaseException) -> Any:
+        """Celery would call ``link_error`` and fail the chord, although the task runs again."""
+        state.task_ready(self)
+        self._celery.acknowledge()
+        return self._celery.send_event("task-retried", exception=repr(error), traceback="")
 
     def on_timeout(self, soft: bool, timeout: float) -> Any:
         def as_celery() -> Any:
@@ -203,7 +229,8 @@ class _Request:
 
     def _announce_revoked(self, reason: str, terminated: bool, signum: Any, expired: bool) -> None:
         if not self.ticket or self._cancel_operation(expired=expired) or terminated:
-            self._celery._announce_revoked(reason, terminated, signum, expired)
+            with self._callers_context():
+                self._celery._announce_revoked(reason, terminated, signum, expired)
             return
         # It has been announced, or has ended otherwise. A chord must count it only once.
         state.task_ready(self)
@@ -241,11 +268,13 @@ class _Request:
         is_first = self._claim is None
         claim = self._claim = self._claim or self._find_claim(error)
         if claim is None:
-            return as_celery()
+            # The limit also runs while the child waits for the database.
+            is_repeated = isinstance(error, TimeLimitExceeded) and self._rescue()
+            return self._report_retry(error) if is_repeated else as_celery()
         run = running.Run(self.task, claim, self.request_dict, state=FAILURE, error=error)
         try:
             # Celery reports a hard time limit twice. Within a run, ``link_error`` is stored once.
-            with run.entered():
+            with run.entered(), chain.inheriting(claim.row.captured, claim.scope):
                 return as_celery()
         finally:
             if self.is_requeued:
@@ -256,9 +285,9 @@ class _Request:
                     _free(claim.resource, claim.id, claim.row.claimed_by)
 
     def _find_claim(self, error: BaseException) -> Claim | None:
-        ticket, kind = self.ticket, declaration.kind_of(self.task)
+        ticket = self.ticket
         assert ticket is not None
-        assert kind is not None
+        kind = declaration.stored_kind(self.task, ticket.kind)
         session = claiming.ProjectSession()
         with _own_statements():
             find = partial(claims.claim_made, ticket.id, kind.name, claimed_by=ticket.claimed_by)

@@ -9,17 +9,16 @@ from typing import Any
 
 from celery.utils.time import rate
 from django.core.exceptions import ImproperlyConfigured
-from django.utils.module_loading import import_string
 
 from operations.attempts.claim import Claim
 from operations.celery import codec, hiding, routes, selection, tracing
-from operations.celery.message import MEMBERS
+from operations.celery.message import MEMBERS, OWN, Message
 from operations.celery.selection import options_of
 from operations.errors import UnknownKind
 from operations.kinds import Kind, registry
 from operations.kinds.kind import names_in
 from sekali.annotations import signature_of
-from sekali.celery_kinds import CELERY_PREFIX, DISPATCHER_STEPS, NO_LIMIT
+from sekali.celery_kinds import CELERY_PREFIX, NO_LIMIT
 
 #: What ``sekali=`` takes. For retries, time limits and schedules, Celery's own options apply.
 OPTIONS = frozenset(
@@ -43,6 +42,13 @@ def kind_of(task: Any, queue: str | None = None) -> Kind | None:
     if queue in (None, own.queue):
         return own
     return registry.get(_name(task, queue)) if queue in options_of(task).get("queues", ()) else None
+
+
+def stored_kind(task: Any, name: str) -> Kind:
+    """The kind of a stored call. ``DurableTask`` may have left it in one of the task's queues."""
+    own = kind_of(task)
+    assert own is not None
+    return registry.get(name) if name in tasks and tasks[name].name == task.name else own
 
 
 def declare(task: Any) -> Kind:
@@ -76,21 +82,16 @@ def declare(task: Any) -> Kind:
     )
     handler.is_atomic = bool(is_atomic)  # type: ignore[attr-defined]
     fields = {"relayed": relayed, "shown": partial(hiding.shown, task, _parameters)}
+    fields["edited"] = partial(_with_copies, task)
 
     def register(name: str, queue: str) -> Kind:
         tasks[name] = task
         own = options | {"queue": queue}
         return registry.register(name, handler, None, own, again=True, **fields)
 
-    if _dispatch not in DISPATCHER_STEPS:
-        DISPATCHER_STEPS.append(_dispatch)
     for queue in others:
         register(_name(task, queue), queue)
     return register(_name(task), routes.own_queue(task))
-
-
-def _dispatch() -> None:
-    import_string("operations.celery.dispatching.step")()  # it needs this module
 
 
 def _limits(task: Any, options: dict[str, Any]) -> dict[str, Any]:
@@ -149,6 +150,14 @@ def named_arguments(task: Any, args: Any, kwargs: Any) -> dict[str, Any]:
     bound.apply_defaults()
     values = codec.encode({name: bound.arguments[name] for name in names}, task.serializer)
     return {name: codec.packed(value) for name, value in values.items()}
+
+
+def _with_copies(task: Any, payload: dict[str, Any]) -> dict[str, Any]:
+    """The copies must follow the arguments, or the task would hold another call's resource."""
+    if not _copied(task) or payload["celery"].get(OWN, {}).get("opaque"):
+        return payload
+    args, kwargs, _ = Message.stored(task, payload).request(task.app)
+    return payload | named_arguments(task, args, kwargs)
 
 
 def _copied(task: Any) -> set[str]:

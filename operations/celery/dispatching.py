@@ -38,7 +38,7 @@ _TIMEOUTS = dict.fromkeys(
 
 _NOTE = f"CASE WHEN attempts > 0 THEN ({running.LAST_NOTE.format(id='o.id')}) END AS note"
 _CALLS = f"""
-SELECT id, kind, payload, attempts, epoch, sent_at, {_NOTE}
+SELECT id, kind, payload, epoch, sent_at, {running.IS_REPLAY} AS is_replay, {_NOTE}
 FROM unnest(%(ids)s::uuid[]) WITH ORDINALITY AS given (id, place)
 JOIN operations_operation AS o USING (id)
 WHERE (state = 'pending' AND sent_at IS NOT NULL) IS TRUE ORDER BY place
@@ -220,9 +220,9 @@ def _message_of(task: Any, row: Row, *, is_resent: bool) -> tuple[Message, Ticke
     message = Message.stored(task, running.next_call(row["payload"], row["note"]))
     message.headers.setdefault("id", str(row["id"]))
     line = publishing.line_of(message.queue, message.options.get("priority"))
-    is_replay = row["attempts"] == 0 and row["epoch"] is not None
     sent = row["sent_at"].timestamp()
-    return message, Ticket(row["id"], sent, row["epoch"] or 0, line, is_resent, is_replay)
+    epoch = row["epoch"] or 0
+    return message, Ticket(row["id"], sent, epoch, line, is_resent, row["is_replay"], row["kind"])
 
 
 def _app_of(task: Any, name: str) -> Any:

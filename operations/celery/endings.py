@@ -20,6 +20,7 @@ from operations.celery import declaration, publishing, results, running, selecti
 from operations.celery.message import Message
 from operations.choices import State
 from operations.database import Row, execute, fetch_all, fetch_one
+from operations.middleware import chain
 from operations.observability import logs
 from sekali.celery_kinds import CELERY_PREFIX
 
@@ -45,7 +46,7 @@ WHERE id = (
     SELECT id FROM operations_operation WHERE id = %(id)s AND ({_IS_UNANNOUNCED}) IS TRUE
     FOR NO KEY UPDATE SKIP LOCKED
 )
-RETURNING id, kind, state, error, payload, attempts,
+RETURNING id, kind, state, error, payload, attempts, captured, scope,
     ({running.LAST_NOTE.format(id="o.id")}) AS note,
     payload #> '{{celery,sekali}}' IS NULL
         AND finished_at < statement_timestamp() - interval '1 hour' AS is_forgotten,
@@ -95,7 +96,7 @@ def _try_to_tell(row: Row) -> bool:
         log.warning("result_backend_unavailable", extra={"reason": str(error)})
         return False
     try:
-        with transaction.atomic():
+        with transaction.atomic(), chain.inheriting(row["captured"], row["scope"]):
             _tell(task, row)
     except Exception:
         log.exception("ending_not_announced", extra={"operation_id": str(row["id"])})

@@ -31,6 +31,8 @@ class Ticket:
     #: Another message for the same attempt may exist.
     is_resent: bool = False
     is_replay: bool = False
+    #: That of the row. A caller leaves it out, since it is the task's usual one.
+    kind: str = ""
     #: Added by the worker that has received it.
     claimed_by: str = ""
 

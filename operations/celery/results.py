@@ -170,7 +170,9 @@ class _BeforeBackend(Operations):
 def _status(row: Row, note: dict[str, Any], *, tracks_start: bool) -> tuple[str, Any]:
     state = row["state"]
     custom = json.loads((row["progress"] or {}).get("celery", "{}"))
-    is_ignored = state == State.DONE and note.get("state") in (states.IGNORED, states.RETRY)
+    # A note with a next call is an earlier attempt's, since a success leaves none.
+    has_no_result = note.get("state") in (states.IGNORED, states.RETRY) and not note.get("next")
+    is_ignored = state == State.DONE and has_no_result
     if state == State.RUNNING or is_ignored:
         if custom.get("state") and custom["epoch"] == row["epoch"]:
             return custom["state"], custom["meta"]

@@ -5,7 +5,7 @@ from typing import Any
 
 from celery.utils.imports import symbol_by_name
 
-from operations.celery import blocking, left_out, results, selection
+from operations.celery import blocking, left_out, results, running, selection
 from operations.database import DatabaseUnavailable
 from operations.observability import logs
 from operations.python_api.handles import Handle
@@ -13,8 +13,8 @@ from operations.python_api.handles import Handle
 log = logs.get_logger(__name__)
 
 _CALLS = f"""
-SELECT id, finished_at IS NULL AS is_open, attempts = 0 AND epoch IS NOT NULL AS is_replay
-FROM operations_operation WHERE {results.OF_TASK}
+SELECT id, finished_at IS NULL AS is_open, {running.IS_REPLAY} AS is_replay
+FROM operations_operation AS o WHERE {results.OF_TASK}
 """  # noqa: S608
 
 

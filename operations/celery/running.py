@@ -5,6 +5,7 @@ What the tracer saw is kept in the attempt's details: the state, the exception, 
 """
 
 import json
+import re
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
@@ -30,7 +31,7 @@ from operations.kinds import invocation
 from operations.observability import logs, tracebacks
 from operations.observability.stored_text import TRACEBACK_LIMIT
 from operations.states.ending_types import Done
-from operations.states.shared_sql import CLAIM_IS_HELD, claim_parameters
+from operations.states.shared_sql import CLAIM_IS_HELD, EXTRA_RETENTION, claim_parameters
 from sekali.conf import conf
 
 log = logs.get_logger(__name__)
@@ -39,6 +40,11 @@ LAST_NOTE = """
 SELECT details ->> 'celery' AS note FROM operations_attempt
 WHERE operation_id = {id} AND details -> 'celery' IS NOT NULL ORDER BY epoch DESC LIMIT 1
 """
+_REPLAYS = "SELECT FROM operations_deadletter WHERE operation_id = {id} AND state = 'replayed'"
+#: Of ``o``. A stopping worker also returns an operation with an epoch and without attempts.
+IS_REPLAY = f"(attempts = 0 AND epoch IS NOT NULL AND EXISTS ({_REPLAYS.format(id='o.id')}))"
+#: The key that Sekali gives to a follow-up, which no caller repeats.
+_KEY_OF_FOLLOW_UP = re.compile(r"[0-9a-f-]{36}:[0-9a-f]{12}")
 #: Each retry has left its arguments in a note. The last call moves to the payload, which the
 #: settlement erases, and which a further attempt would read if this worker died first.
 _ERASE_RETRIES = f"""
@@ -176,6 +182,14 @@ def was_requeued(claim: Claim) -> bool:
     return bool(note and json.loads(note).get("state") == states.REJECTED)
 
 
+def replays(claim: Claim) -> int:
+    """How often operators have replayed the operation."""
+    if claim.row.prior_epoch is None:
+        return 0
+    with own_connection():
+        return persistently(lambda: execute(_REPLAYS.format(id="%(id)s"), {"id": claim.id}))
+
+
 def _last_note(claim: Claim) -> str | None:
     if claim.attempt == 1:
         return None
@@ -221,9 +235,18 @@ def _done(this: Run, value: Any) -> Done:
         result, returned = invocation.store_result(data)
     except BadResult:  # too large to show, or with NaN or NUL. Only the caller needs it.
         result, returned = None, None if has_backend(task) else json.dumps(json.dumps(data))
-    kept = task.app.conf.result_expires
-    seconds = kept.total_seconds() if isinstance(kept, timedelta) else kept
-    return Done(result, returned, payload=payload, keep_result=float(seconds) if seconds else None)
+    return Done(result, returned, payload=payload, keep_result=_lifetime_of_result(this))
+
+
+def _lifetime_of_result(this: Run) -> float | None:
+    kept, key = this.task.app.conf.result_expires, this.claim.row.idempotency_key
+    if not (seconds := kept.total_seconds() if isinstance(kept, timedelta) else kept):
+        return None
+    if key and not _KEY_OF_FOLLOW_UP.fullmatch(key):  # a repeated call would wait for it in vain
+        return max(
+            float(seconds), this.claim.kind.key_retention.total_seconds() * (1 + EXTRA_RETENTION)
+        )
+    return float(seconds)
 
 
 def _erase_retries(claim: Claim) -> None:

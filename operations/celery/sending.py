@@ -139,6 +139,11 @@ class StandIn:
             self.given = None  # its owner may release it before the commit
         return None
 
+    def revive(self, _connection: Any) -> None:
+        """Celery calls this before it publishes a callback again."""
+        if self.given:
+            self.given.revive(self.given.connection)
+
     def _store(self, call: storing.Call) -> str | None:
         if self.kind.relayed and connection.in_atomic_block and connection.needs_rollback:
             if running.run_of(call.message.headers["id"]) is None:
@@ -155,7 +160,7 @@ class StandIn:
 
     def _as_before(self, body: Any, options: dict[str, Any]) -> Any:
         self._is_left = True
-        with self._producer() as producer, producer.connection._reraise_as_library_errors():
+        with self._producer() as producer:
             if subscription := self.subscription:
                 self.subscription = None
                 subscription[1](producer)

@@ -23,7 +23,6 @@ from operations.kinds.payload import Input
 from operations.submission import Submission, check_key, check_scope, key_text, owner_id
 
 _TASK_ID = "SELECT payload #>> '{celery,id}' AS id FROM operations_operation WHERE id = %(id)s"
-_REPLAYS = "SELECT FROM operations_deadletter WHERE operation_id = %(id)s AND state = 'replayed'"
 
 
 @dataclass
@@ -45,6 +44,8 @@ class Call:
     on_commit: Callable[[Ticket | None], None]
     #: After an error, the operation may exist all the same: only the response may have been lost.
     has_reached_database: bool = False
+    #: It is a follow-up, or replaces the running task.
+    is_in_canvas: bool = False
 
     def store(self) -> str:
         """Return the task's id, which is that of an earlier call if it has joined one."""
@@ -60,11 +61,10 @@ class Call:
             return str(headers["id"])
         nesting = "replaced_task_nesting"
         is_replacement = (headers.get(nesting) or 0) > (run.request.get(nesting) or 0)
+        self.is_in_canvas = self.is_follow_up or is_replacement
         if is_retry:
             self.own = {"scope": run.claim.scope, "owner": run.claim.owner_id} | self.own
-        elif (self.is_follow_up or is_replacement) and not (
-            self.own.get("key") or self.kind.unique
-        ):
+        elif self.is_in_canvas and not (self.own.get("key") or self.kind.unique):
             self.own["key"], self.is_follow_up = _key_of_follow_up(run, self.kind), True
         else:
             self.is_follow_up = False
@@ -91,6 +91,7 @@ class Call:
             run_after=self.message.time("eta", app),
             expires=self.message.time("expires", app),
             send=self.kind.relayed and _can_publish(app),
+            variant=self._variant() if self.kind.unique else "",
         )
         # No limit applies, since the broker would have taken the message.
         submission.sent = data = self.named | self.message.payload()
@@ -113,6 +114,13 @@ class Call:
             elif _commits_at_once():
                 committed()
         return task_id
+
+    def _variant(self) -> str:
+        """What the call would lose by joining another one."""
+        task_id = str(self.message.headers["id"])
+        # Whoever has started a chain holds the id of each link, and may wait for its result.
+        is_awaited = self.is_in_canvas and task_id != str(self.id)
+        return task_id if is_awaited else self.message.follow_ups()
 
     def _accept(self, submission: Submission) -> Row | None:
         """None for a follow-up that an earlier attempt has sent, with the result that it had."""
@@ -174,9 +182,8 @@ def _goes_on() -> bool:
 def _key_of_follow_up(run: running.Run, kind: Kind) -> str:
     """The same on the attempt after a lost worker, and another one after a retry or a replay."""
     claim = run.claim
-    replays = 0 if claim.row.prior_epoch is None else execute(_REPLAYS, {"id": claim.id})
     run.follow_ups[kind.name] += 1
-    place = replays, run.request.get("retries"), run.follow_ups[kind.name]
+    place = running.replays(claim), run.request.get("retries"), run.follow_ups[kind.name]
     return f"{claim.id}:{hashlib.sha256(repr(place).encode()).hexdigest()[:12]}"
 
 

@@ -27,6 +27,7 @@ from operations.celery.running import (
     has_backend,
     ignores_result,
     is_in_worker,
+    replays,
     run_of,
     stored_call,
     was_requeued,
@@ -130,8 +131,8 @@ def _read(task: Any, claim: Claim, delivery: Delivery | None) -> tuple[Any, Any,
         args, kwargs, request = delivery.args, delivery.kwargs, delivery.request
     else:
         stored = Message.stored(task, stored_call(claim))
-        if claim.attempt == 1 and row.prior_epoch is not None:
-            stored.headers["expires"] = None  # an operator has replayed it
+        if claim.attempt == 1 and replays(claim):
+            stored.headers["expires"] = None
         if (expires := stored.time("expires", task.app)) and expires < datetime.now(UTC):
             raise Cancelled
         args, kwargs, request = stored.request(task.app)

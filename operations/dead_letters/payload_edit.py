@@ -94,6 +94,10 @@ def input_of(kind: Kind, letter: DeadLetter, payload: Payload) -> Input:
     if problem := is_task and problem_with_edit(letter.operation.payload, payload):
         raise CannotReplay(problem)
     try:
+        payload = kind.edited(payload) if kind.edited else payload
+    except (TypeError, BadPayload) as error:
+        raise CannotReplay(f"The arguments do not fit the task: {error}") from error
+    try:
         with chain.around_stored(letter.operation):
             return revalidate(kind, letter.operation, payload)
     except NotReady as error:

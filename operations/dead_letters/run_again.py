@@ -101,4 +101,6 @@ def _submission(old: Operation) -> Submission:
     if old.kind.startswith(CELERY_PREFIX):
         call = as_new_task(old.payload, str(submission.id))
         submission.input = Input(call, json.dumps(call), "", call)
+        if call["celery"].keys() & {"callbacks", "errbacks", "chain"}:
+            submission.variant = str(submission.id)  # joining another call would lose them
     return submission

@@ -14,6 +14,7 @@ from django.db import InterfaceError, OperationalError, connection
 from locks.cache import invalidation_records
 from operations.attempts import complete_rescue
 from operations.broker import Broker, BrokerUnavailable
+from operations.celery import dispatching
 from operations.controls import kind_history
 from operations.controls.load_shedding import LoadShedding
 from operations.database import Row, execute, is_read_only
@@ -28,7 +29,6 @@ from operations.observability.metrics import ROUNDS
 from operations.schedules import Scheduler
 from operations.states import expiry, next_up, outbox, rates, rescue, unknown_kinds
 from operations.states.steps import deliver_signals, wake_parents
-from sekali.celery_kinds import DISPATCHER_STEPS
 from sekali.conf import conf
 from sekali.crashpoints import crash_point
 
@@ -127,8 +127,7 @@ class Dispatcher:
         self._sweep()
         self._unthrottle()
         self._every(conf.SEKALI_LOST_MESSAGE_INTERVAL, self._unmark_overdue)
-        for step in DISPATCHER_STEPS:
-            self._every(0, step)
+        self._every(0, dispatching.step)
         self._ping()
         sent = self._waker.wake() if self._waker else 0
         process_counts.add({(ROUNDS.name,): 1})

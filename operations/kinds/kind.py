@@ -85,6 +85,8 @@ class Kind:
     relayed: bool = False
     #: What viewers see of a payload.
     shown: Callable[[Payload], Payload] | None = None
+    #: Completes a payload that an operator has edited. It raises TypeError if that does not fit.
+    edited: Callable[[Payload], Payload] | None = None
 
     def follow_up(self, suffix: str, **options: Any) -> "Kind":
         """A kind that runs after an operation of this one has ended badly, in the same queue.

@@ -7,6 +7,7 @@ another place in the list while operations wait.
 import json
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextvars import ContextVar
 from functools import cache
 from types import SimpleNamespace
 from typing import Any
@@ -23,6 +24,8 @@ from sekali.conf import conf
 
 #: The most that one middleware may capture, in bytes of JSON. Each claim reads it.
 CAPTURE_LIMIT = 4096
+
+_inherited: ContextVar[tuple[dict[str, Any], str] | None] = ContextVar("inherited", default=None)
 
 
 def installed() -> dict[str, Any]:
@@ -58,7 +61,10 @@ def _instances(paths: tuple[str, ...]) -> dict[str, Any]:
 
 def default_scope() -> Any:
     """Return the scope of a caller that names none. Several are joined like the parts of a path."""
-    parts = [each.scope() or "" for each in installed().values() if hasattr(each, "scope")]
+    scoping = [each for each in installed().values() if hasattr(each, "scope")]
+    if scoping and (inherited := _inherited.get()):
+        return inherited[1]
+    parts = [each.scope() or "" for each in scoping]
     if len(parts) == 1:
         return parts[0]
     return "/".join(quote(part, safe="") for part in parts).rstrip("/")
@@ -69,6 +75,8 @@ def capture() -> str | None:
 
     :raises ValueError: a value has no JSON form, or is too large
     """
+    if inherited := _inherited.get():
+        return json.dumps(inherited[0]) if inherited[0] else None
     values = {}
     for name, each in installed().items():
         if hasattr(each, "capture") and (value := each.capture()) is not None:
@@ -81,6 +89,20 @@ def capture() -> str | None:
                     f"{name}.capture() returned more than {CAPTURE_LIMIT} bytes. Return an id."
                 )
     return json.dumps(values) if values else None
+
+
+@contextmanager
+def inheriting(captured: dict[str, Any] | None, scope: str) -> Iterator[None]:
+    """Calls in this block get the context of a stored operation, without entering middleware.
+
+    This is for a process that reports an ending. Middleware may change its database session.
+    """
+    own = {name: each for name, each in (captured or {}).items() if name not in (FAILURE, TICK)}
+    token = _inherited.set((own, scope))
+    try:
+        yield
+    finally:
+        _inherited.reset(token)
 
 
 def surrounds_attempts() -> bool:

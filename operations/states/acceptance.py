@@ -10,8 +10,9 @@ from typing import Any
 from django.db import connection
 
 from operations.database import Row, execute, fetch_all, fetch_one
-from operations.states.next_up import wake_on_commit
-from operations.states.shared_sql import EXTRA_RETENTION, VISIBLE_COLUMNS
+from operations.states.next_up import LANE, wake_on_commit
+from operations.states.shared_sql import EXTRA_RETENTION, IS_DUE, VISIBLE_COLUMNS
+from sekali.celery_kinds import CELERY_PREFIX, IDENTITY
 from sekali.conf import conf
 
 
@@ -56,6 +57,17 @@ _TIMES = """(
 
 _IS_UNIQUE = "unique_key IS NOT NULL AND state NOT IN ('done', 'failed', 'dead', 'cancelled')"
 
+#: A limit keeps a backlog in the table. A new message would pass it, so the dispatcher sends that.
+_WOULD_OVERTAKE = f"""CASE WHEN %(has_rate)s OR EXISTS (
+    SELECT FROM operations_kindcontrol
+    WHERE kind = %(kind)s AND (rate IS NOT NULL OR max_running IS NOT NULL)
+) THEN EXISTS (
+    SELECT FROM operations_throttledkey WHERE kind = %(kind)s AND key = %(rate_key)s::text
+) OR (
+    SELECT seq FROM operations_operation WHERE kind = %(kind)s AND NOT parked AND {IS_DUE}
+    ORDER BY priority * -1, {LANE}, seq LIMIT 1
+) IS NOT NULL ELSE false END"""
+
 #: The record of the key comes first. If the key is known, nothing is inserted there, and then
 #: there is no operation either.
 ACCEPT = f"""
@@ -73,7 +85,7 @@ WITH admitted AS (
     ON CONFLICT DO NOTHING
     RETURNING kind
 ), new AS MATERIALIZED (
-    SELECT *, %(can_send)s AND start = statement_timestamp() AS send
+    SELECT *, %(can_send)s AND start = statement_timestamp() AND NOT {_WOULD_OVERTAKE} AS send
     FROM admitted AS o, {_TIMES}
     WHERE NOT %(has_key)s OR EXISTS (SELECT FROM record)
 )
@@ -126,14 +138,25 @@ FROM {_TIMES}
 WHERE id = %(joined)s AND expires_at < COALESCE(deadline, 'infinity')
 """
 
+#: Whoever has made an earlier call of a Celery task waits for its result under that call's id.
+_IS_TASK = f"starts_with(o.kind, '{CELERY_PREFIX}')"
+_UNDER_EARLIER_ID = f"""jsonb_set(%(payload)s::jsonb, '{{celery}}', (
+    SELECT jsonb_object_agg(key, value) FROM (
+        SELECT * FROM jsonb_each(%(payload)s::jsonb -> 'celery') WHERE key NOT IN {IDENTITY}
+        UNION ALL SELECT * FROM jsonb_each(o.payload -> 'celery') WHERE key IN {IDENTITY}
+    ) AS member
+))"""
+
 #: The waiting operation becomes that of the latest call. The lock keeps claims away until the
 #: caller commits. One that has reached ``max_delay`` keeps its place in line and its message.
 DEBOUNCE = f"""
 UPDATE operations_operation AS o
-SET payload = %(payload)s::jsonb, validated = %(validated)s::text,
+SET payload = CASE WHEN {_IS_TASK} THEN {_UNDER_EARLIER_ID} ELSE %(payload)s::jsonb END,
+    request_id = CASE WHEN {_IS_TASK} THEN o.request_id ELSE %(request_id)s END,
+    validated = %(validated)s::text,
     payload_revision = %(payload_revision)s, captured = %(captured)s::jsonb,
     resource = %(resource)s, rate_key = %(rate_key)s::text, priority = %(priority)s,
-    request_id = %(request_id)s, traceparent = %(traceparent)s, version = o.version + 1,
+    traceparent = %(traceparent)s, version = o.version + 1,
     run_after = start, not_before = start, asleep = start > statement_timestamp(),
     parked = false, throttled = NULL,
     unique_key = CASE WHEN start <= statement_timestamp() THEN {_LAST_CALL} ELSE o.unique_key END,
@@ -189,6 +212,7 @@ def accept(
         "captured": None,
         "on_failure": None,
         "rate_key": None,
+        "has_rate": False,
         **dict.fromkeys(("fingerprint", "fingerprint_version", "retention")),
         **columns,
         **_key_parameters(owner, scope, key),

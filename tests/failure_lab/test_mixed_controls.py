@@ -155,9 +155,8 @@ def test_old_arguments_and_an_endless_debounce_are_found(lab_database, monkeypat
         monkeypatch.setattr(kinds, name, timedelta(milliseconds=1))
     witness.install()
     assert wrong_after_two_calls() == []
-    cut(
-        acceptance, "DEBOUNCE", "payload = %(payload)s::jsonb, validated = %(validated)s::text,", ""
-    )
+    cut(acceptance, "DEBOUNCE", "ELSE %(payload)s::jsonb END", "ELSE o.payload END")
+    cut(acceptance, "DEBOUNCE", "validated = %(validated)s::text,", "")
     cut(acceptance, "DEBOUNCE", "%(max_delay)s::float8", "3600")
     old, endless = wrong_after_two_calls()
     assert old.endswith("ran the call 3, and not 4")

@@ -6,6 +6,7 @@ import logging
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from unittest import mock
+from uuid import UUID
 
 import pytest
 from celery import chord, group
@@ -15,18 +16,21 @@ from django.contrib.auth.models import Group
 from django.core.management import CommandError, call_command
 from django.db import connection, transaction
 from django.db.models.functions import Now
+from django.utils import translation
 from uuid_utils.compat import uuid7
 
 from operations import Enqueuer, operation, states, testing
 from operations.celery import declaration, differences, endings, tracing
 from operations.controls import history
 from operations.controls.audit import Author
-from operations.dead_letters import payload_edit
+from operations.dead_letters import payload_edit, review
 from operations.dead_letters.obstacles import CannotReplay
 from operations.dead_letters.representation import LetterDetails
 from operations.dead_letters.run_again import run_again
-from operations.models import DeadLetter, Operation
+from operations.models import DeadLetter, IdempotencyRecord, Operation
 from operations.observability.redaction import redact_value
+from operations.states import rescue
+from tests.lab.accepting import operator
 from tests.lab.waiting import PATIENCE
 from tests.operations.celery_tasks import declare
 
@@ -133,10 +137,10 @@ def test_arguments_are_stored_once_and_erased_on_success(task, keep):
         if not self.request.retries:
             raise self.retry(countdown=0)
 
-    send_code.delay("code-739146")
+    result = send_code.delay("code-739146")
     assert everything_stored().count("739146") == 1
     testing.drain(skip_waits=True, crash=True)
-    assert ("739146" in everything_stored()) == keep
+    assert ("739146" in everything_stored(), result.state) == (keep, "SUCCESS")
 
 
 def test_a_dead_letter_keeps_its_arguments_and_hides_them_by_name(task, echo):
@@ -168,6 +172,17 @@ def test_an_operator_can_edit_arguments_but_not_their_format(task):
     assert result.get() == 0.25
 
 
+def test_edited_arguments_decide_the_resource(task):
+    task(name="invert", sekali={"resource": "shelf:{shelf}"})(lambda shelf: 1 / shelf).delay(0)
+    testing.drain()
+    letter = DeadLetter.objects.get()
+    old = letter.operation.payload
+    with pytest.raises(CannotReplay, match="do not fit the task"):
+        payload_edit.edited(letter, old | {"args": []})
+    review.replay(letter, by=operator(), reason="test", payload=old | {"args": [4]})
+    assert Operation.objects.get().resource == "shelf:4"
+
+
 def test_large_arguments_and_results(task):
     result = task(name="join")(lambda a, b: a + b).delay("a" * 200_000, b="b" * 140_000)
     testing.drain()
@@ -185,6 +200,26 @@ def test_ignore_result_forget_and_result_expires(task, echo):
     endings.erase_old_results()
     assert [f"value-{n}" in everything_stored() for n in (1, 2, 3, 4)] == [False] * 3 + [True]
     assert (ignored.get(), forgotten.state, expired.state) == (None, "PENDING", "PENDING")
+
+
+def test_a_result_lasts_as_long_as_its_key(echo):
+    """Otherwise a repeated call would find the operation, and wait for its result for ever."""
+    keyed, chained = echo.apply_async([1], key="k"), (echo.s(2) | echo.s()).delay()
+    testing.drain()
+    until = IdempotencyRecord.objects.get(key="k").expires_at
+    assert Operation.objects.get(pk=keyed.id).result_until >= until
+    assert Operation.objects.get(payload__celery__id=chained.id).result_until < until
+
+
+def test_a_call_that_a_stopping_worker_has_returned_still_expires(echo):
+    result = echo.apply_async([1], expires=3600)
+    row = Operation.objects.get()
+    assert states.claim(row.pk, "celery:echo", claimed_by="p#1", fifo=False)
+    rescue.return_claims_of("p")
+    row.payload["celery"]["expires"] = "2000-01-01T00:00:00+00:00"
+    Operation.objects.update(payload=row.payload)
+    testing.drain()
+    assert result.state == "REVOKED"
 
 
 def test_children_and_on_message_without_a_backend(task, echo):
@@ -289,6 +324,60 @@ def test_the_backend_learns_of_endings_that_no_tracer_saw(task, echo, settings, 
     with pytest.raises(WorkerLostError if ending == "lost" else TaskRevokedError):
         result.get(timeout=30)
     assert told == ([result.id] if ending == "lost" else [])
+
+
+def test_link_error_after_a_lost_worker_has_the_context_of_the_call(task, echo, settings):
+    settings.SEKALI_MIDDLEWARE, settings.SEKALI_MAX_LOSSES = ["operations.middleware.Locale"], 1
+    languages = []
+    errback = task(name="errback")(lambda _id: languages.append(translation.get_language()))
+    with translation.override("de"):
+        echo.apply_async([1], link_error=errback.s())
+    assert states.claim(Operation.objects.get().pk, "celery:echo", claimed_by="p#1", fifo=False)
+    states.rescue_claims_of("p")
+    announce()
+    testing.drain()
+    assert languages == ["de"]
+
+
+@pytest.mark.parametrize("first_id", [None, "chosen"])
+def test_debounced_calls_share_the_id_and_the_result(task, first_id):
+    options = {"unique": "{key}", "debounce": timedelta(hours=1)}
+    latest = task(name="latest", sekali=options)(lambda key, value: [key, value])
+    first, second = latest.apply_async(["a", 1], task_id=first_id), latest.delay("a", 2)
+    assert second.id == first.id
+    Operation.objects.update(not_before=Now(), due_at=Now(), asleep=False)
+    testing.drain()
+    assert first.get(timeout=5) == second.get(timeout=5) == ["a", 2]
+
+
+def test_unique_joins_only_calls_with_the_same_follow_ups(task):
+    ran = []
+    index = task(name="index", sekali={"unique": "{key}"})(lambda key: ran.append(key))  # noqa: PLW0108
+    notify = task(name="notify")(lambda who: ran.append(who))  # noqa: PLW0108
+    index.delay("a")
+    (index.si("a") | notify.si("chained")).delay()
+    for _ in range(2):
+        index.apply_async(["a"], link=notify.si("linked"))
+    testing.drain()
+    assert sorted(ran) == ["a", "a", "a", "chained", "linked"]
+
+
+def test_a_chain_that_ends_in_a_unique_task_gets_its_result(task, echo):
+    index = task(name="index", sekali={"unique": "{key}"})(lambda key: key)
+    index.apply_async(["a"], countdown=3600)
+    result = (echo.s("a") | index.s()).delay()
+    testing.drain()
+    assert result.get(timeout=5) == "a"
+
+
+def test_a_call_with_a_link_runs_again_beside_a_plain_one(task, echo):
+    index = task(name="index", sekali={"unique": "{key}"})(lambda key: key)
+    revoked = index.apply_async(["a"], link=echo.s())
+    revoked.revoke()
+    index.delay("a")
+    run_again(UUID(revoked.id), Author("test"), "test")
+    testing.drain()
+    assert Operation.objects.get(kind="celery:echo").state == "done"
 
 
 def test_a_failure_is_reported_once(task, caplog):

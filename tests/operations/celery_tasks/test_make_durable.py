@@ -9,6 +9,8 @@ from unittest import mock
 
 import pytest
 from celery import Celery, group, signals
+from celery.app.trace import build_tracer
+from celery.worker import state as worker_state
 from django.contrib.auth.models import Group
 from django.core.management import call_command
 from django.db import IntegrityError, connection, transaction
@@ -20,6 +22,7 @@ from operations import DatabaseUnavailable, KeyReused, testing
 from operations.broker import lost_messages
 from operations.celery import (
     DurableTask,
+    claiming,
     consuming,
     dispatching,
     left_out,
@@ -28,8 +31,10 @@ from operations.celery import (
     selection,
 )
 from operations.celery.message import Message
+from operations.controls import kind_controls
 from operations.kinds import registry
 from operations.models import Operation
+from tests.lab.accepting import operator
 from tests.operations import celery_tasks
 from tests.operations.admin.test_operations import confirmation
 
@@ -74,6 +79,16 @@ def test_a_call_is_published_to_its_own_queue_after_the_commit(app, echo):
     assert (message.payload[0], message.headers["timelimit"]) == ([1], [5, None])
     assert message.headers["sekali"]["id"] == str(Operation.objects.get().pk) == result.id
     assert take(app) == []
+
+
+@pytest.mark.parametrize("url", ["redis://broker.invalid/0", "amqps://u:p@broker.invalid/shop"])
+def test_a_group_is_stored_if_the_url_of_the_broker_has_no_port(app, echo, url):
+    """Its producer has a copy of the connection, in which kombu has filled in the port."""
+    app.conf.broker_url = url
+    with transaction.atomic():
+        group(echo.s(1), echo.s(2)).delay()
+        assert Operation.objects.count() == 2
+        transaction.set_rollback(True)
 
 
 def test_a_plain_call_is_published_although_its_transaction_rolls_back(app):
@@ -350,6 +365,45 @@ def test_only_the_dispatchers_message_starts_a_later_attempt(app):
     assert announced([first, second]) == [first, second]
 
 
+def test_a_request_that_the_worker_has_discarded_is_no_reason_to_drop_its_message(app, echo):
+    """When it reconnects, Celery 5.6 discards what it has prefetched, but keeps it by its id."""
+    result = echo.delay()
+    (message,) = take(app)
+    request = mock.Mock(ticket=publishing.Ticket.read(message.headers))
+    with mock.patch.dict(worker_state.requests, {result.id: request}):
+        assert announced([message]) == [message]
+        with mock.patch.object(worker_state, "reserved_requests", {request}):
+            assert announced([message]) == []
+
+
+@pytest.mark.parametrize("options", [{"rate": "1/h"}, {}], ids=["rate", "operator"])
+def test_a_new_call_does_not_pass_the_backlog_of_a_limit(app, options):
+    limited = declare(app, sekali=options)
+    waiting = limited.delay()
+    assert len(take(app)) == 1
+    if not options:
+        kind_controls.change("celery:echo", operator(), "a test", max_running=1)
+    Operation.objects.update(sent_at=None, due_at=Now())  # as after a claim that found no room
+    limited.delay()
+    dispatching.step()
+    assert [each.headers["id"] for each in take(app)] == [waiting.id]
+
+
+def test_a_call_that_waited_in_a_second_queue_of_a_durable_task_is_claimed(app):
+    """The project has switched from ``DurableTask`` to ``make_durable()``."""
+    echo = declare(app, sekali={"queues": ["urgent"]})
+    echo.apply_async([1], queue="urgent", countdown=3600)
+    due = {"not_before": Now(), "due_at": Now()}
+    Operation.objects.update(kind="celery:echo@urgent", **due, asleep=False)
+    dispatching.step()
+    (message,) = take(app, "urgent")
+    headers = message.headers | {"delivery_info": message.delivery_info}
+    headers["sekali"]["claimed_by"] = "a worker"
+    tracer = claiming._Tracer(echo, build_tracer("echo", echo, app=app))
+    tracer(headers["id"], [1], {}, headers)
+    assert Operation.objects.get().state == "done"
+
+
 @pytest.mark.parametrize(("age", "count"), [(0, 0), (1000, 1)])
 def test_a_message_after_a_long_transaction_may_be_a_duplicate(app, echo, settings, age, count):
     """The worker spares itself the query for any other message."""
@@ -389,6 +443,21 @@ def test_while_the_database_is_down_a_call_is_sent_as_before(app, echo, postgres
             task.apply_async(**options)
     assert ["sekali" in each.headers for each in take(app)] == [False]
     assert "task_left_to_celery" in caplog.text
+
+
+def test_a_callback_that_is_left_to_celery_is_published_again_after_an_error(app, echo):
+    """Celery repeats the publishing of a callback, since the task before it has already run."""
+    refusals, publish = [ConnectionResetError()], Producer.publish
+
+    def refuse_once(producer, *args, **options):
+        if refusals:
+            raise refusals.pop()
+        return publish(producer, *args, **options)
+
+    app.conf.task_queues = [Queue("celery"), Broadcast("everybody")]
+    with mock.patch.object(Producer, "publish", autospec=True, side_effect=refuse_once) as tries:
+        app.amqp._retry_publish(echo.apply_async, queue="everybody")
+    assert (tries.call_count, Operation.objects.count()) == (2, 0)
 
 
 def test_before_the_migrations_a_call_does_not_break_its_transaction(app, echo, monkeypatch):

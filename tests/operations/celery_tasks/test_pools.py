@@ -70,6 +70,22 @@ def test_a_cold_shutdown_gives_the_task_to_the_next_worker(site):
 
 
 @pytest.mark.new_database
+def test_a_time_limit_that_expires_while_the_claim_waits_is_no_failure(site, postgres):
+    site.env["SEKALI_CLAIM_TTL"] = "30"  # for so long a claim waits for the database
+    worker = site.worker("-c 1")
+    with site.app() as app:
+        result = app.tasks["echo"].apply_async([1], queue="later", time_limit=10)
+        postgres.kill()
+        app.control.add_consumer("later")
+        wait_until(lambda: "SIGKILL" in worker.output() or "SIGTERM" in worker.output())
+        postgres.start()
+        connection.close()
+        wait_until(lambda: row(result)[0] == "done")
+        assert result.get(timeout=PATIENCE) == 1
+        assert "task_failure" not in site.notes.of(result.id)
+
+
+@pytest.mark.new_database
 @pytest.mark.parametrize("pool", ["prefork", "threads"])
 def test_a_database_error_in_the_claim_is_no_failure_and_does_not_end_the_worker(
     site, postgres, pool

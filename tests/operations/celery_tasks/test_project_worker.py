@@ -145,6 +145,20 @@ def test_a_resource_and_middleware(tasks, notes, name, settings):
     assert notes.of(name) == ["begins in de", "ends"] * 4
 
 
+def test_what_middleware_sets_in_the_session_lasts_for_its_task(tasks):
+    """Celery closes the connection before each task, when middleware has already used it."""
+    assert [get(tasks.tenant.delay()) for _ in range(2)] == ["acme"] * 2
+    assert [get(tasks.without_tenant.delay()) for _ in range(2)] == [None] * 2
+
+
+def test_link_error_of_a_rejected_call_has_the_context_of_that_call(tasks, notes, name, settings):
+    """The worker's main process sends it, where no middleware runs."""
+    settings.SEKALI_MIDDLEWARE = ["operations.middleware.Locale"]
+    with translation.override("de"):
+        tasks.rejects.apply_async(link_error=tasks.in_turn.si(name))
+    assert wait_until(lambda: notes.of(name))[0] == "begins in de"
+
+
 def test_a_hard_time_limit_is_final_and_calls_link_error(tasks, notes):
     result = tasks.wait.apply_async(time_limit=2, link_error=tasks.errback.s())
     with pytest.raises(TimeLimitExceeded):

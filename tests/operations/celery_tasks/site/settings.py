@@ -6,4 +6,4 @@ DATABASES = {
     "default": {"ENGINE": "django.db.backends.postgresql", "NAME": os.environ["PGDATABASE"]}
 }
 SEKALI_REDIS_URL = os.environ["REDIS_URL"]
-SEKALI_MIDDLEWARE = ["operations.middleware.Locale"]
+SEKALI_MIDDLEWARE = ["operations.middleware.Locale", f"{__package__}.tasks.Tenant"]

@@ -2,7 +2,7 @@ import ctypes
 import os
 import signal
 import time
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 
 from celery import Celery, group
 from celery.exceptions import Reject
@@ -27,6 +27,22 @@ class Notes:
         with suppress(FileNotFoundError):
             return (self.directory / f"{name}.notes").read_text().splitlines()
         return []
+
+
+class Tenant:
+    """Middleware that keeps its state in the database session."""
+
+    @contextmanager
+    def around(self, claim, _captured):
+        if claim.kind.name == "celery:tenant":
+            select("SELECT set_config('app.tenant', 'acme', false)")
+        yield
+
+
+def select(sql):
+    with connection.cursor() as cursor:
+        cursor.execute(sql)
+        return cursor.fetchone()[0]
 
 
 def die():
@@ -60,12 +76,17 @@ def make_app(url, notes, *, has_backend=True):  # noqa: C901, PLR0915
 
     @task(bind=True)
     def context(self):
-        with connection.cursor() as cursor:
-            cursor.execute("SHOW lock_timeout")
-            (timeout,) = cursor.fetchone()
-        request = self.request
+        timeout, request = select("SHOW lock_timeout"), self.request
         flags = request.delivery_info["redelivered"], connection.in_atomic_block
         return [request.headers, request.properties["correlation_id"], timeout, *flags]
+
+    @task()
+    def tenant():
+        return select("SELECT current_setting('app.tenant', true)")
+
+    @task()
+    def without_tenant():
+        return tenant()
 
     @task()
     def calls():
@@ -154,6 +175,10 @@ def make_app(url, notes, *, has_backend=True):  # noqa: C901, PLR0915
         if not self.request.delivery_info["redelivered"]:
             raise Reject("busy", requeue=True)
         return "again"
+
+    @task(acks_late=True)
+    def rejects():
+        raise Reject("never", requeue=False)
 
     @task(bind=True)
     def fails_once(self):
