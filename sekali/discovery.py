@@ -53,6 +53,15 @@ def finish() -> None:
             postponed.pop()()
 
 
+def finish_for_operators() -> None:
+    """For the admin and for commands, which are still of use if a module is broken."""
+    while postponed:
+        try:
+            finish()
+        except Exception:
+            log.exception("tasks_not_imported")
+
+
 def is_installed(path: str) -> bool:
     """Whether the file or directory belongs to a library, and not to the project."""
     return not {"site-packages", "dist-packages"}.isdisjoint(Path(path).parts)

@@ -11,6 +11,8 @@ from django.http import HttpRequest, HttpResponse, HttpResponseBadRequest
 from django.templatetags.static import static
 from django.urls import URLPattern
 
+from sekali import discovery
+
 if TYPE_CHECKING:
     _ModelAdmin = admin.ModelAdmin[Model]
 else:
@@ -36,6 +38,7 @@ def _guarded(view: Callable[..., HttpResponse]) -> Callable[..., HttpResponse]:
     def guarded(request: HttpRequest, *args: Any, **kwargs: Any) -> HttpResponse:
         if "%00" in request.get_full_path():  # PostgreSQL would refuse it
             return HttpResponseBadRequest("The URL contains the character NUL.")
+        discovery.finish_for_operators()
         response = view(request, *args, **kwargs)
         # The project may serve static files from a CDN, and theme its admin with inline styles.
         own = f"'self' {urlsplit(static('admin/css/base.css')).netloc}".strip()

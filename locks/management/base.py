@@ -3,12 +3,19 @@
 import os
 import signal
 import sys
+from typing import Any
 
 from django.core.management.base import BaseCommand
+
+from sekali import discovery
 
 
 class ReportCommand(BaseCommand):
     """Exits quietly when the reader of its output does, as in ``manage.py ... | head``."""
+
+    def execute(self, *args: Any, **options: Any) -> Any:
+        discovery.finish_for_operators()
+        return super().execute(*args, **options)
 
     def run_from_argv(self, argv: list[str]) -> None:
         try:

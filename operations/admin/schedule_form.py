@@ -88,7 +88,8 @@ class ScheduleForm(LateForm, forms.Form):
             return values
         options = (values[name] for name in ("name", "every", "cron", "timezone", "overlap"))
         errors = list(stored.problems(*options))
-        if not errors and (doubt := ambiguity(values["cron"])):
+        is_new = self.row is None or values["cron"] != self.row.cron
+        if is_new and not errors and (doubt := ambiguity(values["cron"])):
             errors.append(("cron", doubt))
         if self.row is None and StoredSchedule.objects.filter(name=values["name"]).exists():
             errors.append(("name", "A schedule with this name already exists."))

@@ -13,6 +13,7 @@ from operations.admin.interval_field import IntervalField
 from operations.admin.schedules import ScheduleAdmin
 from operations.kinds import registry
 from operations.models import AuditEntry, Operation, Schedule, StoredSchedule
+from sekali import discovery
 from tests.operations.admin.test_operations import confirmation
 
 pytestmark = pytest.mark.usefixtures("own_kinds", "db")
@@ -108,6 +109,13 @@ def test_a_viewer_sees_no_arguments_and_changes_nothing(staff, report):
     assert AuditEntry.objects.filter(reason__startswith="Refused").count() == 4
 
 
+def test_a_page_knows_the_kinds_that_only_workers_import_at_their_start(chief, monkeypatch, caplog):
+    late = [lambda: operation("t.late")(lambda: None), lambda: 1 / 0]
+    monkeypatch.setattr(discovery, "postponed", late)
+    assert "t.late" in chief.get(f"{STORED}add/").text
+    assert "ZeroDivisionError" in caplog.text
+
+
 def test_actions_and_a_broken_schedule(chief, report):
     url = saved(report)
     id = "stored weekly"
@@ -174,6 +182,13 @@ def test_an_interval_is_what_was_meant_or_is_refused():
         for text in texts:
             with pytest.raises(ValidationError, match=message):
                 field.clean(text)
+
+
+def test_a_schedule_with_a_misleading_timetable_can_be_changed_otherwise(chief, report):
+    url = saved(report)
+    StoredSchedule.objects.update(every=None, cron="*/45 * * * *")
+    chief.post(url, FORM | {"cron": "*/45 * * * *", "priority": 3})
+    assert StoredSchedule.objects.get().priority == 3
 
 
 def test_the_form_shows_why_a_timetable_is_ambiguous(chief):
