@@ -15,6 +15,9 @@ from tests.lab.without_tls import WITHOUT_TLS
 
 #: Resources of the ``fifo`` operations, shared by all clients.
 RESOURCES = 5
+#: So many clients go on reading during the drain. Hundreds would leave a small machine's workers no
+#: time for the backlog.
+READERS = 20
 
 
 @dataclass(frozen=True)
@@ -71,7 +74,7 @@ class Request:
 class FlakyClient(threading.Thread):
     """Sends requests until ``over`` is set, then repeats what was not answered yet.
 
-    Then ``answered`` is set, and it only reads, until ``drained`` is set.
+    Then ``answered`` is set, and the first clients only read, until ``drained`` is set.
 
     ``strange`` are answers that no client may ever get: another user's data, or an error 500.
     """
@@ -120,7 +123,8 @@ class FlakyClient(threading.Thread):
             while not request.ids and request.refused is None and not self._drained.is_set():
                 self._send(request)
         self.answered.set()
-        while not self._drained.wait(self._random.uniform(0, self._habits.pause)):
+        reads = self.number < READERS
+        while reads and not self._drained.wait(self._random.uniform(0, self._habits.pause)):
             self._browse()
         self._http.close()
 

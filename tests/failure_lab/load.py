@@ -66,7 +66,7 @@ class Load:
     def end(self) -> None:
         """Request nothing new; return when each client has an answer to all it has requested.
 
-        The clients go on reading.
+        Some clients go on reading.
         """
         self._over.set()
         self.bulk.join()
