@@ -27,6 +27,11 @@ def text(value: bytes) -> Left:
     return lambda client, key: client.set(key, value)
 
 
+def fresh(value: bytes, version: bytes = b"-") -> Left:
+    """Its time counts from the test, which may run long after this module was imported."""
+    return lambda client, key: client.set(key, until(30).replace(b"-", version) + value)
+
+
 def a_list(client: redis.Redis, key: str) -> None:
     client.rpush(key, "a")
 
@@ -41,15 +46,15 @@ LEFT: dict[str, Left] = {
     "bytes": text(b"\x00\xff"),
     "a number, as django-redis keeps it": text(b"7"),
     "JSON, as django-redis keeps it": text(b'{"a": 1}'),
-    "no JSON": text(until(30) + b"{"),
-    "no UTF-8": text(until(30) + b'"\xff"'),
-    "JSON too deep to read": text(until(30) + b"[" * 100_000),
-    "a number too long to read": text(until(30) + b"9" * 10_000),
-    "a pickle": text(until(30) + pickle.dumps({"a": 1})),
+    "no JSON": fresh(b"{"),
+    "no UTF-8": fresh(b'"\xff"'),
+    "JSON too deep to read": fresh(b"[" * 100_000),
+    "a number too long to read": fresh(b"9" * 10_000),
+    "a pickle": fresh(pickle.dumps({"a": 1})),
     "a time too long to read": text(b"9" * 10_000 + b" -\n7"),
     "fresh for ever": text(until(10_000_000) + b"7"),
     "past for ever": text(b"1 -\n7"),
-    "of another version": text(until(30).replace(b"-", b"other") + b"7"),
+    "of another version": fresh(b"7", version=b"other"),
     "a list": a_list,
     "a hash": a_hash,
 }

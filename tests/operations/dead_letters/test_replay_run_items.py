@@ -110,11 +110,8 @@ def test_a_run_waits_once_for_a_newer_version() -> None:
     wait_until(lambda: counts(advance(run)) == (0, 0, 0, 0, 250))
 
 
-def test_what_is_decided_before_a_letter_of_a_newer_version_stays_decided(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_what_is_decided_before_a_letter_of_a_newer_version_stays_decided() -> None:
     """Only the rest waits for that version."""
-    monkeypatch.setattr(run_progress, "SECONDS", 120)
     many_dead_letters(run_progress.QUEUED, owner())
     many_dead_letters(5, owner(), kind="no.such")
     run = start(action=RunAction.DISCARD)
@@ -192,9 +189,8 @@ def test_a_run_discards() -> None:
     assert list(found) == [("discarded", "a test"), ("open", "")]
 
 
-def test_discards_follow_the_rate_of_their_run(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_discards_follow_the_rate_of_their_run() -> None:
     """Without effects to undo they put nothing into the queue, which would hold them back."""
-    monkeypatch.setattr(run_progress, "SECONDS", 120)  # a slow machine does less in one step
     many_dead_letters(3 * run_progress.QUEUED, owner())
     run = start(action=RunAction.DISCARD, pace=Pace(canary=1, rate=1_000))
     advance(run)  # the canary
@@ -237,11 +233,8 @@ def test_a_discard_waits_for_its_compensations() -> None:
     assert len(letters) == 3
 
 
-def test_a_run_puts_no_more_into_the_queue_than_workers_take(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_a_run_puts_no_more_into_the_queue_than_workers_take() -> None:
     """A new operation of the kind waits behind few."""
-    monkeypatch.setattr(run_progress, "SECONDS", 120)  # a slow machine does less in one step
     many_dead_letters(100, owner())
     run = start()
     advance(run, 2)
@@ -263,9 +256,8 @@ def test_a_run_of_a_limited_kind_leaves_room_for_new_operations() -> None:
     assert counts(advance(start(), 5))[1] == run_progress.QUEUED
 
 
-def test_what_is_skipped_does_not_wait_for_the_rate(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_what_is_skipped_does_not_wait_for_the_rate() -> None:
     """One step goes on until it has something to replay, or has no time left."""
-    monkeypatch.setattr(run_progress, "SECONDS", 120)
     many_dead_letters(50, owner())
     IdempotencyRecord.objects.update(expires_at=Now() - timedelta(seconds=1))
     run = advance(start(pace=Pace(rate=1)), 2)
