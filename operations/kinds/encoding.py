@@ -106,9 +106,13 @@ class Writer:
     """Writes values, and stops as soon as they are known to exceed ``limit`` bytes of JSON.
 
     :param drain: store an iterable that cannot be restored, such as a generator, as a list
+    :param whole: rather raise than leave out the private attributes of a pydantic model
     """
 
-    def __init__(self, limit: int | None = None, *, drain: bool = False) -> None:
+    def __init__(
+        self, limit: int | None = None, *, drain: bool = False, whole: bool = False
+    ) -> None:
+        self._whole = whole
         self._limit = sys.maxsize if limit is None else limit
         self._drain = drain
         self._left = 0
@@ -149,7 +153,7 @@ class Writer:
 
         They often hold a cache or a client, which must not make the model too large to store.
         """
-        if not self._has_private:
+        if self._whole or not self._has_private:
             return False
         log.warning("private_attributes_not_stored")
         self._has_private = self._keeps_private = False

@@ -160,7 +160,7 @@ def from_serializer(kind: Kind, serializer: Any, sent: Payload, url: Mapping[str
     sent = _normalized(serializer, sent) | plain(url)
     stored: dict[str, Any] = {}
     try:
-        stored["data"] = (writer := Writer()).encode(data)
+        stored["data"] = (writer := Writer(whole=True)).encode(data)
         payload = _without_secrets(serializer, sent, stored["data"])
         if secrets := {each for each in writer.secrets if isinstance(each, str) and each}:
             payload = _masked(payload, secrets)

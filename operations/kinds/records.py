@@ -4,6 +4,7 @@ A value is stored by one release of a project and may be read by an older or a n
 may have moved, gained a field or lost one.
 """
 
+import copy
 import dataclasses
 import inspect
 import pkgutil
@@ -113,9 +114,11 @@ def restore(cls: Any, attributes: dict[str, Any]) -> Any:
     value = object.__new__(cls)
     _set_attributes(value, attributes)
     if getattr(cls, "__private_attributes__", None) and attributes.get(_PRIVATE) is None:
-        value.model_post_init(None)  # gives them their first values
-        # That may also have transformed a field a second time.
-        _set_attributes(value, {name: attributes[name] for name in field_names(cls)})
+        # This gives them their first values, but may also transform a field a second time.
+        fields = {name: attributes[name] for name in field_names(cls)}
+        _set_attributes(value, copy.deepcopy(fields))
+        value.model_post_init(None)
+        _set_attributes(value, fields)
     return value
 
 

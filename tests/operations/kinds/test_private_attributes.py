@@ -8,6 +8,8 @@ import pytest
 
 from operations import operation, testing
 from operations.kinds import encoding
+from operations.models import Operation
+from operations.submission import submit
 from tests.operations.attempts.running import failures
 
 pytestmark = pytest.mark.usefixtures("own_kinds")
@@ -15,11 +17,13 @@ pytestmark = pytest.mark.usefixtures("own_kinds")
 
 class Report(pydantic.BaseModel):
     title: str
+    lines: list[str] = []
     _cache = pydantic.PrivateAttr(default=None)
     _length: int
 
     def model_post_init(self, _context):
         self.title += "!"
+        self.lines.append("total")
         self._length = 1
 
     @cached_property
@@ -58,7 +62,30 @@ def test_as_an_argument_the_result_of_a_step_and_a_result(make):
     testing.drain()
     assert not failures()
     assert [each._length for each in handle.wait(0)] == [1] * 3
-    assert encoding.decode(encoding.encode(make(), 1000)).title == "a!"
+    restored = encoding.decode(encoding.encode(make(), 1000))
+    assert (restored.title, restored.lines) == ("a!", ["total"])
+
+
+class Invoice(pydantic.BaseModel):
+    gross: int
+    _net: int = 0
+    _lock = pydantic.PrivateAttr(default_factory=threading.Lock)
+
+    @pydantic.model_validator(mode="after")
+    def split(self):
+        self._net = self.gross - 19
+        return self
+
+
+@pytest.mark.django_db
+def test_a_request_is_validated_again_if_its_private_attributes_cannot_be_stored():
+    @operation("t.bill")
+    def bill(invoice: Invoice) -> int:
+        return invoice._net
+
+    submit("t.bill", key="k", data={"invoice": {"gross": 119}})
+    testing.drain()
+    assert Operation.objects.get().result == 100
 
 
 def test_they_are_kept_if_they_fit_and_fields_still_count():
