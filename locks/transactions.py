@@ -63,6 +63,13 @@ def close_at_once(connection: Any) -> None:
     connection.close()
 
 
+def close_as_lost(connection: Any) -> None:
+    """Close it after an error. An attempt can tell that from a ``close()`` by its own handler."""
+    if connection.connection is not None:
+        connection.connection.close()
+    connection.close()
+
+
 def detach_in_fork(connection: Any) -> None:
     """Leave the session to the original process. The fork must not commit its transaction."""
     _inherited.append(connection.connection)

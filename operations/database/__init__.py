@@ -23,7 +23,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from psycopg import errors as pg
 from psycopg.rows import dict_row
 
-from locks.transactions import close_at_once
+from locks.transactions import close_as_lost, close_at_once
 from operations.database.prepared import COMMIT, LOADERS, Array, Plans, Result, Statement
 from operations.database.prepared import Row as Row
 from sekali.conf import conf
@@ -240,7 +240,7 @@ def persistently(
                 _pause(min(CONTENTION_PAUSE, 0.004 * 2**contended))
                 continue
             died = was_connected and (database.connection is None or database.connection.closed)
-            _drop(database)
+            close_as_lost(database)
             if died and not reconnected:
                 reconnected = True
             elif time.monotonic() < deadline:
@@ -249,12 +249,6 @@ def persistently(
                 # PostgreSQL repeats itself on further lines.
                 reason = str(error).partition("\n")[0] or type(error).__name__
                 raise DatabaseUnavailable(reason) from error
-
-
-def _drop(database: BaseDatabaseWrapper) -> None:
-    if database.connection is not None:
-        database.connection.close()  # first, so that an attempt sees that its session is lost
-    database.close()
 
 
 @contextmanager

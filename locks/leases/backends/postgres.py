@@ -19,6 +19,7 @@ from locks.leases import process_identity
 from locks.leases.backends.interface import Claim, Granted, HeldLease, Refused, Release
 from locks.leases.errors import LeaseError, LeaseUnavailable
 from locks.leases.side_thread import off_event_loop
+from locks.transactions import close_as_lost
 from sekali.database import sql_cursor
 
 #: Shortest and longest pause between two tries of a waiter, in seconds.
@@ -169,7 +170,7 @@ def _connection() -> Iterator[Any]:
     try:
         yield connection
     except (OperationalError, InterfaceError) as error:
-        connection.close()  # it may be broken; the next call opens another one
+        close_as_lost(connection)  # it may be broken; the next call opens another one
         raise LeaseUnavailable(f"The database did not respond: {error}") from error
     except DatabaseError as error:
         raise LeaseUnavailable(f"The database refused: {error}", answered=True) from error
