@@ -54,7 +54,7 @@ def finish() -> None:
 
 
 def finish_for_operators() -> None:
-    """For the admin and for commands, which are still of use if a module is broken."""
+    """For the admin, the API and commands, which are still of use if a module is broken."""
     while postponed:
         try:
             finish()

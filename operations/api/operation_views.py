@@ -32,6 +32,8 @@ from operations.http.problem import ApiProblem
 from operations.kinds import registry
 from operations.states import cancellation, reading
 from operations.states.cancellation import request_cancel
+from sekali import discovery
+from sekali.celery_kinds import CELERY_PREFIX
 from sekali.crashpoints import crash_point
 
 #: How often a cancel is tried. The operation may change between the cancel that fails and the
@@ -82,6 +84,7 @@ class OperationList(ApiView):
         errors: dict[str, list[ErrorDetail]] = {
             name: [UNKNOWN_PARAMETER] for name in names - self._PARAMETERS
         }
+        _declare_task(filters.get("kind", ""))
         known = {"state": State.values, "kind": [kind.name for kind in registry.kinds()]}
         for name, value in filters.items():
             if value not in known[name]:
@@ -143,6 +146,7 @@ class OperationCancel(ApiView):
                 precondition.require(row["version"], state=row["state"])
             if row["state"] != State.PENDING or row["epoch"] is not None:
                 break
+        _declare_task(row["kind"])
         if any(kind.cancellable and kind.name == row["kind"] for kind in registry.kinds()):
             publish_on_commit(persistently(lambda: request_cancel([row["id"]]))[1])
             if _is_cancelled(row := _find(request, id)):
@@ -217,3 +221,9 @@ def _read_id(request: Request, id: str) -> uuid.UUID:
 
 def _not_found(id: str) -> ApiProblem:
     return ApiProblem(404, "not_found", f"You have no operation {id[:50]}.")
+
+
+def _declare_task(kind: str) -> None:
+    """A web process may not have imported the task yet."""
+    if kind.startswith(CELERY_PREFIX):
+        discovery.finish_for_operators()

@@ -119,7 +119,8 @@ def _why_left_to_celery(app: Any, task: Any, kwargs: Any, options: dict[str, Any
 
 
 def _address(connection: Any) -> tuple[Any, ...]:
-    # kombu fills in the default port when it copies a connection, as for its pool.
-    port = connection.port or connection.transport.default_connection_params.get("port")
-    hosts = connection.alt or (connection.hostname, port)
+    # kombu fills in the defaults when it copies a connection, as for its pool.
+    defaults = connection.transport.default_connection_params
+    host = connection.hostname or defaults.get("hostname")
+    hosts = connection.alt or (host, connection.port or defaults.get("port"))
     return connection.transport_cls, connection.virtual_host, *hosts

@@ -14,12 +14,19 @@ from functools import partial
 from typing import Any
 
 from celery import Task, bootsteps
-from celery.exceptions import Reject, Terminated, TimeLimitExceeded, WorkerLostError
+from celery.exceptions import (
+    InvalidTaskError,
+    Reject,
+    Terminated,
+    TimeLimitExceeded,
+    WorkerLostError,
+)
 from celery.states import FAILURE, REJECTED
 from celery.utils.imports import symbol_by_name
 from celery.utils.log import get_logger
 from celery.worker import state
 from django.db import transaction
+from kombu.exceptions import ContentDisallowed, DecodeError
 
 import locks
 from operations.attempts.claim import Claim
@@ -100,9 +107,28 @@ def _without_duplicates(strategy: Callable[..., Any], consumer: Any) -> Callable
                 return _receive_later(consumer, message)
             if is_stored:  # the dispatcher sends that call
                 return ack(get_logger(__name__), (Exception,))
-        return strategy(message, body, ack, *args, **options)
+        try:
+            return strategy(message, body, ack, *args, **options)
+        except (ContentDisallowed, DecodeError, InvalidTaskError) as error:
+            if ticket:
+                _end_unreadable(consumer, message, ticket, error)
+            raise
 
     return receive
+
+
+def _end_unreadable(consumer: Any, message: Any, ticket: Ticket, error: Exception) -> None:
+    """Celery drops the message. Without a dead letter, the dispatcher would send it for ever."""
+    task = consumer.app.tasks[message.headers["task"]]
+    kind, name = declaration.stored_kind(task, ticket.kind), _name_of_claim(consumer.hostname)
+    with _own_statements(), suppress(ClaimLost):
+        if row := claims.claim(ticket.id, kind.name, claimed_by=name, fifo=False):
+            claim = Claim(row, kind, claiming.ProjectSession())
+            _settle(running.Run(task, claim, message.headers, state=FAILURE, error=error))
+
+
+def _name_of_claim(hostname: str) -> str:
+    return f"{hostname[:200]}/{os.getpid()}#{secrets.token_hex(8)}"
 
 
 def _receive_later(consumer: Any, message: Any) -> None:
@@ -169,8 +195,7 @@ class _Request:
         self.ticket = Ticket.read(self.request_dict)
         if self.ticket:
             # Named here, so that this process can renew and end the claim of its child.
-            name = f"{self.hostname[:200]}/{os.getpid()}#{secrets.token_hex(8)}"
-            self.ticket = replace(self.ticket, claimed_by=name)
+            self.ticket = replace(self.ticket, claimed_by=_name_of_claim(self.hostname))
             self.request_dict[OWN] = self.ticket.header()
 
     @property

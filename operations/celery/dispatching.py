@@ -168,13 +168,15 @@ class _Queues:
         if app not in self._connections:
             self._connections[app] = self._stack.enter_context(_new_producer(app)).connection
         connection = self._connections[app].ensure_connection(max_retries=0)
+        # On Redis, declaring creates nothing, and the passive way ignores ``global_keyprefix``.
+        is_passive = connection.transport.driver_type != "redis"
         with connection.channel() as channel:
             try:
-                return int(channel.queue_declare(queue, passive=True).message_count)
+                return int(channel.queue_declare(queue, passive=is_passive).message_count)
             except connection.channel_errors as error:
                 if "NOT_FOUND" not in str(error):
                     raise
-        return 0  # Redis has no empty lists
+        return 0
 
 
 def _publish(

@@ -164,14 +164,11 @@ class Message:
         delivery = {name: self.options.get(name) for name in _DELIVERY}
         return args, kwargs, {**self.headers, **properties, **canvas, "delivery_info": delivery}
 
-    def follow_ups(self) -> str:
-        """Its links, chain, chord and group, as text. It is empty for a plain call."""
+    def canvas(self) -> dict[str, Any]:
+        """Its links, chain and chord. Only for a message that this process has made."""
         body = self.body.encode() if isinstance(self.body, str) else self.body
-        accept = [self.content_type]  # this process has made the message
-        *_, canvas = serialization.loads(body, self.content_type, self.encoding, accept=accept)
-        request = self.headers | canvas
-        found = {name: request.get(name) for name in (*_CANVAS, "group", "group_index")}
-        return json.dumps(found, default=repr, skipkeys=True) if any(found.values()) else ""
+        accept = [self.content_type]
+        return dict(serialization.loads(body, self.content_type, self.encoding, accept=accept)[2])
 
     def time(self, header: str, app: Any) -> datetime | None:
         """``eta`` or ``expires``."""

@@ -44,8 +44,6 @@ def destination(app: Any, published: Mapping[str, Any]) -> str | None:
     exchange, key = publishing.without_delay(getattr(exchange, "name", exchange), key)
     if exchange == "":
         return key
-    if exchange is not None and not published.get("declare"):
-        return None  # Celery declares every queue except a ``Broadcast``
     found = set()
     for queue in (*app.amqp.queues.values(), *(published.get("declare") or ())):
         for bound, pattern in _bindings(queue):
@@ -53,6 +51,8 @@ def destination(app: Any, published: Mapping[str, Any]) -> str | None:
                 return None
             if exchange in (None, bound.name) and _matches(bound.type, pattern or "", key):
                 found.add(queue.name)
+    if exchange is not None and not (found or published.get("declare")):
+        return None  # it may be a ``Broadcast``, which Celery does not declare
     return None if len(found) > 1 else str(min(found, default=""))
 
 

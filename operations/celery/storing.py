@@ -44,8 +44,8 @@ class Call:
     on_commit: Callable[[Ticket | None], None]
     #: After an error, the operation may exist all the same: only the response may have been lost.
     has_reached_database: bool = False
-    #: It is a follow-up, or replaces the running task.
-    is_in_canvas: bool = False
+    #: It replaces the running task.
+    is_replacement: bool = False
 
     def store(self) -> str:
         """Return the task's id, which is that of an earlier call if it has joined one."""
@@ -60,15 +60,15 @@ class Call:
             self.on_commit(None)
             return str(headers["id"])
         nesting = "replaced_task_nesting"
-        is_replacement = (headers.get(nesting) or 0) > (run.request.get(nesting) or 0)
-        self.is_in_canvas = self.is_follow_up or is_replacement
+        self.is_replacement = (headers.get(nesting) or 0) > (run.request.get(nesting) or 0)
+        is_named = bool(self.own.get("key") or self.kind.unique)
         if is_retry:
             self.own = {"scope": run.claim.scope, "owner": run.claim.owner_id} | self.own
-        elif self.is_in_canvas and not (self.own.get("key") or self.kind.unique):
+        elif (self.is_follow_up or self.is_replacement) and not is_named:
             self.own["key"], self.is_follow_up = _key_of_follow_up(run, self.kind), True
-        else:
-            self.is_follow_up = False
-        if (is_retry or is_replacement) and run.claim.session.in_transaction:
+        elif self.own.get("key"):
+            self.is_follow_up = False  # a key of the caller's that is reused must raise
+        if (is_retry or self.is_replacement) and run.claim.session.in_transaction:
             run.postponed.append(self._insert)  # Celery raises next, which would roll it back
             return str(headers["id"])
         if headers["id"] != run.request["id"]:
@@ -117,10 +117,17 @@ class Call:
 
     def _variant(self) -> str:
         """What the call would lose by joining another one."""
-        task_id = str(self.message.headers["id"])
-        # Whoever has started a chain holds the id of each link, and may wait for its result.
-        is_awaited = self.is_in_canvas and task_id != str(self.id)
-        return task_id if is_awaited else self.message.follow_ups()
+        headers, canvas = self.message.headers, self.message.canvas()
+        task_id = str(headers["id"])
+        # Whoever has started a canvas holds the id of each part, and may wait for its result.
+        if canvas.get("chain") is not None or canvas.get("chord") or self.is_replacement:
+            return task_id
+        if headers.get("group") and not self.is_follow_up:  # Celery also sends links in a group
+            return task_id
+        if self.is_follow_up and not headers.get("group") and task_id != str(self.id):
+            return task_id  # the body of a chord
+        links = [canvas.get("callbacks"), canvas.get("errbacks")]
+        return json.dumps(links, default=repr, skipkeys=True) if any(links) else ""
 
     def _accept(self, submission: Submission) -> Row | None:
         """None for a follow-up that an earlier attempt has sent, with the result that it had."""

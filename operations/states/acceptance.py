@@ -141,7 +141,7 @@ WHERE id = %(joined)s AND expires_at < COALESCE(deadline, 'infinity')
 #: Whoever has made an earlier call of a Celery task waits for its result under that call's id.
 _IS_TASK = f"starts_with(o.kind, '{CELERY_PREFIX}')"
 _UNDER_EARLIER_ID = f"""jsonb_set(%(payload)s::jsonb, '{{celery}}', (
-    SELECT jsonb_object_agg(key, value) FROM (
+    SELECT COALESCE(jsonb_object_agg(key, value), '{{}}') FROM (
         SELECT * FROM jsonb_each(%(payload)s::jsonb -> 'celery') WHERE key NOT IN {IDENTITY}
         UNION ALL SELECT * FROM jsonb_each(o.payload -> 'celery') WHERE key IN {IDENTITY}
     ) AS member

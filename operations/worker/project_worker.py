@@ -4,15 +4,19 @@ One is a dispatcher, so that the project needs no further process. The other one
 of the worker's tasks, which a child cannot do while its task holds the GIL.
 """
 
+import os
+import sys
 import threading
 import time
 from collections.abc import Iterable
 from contextlib import suppress
+from functools import cache
 from typing import Any
 
 from celery import bootsteps
 from celery.worker import state
 from django.db import connection
+from kombu.utils.objects import cached_property
 
 from operations.celery import declaration, left_out, own_connection, revoking, running, selection
 from operations.celery.publishing import Ticket
@@ -24,6 +28,7 @@ from sekali.conf import conf
 
 log = logs.get_logger(__name__)
 
+_LIBRARIES = ("celery.", "kombu.")
 _RENEW = """
 INSERT INTO operations_heartbeat (operation, claimed_by, expires_at)
 SELECT id, claimed_by, statement_timestamp() + %(ttl)s * interval '1 second'
@@ -66,6 +71,7 @@ class Upkeep(bootsteps.StartStopStep):
 
     def start(self, parent: Any) -> None:
         running.workers.add(parent.app)
+        unlock_in_forks()
         self._stopping.clear()
         self._threads = [
             threading.Thread(target=self._dispatch, name="sekali-dispatcher", daemon=True),
@@ -139,6 +145,26 @@ class Upkeep(bootsteps.StartStopStep):
             revoking.cancel(id, spare_replays=True)
             self._revoked.add(id)
         self._revoked &= revoked
+
+
+@cache
+def unlock_in_forks() -> None:
+    """The pool may replace a child while the dispatcher is reading a cached property.
+
+    Such a property has one lock for all objects of its class, so that child would hang when it
+    publishes. Plain Celery has no other thread in this process.
+    """
+
+    def renew_locks() -> None:
+        modules = [each for name, each in sys.modules.items() if name.startswith(_LIBRARIES)]
+        classes = {
+            each for module in modules for each in vars(module).values() if type(each) is type
+        }
+        for member in (member for cls in classes for member in vars(cls).values()):
+            if type(member) is cached_property:
+                member.lock = threading.RLock()
+
+    os.register_at_fork(after_in_child=renew_locks)
 
 
 def _tickets(requests: Iterable[Any]) -> set[Ticket]:

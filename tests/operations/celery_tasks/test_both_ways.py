@@ -370,6 +370,16 @@ def test_a_chain_that_ends_in_a_unique_task_gets_its_result(task, echo):
     assert result.get(timeout=5) == "a"
 
 
+def test_a_unique_task_that_several_calls_have_as_link_error_runs_once(task):
+    """Celery sends it in a group, for whose result nobody waits."""
+    broken = task(name="broken")(lambda: 1 / 0)
+    alert = task(name="alert", sekali={"unique": "all"})(lambda: None)
+    for _ in range(2):
+        broken.apply_async(link_error=alert.si().set(countdown=3600))
+    testing.drain()
+    assert Operation.objects.filter(kind="celery:alert").count() == 1
+
+
 def test_a_call_with_a_link_runs_again_beside_a_plain_one(task, echo):
     index = task(name="index", sekali={"unique": "{key}"})(lambda key: key)
     revoked = index.apply_async(["a"], link=echo.s())

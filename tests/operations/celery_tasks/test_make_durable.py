@@ -2,8 +2,10 @@
 
 import base64
 import math
+import os
 import pickle
 import sys
+import threading
 from datetime import timedelta
 from unittest import mock
 
@@ -17,6 +19,7 @@ from django.db import IntegrityError, connection, transaction
 from django.db.models.functions import Now
 from kombu import Exchange, Producer, Queue
 from kombu.common import Broadcast
+from kombu.transport.redis import Channel
 
 from operations import DatabaseUnavailable, KeyReused, testing
 from operations.broker import lost_messages
@@ -34,6 +37,7 @@ from operations.celery.message import Message
 from operations.controls import kind_controls
 from operations.kinds import registry
 from operations.models import Operation
+from operations.worker import project_worker
 from tests.lab.accepting import operator
 from tests.operations import celery_tasks
 from tests.operations.admin.test_operations import confirmation
@@ -83,8 +87,16 @@ def test_a_call_is_published_to_its_own_queue_after_the_commit(app, echo):
 
 @pytest.mark.parametrize("url", ["redis://broker.invalid/0", "amqps://u:p@broker.invalid/shop"])
 def test_a_group_is_stored_if_the_url_of_the_broker_has_no_port(app, echo, url):
-    """Its producer has a copy of the connection, in which kombu has filled in the port."""
+    """Its producer has a copy of the connection, in which kombu has filled in the defaults."""
     app.conf.broker_url = url
+    with transaction.atomic():
+        group(echo.s(1), echo.s(2)).delay()
+        assert Operation.objects.count() == 2
+        transaction.set_rollback(True)
+
+
+def test_a_group_is_stored_if_the_url_of_the_broker_has_no_host(app, echo, broker):
+    app.conf.broker_url = broker.url.replace("127.0.0.1", "")
     with transaction.atomic():
         group(echo.s(1), echo.s(2)).delay()
         assert Operation.objects.count() == 2
@@ -116,6 +128,29 @@ def test_the_configuration_is_not_read_too_early():
     app = Celery(set_as_current=False, fixups=[])
     make_durable(app)
     assert not app.configured
+
+
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
+def test_a_child_does_not_inherit_the_locks_that_the_dispatcher_holds():
+    """kombu shares the lock of a cached property among all channels of a process."""
+    project_worker.unlock_in_forks()
+    lock, is_held, is_over = Channel.client.lock, threading.Event(), threading.Event()
+
+    def hold():
+        with lock:
+            is_held.set()
+            is_over.wait()
+
+    (holder := threading.Thread(target=hold)).start()
+    is_held.wait()
+    try:
+        if (pid := os.fork()) == 0:
+            was_free = lock.acquire(blocking=False)  # the negative control
+            os._exit(int(was_free or not Channel.client.lock.acquire(blocking=False)))
+    finally:
+        is_over.set()
+        holder.join()
+    assert os.waitpid(pid, 0)[1] == 0
 
 
 def test_a_spawned_childs_copy_is_durable_too(app):
@@ -187,6 +222,13 @@ def test_a_broadcast_is_left_to_celery(app, echo):
     assert not Operation.objects.exists()
     echo.apply_async(exchange="events", routing_key="mail.slow")
     assert Operation.objects.get().payload["celery"]["sekali"]["queue"] == "a"
+
+
+def test_a_route_to_an_exchange_is_durable(app, echo):
+    app.conf.task_queues = [Queue("celery"), Queue("videos", Exchange("media", "topic"), "video.#")]
+    app.conf.task_routes = {"echo": {"exchange": "media", "routing_key": "video.cut"}}
+    echo.delay()
+    assert Operation.objects.get().payload["celery"]["sekali"]["queue"] == "videos"
 
 
 def test_tests_without_a_store_send_as_before(durable_app):
@@ -329,6 +371,14 @@ def test_in_a_shared_queue_a_message_is_lost_only_once_it_is_overtaken(app, echo
         dispatching.note_taken(publishing.Ticket.read(tickets[priority].headers))
         assert resend() == 0  # the worker may have prefetched both a moment ago
         assert resend() == resent
+
+
+def test_a_queue_with_a_prefix_does_not_look_empty(app, echo):
+    app.conf.broker_transport_options = {"global_keyprefix": "shop:"}
+    echo.delay()
+    make_overdue()
+    assert resend() == 0
+    assert len(take(app)) == resend() == 1
 
 
 def test_a_timer_alone_would_repeat_a_message_that_is_still_queued(app, echo):

@@ -82,6 +82,17 @@ def test_any_serializer_and_size(app, tasks):
     assert repr(get(ordered)) == "{'zz': Decimal('1.10'), 'a': 1e+30}"
 
 
+def test_a_call_that_the_worker_cannot_read_becomes_a_dead_letter(tasks):
+    """Its class may have moved in a deploy. Celery drops the message, so resending cannot help."""
+
+    class Moved:
+        def __reduce__(self):
+            return int, ("it is gone",)
+
+    result = tasks.echo.apply_async([Moved()], serializer="pickle")
+    assert (ended(result).state, ended(result).history.get().error_type) == ("dead", "DecodeError")
+
+
 def test_the_whole_canvas_is_durable(tasks):
     before = Operation.objects.count()
     echo = tasks.echo
@@ -186,7 +197,8 @@ def test_reject_with_requeue_reopens_the_operation(tasks, notes):
 def test_a_duplicate_sends_no_signal_and_terminate_still_finds_the_task(app, tasks, notes):
     result = tasks.wait.apply_async()
     wait_until(lambda: "started" in notes.of(result.id))
-    row = Operation.objects.filter(pk=result.id).values().get() | {"note": None, "epoch": None}
+    row = Operation.objects.filter(pk=result.id).values().get()
+    row |= {"note": None, "epoch": None, "is_replay": False}
     for is_resent in (False, True):
         message, ticket = dispatching._message_of(tasks.wait, row, is_resent=is_resent)
         with app.producer_or_acquire() as producer:

@@ -83,4 +83,4 @@ def test_effects_hooks_signals_retries_and_results_are_the_same(make_project):
         listed = durable.manage("sekali_tasks")
         assert "shop.tasks.routed: durable, queue reports" in listed
         assert "shop.late.found_late: durable" in listed
-        assert "celery:shop.late.found_late" in durable.manage("kinds list")
+        assert "celery:shop.late.found_late" in durable.manage("kinds", "list")

@@ -277,6 +277,7 @@ class NextUp(RuleBasedStateMachine):
         """A worker claims one of the highest priority that can start, if there is any."""
         ThrottledKey.objects.update(due_at=Now())
         rates.unthrottle([registry.get(kind)])
+        ThrottledKey.objects.update(due_at=Now() + DAY)  # or a slow worker's look would free more
         hidden = set(Operation.objects.filter(throttled=True).values_list("id", flat=True))
         startable = {
             job.id: job
