@@ -10,7 +10,7 @@ from datetime import datetime
 from functools import partial
 from typing import Any
 
-from operations.attempts import Claim, DeliveryOutcome
+from operations.attempts import Claim, DeliveryOutcome, soft_time_limit
 from operations.attempts.connection_pool import NotAdmitted
 from operations.attempts.endings import AnyEnding
 from operations.attempts.executor import Executor
@@ -85,6 +85,7 @@ class Alone(Executor):
         self._row = row
 
     def claim(self, which: Any, kind: Kind, sent_at: datetime | None) -> Claim | None:  # noqa: ARG002
+        soft_time_limit.reset()  # the supervisor's timer has run since the worker started
         row = persistently(lambda: rescue.take_over(self._row, self.claimed_by))
         return None if row is None else Claim(row, kind, self.session)
 
