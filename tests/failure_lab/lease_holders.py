@@ -22,7 +22,7 @@ class LeaseHolder(threading.Thread):
 
     def __init__(self, number: int, *, seed: int, over: threading.Event) -> None:
         super().__init__(name=f"lease-holder-{number}", daemon=True)
-        #: When a lease was gone before its time (monotonic clock).
+        #: When it learned that a lease was gone before its time (monotonic clock).
         self.taken_away: list[float] = []
         self._random = random.Random(f"{seed}:lease:{number}")
         self._over = over
@@ -46,6 +46,7 @@ class LeaseHolder(threading.Thread):
             try:
                 lease.renew()
             except LeaseLost:
-                if time.monotonic() - began < left:
-                    self.taken_away.append(began)
+                # Not ``began``: a fault may start while the request is on its way.
+                if (learned := time.monotonic()) - began < left:
+                    self.taken_away.append(learned)
                 return
