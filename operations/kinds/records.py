@@ -4,7 +4,6 @@ A value is stored by one release of a project and may be read by an older or a n
 may have moved, gained a field or lost one.
 """
 
-import copy
 import dataclasses
 import inspect
 import pkgutil
@@ -116,7 +115,8 @@ def restore(cls: Any, attributes: dict[str, Any]) -> Any:
     if getattr(cls, "__private_attributes__", None) and attributes.get(_PRIVATE) is None:
         # This gives them their first values, but may also transform a field a second time.
         fields = {name: attributes[name] for name in field_names(cls)}
-        _set_attributes(value, copy.deepcopy(fields))
+        mutable = {name: each for name, each in fields.items() if type(each) in (list, dict, set)}
+        _set_attributes(value, {name: each.copy() for name, each in mutable.items()})
         value.model_post_init(None)
         _set_attributes(value, fields)
     return value

@@ -66,6 +66,19 @@ def test_as_an_argument_the_result_of_a_step_and_a_result(make):
     assert (restored.title, restored.lines) == ("a!", ["total"])
 
 
+class Shelf(pydantic.BaseModel):
+    invoices: list["Invoice"]
+    _first = None
+
+    def model_post_init(self, _context):
+        self._first = self.invoices[0]
+
+
+def test_a_model_is_given_the_models_inside_it_and_no_copies():
+    shelf = encoding.decode(encoding.encode(Shelf(invoices=[Invoice(gross=1)]), 1000))
+    assert shelf._first is shelf.invoices[0]
+
+
 class Invoice(pydantic.BaseModel):
     gross: int
     _net: int = 0
