@@ -6,6 +6,7 @@ import inspect
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
+from contextvars import ContextVar
 from functools import partial
 from typing import Any, TypeVar
 
@@ -14,15 +15,21 @@ from billiard.exceptions import SoftTimeLimitExceeded
 from django.db import DEFAULT_DB_ALIAS, connections
 
 from operations.attempts import event_loop
+from operations.states.claimed_row import ClaimedRow
 
 T = TypeVar("T")
+
+current: ContextVar["Awaiting | None"] = ContextVar("awaiting", default=None)
 
 
 class Awaiting:
     """The steps that the tasks of one attempt are awaiting."""
 
-    def __init__(self, db: Any) -> None:
-        self._db = db
+    def __init__(self, db: Any, row: ClaimedRow) -> None:
+        self._db, self.row = db, row
+        #: The open steps whose function may keep the attempt's thread waiting for the loop.
+        self.holding: set[str] = set()
+        self._executor: Any = None
         #: By name: the task, and a future that is done when it leaves the step.
         self.open: dict[str, tuple[asyncio.Task[Any], asyncio.Future[None]]] = {}
         #: The names of the open waits.
@@ -34,6 +41,8 @@ class Awaiting:
 
     async def handler(self, awaitable: Awaitable[T]) -> T:
         """Await a handler. Calls that it leaves in flight finish, so that they are not repeated."""
+        current.set(self)
+        self._executor = getattr(AsyncToSync.executors, "current", None)
         try:
             return await awaitable
         except (asyncio.CancelledError, SoftTimeLimitExceeded, SystemExit, KeyboardInterrupt):
@@ -47,6 +56,11 @@ class Awaiting:
                 finally:
                     self._cancel_open()
 
+    @property
+    def is_thread_taken(self) -> bool:
+        """Whether a step has the attempt's thread, and the calling task is outside that step."""
+        return bool(self.holding) and AsyncToSync.executors.current is self._executor
+
     def _cancel_open(self) -> None:
         for task, _ in self.open.values():
             task.cancel()
@@ -56,18 +70,21 @@ class Awaiting:
             raise RuntimeError("The handler has ended. It must await the tasks that use its claim.")
 
     @asynccontextmanager
-    async def step(self, name: str) -> AsyncIterator[None]:
+    async def step(self, name: str, *, holds_thread: bool) -> AsyncIterator[None]:
         self.check_not_ended()
         task: Any = asyncio.current_task()
         self.has_overlapped |= bool(self.open)
         self.open[name] = task, task.get_loop().create_future()
         self.cancelled -= {name}
+        if holds_thread:
+            self.holding.add(name)
         try:
             yield
         except asyncio.CancelledError:
             self.cancelled |= {name}
             raise
         finally:
+            self.holding.discard(name)
             self.open.pop(name)[1].set_result(None)
 
     async def on_thread(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:

@@ -11,7 +11,7 @@ import re
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from functools import cache
+from functools import lru_cache
 from types import FrameType
 from typing import Any
 
@@ -51,7 +51,7 @@ def protect(is_in_coroutine: Callable[[], bool]) -> None:
         install(each)
 
 
-@cache
+@lru_cache(16)  # instrumentation may make a class for each connection
 def _protecting(base: Any, is_in_coroutine: Callable[[], bool]) -> Any:
     class Cursor(base):  # type: ignore[misc]
         __slots__ = ()

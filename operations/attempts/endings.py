@@ -151,7 +151,8 @@ def tries_of(claim: Claim) -> int:
 def seconds_deferred(claim: Claim) -> float:
     """How long the operation has been deferred since its last counted attempt."""
     since = claim.row.deferred_since
-    return 0 if since is None else (claim.row.started_at - since).total_seconds()
+    # In the session's time zone, a subtraction would count a change of the clocks.
+    return 0 if since is None else claim.row.started_at.timestamp() - since.timestamp()
 
 
 def deferral(claim: Claim, cause: NotReady, *, began: bool) -> Defer | Dead:

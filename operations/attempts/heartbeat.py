@@ -19,6 +19,7 @@ from locks.leases.renewal_thread import RenewalThread
 from operations.attempts import soft_time_limit
 from operations.attempts.claim import Claim
 from operations.attempts.release import logging_outage
+from operations.database.dedicated import without_pool
 from operations.observability import logs
 from operations.states import heartbeats
 from sekali.conf import conf
@@ -130,15 +131,21 @@ os.register_at_fork(
 
 def _run() -> None:
     while True:
-        time.sleep(TICK)
-        # A slow database and a thousand attempts must not keep the claims waiting.
-        until = time.monotonic() + conf.SEKALI_CLAIM_TTL / 10
-        for heartbeat in sorted(_beating.copy(), key=attrgetter("tended")):
-            if time.monotonic() < until:
-                heartbeat.context.run(heartbeat.tend)
-        _renew_claims()
-        if not _beating:
+        with without_pool():
+            _beat()
+            while _beating:
+                _beat()
             connection.close()
+
+
+def _beat() -> None:
+    time.sleep(TICK)
+    # A slow database and a thousand attempts must not keep the claims waiting.
+    until = time.monotonic() + conf.SEKALI_CLAIM_TTL / 10
+    for heartbeat in sorted(_beating.copy(), key=attrgetter("tended")):
+        if time.monotonic() < until:
+            heartbeat.context.run(heartbeat.tend)
+    _renew_claims()
 
 
 def _renew_claims() -> None:

@@ -27,20 +27,12 @@ from psycopg.sql import quote
 from locks.transactions import close_at_once, commit_hooks, rollback_requests
 from operations.attempts import closing, session_changes, soft_time_limit, tenants
 from operations.database import DatabaseUnavailable, persistently
+from operations.database.dedicated import persistent_settings
 from operations.kinds import registry
 from sekali.celery_kinds import NO_LIMIT
 from sekali.conf import conf
 
 T = TypeVar("T")
-
-# Without these, a connection to a host that has vanished blocks for many minutes.
-_KEEP_ALIVE = {
-    "connect_timeout": 3,
-    "keepalives_idle": 10,
-    "keepalives_interval": 5,
-    "keepalives_count": 3,
-    "tcp_user_timeout": 20_000,
-}
 
 _INSPECT = """
 SELECT pg_backend_pid(), current_setting('default_transaction_isolation'),
@@ -98,16 +90,6 @@ class _Statements:
 _statements: WeakKeyDictionary[psycopg.Connection[Any], _Statements] = WeakKeyDictionary()
 #: The statements of the project's ``connection_created`` receivers.
 _on_connect: list[str] = []
-
-
-def persistent_settings(db: BaseDatabaseWrapper, role: str) -> dict[str, Any]:
-    """The project's settings of this database, for a connection that Sekali keeps open."""
-    options = {**_KEEP_ALIVE, **db.settings_dict["OPTIONS"]}
-    options["fallback_application_name"] = f"sekali-{role}"
-    options.pop("pool", None)  # its threads do not survive a fork
-    # No health check: ``persistently`` repeats the first statement if the connection is dead.
-    kept = {"CONN_MAX_AGE": None, "CONN_HEALTH_CHECKS": False, "AUTOCOMMIT": True}
-    return {**db.settings_dict, **kept, "OPTIONS": options}
 
 
 def configure(role: str) -> None:
@@ -202,7 +184,8 @@ def _set_up(connection: BaseDatabaseWrapper, **_: Any) -> None:
         _remember(connection, _Statements(reset, begin=others + limit, begin_lifted=others))
     else:
         lift = restoring(raw, _QUERY_TIMEOUTS, is_local=False)
-        raw.execute(others + limit + "SET default_transaction_isolation = 'read committed'")
+        isolation_level = "SET default_transaction_isolation = 'read committed'"
+        raw.execute(others + limit + isolation_level, prepare=False)
         _remember(connection, _Statements(_reset_statement(raw), settling(raw), limit, lift))
 
 

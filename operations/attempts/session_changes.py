@@ -9,7 +9,7 @@ judged in ``hidden_changes``.
 import enum
 import re
 from dataclasses import dataclass
-from functools import cache, lru_cache
+from functools import lru_cache
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -123,7 +123,7 @@ def text_of(query: Any, raw: psycopg.Connection[Any]) -> str:
     return query.decode(errors="replace") if isinstance(query, bytes) else str(query)
 
 
-@cache
+@lru_cache(16)  # instrumentation may make a class for each connection
 def _noting(base: Any) -> Any:
     class Cursor(base):  # type: ignore[misc]
         __slots__ = ()

@@ -5,7 +5,8 @@ from concurrent.futures import wait
 from typing import TypeVar
 
 from locks.leases import side_thread
-from operations.attempts import event_loop
+from operations.attempts import awaiting, event_loop
+from operations.middleware import chain
 
 T = TypeVar("T")
 
@@ -17,9 +18,13 @@ def query(function: Callable[[], T]) -> T:
     """Call the function. In an event loop, block it meanwhile, as Celery's own calls do."""
     if not side_thread.has_event_loop():
         return function()
-    if event_loop.is_current():
-        return _on_own_thread(function)
-    return side_thread.start(function).result()
+    if not event_loop.is_current():
+        return side_thread.start(function).result()
+    if (attempt := awaiting.current.get()) and attempt.is_thread_taken:
+        # That step waits for the loop, and its transaction is not this caller's.
+        with chain.inheriting(attempt.row.captured, attempt.row.scope):
+            return side_thread.start(function).result()
+    return _on_own_thread(function)
 
 
 def _on_own_thread(function: Callable[[], T]) -> T:

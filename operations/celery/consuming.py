@@ -125,6 +125,7 @@ def _end_unreadable(consumer: Any, message: Any, ticket: Ticket, error: Exceptio
         if row := claims.claim(ticket.id, kind.name, claimed_by=name, fifo=False):
             claim = Claim(row, kind, claiming.ProjectSession())
             _settle(running.Run(task, claim, message.headers, state=FAILURE, error=error))
+            task.backend.mark_as_failure(message.headers["id"], error)
 
 
 def _name_of_claim(hostname: str) -> str:

@@ -11,9 +11,8 @@ from contextlib import contextmanager
 from typing import Any
 
 from django.db import DEFAULT_DB_ALIAS, connections
-from django.db.utils import load_backend
 
-from operations.attempts.session import persistent_settings
+from operations.database.dedicated import new_connection
 
 #: The most connections that the tasks of one process use for their claims.
 MOST = 4
@@ -22,25 +21,6 @@ _idle: list[Any] = []
 _room = threading.Semaphore(MOST)
 #: A fork must neither use nor close those of its parent.
 _inherited: list[Any] = []
-
-
-def _create() -> Any:
-    settings = persistent_settings(connections[DEFAULT_DB_ALIAS], "claims")
-    db = load_backend(settings["ENGINE"]).DatabaseWrapper(settings, DEFAULT_DB_ALIAS)
-    db.inc_thread_sharing()
-    db.is_sekalis = True
-    return db
-
-
-@contextmanager
-def dedicated() -> Iterator[None]:
-    """For a thread of Sekali: its default connection is a new one, outside the project's pool."""
-    db = connections[DEFAULT_DB_ALIAS] = _create()
-    try:
-        yield
-    finally:
-        connections.close_all()
-        db.close()
 
 
 class Loan:
@@ -55,7 +35,7 @@ class Loan:
             try:
                 self._own = _idle.pop()
             except IndexError:
-                self._own = _create()
+                self._own = new_connection()
             connections[DEFAULT_DB_ALIAS] = self._own
         return self
 

@@ -155,11 +155,17 @@ class _BeforeBackend(Operations):
 
     def _meta(self, task_id: str, row: Row | None) -> dict[str, Any]:
         stored = super()._meta(task_id, row)
-        # Only the backend knows a call that was left to Celery, or that has replaced this one.
-        if row is None or row["state"] == State.DONE:
-            known: dict[str, Any] = self._projects.get_task_meta(task_id)
-            if known["status"] in states.READY_STATES or stored["status"] != states.SUCCESS:
-                return known
+        if row is not None and row["state"] != State.DONE:
+            return stored
+        ask = partial(self._projects.get_task_meta, task_id)
+        if stored["status"] != states.SUCCESS:
+            # Only the backend knows a call that was left to Celery, or that has replaced this one.
+            return dict(blocking.query(ask))
+        # It adds the children, and a value that the row could not take.
+        with suppress(Exception):  # each backend has its own
+            if (known := blocking.query(ask))["status"] == states.SUCCESS:
+                own = {} if stored["result"] is None else {"result": stored["result"]}
+                return dict(known) | own
         return stored
 
     def forget(self, task_id: str) -> None:
@@ -221,6 +227,13 @@ class DurableResult(AsyncResult):
             is_disabled = isinstance(backend, DisabledBackend)
             backend = _backend_of(app) if is_disabled else _BeforeBackend(app, backend)
         super().__init__(id, backend, task_name, app, parent)
+        self._task_name = task_name
+
+    @property
+    def supports_native_join(self) -> bool:
+        """A group would wait for ever in a backend that gets no result. The row tells the end."""
+        task = self.app.tasks.get(self._task_name) if self._task_name else None
+        return bool(self.backend.supports_native_join and not (task and task.ignore_result))
 
     def exists(self) -> bool:
         return _find(self.id) is not None or self.state != states.PENDING

@@ -6,6 +6,7 @@ from contextlib import suppress
 from typing import Any
 
 from celery.app import routes
+from kombu.common import Broadcast
 
 from operations.celery import publishing
 
@@ -50,6 +51,8 @@ def destination(app: Any, published: Mapping[str, Any]) -> str | None:
             if exchange is not None and bound.name == exchange and bound.type == "fanout":
                 return None
             if exchange in (None, bound.name) and _matches(bound.type, pattern or "", key):
+                if isinstance(queue, Broadcast):  # each worker has a queue of its own
+                    return None
                 found.add(queue.name)
     if exchange is not None and not (found or published.get("declare")):
         return None  # it may be a ``Broadcast``, which Celery does not declare

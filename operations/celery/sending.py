@@ -1,6 +1,7 @@
 """Takes a message where Celery publishes it. All of Celery's code before that runs."""
 
 import time
+import weakref
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import replace
@@ -65,6 +66,7 @@ def send(
     _postpone_subscriptions(task.app.backend)
     with left_out.accounted_for():
         result = call(**options | {"producer": producer, "task_id": task_id})
+    producer.result = weakref.ref(result)
     if producer.task_id in (None, str(task_id)):
         return result
     earlier = task.AsyncResult(producer.task_id)  # a key or ``unique`` has led to it
@@ -94,7 +96,14 @@ class StandIn:
     def __init__(self, task: Any, kind: Kind, own: dict[str, Any], options: dict[str, Any]) -> None:
         self.task, self.kind, self.own, self.id = task, kind, own, uuid7()
         self.app, self._began = task.app, time.monotonic()
-        self.is_follow_up = _is_follow_up(options)
+        run = running.current.get()
+        self.is_chord_body = bool(run and _is_chord_body(run, options))
+        #: Celery sends this for the running task: a link, a callback or the body of a chord.
+        self.is_follow_up = self.is_chord_body or bool(
+            run and options.get("parent_id") == run.request["id"]
+        )
+        #: What the call has returned, once it has.
+        self.result: weakref.ref[Any] | None = None
         #: That of a group or of beat. It may be the only one that the pool allows.
         self.given = options.get("producer") or options.get("publisher")
         self.subscription: tuple[Any, Callable[[Any], object]] | None = None
@@ -124,6 +133,7 @@ class StandIn:
         call = storing.Call(
             self.task, self.kind, message, named, self.own, self.id, self.is_follow_up, on_commit
         )
+        call.is_awaited = self.is_chord_body
         needs_store = self._needs_store()
         try:
             self.task_id = blocking.query(partial(self._store, call))
@@ -199,6 +209,10 @@ class StandIn:
 
     def _publish(self, message: Message, ticket: Ticket | None) -> None:
         subscription, self.subscription = self.subscription, None
+        # Celery unsubscribes when the result is freed, which may be before the commit.
+        is_freed = self.result is not None and self.result() is None
+        if subscription and is_freed and not isinstance(subscription[0], RPCBackend):
+            subscription = None
         events, self._events = self._events, []
         with self._producer() as producer:
             if subscription:
@@ -215,12 +229,7 @@ class StandIn:
                     announce(producer)
 
 
-def _is_follow_up(options: dict[str, Any]) -> bool:
-    """Whether Celery sends this for the running task: a link, a callback or the body of a chord."""
-    if (run := running.current.get()) is None:
-        return False
-    if options.get("parent_id") == run.request["id"]:
-        return True
+def _is_chord_body(run: running.Run, options: dict[str, Any]) -> bool:
     body = run.args if run.task.name == "celery.chord_unlock" else run.request.get("chord")
     return bool(body and options.get("task_id")) and repr(options["task_id"]) in _as_text(body)
 

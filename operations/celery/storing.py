@@ -44,8 +44,8 @@ class Call:
     on_commit: Callable[[Ticket | None], None]
     #: After an error, the operation may exist all the same: only the response may have been lost.
     has_reached_database: bool = False
-    #: It replaces the running task.
-    is_replacement: bool = False
+    #: It is the body of a chord, or replaces the running task. Somebody may wait for its id.
+    is_awaited: bool = False
 
     def store(self) -> str:
         """Return the task's id, which is that of an earlier call if it has joined one."""
@@ -60,15 +60,16 @@ class Call:
             self.on_commit(None)
             return str(headers["id"])
         nesting = "replaced_task_nesting"
-        self.is_replacement = (headers.get(nesting) or 0) > (run.request.get(nesting) or 0)
+        is_replacement = (headers.get(nesting) or 0) > (run.request.get(nesting) or 0)
+        self.is_awaited |= is_replacement
         is_named = bool(self.own.get("key") or self.kind.unique)
         if is_retry:
             self.own = {"scope": run.claim.scope, "owner": run.claim.owner_id} | self.own
-        elif (self.is_follow_up or self.is_replacement) and not is_named:
+        elif (self.is_follow_up or is_replacement) and not is_named:
             self.own["key"], self.is_follow_up = _key_of_follow_up(run, self.kind), True
         elif self.own.get("key"):
             self.is_follow_up = False  # a key of the caller's that is reused must raise
-        if (is_retry or self.is_replacement) and run.claim.session.in_transaction:
+        if (is_retry or is_replacement) and run.claim.session.in_transaction:
             run.postponed.append(self._insert)  # Celery raises next, which would roll it back
             return str(headers["id"])
         if headers["id"] != run.request["id"]:
@@ -120,12 +121,10 @@ class Call:
         headers, canvas = self.message.headers, self.message.canvas()
         task_id = str(headers["id"])
         # Whoever has started a canvas holds the id of each part, and may wait for its result.
-        if canvas.get("chain") is not None or canvas.get("chord") or self.is_replacement:
+        if canvas.get("chain") is not None or canvas.get("chord") or self.is_awaited:
             return task_id
         if headers.get("group") and not self.is_follow_up:  # Celery also sends links in a group
             return task_id
-        if self.is_follow_up and not headers.get("group") and task_id != str(self.id):
-            return task_id  # the body of a chord
         links = [canvas.get("callbacks"), canvas.get("errbacks")]
         return json.dumps(links, default=repr, skipkeys=True) if any(links) else ""
 

@@ -14,6 +14,7 @@ from django.db import connections, transaction
 
 from locks.cache.consistency_audit import audit
 from operations.database import Row, execute, fetch_all, fetch_one
+from operations.database.dedicated import without_pool
 from operations.errors import UnknownKind
 from operations.housekeeping.prune import prune
 from operations.kinds import registry
@@ -206,7 +207,8 @@ def _note_run(name: str, operation: uuid.UUID | None) -> None:
 def _start_chore(name: str) -> None:
     def run() -> None:
         try:
-            CHORES[name]()
+            with without_pool():
+                CHORES[name]()
         except Exception:
             log.exception("housekeeping_failed", extra={"schedule": name})
         finally:

@@ -3,7 +3,7 @@
 import time
 import uuid
 from dataclasses import dataclass, field
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 
@@ -54,4 +54,4 @@ class ClaimedRow:
     def age(self) -> timedelta:
         """The time since acceptance, without comparing the clocks of two hosts."""
         since_claim = timedelta(seconds=time.monotonic() - self.received_at)
-        return self.started_at - self.created_at + since_claim
+        return self.started_at.astimezone(UTC) - self.created_at + since_claim

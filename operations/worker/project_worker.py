@@ -21,6 +21,7 @@ from kombu.utils.objects import cached_property
 from operations.celery import declaration, left_out, own_connection, revoking, running, selection
 from operations.celery.publishing import Ticket
 from operations.database import execute
+from operations.database.dedicated import dedicated
 from operations.dispatch.dispatcher import Dispatcher
 from operations.observability import logs, traces
 from operations.worker.migrating import wait_for_migrations
@@ -98,13 +99,13 @@ class Upkeep(bootsteps.StartStopStep):
                 pass
             return self._stopping.is_set()
 
-        with own_connection.dedicated(), traces.unrecorded():
+        with dedicated(), traces.unrecorded():
             if wait_for_migrations(stopping, needs_database=True):
                 Dispatcher(None).run(stopping)
 
     def _keep(self) -> None:
         tick = min(1, conf.SEKALI_CLAIM_TTL / 6, conf.SEKALI_LOST_MESSAGE_AGE / 4)
-        with own_connection.dedicated(), traces.unrecorded():
+        with dedicated(), traces.unrecorded():
             while not self._stopping.wait(tick) or _tickets(state.reserved_requests):
                 try:
                     self._renew_claims()

@@ -8,7 +8,7 @@ of its turn the slot sends the message on, which lets the other kinds of the wor
 import time
 import uuid
 from collections.abc import Callable
-from datetime import datetime
+from datetime import UTC, datetime
 
 from celery.worker import state
 from django.db import Error
@@ -118,7 +118,7 @@ class Turn:
         claim.next_claim = self._claim_early
         outcome = self._attempt(executor, claim)
         if claim.row.is_limited:  # the next one has waited for this one's place
-            line.held_at = claim.row.created_at + claim.row.age
+            line.held_at = claim.row.created_at.astimezone(UTC) + claim.row.age
         return outcome
 
     def only(

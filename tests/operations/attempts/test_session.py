@@ -113,6 +113,12 @@ def test_a_worker_sets_its_own_limits_and_leaves_the_planner_alone(as_worker):
     assert connection.connection.info.get_parameters()["keepalives_idle"] == "10"
 
 
+def test_a_worker_connects_although_psycopg_prepares_every_statement(as_worker):
+    work = operation("t.prepared")(lambda: sql("SELECT 1"))
+    as_worker(server_side_binding=True, prepare_threshold=0)
+    assert attempt(work.enqueue()).result == 1
+
+
 def test_what_the_project_sets_on_each_connection_survives_the_reset(as_worker, request):
     def on_connect(**_):
         sql("SET work_mem = '7MB'; SET app.region = 'it''s 100%'")

@@ -1,5 +1,6 @@
 """What must be the same with ``make_durable()`` and with ``DurableTask``. ``drain()`` runs them."""
 
+import asyncio
 import io
 import json
 import logging
@@ -427,6 +428,33 @@ def test_a_call_in_an_async_handler_is_part_of_its_transaction(echo):
     handler.enqueue()
     testing.drain(skip_waits=True)
     assert [each.state for each in runs] == ["PENDING", "SUCCESS"]
+
+
+def test_delay_does_not_wait_for_the_step_of_another_coroutine(durable_app, database):
+    """That step holds the attempt's thread until the loop, which ``delay()`` blocks, goes on."""
+    echo = declare(durable_app, lambda value: value, name="echo")
+
+    @operation("t.gathering", atomic=False)
+    async def handler(claim):
+        has_begun, is_sent = asyncio.Event(), asyncio.Event()
+
+        async def wait():
+            has_begun.set()
+            await is_sent.wait()
+
+        async def send():
+            await has_begun.wait()
+            try:
+                echo.delay(1)
+            finally:
+                is_sent.set()
+
+        await asyncio.gather(claim.astep("wait", wait), send())
+
+    handle = handler.enqueue()
+    testing.drain()
+    assert Operation.objects.get(pk=handle.id).history.get().outcome == "done"
+    assert Operation.objects.get(kind="celery:echo").state == "done"
 
 
 def test_a_task_with_its_own_strategy_is_left_to_celery(task):

@@ -4,7 +4,7 @@ from functools import partial
 from unittest import mock
 
 import pytest
-from celery import Celery
+from celery import Celery, group
 from celery.exceptions import Reject
 from django.contrib.auth.models import Group
 from kombu.exceptions import EncodeError
@@ -94,3 +94,20 @@ def test_a_backend_that_is_down_gets_the_success_later(app, atomic):
     assert (Operation.objects.get().state, names()) == ("pending", {"once"})
     testing.drain(skip_waits=True)
     assert result.get() == app.AsyncResult(result.id).result == "once"
+
+
+def test_the_row_decides_the_result(app):
+    echo = declare(app, lambda value: value)
+    for value in ("first", "second"):
+        echo.apply_async([value], task_id="again")
+        testing.drain()
+    assert echo.AsyncResult("again").get() == "second"
+    with mock.patch.object(app.backend, "get_task_meta", side_effect=OSError("down")):
+        assert echo.AsyncResult("again").get() == "second"
+
+
+def test_a_group_of_tasks_that_ignore_their_results_ends(app):
+    quiet = declare(app, lambda: None, ignore_result=True)
+    result = group(quiet.s(), quiet.s()).delay()
+    testing.drain()
+    assert result.get(timeout=5) == [None, None]

@@ -10,7 +10,7 @@ from datetime import timedelta
 from unittest import mock
 
 import pytest
-from celery import Celery, group, signals
+from celery import Celery, chord, group, signals
 from celery.app.trace import build_tracer
 from celery.worker import state as worker_state
 from django.contrib.auth.models import Group
@@ -134,7 +134,8 @@ def test_the_configuration_is_not_read_too_early():
 def test_a_child_does_not_inherit_the_locks_that_the_dispatcher_holds():
     """kombu shares the lock of a cached property among all channels of a process."""
     project_worker.unlock_in_forks()
-    lock, is_held, is_over = Channel.client.lock, threading.Event(), threading.Event()
+    client = vars(Channel)["client"]
+    lock, is_held, is_over = client.lock, threading.Event(), threading.Event()
 
     def hold():
         with lock:
@@ -146,11 +147,29 @@ def test_a_child_does_not_inherit_the_locks_that_the_dispatcher_holds():
     try:
         if (pid := os.fork()) == 0:
             was_free = lock.acquire(blocking=False)  # the negative control
-            os._exit(int(was_free or not Channel.client.lock.acquire(blocking=False)))
+            os._exit(int(was_free or not client.lock.acquire(blocking=False)))
     finally:
         is_over.set()
         holder.join()
     assert os.waitpid(pid, 0)[1] == 0
+
+
+def test_the_body_of_a_chord_joins_no_other_call(app, echo, broker):
+    app.conf.result_backend = broker.url
+    index = declare(app, name="index", sekali={"unique": "all"})
+    index.apply_async(countdown=3600)
+    result = chord([echo.s(1), echo.s(2)], index.si("body")).delay()
+    testing.drain()
+    assert result.get(timeout=5) == ["body"]
+
+
+def test_a_discarded_result_leaves_no_subscription(app, echo, broker):
+    """Celery ends it when the result is freed, which in a transaction is before it has begun."""
+    app.conf.result_backend = broker.url
+    with transaction.atomic():
+        echo.delay()
+        kept = echo.delay()
+    assert app.backend.result_consumer.subscribed_to == {app.backend.get_key_for_task(kept.id)}
 
 
 def test_a_spawned_childs_copy_is_durable_too(app):
@@ -217,7 +236,9 @@ def test_a_broadcast_is_left_to_celery(app, echo):
     topic = Exchange("events", "topic")
     queues = [Queue("a", topic, "mail.#"), Queue("b", topic, "*.urgent")]
     app.conf.task_queues = [Broadcast("everyone"), Queue("celery"), *queues]
+    app.amqp.queues.add(Broadcast("all", exchange=topic, routing_key="cache.flush"))
     echo.apply_async(queue="everyone")
+    echo.apply_async(queue="all")
     echo.apply_async(exchange="events", routing_key="mail.urgent")
     assert not Operation.objects.exists()
     echo.apply_async(exchange="events", routing_key="mail.slow")

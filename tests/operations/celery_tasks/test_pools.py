@@ -46,6 +46,16 @@ def test_each_pool_claims_and_needs_no_result_backend(site, pool):
             assert row(late) == ("dead", 1, 0)
 
 
+def test_the_heartbeat_takes_no_connection_from_the_projects_pool(site):
+    site.env |= {"POOL": "1", "NO_BACKEND": "1"}
+    site.worker("-c 1")
+    with site.app() as app:
+        result = app.tasks["reports_then_queries"].delay()
+        wait_until(Operation.objects.filter(pk=result.id, progress__done=2).exists)
+        site.notes.add(result.id, "go")
+        assert result.get(timeout=PATIENCE) == 1
+
+
 def test_a_warm_shutdown_waits_and_keeps_the_claim(site):
     worker = site.worker("-c 1")
     with site.app() as app:

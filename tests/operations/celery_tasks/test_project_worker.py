@@ -91,6 +91,7 @@ def test_a_call_that_the_worker_cannot_read_becomes_a_dead_letter(tasks):
 
     result = tasks.echo.apply_async([Moved()], serializer="pickle")
     assert (ended(result).state, ended(result).history.get().error_type) == ("dead", "DecodeError")
+    assert type(get(result, propagate=False)).__name__ == "DecodeError"
 
 
 def test_the_whole_canvas_is_durable(tasks):

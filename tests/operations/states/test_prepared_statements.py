@@ -1,7 +1,9 @@
 """Sekali prepares its own statements, and leaves the connection as it found it."""
 
 from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import psycopg
 import pytest
@@ -14,6 +16,7 @@ from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
 from pytest_django import Settings
 
+from operations.attempts.endings import seconds_deferred
 from operations.choices import State
 from operations.database import execute, fetch_all, fetch_one, prepared
 
@@ -256,3 +259,14 @@ def test_rows_are_the_same_with_any_options_of_the_project(prepared, settings, m
 def test_the_rows_of_a_cursor_on_the_server_are_no_cancellation():
     """The soft time limit asks this about whatever a wait for the database has returned."""
     assert not prepared.was_cancelled([("57014",)])
+
+
+def test_a_change_of_the_clocks_does_not_count_as_waiting():
+    """Without ``USE_TZ`` rows have local times, which Python subtracts as a wall clock would."""
+    before = datetime(2026, 3, 29, 0, 59, 58, tzinfo=UTC)
+    since, now = (
+        (before + timedelta(seconds=later)).astimezone(ZoneInfo("Europe/Berlin"))
+        for later in (0, 5)
+    )
+    claim = SimpleNamespace(row=SimpleNamespace(deferred_since=since, started_at=now))
+    assert (seconds_deferred(claim), (now - since).seconds) == (5, 3605)

@@ -187,6 +187,14 @@ def make_app(url, notes, *, has_backend=True):  # noqa: C901, PLR0915
         return "mended"
 
     @task(bind=True)
+    def reports_then_queries(self):
+        self.update_state(state="PROGRESS", meta={"current": 1})
+        self.update_state(state="PROGRESS", meta={"current": 2})
+        while "go" not in notes.of(self.request.id):
+            time.sleep(0.02)
+        return select("SELECT 1")
+
+    @task(bind=True)
     def reports(self):
         self.update_state(state="PROGRESS", meta={"current": 1})
         while "go" not in notes.of(self.request.id):

@@ -1,0 +1,54 @@
+"""Connections of Sekali's own, outside the project's pool."""
+
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Any
+
+from django.db import DEFAULT_DB_ALIAS, connections
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.utils import load_backend
+
+# Without these, a connection to a host that has vanished blocks for many minutes.
+_KEEP_ALIVE = {
+    "connect_timeout": 3,
+    "keepalives_idle": 10,
+    "keepalives_interval": 5,
+    "keepalives_count": 3,
+    "tcp_user_timeout": 20_000,
+}
+
+
+def persistent_settings(db: BaseDatabaseWrapper, role: str) -> dict[str, Any]:
+    """The project's settings of this database, for a connection that Sekali keeps open."""
+    options = {**_KEEP_ALIVE, **db.settings_dict["OPTIONS"]}
+    options["fallback_application_name"] = f"sekali-{role}"
+    options.pop("pool", None)  # its threads do not survive a fork
+    # No health check: ``persistently`` repeats the first statement if the connection is dead.
+    kept = {"CONN_MAX_AGE": None, "CONN_HEALTH_CHECKS": False, "AUTOCOMMIT": True}
+    return {**db.settings_dict, **kept, "OPTIONS": options}
+
+
+def new_connection() -> Any:
+    settings = persistent_settings(connections[DEFAULT_DB_ALIAS], "claims")
+    db = load_backend(settings["ENGINE"]).DatabaseWrapper(settings, DEFAULT_DB_ALIAS)
+    db.inc_thread_sharing()
+    db.is_sekalis = True
+    return db
+
+
+@contextmanager
+def dedicated() -> Iterator[None]:
+    """For a thread of Sekali: its default connection is a new one, outside the project's pool."""
+    db = connections[DEFAULT_DB_ALIAS] = new_connection()
+    try:
+        yield
+    finally:
+        connections.close_all()
+        db.close()
+        del connections[DEFAULT_DB_ALIAS]
+
+
+def without_pool() -> AbstractContextManager[None]:
+    """For a thread beside the project's tasks. Their pool is sized for them, and forks close it."""
+    has_pool = connections[DEFAULT_DB_ALIAS].settings_dict["OPTIONS"].get("pool")
+    return dedicated() if has_pool else nullcontext()
