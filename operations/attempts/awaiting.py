@@ -27,8 +27,8 @@ class Awaiting:
 
     def __init__(self, db: Any, row: ClaimedRow) -> None:
         self._db, self.row = db, row
-        #: The open steps whose function may keep the attempt's thread waiting for the loop.
-        self.holding: set[str] = set()
+        #: The functions of the open steps.
+        self._functions: dict[str, Completed | None] = {}
         self._executor: Any = None
         #: By name: the task, and a future that is done when it leaves the step.
         self.open: dict[str, tuple[asyncio.Task[Any], asyncio.Future[None]]] = {}
@@ -58,8 +58,9 @@ class Awaiting:
 
     @property
     def is_thread_taken(self) -> bool:
-        """Whether a step has the attempt's thread, and the calling task is outside that step."""
-        return bool(self.holding) and AsyncToSync.executors.current is self._executor
+        """Whether the attempt's thread waits for the loop, in a step of another task."""
+        is_waiting = any(each and each.is_waiting for each in self._functions.values())
+        return is_waiting and AsyncToSync.executors.current is self._executor
 
     def _cancel_open(self) -> None:
         for task, _ in self.open.values():
@@ -70,21 +71,20 @@ class Awaiting:
             raise RuntimeError("The handler has ended. It must await the tasks that use its claim.")
 
     @asynccontextmanager
-    async def step(self, name: str, *, holds_thread: bool) -> AsyncIterator[None]:
+    async def step(self, name: str, function: "Completed | None") -> AsyncIterator[None]:
         self.check_not_ended()
         task: Any = asyncio.current_task()
         self.has_overlapped |= bool(self.open)
         self.open[name] = task, task.get_loop().create_future()
         self.cancelled -= {name}
-        if holds_thread:
-            self.holding.add(name)
+        self._functions[name] = function
         try:
             yield
         except asyncio.CancelledError:
             self.cancelled |= {name}
             raise
         finally:
-            self.holding.discard(name)
+            del self._functions[name]
             self.open.pop(name)[1].set_result(None)
 
     async def on_thread(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
@@ -123,12 +123,16 @@ class Completed(partial[Any]):
     """Makes a plain function of one that may return an awaitable. It keeps its annotations."""
 
     def __init__(self, _function: Callable[..., Any], /) -> None:
-        self.run = event_loop.Run()
+        self.run, self.is_waiting = event_loop.Run(), False
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         result = super().__call__(*args, **kwargs)
         if inspect.isawaitable(result):
-            result = self.run.wait(result)
+            self.is_waiting = True
+            try:
+                result = self.run.wait(result)
+            finally:
+                self.is_waiting = False
         if self.run.is_cancelled:  # nobody would learn that its step has committed
             raise asyncio.CancelledError
         return result

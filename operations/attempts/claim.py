@@ -333,7 +333,7 @@ class Claim(FencedClaim):
             raise _used_twice(name)
         was_cancelled = name in self._awaiting.cancelled
         try:
-            async with self._awaiting.step(name, holds_thread=function is not None):
+            async with self._awaiting.step(name, function):
                 if was_cancelled:  # it may have finished all the same
                     await self._awaiting.on_thread(self._used_names.discard, name)
                 yield

@@ -1,5 +1,6 @@
 """Celery lets async code call ``delay()`` and read results, but Django refuses its queries."""
 
+import time
 from collections.abc import Callable
 from concurrent.futures import wait
 from typing import TypeVar
@@ -18,20 +19,22 @@ def query(function: Callable[[], T]) -> T:
     """Call the function. In an event loop, block it meanwhile, as Celery's own calls do."""
     if not side_thread.has_event_loop():
         return function()
-    if not event_loop.is_current():
-        return side_thread.start(function).result()
-    if (attempt := awaiting.current.get()) and attempt.is_thread_taken:
-        # That step waits for the loop, and its transaction is not this caller's.
-        with chain.inheriting(attempt.row.captured, attempt.row.scope):
-            return side_thread.start(function).result()
-    return _on_own_thread(function)
+    if event_loop.is_current():
+        return _on_own_thread(function)
+    return side_thread.start(function).result()
 
 
 def _on_own_thread(function: Callable[[], T]) -> T:
     """The thread of an ``async def`` handler's attempt has its transaction and its tenant."""
-    future = event_loop.submit(function)
-    if not wait([future], PATIENCE).done and future.cancel():
-        raise RuntimeError(
-            "The thread of this attempt is busy. Use 'await sync_to_async(task.delay)(...)'."
-        )
+    future, attempt = event_loop.submit(function), awaiting.current.get()
+    until = time.monotonic() + PATIENCE
+    while not wait([future], 0.01).done:
+        if attempt and attempt.is_thread_taken and future.cancel():
+            # That step waits for the loop, and its transaction is not this caller's.
+            with chain.inheriting(attempt.row.captured, attempt.row.scope):
+                return side_thread.start(function).result()
+        if time.monotonic() > until and future.cancel():
+            raise RuntimeError(
+                "The thread of this attempt is busy. Use 'await sync_to_async(task.delay)(...)'."
+            )
     return future.result()

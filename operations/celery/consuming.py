@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any
 
 from celery import Task, bootsteps
+from celery.app.task import Context
 from celery.exceptions import (
     InvalidTaskError,
     Reject,
@@ -125,7 +126,9 @@ def _end_unreadable(consumer: Any, message: Any, ticket: Ticket, error: Exceptio
         if row := claims.claim(ticket.id, kind.name, claimed_by=name, fifo=False):
             claim = Claim(row, kind, claiming.ProjectSession())
             _settle(running.Run(task, claim, message.headers, state=FAILURE, error=error))
-            task.backend.mark_as_failure(message.headers["id"], error)
+            request = Context(message.headers | message.properties)
+            stores = not running.ignores_result(task, request) or task.store_errors_even_if_ignored
+            task.backend.mark_as_failure(request.id, error, request=request, store_result=stores)
 
 
 def _name_of_claim(hostname: str) -> str:

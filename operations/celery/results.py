@@ -161,12 +161,18 @@ class _BeforeBackend(Operations):
         if stored["status"] != states.SUCCESS:
             # Only the backend knows a call that was left to Celery, or that has replaced this one.
             return dict(blocking.query(ask))
-        # It adds the children, and a value that the row could not take.
-        with suppress(Exception):  # each backend has its own
-            if (known := blocking.query(ask))["status"] == states.SUCCESS:
-                own = {} if stored["result"] is None else {"result": stored["result"]}
-                return dict(known) | own
-        return stored
+        # The backend adds the children, and a value or types that the row's JSON could not take.
+        try:
+            known = blocking.query(ask)
+        except Exception as error:
+            if stored["result"] is None or isinstance(error, exceptions.SoftTimeLimitExceeded):
+                raise
+            return stored
+        if known["status"] != states.SUCCESS:
+            return stored
+        is_whole = stored["result"] is not None and self._projects.serializer == "json"
+        # Redis keeps the first result of a task id that is used again.
+        return dict(known) | ({"result": stored["result"]} if is_whole else {})
 
     def forget(self, task_id: str) -> None:
         super().forget(task_id)

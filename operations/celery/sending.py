@@ -66,7 +66,8 @@ def send(
     _postpone_subscriptions(task.app.backend)
     with left_out.accounted_for():
         result = call(**options | {"producer": producer, "task_id": task_id})
-    producer.result = weakref.ref(result)
+    with suppress(TypeError):  # a test's ``send_task()`` may return None
+        producer.result = weakref.ref(result)
     if producer.task_id in (None, str(task_id)):
         return result
     earlier = task.AsyncResult(producer.task_id)  # a key or ``unique`` has led to it

@@ -125,6 +125,8 @@ class Call:
             return task_id
         if headers.get("group") and not self.is_follow_up:  # Celery also sends links in a group
             return task_id
+        if self.is_follow_up and not headers.get("group") and task_id != str(self.id):
+            return task_id  # a link that was given its id in advance
         links = [canvas.get("callbacks"), canvas.get("errbacks")]
         return json.dumps(links, default=repr, skipkeys=True) if any(links) else ""
 

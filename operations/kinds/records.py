@@ -4,6 +4,7 @@ A value is stored by one release of a project and may be read by an older or a n
 may have moved, gained a field or lost one.
 """
 
+import copy
 import dataclasses
 import inspect
 import pkgutil
@@ -115,11 +116,17 @@ def restore(cls: Any, attributes: dict[str, Any]) -> Any:
     if getattr(cls, "__private_attributes__", None) and attributes.get(_PRIVATE) is None:
         # This gives them their first values, but may also transform a field a second time.
         fields = {name: attributes[name] for name in field_names(cls)}
-        mutable = {name: each for name, each in fields.items() if type(each) in (list, dict, set)}
-        _set_attributes(value, {name: each.copy() for name, each in mutable.items()})
+        _set_attributes(value, {name: _copy_of(each) for name, each in fields.items()})
         value.model_post_init(None)
         _set_attributes(value, fields)
     return value
+
+
+def _copy_of(value: Any) -> Any:
+    try:
+        return copy.deepcopy(value)
+    except TypeError:  # a model inside it has a lock or a client among its private attributes
+        return copy.copy(value) if type(value) in (list, dict, set) else value
 
 
 def _set_attributes(value: Any, attributes: dict[str, Any]) -> None:

@@ -111,3 +111,15 @@ def test_a_group_of_tasks_that_ignore_their_results_ends(app):
     result = group(quiet.s(), quiet.s()).delay()
     testing.drain()
     assert result.get(timeout=5) == [None, None]
+
+
+def test_the_backend_has_what_json_cannot_take(app):
+    app.conf.update(result_serializer="pickle", accept_content=["json", "pickle"])
+    typed = declare(app, lambda: {1: (2, 3)}, name="typed").delay()
+    large = declare(app, lambda: "x" * 2_000_000, name="large").delay()
+    testing.drain()
+    assert typed.get() == {1: (2, 3)}
+    down = mock.patch.object(app.backend, "get_task_meta", side_effect=OSError("down"))
+    with down, pytest.raises(OSError, match="down"):
+        large.get()
+    assert len(large.get()) == 2_000_000

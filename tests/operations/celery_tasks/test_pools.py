@@ -48,6 +48,7 @@ def test_each_pool_claims_and_needs_no_result_backend(site, pool):
 
 def test_the_heartbeat_takes_no_connection_from_the_projects_pool(site):
     site.env |= {"POOL": "1", "NO_BACKEND": "1"}
+    del site.env["SEKALI_CLAIM_TTL"]  # a starved worker would lose a short claim
     site.worker("-c 1")
     with site.app() as app:
         result = app.tasks["reports_then_queries"].delay()

@@ -17,13 +17,13 @@ pytestmark = pytest.mark.usefixtures("own_kinds")
 
 class Report(pydantic.BaseModel):
     title: str
-    lines: list[str] = []
+    lines: dict[str, list[str]] = {"sums": []}
     _cache = pydantic.PrivateAttr(default=None)
     _length: int
 
     def model_post_init(self, _context):
         self.title += "!"
-        self.lines.append("total")
+        self.lines["sums"].append("total")
         self._length = 1
 
     @cached_property
@@ -63,7 +63,7 @@ def test_as_an_argument_the_result_of_a_step_and_a_result(make):
     assert not failures()
     assert [each._length for each in handle.wait(0)] == [1] * 3
     restored = encoding.decode(encoding.encode(make(), 1000))
-    assert (restored.title, restored.lines) == ("a!", ["total"])
+    assert (restored.title, restored.lines) == ("a!", {"sums": ["total"]})
 
 
 class Shelf(pydantic.BaseModel):
@@ -74,7 +74,7 @@ class Shelf(pydantic.BaseModel):
         self._first = self.invoices[0]
 
 
-def test_a_model_is_given_the_models_inside_it_and_no_copies():
+def test_a_model_may_contain_one_that_cannot_be_copied():
     shelf = encoding.decode(encoding.encode(Shelf(invoices=[Invoice(gross=1)]), 1000))
     assert shelf._first is shelf.invoices[0]
 
