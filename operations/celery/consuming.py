@@ -127,7 +127,7 @@ def _end_unreadable(consumer: Any, message: Any, ticket: Ticket, error: Exceptio
             claim = Claim(row, kind, claiming.ProjectSession())
             _settle(running.Run(task, claim, message.headers, state=FAILURE, error=error))
             request = Context(message.headers | message.properties)
-            stores = not running.ignores_result(task, request) or task.store_errors_even_if_ignored
+            stores = running.stores_errors(task, request)
             task.backend.mark_as_failure(request.id, error, request=request, store_result=stores)
 
 

@@ -112,7 +112,7 @@ def _tell(task: Any, row: Row) -> None:
     request = Context(
         {"id": str(row["id"])} | headers, args=args, kwargs=kwargs, hostname=gethostname()
     )
-    stores = not running.ignores_result(task, request) or task.store_errors_even_if_ignored
+    stores = running.stores_errors(task, request)
     if row["state"] == State.CANCELLED:
         expires = message.time("expires", task.app)
         is_expired = bool(expires and expires < datetime.now(UTC))

@@ -168,6 +168,10 @@ def ignores_result(task: Any, request: Any) -> bool:
     return bool(task.ignore_result if of_call is None else of_call)
 
 
+def stores_errors(task: Any, request: Any) -> bool:
+    return bool(not ignores_result(task, request) or task.store_errors_even_if_ignored)
+
+
 def next_call(payload: dict[str, Any], note: str | None) -> dict[str, Any]:
     """The call of an operation that has made an attempt: that of its last ``retry()``, if any."""
     return (note and json.loads(note).get("next")) or payload
