@@ -97,12 +97,7 @@ class StandIn:
     def __init__(self, task: Any, kind: Kind, own: dict[str, Any], options: dict[str, Any]) -> None:
         self.task, self.kind, self.own, self.id = task, kind, own, uuid7()
         self.app, self._began = task.app, time.monotonic()
-        run = running.current.get()
-        self.is_chord_body = bool(run and _is_chord_body(run, options))
-        #: Celery sends this for the running task: a link, a callback or the body of a chord.
-        self.is_follow_up = self.is_chord_body or bool(
-            run and options.get("parent_id") == run.request["id"]
-        )
+        self._options = options
         #: What the call has returned, once it has.
         self.result: weakref.ref[Any] | None = None
         #: That of a group or of beat. It may be the only one that the pool allows.
@@ -132,9 +127,8 @@ class StandIn:
         named = storing.named_arguments(self.task, body)
         on_commit = partial(self._on_commit, message)
         call = storing.Call(
-            self.task, self.kind, message, named, self.own, self.id, self.is_follow_up, on_commit
+            self.task, self.kind, message, named, self.own, self.id, self._options, on_commit
         )
-        call.is_awaited = self.is_chord_body
         needs_store = self._needs_store()
         try:
             self.task_id = blocking.query(partial(self._store, call))
@@ -228,17 +222,3 @@ class StandIn:
             for announce in events:
                 with suppress(KombuError):
                     announce(producer)
-
-
-def _is_chord_body(run: running.Run, options: dict[str, Any]) -> bool:
-    body = run.args if run.task.name == "celery.chord_unlock" else run.request.get("chord")
-    return bool(body and options.get("task_id")) and repr(options["task_id"]) in _as_text(body)
-
-
-def _as_text(signature: Any) -> str:
-    """The ``repr()`` of a signature leaves out its options."""
-    if isinstance(signature, dict):
-        signature = list(signature.values())
-    if isinstance(signature, list | tuple):
-        return " ".join(map(_as_text, signature))
-    return repr(signature)

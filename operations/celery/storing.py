@@ -38,14 +38,16 @@ class Call:
     own: dict[str, Any]
     #: The id of its operation.
     id: uuid.UUID
-    #: Celery sends it because the running task has ended: the next link of a chain, for example.
-    is_follow_up: bool
+    #: What the caller has passed to Celery.
+    options: dict[str, Any]
     #: Called after the commit, with the ticket of a message that is due.
     on_commit: Callable[[Ticket | None], None]
     #: After an error, the operation may exist all the same: only the response may have been lost.
     has_reached_database: bool = False
-    #: It is the body of a chord, or replaces the running task. Somebody may wait for its id.
-    is_awaited: bool = False
+    #: Celery sends it because the running task has ended: the next link of a chain, for example.
+    _is_follow_up: bool = False
+    #: It replaces the running task, or is the body of its chord.
+    _continues_run: bool = False
 
     def store(self) -> str:
         """Return the task's id, which is that of an earlier call if it has joined one."""
@@ -61,14 +63,16 @@ class Call:
             return str(headers["id"])
         nesting = "replaced_task_nesting"
         is_replacement = (headers.get(nesting) or 0) > (run.request.get(nesting) or 0)
-        self.is_awaited |= is_replacement
+        is_chord_body = _is_chord_body(run, self.options)
+        self._continues_run = is_replacement or is_chord_body
+        self._is_follow_up = is_chord_body or self.options.get("parent_id") == run.request["id"]
         is_named = bool(self.own.get("key") or self.kind.unique)
         if is_retry:
             self.own = {"scope": run.claim.scope, "owner": run.claim.owner_id} | self.own
-        elif (self.is_follow_up or is_replacement) and not is_named:
-            self.own["key"], self.is_follow_up = _key_of_follow_up(run, self.kind), True
+        elif (self._is_follow_up or is_replacement) and not is_named:
+            self.own["key"], self._is_follow_up = _key_of_follow_up(run, self.kind), True
         elif self.own.get("key"):
-            self.is_follow_up = False  # a key of the caller's that is reused must raise
+            self._is_follow_up = False  # a key of the caller's that is reused must raise
         if (is_retry or is_replacement) and run.claim.session.in_transaction:
             run.postponed.append(self._insert)  # Celery raises next, which would roll it back
             return str(headers["id"])
@@ -118,17 +122,21 @@ class Call:
 
     def _variant(self) -> str:
         """What the call would lose by joining another one."""
-        headers, canvas = self.message.headers, self.message.canvas()
-        task_id = str(headers["id"])
-        # Whoever has started a canvas holds the id of each part, and may wait for its result.
-        if canvas.get("chain") is not None or canvas.get("chord") or self.is_awaited:
-            return task_id
-        if headers.get("group") and not self.is_follow_up:  # Celery also sends links in a group
-            return task_id
-        if self.is_follow_up and not headers.get("group") and task_id != str(self.id):
-            return task_id  # a link that was given its id in advance
+        if self._is_awaited():
+            return str(self.message.headers["id"])
+        canvas = self.message.canvas()
         links = [canvas.get("callbacks"), canvas.get("errbacks")]
         return json.dumps(links, default=repr, skipkeys=True) if any(links) else ""
+
+    def _is_awaited(self) -> bool:
+        """Whoever has started a canvas holds the id of each part, and may wait for its result."""
+        headers, canvas = self.message.headers, self.message.canvas()
+        if canvas.get("chain") is not None or canvas.get("chord") or self._continues_run:
+            return True
+        if headers.get("group"):
+            return not self._is_follow_up  # Celery also sends links in a group
+        # A link may have been given its id in advance.
+        return self._is_follow_up and str(headers["id"]) != str(self.id)
 
     def _accept(self, submission: Submission) -> Row | None:
         """None for a follow-up that an earlier attempt has sent, with the result that it had."""
@@ -138,7 +146,7 @@ class Call:
         try:
             return submission.accept(lambda: None).operation
         except KeyReused:
-            if not self.is_follow_up:
+            if not self._is_follow_up:
                 raise
             return None
         except IntegrityError as error:
@@ -173,6 +181,20 @@ def _can_publish(app: Any) -> bool:
 def _is_retry(run: running.Run, headers: dict[str, Any]) -> bool:
     is_same = (headers["id"], headers["task"]) == (run.request["id"], run.task.name)
     return is_same and (headers.get("retries") or 0) > (run.request.get("retries") or 0)
+
+
+def _is_chord_body(run: running.Run, options: dict[str, Any]) -> bool:
+    body = run.args if run.task.name == "celery.chord_unlock" else run.request.get("chord")
+    return bool(body and options.get("task_id")) and repr(options["task_id"]) in _as_text(body)
+
+
+def _as_text(signature: Any) -> str:
+    """The ``repr()`` of a signature leaves out its options."""
+    if isinstance(signature, dict):
+        signature = list(signature.values())
+    if isinstance(signature, list | tuple):
+        return " ".join(map(_as_text, signature))
+    return repr(signature)
 
 
 def _goes_on() -> bool:
