@@ -121,14 +121,25 @@ def _without_duplicates(strategy: Callable[..., Any], consumer: Any) -> Callable
 def _end_unreadable(consumer: Any, message: Any, ticket: Ticket, error: Exception) -> None:
     """Celery drops the message. Without a dead letter, the dispatcher would send it for ever."""
     task = consumer.app.tasks[message.headers["task"]]
-    kind, name = declaration.stored_kind(task, ticket.kind), _name_of_claim(consumer.hostname)
+    ticket = replace(ticket, claimed_by=_name_of_claim(consumer.hostname))
     with _own_statements(), suppress(ClaimLost):
-        if row := claims.claim(ticket.id, kind.name, claimed_by=name, fifo=False):
-            claim = Claim(row, kind, claiming.ProjectSession())
+        if claim := _claim_unread(task, ticket):
             _settle(running.Run(task, claim, message.headers, state=FAILURE, error=error))
             request = Context(message.headers | message.properties)
             stores = running.stores_errors(task, request)
-            task.backend.mark_as_failure(request.id, error, request=request, store_result=stores)
+            try:
+                task.backend.mark_as_failure(
+                    request.id, error, request=request, store_result=stores
+                )
+            except Exception as failure:  # noqa: BLE001  (each backend has its own)
+                log.warning("result_backend_unavailable", extra={"reason": str(failure)})
+
+
+def _claim_unread(task: Any, ticket: Ticket) -> Claim | None:
+    """Claim a call that cannot be read, in order to end it. Sending it again would not help."""
+    kind = declaration.stored_kind(task, ticket.kind)
+    row = claims.claim(ticket.id, kind.name, claimed_by=ticket.claimed_by, fifo=False)
+    return Claim(row, kind, claiming.ProjectSession()) if row else None
 
 
 def _name_of_claim(hostname: str) -> str:
@@ -317,15 +328,12 @@ class _Request:
         ticket = self.ticket
         assert ticket is not None
         kind = declaration.stored_kind(self.task, ticket.kind)
-        session = claiming.ProjectSession()
         with _own_statements():
             find = partial(claims.claim_made, ticket.id, kind.name, claimed_by=ticket.claimed_by)
-            row = persistently(find)
-            if row is None and not isinstance(error, TimeLimitExceeded | WorkerLostError):
-                # The child could not even read the message. Sending it again would not help.
-                row = claims.claim(ticket.id, kind.name, claimed_by=ticket.claimed_by, fifo=False)
-            if row:
-                return Claim(row, kind, session)
+            if row := persistently(find):
+                return Claim(row, kind, claiming.ProjectSession())
+            if not isinstance(error, TimeLimitExceeded | WorkerLostError):
+                return _claim_unread(self.task, ticket)  # the child has failed before its claim
         return None
 
 
