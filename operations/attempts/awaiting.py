@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from asgiref.sync import AsyncToSync, sync_to_async
 from billiard.exceptions import SoftTimeLimitExceeded
@@ -22,16 +22,20 @@ T = TypeVar("T")
 current: ContextVar["Awaiting | None"] = ContextVar("awaiting", default=None)
 
 
+class OpenStep(NamedTuple):
+    task: asyncio.Task[Any]
+    #: Done when the task leaves the step.
+    left: asyncio.Future[None]
+    function: "Completed | None"
+
+
 class Awaiting:
     """The steps that the tasks of one attempt are awaiting."""
 
     def __init__(self, db: Any, row: ClaimedRow) -> None:
         self._db, self.row = db, row
-        #: The functions of the open steps.
-        self._functions: dict[str, Completed | None] = {}
         self._executor: Any = None
-        #: By name: the task, and a future that is done when it leaves the step.
-        self.open: dict[str, tuple[asyncio.Task[Any], asyncio.Future[None]]] = {}
+        self.open: dict[str, OpenStep] = {}
         #: The names of the open waits.
         self.waits: set[str] = set()
         #: The steps whose tasks asyncio has cancelled.
@@ -52,19 +56,19 @@ class Awaiting:
             self._has_ended = True
             if self.open:
                 try:
-                    await asyncio.wait([left for _, left in self.open.values()])
+                    await asyncio.wait([step.left for step in self.open.values()])
                 finally:
                     self._cancel_open()
 
     @property
     def is_thread_taken(self) -> bool:
         """Whether the attempt's thread waits for the loop, in a step of another task."""
-        is_waiting = any(each and each.is_waiting for each in self._functions.values())
+        is_waiting = any(step.function and step.function.is_waiting for step in self.open.values())
         return is_waiting and AsyncToSync.executors.current is self._executor
 
     def _cancel_open(self) -> None:
-        for task, _ in self.open.values():
-            task.cancel()
+        for step in self.open.values():
+            step.task.cancel()
 
     def check_not_ended(self) -> None:
         if self._has_ended:
@@ -75,17 +79,15 @@ class Awaiting:
         self.check_not_ended()
         task: Any = asyncio.current_task()
         self.has_overlapped |= bool(self.open)
-        self.open[name] = task, task.get_loop().create_future()
+        self.open[name] = OpenStep(task, task.get_loop().create_future(), function)
         self.cancelled -= {name}
-        self._functions[name] = function
         try:
             yield
         except asyncio.CancelledError:
             self.cancelled |= {name}
             raise
         finally:
-            del self._functions[name]
-            self.open.pop(name)[1].set_result(None)
+            self.open.pop(name).left.set_result(None)
 
     async def on_thread(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
         """Like ``sync_to_async``, whose future would replace a ``TimeoutError`` by a copy."""
