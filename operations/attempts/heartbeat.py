@@ -131,15 +131,16 @@ os.register_at_fork(
 
 def _run() -> None:
     while True:
-        with without_pool():
-            _beat()
-            while _beating:
-                _beat()
-            connection.close()
+        time.sleep(TICK)
+        if _beating:
+            with without_pool():
+                while _beating:
+                    _beat()
+                    time.sleep(TICK)
+                connection.close()
 
 
 def _beat() -> None:
-    time.sleep(TICK)
     # A slow database and a thousand attempts must not keep the claims waiting.
     until = time.monotonic() + conf.SEKALI_CLAIM_TTL / 10
     for heartbeat in sorted(_beating.copy(), key=attrgetter("tended")):
