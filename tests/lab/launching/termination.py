@@ -102,23 +102,27 @@ def kill(processes: Iterable[psutil.Process]) -> None:
 
 
 def send_signal(processes: Iterable[psutil.Process], number: int) -> None:
-    """Send a signal to each process that still runs. SIGSTOP has taken effect on return."""
+    """Send a signal to each process that still runs. Wait for SIGSTOP and SIGKILL to act."""
     pids = [process.pid for process in processes]
     for pid in pids:
         _send(pid, number)
     if number == signal.SIGSTOP:
         # One thread gets the signal, and the others keep working until that one has had a turn.
-        poll(lambda: not any(map(_is_active, pids)), 10, every=0.002)
+        # One that waits for the disk or for a stopped child stops before it does more.
+        poll(lambda: not _thread_states(pids) & {"R", "S"}, 10, every=0.002)
+    elif number == signal.SIGKILL:
+        # Until a process has had a turn, its sockets are open and its clients notice nothing.
+        poll(lambda: _thread_states(pids) <= {"Z", "X"}, 10, every=0.002)
 
 
-def _is_active(pid: int) -> bool:
-    """A thread that waits for the disk or for a stopped child stops before it does more."""
-    with suppress(OSError):
-        for path in Path(f"/proc/{pid}/task").glob("*/stat"):
-            with suppress(OSError):
-                if path.read_text().rpartition(") ")[2][:1] in ("R", "S"):
-                    return True
-    return False
+def _thread_states(pids: list[int]) -> set[str]:
+    states = set()
+    for pid in pids:
+        with suppress(OSError):
+            for path in Path(f"/proc/{pid}/task").glob("*/stat"):
+                with suppress(OSError):
+                    states.add(path.read_text().rpartition(") ")[2][:1])
+    return states - {""}
 
 
 def _is_same(process: psutil.Process, record: ProcessRecord) -> bool:
