@@ -56,11 +56,11 @@ test-celery: $(INSTALLED_DEV) ## Celery's own tests, plain and durable; CELERY_T
 	$(BIN)/python -m tests.celery_suite $(CELERY_TESTS)
 
 # One after another, because each of them needs the whole machine.
-test-release: $(INSTALLED_DEV) ## what is too long for CI: matrices, chaos, soak, Celery's own tests
+test-release: $(INSTALLED_DEV) ## what is too long for CI: matrices, Celery's own tests, chaos, soak
 	$(BIN)/python $(PYTEST) -m release
+	$(MAKE) test-celery
 	$(MAKE) chaos
 	$(MAKE) soak
-	$(MAKE) test-celery
 
 coverage: $(INSTALLED_DEV) ## the quick and the slow tests, with branch coverage of every process
 	$(BIN)/coverage erase
