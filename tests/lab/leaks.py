@@ -1,5 +1,6 @@
-"""Django's connection outlives a test. What one leaves on it would fail another, in some orders."""
+"""Django's connection and the root logger outlive a test. What it leaves there may fail another."""
 
+import logging
 from copy import deepcopy
 
 import pytest
@@ -14,6 +15,7 @@ def _state():
         "force_debug_cursor": db.force_debug_cursor,
         "execute_wrappers": list(db.execute_wrappers),
         "settings_dict": deepcopy(db.settings_dict) | {"NAME": ""},
+        "log handlers": [each for each in logging.root.handlers if "operations" in each.__module__],
     }
 
 
@@ -28,4 +30,4 @@ def pytest_runtest_teardown(item):
     """A fixture would look too early, before others such as ``monkeypatch`` have cleaned up."""
     yield
     if changed := [name for name, now in _state().items() if now != item.stash[_BEFORE][name]]:
-        pytest.fail(f"The test has changed Django's connection for later ones: {changed}.")
+        pytest.fail(f"The test has left a change for later ones: {changed}.")

@@ -460,8 +460,9 @@ def test_a_new_call_does_not_pass_the_backlog_of_a_limit(app, options):
     assert [each.headers["id"] for each in take(app)] == [waiting.id]
 
 
-def test_a_call_that_waited_in_a_second_queue_of_a_durable_task_is_claimed(app):
+def test_a_call_that_waited_in_a_second_queue_of_a_durable_task_is_claimed(app, monkeypatch):
     """The project has switched from ``DurableTask`` to ``make_durable()``."""
+    monkeypatch.setattr(claiming, "_collect_logs", lambda _: None)  # it changes the whole process
     echo = declare(app, sekali={"queues": ["urgent"]})
     echo.apply_async([1], queue="urgent", countdown=3600)
     due = {"not_before": Now(), "due_at": Now()}

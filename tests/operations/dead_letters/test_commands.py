@@ -214,6 +214,7 @@ def test_a_closed_pipe_causes_no_traceback(monkeypatch):
     os.close(reader)
     with os.fdopen(writer, "w") as pipe, monkeypatch.context() as patch:
         patch.setattr("sys.stdout", pipe)
+        patch.setattr("django.setup", lambda: None)  # it would replace the handlers of all loggers
         with pytest.raises(SystemExit, match="141"):
             execute_from_command_line(["manage.py", "dead_letters", "--skip-checks", "list"])
 
