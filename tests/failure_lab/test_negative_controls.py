@@ -3,6 +3,7 @@
 Guards share a run if none of them can cause or hide the damage of another.
 """
 
+import threading
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -140,10 +141,18 @@ def test_the_lab_names_the_broken_invariant(
     mix = {control.request: 1 for control in controls.values()}
     # Only the cache needs readers. Without them, the same number of requests takes fewer actions.
     submits, pause = (2, 0.4) if "fill" in controls else (20, 1.1)
+    has_shown = threading.Event()
+
+    def shows_damage(*seen):
+        if all(control.shows(*seen) for control in controls.values()):
+            has_shown.set()
+            return True
+        return False
+
     plan = Plan(
         seed=1,
         seconds=1,
-        until=lambda *seen: all(control.shows(*seen) for control in controls.values()),
+        until=shows_damage,
         limit=300,
         clients=8,
         children=4,  # so that another worker soon takes over what a paused one has
@@ -156,6 +165,8 @@ def test_the_lab_names_the_broken_invariant(
         invariants=tuple(control.invariant for control in controls.values()),
     )
     result = run(stack, stack.lab.broker, plan)
+    # Work that the short drain has left unfinished could otherwise pass for the damage.
+    assert has_shown.is_set(), result
     for guard, control in controls.items():
         lines = result.violations.get(control.invariant, [])
         assert any(line.startswith(control.about) for line in lines), (guard, result)

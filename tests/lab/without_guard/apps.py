@@ -37,7 +37,8 @@ def _settle() -> None:
     """End an attempt although another process has the operation now."""
     from operations.states import settlement
 
-    _cut(settlement, "SETTLE", _EPOCH)
+    for statement in "SETTLE", "SETTLE_LAST", "SETTLE_DEAD":
+        _cut(settlement, statement, _EPOCH)
     _heartbeat()
 
 
