@@ -37,6 +37,7 @@ from operations.celery import (
     claiming,
     declaration,
     dispatching,
+    endings,
     left_out,
     publishing,
     running,
@@ -121,18 +122,21 @@ def _without_duplicates(strategy: Callable[..., Any], consumer: Any) -> Callable
 def _end_unreadable(consumer: Any, message: Any, ticket: Ticket, error: Exception) -> None:
     """Celery drops the message. Without a dead letter, the dispatcher would send it for ever."""
     task = consumer.app.tasks[message.headers["task"]]
+    if not endings.is_backend_up(task):
+        return  # the dispatcher sends it again, so that the caller can learn of the error then
     ticket = replace(ticket, claimed_by=_name_of_claim(consumer.hostname))
     with _own_statements(), suppress(ClaimLost):
         if claim := _claim_unread(task, ticket):
-            _settle(running.Run(task, claim, message.headers, state=FAILURE, error=error))
             request = Context(message.headers | message.properties)
             stores = running.stores_errors(task, request)
             try:
                 task.backend.mark_as_failure(
                     request.id, error, request=request, store_result=stores
                 )
-            except Exception as failure:  # noqa: BLE001  (each backend has its own)
-                log.warning("result_backend_unavailable", extra={"reason": str(failure)})
+            except Exception:
+                log.exception("ending_not_announced", extra={"operation_id": str(ticket.id)})
+            # Last, because nobody would tell the backend if this process died after it.
+            _settle(running.Run(task, claim, message.headers, state=FAILURE, error=error))
 
 
 def _claim_unread(task: Any, ticket: Ticket) -> Claim | None:

@@ -87,13 +87,19 @@ def _is_news(row: Row) -> bool:
     return is_rejected and not selection.is_relayed(declaration.tasks[row["kind"]])
 
 
-def _try_to_tell(row: Row) -> bool:
-    """Return False if the result backend is down."""
-    task = declaration.tasks[row["kind"]]
+def is_backend_up(task: Any) -> bool:
     try:
         publishing.check_backend(task.backend)
     except Exception as error:  # noqa: BLE001
         log.warning("result_backend_unavailable", extra={"reason": str(error)})
+        return False
+    return True
+
+
+def _try_to_tell(row: Row) -> bool:
+    """Return False if the result backend is down."""
+    task = declaration.tasks[row["kind"]]
+    if not is_backend_up(task):
         return False
     try:
         with transaction.atomic(), chain.inheriting(row["captured"], row["scope"]):

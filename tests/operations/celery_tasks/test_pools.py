@@ -57,6 +57,25 @@ def test_the_heartbeat_takes_no_connection_from_the_projects_pool(site):
         assert result.get(timeout=PATIENCE) == 1
 
 
+def test_the_caller_learns_of_an_unreadable_call_when_the_result_backend_is_back(
+    site, cache_server
+):
+    class Moved:
+        def __reduce__(self):
+            return int, ("it is gone",)
+
+    site.env["RESULT_URL"] = cache_server.url
+    with site.app() as app:
+        app.conf.result_backend = cache_server.url
+        call = app.tasks["echo"].apply_async([Moved()], serializer="pickle")
+        cache_server.kill()
+        worker = site.worker("-c 1")
+        wait_until(lambda: "result_backend_unavailable" in worker.output())
+        cache_server.start()
+        wait_until(lambda: row(call) == ("dead", 1, 0))
+        assert (call.state, type(call.result).__name__) == ("FAILURE", "DecodeError")
+
+
 def test_a_warm_shutdown_waits_and_keeps_the_claim(site):
     worker = site.worker("-c 1")
     with site.app() as app:
