@@ -96,11 +96,15 @@ class _Collector(logging.Handler):
         stored.add(line[:LONGEST_RECORD] + ("…\n" if len(line) > LONGEST_RECORD else "\n"))
 
 
+#: There is only one, because a logger ignores a handler that it already has.
+_collector = _Collector()
+
+
 def listen() -> None:
     """Receive each record that the project's logging lets through. Only workers call this."""
     if not conf.SEKALI_STORE_LOGS:
         return
-    root, collector = logging.getLogger(), _Collector()
+    root = logging.getLogger()
     for logger in (root, *root.manager.loggerDict.values()):
         if isinstance(logger, logging.Logger) and (logger is root or not logger.propagate):
-            logger.addHandler(collector)
+            logger.addHandler(_collector)

@@ -66,6 +66,16 @@ def test_the_page_needs_a_permission_and_the_command_shows_it(failed):
         assert "WARNING shop.emails" in out.getvalue()
 
 
+def test_a_record_is_stored_once_however_often_the_process_begins_to_listen(listen):
+    @operation("t.once")
+    def once() -> None:
+        log.warning("something")
+
+    listen()
+    listen()
+    assert attempt(once.enqueue()).logs.get().text.count("something") == 1
+
+
 def test_it_is_erased_with_the_user(failed):
     personal_data.erase(owner())
     assert not AttemptLog.objects.exists()
