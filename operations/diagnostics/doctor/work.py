@@ -38,7 +38,11 @@ def check_workers() -> Iterator[Finding]:
         return  # the project's own workers include a dispatcher, whose check notices them
     workers = queues_by_worker()
     if not workers:
-        yield Finding("No worker is running.", "Start one: manage.py sekali_worker", "backlog")
+        yield Finding(
+            "No sekali_worker is running. Other Celery workers don't run operations.",
+            "Start one: manage.py sekali_worker",
+            "backlog",
+        )
         return
     consumed = set().union(*workers.values())
     for queue in sorted(set(registry.queues()) - consumed):
