@@ -109,6 +109,8 @@ def platform(
     server: ValkeyServer | RabbitServer
     if request.param == "redis":
         server = request.getfixturevalue("broker")
+        # A broker keeps the time-out with which it was first used, and other tests use this URL.
+        request.getfixturevalue("monkeypatch").setattr(selection, "_brokers", {})
     else:
         rabbit: RabbitServer = request.getfixturevalue("rabbit_server")
         empty(rabbit)
