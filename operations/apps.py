@@ -50,7 +50,7 @@ def _declare_celery_tasks() -> None:
     """A project that has not imported Celery has no tasks, and need not load it."""
     if "celery.app" in sys.modules:
         is_imported = "operations.celery" in sys.modules
-        import_string("operations.celery.discovery.declare_at_start")(is_imported=is_imported)
+        import_string("operations.celery.tasks.discovery.declare_at_start")(is_imported=is_imported)
 
 
 def _declare_task_queues() -> None:

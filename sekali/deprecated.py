@@ -15,6 +15,31 @@ from typing import Any
 
 #: Modules and packages that moved whole. The old path gives the same module, without a warning.
 MOVED = {
+    "operations.attempts.borrower": "operations.worker.threads.borrower",
+    "operations.attempts.connection_pool": "operations.worker.threads.connection_pool",
+    "operations.attempts.pooled_session": "operations.worker.threads.pooled_session",
+    "operations.celery.blocking": "operations.celery.caller.blocking",
+    "operations.celery.claiming": "operations.celery.child.claiming",
+    "operations.celery.codec": "operations.celery.calls.codec",
+    "operations.celery.consuming": "operations.celery.main.consuming",
+    "operations.celery.declaration": "operations.celery.tasks.declaration",
+    "operations.celery.differences": "operations.celery.tasks.differences",
+    "operations.celery.discovery": "operations.celery.tasks.discovery",
+    "operations.celery.dispatching": "operations.celery.dispatcher.dispatching",
+    "operations.celery.endings": "operations.celery.dispatcher.endings",
+    "operations.celery.hiding": "operations.celery.calls.hiding",
+    "operations.celery.left_out": "operations.celery.caller.left_out",
+    "operations.celery.message": "operations.celery.calls.message",
+    "operations.celery.own_connection": "operations.celery.tasks.own_connection",
+    "operations.celery.publishing": "operations.celery.calls.publishing",
+    "operations.celery.results": "operations.celery.caller.results",
+    "operations.celery.revoking": "operations.celery.caller.revoking",
+    "operations.celery.routes": "operations.celery.calls.routes",
+    "operations.celery.running": "operations.celery.tasks.running",
+    "operations.celery.selection": "operations.celery.tasks.selection",
+    "operations.celery.sending": "operations.celery.caller.sending",
+    "operations.celery.storing": "operations.celery.caller.storing",
+    "operations.celery.tracing": "operations.celery.tasks.tracing",
     "operations.celery_kinds": "sekali.celery_kinds",
     "operations.checks": "operations.diagnostics.checks",
     "operations.concurrent_index": "sekali.concurrent_index",
@@ -30,6 +55,8 @@ MOVED = {
     "operations.stored_errors": "operations.states.stored_errors",
     "operations.stored_schedules.changes": "operations.schedules.stored",
     "operations.stored_schedules.ticks": "operations.schedules.ticks",
+    "operations.worker.migrating": "operations.dispatch.migrating",
+    "operations.worker.project_worker": "operations.celery.main.upkeep",
 }
 
 #: Modules that no longer exist, and the modules that have their contents now.

@@ -7,16 +7,10 @@ from typing import Any
 
 from celery import Celery, signals
 
-from operations.celery import (
-    claiming,
-    declaration,
-    discovery,
-    left_out,
-    revoking,
-    selection,
-    sending,
-)
-from operations.celery.selection import Selection
+from operations.celery.caller import left_out, revoking, sending
+from operations.celery.child import claiming
+from operations.celery.tasks import declaration, discovery, selection
+from operations.celery.tasks.selection import Selection
 
 #: The options that ``send_task()`` also takes by position.
 _POSITIONAL = list(inspect.signature(Celery.send_task).parameters)[4:]
@@ -65,11 +59,11 @@ def _install(chosen: Selection, app: Any) -> None:
     if is_installed:
         return
     app.send_task = partial(_send_task, app, vars(app).get("send_task"))
-    backends = {"disabled": "operations.celery.results:Operations"}
+    backends = {"disabled": "operations.celery.caller.results:Operations"}
     app.loader.override_backends = backends | app.loader.override_backends
     revoking.extend_control(app)
-    app.steps["consumer"].add("operations.celery.consuming:Claims")
-    app.steps["worker"].add("operations.worker.project_worker:Upkeep")
+    app.steps["consumer"].add("operations.celery.main.consuming:Claims")
+    app.steps["worker"].add("operations.celery.main.upkeep:Upkeep")
     signals.worker_process_init.connect(claiming.prepare_child)
     discovery.add(app)
 

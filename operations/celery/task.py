@@ -7,8 +7,10 @@ from typing import Any
 from celery.contrib.django.task import DjangoTask
 from django.db import connection
 
-from operations.celery import declaration, left_out, revoking, routes, running, selection, sending
-from operations.celery.results import DurableResult
+from operations.celery.caller import left_out, revoking, sending
+from operations.celery.caller.results import DurableResult
+from operations.celery.calls import routes
+from operations.celery.tasks import declaration, running, selection
 
 
 class DurableTask(DjangoTask):

@@ -14,7 +14,7 @@ from django.db import InterfaceError, OperationalError, connection
 from locks.cache import invalidation_records
 from operations.attempts import complete_rescue
 from operations.broker import Broker, BrokerUnavailable
-from operations.celery import dispatching
+from operations.celery.dispatcher import dispatching
 from operations.controls import kind_history
 from operations.controls.load_shedding import LoadShedding
 from operations.database import Row, execute, is_read_only

@@ -235,7 +235,7 @@ class Operation(PinnedModel):
                 condition=Q(asleep=True, waiting__isnull=False),
                 name="operations_suspended",
             ),
-            # What is left to do after the end of a Celery task; see ``operations.celery.endings``.
+            # What is left to do after the end of a Celery task; see ``celery.dispatcher.endings``.
             models.Index(
                 fields=["finished_at"],
                 condition=Q(

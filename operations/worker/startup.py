@@ -22,11 +22,11 @@ from operations.database import close_if_in_transaction
 from operations.dependencies.bulkhead import set_pool
 from operations.diagnostics import checks
 from operations.diagnostics.checks.refused_servers import log_refusals
+from operations.dispatch.migrating import wait_for_migrations
 from operations.kinds import registry
 from operations.observability import logs, process_counts, traces
 from operations.observability.readiness import tell_ready
 from operations.worker import kind_tasks, logging_setup, prefork, remote_control
-from operations.worker.migrating import wait_for_migrations
 from sekali import discovery, env
 from sekali.conf import conf
 

@@ -11,10 +11,10 @@ from operations.broker import get_broker
 from operations.diagnostics.checks import TAGS, exit_without_postgres
 from operations.diagnostics.checks.refused_servers import log_refusals
 from operations.dispatch.dispatcher import Dispatcher
+from operations.dispatch.migrating import wait_for_migrations
 from operations.observability import traces
 from operations.observability.liveness import show_life
 from operations.observability.readiness import tell_ready
-from operations.worker.migrating import wait_for_migrations
 from sekali import discovery
 
 

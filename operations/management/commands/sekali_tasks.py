@@ -10,8 +10,8 @@ from django.db.models import Q, QuerySet
 
 from locks.management.base import ReportCommand
 from locks.management.table import aligned
-from operations.celery import differences, discovery, selection
-from operations.celery.message import operation_id_of, request_id_of
+from operations.celery.calls.message import operation_id_of, request_id_of
+from operations.celery.tasks import differences, discovery, selection
 from operations.choices import State
 from operations.dead_letters import interventions
 from operations.management.author import add_author_arguments, author_of

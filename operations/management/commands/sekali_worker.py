@@ -25,11 +25,11 @@ from operations.attempts import session
 from operations.broker import get_broker
 from operations.broker.queue_names import HOUSEKEEPING
 from operations.diagnostics.checks import TAGS, exit_without_postgres
+from operations.dispatch.migrating import wait_for_migrations
 from operations.kinds import registry
 from operations.observability.logs import TextFormatter
 from operations.observability.running_workers import THREADS_CAPACITY, Capacity
 from operations.worker import logging_setup
-from operations.worker.migrating import wait_for_migrations
 from sekali import discovery
 from sekali.celery import app
 from sekali.conf import conf

@@ -11,10 +11,8 @@ from functools import partial
 from typing import Any
 
 from operations.attempts import Claim, DeliveryOutcome, soft_time_limit
-from operations.attempts.connection_pool import NotAdmitted
 from operations.attempts.endings import AnyEnding
 from operations.attempts.executor import Executor
-from operations.attempts.pooled_session import PooledSession
 from operations.attempts.session import Session
 from operations.database import Rider, persistently
 from operations.errors import ClaimLost
@@ -23,6 +21,8 @@ from operations.states import rescue
 from operations.states.claimed_row import ClaimedRow
 from operations.states.line import Line
 from operations.worker.threads.channel import Channel
+from operations.worker.threads.connection_pool import NotAdmitted
+from operations.worker.threads.pooled_session import PooledSession
 from operations.worker.threads.watchdog import Watchdog
 from sekali.conf import conf
 

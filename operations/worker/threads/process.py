@@ -21,8 +21,6 @@ from celery.worker import state
 from django.db import DEFAULT_DB_ALIAS, connections
 
 from operations.attempts import soft_time_limit
-from operations.attempts.borrower import Borrower, join
-from operations.attempts.connection_pool import Pool
 from operations.kinds import registry
 from operations.observability import logs
 from operations.states.claimed_row import ClaimedRow
@@ -30,7 +28,9 @@ from operations.worker import kind_tasks, prefork, startup
 from operations.worker.kind_tasks import KindTask
 from operations.worker.threads import programs
 from operations.worker.threads.attempts import Alone, AmongOthers
+from operations.worker.threads.borrower import Borrower, join
 from operations.worker.threads.channel import Channel, News
+from operations.worker.threads.connection_pool import Pool
 from operations.worker.threads.watchdog import Watchdog
 from sekali.celery import app
 

@@ -16,13 +16,13 @@ from functools import partial
 import psutil
 
 from operations.attempts import Claim, soft_time_limit
-from operations.attempts.pooled_session import PooledSession
 from operations.errors import ClaimLost
 from operations.observability import logs
 from operations.worker import prefork
 from operations.worker.child_watch import ExitReason, recover_claims
 from operations.worker.threads import programs
 from operations.worker.threads.channel import Channel, News
+from operations.worker.threads.pooled_session import PooledSession
 from sekali.conf import conf
 
 log = logs.get_logger(__name__)

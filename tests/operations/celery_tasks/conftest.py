@@ -8,7 +8,8 @@ from celery.backends.redis import RedisBackend
 from django.contrib.auth.models import Group
 
 from deploy.local import TREE
-from operations.celery import DurableTask, make_durable, own_connection, selection
+from operations.celery import DurableTask, make_durable
+from operations.celery.tasks import own_connection, selection
 from sekali import discovery
 from tests.host.installation import Project
 from tests.lab.fixtures import DATABASE, make_available, use_database

@@ -21,7 +21,8 @@ from django.utils import translation
 from uuid_utils.compat import uuid7
 
 from operations import Enqueuer, operation, states, testing
-from operations.celery import declaration, differences, endings, tracing
+from operations.celery.dispatcher import endings
+from operations.celery.tasks import declaration, differences, tracing
 from operations.controls import history
 from operations.controls.audit import Author
 from operations.dead_letters import payload_edit, review

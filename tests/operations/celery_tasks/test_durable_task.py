@@ -17,7 +17,8 @@ from django.db import connection, transaction
 from django.utils import translation
 
 from operations import KeyReused, NotAccepting, operation, testing
-from operations.celery import DurableTask, declaration, differences
+from operations.celery import DurableTask
+from operations.celery.tasks import declaration, differences
 from operations.controls import kind_history
 from operations.controls.history import progress_text
 from operations.controls.load_shedding import LoadShedding
@@ -52,7 +53,7 @@ def add(task):
 def left_to_celery():
     """The task and the reason of each such log line."""
     lines = []
-    with mock.patch("operations.celery.left_out.log") as log:
+    with mock.patch("operations.celery.caller.left_out.log") as log:
         log.warning.side_effect = lambda _, extra: lines.append((extra["task"], extra["reason"]))
         yield lines
 

@@ -23,21 +23,17 @@ from kombu.transport.redis import Channel
 
 from operations import DatabaseUnavailable, KeyReused, testing
 from operations.broker import lost_messages
-from operations.celery import (
-    DurableTask,
-    claiming,
-    consuming,
-    dispatching,
-    left_out,
-    make_durable,
-    publishing,
-    selection,
-)
-from operations.celery.message import Message
+from operations.celery import DurableTask, make_durable
+from operations.celery.caller import left_out
+from operations.celery.calls import publishing
+from operations.celery.calls.message import Message
+from operations.celery.child import claiming
+from operations.celery.dispatcher import dispatching
+from operations.celery.main import consuming, project_worker
+from operations.celery.tasks import selection
 from operations.controls import kind_controls
 from operations.kinds import registry
 from operations.models import Operation
-from operations.worker import project_worker
 from tests.lab.accepting import operator
 from tests.operations import celery_tasks
 from tests.operations.admin.test_operations import confirmation

@@ -13,7 +13,7 @@ from django.db import transaction
 from django.utils import translation
 
 from operations import states
-from operations.celery import dispatching
+from operations.celery.dispatcher import dispatching
 from operations.controls.audit import Author
 from operations.dead_letters.run_again import run_again
 from operations.models import DeadLetter, Operation

@@ -21,7 +21,7 @@ from django.db.utils import load_backend
 
 from locks.transactions import close_at_once
 from operations.attempts import session, session_changes, soft_time_limit, tenants
-from operations.attempts.connection_pool import Loan, Pool, Use
+from operations.worker.threads.connection_pool import Loan, Pool, Use
 
 #: On a connection that was just borrowed, these would return the value of another attempt.
 _READS_SESSION = re.compile(r"\b(?:lastval|currval)\s*\(", re.IGNORECASE)

@@ -9,9 +9,9 @@ from django.db import connections
 
 from locks.transactions import close_at_once
 from operations.attempts import soft_time_limit
-from operations.attempts.borrower import Borrower
-from operations.attempts.connection_pool import Use
 from operations.attempts.session import Session
+from operations.worker.threads.borrower import Borrower
+from operations.worker.threads.connection_pool import Use
 
 
 class PooledSession(Session):

@@ -21,10 +21,10 @@ from kombu.exceptions import EncodeError
 
 from operations.attempts.claim import Claim
 from operations.attempts.endings import Decided
-from operations.celery import codec, message
-from operations.celery.own_connection import Loan
-from operations.celery.publishing import Ticket
-from operations.celery.selection import options_of
+from operations.celery.calls import codec, message
+from operations.celery.calls.publishing import Ticket
+from operations.celery.tasks.own_connection import Loan
+from operations.celery.tasks.selection import options_of
 from operations.database import DatabaseUnavailable, execute, fetch_one, persistently
 from operations.errors import BadResult
 from operations.kinds import invocation

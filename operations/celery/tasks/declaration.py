@@ -11,9 +11,10 @@ from celery.utils.time import rate
 from django.core.exceptions import ImproperlyConfigured
 
 from operations.attempts.claim import Claim
-from operations.celery import codec, hiding, routes, selection, tracing
-from operations.celery.message import MEMBERS, OWN, Message
-from operations.celery.selection import options_of
+from operations.celery.calls import codec, hiding, routes
+from operations.celery.calls.message import MEMBERS, OWN, Message
+from operations.celery.tasks import selection, tracing
+from operations.celery.tasks.selection import options_of
 from operations.errors import UnknownKind
 from operations.kinds import Kind, registry
 from operations.kinds.kind import names_in

@@ -12,7 +12,7 @@ from celery.fixups.django import DjangoFixup
 from celery.utils.imports import symbol_by_name
 from django.apps import apps
 
-from operations.celery import declaration, selection
+from operations.celery.tasks import declaration, selection
 from operations.observability import logs
 from sekali import discovery
 

@@ -4,8 +4,8 @@ import inspect
 from collections.abc import Callable
 from typing import Any
 
-from operations.celery import codec
-from operations.celery.message import OWN
+from operations.celery.calls import codec
+from operations.celery.calls.message import OWN
 from operations.observability.redaction import HIDDEN, redact_value
 
 #: Other headers may repeat the arguments, and the canvas has those of further calls.

@@ -5,7 +5,8 @@ from typing import Any
 
 from celery.utils.imports import symbol_by_name
 
-from operations.celery import blocking, left_out, results, running, selection
+from operations.celery.caller import blocking, left_out, results
+from operations.celery.tasks import running, selection
 from operations.database import DatabaseUnavailable
 from operations.observability import logs
 from operations.python_api.handles import Handle

@@ -16,9 +16,9 @@ from django.db import transaction
 
 from operations.attempts.claim import Claim
 from operations.attempts.endings import Decided
-from operations.celery import codec
-from operations.celery.message import Message
-from operations.celery.running import (
+from operations.celery.calls import codec
+from operations.celery.calls.message import Message
+from operations.celery.tasks.running import (
     Delivery,
     Run,
     as_data,
@@ -32,7 +32,7 @@ from operations.celery.running import (
     stored_call,
     was_requeued,
 )
-from operations.celery.selection import options_of
+from operations.celery.tasks.selection import options_of
 from operations.database import execute
 from operations.errors import Cancelled, ClaimLost
 from operations.states.ending_types import Done

@@ -33,19 +33,14 @@ import locks
 from operations.attempts.claim import Claim
 from operations.attempts.endings import Decided
 from operations.attempts.release import complete_rescue, lease_owner, logging_outage, publish_woken
-from operations.celery import (
-    claiming,
-    declaration,
-    dispatching,
-    endings,
-    left_out,
-    publishing,
-    running,
-    selection,
-)
-from operations.celery.message import OWN
-from operations.celery.own_connection import Loan
-from operations.celery.publishing import Ticket
+from operations.celery.caller import left_out
+from operations.celery.calls import publishing
+from operations.celery.calls.message import OWN
+from operations.celery.calls.publishing import Ticket
+from operations.celery.child import claiming
+from operations.celery.dispatcher import dispatching, endings
+from operations.celery.tasks import declaration, running, selection
+from operations.celery.tasks.own_connection import Loan
 from operations.choices import Category
 from operations.database import Row, execute, fetch_one, persistently
 from operations.errors import ClaimLost

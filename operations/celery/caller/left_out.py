@@ -9,7 +9,7 @@ from celery import signals
 from django.apps import apps
 from django.db import connection
 
-from operations.celery import declaration, selection
+from operations.celery.tasks import declaration, selection
 from operations.database import DatabaseUnavailable, execute, persistently
 from operations.observability import logs
 

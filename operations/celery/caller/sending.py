@@ -15,10 +15,12 @@ from django.db import connection
 from kombu.exceptions import KombuError
 from uuid_utils.compat import uuid7
 
-from operations.celery import blocking, left_out, publishing, routes, running, storing
-from operations.celery.message import OWN, Message
-from operations.celery.publishing import Ticket
-from operations.celery.selection import options_of
+from operations.celery.caller import blocking, left_out, storing
+from operations.celery.calls import publishing, routes
+from operations.celery.calls.message import OWN, Message
+from operations.celery.calls.publishing import Ticket
+from operations.celery.tasks import running
+from operations.celery.tasks.selection import options_of
 from operations.database import DatabaseUnavailable, execute, is_read_only, persistently
 from operations.kinds import Kind
 from operations.middleware import chain

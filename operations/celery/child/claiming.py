@@ -22,10 +22,11 @@ from operations.attempts.claim import Claim
 from operations.attempts.endings import AnyEnding, DeliveryOutcome
 from operations.attempts.executor import Executor
 from operations.attempts.session import Session
-from operations.celery import declaration, dispatching, running, selection
-from operations.celery.message import OWN
-from operations.celery.own_connection import Loan
-from operations.celery.publishing import Ticket
+from operations.celery.calls.message import OWN
+from operations.celery.calls.publishing import Ticket
+from operations.celery.dispatcher import dispatching
+from operations.celery.tasks import declaration, running, selection
+from operations.celery.tasks.own_connection import Loan
 from operations.database import DatabaseUnavailable
 from operations.kinds import Kind
 from operations.middleware import chain

@@ -13,10 +13,12 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from operations.broker import lost_messages
-from operations.celery import declaration, endings, publishing, running, selection
-from operations.celery.message import OWN, Message
-from operations.celery.publishing import Ticket
-from operations.celery.sending import OWE
+from operations.celery.caller.sending import OWE
+from operations.celery.calls import publishing
+from operations.celery.calls.message import OWN, Message
+from operations.celery.calls.publishing import Ticket
+from operations.celery.dispatcher import endings
+from operations.celery.tasks import declaration, running, selection
 from operations.database import Row, execute, fetch_all
 from operations.kinds import registry
 from operations.observability import logs

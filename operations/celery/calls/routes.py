@@ -8,7 +8,7 @@ from typing import Any
 from celery.app import routes
 from kombu.common import Broadcast
 
-from operations.celery import publishing
+from operations.celery.calls import publishing
 
 
 class _Names(dict[str, str]):

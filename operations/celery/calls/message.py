@@ -22,7 +22,7 @@ from celery.worker.strategy import hybrid_to_proto2
 from kombu import serialization
 from kombu.exceptions import EncodeError
 
-from operations.celery import codec
+from operations.celery.calls import codec
 from operations.errors import BadPayload
 
 #: The header that names a message's operation, and the member of ``celery`` for publishing.

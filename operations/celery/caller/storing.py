@@ -13,9 +13,10 @@ from typing import Any
 
 from django.db import IntegrityError, connection, transaction
 
-from operations.celery import declaration, publishing, running
-from operations.celery.message import Message, request_id_of
-from operations.celery.publishing import Ticket
+from operations.celery.calls import publishing
+from operations.celery.calls.message import Message, request_id_of
+from operations.celery.calls.publishing import Ticket
+from operations.celery.tasks import declaration, running
 from operations.database import Row, execute, fetch_one, is_alive, persistently
 from operations.errors import KeyReused
 from operations.kinds import Kind

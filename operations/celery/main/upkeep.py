@@ -18,13 +18,14 @@ from celery.worker import state
 from django.db import connection
 from kombu.utils.objects import cached_property
 
-from operations.celery import declaration, left_out, own_connection, revoking, running, selection
-from operations.celery.publishing import Ticket
+from operations.celery.caller import left_out, revoking
+from operations.celery.calls.publishing import Ticket
+from operations.celery.tasks import declaration, own_connection, running, selection
 from operations.database import execute
 from operations.database.dedicated import dedicated
 from operations.dispatch.dispatcher import Dispatcher
+from operations.dispatch.migrating import wait_for_migrations
 from operations.observability import logs, traces
-from operations.worker.migrating import wait_for_migrations
 from sekali.conf import conf
 
 log = logs.get_logger(__name__)

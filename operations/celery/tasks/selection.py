@@ -7,7 +7,7 @@ from fnmatch import fnmatchcase
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from operations.celery import codec
+from operations.celery.calls import codec
 from sekali.discovery import is_installed
 
 

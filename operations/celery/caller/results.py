@@ -15,8 +15,10 @@ from celery.result import AsyncResult
 from django.apps import apps
 from django.db import connection
 
-from operations.celery import blocking, codec, running
-from operations.celery.message import operation_id_of, request_id_of
+from operations.celery.caller import blocking
+from operations.celery.calls import codec
+from operations.celery.calls.message import operation_id_of, request_id_of
+from operations.celery.tasks import running
 from operations.choices import OPEN, Category, State
 from operations.database import Row, fetch_all, persistently
 from operations.errors import OperationFailed

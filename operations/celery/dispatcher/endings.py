@@ -16,8 +16,10 @@ from celery.utils.nodenames import gethostname
 from django.db import transaction
 from kombu.exceptions import KombuError
 
-from operations.celery import declaration, publishing, results, running, selection
-from operations.celery.message import Message
+from operations.celery.caller import results
+from operations.celery.calls import publishing
+from operations.celery.calls.message import Message
+from operations.celery.tasks import declaration, running, selection
 from operations.choices import State
 from operations.database import Row, execute, fetch_all, fetch_one
 from operations.middleware import chain

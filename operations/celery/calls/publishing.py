@@ -10,7 +10,7 @@ from typing import Any
 from celery.backends.redis import RedisBackend
 
 from locks.cache.breaker import Breaker, breaker_for
-from operations.celery.message import OWN, Message
+from operations.celery.calls.message import OWN, Message
 
 #: One more try replaces a connection that has died since its last use.
 _AT_ONCE = {"max_retries": 1, "interval_start": 0, "interval_step": 0, "interval_max": 0}

@@ -10,7 +10,8 @@ from typing import Any
 
 from celery import signals
 
-from operations.celery import declaration, routes, selection
+from operations.celery.calls import routes
+from operations.celery.tasks import declaration, selection
 
 #: What a task's source may use, and ``sekali_worker`` does not offer.
 _USES = {

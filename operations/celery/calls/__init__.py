@@ -1,0 +1,1 @@
+"""What a call is in every process: its message, its stored payload and its queue."""

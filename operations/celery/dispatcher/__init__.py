@@ -1,0 +1,1 @@
+"""What runs in the dispatcher: it sends calls that have waited, and reports unseen endings."""
