@@ -39,6 +39,15 @@ class Conf(Source):
     SEKALI_MIDDLEWARE: Setting[list[str]] = Setting(
         env.words, [], "Classes that carry the caller's tenant or language to the worker."
     )
+    SEKALI_DEPLOYMENT = Setting(
+        text,
+        "",
+        "The name of this deployment, which sends only its own Celery calls. "
+        "Default: it follows from the broker's address and the database's name.",
+    )
+    SEKALI_NOTIFY: Setting[list[str]] = Setting(
+        env.words, [], "Mail addresses and Apprise URLs that hear when a problem begins or ends."
+    )
 
     topic("Separate servers")
     BROKER_URL = Setting(

@@ -14,6 +14,7 @@ from operations.models.idempotency_record import ONE_OPERATION_PER_KEY, Idempote
 from operations.models.kind_control import KindControl
 from operations.models.ledger import AttemptTotal, LedgerPosition, LedgerTotal
 from operations.models.letter_group import LetterGroup, LetterGroupChange, LetterGroupHour
+from operations.models.node import Node as Node
 from operations.models.operation import Heartbeat, Operation
 from operations.models.owner_quota import OwnerQuota
 from operations.models.rate import RateStart as RateStart

@@ -89,6 +89,8 @@ class Operation(PinnedModel):
     throttled = models.BooleanField(null=True, help_text="It waits for the rate of its key.")
     announced = models.BooleanField(null=True, help_text="Celery knows that this task has ended.")
     result_until = models.DateTimeField(null=True, help_text="When the result of a task is erased.")
+    deployment = models.TextField(null=True, help_text="Who sends this call. Empty: anybody.")  # noqa: DJ001
+    queue = models.TextField(null=True, help_text="The queue of a call's next message.")  # noqa: DJ001
 
     class Meta(PinnedModel.Meta):
         permissions: ClassVar = [

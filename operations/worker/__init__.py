@@ -7,7 +7,6 @@
 ``prefork``         the pool's children; every hook into Celery's pool
 ``child_watch``     rescues the operation of a dead child; bounds the shutdown
 ``threads``         processes that make many attempts at a time, and their supervisor
-``migrating``       waits until ``migrate`` has run
 ``logging_setup``   the project's logging survives Celery's set-up and the forks
 ``remote_control``  what ``celery inspect`` and ``celery control`` may do
 ``flower``          every hook into Flower

@@ -29,7 +29,7 @@ from operations.celery.calls import publishing
 from operations.celery.calls.message import Message
 from operations.celery.child import claiming
 from operations.celery.dispatcher import dispatching
-from operations.celery.main import consuming, project_worker
+from operations.celery.main import consuming, upkeep
 from operations.celery.tasks import selection
 from operations.controls import kind_controls
 from operations.kinds import registry
@@ -129,7 +129,7 @@ def test_the_configuration_is_not_read_too_early():
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
 def test_a_child_does_not_inherit_the_locks_that_the_dispatcher_holds():
     """kombu shares the lock of a cached property among all channels of a process."""
-    project_worker.unlock_in_forks()
+    upkeep.unlock_in_forks()
     client = vars(Channel)["client"]
     lock, is_held, is_over = client.lock, threading.Event(), threading.Event()
 
