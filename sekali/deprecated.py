@@ -121,6 +121,10 @@ NAMES = {
     "operations.dependencies.State": "operations.dependencies:DependencyStatus",
     "operations.dependencies.Unshared": "operations.dependencies:SharedStateUnavailable",
     "operations.dependencies.states": "operations.dependencies:list_statuses",
+    "operations.kinds.compensation.CompensationPayload": (
+        "operations.kinds.own_serializers:CompensationPayload"
+    ),
+    "operations.kinds.signature.ParameterField": "operations.kinds.own_serializers:ParameterField",
     "operations.models.Category": "operations.choices:Category",
     "operations.models.ENDED": "operations.choices:ENDED",
     "operations.models.LetterState": "operations.choices:LetterState",

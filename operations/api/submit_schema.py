@@ -12,8 +12,8 @@ from operations.api.operation_representation import OperationRepresentation
 from operations.api.preconditions import ExpectedVersion
 from operations.http.schema import IDEMPOTENCY_KEY, IF_MATCH, PREFER, etag_headers, header, problems
 from operations.kinds import Kind
+from operations.kinds.own_serializers import ParameterField
 from operations.kinds.serializer_fields import shape_of
-from operations.kinds.signature import ParameterField
 
 _PARAMETERS = (
     PREFER,

@@ -15,6 +15,8 @@
 ``conversion``         values that are slightly off their annotation
 ``serializer_fields``  reads the fields of a serializer
 ``fields``             strict fields for serializers
+``own_serializers``    those of kinds that declare none
+``drf``                imports REST framework on first use
 ``backoff``            how long to wait before a retry
 ``compensation``       the kind that undoes the effects of another one
 ``on_failure``         the kind that runs when another one has failed

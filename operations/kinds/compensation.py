@@ -1,23 +1,11 @@
 """The kind that undoes the effects of another kind."""
 
-from typing import Any
-
-from rest_framework import serializers
-
 from operations.kinds.kind import Handler, Kind
+from sekali.deprecated import aliases
+
+__getattr__ = aliases(__name__)
 
 COMPENSATION_SUFFIX = ".compensate"
-
-
-class CompensationPayload(serializers.Serializer[Any]):
-    """``operation`` is the id of the dead operation whose effects to undo.
-
-    ``done_by_hand`` is set when a person has undone the effects outside the database, and names
-    the proof. Then the compensation must undo only what is inside.
-    """
-
-    operation = serializers.UUIDField()
-    done_by_hand = serializers.CharField(max_length=500, default="", allow_blank=True)
 
 
 def compensation_of(kind: Kind, compensate: Handler) -> Kind:
@@ -25,6 +13,8 @@ def compensation_of(kind: Kind, compensate: Handler) -> Kind:
 
     A discard gives it the resource of the dead operation.
     """
+    from operations.kinds.own_serializers import CompensationPayload  # noqa: PLC0415  (``drf``)
+
     return kind.follow_up(
         COMPENSATION_SUFFIX,
         handler=compensate,

@@ -11,9 +11,8 @@ from decimal import Decimal
 from typing import Any
 
 from django.core import exceptions
-from rest_framework import serializers
-from rest_framework.fields import empty
 
+from operations.kinds import drf
 from operations.kinds.encoding import plain
 from operations.kinds.kind import Kind, Payload
 from operations.kinds.serializer_fields import MISMATCH, child_of, fields_of, fixed_default
@@ -51,26 +50,30 @@ def means_the_same(field: Any, sent: Any, stored: Any, *, represented: Any = Non
         or ``empty``. Its payload has computed defaults too, and lacks some fields
     """
     if represented is not None and field is not None:
-        if sent is empty and field.default is not empty and fixed_default(field) is empty:
+        if (
+            sent is drf.empty
+            and field.default is not drf.empty
+            and fixed_default(field) is drf.empty
+        ):
             return True
-        if stored is empty and (field.write_only or len(field.source_attrs) != 1):
+        if stored is drf.empty and (field.write_only or len(field.source_attrs) != 1):
             return True
-        if represented is not empty and represented == stored:
+        if represented is not drf.empty and represented == stored:
             return True
     if field is not None:
-        sent, stored = (fixed_default(field) if v is empty else v for v in (sent, stored))
-    if sent is empty or stored is empty:
+        sent, stored = (fixed_default(field) if v is drf.empty else v for v in (sent, stored))
+    if sent is drf.empty or stored is drf.empty:
         return sent is stored
     fields, child = fields_of(field), child_of(field)
-    has_parts = child or isinstance(field, serializers.Serializer)
+    has_parts = child or isinstance(field, drf.serializers.Serializer)
     if has_parts and type(sent) is type(stored) and isinstance(sent, dict | list):
         sent, stored, shown = _items(sent), _items(stored), _items(represented)
         return all(
             means_the_same(
                 fields.get(name, child),
-                sent.get(name, empty),
-                stored.get(name, empty),
-                represented=None if represented is None else shown.get(name, empty),
+                sent.get(name, drf.empty),
+                stored.get(name, drf.empty),
+                represented=None if represented is None else shown.get(name, drf.empty),
             )
             for name in sent.keys() | stored.keys()
         )
@@ -88,6 +91,6 @@ def _parse_alike(field: Any, sent: Any, stored: Any) -> bool:
         one, other = field.to_internal_value(sent), field.to_internal_value(stored)
         if isinstance(one, dict | list):  # == takes True for 1
             return digest(plain(one)) == digest(plain(other))
-    except (*MISMATCH, serializers.ValidationError, exceptions.ValidationError):
+    except (*MISMATCH, drf.ValidationError, exceptions.ValidationError):
         return False
     return type(one) is type(other) and bool(one == other)

@@ -5,10 +5,9 @@ from contextlib import suppress
 from typing import Any
 
 from django.db.models import Model
-from rest_framework.fields import empty
 
 from operations.errors import BadPayload, BadResult, NotReady, UnknownKind
-from operations.kinds import encoding, payload, registry
+from operations.kinds import drf, encoding, payload, registry
 from operations.kinds.kind import Kind
 from operations.kinds.records import UnknownField
 from operations.kinds.serializer_fields import shape_of, value_of
@@ -130,8 +129,9 @@ def personal_values(kind: Kind, row: Any) -> list[Any]:
     values = [row.payload.get(name) for name in kind.personal]
     if kind.personal and row.validated and kind.signature is None:
         data, fields = json.loads(row.validated).get("data"), shape_of(kind.serializer).fields
-        values += [value_of(fields[name], data) for name in kind.personal]
-    return [value for value in values if value is not empty]
+        validated = (value_of(fields[name], data) for name in kind.personal)
+        values += [value for value in validated if value is not drf.empty]
+    return values
 
 
 def for_viewers(kind_name: str, stored: dict[str, Any]) -> Any:
@@ -154,12 +154,15 @@ def invalidated_keys(kind: Kind, claim: Any) -> list[str]:
     if not kind.invalidates:
         return []
     values = {}
-    for name in {name for target in kind.invalidates for name in target.fields}:
-        if field := shape_of(kind.serializer).fields.get(name):
+    for name in kind.field_names & {name for target in kind.invalidates for name in target.fields}:
+        if kind.signature and name in claim.payload:
+            value = claim.payload[name]
+        else:
+            field = shape_of(kind.serializer).fields[name]
             value = value_of(field, claim.payload)
-            value = claim.row.payload.get(name, field.default) if value is empty else value
-            values[name] = value.pk if isinstance(value, Model) else value
+            value = claim.row.payload.get(name, field.default) if value is drf.empty else value
+            if value is drf.empty:
+                continue  # an optional field that was left out names no entry
+        values[name] = value.pk if isinstance(value, Model) else value
     values = kind.with_own_fields(values, claim.id, claim.owner_id)
-    # An optional field that was left out names no entry.
-    given = {name for name, value in values.items() if value is not empty}
-    return [target.key(values) for target in kind.invalidates if target.fields <= given]
+    return [target.key(values) for target in kind.invalidates if target.fields <= values.keys()]

@@ -8,10 +8,10 @@ from datetime import timedelta
 from functools import cached_property
 from typing import Any, Literal
 
-from rest_framework import serializers
-
 from locks.cache.invalidation_target import Target
+from operations.kinds import drf
 from operations.kinds.rate import Rate, parse_rate
+from operations.kinds.serializer_fields import shape_of
 from operations.kinds.signature import Signature
 
 Payload = dict[str, Any]
@@ -27,13 +27,32 @@ Backoff = Sequence[float] | float
 RESOURCE_LIMIT = 255
 
 
+class _SerializerOfSignature:
+    """A kind that declares no serializer gets one only when something validates its JSON."""
+
+    def __get__(self, kind: Any, _: type) -> Any:
+        if kind is None:
+            return self
+        if vars(kind)["serializer"] in (None, self):
+            vars(kind)["serializer"] = kind.signature.as_serializer(kind.name)
+        return vars(kind)["serializer"]
+
+    def __set__(self, kind: Any, serializer: Any) -> None:
+        vars(kind)["serializer"] = serializer
+
+
+_MADE_ON_FIRST_USE: Any = _SerializerOfSignature()
+
+
 @dataclass(frozen=True, kw_only=True)
 class Kind:
     """A kind of operation with its options, which :func:`operations.operation` describes."""
 
     name: str
     handler: Callable[..., Any]
-    serializer: type[serializers.Serializer[Any]]
+    serializer: "type[drf.serializers.Serializer[Any]]" = field(
+        default=_MADE_ON_FIRST_USE, compare=False, repr=False
+    )
     #: None for a handler that takes the claim and the data of its own serializer.
     signature: Signature | None = None
     resource: str = ""
@@ -125,6 +144,13 @@ class Kind:
         """Add ``{id}`` and ``{owner}`` for a template. A parameter of such a name wins."""
         own = {"id": id, "owner": owner}
         return own | values if self.signature else values | own
+
+    @cached_property
+    def field_names(self) -> set[str]:
+        """The names of the handler's parameters, or of its serializer's fields."""
+        return set(
+            self.signature.annotations if self.signature else shape_of(self.serializer).fields
+        )
 
     @cached_property
     def template_names(self) -> set[str]:

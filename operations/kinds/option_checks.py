@@ -4,8 +4,7 @@ from collections.abc import Iterator
 from datetime import timedelta
 from typing import Any
 
-from rest_framework import serializers
-
+from operations.kinds import drf
 from operations.kinds.kind import Kind, is_kind_name, names_in
 from operations.kinds.rate import MAX_COUNT
 from operations.kinds.serializer_fields import child_of, fields_of, shape_of
@@ -26,7 +25,7 @@ def problems_with(kind: Kind) -> Iterator[str]:
     yield from _timing(kind)
     yield from _schedule(kind)
     yield from _names_of_fields(kind)
-    for name in _file_fields(shape_of(kind.serializer), "", ()):
+    for name in () if kind.signature else _file_fields(shape_of(kind.serializer), "", ()):
         yield (
             f"{name!r} is a file field, and a payload is JSON. Save the upload in a view of its "
             "own and pass its id."
@@ -111,7 +110,7 @@ def _schedule(kind: Kind) -> Iterator[str]:
 
 
 def _file_fields(field: Any, path: str, parents: tuple[type, ...]) -> Iterator[str]:
-    if isinstance(field, serializers.FileField):
+    if isinstance(field, drf.serializers.FileField):
         yield path.lstrip(".")
     elif child := child_of(field):
         yield from _file_fields(child, path, parents)
@@ -121,7 +120,7 @@ def _file_fields(field: Any, path: str, parents: tuple[type, ...]) -> Iterator[s
 
 
 def _names_of_fields(kind: Kind) -> Iterator[str]:
-    fields = set(shape_of(kind.serializer).fields)
+    fields = kind.field_names
     for option, names in (
         ("resource", names_in(kind.resource) - _OWN_FIELDS),
         ("unique", names_in(kind.unique) - {"owner"}),

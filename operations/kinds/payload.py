@@ -15,6 +15,7 @@ import copy
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import cache
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
@@ -24,13 +25,9 @@ from django.db.models import Model
 from django.http import HttpRequest
 from django.utils.crypto import salted_hmac
 from django.utils.functional import SimpleLazyObject
-from rest_framework import serializers
-from rest_framework.fields import SkipField, empty
-from rest_framework.request import Request
 
 from operations.errors import BadPayload
-from operations.kinds import fields as strict_fields
-from operations.kinds import unknown_fields
+from operations.kinds import drf, unknown_fields
 from operations.kinds.encoding import (
     MASK,
     ROOM,
@@ -61,11 +58,6 @@ from sekali.conf import conf
 
 log = logs.get_logger(__name__)
 
-#: Fields whose parsed value is valid input again: the payload holds 2 where the client sent "2".
-_NORMALIZED = frozenset(
-    {serializers.CharField, serializers.IntegerField, serializers.BooleanField}
-    | {strict_fields.TextField, strict_fields.IntegerField, strict_fields.NumberField}
-)
 _to_json = json.JSONEncoder(separators=(",", ":"), check_circular=False).encode
 
 
@@ -187,22 +179,33 @@ def _mark(payload: Payload) -> str:
     return digest(payload)[:12]
 
 
+@cache
+def _normalizing_fields() -> set[type]:
+    """Their parsed value is valid input again: the payload holds 2 where the client sent "2"."""
+    from operations.kinds import fields  # noqa: PLC0415  (see ``drf``)
+
+    return {
+        *(drf.serializers.CharField, drf.serializers.IntegerField, drf.serializers.BooleanField),
+        *(fields.TextField, fields.IntegerField, fields.NumberField),
+    }
+
+
 def _normalized(serializer: Any, sent: Payload) -> Payload:
     payload: Payload = plain(sent)
     for part, values in objects_in(serializer, payload):
-        if type(part).to_internal_value is not serializers.Serializer.to_internal_value:
+        if type(part).to_internal_value is not drf.serializers.Serializer.to_internal_value:
             continue  # its input may have any form
         fields = fields_of(part)
         for name in values.keys() - fields.keys():
             del values[name]
         for name, field in fields.items():
-            if isinstance(field, serializers.HiddenField):
+            if isinstance(field, drf.serializers.HiddenField):
                 values.pop(name, None)
             elif name not in values:
-                if not serializer.partial and (default := fixed_default(field)) is not empty:
+                if not serializer.partial and (default := fixed_default(field)) is not drf.empty:
                     values[name] = default
-            elif type(field) in _NORMALIZED and values[name] is not None:
-                with suppress(serializers.ValidationError):  # an outer serializer rewrites it
+            elif type(field) in _normalizing_fields() and values[name] is not None:
+                with suppress(drf.ValidationError):  # an outer serializer rewrites it
                     values[name] = field.to_internal_value(values[name])
     return payload
 
@@ -213,7 +216,7 @@ def _without_secrets(serializer: Any, sent: Payload, encoded: Any) -> Payload:
     kept = _to_json(encoded)
     for part, values in objects_in(serializer, payload):
         for name, field in part.fields.items():
-            is_hidden = field.write_only and isinstance(field, serializers.CharField)
+            is_hidden = field.write_only and isinstance(field, drf.serializers.CharField)
             if is_hidden and values.get(name) and _to_json(values[name]) not in kept:
                 values[name] = None
     return payload
@@ -231,10 +234,10 @@ def _masked(data: Any, secrets: set[str]) -> Any:
 def context_for(owner: Any, url: Mapping[str, Any] | None = None) -> dict[str, Any]:
     """A serializer's context where there is no HTTP request: an empty POST by the owner."""
 
-    def request() -> Request:
+    def request() -> drf.Request:
         http = HttpRequest()
         http.method = "POST"
-        made = Request(http)
+        made = drf.Request(http)
         if owner is not None:
             users = auth.get_user_model()
             made.user = users._base_manager.using(router.db_for_write(users)).get(pk=owner)
@@ -270,7 +273,7 @@ def load(kind: Kind, row: Any) -> Any:
             return _load_represented(kind, row)
         unknown_fields.check(kind, row.payload, row.payload, given)
         return revalidate(kind, row, row.payload).data
-    except serializers.ValidationError as error:
+    except drf.ValidationError as error:
         raise BadPayload(f"The stored payload is not valid: {json.dumps(error.detail)}") from error
 
 
@@ -293,12 +296,12 @@ def _add_new_defaults(field: Any, seen: Any, data: Any, owner: Any) -> None:
             if name in seen:
                 if isinstance(seen[name], dict | list) and seen[name] != fixed_default(inner):
                     _add_new_defaults(inner, seen[name], value_of(inner, data), owner)
-            elif value_of(inner, data) is empty and (
-                field.parent is None or fixed_default(inner) is not empty
+            elif value_of(inner, data) is drf.empty and (
+                field.parent is None or fixed_default(inner) is not drf.empty
             ):
-                holder: Any = serializers.Serializer(context=context_for(owner))
+                holder: Any = drf.serializers.Serializer(context=context_for(owner))
                 holder.fields[name] = copy.deepcopy(inner)
-                with suppress(SkipField):
+                with suppress(drf.SkipField):
                     field.set_value(data, inner.source_attrs, holder.fields[name].get_default())
 
 
@@ -316,16 +319,20 @@ def revalidate(kind: Kind, row: Any, payload: Payload) -> Input:
     serializer = kind.serializer(data=values, context=context, **update)
     for name, field in fields_of(serializer).items():
         first = value_of(field, stored.get("data"))
-        was_computed = name in stored.get("absent", ()) and field.default is not empty
+        was_computed = name in stored.get("absent", ()) and field.default is not drf.empty
         # A validator would transform the first value a second time.
-        if was_computed and first is not empty and not hasattr(serializer, f"validate_{name}"):
+        if was_computed and first is not drf.empty and not hasattr(serializer, f"validate_{name}"):
             with suppress(BadPayload):
                 field.default = decode(first)
     for part, inner in () if serializer.partial else objects_in(serializer, values):
         # A default need not be valid input, as in CharField(default="").
         for name, field in fields_of(part).items():
             default = fixed_default(field)
-            if name in inner and default is not empty and digest(inner[name]) == digest(default):
+            if (
+                name in inner
+                and default is not drf.empty
+                and digest(inner[name]) == digest(default)
+            ):
                 del inner[name]
     if kind.signature and row.payload_revision == kind.payload_revision:
         _keep_unchanged_arguments(serializer, row, stored, payload)
@@ -351,7 +358,7 @@ def _refuse_masks(data: Any) -> None:
             (writer := Writer()).encode(value)
             if MASK in writer.secrets or MASK.encode() in writer.secrets:
                 why = f"Replace {MASK} with the secret, which the payload does not contain."
-                raise serializers.ValidationError({name: [why]})
+                raise drf.ValidationError({name: [why]})
 
 
 def _load_represented(kind: Kind, row: Any) -> Any:
@@ -362,35 +369,35 @@ def _load_represented(kind: Kind, row: Any) -> Any:
     is_current = row.payload_revision == kind.payload_revision
     try:
         data = revalidate(kind, row, row.payload).data  # for what validate() adds
-    except (serializers.ValidationError, *MISMATCH):
+    except (drf.ValidationError, *MISMATCH):
         if not is_current:
             raise
         return _parse(serializer, row.payload)
     for name, field in fields_of(serializer).items() if is_current else ():
         shown = represent(field, value_of(field, data))
-        if shown is not empty and shown != row.payload.get(name, shown):
-            with suppress(serializers.ValidationError, *MISMATCH):
+        if shown is not drf.empty and shown != row.payload.get(name, shown):
+            with suppress(drf.ValidationError, *MISMATCH):
                 serializer.set_value(data, field.source_attrs, _parse(field, row.payload[name]))
     return data
 
 
 def _parse(field: Any, value: Any) -> Any:
     """Restore the types of represented values, without any validator."""
-    if value is empty or value == fixed_default(field):
-        return field.validate_empty_values(empty)[1]
+    if value is drf.empty or value == fixed_default(field):
+        return field.validate_empty_values(drf.empty)[1]
     if value is None:
         return None
     if isinstance(value, list) and (child := child_of(field)):
         return [_parse(child, item) for item in value]
-    if not (isinstance(value, dict) and isinstance(field, serializers.Serializer)):
+    if not (isinstance(value, dict) and isinstance(field, drf.serializers.Serializer)):
         return field.to_internal_value(value)
     data: Payload = {}
     for name, inner in fields_of(field).items():
         try:
-            with suppress(SkipField):
-                field.set_value(data, inner.source_attrs, _parse(inner, value.get(name, empty)))
-        except serializers.ValidationError as error:
-            raise serializers.ValidationError({name: error.detail}) from error
+            with suppress(drf.SkipField):
+                field.set_value(data, inner.source_attrs, _parse(inner, value.get(name, drf.empty)))
+        except drf.ValidationError as error:
+            raise drf.ValidationError({name: error.detail}) from error
     return data
 
 
@@ -405,16 +412,22 @@ def derived_columns(kind: Kind, input: Input, *, id: object, owner: object) -> d
 
 def template_values(kind: Kind, input: Input) -> Payload:
     """The values for the templates of a kind: validated, so that spelling does not matter."""
-    values = {}
-    for name in kind.template_names:
-        if field := shape_of(kind.serializer).fields.get(name):
-            value = value_of(field, input.data)
-            shown = represent(field, value)
-            if is_secret(type(value)):  # every secret has the same mask
-                shown = salted_hmac("sekali.resource", str(value.get_secret_value())).hexdigest()
-            elif shown is empty and value is not empty:  # a hidden field shows nothing
-                shown = getattr(value, "pk", value)
-            elif shown is empty:
-                shown = input.sent.get(name, fixed_default(field))
-            values[name] = "" if shown is empty else shown
-    return values
+    return {
+        name: _template_value(kind, name, input) for name in kind.template_names & kind.field_names
+    }
+
+
+def _template_value(kind: Kind, name: str, input: Input) -> Any:
+    if kind.signature and name in input.data and not is_secret(type(input.data[name])):
+        with suppress(*MISMATCH):
+            return plain(input.data[name])  # as its field would show it
+    field = shape_of(kind.serializer).fields[name]
+    value = value_of(field, input.data)
+    if is_secret(type(value)):  # every secret has the same mask
+        return salted_hmac("sekali.resource", str(value.get_secret_value())).hexdigest()
+    shown = represent(field, value)
+    if shown is drf.empty and value is not drf.empty:  # a hidden field shows nothing
+        shown = getattr(value, "pk", value)
+    elif shown is drf.empty:
+        shown = input.sent.get(name, fixed_default(field))
+    return "" if shown is drf.empty else shown

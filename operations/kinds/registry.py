@@ -5,14 +5,14 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from datetime import timedelta
 from difflib import get_close_matches
+from functools import partial
 from typing import Any, Literal, TypedDict, Unpack
 
 from django.core.exceptions import ImproperlyConfigured
-from rest_framework.serializers import Serializer
 
 from locks.cache.invalidation_target import Target
 from operations.errors import UnknownKind
-from operations.kinds import option_types
+from operations.kinds import drf, option_types
 from operations.kinds.compensation import compensation_of
 from operations.kinds.kind import Backoff, Handler, Kind, Precondition
 from operations.kinds.on_failure import on_failure_of
@@ -96,14 +96,14 @@ def register(
             name=name,
             handler=handler,
             signature=signature,
-            serializer=signature.as_serializer(name) if signature else serializer,
+            serializer=serializer or None,
             **{"queue": name, **_with_defaults(options), **fields},
         )
     except TypeError as error:
         raise ImproperlyConfigured(f"Operation kind {name!r}: {error}") from error
-    renamed = replace(kind, alias_of=name, aliases=(), cron="", every=None, timezone="")
+    renamed = partial(replace, kind, alias_of=name, aliases=(), cron="", every=None, timezone="")
     queue = options.get("queue")
-    for one in (kind, *(replace(renamed, name=old, queue=queue or old) for old in kind.aliases)):
+    for one in (kind, *(renamed(name=old, queue=queue or old) for old in kind.aliases)):
         if one.on_failure is not None:
             _add(on_failure_of(one, one.on_failure, _with_defaults({})), again)
         _add(one, again)
@@ -115,7 +115,9 @@ def register(
 def _check_schema(name: object, serializer: object) -> None:
     if not isinstance(name, str):
         raise TypeError("the name must be a string.")
-    if serializer and not (isinstance(serializer, type) and issubclass(serializer, Serializer)):
+    if serializer and not (
+        isinstance(serializer, type) and issubclass(serializer, drf.serializers.Serializer)
+    ):
         raise TypeError(
             "serializer takes a subclass of DRF's Serializer, and not an instance or another "
             "class. For a dataclass or a pydantic model, annotate a parameter with it."
@@ -176,6 +178,11 @@ def kinds() -> Iterator[Kind]:
     return iter(tuple(_kinds.values()))
 
 
+def pulled_kinds() -> list[Kind]:
+    """The kinds that Sekali's own workers run. The others belong to the project's Celery."""
+    return [kind for kind in kinds() if not kind.relayed]
+
+
 def fifo() -> list[str]:
     """The names of the kinds with ``order="fifo"``."""
     return [kind.name for kind in _kinds.values() if kind.fifo]
@@ -193,7 +200,7 @@ def rated() -> list[str]:
 
 def queues() -> list[str]:
     """The queues that Sekali's own workers serve, each once."""
-    return list(dict.fromkeys(kind.queue for kind in _kinds.values() if not kind.relayed))
+    return list(dict.fromkeys(kind.queue for kind in pulled_kinds()))
 
 
 def _add(kind: Kind, again: bool) -> None:

@@ -5,9 +5,8 @@ from functools import cache
 from typing import Any
 
 from django.core.exceptions import AppRegistryNotReady, ObjectDoesNotExist
-from rest_framework import serializers
-from rest_framework.fields import empty, get_attribute
 
+from operations.kinds import drf
 from operations.kinds.encoding import plain
 
 #: What a field raises for a value that it does not expect, or without a request in its context.
@@ -15,25 +14,25 @@ MISMATCH = (AttributeError, LookupError, TypeError, ValueError, ArithmeticError,
 
 
 @cache
-def shape_of(cls: "type[serializers.Serializer[Any]]") -> "serializers.Serializer[Any]":
+def shape_of(cls: "type[drf.serializers.Serializer[Any]]") -> "drf.serializers.Serializer[Any]":
     """An instance whose fields can be read without a request. Never validate with it."""
     try:
         shape = cls()
         len(shape.fields)
     except (LookupError, AttributeError, TypeError, AppRegistryNotReady):
         # It builds its fields from the request. Only the names and the declared fields are known.
-        shape = serializers.Serializer()
+        shape = drf.serializers.Serializer()
         listed = getattr(getattr(cls, "Meta", None), "fields", "")
         for name in () if isinstance(listed, str) else listed:
-            shape.fields[name] = serializers.JSONField()
-        shape.fields.update(serializers.Serializer.get_fields(object.__new__(cls)))
+            shape.fields[name] = drf.serializers.JSONField()
+        shape.fields.update(drf.serializers.Serializer.get_fields(object.__new__(cls)))
     return shape
 
 
 def fields_of(field: Any) -> dict[str, Any]:
     """The writable fields of a serializer; any other field has none."""
     try:
-        fields = field.fields if isinstance(field, serializers.Serializer) else {}
+        fields = field.fields if isinstance(field, drf.serializers.Serializer) else {}
     except (LookupError, AttributeError):
         fields = shape_of(field.__class__).fields
     return {name: inner for name, inner in fields.items() if not inner.read_only}
@@ -46,7 +45,7 @@ def child_of(field: Any) -> Any:
 
 def objects_in(field: Any, data: Any) -> Iterator[tuple[Any, dict[str, Any]]]:
     """Each serializer in ``field`` with its object in ``data``, inner ones first."""
-    if isinstance(field, serializers.Serializer) and isinstance(data, dict):
+    if isinstance(field, drf.serializers.Serializer) and isinstance(data, dict):
         for name, inner in fields_of(field).items():
             if isinstance(data.get(name), dict | list):
                 yield from objects_in(inner, data[name])
@@ -59,22 +58,22 @@ def objects_in(field: Any, data: Any) -> Iterator[tuple[Any, dict[str, Any]]]:
 def value_of(field: Any, validated: Any) -> Any:
     """The field's value in the validated data of its serializer, or ``empty``."""
     try:
-        return get_attribute(validated, field.source_attrs)
+        return drf.get_attribute(validated, field.source_attrs)
     except MISMATCH:
-        return empty
+        return drf.empty
 
 
 def represent(field: Any, value: Any) -> Any:
     """A validated value as the field would show it, write-only fields included; else ``empty``."""
-    if value is None or value is empty:
+    if value is None or value is drf.empty:
         return value
     if (fields := fields_of(field)) and isinstance(value, Mapping):
         shown = {name: represent(inner, value_of(inner, value)) for name, inner in fields.items()}
-        return {name: item for name, item in shown.items() if item is not empty}
+        return {name: item for name, item in shown.items() if item is not drf.empty}
     try:
         return plain(field.to_representation(value))
     except (*MISMATCH, NotImplementedError, ObjectDoesNotExist):
-        return empty
+        return drf.empty
 
 
 def fixed_default(field: Any) -> Any:
@@ -82,6 +81,6 @@ def fixed_default(field: Any) -> Any:
     default = field.default
     if default is list or default is dict:
         default = default()
-    if callable(default) or isinstance(field, serializers.HiddenField):
-        return empty
+    if callable(default) or isinstance(field, drf.serializers.HiddenField):
+        return drf.empty
     return represent(field, default)

@@ -18,12 +18,13 @@ import typing_extensions
 from django.core import exceptions
 from django.db import router
 from django.db.models import Model
-from rest_framework import serializers
-from rest_framework.fields import empty
 
-from operations.kinds import conversion, encoding, records
+from operations.kinds import conversion, drf, encoding, records
 from operations.observability import logs
 from sekali.annotations import resolve, signature_of, type_hints
+from sekali.deprecated import aliases
+
+__getattr__ = aliases(__name__)
 
 log = logs.get_logger(__name__)
 
@@ -222,36 +223,6 @@ def _validate(validate: Callable[..., Any], value: Any, *, strict: bool) -> Any:
         raise ValueError("; ".join(problems)) from None
 
 
-class ParameterField(serializers.Field):  # type: ignore[type-arg]
-    """A parameter as a serializer field, for REST requests and edited payloads."""
-
-    def __init__(self, annotation: Annotation, **options: Any) -> None:
-        super().__init__(**options)
-        self.annotation = annotation
-        #: The value from an earlier validation of the same input.
-        self.kept: Any = empty
-
-    def validate_empty_values(self, data: Any) -> tuple[bool, Any]:
-        # The annotation decides about None.
-        return (False, None) if data is None else super().validate_empty_values(data)
-
-    def to_internal_value(self, data: Any) -> Any:
-        if self.kept is not empty:
-            return self.kept
-        try:
-            sent = encoding.plain(data)
-            if sent != data:  # objects from submit(), which JSON would not restore
-                with suppress(TypeError, ValueError):
-                    encoding.encode(data)
-                    return self.annotation.accept(data)
-            return self.annotation.parse(sent)
-        except (TypeError, ValueError) as error:
-            raise serializers.ValidationError(str(error)) from error
-
-    def to_representation(self, value: Any) -> Any:
-        return encoding.plain(value)
-
-
 def starts_with_claim(parameters: inspect.Signature) -> bool:
     """Whether the function asks for the claim."""
     return next(iter(parameters.parameters), "") == "claim"
@@ -295,19 +266,8 @@ class Signature:
             self._signature.bind_partial(*args, **kwargs)  # names a misspelt argument first
             raise
 
-    def as_serializer(self, name: str) -> "type[serializers.Serializer[Any]]":
+    def as_serializer(self, name: str) -> "type[drf.serializers.Serializer[Any]]":
         """Return a serializer with a field for each parameter."""
+        from operations.kinds import own_serializers  # noqa: PLC0415  (see ``drf``)
 
-        def field_for(parameter: str) -> ParameterField:
-            annotation = self.annotations[parameter]
-            with suppress(KeyError, TypeError, ValueError):
-                encoding.plain(self.defaults[parameter])
-                return ParameterField(annotation, default=self.defaults[parameter])
-            # A default without a JSON form, such as a function, is left to Python.
-            return ParameterField(annotation, required=parameter in self.required)
-
-        def get_fields(_self: Any) -> dict[str, Any]:
-            return {parameter: field_for(parameter) for parameter in self.annotations}
-
-        title = "".join(filter(str.isalnum, name.title()))
-        return type(title, (serializers.Serializer,), {"get_fields": get_fields})
+        return own_serializers.for_parameters(name, self.annotations, self.defaults)

@@ -11,8 +11,8 @@ from types import UnionType
 from typing import Any, cast
 
 import typing_extensions
-from rest_framework import serializers
 
+from operations.kinds import drf
 from operations.kinds.encoding import SCALARS
 from operations.kinds.kind import Kind, Payload
 from operations.kinds.records import UnknownField, is_pydantic, is_record
@@ -56,7 +56,7 @@ def _paths(kind: Kind, payload: Payload, data: Any) -> _Paths:
 def _in_field(field: Any, value: Any, prefix: str) -> _Paths:
     if not isinstance(value, dict | list):
         return
-    if isinstance(field, serializers.Serializer) and isinstance(value, dict):
+    if isinstance(field, drf.serializers.Serializer) and isinstance(value, dict):
         fields = fields_of(field)
         for name, item in value.items():
             if name not in fields:

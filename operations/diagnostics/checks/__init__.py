@@ -16,7 +16,6 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from operations.broker.selection import broker_class
 from operations.kinds import registry
 from operations.kinds.cron import ambiguity
-from operations.kinds.serializer_fields import shape_of
 from operations.middleware import chain
 from operations.observability import logs
 from sekali import discovery, env
@@ -248,8 +247,7 @@ def check_templates(**_: Any) -> list[CheckMessage]:
         )
         for kind in registry.kinds()
         for option in ("resource", "unique", "rate_key")
-        if not kind.alias_of
-        and (template := getattr(kind, option)) in {*shape_of(kind.serializer).fields, "owner"}
+        if not kind.alias_of and (template := getattr(kind, option)) in {*kind.field_names, "owner"}
     ]
 
 

@@ -1,0 +1,71 @@
+"""The serializers of kinds that declare none. This module is imported on first use; see ``drf``."""
+
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any
+
+from rest_framework import serializers
+from rest_framework.fields import empty
+
+from operations.kinds import encoding
+
+
+class ParameterField(serializers.Field):  # type: ignore[type-arg]
+    """A parameter as a serializer field, for REST requests and edited payloads."""
+
+    def __init__(self, annotation: Any, **options: Any) -> None:
+        super().__init__(**options)
+        self.annotation = annotation
+        #: The value from an earlier validation of the same input.
+        self.kept: Any = empty
+
+    def validate_empty_values(self, data: Any) -> tuple[bool, Any]:
+        # The annotation decides about None.
+        return (False, None) if data is None else super().validate_empty_values(data)
+
+    def to_internal_value(self, data: Any) -> Any:
+        if self.kept is not empty:
+            return self.kept
+        try:
+            sent = encoding.plain(data)
+            if sent != data:  # objects from submit(), which JSON would not restore
+                with suppress(TypeError, ValueError):
+                    encoding.encode(data)
+                    return self.annotation.accept(data)
+            return self.annotation.parse(sent)
+        except (TypeError, ValueError) as error:
+            raise serializers.ValidationError(str(error)) from error
+
+    def to_representation(self, value: Any) -> Any:
+        return encoding.plain(value)
+
+
+def for_parameters(
+    name: str, annotations: Mapping[str, Any], defaults: Mapping[str, Any]
+) -> "type[serializers.Serializer[Any]]":
+    """A serializer with a field for each parameter of a ``Signature``."""
+
+    def field_for(parameter: str) -> ParameterField:
+        annotation = annotations[parameter]
+        with suppress(KeyError, TypeError, ValueError):
+            encoding.plain(defaults[parameter])
+            return ParameterField(annotation, default=defaults[parameter])
+        # A default without a JSON form, such as a function, is left to Python.
+        return ParameterField(annotation, required=parameter not in defaults)
+
+    def get_fields(_self: Any) -> dict[str, Any]:
+        return {parameter: field_for(parameter) for parameter in annotations}
+
+    title = "".join(filter(str.isalnum, name.title()))
+    return type(title, (serializers.Serializer,), {"get_fields": get_fields})
+
+
+class CompensationPayload(serializers.Serializer[Any]):
+    """``operation`` is the id of the dead operation whose effects to undo.
+
+    ``done_by_hand`` is set when a person has undone the effects outside the database, and names
+    the proof. Then the compensation must undo only what is inside.
+    """
+
+    operation = serializers.UUIDField()
+    done_by_hand = serializers.CharField(max_length=500, default="", allow_blank=True)
