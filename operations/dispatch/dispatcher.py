@@ -14,13 +14,13 @@ from django.db import InterfaceError, OperationalError, connection
 from locks.cache import invalidation_records
 from operations.attempts import complete_rescue
 from operations.broker import Broker, BrokerUnavailable
-from operations.celery.dispatcher import dispatching
 from operations.controls import kind_history
 from operations.controls.load_shedding import LoadShedding
 from operations.database import Row, execute, is_read_only
 from operations.dead_letters import groups
 from operations.dead_letters.recorder import Recorder
 from operations.dead_letters.run_progress import advance_runs
+from operations.dispatch import duties
 from operations.dispatch.wake_ups import Waker
 from operations.housekeeping.statistics import analyze_outgrown_tables
 from operations.kinds import registry
@@ -111,7 +111,7 @@ class Dispatcher:
         3. decide which kinds refuse new operations because too many wait;
         4. put operations in line: scheduled ones that are due, parked ones that nobody has woken,
            throttled ones whose key has room, and those whose own message has not come;
-        5. let the project's Celery publish its due calls;
+        5. do the duties of higher layers, such as publishing the due calls of Celery tasks;
         6. wake workers for due operations that have no taker.
 
         :returns: how many messages were sent
@@ -127,7 +127,8 @@ class Dispatcher:
         self._sweep()
         self._unthrottle()
         self._every(conf.SEKALI_LOST_MESSAGE_INTERVAL, self._unmark_overdue)
-        self._every(0, dispatching.step)
+        for seconds, duty in duties.load():
+            self._every(seconds, duty)
         self._ping()
         sent = self._waker.wake() if self._waker else 0
         process_counts.add({(ROUNDS.name,): 1})
