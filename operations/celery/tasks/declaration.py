@@ -26,6 +26,7 @@ OPTIONS = frozenset(
     {"atomic", "queues", "resource", "concurrency", "order", "on_dead", "unique", "debounce"}
     | {"max_delay", "rate", "rate_key", "expires", "dependencies", "invalidates", "personal"}
     | {"key_retention", "retention", "critical", "cancellable", "keep_arguments"}
+    | {"dead_letter_retention"}
 )
 
 #: The task of each kind, by the kind's name.
@@ -63,6 +64,7 @@ def declare(task: Any) -> Kind:
     options: Any = dict(options_of(task))
     is_atomic, others = options.pop("atomic", False), options.pop("queues", ())
     options.pop("keep_arguments", None)
+    options.pop("dead_letter_retention", None)
     options |= {
         "atomic": False,  # the hooks of a failed task must outlast its transaction
         "incidental": ["celery"],
