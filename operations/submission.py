@@ -14,15 +14,13 @@ from typing import Any
 from django.contrib import auth
 from django.core import exceptions
 from django.db import Error, transaction
-from rest_framework.exceptions import ValidationError
-from rest_framework.fields import empty
 from uuid_utils.compat import uuid7
 
 from operations.broker.after_commit import publish_on_commit
 from operations.controls import load_shedding, quotas
 from operations.database import DatabaseUnavailable, RowLocked, persistently
 from operations.errors import InvalidKey, KeyReused, NotAccepting, QuotaUsedUp
-from operations.kinds import Kind, Payload, payload, registry
+from operations.kinds import Kind, Payload, drf, payload, registry
 from operations.kinds.encoding import plain
 from operations.kinds.fingerprint import FINGERPRINT_VERSION, digest, essential, means_the_same
 from operations.kinds.serializer_fields import fields_of, represent, shape_of
@@ -113,6 +111,9 @@ class Submission:
     is_partial: bool = False
     #: Only requests with the same variant count as the same under ``unique``.
     variant: str = ""
+    #: For a call that has a message of its own: who sends it, and to which queue.
+    deployment: str | None = None
+    queue: str | None = None
 
     def __post_init__(self) -> None:
         if self.kind.alias_of:
@@ -138,14 +139,14 @@ class Submission:
         """
         url = url or {}
         if not isinstance(data, Mapping):
-            raise ValidationError("The input must be a JSON object.")
+            raise drf.ValidationError("The input must be a JSON object.")
         for name in url.keys() & data.keys():
             if str(data[name]) != str(plain(url[name])):
-                raise ValidationError({name: ["This differs from the value in the URL."]})
+                raise drf.ValidationError({name: ["This differs from the value in the URL."]})
         try:
             self.sent = sent = plain(data) | plain(url)
         except (TypeError, ValueError) as error:
-            raise ValidationError(str(error)) from error
+            raise drf.ValidationError(str(error)) from error
         if url:
             fields = fields_of(shape_of(self.kind.serializer))
             url = {name: value for name, value in url.items() if name not in fields}
@@ -174,7 +175,7 @@ class Submission:
         payload.check_size(kind, kwargs)
         try:
             return self.validate(kwargs)
-        except ValidationError as error:
+        except drf.ValidationError as error:
             detail = json.dumps(error.detail, ensure_ascii=False)
             raise ValueError(f"Invalid arguments for {kind.name}: {detail}") from error
 
@@ -227,7 +228,7 @@ class Submission:
         stored = persistently(lambda: acceptance.first_payload(found.operation["id"]))
         shape, represented = shape_of(self.kind.serializer), None
         if found.fingerprint_version == 1:
-            represented = represent(shape, self.input.data) if self.input else empty
+            represented = represent(shape, self.input.data) if self.input else drf.empty
         sent = self.input.sent if self.input else self.sent or {}
         return stored is not None and means_the_same(
             shape, essential(self.kind, sent), essential(self.kind, stored), represented=represented
@@ -324,6 +325,8 @@ class Submission:
             precondition=self.precondition,
             retention=kind.key_retention,
             send=self.send and kind.relayed,
+            deployment=self.deployment,
+            queue=self.queue,
             has_rate=bool(kind.rate),
         )
 
@@ -402,7 +405,7 @@ def submit(
             sent: object = data  # validation refuses what is no mapping
             payload.check_size(submission.kind, sent if isinstance(sent, Mapping) else {})
         except (TypeError, ValueError) as error:
-            raise ValidationError(str(error)) from error
+            raise drf.ValidationError(str(error)) from error
         return submission.validate(data)
 
     return submission.accept(read)

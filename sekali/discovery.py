@@ -9,6 +9,7 @@ import re
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from contextvars import ContextVar
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
@@ -24,6 +25,8 @@ log = logging.getLogger(__name__)
 skipped: dict[str, str] = {}
 #: Declare further kinds, from modules that cannot be imported while Django starts.
 postponed: list[Callable[[], None]] = []
+#: They are being called in a web process, where nothing may run that prepares a worker.
+is_for_request: ContextVar[bool] = ContextVar("is_for_request", default=False)
 
 _IMPORTS_SEKALI = re.compile(rb"^\s*(from|import)\s+(operations|locks)\b", re.MULTILINE)
 
@@ -53,13 +56,16 @@ def finish() -> None:
             postponed.pop()()
 
 
-def finish_for_operators() -> None:
+def finish_for_operators(*, is_command: bool = False) -> None:
     """For the admin, the API and commands, which are still of use if a module is broken."""
     while postponed:
+        token = is_for_request.set(not is_command)
         try:
             finish()
         except Exception:
             log.exception("tasks_not_imported")
+        finally:
+            is_for_request.reset(token)
 
 
 def is_installed(path: str) -> bool:

@@ -14,7 +14,7 @@ class ReportCommand(BaseCommand):
     """Exits quietly when the reader of its output does, as in ``manage.py ... | head``."""
 
     def execute(self, *args: Any, **options: Any) -> Any:
-        discovery.finish_for_operators()
+        discovery.finish_for_operators(is_command=True)
         return super().execute(*args, **options)
 
     def run_from_argv(self, argv: list[str]) -> None:

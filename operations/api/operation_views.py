@@ -32,7 +32,7 @@ from operations.http.problem import ApiProblem
 from operations.kinds import registry
 from operations.states import cancellation, reading
 from operations.states.cancellation import request_cancel
-from sekali import discovery
+from sekali import discovery, task_ids
 from sekali.celery_kinds import CELERY_PREFIX
 from sekali.crashpoints import crash_point
 
@@ -214,7 +214,7 @@ def _read_id(request: Request, id: str) -> uuid.UUID:
     """
     if not _UUID.fullmatch(id):
         raise _not_found(id)
-    found = uuid.UUID(id)
+    found = task_ids.resolved(uuid.UUID(id))
     add_log_fields(request, operation_id=str(found), job_id=str(found))
     return found
 

@@ -2,6 +2,7 @@
 
 import inspect
 from collections.abc import Iterable
+from datetime import timedelta
 from functools import partial
 from typing import Any
 
@@ -17,7 +18,13 @@ _POSITIONAL = list(inspect.signature(Celery.send_task).parameters)[4:]
 
 
 def make_durable(
-    app: Celery, *, only: Iterable[str] | None = None, exclude: Iterable[str] = ()
+    app: Celery,
+    *,
+    only: Iterable[str] | None = None,
+    exclude: Iterable[str] = (),
+    keep_arguments: bool | timedelta = False,
+    retention: timedelta | None = None,
+    dead_letter_retention: timedelta | None = None,
 ) -> None:
     """Store each call of the application's tasks, so that none is lost::
 
@@ -25,17 +32,28 @@ def make_durable(
         make_durable(app)
 
     The project keeps its own ``celery worker``, queues and result backend. This can be called
-    before Django is set up, and before the application is configured.
+    before Django is set up, and before the application is configured. A task's own ``sekali=``
+    overrides the last three options.
 
     :param only: patterns for task names, such as ``"billing.*"``. With an empty list no call is
         stored, while workers still run those that are
     :param exclude: patterns for the tasks that are left to Celery
-    :raises TypeError: an argument is not a list of patterns
+    :param keep_arguments: how long a task that has succeeded keeps its arguments. With True it
+        keeps them for as long as the call is kept
+    :param retention: how long ended calls are kept; by default ``SEKALI_OPERATION_RETENTION``
+    :param dead_letter_retention: the age at which an open dead letter is discarded; by default
+        it stays
+    :raises TypeError, ValueError: an argument is wrong
     """
     if not isinstance(app, Celery):
         raise TypeError(f"make_durable() takes a Celery application, not {app!r}.")
+    defaults = _times(
+        keep_arguments=None if keep_arguments is False else keep_arguments,
+        retention=retention,
+        dead_letter_retention=dead_letter_retention,
+    )
     chosen = Selection(
-        None if only is None else _patterns("only", only), _patterns("exclude", exclude)
+        None if only is None else _patterns("only", only), _patterns("exclude", exclude), defaults
     )
     install = partial(_install, chosen)
     # A spawned child gets a new application, to which Celery applies only these.
@@ -49,6 +67,16 @@ def _patterns(option: str, given: Any) -> tuple[str, ...]:
         if all(isinstance(pattern, str) for pattern in patterns):
             return patterns
     raise TypeError(f"{option} takes a list of patterns, such as ['billing.*'], not {given!r}.")
+
+
+def _times(**options: Any) -> dict[str, Any]:
+    given = {name: value for name, value in options.items() if value is not None}
+    for name, value in given.items():
+        if not (isinstance(value, timedelta) or (name == "keep_arguments" and value is True)):
+            raise TypeError(f"{name} takes a timedelta, such as timedelta(days=7), not {value!r}.")
+    for problem in selection.problems_with_keeping(given):
+        raise ValueError(problem)
+    return given
 
 
 def _install(chosen: Selection, app: Any) -> None:

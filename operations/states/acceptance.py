@@ -93,14 +93,15 @@ INSERT INTO operations_operation AS o
     (id, owner_id, scope, priority, kind, payload, validated, payload_revision, resource,
      unique_key, state, claimed_by, run_after, not_before, asleep, due_at, sent_at, effects_began,
      attempts, losses, bugs, deferrals, precondition, request_id, traceparent, created_at, version,
-     captured, on_failure, expires_at, rate_key)
+     captured, on_failure, expires_at, rate_key, deployment, queue)
 SELECT %(id)s, %(owner_id)s, %(scope)s, %(priority)s, kind, %(payload)s::jsonb, %(validated)s::text,
     %(payload_revision)s, resource, %(unique_key)s::text, 'pending', '',
     delayed_to, start, start > statement_timestamp(),
     start + CASE WHEN send THEN %(lost_after)s ELSE 0 END * interval '1 second',
     CASE WHEN send THEN statement_timestamp() END,
     false, 0, 0, 0, 0, %(precondition)s::jsonb, %(request_id)s, %(traceparent)s,
-    statement_timestamp(), 1, %(captured)s::jsonb, %(on_failure)s::boolean, deadline, rate_key
+    statement_timestamp(), 1, %(captured)s::jsonb, %(on_failure)s::boolean, deadline, rate_key,
+    %(deployment)s::text, %(queue)s::text
 FROM new
 ON CONFLICT (kind, unique_key) WHERE {_IS_UNIQUE} DO NOTHING
 RETURNING {VISIBLE_COLUMNS}, o.sent_at IS NOT NULL AS sent
@@ -157,6 +158,7 @@ SET payload = CASE WHEN {_IS_TASK} THEN {_UNDER_EARLIER_ID} ELSE %(payload)s::js
     payload_revision = %(payload_revision)s, captured = %(captured)s::jsonb,
     resource = %(resource)s, rate_key = %(rate_key)s::text, priority = %(priority)s,
     traceparent = %(traceparent)s, version = o.version + 1,
+    deployment = %(deployment)s::text, queue = %(queue)s::text,
     run_after = start, not_before = start, asleep = start > statement_timestamp(),
     parked = false, throttled = NULL,
     unique_key = CASE WHEN start <= statement_timestamp() THEN {_LAST_CALL} ELSE o.unique_key END,
@@ -213,7 +215,7 @@ def accept(
         "on_failure": None,
         "rate_key": None,
         "has_rate": False,
-        **dict.fromkeys(("fingerprint", "fingerprint_version", "retention")),
+        **dict.fromkeys(("fingerprint", "fingerprint_version", "retention", "deployment", "queue")),
         **columns,
         **_key_parameters(owner, scope, key),
         **_time_parameters(run_after, expires),

@@ -7,7 +7,7 @@ from typing import Any
 
 from celery import signals
 from django.apps import apps
-from django.db import connection
+from django.db import DEFAULT_DB_ALIAS, connection, connections, router
 
 from operations.celery.tasks import declaration, selection
 from operations.database import DatabaseUnavailable, execute, persistently
@@ -24,7 +24,7 @@ _migrated: set[str] = set()
 
 _IS_MIGRATED = """
 SELECT FROM pg_attribute
-WHERE attrelid = to_regclass('operations_operation') AND attname = 'result_until'
+WHERE attrelid = to_regclass('operations_operation') AND attname = 'queue'
 """
 
 
@@ -55,16 +55,41 @@ def why_without_store(app: Any) -> str:
     """Why this process stores no calls for the project's own workers; empty if it does."""
     if str(app.conf.broker_write_url).startswith("memory:"):
         return "its broker is memory://"
-    if not (apps.models_ready and apps.is_installed("operations")):
-        return "Django is not set up with the app 'operations'"
-    if connection.vendor != "postgresql":
-        return "the default database is not PostgreSQL"
+    if why := why_no_database():
+        return why
     # Django's test cases and pytest-django replace these methods to forbid queries.
     methods = connection.ensure_connection, connection.cursor
     places = {getattr(method, "__module__", "").partition(".")[0] for method in methods}
     if "pytest_django" in places or type(connection.cursor).__name__ == "_DatabaseFailure":
         return "this test has no access to the database"
     return ""
+
+
+def why_no_database() -> str:
+    """Why the project's settings leave calls no place to be stored; empty if they have one."""
+    if not (apps.models_ready and apps.is_installed("operations")):
+        return "Django is not set up with the app 'operations'"
+    database = connections[DEFAULT_DB_ALIAS]
+    if database.settings_dict["ENGINE"] == "django.db.backends.dummy":
+        return "DATABASES has no default database"
+    if database.vendor != "postgresql":
+        return f"the default database is not PostgreSQL, but {database.display_name}"
+    if router.routers and (alias := _routed_to()):
+        return f"a router puts Sekali's tables in the database {alias!r}, and not in 'default'"
+    return ""
+
+
+def _routed_to() -> str | None:
+    """A refusal alone proves nothing: a router for tenants refuses while a tenant is active.
+
+    Nor does an alias of the same database, which a project may have for its migrations.
+    """
+    name, table = connection.settings_dict["NAME"], apps.get_model("operations", "Operation")
+    others = [alias for alias, each in connections.settings.items() if each["NAME"] != name]
+    if not others or router.allow_migrate_model(DEFAULT_DB_ALIAS, table):
+        return None
+    allowed = [alias for alias in connections if router.allow_migrate_model(alias, table)]
+    return allowed[0] if allowed and set(allowed) <= set(others) else None
 
 
 def require_tables() -> None:

@@ -32,6 +32,7 @@ log = logs.get_logger(__name__)
 _OWN_OPTIONS = ("key", "scope", "owner")
 #: A task with other options than these relies on its operation.
 _HARMLESS = {"keep_arguments", "personal", "queues", "retention", "key_retention", "critical"}
+_HARMLESS |= {"dead_letter_retention"}
 #: The dispatcher publishes these.
 OWE = """
 UPDATE operations_operation SET sent_at = NULL, due_at = statement_timestamp()

@@ -97,6 +97,7 @@ class Call:
             run_after=self.message.time("eta", app),
             expires=self.message.time("expires", app),
             send=self.kind.relayed and _can_publish(app),
+            queue=self.message.queue if self.kind.relayed else None,
             variant=self._variant() if self.kind.unique else "",
         )
         # No limit applies, since the broker would have taken the message.

@@ -9,7 +9,6 @@ import base64
 import hashlib
 import json
 import re
-import uuid
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -24,6 +23,8 @@ from kombu.exceptions import EncodeError
 
 from operations.celery.calls import codec
 from operations.errors import BadPayload
+from sekali.task_ids import operation_id_of as operation_id_of
+from sekali.task_ids import task_id_of as task_id_of
 
 #: The header that names a message's operation, and the member of ``celery`` for publishing.
 OWN = "sekali"
@@ -203,6 +204,13 @@ def erased(payload: dict[str, Any]) -> dict[str, Any]:
     return {"args": [], "kwargs": {}, "celery": kept}
 
 
+def is_erased(payload: dict[str, Any]) -> bool:
+    """Whether :func:`erased` has made this payload. A whole call has its route."""
+    request = payload.get("celery")
+    is_left_over = isinstance(request, dict) and "delivery_info" not in request
+    return is_left_over and not (payload.get("args") or payload.get("kwargs"))
+
+
 def request_id_of(task_id: str) -> str:
     """A task id that the caller chose is no operation's id, since it may be any text, and repeat.
 
@@ -211,10 +219,3 @@ def request_id_of(task_id: str) -> str:
     if re.fullmatch(r"[\w.:-]{1,128}", task_id, re.ASCII):
         return task_id
     return hashlib.sha256(task_id.encode(errors="replace")).hexdigest()
-
-
-def operation_id_of(task_id: str) -> uuid.UUID | None:
-    try:
-        return uuid.UUID(task_id)
-    except ValueError:
-        return None

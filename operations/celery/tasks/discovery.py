@@ -2,6 +2,8 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from difflib import get_close_matches
+from fnmatch import fnmatchcase
 from functools import partial
 from importlib import import_module
 from typing import Any
@@ -65,14 +67,17 @@ def find(app: Any, name: str) -> Any:
     """The task of this name, or None. A process may send one that it has never imported."""
     if name not in app._tasks and app not in _searched and apps.ready:
         try:
-            all_tasks(app)
+            _listed_tasks(app)
         except Exception:
             log.exception("tasks_not_imported")
     return app._tasks.get(name)
 
 
 def all_tasks(app: Any = None) -> dict[str, Any]:
-    """Import what the project's own worker would import, and return its tasks by name."""
+    """Import what the project's own worker would import, and return its tasks by name.
+
+    This sends ``import_modules``, as a worker does, so it is not for a web process.
+    """
     app = app or _state.get_current_app()
     _searched.add(app)
     with _without_django_fixup(app):
@@ -99,9 +104,58 @@ def _without_django_fixup(app: Any) -> Iterator[None]:
             signals.import_modules.connect(receiver, sender=sender)
 
 
+def _listed_tasks(app: Any) -> dict[str, Any]:
+    """Those of ``autodiscover_tasks()``, ``imports`` and ``include``. No hook of a worker runs."""
+    _searched.add(app)
+    _autodiscover(app)
+    for module in app.loader.default_modules:
+        app.loader.import_task_module(module)
+    app.finalize()
+    return dict(app.tasks)
+
+
+def _autodiscover(app: Any) -> None:
+    """Do what ``autodiscover_tasks()`` has put off until a worker sends ``import_modules``.
+
+    The other receivers of that signal prepare a worker, which this process may not be.
+    """
+    for receiver in signals.import_modules._live_receivers(app):
+        if getattr(receiver, "fun", None) == app._autodiscover_tasks:
+            receiver()
+
+
+def unmatched_patterns(app: Any) -> list[tuple[str, str, str]]:
+    """The option, the pattern and the nearest task name, for each pattern that matches no task."""
+    chosen = selection.applications[app]
+    patterns = [("only", each) for each in chosen.only or ()]
+    patterns += [("exclude", each) for each in chosen.exclude]
+    if not patterns:
+        return []
+    _autodiscover(app)
+    names = sorted(_create_tasks(app))
+    return [
+        (option, pattern, _nearest(pattern, names))
+        for option, pattern in patterns
+        if not any(fnmatchcase(name, pattern) for name in names)
+    ]
+
+
+def _nearest(pattern: str, names: list[str]) -> str:
+    """A wildcard stands for any length, so only the end that the pattern spells is compared."""
+    spelled = pattern.strip("*")
+    part = slice(None)
+    if pattern.startswith("*") != pattern.endswith("*"):
+        part = slice(len(spelled)) if pattern.endswith("*") else slice(-len(spelled), None)
+    by_part = {name[part]: name for name in reversed(names)}
+    return next((by_part[each] for each in get_close_matches(spelled, by_part, n=1)), "")
+
+
 def _declare_all(app: Any) -> None:
-    # Sekali's own application is about to import its modules, and then fixes its list of kinds.
-    _declare(app._tasks if hasattr(app, "has_project_tasks") else all_tasks(app))
+    if hasattr(app, "has_project_tasks"):
+        # Sekali's own application is about to import its modules, and then fixes its list of kinds.
+        _declare(app._tasks)
+    else:
+        _declare(_listed_tasks(app) if discovery.is_for_request.get() else all_tasks(app))
 
 
 def _declare(tasks: dict[str, Any]) -> None:

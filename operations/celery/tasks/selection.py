@@ -1,13 +1,15 @@
 """Which tasks are durable, and whose workers run them."""
 
 import sys
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from datetime import timedelta
 from fnmatch import fnmatchcase
 from typing import Any
 from weakref import WeakKeyDictionary
 
 from operations.celery.calls import codec
+from sekali.conf import conf
 from sekali.discovery import is_installed
 
 
@@ -17,6 +19,8 @@ class Selection:
 
     only: tuple[str, ...] | None
     exclude: tuple[str, ...]
+    #: Options of ``sekali=`` for every task.
+    defaults: Mapping[str, Any] = field(default_factory=dict)
 
     def excludes(self, name: str) -> bool:
         return any(fnmatchcase(name, pattern) for pattern in self.exclude)
@@ -93,5 +97,27 @@ def _is_sekalis(task: Any) -> bool:
 
 
 def options_of(task: Any) -> Mapping[str, Any]:
-    options = getattr(task, "sekali", None)
-    return options if isinstance(options, Mapping) else {}
+    """The task's ``sekali=``, over the options of ``make_durable()``."""
+    own = getattr(task, "sekali", None)
+    own = own if isinstance(own, Mapping) else {}
+    selection = applications.get(app_of(task))
+    if selection is None or not selection.defaults:
+        return own
+    options = {**selection.defaults, **own}
+    if "retention" in options.keys() - own.keys():
+        # A repeated key is answered from its call, so the call must last as long as the key.
+        if isinstance(keys := own.get("key_retention"), timedelta):
+            options["retention"] = max(options["retention"], keys)
+        elif keys is None and options["retention"].total_seconds() < conf.SEKALI_KEY_RETENTION:
+            options["key_retention"] = options["retention"]
+    return options
+
+
+def problems_with_keeping(options: Mapping[str, Any]) -> Iterator[str]:
+    """What is wrong with the options that say how long something is kept."""
+    for name in ("keep_arguments", "retention", "dead_letter_retention"):
+        if isinstance(value := options.get(name), timedelta):
+            if not timedelta(0) < value <= timedelta(days=365_000):
+                yield f"{name} must be positive, and within 1,000 years."
+        elif value is not None and name != "keep_arguments":
+            yield f"{name} takes a timedelta, not {value!r}."
