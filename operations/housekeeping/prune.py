@@ -18,6 +18,7 @@ from functools import partial
 from typing import Any
 
 from django.apps import apps
+from django.utils.module_loading import import_string
 
 from locks.leases.backends import postgres as leases
 from operations.housekeeping import ledger_totals
@@ -27,6 +28,8 @@ from sekali.database import sql_cursor
 
 #: Rows deleted by one statement.
 BATCH = 1_000
+#: The dotted paths of functions that each run also calls, for what only other packages know.
+further: set[str] = set()
 
 _RECORDS = """
 WITH deleted AS (
@@ -211,6 +214,8 @@ def prune() -> dict[str, int]:
     runs = _delete(_RUNS)
     for counters in (_HEARTBEATS, _GROUPS, _GROUP_HOURS):
         _delete(counters)
+    for path in sorted(further):
+        import_string(path)()
     return {
         "keys": keys,
         "operations": operations,

@@ -7,6 +7,7 @@ from django.db import models
 from django.db.models import F, Func, Q
 
 from operations.choices import ONE_RUNNING_PER_RESOURCE, OPEN, State
+from operations.models.id_field import OperationIdField
 from operations.models.identity_field import IdentityField
 from sekali.pinned_model import PinnedModel
 
@@ -22,7 +23,7 @@ LANE = Func(
 class Operation(PinnedModel):
     """One accepted request. Only ``operations.states`` writes these rows."""
 
-    id = models.UUIDField(primary_key=True, help_text="UUIDv7; also the Celery task id.")
+    id = OperationIdField(primary_key=True, help_text="UUIDv7; also the Celery task id.")
     seq = IdentityField(help_text="Order of acceptance.")
     owner = models.ForeignKey(
         settings.AUTH_USER_MODEL,
@@ -251,6 +252,16 @@ class Operation(PinnedModel):
                 fields=["result_until"],
                 condition=Q(result_until__isnull=False, returned__isnull=False),
                 name="operations_kept_results",
+            ),
+            # Ended tasks that still have their arguments; see ``celery.dispatcher.retention``.
+            models.Index(
+                fields=["kind", "finished_at"],
+                condition=Q(
+                    finished_at__isnull=False,
+                    payload__celery__has_key="delivery_info",
+                    state__in=("done", "failed"),
+                ),
+                name="operations_kept_arguments",
             ),
         ]
 

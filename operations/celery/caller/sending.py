@@ -13,7 +13,6 @@ from celery.backends.rpc import RPCBackend
 from celery.result import task_join_will_block
 from django.db import connection
 from kombu.exceptions import KombuError
-from uuid_utils.compat import uuid7
 
 from operations.celery.caller import blocking, left_out, storing
 from operations.celery.calls import publishing, routes
@@ -25,6 +24,7 @@ from operations.database import DatabaseUnavailable, execute, is_read_only, pers
 from operations.kinds import Kind
 from operations.middleware import chain
 from operations.observability import logs
+from sekali import task_ids
 from sekali.conf import conf
 
 log = logs.get_logger(__name__)
@@ -65,7 +65,7 @@ def send(
     :param call: takes ``options``, and passes its ``producer`` and ``task_id`` to ``send_task()``
     """
     producer = StandIn(task, kind, own, options)
-    task_id = options.get("task_id") or str(producer.id)
+    task_id = options.get("task_id") or task_ids.task_id_of(producer.id)
     _postpone_subscriptions(task.app.backend)
     with left_out.accounted_for():
         result = call(**options | {"producer": producer, "task_id": task_id})
@@ -98,7 +98,7 @@ class StandIn:
     """The producer of one call."""
 
     def __init__(self, task: Any, kind: Kind, own: dict[str, Any], options: dict[str, Any]) -> None:
-        self.task, self.kind, self.own, self.id = task, kind, own, uuid7()
+        self.task, self.kind, self.own, self.id = task, kind, own, task_ids.new_operation_id()
         self.app, self._began = task.app, time.monotonic()
         self._options = options
         #: What the call has returned, once it has.

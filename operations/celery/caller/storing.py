@@ -22,6 +22,7 @@ from operations.errors import KeyReused
 from operations.kinds import Kind
 from operations.kinds.payload import Input
 from operations.submission import Submission, check_key, check_scope, key_text, owner_id
+from sekali.task_ids import task_id_of
 
 _TASK_ID = "SELECT payload #>> '{celery,id}' AS id FROM operations_operation WHERE id = %(id)s"
 
@@ -89,7 +90,7 @@ class Call:
         submission = Submission(
             self.kind,
             id=self.id,
-            request_id="" if task_id == str(self.id) else request_id_of(task_id),
+            request_id="" if task_id == task_id_of(self.id) else request_id_of(task_id),
             key=key,
             scope=scope,
             owner=owner_id(self.own.get("owner")),
@@ -138,7 +139,7 @@ class Call:
         if headers.get("group"):
             return not self._is_follow_up  # Celery also sends links in a group
         # A link may have been given its id in advance.
-        return self._is_follow_up and str(headers["id"]) != str(self.id)
+        return self._is_follow_up and str(headers["id"]) != task_id_of(self.id)
 
     def _accept(self, submission: Submission) -> Row | None:
         """None for a follow-up that an earlier attempt has sent, with the result that it had."""

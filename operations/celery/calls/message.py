@@ -23,8 +23,8 @@ from kombu.exceptions import EncodeError
 
 from operations.celery.calls import codec
 from operations.errors import BadPayload
-from sekali.task_ids import operation_id_of as operation_id_of
-from sekali.task_ids import task_id_of as task_id_of
+from sekali.task_ids import operation_id_of as operation_id_of  # noqa: PLC0414
+from sekali.task_ids import task_id_of as task_id_of  # noqa: PLC0414
 
 #: The header that names a message's operation, and the member of ``celery`` for publishing.
 OWN = "sekali"

@@ -15,6 +15,7 @@ from celery.utils.imports import symbol_by_name
 from django.apps import apps
 
 from operations.celery.tasks import declaration, selection
+from operations.housekeeping import prune
 from operations.observability import logs
 from sekali import discovery
 
@@ -29,6 +30,7 @@ _searched: WeakSet[Any] = WeakSet()
 def add(app: Any) -> None:
     """For an application of ``make_durable()``, which may be made after Django has started."""
     discovery.postponed.append(partial(_declare_all, app))
+    prune.further.add("operations.celery.dispatcher.retention.enforce")
 
 
 def declare_at_start(*, is_imported: bool) -> None:

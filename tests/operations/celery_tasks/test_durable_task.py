@@ -67,7 +67,7 @@ def test_a_call_commits_with_its_caller(add):
         add.delay(1)
         transaction.set_rollback(True)
     result = add.delay(1, y=2)
-    assert (str(Operation.objects.get().pk), result.state) == (result.id, "PENDING")
+    assert (Operation.objects.get(pk=result.id).state, result.state) == ("pending", "PENDING")
     with pytest.raises(RuntimeError, match="inside the transaction"):
         result.get(timeout=1)
     testing.drain()

@@ -77,7 +77,7 @@ def test_a_call_is_published_to_its_own_queue_after_the_commit(app, echo):
         assert take(app, "urgent") == []
     (message,) = take(app, "urgent")
     assert (message.payload[0], message.headers["timelimit"]) == ([1], [5, None])
-    assert message.headers["sekali"]["id"] == str(Operation.objects.get().pk) == result.id
+    assert message.headers["sekali"]["id"] == str(Operation.objects.get(pk=result.id).pk)
     assert take(app) == []
 
 

@@ -283,7 +283,7 @@ def test_a_call_waits_for_its_commit_and_a_lost_message_is_sent_again(tasks):
 
 def test_run_now_ends_a_delay(tasks):
     result = tasks.echo.apply_async([1], countdown=6000)
-    assert states.run_now([uuid.UUID(result.id)])
+    assert states.run_now([Operation.objects.get(pk=result.id).pk])
     assert get(result) == 1
 
 
