@@ -112,6 +112,16 @@ def token_of(key: str) -> str:
     return key + "!fill"
 
 
+def revisions_of(key: str) -> str:
+    """The key that lists the revisions of which the entry of ``key`` may have values."""
+    return name_of(key) + "!revisions"
+
+
+def prefix_of(key: str) -> str:
+    """The entry's name and revision, with which a key begins."""
+    return key.partition(":")[0]
+
+
 def name_of(key: str) -> str:
     """The name of the entry to which a key belongs."""
     return key.partition("@")[0]

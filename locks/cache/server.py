@@ -6,6 +6,8 @@
 ``<key>!fill``         string  the random token of the reader that loads the value;
                                expires when the load takes too long
 ``<name>@<revision>``  string  the random version of all values of a versioned entry
+``<name>!revisions``   zset    each ``<name>@<revision>`` that may have values, scored by
+                               the time at which the last of them expires
 ``loads``              zset    running loads whose values are not stored, scored by the
                                time at which they end at the latest
 ``cache-counts``       hash    the counters of all processes (``counters.py``); never
@@ -30,7 +32,7 @@ from redis.exceptions import RedisError, ResponseError
 from locks.cache import budget, counters
 from locks.cache.breaker import breaker_for
 from locks.cache.errors import CacheUnavailable
-from locks.cache.keys import token_of
+from locks.cache.keys import prefix_of, revisions_of, token_of
 from locks.connections import Command, send_or_reconnect
 from locks.lua_script import LuaScript
 from locks.sentinel import place_of
@@ -143,7 +145,14 @@ class CacheServer:
         """Ask for the right to load each value (``lua/begin.lua``). Times are in seconds."""
         rest = (token, _ms(lease), _ms(ttl), int(stale * 1000), new_version, _ms(version_ttl))
         answers = self._pipeline(
-            [_BEGIN.command(self._script_keys(key, version_key), *rest) for key in keys]
+            [
+                _BEGIN.command(
+                    [self._full_key(revisions_of(key)), *self._script_keys(key, version_key)],
+                    *rest,
+                    prefix_of(key),
+                )
+                for key in keys
+            ]
         )
         return [_ANSWERS[kind](value) for kind, value in answers]
 
@@ -166,8 +175,25 @@ class CacheServer:
         self._pipeline([_ABANDON.command([self._full_key(token_of(key))], token) for key in keys])
 
     def delete(self, keys: Sequence[str]) -> None:
-        """Delete values (or versions) together with the tokens of running loads."""
-        self._call("DEL", *(self._full_key(name) for key in keys for name in (key, token_of(key))))
+        """Delete values (or versions) together with the tokens of running loads.
+
+        During a deploy, another release may keep the same value under another revision. Only then
+        does this take a second round trip.
+        """
+        lists = list(dict.fromkeys(map(revisions_of, keys)))
+        questions = [("ZRANGE", self._full_key(name), 0, -1) for name in lists]
+        _, *answers = self._pipeline([self._deletion(keys), *questions])
+        in_use = dict(zip(lists, answers, strict=True))
+        everywhere = {
+            prefix.decode() + key.removeprefix(prefix_of(key))
+            for key in keys
+            for prefix in in_use[revisions_of(key)]
+        }
+        if others := everywhere.difference(keys):
+            self._pipeline([self._deletion(sorted(others))])
+
+    def _deletion(self, keys: Sequence[str]) -> Command:
+        return "DEL", *(self._full_key(name) for key in keys for name in (key, token_of(key)))
 
     def encoded(self, value: Any) -> bytes:
         """A value in the form in which django-redis stores it."""

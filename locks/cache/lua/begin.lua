@@ -1,14 +1,16 @@
 -- Begin the load of a value, unless the value is there or another reader is loading it.
 --
--- KEYS[1]  the value (string, see locks/cache/stored_value.py)
--- KEYS[2]  the token of the reader that is loading it (string)
--- KEYS[3]  the version of the entry (string); absent for an entry without versions
+-- KEYS[1]  the revisions of the entry that may have values (zset)
+-- KEYS[2]  the value (string, see locks/cache/stored_value.py)
+-- KEYS[3]  the token of the reader that is loading it (string)
+-- KEYS[4]  the version of the entry (string); absent for an entry without versions
 -- ARGV[1]  the random token of the caller
 -- ARGV[2]  how long the load may take, ms
 -- ARGV[3]  the longest time for which a value of the entry can be fresh, ms
 -- ARGV[4]  for how long a value may be served after that, ms
 -- ARGV[5]  a random version, in case the entry has none at present
 -- ARGV[6]  for how long an unused version is kept, ms
+-- ARGV[7]  the name and revision of the entry
 --
 -- Returns  {'fresh', value}     another reader has loaded it meanwhile
 --          {'mine', version}    the caller loads it, then calls fill.lua with token and version
@@ -22,24 +24,26 @@ local function text(key)
   return type(found) == 'string' and found
 end
 
+local clock = redis.call('TIME')
+local now = clock[1] * 1000 + math.floor(clock[2] / 1000)
+
 local version = '-'
-if KEYS[3] then
-  version = text(KEYS[3])
+if KEYS[4] then
+  version = text(KEYS[4])
   if version and string.match(version, '^%x+$') then
-    redis.call('PEXPIRE', KEYS[3], ARGV[6])
+    redis.call('PEXPIRE', KEYS[4], ARGV[6])
   else
     version = ARGV[5]
-    redis.call('SET', KEYS[3], version, 'PX', ARGV[6])
+    redis.call('SET', KEYS[4], version, 'PX', ARGV[6])
   end
 end
 
-local value = text(KEYS[1])
+local value = text(KEYS[2])
 local left -- for how long it is still fresh, ms
 if value then
   local fresh_until, of = string.match(value, '^(%d+) (%S+)\n')
   if of == version and #fresh_until <= 15 then
-    local clock = redis.call('TIME')
-    left = tonumber(fresh_until) - clock[1] * 1000 - math.floor(clock[2] / 1000)
+    left = tonumber(fresh_until) - now
     if left > 0 and left <= tonumber(ARGV[3]) then
       return {'fresh', value}
     end
@@ -47,10 +51,18 @@ if value then
 end
 
 -- If the token is the caller's own, the answer to its first call was lost.
-local token = text(KEYS[2])
+local token = text(KEYS[3])
 if token and token ~= ARGV[1] then
   local may_be_served = left and left <= 0 and left > -tonumber(ARGV[4])
   return {'taken', may_be_served and value or ''}
 end
-redis.call('SET', KEYS[2], ARGV[1], 'PX', ARGV[2])
+redis.call('SET', KEYS[3], ARGV[1], 'PX', ARGV[2])
+
+-- From now on, the invalidations of other revisions find this one.
+if type(redis.pcall('ZREMRANGEBYSCORE', KEYS[1], '-inf', now)) ~= 'number' then
+  redis.call('DEL', KEYS[1])
+end
+local life = ARGV[2] + ARGV[3] + ARGV[4]
+redis.call('ZADD', KEYS[1], 'GT', now + life, ARGV[7])
+redis.call('PEXPIRE', KEYS[1], math.max(life, redis.call('PTTL', KEYS[1])))
 return {'mine', version}
