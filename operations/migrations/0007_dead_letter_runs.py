@@ -11,7 +11,7 @@ from sekali.migration import PostgresMigration
 
 class Migration(PostgresMigration):
     dependencies = [
-        ("auth", "__first__"),
+        migrations.swappable_dependency(settings.AUTH_USER_MODEL),
         ("operations", "0006_ledger_totals"),
     ]
 

@@ -5,6 +5,7 @@ No later migration grants anything: by then a group of that name may be the proj
 
 from typing import Any
 
+from django.apps import apps as installed
 from django.db import migrations
 
 from sekali.migration import PostgresMigration
@@ -74,11 +75,13 @@ def _permissions(apps: Any, alias: str, wanted: dict[str, list[tuple[str, str]]]
 
 
 class Migration(PostgresMigration):
-    dependencies = [
-        ("operations", "0008_dead_letter_counts"),
-        ("auth", "0012_alter_user_first_name_max_length"),
-        ("contenttypes", "0002_remove_content_type_name"),
-    ]
+    dependencies = [("operations", "0008_dead_letter_counts")]
 
-    # The groups may have members, so nothing removes them.
-    operations = [migrations.RunPython(create_groups, migrations.RunPython.noop)]
+    # A project may have its own users and permissions instead, even in an app that it calls "auth".
+    if installed.is_installed("django.contrib.auth"):
+        dependencies += [
+            ("auth", "0012_alter_user_first_name_max_length"),
+            ("contenttypes", "0002_remove_content_type_name"),
+        ]
+        # The groups may have members, so nothing removes them.
+        operations = [migrations.RunPython(create_groups, migrations.RunPython.noop)]
