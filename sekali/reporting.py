@@ -2,7 +2,7 @@
 
 import logging
 import traceback
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from types import TracebackType
 from typing import Any
@@ -11,6 +11,8 @@ from billiard.exceptions import SoftTimeLimitExceeded
 from django.conf import settings
 
 _FIELDS = "sekali_fields"
+#: Each is called with every record of a :class:`GuardedLogger`, and with its ``extra``.
+completers: list[Callable[[logging.LogRecord, dict[str, Any]], None]] = []
 _already_logged: set[tuple[str, type[BaseException]]] = set()
 
 
@@ -81,5 +83,8 @@ def logging_kept(*packages: str) -> Iterator[None]:
 
 
 def _add_fields(record: logging.LogRecord) -> bool:
-    vars(record).update(vars(record).pop(_FIELDS, ()))
+    if (fields := vars(record).pop(_FIELDS, None)) is not None:
+        vars(record).update(fields)
+        for complete in completers:
+            complete(record, fields)
     return True

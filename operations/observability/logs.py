@@ -7,6 +7,8 @@ in ``extra``::
 
     log.warning("lease_not_renewed", extra={"resource": key, "reason": str(error)})
 
+Other formatters show only the message, so they get the event together with its fields.
+
 ``extra`` must not use the names of a ``LogRecord``'s own attributes, such as ``name``, ``module``
 or ``process``.
 """
@@ -16,14 +18,14 @@ import logging
 import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
-from contextvars import ContextVar
+from contextvars import Context, ContextVar, copy_context
 from uuid import UUID
 
 from operations.observability import tracebacks, traces
 from operations.observability.redaction import redact, redact_value
 from operations.observability.stored_text import TEXT_LIMIT
 from operations.observability.visible_text import visible
-from sekali.reporting import GuardedLogger
+from sekali.reporting import GuardedLogger, completers
 
 _context: ContextVar[dict[str, object]] = ContextVar("sekali_log_context", default={})  # noqa: B039
 
@@ -90,8 +92,39 @@ def _complete(record: logging.LogRecord) -> bool:
     return True
 
 
-def _event_of(record: logging.LogRecord) -> str:
-    return redact(record.getMessage(), TEXT_LIMIT)
+class _Event(str):
+    """As ``record.msg`` it equals the event's name. As ``%(message)s`` it tells the whole event."""
+
+    fields: dict[str, object]
+    #: It knows which values are personal, also if a handler formats the record later.
+    context: Context
+
+    def __str__(self) -> str:
+        return self.context.copy().run(self._line)
+
+    def _line(self) -> str:
+        ids = {name: value for name in ("kind", "operation_id") if (value := current(name))}
+        fields = ids | dict(redact_value(self.fields, TEXT_LIMIT))
+        shown = (f"{name}={_shown(value)}" for name, value in fields.items())
+        return " ".join([f"{self[:]}:", *shown]).removesuffix(":")
+
+    def __reduce__(self) -> tuple[type[str], tuple[str]]:
+        return str, (str(self),)
+
+
+def _spell_out(record: logging.LogRecord, fields: dict[str, object]) -> None:
+    if isinstance(record.msg, str) and not record.args:
+        record.msg = event = _Event(record.msg)
+        event.fields, event.context = fields, copy_context()
+
+
+completers.append(_spell_out)
+
+
+def event_of(record: logging.LogRecord) -> str:
+    """The name of one of Sekali's events, or the message of another record without its secrets."""
+    text = record.msg[:] if isinstance(record.msg, _Event) else record.getMessage()
+    return redact(text, TEXT_LIMIT)
 
 
 def _traceback_of(record: logging.LogRecord) -> str:
@@ -117,7 +150,7 @@ def _extra_of(record: logging.LogRecord) -> dict[str, object]:
 def plain_text(record: logging.LogRecord) -> str:
     """The message, the fields of ``extra`` and the traceback, without secrets."""
     extra = {name: value for name, value in _extra_of(record).items() if name not in _IDS}
-    text = " ".join([_event_of(record), *(f"{n}={_shown(v)}" for n, v in extra.items())])
+    text = " ".join([event_of(record), *(f"{n}={_shown(v)}" for n, v in extra.items())])
     if record.exc_info and record.exc_info[1] is not None:
         text += "\n" + _traceback_of(record)
     return text
@@ -137,7 +170,7 @@ class JSONFormatter(logging.Formatter):
             "time": f"{self.formatTime(record, '%Y-%m-%dT%H:%M:%S')}.{int(record.msecs):03d}Z",
             "level": record.levelname.lower(),
             "logger": record.name,
-            "event": _event_of(record),
+            "event": event_of(record),
             **_fields_of(record),
         }
         if record.exc_info:
@@ -161,7 +194,7 @@ class TextFormatter(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         level = self._painted(f"{record.levelname:<8}", _COLOURS.get(record.levelname, _PLAIN))
-        event = self._painted(f"{visible(_event_of(record)):<24}", _BOLD)
+        event = self._painted(f"{visible(event_of(record)):<24}", _BOLD)
         field = self._painted("%s=", _FAINT) + "%s"
         fields = " ".join([field % (n, _shown(value)) for n, value in _fields_of(record).items()])
         clock = f"{self.formatTime(record, '%H:%M:%S')}.{int(record.msecs):03d}"

@@ -29,10 +29,10 @@ class RepeatedLines(logging.Filter):
         self._pauses: dict[tuple[str, str, str], tuple[float, float, int]] = {}
 
     def filter(self, record: logging.LogRecord) -> bool:
-        event = record.getMessage()
+        event = record.msg if isinstance(record.msg, str) else ""
         if record.name == "celery.beat" and record.levelno >= logging.ERROR:
             # Beat adds the stack to the text.
-            event = event.partition("\n")[0]
+            event = record.getMessage().partition("\n")[0]
             record.msg, record.args = event, None
         elif event not in OUTAGES:
             return True

@@ -148,7 +148,7 @@ def prepare(event: Any, hint: dict[str, Any]) -> Any:
         )
     if record is not None:
         # As one text: a secret may be known by the words before it, and parameters have none.
-        event["logentry"] = {"message": redact(record.getMessage(), TEXT_LIMIT)}
+        event["logentry"] = {"message": logs.event_of(record)}
     return event
 
 
@@ -165,8 +165,4 @@ def _fingerprint(record: Any, exc_info: Any) -> list[str]:
         kind, error, trace = exc_info
         where = innermost_own_frame(trace)
         return [signature("bug", kind.__qualname__, redact(str(error), TEXT_LIMIT), where)]
-    return (
-        [record.name, normalised(redact(record.getMessage(), TEXT_LIMIT))]
-        if record
-        else ["{{ default }}"]
-    )
+    return [record.name, normalised(logs.event_of(record))] if record else ["{{ default }}"]

@@ -210,7 +210,7 @@ def test_a_kind_that_accepts_nothing_skips_the_tick(db, caplog):
     kind_controls.change("test.refused", operator(), "maintenance", accepting=False)
     travel(HOUR, "test.refused")
     assert runs_after(scheduler, scheduler) == 0
-    assert caplog.messages.count("tick_refused") == 1
+    assert caplog.text.count("tick_refused") == 1
 
 
 def test_with_unique_ticks_do_not_pile_up(db):
@@ -230,4 +230,4 @@ def test_the_dispatcher_does_the_housekeeping(caplog):
     wait_until(lambda: all(thread.name not in schedules.CHORES for thread in threading.enumerate()))
     assert not Operation.objects.filter(state="cancelled").exists()
     assert Schedule.objects.filter(name__in=schedules.CHORES, last_at__isnull=False).count() == 2
-    assert "housekeeping_failed" not in caplog.messages
+    assert "housekeeping_failed" not in caplog.text

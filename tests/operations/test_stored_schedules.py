@@ -228,7 +228,7 @@ def test_one_schedule_does_not_stop_the_others(db, report, caplog):
     rows = StoredSchedule.objects.order_by("name")
     assert [row.problem[:7] for row in rows] == ["", "Postpon", "Failed ", "Skipped"]
     assert [row.name for row in rows if row.next_at < datetime.now(UTC)] == ["newer"]
-    assert {"tick_failed", "tick_refused"} <= set(caplog.messages)
+    assert {"tick_failed", "tick_refused"} <= {record.msg for record in caplog.records}
 
 
 def test_a_locked_owner_postpones_only_their_tick(database, report):

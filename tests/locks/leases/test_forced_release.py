@@ -12,7 +12,7 @@ from tests.locks.command_output import output_of
 
 def logged(caplog: pytest.LogCaptureFixture, event: str) -> dict[str, object]:
     """The fields of the only log line with this event."""
-    (record,) = [record for record in caplog.records if record.getMessage() == event]
+    (record,) = [record for record in caplog.records if record.msg == event]
     return vars(record)
 
 

@@ -126,7 +126,7 @@ def test_a_frozen_valkey_costs_few_time_outs(cache_server, settings, caplog):
         way.black_hole()
         counters = Counters(way.url, 0.1)
         assert {counters.count("frozen", 60) for _ in range(60)} == {None}
-    assert 1 <= caplog.messages.count("rate_limits_suspended") <= 3
+    assert 1 <= caplog.text.count("rate_limits_suspended") <= 3
 
 
 @pytest.fixture
