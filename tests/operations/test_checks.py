@@ -50,3 +50,12 @@ def test_a_database_that_is_not_postgresql_is_told(monkeypatch: pytest.MonkeyPat
     found = [problem.id for check in checks.ALL for problem in check()]
     assert found == ["operations.W015"]
     assert [problem.id for problem in checks.check_deployed_database()] == ["operations.E015"]
+
+
+def test_a_misspelt_setting_is_named_with_the_nearest_one(settings):
+    settings.SEKALI_STORE_LOGS, settings.SEKALI_EVIDENCE_AGE = False, 10
+    assert checks.check_setting_names() == []
+    settings.SEKALI_STORE_LOG = False
+    (warning,) = checks.check_setting_names()
+    assert warning.msg == "There is no setting SEKALI_STORE_LOG."
+    assert warning.hint == "Did you mean SEKALI_STORE_LOGS?"

@@ -4,6 +4,7 @@
 """
 
 import os
+from difflib import get_close_matches
 from typing import Any
 
 from django.conf import settings
@@ -23,6 +24,7 @@ from sekali.celery_kinds import NO_LIMIT
 from sekali.conf import conf, environment
 from sekali.database import require_postgres
 from sekali.library_versions import check_versions
+from sekali.setting import PREFIX
 
 log = logs.get_logger(__name__)
 
@@ -201,15 +203,27 @@ def check_variables(**_: Any) -> list[CheckMessage]:
     """Each variable ``SEKALI_…`` must be a setting. A misspelt one would change nothing."""
     conf.variables()
     return [
-        Error(
-            f"There is no setting {name}.",
-            hint=f"Did you mean {similar}?"
-            if similar
-            else "docs/reference/settings.md lists all settings.",
-            id="operations.E018",
-        )
-        for name, similar in env.unknown("SEKALI_")
+        _no_such_setting(checks.ERROR, "operations.E018", *names) for names in env.unknown(PREFIX)
     ]
+
+
+def check_setting_names(**_: Any) -> list[CheckMessage]:
+    """The same for Django's settings. Only a warning, since the project may use the name itself."""
+    known = {each.name for each in conf.variables()} | {each.formerly for each in conf.declared()}
+    return [
+        _no_such_setting(
+            checks.WARNING, "operations.W018", name, *get_close_matches(name, known, 1)
+        )
+        for name in dir(settings)
+        if name.startswith(PREFIX) and name not in known
+    ]
+
+
+def _no_such_setting(level: int, id: str, name: str, similar: str = "") -> CheckMessage:
+    hint = (
+        f"Did you mean {similar}?" if similar else "docs/reference/settings.md lists all settings."
+    )
+    return CheckMessage(level, f"There is no setting {name}.", hint=hint, id=id)
 
 
 def check_retention(**_: Any) -> list[CheckMessage]:
@@ -259,6 +273,7 @@ ALL = (
     check_database,
     check_assignments,
     check_variables,
+    check_setting_names,
     check_retention,
     check_cron,
     check_templates,
