@@ -31,10 +31,9 @@ pytestmark = [pytest.mark.full, pytest.mark.timeout(600)]
 PROJECT = tomllib.loads((TREE / "pyproject.toml").read_text())["project"]
 EXTRAS = PROJECT["optional-dependencies"]
 OPTIONAL = [requirement for extra in EXTRAS.values() for requirement in extra]
-BOUNDED = [requirement for requirement in PROJECT["dependencies"] if ">=" in requirement]
 #: The Python, and more arguments of the installer. Only what is named there counts as direct.
 VERSIONS = {
-    "oldest": ("3.11", ["--resolution=lowest-direct", *BOUNDED]),
+    "oldest": ("3.11", ["--resolution=lowest-direct", *PROJECT["dependencies"]]),
     "newest": ("3.14", ["--refresh", "Django>=6.1"]),
 }
 SERVERS = {
