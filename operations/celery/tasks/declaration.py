@@ -3,7 +3,7 @@
 import hashlib
 import inspect
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from functools import cache, partial
 from typing import Any
 
@@ -36,24 +36,44 @@ tasks: dict[str, Any] = {}
 def kind_of(task: Any, queue: str | None = None) -> Kind | None:
     """The task's kind in this queue, or in its own; None if it has none there."""
     try:
-        own = registry.get(_name(task))
+        own = registry.get(kind_name(task.name))
     except UnknownKind:
         own = declare(task)
     if selection.is_relayed(task):  # its message has the queue
         return own if own.relayed else declare(task)
     if queue in (None, own.queue):
         return own
-    return registry.get(_name(task, queue)) if queue in options_of(task).get("queues", ()) else None
+    return (
+        registry.get(kind_name(task.name, queue))
+        if queue in options_of(task).get("queues", ())
+        else None
+    )
 
 
 def stored_kind(task: Any, name: str) -> Kind:
     """The kind of a stored call. ``DurableTask`` may have left it in one of the task's queues."""
     own = kind_of(task)
     assert own is not None
+    if name and name not in tasks:
+        declare_all(task.app._tasks)
     return registry.get(name) if name in tasks and tasks[name].name == task.name else own
 
 
-def declare(task: Any) -> Kind:
+def declare_all(by_name: Mapping[str, Any]) -> None:
+    """Declare the tasks of an application. A renamed one may also be there under old names."""
+    ours = {
+        name: task
+        for name, task in list(by_name.items())
+        if selection.is_relayed(task) or selection.is_durable(task)
+    }
+    for name, task in ours.items():
+        if name == task.name:
+            kind_of(task)
+        elif getattr(registry.find(kind_name(name)), "alias_of", "") != kind_name(task.name):
+            declare(task, [old for old, each in ours.items() if old != each.name == task.name])
+
+
+def declare(task: Any, old_names: Sequence[str] = ()) -> Kind:
     """Register the task's kinds, and return that of its own queue.
 
     :raises ImproperlyConfigured: the task cannot be durable as it is
@@ -87,14 +107,15 @@ def declare(task: Any) -> Kind:
     fields = {"relayed": relayed, "shown": partial(hiding.shown, task, _parameters)}
     fields["edited"] = partial(_with_copies, task)
 
-    def register(name: str, queue: str) -> Kind:
-        tasks[name] = task
-        own = options | {"queue": queue}
+    def register(queue: str | None) -> Kind:
+        name, *aliases = (kind_name(each, queue) for each in (task.name, *old_names))
+        tasks.update(dict.fromkeys((name, *aliases), task))
+        own = options | {"queue": queue or routes.own_queue(task), "aliases": aliases}
         return registry.register(name, handler, None, own, again=True, **fields)
 
     for queue in others:
-        register(_name(task, queue), queue)
-    return register(_name(task), routes.own_queue(task))
+        register(queue)
+    return register(None)
 
 
 def _limits(task: Any, options: dict[str, Any]) -> dict[str, Any]:
@@ -129,6 +150,7 @@ def problems_with(task: Any) -> Iterator[str]:
         yield "sekali= takes a dictionary of options, or False."
     for name in sorted(options_of(task).keys() - OPTIONS):
         yield f"sekali= has no option {name!r}. Choose from: {', '.join(sorted(OPTIONS))}."
+    yield from selection.problems_with_keeping(options_of(task))
     if isinstance(options_of(task).get("queues"), str):
         yield "queues takes a list."
     if copied := _copied(task):
@@ -179,8 +201,8 @@ def _parameters(task: Any) -> inspect.Signature:
     return signature_of(getattr(task, "_orig_run", task.run))
 
 
-def _name(task: Any, queue: str | None = None) -> str:
-    name: str = CELERY_PREFIX + task.name + (f"@{queue}" if queue else "")
+def kind_name(task_name: str, queue: str | None = None) -> str:
+    name = CELERY_PREFIX + task_name + (f"@{queue}" if queue else "")
     if re.fullmatch(r"[!-~]{1,100}", name):
         return name
     return f"{re.sub(r'[^!-~]', '_', name)[:87]}~{hashlib.sha256(name.encode()).hexdigest()[:12]}"

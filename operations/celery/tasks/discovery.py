@@ -44,7 +44,7 @@ def declare_at_start(*, is_imported: bool) -> None:
                 import_module(module)
             except Exception as error:  # noqa: BLE001  (only workers imported it until now)
                 discovery.skipped[module] = f"{type(error).__name__}: {error}"
-        _declare(_create_tasks(app))
+        declaration.declare_all(_create_tasks(app))
     if not is_imported and _state.default_app is None and _state._tls.current_app is None:
         return  # asking for the current application would create one
     app = _state.get_current_app()
@@ -52,7 +52,7 @@ def declare_at_start(*, is_imported: bool) -> None:
     if app not in selection.applications and (is_imported or has_base_class):
         for module in (*app.conf.imports, *app.conf.include):
             import_module(module)
-        _declare(_create_tasks(app))
+        declaration.declare_all(_create_tasks(app))
         add(app)
 
 
@@ -155,12 +155,8 @@ def _nearest(pattern: str, names: list[str]) -> str:
 def _declare_all(app: Any) -> None:
     if hasattr(app, "has_project_tasks"):
         # Sekali's own application is about to import its modules, and then fixes its list of kinds.
-        _declare(app._tasks)
+        declaration.declare_all(app._tasks)
     else:
-        _declare(_listed_tasks(app) if discovery.is_for_request.get() else all_tasks(app))
-
-
-def _declare(tasks: dict[str, Any]) -> None:
-    for task in list(tasks.values()):
-        if selection.is_relayed(task) or selection.is_durable(task):
-            declaration.kind_of(task)
+        declaration.declare_all(
+            _listed_tasks(app) if discovery.is_for_request.get() else all_tasks(app)
+        )
