@@ -5,7 +5,13 @@ from pathlib import Path
 from deploy.local import TREE
 from tests.host.installation import built_once, run
 
-COMMITS = {"0.1.0": "d5691fe", "0.2.0": "2fe9b33", "0.3.0": "71df2b6", "0.4.0": "92d160e"}
+COMMITS = {
+    "0.1.0": "d5691fe",
+    "0.2.0": "2fe9b33",
+    "0.3.0": "71df2b6",
+    "0.4.0": "92d160e",
+    "0.5.0": "19dd0b3",
+}
 PREVIOUS = [*COMMITS.values()][-1]
 #: Apps that were written for them.
 APPS = Path(__file__).parent / "released"
