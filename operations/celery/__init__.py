@@ -29,7 +29,10 @@ With :func:`make_durable` the project's own workers run them, and their kinds ar
 ==================  ==================================================================
 """
 
+from operations.celery import checks
 from operations.celery.application import make_durable
 from operations.celery.task import DurableTask
+
+checks.register()
 
 __all__ = ["DurableTask", "make_durable"]
