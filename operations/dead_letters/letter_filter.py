@@ -13,10 +13,10 @@ from typing import Any
 from django import forms
 from django.db.models import QuerySet
 from django.http import QueryDict
-from rest_framework.exceptions import ErrorDetail
 
 from operations.choices import Category, LetterState, State
 from operations.controls.users import find_user
+from operations.kinds import drf
 from operations.models import DeadLetter
 
 #: Matches dead letters in every state.
@@ -163,14 +163,19 @@ def parse(values: Mapping[str, str]) -> LetterFilter:
     """
     if unknown := values.keys() - FilterForm.base_fields.keys():
         text = f"Unknown filter. Choose from: {', '.join(FilterForm.base_fields)}."
-        raise InvalidFilter({name: [ErrorDetail(text, "unknown")] for name in sorted(unknown)})
+        raise InvalidFilter(
+            {name: [drf.serializers.ErrorDetail(text, "unknown")] for name in sorted(unknown)}
+        )
     if empty := [name for name, value in values.items() if not value.strip()]:
         text = "Enter a value, or leave the filter out."
-        raise InvalidFilter({name: [ErrorDetail(text, "blank")] for name in empty})
+        raise InvalidFilter({name: [drf.serializers.ErrorDetail(text, "blank")] for name in empty})
     form = FilterForm({"state": LetterState.OPEN, **values})
     if not form.is_valid():
         raise InvalidFilter(
-            {name: [ErrorDetail(str(e)) for e in errors] for name, errors in form.errors.items()}
+            {
+                name: [drf.serializers.ErrorDetail(str(e)) for e in errors]
+                for name, errors in form.errors.items()
+            }
         )
     return LetterFilter(**form.cleaned_data)
 
@@ -182,7 +187,7 @@ def single_values(query: QueryDict, *, besides: Container[str] = ()) -> dict[str
     """
     if repeated := [name for name, values in query.lists() if len(values) > 1]:
         raise InvalidFilter(
-            {name: [ErrorDetail("Use this filter only once.")] for name in repeated}
+            {name: [drf.serializers.ErrorDetail("Use this filter only once.")] for name in repeated}
         )
     return {name: values[0] for name, values in query.lists() if name not in besides}
 

@@ -2,12 +2,10 @@
 
 from typing import Any
 
-from rest_framework.exceptions import ValidationError
-
 from operations.dead_letters import effects
 from operations.dead_letters.obstacles import CannotReplay
 from operations.errors import BadPayload, NotReady
-from operations.kinds import Kind, Payload, UnknownKind, registry
+from operations.kinds import Kind, Payload, UnknownKind, drf, registry
 from operations.kinds.payload import Input, revalidate
 from operations.kinds.serializer_fields import MISMATCH
 from operations.middleware import chain
@@ -57,7 +55,7 @@ def settled_by_hand(letter: DeadLetter, reference: str) -> Payload:
     if not kind.compensates:
         raise CannotReplay("Only a compensation can be settled by hand. Discard the operation.")
     if not reference.strip():
-        raise ValidationError({"done_by_hand": ["Enter a reference, such as a ticket number."]})
+        raise drf.ValidationError({"done_by_hand": ["Enter a reference, such as a ticket number."]})
     return _checked(kind, letter, {**letter.operation.payload, "done_by_hand": reference})
 
 
@@ -79,7 +77,7 @@ def _kind_of(letter: DeadLetter) -> Kind:
 def _checked(kind: Kind, letter: DeadLetter, data: dict[str, Any]) -> Payload:
     payload = input_of(kind, letter, data).sent
     if unknown := data.keys() - payload.keys():
-        raise ValidationError({name: ["There is no such field."] for name in sorted(unknown)})
+        raise drf.ValidationError({name: ["There is no such field."] for name in sorted(unknown)})
     return payload
 
 

@@ -9,7 +9,6 @@ import uuid
 from typing import Any
 
 from django.db import transaction
-from rest_framework.exceptions import ValidationError
 from uuid_utils.compat import uuid7
 
 from operations.choices import LetterState
@@ -19,7 +18,7 @@ from operations.dead_letters import drift, payload_edit
 from operations.dead_letters.obstacles import CannotReplay
 from operations.dead_letters.system_user import system_user
 from operations.errors import NotAccepting
-from operations.kinds import registry
+from operations.kinds import drf, registry
 from operations.kinds.compensation import COMPENSATION_SUFFIX
 from operations.kinds.payload import derived_columns
 from operations.models import DeadLetter
@@ -84,7 +83,7 @@ def _replay_edited(letter: DeadLetter, payload: dict[str, Any], by: Author, reas
     assert operation is not None
     try:
         input = payload_edit.input_of(kind, letter, payload)
-    except ValidationError as error:
+    except drf.ValidationError as error:
         raise CannotReplay(f"The payload is no longer valid: {json.dumps(error.detail)}") from error
     derived = derived_columns(kind, input, id=operation.pk, owner=operation.owner_id)
     if kind.compensates:  # a compensation has the resource of the operation that it undoes

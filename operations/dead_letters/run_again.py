@@ -10,18 +10,18 @@ import uuid
 from django.db import transaction
 from django.db.models import CharField, Exists, OuterRef, Q, Value
 from django.db.models.functions import Cast, Concat
-from rest_framework.exceptions import ValidationError
 
 from operations.choices import State
 from operations.controls import audit
 from operations.controls.audit import Author
 from operations.dead_letters.interventions import NotPossible
 from operations.errors import BadPayload, NotAccepting, NotReady
-from operations.kinds import UnknownKind, registry
+from operations.kinds import UnknownKind, drf, registry
 from operations.kinds.payload import Input
 from operations.models import AuditEntry, Operation
 from operations.schedules.stored import repetition_of
 from operations.submission import Submission
+from sekali import task_ids
 from sekali.celery_kinds import CELERY_PREFIX, as_new_task
 
 #: An operation that has expired is ``cancelled``.
@@ -71,6 +71,7 @@ def run_again(id: uuid.UUID, author: Author, reason: str) -> uuid.UUID:
 
     :raises NotPossible: the text says why
     """
+    id = task_ids.resolved(id)
     old = Operation.objects.select_for_update(no_key=True).filter(pk=id).first()
     if old is None:
         raise NotPossible("It has been pruned.")
@@ -81,7 +82,7 @@ def run_again(id: uuid.UUID, author: Author, reason: str) -> uuid.UUID:
         new: uuid.UUID = submission.accept(lambda: None).operation["id"]
     except NotAccepting as error:
         raise NotPossible(str(error)) from error
-    except (BadPayload, NotReady, ValidationError) as error:
+    except (BadPayload, NotReady, drf.ValidationError) as error:
         # The error may quote an argument, which this operator may not be allowed to see.
         raise NotPossible(
             "Its arguments no longer fit the code, or name a row that has been deleted."
@@ -99,7 +100,9 @@ def _submission(old: Operation) -> Submission:
     submission.precondition, submission.request_id = old.precondition, old.request_id
     submission.has_quota = submission.send = False
     if old.kind.startswith(CELERY_PREFIX):
-        call = as_new_task(old.payload, str(submission.id))
+        submission.id = task_ids.new_operation_id()
+        submission.deployment, submission.queue = old.deployment, old.queue
+        call = as_new_task(old.payload, task_ids.task_id_of(submission.id))
         submission.input = Input(call, json.dumps(call), "", call)
         if call["celery"].keys() & {"callbacks", "errbacks", "chain"}:
             submission.variant = str(submission.id)  # joining another call would lose them
