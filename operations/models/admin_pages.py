@@ -15,3 +15,10 @@ class Worker(BrokerMark):
     class Meta(PinnedModel.Meta):
         proxy = True
         default_permissions = ()
+        permissions = (("terminate_operation", "Can terminate running operations"),)
+
+
+class Queue(BrokerMark):
+    class Meta(PinnedModel.Meta):
+        proxy = True
+        default_permissions = ()
