@@ -4,13 +4,15 @@ The message of an exception may contain a URL with its password, a header with i
 value that a library refused.
 """
 
+import json
 import re
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import cache, lru_cache
 from typing import Any
 from urllib.parse import unquote, urlsplit
+from uuid import UUID
 
 from django.conf import settings
 
@@ -88,6 +90,12 @@ _PATTERNS = (
         re.compile(rf"(?i)(--[\w-]{{0,30}}(?:{_NAMES})\s{{1,3}})[^\s-]\S*"),
         rf"\1{HIDDEN}",
     ),
+    # Celery quotes all arguments of a task that has no retries left.
+    (
+        ("t retry ",),
+        re.compile(r"(Can\\?'t retry [^\n]{1,400}?\] args:)[^\n]*"),
+        rf"\1{HIDDEN}",
+    ),
     # PostgreSQL's details show whole rows, and the values that it refused.
     (
         ("failing row",),
@@ -143,13 +151,61 @@ def hiding(values: Iterable[Any]) -> Iterator[None]:
     :param values: payload fields that the kind declares as personal; lists and objects are
         searched for texts
     """
-    found = {text for value in values for text in _texts(value) if len(text) >= SHORTEST}
-    # The longest first, since one value may contain another.
-    token = _personal.set(tuple(sorted(found, key=len, reverse=True)))
+    token = _personal.set(())
     try:
+        hide_too(values)
         yield
     finally:
         _personal.reset(token)
+
+
+def hide_too(values: Iterable[Any]) -> None:
+    """Add values to those of the surrounding :func:`hiding`."""
+    if found := {text for value in values for text in _texts(value) if len(text) >= SHORTEST}:
+        # The longest first, since one value may contain another.
+        _personal.set(tuple(sorted(found.union(_personal.get()), key=len, reverse=True)))
+
+
+def is_secret(name: Any, value: Any) -> bool:
+    """Whether the name tells that the value is secret, which the value alone may not."""
+    if not _is_secret_name(_text(name)) or value is None or isinstance(value, bool):
+        return False
+    return bool(value) if isinstance(value, str | bytes | int | float | list | dict) else True
+
+
+def hidden_in(stored: Any, shown: Any) -> list[Any]:
+    """The parts of a payload that no text may quote: those that viewers don't see.
+
+    :param shown: the payload, in which ``HIDDEN`` may have replaced some parts. Those that are
+        named like secrets need not be replaced
+    """
+    found, pairs, visited = [], [(stored, shown)], set()
+    while pairs:
+        stored, shown = pairs.pop()
+        if shown is HIDDEN:
+            found.append(stored)
+        elif isinstance(shown, dict | list | tuple) and id(shown) not in visited:
+            visited.add(id(shown))  # an unpickled value may contain itself
+            if isinstance(stored, str):  # what PostgreSQL would refuse is stored as text
+                with suppress(ValueError):
+                    pairs += _parts(json.loads(stored), shown)
+            else:
+                pairs += _parts(stored, shown)
+    return found
+
+
+def _parts(stored: Any, shown: Any) -> Iterable[tuple[Any, Any]]:
+    match stored, shown:
+        case dict(), dict():
+            return [
+                (stored.get(name), HIDDEN if is_secret(name, item) else item)
+                for name, item in shown.items()
+            ]
+        case [_, value], [str() as name, item] if is_secret(name, item):  # a header
+            return [(value, HIDDEN)]
+        case [*_], [*_]:
+            return zip(stored, shown, strict=False)
+    return ()
 
 
 def redact(text: str, limit: int | None = None) -> str:
@@ -207,10 +263,7 @@ def _redact_name(name: Any) -> Any:
 
 
 def _redact_member(name: Any, value: Any, limit: int | None) -> Any:
-    # The name tells that the value is secret, which the value alone may not.
-    if value and not isinstance(value, bool) and _is_secret_name(_text(name)):
-        return HIDDEN
-    return redact_value(value, limit)
+    return HIDDEN if is_secret(name, value) else redact_value(value, limit)
 
 
 def _text(name: Any) -> str:
@@ -222,7 +275,7 @@ def _is_secret_name(name: str) -> bool:
     return _SECRET_NAME.search(name) is not None
 
 
-def _texts(value: Any) -> Iterator[str]:
+def _texts(value: Any, around: tuple[int, ...] = ()) -> Iterator[str]:
     match value:
         case str():
             yield value
@@ -232,12 +285,15 @@ def _texts(value: Any) -> Iterator[str]:
             return
         case int() | float():
             yield str(value)
-        case list() | tuple():
-            for item in value:
-                yield from _texts(item)
-        case dict():
-            for item in value.values():
-                yield from _texts(item)
+        case {"__type__": "uuid", "__value__": {"hex": str() as digits}}:  # as Celery stores it
+            yield digits
+            with suppress(ValueError):
+                yield str(UUID(digits))
+        case {"__type__": str(), "__value__": str() as text}:
+            yield text
+        case list() | tuple() | dict() if id(value) not in around:
+            for item in value.values() if isinstance(value, dict) else value:
+                yield from _texts(item, (*around, id(value)))
 
 
 @cache

@@ -1,0 +1,127 @@
+"""The arguments of a stored call by the names of its task's parameters, as people know them.
+
+Further positional arguments are one list, whose name begins with a star.
+"""
+
+import inspect
+from functools import cache
+from itertools import takewhile
+from typing import Any, get_origin
+
+from operations.celery.calls import codec
+from operations.celery.calls.message import OWN
+from sekali.annotations import signature_of
+
+#: The annotations that a JSON value can be checked against, with the types that fit each.
+_FITTING: dict[Any, tuple[type, ...]] = {
+    **{each: (each,) for each in (str, int, bool, list, dict)},
+    float: (float, int),
+}
+
+
+@cache
+def parameters(task: Any) -> inspect.Signature:
+    return signature_of(_function(task))
+
+
+def _function(task: Any) -> Any:
+    return getattr(task, "_orig_run", task.run)  # ``autoretry_for`` replaces ``run``
+
+
+def request_of(payload: dict[str, Any]) -> dict[str, Any]:
+    request = payload.get("celery")
+    return request if isinstance(request, dict) else {}
+
+
+def read(payload: dict[str, Any]) -> tuple[list[Any], dict[str, Any]] | None:
+    """``args`` and ``kwargs`` as JSON data; None if they are something else, such as a pickle."""
+    if request_of(payload).get(OWN, {}).get("opaque"):
+        return None
+    args, kwargs = (codec.unpacked(payload.get(name)) for name in ("args", "kwargs"))
+    return (args, kwargs) if isinstance(args, list) and isinstance(kwargs, dict) else None
+
+
+@cache
+def positions(task: Any) -> tuple[tuple[str, ...], str]:
+    """The names of the positional parameters, and the name of the arguments beyond them."""
+    declared = parameters(task).parameters.values()
+    rest = next((each.name for each in declared if each.kind == each.VAR_POSITIONAL), "args")
+    return tuple(each.name for each in declared if each.kind < each.VAR_POSITIONAL), f"*{rest}"
+
+
+def by_name(task: Any, payload: dict[str, Any]) -> dict[str, Any] | None:
+    """It also names those of a call that no longer fits its task. None: as for :func:`read`."""
+    if (call := read(payload)) is None:
+        return None
+    (args, kwargs), (names, rest) = call, positions(task)
+    named = dict(zip(names, args, strict=False))
+    if further := args[len(names) :]:
+        named[rest] = further
+    in_order = {name: kwargs[name] for name in parameters(task).parameters if name in kwargs}
+    return named | in_order | kwargs
+
+
+def replaced(task: Any, payload: dict[str, Any], named: dict[str, Any]) -> dict[str, Any]:
+    """The payload with these arguments instead of its own.
+
+    An argument that was passed by position stays there, because ``argsrepr`` may mask it.
+
+    :raises TypeError: they do not fit the task
+    """
+    old = by_name(task, payload) or {}
+    for name, value in named.items():
+        if name not in old or repr(old[name]) != repr(value):
+            _check_type(task, name, value)
+    names, rest = positions(task)
+    kwargs = dict(named)
+    if not isinstance(further := kwargs.pop(rest, []), list):
+        raise TypeError(f"{rest} must be a list.")
+    if not further:
+        declared = parameters(task).parameters.values()
+        required = sum(each.kind == each.POSITIONAL_ONLY for each in declared)
+        names = names[: max(required, len((read(payload) or [[]])[0]))]
+    args = [kwargs.pop(name) for name in takewhile(named.__contains__, names)]
+    if (missing := names[len(args) :]) and (further or kwargs.keys() & missing):
+        raise TypeError(f"{missing[0]} needs a value, because positional arguments follow it.")
+    new = payload | {"args": codec.packed(args + further), "kwargs": codec.packed(kwargs)}
+    check(task, new)
+    return new
+
+
+def check(task: Any, payload: dict[str, Any]) -> None:
+    """Refuse what ``delay()`` would refuse.
+
+    :raises TypeError: the arguments do not fit the task
+    """
+    if request_of(payload).get(OWN, {}).get("opaque"):
+        return
+    if (call := read(payload)) is None:
+        raise TypeError("args must be a list, and kwargs must be an object.")
+    if task.typing:
+        # A decorator may supply arguments of the function that it wraps.
+        function, signature = _function(task), parameters(task)
+        if hasattr(function, "__wrapped__"):
+            signature = inspect.signature(function, follow_wrapped=False)
+        signature.bind(*call[0], **call[1])
+
+
+def type_of(task: Any, name: str) -> Any:
+    """The JSON type that a parameter's annotation asks for; None if it does not say."""
+    parameter = parameters(task).parameters.get(name)
+    annotation = parameter.annotation if parameter else None
+    if isinstance(annotation, str):
+        word = "" if "|" in annotation else annotation.partition("[")[0]
+        return next((each for each in _FITTING if each.__name__ == word), None)
+    return next((each for each in _FITTING if each is (get_origin(annotation) or annotation)), None)
+
+
+def _check_type(task: Any, name: str, value: Any) -> None:
+    declared = parameters(task).parameters
+    if name not in declared:
+        takes_any = any(each.kind == each.VAR_KEYWORD for each in declared.values())
+        if task.typing and not takes_any and name != positions(task)[1]:
+            raise TypeError(f"there is no parameter {name!r}. It has: {', '.join(declared)}.")
+        return
+    expected = type_of(task, name)
+    if expected and value is not declared[name].default and type(value) not in _FITTING[expected]:
+        raise TypeError(f"{name} must be {expected.__name__}, not {type(value).__name__}.")
