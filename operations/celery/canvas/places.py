@@ -1,0 +1,83 @@
+"""The place of a call in its canvas, which stays when its arguments are erased.
+
+Celery's root id cannot name a canvas, because each member of a leading group is its own root.
+"""
+
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from typing import Any
+
+from operations.celery.calls.message import OWN, request_id_of
+from operations.celery.canvas import signatures
+from operations.celery.tasks import running
+
+
+@dataclass
+class Origin:
+    """What sends calls in the place of a running task."""
+
+    canvas: str | None
+    #: The id of the chord whose body they are.
+    chord: str | None = None
+    #: The ids of a body's tasks, while Celery reports the failure of their chord.
+    unsent: frozenset[str] = frozenset()
+    calls: Counter[str] = field(default_factory=Counter)
+
+    @contextmanager
+    def entered(self) -> Iterator[None]:
+        token = origin.set(self)
+        try:
+            yield
+        finally:
+            origin.reset(token)
+
+
+origin: ContextVar[Origin | None] = ContextVar("origin_of_calls", default=None)
+
+
+def place_of(headers: Mapping[str, Any], options: Mapping[str, Any]) -> dict[str, Any] | None:
+    """The value of ``Operation.canvas``. None for a call that is linked to no other.
+
+    :param options: those of ``send_task()``
+    """
+    parent, group, sender = headers.get("parent_id"), headers.get("group"), origin.get()
+    root = None if headers.get("root_id") == headers["id"] else headers.get("root_id")
+    if not (parent or group or root or options.get("chain") or options.get("link")):
+        return None
+    ids = {
+        "id": canvas_id(root, options) or headers["id"],
+        "parent": parent,
+        "group": group,
+        "part_of": signatures.mark_of(options.get("chord")).get("id"),
+        "body_of": sender and sender.chord,
+    }
+    return {name: request_id_of(str(id)) for name, id in ids.items() if id}
+
+
+def canvas_id(root: Any, options: Mapping[str, Any]) -> str | None:
+    """That of the sender's canvas, or else an id on which all first calls of a new one agree."""
+    if (sender := origin.get()) and sender.canvas:
+        return sender.canvas
+    if run := running.current.get():
+        inherited = run.claim.payload["celery"].get(OWN, {}).get("canvas")
+        root = inherited or run.request.get("root_id") or run.request["id"]
+    id = root or signatures.last_group(options)
+    return request_id_of(str(id)) if id else None
+
+
+def key_of_body(kind: str) -> str | None:
+    """The key of the next call, if it belongs to a chord's body. Every sender gets the same."""
+    sender = origin.get()
+    if not (sender and sender.chord):
+        return None
+    sender.calls[kind] += 1
+    return f"{sender.chord}:{sender.calls[kind]:012x}"
+
+
+def is_unsent_body(task_ids: Any) -> bool:
+    """Celery revokes a failed chord's body if it is a group. Workers would refuse its repair."""
+    sender = origin.get()
+    return bool(sender and sender.unsent and sender.unsent.issuperset(task_ids))

@@ -1,0 +1,60 @@
+"""Reads Celery's signatures as the dictionaries that they are in a message."""
+
+from collections.abc import Mapping
+from typing import Any
+
+#: The member of a chord's body that identifies the chord. Celery copies the body to every part.
+MARK = "sekali"
+
+
+def mark_of(body: Any) -> dict[str, Any]:
+    """Empty for a chord that only Celery counts."""
+    return _member(body, MARK)
+
+
+def options_of(signature: Any) -> dict[str, Any]:
+    return _member(signature, "options")
+
+
+def type_of(signature: Any) -> str | None:
+    return signature.get("subtask_type") if isinstance(signature, dict) else None
+
+
+def body_of(chord: Any) -> dict[str, Any]:
+    return _member(_member(chord, "kwargs"), "body")
+
+
+def tasks_of(signature: Any) -> list[Any]:
+    """The links of a chain, the members of a group, or the header of a chord."""
+    tasks = _member(signature, "kwargs").get("header" if type_of(signature) == "chord" else "tasks")
+    return tasks_of(tasks) if type_of(tasks) == "group" else listed(tasks)
+
+
+def listed(signatures: Any) -> list[Any]:
+    """Celery takes one signature wherever it takes several."""
+    if isinstance(signatures, list | tuple):
+        return [each for each in signatures if isinstance(each, dict)]
+    return [signatures] if isinstance(signatures, dict) else []
+
+
+def last_group(options: Mapping[str, Any]) -> str | None:
+    """The id of the last group on the way from a call with these options to its canvas's end."""
+    group = options.get("group_id")
+    while following := listed(options.get("chord") or options.get("chain")):
+        last, options = following[0], {}  # Celery keeps a chain in reverse
+        while last:
+            options = {name: each for name, each in options_of(last).items() if each} | options
+            last = _end_of(last)
+        group = options.get("group_id") or group
+    return group
+
+
+def _end_of(signature: Any) -> Any:
+    if type_of(signature) in ("chain", "group"):
+        return next(reversed(tasks_of(signature)), None)
+    return body_of(signature) if type_of(signature) == "chord" else None
+
+
+def _member(data: Any, name: str) -> dict[str, Any]:
+    member = data.get(name) if isinstance(data, dict) else None
+    return member if isinstance(member, dict) else {}
