@@ -1,6 +1,6 @@
 """Names of earlier releases, which keep working with a :class:`DeprecationWarning`.
 
-``docs/reference/deprecated.md`` lists them. A target is ``module`` or ``module:attribute``.
+A target is ``module`` or ``module:attribute``.
 """
 
 import sys

@@ -21,19 +21,19 @@ markdown_extensions:
   - toc: {permalink: true, toc_depth: 3}
 nav:
   - Home: README.md
-  - Start:
+  - Install: install.md
+  - I have Celery tasks:
+      - Tutorial: celery-tutorial.md
+      - Moving your project: how-to/move-from-celery.md
+      - The exact rules: reference/celery.md
+  - I am writing new jobs:
       - Tutorial: tutorial.md
-      - Install: install.md
-      - Moving from Celery: how-to/move-from-celery.md
-      - The life of an operation: states.md
-      - Example shop: example.md
-      - Troubleshooting: troubleshooting.md
-  - How-to:
       - Background jobs: how-to/background-jobs.md
       - Retries: how-to/retries.md
       - Schedules: how-to/schedules.md
       - Order and concurrency: how-to/priorities.md
       - Merging jobs: how-to/unique.md
+      - Batches: how-to/batches.md
       - Rates and load: load.md
       - Calling a service: how-to/call-a-service.md
       - Steps: how-to/steps.md
@@ -45,35 +45,34 @@ nav:
       - Caching: how-to/caching.md
       - Testing: how-to/testing.md
       - Recipes: how-to/recipes.md
-  - Production:
+  - Running Sekali:
+      - Guarantees: guarantees.md
+      - States: states.md
+      - Admin: operators.md
+      - Troubleshooting: troubleshooting.md
       - Deploying: deploy.md
       - Upgrading: upgrading.md
-      - Admin: operators.md
-      - Brokers and workers: brokers.md
       - Logs and traces: logs.md
       - Security: security.md
       - Scaling: scaling.md
-      - PgBouncer: pooler.md
+      - Performance: performance.md
       - Runbook:
           - runbook/README.md
           - runbook/backlog.md
           - runbook/bad-deploy.md
+          - runbook/beat.md
           - runbook/dead-letters.md
+          - runbook/deployments.md
           - runbook/drift.md
+          - runbook/hanging-task.md
           - runbook/leases.md
+          - runbook/no-worker.md
           - runbook/outage.md
           - runbook/restore.md
           - runbook/retry-storm.md
           - runbook/stale-cache.md
-  - Explanation:
-      - Guarantees: guarantees.md
-      - Architecture: architecture.md
-      - Performance: performance.md
-      - Cache consistency: cache.md
-      - Payments: payments.md
-      - Design decisions: decisions.md
+          - runbook/table-size.md
   - Reference:
-      - reference/README.md
       - Interfaces:
           - Python: reference/python.md
           - REST: reference/rest.md
@@ -85,7 +84,6 @@ nav:
       - Behaviour:
           - reference/jobs.md
           - reference/handlers.md
-          - reference/celery.md
           - reference/values.md
           - reference/steps.md
           - reference/schedules.md
@@ -100,12 +98,16 @@ nav:
           - reference/servers.md
           - reference/admin.md
           - reference/logs.md
-      - The project:
-          - Stability: stability.md
           - reference/deprecated.md
           - reference/earlier-upgrades.md
-          - reference/hooks.md
-          - reference/benchmark.md
-          - reference/shop.md
-          - reference/sandbox.md
       - Glossary: reference/glossary.md
+  - The example shop:
+      - example/README.md
+      - example/payments.md
+      - example/deploy.md
+      - Reference: example/reference.md
+  - For contributors:
+      - architecture.md
+      - decisions.md
+      - reference/hooks.md
+      - reference/benchmark.md

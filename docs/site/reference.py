@@ -5,6 +5,7 @@ import dataclasses
 import inspect
 import os
 import re
+from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from importlib import import_module
 from io import StringIO
@@ -15,7 +16,7 @@ import django
 from django.core.management import BaseCommand, call_command, get_commands, load_command_class
 from django.utils.module_loading import import_string
 
-from sekali import deprecated, env
+from sekali import env
 from sekali.conf import conf
 
 DOCS = Path(__file__).resolve().parents[1]
@@ -60,7 +61,10 @@ def prose(docstring: str) -> Iterator[str]:
     pairs = [field.split(":", 1) for field in fields]
     yield text.strip()
     parameters = [(f"`{key.split()[1]}`", text) for key, text in pairs if key.startswith("param")]
-    yield table("Parameter | Meaning", parameters)
+    if len(parameters) > 3:
+        yield table("Parameter | Meaning", parameters)
+    else:
+        yield "\n".join(f"- {name}: {' '.join(text.split())}" for name, text in parameters)
     yield "\n".join(
         f"- **R{key[1:]}:** {' '.join(text.split())}" for key, text in pairs if key[0] == "r"
     )
@@ -117,45 +121,53 @@ def python() -> Iterator[str]:
                 yield from members(value)
 
 
-def options(name: str, parser: argparse.ArgumentParser) -> Iterator[str]:
+def arguments(parser: argparse.ArgumentParser, explained: set[tuple[str, str]]) -> Iterator[str]:
+    """A list of the parser's arguments, and the meaning of those that are not explained above."""
     # argparse has no public way to list a parser's arguments.
     common = {action.dest for action in BaseCommand().create_parser("", "")._actions}
-    rows, subcommands = [], []
+    rows, known, subcommands = [], [], []
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
-            helps = {each.dest: each.help or "" for each in action._choices_actions}
-            for word, child in action.choices.items():
-                subcommands += [f"### {name} {word}", helps.get(word, ""), *options(word, child)]
+            subcommands = [(each, action.choices[each.dest]) for each in action._choices_actions]
         elif action.dest not in common:
+            name = ", ".join(action.option_strings)
             value = "" if action.nargs == 0 else action.metavar or action.dest.upper()
-            usage = f"{', '.join(action.option_strings)} {value}".strip()
-            required = " (required)" if action.required and action.option_strings else ""
+            required = " (required)" if action.required and name else ""
             text = action.help or (f"Default: {action.default}." if action.default else "")
-            rows.append((f"`{usage}`{required}", text % vars(action)))
+            if text and (name, text) not in explained:
+                explained.add((name, text))
+                rows.append((f"`{f'{name} {value}'.strip()}`{required}", text % vars(action)))
+            else:
+                known.append(f"`{name or value}`{required}")
     yield table("Argument | Meaning", rows)
-    yield from subcommands
+    if known:
+        yield f"It {'also takes' if rows else 'takes'} {', '.join(known)}."
+    for choice, child in subcommands:
+        yield from (f"### {parser.prog.split()[-1]} {choice.dest}", choice.help or "")
+        yield from arguments(child, explained)
 
 
-def commands() -> Iterator[str]:
-    for apps, note in (("operations locks", ""), ("config purchases", " (example project)")):
-        found = {
-            name: app
-            for app in apps.split()
-            for name in get_commands()
-            if (DOCS.parent / app / "management" / "commands" / f"{name}.py").exists()
-        }
-        for name in sorted(found, key=lambda name: (name != "sekali_worker", name)):
-            command = load_command_class(found[name], name)
-            yield from (f"## {name}{note}", command.help)
-            yield from options(name, command.create_parser("manage.py", name))
+def commands(*apps: str) -> Iterator[str]:
+    found = {
+        name: app
+        for app in apps
+        for name in get_commands()
+        if (DOCS.parent / app / "management" / "commands" / f"{name}.py").exists()
+    }
+    explained: set[tuple[str, str]] = set()
+    for name in sorted(found, key=lambda name: (name != "sekali_worker", name)):
+        command = load_command_class(found[name], name)
+        yield from (f"## {name}", command.help)
+        yield from arguments(command.create_parser("manage.py", name), explained)
 
 
-def settings() -> Iterator[str]:
+def settings() -> list[str]:
+    """Sekali's own, and those of the example project."""
     own = {each.name for each in conf.declared()}
     others = [each for each in conf.variables() if each.name not in own]
     for each in others:
-        env.VARIABLES[each.name] = each._replace(topic="Example project only")
-    yield output("settings", "--list")
+        env.VARIABLES[each.name] = each._replace(topic="Settings")
+    return re.split(r"\n+(?=## Settings\n)", output("settings", "--list"))
 
 
 def type_of(schema: Any) -> str:
@@ -169,6 +181,7 @@ def rest() -> Iterator[str]:
     generator = import_string("drf_spectacular.generators.SchemaGenerator")
     document = generator().get_schema(public=True)
     paths = {path: each for path, each in document["paths"].items() if "/v1/op" in path}
+    explained: set[tuple[str, str]] = set()
     yield "## Routes"
     for path, methods in paths.items():
         for method, route in methods.items():
@@ -181,39 +194,50 @@ def rest() -> Iterator[str]:
                 if "application/json" in body.get("content", ())
             )
             query = [each for each in route.get("parameters", ()) if each["in"] == "query"]
-            rows = ((f"`{each['name']}`", each.get("description", "")) for each in query)
-            yield table("Query parameter | Meaning", rows)
+            rows = [(f"`{each['name']}`", each.get("description", "")) for each in query]
+            yield table("Query parameter | Meaning", (row for row in rows if row not in explained))
+            if known := [row[0] for row in rows if row in explained]:
+                yield f"It also takes {', '.join(known)}, as above."
+            explained.update(rows)
     yield "## Objects"
     schemas, reached = document["components"]["schemas"], str(paths)
-    while name := next((name for name in schemas if f"/schemas/{name}'" in reached), None):
-        schema = schemas.pop(name)
-        reached += str(schema)
+    left = dict(schemas)
+    while name := next((name for name in left if f"/schemas/{name}'" in reached), None):
+        reached += str(left.pop(name))
         yield f"### {name}"
-        yield ", ".join(f"`{value!r}`" for value in schema.get("enum", ()))
-        fields = schema.get("properties", {}).items()
-        cells = ((f"`{k}`", type_of(v), v.get("description", "").split("\n")[0]) for k, v in fields)
-        yield table("Field | Type | Meaning", cells)
+        yield from object_of(schemas[name], schemas)
 
 
-def moved() -> Iterator[str]:
-    names = {old: [new.replace(":", ".")] for old, new in deprecated.NAMES.items()}
-    modules = {old: [new] for old, new in deprecated.MOVED.items()}
-    pairs = sorted((deprecated.MODULES | modules | names).items())
-    rows = ((f"`{old}`", f"`{'`, `'.join(new)}`") for old, new in pairs if new)
-    yield table("Deprecated | Now in", rows)
+def object_of(schema: Any, schemas: dict[str, Any]) -> Iterator[str]:
+    yield ", ".join(f"`{value!r}`" for value in schema.get("enum", ()))
+    fields = schema.get("properties", {})
+    for name, other in schemas.items():
+        inherited = other.get("properties", {})
+        if len(inherited) > 5 and inherited.items() < fields.items():
+            yield f"It has the fields of [{name}](#{name.lower()}), and these:"
+            fields = {key: value for key, value in fields.items() if key not in inherited}
+    # Fields of one type whose names say it all share a row.
+    rows = defaultdict(list)
+    for name, field in fields.items():
+        rows[type_of(field), field.get("description", "").split("\n")[0]].append(f"`{name}`")
+    yield table("Field | Type | Meaning", ((", ".join(names), *row) for row, names in rows.items()))
 
 
 def main() -> None:
     os.environ["DJANGO_SETTINGS_MODULE"] = "config.settings"
     django.setup()
+    own_settings, shop_settings = settings()
     pages = {
         "reference/python.md": python(),
         "reference/rest.md": rest(),
-        "reference/commands.md": commands(),
-        "reference/settings.md": settings(),
+        "reference/commands.md": commands("operations", "locks"),
+        "reference/settings.md": [own_settings],
         "reference/metrics.md": [output("exporter", "--list")],
-        "reference/shop.md": [output("caches", "--markdown")],
-        "reference/deprecated.md": moved(),
+        "example/reference.md": [
+            output("caches", "--markdown"),
+            shop_settings,
+            *commands("config", "purchases"),
+        ],
     }
     for name, parts in pages.items():
         before, start, _, end, after = re.split("(<!-- /?generated -->)", (DOCS / name).read_text())

@@ -41,7 +41,7 @@ def test_the_operation_in_the_readme_works(db):
 def test_a_gift_without_a_note_is_given_once(stack, tmp_path):
     (tmp_path / "gifts").mkdir()
     (tmp_path / "gifts" / "__init__.py").touch()
-    for _, file, code in blocks(read("example")):
+    for _, file, code in blocks(read("example/README")):
         if file:
             (tmp_path / file).write_text(code)
     stack.env["PYTHONPATH"] = f"{tmp_path}{os.pathsep}{stack.env.get('PYTHONPATH', '')}"
