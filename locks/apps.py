@@ -3,7 +3,7 @@ from django.core import checks
 
 from locks.cache.checks import check_cache
 from locks.leases.checks import check_lease_server
-from sekali import unmigrated
+from sekali import query_caches, unmigrated
 from sekali.discovery import discover
 
 
@@ -15,4 +15,5 @@ class LocksApp(AppConfig):
         checks.register(check_lease_server, "locks")
         checks.register(check_cache, "locks")
         unmigrated.connect(self)
+        query_caches.exempt(self)
         discover("caches")

@@ -9,7 +9,7 @@ from django.utils.module_loading import import_string
 from locks.leases.forced_release import register_guard
 from operations.attempts.release import operation_is_running
 from operations.diagnostics import checks
-from sekali import project_checks, unmigrated
+from sekali import project_checks, query_caches, unmigrated
 from sekali.discovery import discover
 
 
@@ -25,6 +25,7 @@ class OperationsApp(AppConfig):
             register(check, Tags.compatibility)
         register_guard(operation_is_running)
         unmigrated.connect(self)
+        query_caches.exempt(self)
         _offer_short_accessor(self.get_model("ApiToken"))
         discover("operations")
         discover("tasks", optional=True)

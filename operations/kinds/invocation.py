@@ -13,7 +13,7 @@ from operations.kinds.records import UnknownField
 from operations.kinds.serializer_fields import shape_of, value_of
 from operations.kinds.signature import result_hint
 from operations.observability import logs
-from operations.observability.redaction import HIDDEN, redact_value
+from operations.observability.redaction import HIDDEN, hidden_in, redact_value
 from sekali.conf import conf
 
 __all__ = ["call", "encode_result", "invalidated_keys", "load", "personal_values"]
@@ -127,6 +127,7 @@ def load_result(kind: Kind | None, result: Any, returned: str | None) -> Any:
 def personal_values(kind: Kind, row: Any) -> list[Any]:
     """Return the values to hide in logs, as they were sent and as validation has left them."""
     values = [row.payload.get(name) for name in kind.personal]
+    values += hidden_in(row.payload, kind.shown(row.payload) if kind.shown else row.payload)
     if kind.personal and row.validated and kind.signature is None:
         data, fields = json.loads(row.validated).get("data"), shape_of(kind.serializer).fields
         validated = (value_of(fields[name], data) for name in kind.personal)
@@ -143,9 +144,10 @@ def for_viewers(kind_name: str, stored: dict[str, Any]) -> Any:
         kind = registry.get(kind_name)
     except UnknownKind:
         return redact_value(dict.fromkeys(stored, HIDDEN))
-    shown = kind.shown(stored) if kind.shown else stored
+    if kind.shown:
+        return redact_value(kind.shown(stored))
     return redact_value(
-        {name: HIDDEN if name in kind.personal else value for name, value in shown.items()}
+        {name: HIDDEN if name in kind.personal else value for name, value in stored.items()}
     )
 
 

@@ -26,6 +26,7 @@ OPERATE = {
         ("signal_operation", "Can send signals to operations"),
         ("rerun_operation", "Can run ended operations again"),
     ],
+    "worker": [("terminate_operation", "Can terminate running operations")],
     "schedule": [("change_schedule", "Can change schedule")],
     "deadletter": [
         ("replay_deadletter", "Can replay dead letters"),

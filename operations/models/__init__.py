@@ -2,6 +2,7 @@
 
 from operations.models import loaded_rows
 from operations.models.admin_pages import Overview, Worker
+from operations.models.admin_pages import Queue as Queue
 from operations.models.api_token import ApiToken
 from operations.models.attempt import Attempt
 from operations.models.attempt_log import AttemptLog as AttemptLog
@@ -9,6 +10,8 @@ from operations.models.audit_entry import AuditEntry
 from operations.models.bookmark import KindBookmark as KindBookmark
 from operations.models.bookmark import ResourceBookmark as ResourceBookmark
 from operations.models.broker_mark import BrokerMark
+from operations.models.chord import Chord as Chord
+from operations.models.chord import ChordPart as ChordPart
 from operations.models.dead_letter import DeadLetter
 from operations.models.idempotency_record import ONE_OPERATION_PER_KEY, IdempotencyRecord
 from operations.models.kind_control import KindControl

@@ -5,6 +5,7 @@ from typing import ClassVar
 from django.conf import settings
 from django.db import models
 from django.db.models import F, Func, Q
+from django.db.models.fields.json import KeyTextTransform
 
 from operations.choices import ONE_RUNNING_PER_RESOURCE, OPEN, State
 from operations.models.id_field import OperationIdField
@@ -92,6 +93,7 @@ class Operation(PinnedModel):
     result_until = models.DateTimeField(null=True, help_text="When the result of a task is erased.")
     deployment = models.TextField(null=True, help_text="Who sends this call. Empty: anybody.")  # noqa: DJ001
     queue = models.TextField(null=True, help_text="The queue of a call's next message.")  # noqa: DJ001
+    canvas = models.JSONField(null=True, help_text="A call's place among those linked to it.")
 
     class Meta(PinnedModel.Meta):
         permissions: ClassVar = [
@@ -262,6 +264,24 @@ class Operation(PinnedModel):
                     state__in=("done", "failed"),
                 ),
                 name="operations_kept_arguments",
+            ),
+            # The same in any ended state, newest first; see ``celery.calls.finding``.
+            models.Index(
+                fields=["id"],
+                condition=Q(finished_at__isnull=False, payload__celery__has_key="delivery_info"),
+                name="operations_searchable",
+            ),
+            # The calls of a canvas and of a group; see ``celery.canvas.places``.
+            models.Index(
+                KeyTextTransform("id", "canvas"),
+                F("seq"),
+                condition=Q(canvas__isnull=False),
+                name="operations_of_canvas",
+            ),
+            models.Index(
+                KeyTextTransform("group", "canvas"),
+                condition=Q(canvas__isnull=False),
+                name="operations_of_group",
             ),
         ]
 
