@@ -4,21 +4,20 @@ import hashlib
 import inspect
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from functools import cache, partial
+from functools import partial
 from typing import Any
 
 from celery.utils.time import rate
 from django.core.exceptions import ImproperlyConfigured
 
 from operations.attempts.claim import Claim
-from operations.celery.calls import codec, hiding, routes
+from operations.celery.calls import arguments, codec, hiding, routes
 from operations.celery.calls.message import MEMBERS, OWN, Message
 from operations.celery.tasks import selection, tracing
 from operations.celery.tasks.selection import options_of
 from operations.errors import UnknownKind
 from operations.kinds import Kind, registry
 from operations.kinds.kind import names_in
-from sekali.annotations import signature_of
 from sekali.celery_kinds import CELERY_PREFIX, NO_LIMIT
 
 #: What ``sekali=`` takes. For retries, time limits and schedules, Celery's own options apply.
@@ -104,7 +103,10 @@ def declare(task: Any, old_names: Sequence[str] = ()) -> Kind:
         [inspect.Parameter(name, inspect.Parameter.POSITIONAL_OR_KEYWORD) for name in names]
     )
     handler.is_atomic = bool(is_atomic)  # type: ignore[attr-defined]
-    fields = {"relayed": relayed, "shown": partial(hiding.shown, task, _parameters)}
+    fields = {
+        "relayed": relayed,
+        "shown": partial(hiding.shown, task, frozenset(options_of(task).get("personal", ()))),
+    }
     fields["edited"] = partial(_with_copies, task)
 
     def register(queue: str | None) -> Kind:
@@ -154,7 +156,9 @@ def problems_with(task: Any) -> Iterator[str]:
     if isinstance(options_of(task).get("queues"), str):
         yield "queues takes a list."
     if copied := _copied(task):
-        for name in sorted(copied - (_parameters(task).parameters.keys() - {"claim", *MEMBERS})):
+        for name in sorted(
+            copied - (arguments.parameters(task).parameters.keys() - {"claim", *MEMBERS})
+        ):
             yield f"sekali= names {name!r}, which is not a parameter that it can use."
 
 
@@ -171,7 +175,7 @@ def named_arguments(task: Any, args: Any, kwargs: Any) -> dict[str, Any]:
     """The values for templates such as ``resource``, as JSON data. The payload gets a copy."""
     if not (names := _copied(task)):
         return {}
-    bound = _parameters(task).bind(*args, **kwargs)
+    bound = arguments.parameters(task).bind(*args, **kwargs)
     bound.apply_defaults()
     values = codec.encode({name: bound.arguments[name] for name in names}, task.serializer)
     return {name: codec.packed(value) for name, value in values.items()}
@@ -179,6 +183,7 @@ def named_arguments(task: Any, args: Any, kwargs: Any) -> dict[str, Any]:
 
 def _with_copies(task: Any, payload: dict[str, Any]) -> dict[str, Any]:
     """The copies must follow the arguments, or the task would hold another call's resource."""
+    arguments.check(task, payload)
     if not _copied(task) or payload["celery"].get(OWN, {}).get("opaque"):
         return payload
     args, kwargs, _ = Message.stored(task, payload).request(task.app)
@@ -193,12 +198,7 @@ def _copied(task: Any) -> set[str]:
     for target in options.get("invalidates", ()):
         names |= target.fields
     own = names & {"id", "owner"}
-    return names - (own - _parameters(task).parameters.keys()) if own else names
-
-
-@cache
-def _parameters(task: Any) -> inspect.Signature:
-    return signature_of(getattr(task, "_orig_run", task.run))
+    return names - (own - arguments.parameters(task).parameters.keys()) if own else names
 
 
 def kind_name(task_name: str, queue: str | None = None) -> str:
