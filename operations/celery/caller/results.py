@@ -108,10 +108,11 @@ class Operations(DisabledBackend):
             if on_message and meta["status"] != states.PENDING and repr(meta) != last:
                 last = repr(meta)
                 on_message(meta)
+            # This raises the error of a chord's part, which comes before its ``ChordError``.
+            if on_interval and meta["status"] != states.SUCCESS:
+                on_interval()
             if meta["status"] in states.READY_STATES:
                 return meta
-            if on_interval:
-                on_interval()
             if timeout is not None and time.monotonic() - started >= timeout:
                 raise exceptions.TimeoutError("The operation timed out.")
             time.sleep(min(interval or 0.1, 0.1))

@@ -20,6 +20,8 @@ class Origin:
     """What sends calls in the place of a running task."""
 
     canvas: str | None
+    #: A UUID that begins their keys. Whoever takes over from a lost process has the same.
+    keys: str
     #: The id of the chord whose body they are.
     chord: str | None = None
     #: The ids of a body's tasks, while Celery reports the failure of their chord.
@@ -69,12 +71,11 @@ def canvas_id(root: Any, options: Mapping[str, Any]) -> str | None:
 
 
 def key_of_body(kind: str) -> str | None:
-    """The key of the next call, if it belongs to a chord's body. Every sender gets the same."""
-    sender = origin.get()
-    if not (sender and sender.chord):
+    """The key of the next call, if a chord or the report of an ending sends it."""
+    if (sender := origin.get()) is None:
         return None
     sender.calls[kind] += 1
-    return f"{sender.chord}:{sender.calls[kind]:012x}"
+    return f"{sender.keys}:{sender.calls[kind]:012x}"
 
 
 def is_unsent_body(task_ids: Any) -> bool:

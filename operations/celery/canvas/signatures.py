@@ -3,13 +3,18 @@
 from collections.abc import Mapping
 from typing import Any
 
-#: The member of a chord's body that identifies the chord. Celery copies the body to every part.
-MARK = "sekali"
+#: The option of a chord's body that identifies the chord. Celery copies the body to every part.
+MARK = "sekali_chord"
 
 
 def mark_of(body: Any) -> dict[str, Any]:
     """Empty for a chord that only Celery counts."""
-    return _member(body, MARK)
+    return _member(options_of(body), MARK)
+
+
+def unmarked(body: Any) -> dict[str, Any]:
+    options = {name: each for name, each in options_of(body).items() if name != MARK}
+    return {**body, "options": options}
 
 
 def options_of(signature: Any) -> dict[str, Any]:

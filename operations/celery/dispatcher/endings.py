@@ -2,37 +2,46 @@
 
 No tracer sees a task expire, be cancelled while it waits, or lose its last worker. The result
 backend, the task's chord and its ``link_error`` learn of that from here.
+
+That runs the project's code, so no transaction is open meanwhile. A dispatcher reserves the row by
+setting its ``sent_at`` to a time in the future, after which another one may take over.
 """
 
 import json
+import uuid
+from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any
 
 from billiard.einfo import ExceptionInfo
 from celery import signals, states
 from celery.app.task import Context
 from celery.utils.nodenames import gethostname
-from django.db import transaction
 from kombu.exceptions import KombuError
 
 from operations.celery.caller import results
 from operations.celery.calls import publishing
 from operations.celery.calls.message import Message
+from operations.celery.canvas.places import Origin
 from operations.celery.tasks import declaration, running, selection
 from operations.choices import State
-from operations.database import Row, execute, fetch_all, fetch_one
+from operations.database import Row, execute, fetch_all, fetch_one, persistently
 from operations.middleware import chain
 from operations.observability import logs
 from sekali.celery_kinds import CELERY_PREFIX
+from sekali.conf import conf
 
 log = logs.get_logger(__name__)
 
 BATCH = 200
 
+IS_UNRESERVED = "(sent_at > statement_timestamp()) IS NOT TRUE"
 #: Spelled as in the index.
 _IS_UNANNOUNCED = f"""
 announced IS NULL AND kind LIKE '{CELERY_PREFIX}%%' AND state IN ('dead', 'cancelled')
+AND {IS_UNRESERVED}
 """
 #: Only a worker of the project may unpickle.
 _UNANNOUNCED = f"""
@@ -41,20 +50,30 @@ WHERE {_IS_UNANNOUNCED} AND kind = ANY(%(kinds)s::text[])
   AND (%(may_unpickle)s OR payload #> '{{celery,sekali,opaque}}' IS NULL)
 ORDER BY finished_at LIMIT {BATCH}
 """  # noqa: S608
-#: Nobody waits for what an earlier release has ended long ago.
-_TAKE = f"""
-UPDATE operations_operation AS o SET announced = true
-WHERE id = (
-    SELECT id FROM operations_operation WHERE id = %(id)s AND ({_IS_UNANNOUNCED}) IS TRUE
-    FOR NO KEY UPDATE SKIP LOCKED
-)
-RETURNING id, kind, state, error, payload, attempts, captured, scope,
+#: The second try is the last, because an error callback may be what has ended the first. Nobody
+#: waits for what an earlier release has ended long ago.
+_RESERVE = f"""
+UPDATE operations_operation AS o
+SET sent_at = statement_timestamp() + make_interval(secs => %(length)s),
+    announced = CASE WHEN last_sent > finished_at THEN true END
+FROM (
+    SELECT sent_at AS last_sent FROM operations_operation
+    WHERE id = %(id)s AND ({_IS_UNANNOUNCED}) IS TRUE FOR NO KEY UPDATE SKIP LOCKED
+) AS free
+WHERE id = %(id)s
+RETURNING id, kind, state, error, payload, attempts, epoch, captured, scope, sent_at, last_sent,
+    canvas ->> 'id' AS canvas,
     ({running.LAST_NOTE.format(id="o.id")}) AS note,
     payload #> '{{celery,sekali}}' IS NULL
         AND finished_at < statement_timestamp() - interval '1 hour' AS is_forgotten,
     (SELECT outcome FROM operations_attempt
      WHERE operation_id = o.id AND epoch = o.epoch AND details -> 'celery' IS NOT NULL) AS traced
 """  # noqa: S608
+#: A replay may have taken the row meanwhile.
+_RELEASE = """
+UPDATE operations_operation SET announced = %(announced)s, sent_at = %(last_sent)s
+WHERE id = %(id)s AND sent_at = %(sent_at)s
+"""
 _ERASE_RESULTS = """
 UPDATE operations_operation SET result = NULL, returned = NULL WHERE id = ANY(ARRAY(
     SELECT id FROM operations_operation
@@ -71,12 +90,19 @@ def erase_old_results() -> None:
 def announce(kinds: list[str]) -> None:
     parameters = {"kinds": kinds, "may_unpickle": bool(running.workers)}
     for found in fetch_all(_UNANNOUNCED, parameters, indexed=True):
-        # The calls of ``link_error`` commit together with the mark.
-        with transaction.atomic():
-            row = fetch_one(_TAKE, found)
-            if row and _is_news(row) and not _try_to_tell(row):
-                transaction.set_rollback(True)
-                return
+        reserve = partial(fetch_one, _RESERVE, found | {"length": conf.SEKALI_CLAIM_TTL})
+        if (row := persistently(reserve)) is None:
+            continue
+        if not _is_news(row):
+            _release(row, announced=True)
+        elif not _try_to_tell(row):
+            _release(row, announced=None)
+            return
+
+
+def _release(row: Row, *, announced: bool | None) -> None:
+    parameters = {name: row[name] for name in ("id", "sent_at", "last_sent")}
+    persistently(partial(execute, _RELEASE, parameters | {"announced": announced}))
 
 
 def _is_news(row: Row) -> bool:
@@ -93,7 +119,7 @@ def is_backend_up(task: Any) -> bool:
     try:
         publishing.check_backend(task.backend)
     except Exception as error:  # noqa: BLE001
-        log.warning("result_backend_unavailable", extra={"reason": str(error)})
+        log.warning("result_backend_unavailable", extra={"task": task.name, "reason": str(error)})
         return False
     return True
 
@@ -103,17 +129,34 @@ def _try_to_tell(row: Row) -> bool:
     task = declaration.tasks[row["kind"]]
     if not is_backend_up(task):
         return False
-    try:
-        with transaction.atomic(), chain.inheriting(row["captured"], row["scope"]):
-            _tell(task, row)
-    except Exception:
-        log.exception("ending_not_announced", extra={"operation_id": str(row["id"])})
-        if running.has_backend(task):
-            task.backend.get_state(str(row["id"]))  # if this raises too, the next round tries again
+    sender = Origin(row["canvas"], keys=str(uuid.uuid5(row["id"], f"ending {row['epoch']}")))
+    with chain.inheriting(row["captured"], row["scope"]):
+        send_signal = None
+        try:
+            with sender.entered():
+                send_signal = _tell_backend(task, row)
+        except Exception as error:
+            about = {"task": task.name, "operation_id": str(row["id"]), "reason": str(error)}
+            log.exception("ending_not_announced", extra=about)
+            if not _responds(task, row):
+                return False
+        _release(row, announced=True)
+        if send_signal:
+            send_signal()  # last, since nothing could make its repetition harmless
     return True
 
 
-def _tell(task: Any, row: Row) -> None:
+def _responds(task: Any, row: Row) -> bool:
+    try:
+        if running.has_backend(task):
+            task.backend.get_state(str(row["id"]))
+    except Exception:  # noqa: BLE001  (each backend has its own)
+        return False
+    return True
+
+
+def _tell_backend(task: Any, row: Row) -> Callable[[], None]:
+    """That also tells the chord and ``link_error``. Returns what sends Celery's signal."""
     note = row["note"] if row["attempts"] else None
     message = Message.stored(task, running.next_call(row["payload"], note))
     args, kwargs, headers = message.request(task.app)
@@ -127,17 +170,27 @@ def _tell(task: Any, row: Row) -> None:
         is_expired = is_expired or (row["error"] or {}).get("category") == "expired"
         reason = "expired" if is_expired else "revoked"
         task.backend.mark_as_revoked(request.id, reason, request=request, store_result=stores)
-        how = {"terminated": False, "signum": None, "expired": is_expired}
-        signals.task_revoked.send(task, request=request, **how)
-        if selection.is_relayed(task) and task.app.conf.worker_send_task_events:
-            with suppress(KombuError), task.app.events.default_dispatcher() as events:
-                events.send("task-revoked", uuid=request.id, **how)
-        return
+        return partial(_signal_revocation, task, request, is_expired=is_expired)
     try:
         raise results.error_of(row)
     except Exception as error:  # noqa: BLE001
         task.backend.mark_as_failure(request.id, error, request=request, store_result=stores)
-        call = {"task_id": request.id, "args": args, "kwargs": kwargs}
+        return partial(_signal_failure, task, request, error)
+
+
+def _signal_revocation(task: Any, request: Any, *, is_expired: bool) -> None:
+    how = {"terminated": False, "signum": None, "expired": is_expired}
+    signals.task_revoked.send(task, request=request, **how)
+    if selection.is_relayed(task) and task.app.conf.worker_send_task_events:
+        with suppress(KombuError), task.app.events.default_dispatcher() as events:
+            events.send("task-revoked", uuid=request.id, **how)
+
+
+def _signal_failure(task: Any, request: Any, error: Exception) -> None:
+    call = {"task_id": request.id, "args": request.args, "kwargs": request.kwargs}
+    try:
+        raise error  # receivers may read ``sys.exc_info()``
+    except Exception:  # noqa: BLE001
         signals.task_failure.send(
             task, exception=error, traceback=None, einfo=ExceptionInfo(), **call
         )

@@ -1,0 +1,176 @@
+"""Listens to what Celery tells its result backend about chords.
+
+The caller only marks the body, of which every part carries a copy. A part that ends is counted in
+PostgreSQL first, and reaches Celery's own count only the first time.
+"""
+
+import uuid
+from collections.abc import Callable
+from contextlib import nullcontext, suppress
+from contextvars import ContextVar
+from functools import partial
+from typing import Any
+
+from celery import Signature, states
+from celery.backends.base import Backend
+from celery.result import ResultSet
+from django.db import IntegrityError, connection, transaction
+from kombu import serialization
+from kombu.exceptions import EncodeError
+from kombu.utils.encoding import ensure_bytes
+
+from operations.celery.caller import left_out
+from operations.celery.canvas import places, signatures, tally
+from operations.celery.canvas.body import Body, outage_logged
+from operations.celery.tasks import running, selection
+
+#: The chords whose headers this thread is sending, innermost last: each one's mark and results.
+_unsized: ContextVar[tuple[tuple[dict[str, Any], Any], ...]] = ContextVar("unsized", default=())
+#: A header that has raised stays there, until so many others have followed.
+_DEEPEST = 100
+
+
+def install(app: Any) -> None:
+    """Celery makes a backend for each thread, when that first needs one."""
+    make = app._get_backend
+    app._get_backend = lambda: _listen_to(make())
+    if app._backend is not None:
+        _listen_to(app._backend)
+
+
+def _listen_to(backend: Any) -> Any:
+    # Other backends count nothing. They poll with the task ``celery.chord_unlock``.
+    if getattr(backend.apply_chord, "__func__", None) is not Backend.apply_chord:
+        for name, hook in _HOOKS.items():
+            setattr(backend, name, partial(hook, backend, getattr(backend, name)))
+    return backend
+
+
+def _begin(
+    backend: Any, celerys: Callable[..., Any], header: Any, body: Any, **options: Any
+) -> Any:
+    group, results = header
+    if not left_out.why_without_store(backend.app):
+        parent = backend.app.current_worker_task
+        root = body.options.get("root_id") or (parent and parent.request.root_id)
+        canvas = places.canvas_id(root, {"chord": body, "group_id": group})
+        mark = {"id": str(_new_id(str(group))), "group": str(group), "canvas": canvas}
+        body.options[signatures.MARK] = mark
+        _unsized.set((*_unsized.get()[-_DEEPEST:], (mark, results)))
+    if not (running.current.get() or places.origin.get()):
+        return celerys(header, body, **options)
+    # django-celery-results refuses a chord that a lost worker has already begun.
+    savepoint = transaction.atomic() if connection.in_atomic_block else nullcontext()
+    with suppress(IntegrityError), savepoint:
+        return celerys(header, body, **options)
+    return None
+
+
+def _new_id(group: str) -> uuid.UUID:
+    """A frozen chord may be called twice. But what repeats a lost worker's call is the same one."""
+    if sender := places.origin.get():
+        return uuid.uuid5(uuid.UUID(sender.keys), group)
+    if run := running.current.get():
+        run.follow_ups[group] += 1
+        call = group, running.replays(run.claim), run.request.get("retries"), run.follow_ups[group]
+        return uuid.uuid5(run.claim.id, repr(call))
+    return uuid.uuid4()
+
+
+def _set_size(_backend: Any, celerys: Callable[..., Any], group_id: Any, chord_size: int) -> Any:
+    """Celery sends the last part next. Only that one carries what grows with the header."""
+    unsized = _unsized.get()
+    if unsized and unsized[-1][0]["group"] == str(group_id):
+        mark, results = unsized[-1]
+        _unsized.set(unsized[:-1])
+        mark["size"] = chord_size
+        if any(isinstance(each, ResultSet) for each in results):
+            mark["layout"] = _layout(results)
+    return celerys(group_id, chord_size)
+
+
+def _layout(results: Any) -> list[Any]:
+    """A part that ends with a group gives the body a list of its own."""
+    return [_layout(each) if isinstance(each, ResultSet) else str(each.id) for each in results]
+
+
+def _add_part(backend: Any, celerys: Callable[..., Any], *args: Any, **options: Any) -> None:
+    celerys(*args, **options)
+    task = backend.app.current_worker_task
+    if task and (mark := _mark_of(backend, task.request)):
+        with outage_logged(task.name):
+            tally.add_part(mark, task)
+            return
+        # With a size that is too small, the body would run early. Leave the chord to Celery.
+        del task.request.chord["options"][signatures.MARK]
+
+
+def _count(
+    backend: Any, celerys: Callable[..., Any], request: Any, state: str, result: Any, **options: Any
+) -> Any:
+    if not (mark := _mark_of(backend, request)):
+        return celerys(request, state, result, **options)
+    is_complete = False
+    if task := _durable_task(backend.app, request):
+        with outage_logged(task.name), suppress(EncodeError):  # Celery has its own response to that
+            count = tally.report(mark, task, _ending(backend, task, request, state, result))
+            if not (count and count["is_first"]):
+                return None
+            is_complete = count["is_complete"]
+    body = Body(backend.app, request.chord, is_complete=is_complete)
+    return celerys(_WithBody(request, body.signature), state, result, **options)
+
+
+def _mark_of(backend: Any, request: Any) -> dict[str, Any] | None:
+    mark = signatures.mark_of(request.chord)
+    # A worker without these hooks passes the mark of one chord on to the next.
+    is_own = mark.get("group") == str(request.group) and request.id
+    return mark if is_own and not left_out.why_without_store(backend.app) else None
+
+
+def _durable_task(app: Any, request: Any) -> Any:
+    """Nothing is stored about a task that the project has left to Celery."""
+    if run := running.run_of(request.id):
+        return run.task
+    task = app.tasks.get(getattr(request, "task_name", None) or getattr(request, "task", None))
+    return task if task and selection.is_relayed(task) and selection.is_durable(task) else None
+
+
+def _ending(backend: Any, task: Any, request: Any, state: str, result: Any) -> tally.Ending:
+    context = None
+    if run := running.current.get():
+        ids = {"parent_id": str(request.id), "root_id": str(request.root_id or request.id)}
+        context = {"captured": run.claim.row.captured, "scope": run.claim.scope, "ids": ids}
+    encoded = ensure_bytes(backend.encode([backend.encode_result(result, state)]))
+    succeeded = state not in states.EXCEPTION_STATES
+    ending = tally.Ending(str(request.id), request.group_index or 0, succeeded, encoded, context)
+    if "size" in signatures.mark_of(request.chord):
+        # No other serializer restores the class.
+        ending.serializer = "pickle" if isinstance(request.chord, Signature) else task.serializer
+        ending.body = ensure_bytes(serialization.dumps(request.chord, ending.serializer)[2])
+    return ending
+
+
+class _WithBody:
+    """A request with another ``chord``."""
+
+    def __init__(self, request: Any, chord: Any) -> None:
+        self._request, self.chord = request, chord
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._request, name)
+
+
+def _fail(_backend: Any, celerys: Callable[..., Any], callback: Any, exc: Any = None) -> Any:
+    report = partial(celerys, callback, exc)
+    body = getattr(callback, "sekali_body", None)
+    return body.fail(report) if body else report()
+
+
+_HOOKS: dict[str, Callable[..., Any]] = {
+    "apply_chord": _begin,
+    "set_chord_size": _set_size,
+    "add_to_chord": _add_part,
+    "on_chord_part_return": _count,
+    "chord_error_from_stack": _fail,
+}
