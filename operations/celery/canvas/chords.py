@@ -13,6 +13,7 @@ from typing import Any
 
 from celery import Signature, states
 from celery.backends.base import Backend
+from celery.backends.redis import RedisBackend
 from celery.result import ResultSet
 from django.db import IntegrityError, connection, transaction
 from kombu import serialization
@@ -23,6 +24,7 @@ from operations.celery.caller import left_out
 from operations.celery.canvas import places, signatures, tally
 from operations.celery.canvas.body import Body, outage_logged
 from operations.celery.tasks import running, selection
+from operations.dispatch import duties
 
 #: The chords whose headers this thread is sending, innermost last: each one's mark and results.
 _unsized: ContextVar[tuple[tuple[dict[str, Any], Any], ...]] = ContextVar("unsized", default=())
@@ -31,7 +33,9 @@ _DEEPEST = 100
 
 
 def install(app: Any) -> None:
-    """Celery makes a backend for each thread, when that first needs one."""
+    duties.add("operations.celery.canvas.overdue.finish", every=1)
+    duties.add("operations.celery.canvas.overdue.review", every=10)
+    # Celery makes a backend for each thread, when that first needs one.
     make = app._get_backend
     app._get_backend = lambda: _listen_to(make())
     if app._backend is not None:
@@ -56,6 +60,8 @@ def _begin(
         canvas = places.canvas_id(root, {"chord": body, "group_id": group})
         mark = {"id": str(_new_id(str(group))), "group": str(group), "canvas": canvas}
         body.options[signatures.MARK] = mark
+        if isinstance(backend, RedisBackend) and type(results) is not list:
+            results = ()  # those of a generator, which this backend neither reads nor nests
         _unsized.set((*_unsized.get()[-_DEEPEST:], (mark, results)))
     if not (running.current.get() or places.origin.get()):
         return celerys(header, body, **options)

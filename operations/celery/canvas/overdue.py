@@ -1,6 +1,7 @@
 """The dispatcher finishes the chords that Celery has not, and deletes those that nothing needs."""
 
 import time
+from contextlib import suppress
 from typing import Any
 
 from celery.exceptions import ChordError
@@ -68,7 +69,7 @@ SELECT FROM due
 
 def review() -> None:
     until = time.monotonic() + 1
-    while selection.applications and time.monotonic() < until:
+    while time.monotonic() < until:
         if execute(_REVIEW, {}, indexed=True) < BATCH:
             return
 
@@ -111,15 +112,16 @@ def _finish(app: Any, chord: Row) -> None:
             if not is_complete:
                 cause = app.backend.exception_to_python(parts[0][1])
                 raise ChordError(f"Dependency {parts[0][0]} raised {cause!r}") from cause
-            layout = signatures.mark_of(marked).get("layout")
-            results = _arranged(layout, dict(parts)) if layout else [each for _, each in parts]
-            _send(body, results, context.get("ids", {}))
+            _send(body, signatures.mark_of(marked), parts, context.get("ids", {}))
         except ChordError as error:
             app.backend.chord_error_from_stack(body.signature, error)
 
 
-def _send(body: Body, results: list[Any], ids: dict[str, str]) -> None:
+def _send(body: Body, mark: Row, parts: list[tuple[str, Any]], ids: dict[str, str]) -> None:
     log.info("chord_body_overdue", extra={"task": body.signature.task})
+    results = [result for _, result in parts]
+    with suppress(KeyError):  # it has no layout, or a part was replaced under another id
+        results = _arranged(mark["layout"], dict(parts))
     try:
         body.send(results, **ids)
     except Exception as error:

@@ -14,6 +14,9 @@ from operations.celery.calls.message import OWN, request_id_of
 from operations.celery.canvas import signatures
 from operations.celery.tasks import running
 
+#: Spelled as in the index.
+IN_CANVAS = "canvas IS NOT NULL AND canvas ->> 'id' = %(canvas)s"
+
 
 @dataclass
 class Origin:
@@ -49,14 +52,20 @@ def place_of(headers: Mapping[str, Any], options: Mapping[str, Any]) -> dict[str
     root = None if headers.get("root_id") == headers["id"] else headers.get("root_id")
     if not (parent or group or root or options.get("chain") or options.get("link")):
         return None
+    mark = signatures.mark_of(options.get("chord"))
     ids = {
         "id": canvas_id(root, options) or headers["id"],
         "parent": parent,
         "group": group,
-        "part_of": signatures.mark_of(options.get("chord")).get("id"),
+        "part_of": mark.get("id"),
         "body_of": sender and sender.chord,
     }
-    return {name: request_id_of(str(id)) for name, id in ids.items() if id}
+    place: dict[str, Any] = {name: request_id_of(str(id)) for name, id in ids.items() if id}
+    if mark:
+        place["body"] = signatures.name_of(options["chord"])
+    if "size" in mark:
+        place["size"] = mark["size"]
+    return place
 
 
 def canvas_id(root: Any, options: Mapping[str, Any]) -> str | None:

@@ -35,6 +35,13 @@ def tasks_of(signature: Any) -> list[Any]:
     return tasks_of(tasks) if type_of(tasks) == "group" else listed(tasks)
 
 
+def name_of(signature: Any) -> str:
+    """That of its first task."""
+    while type_of(signature) and (tasks := tasks_of(signature)):
+        signature = tasks[0]
+    return str(signature.get("task"))
+
+
 def listed(signatures: Any) -> list[Any]:
     """Celery takes one signature wherever it takes several."""
     if isinstance(signatures, list | tuple):

@@ -1,0 +1,242 @@
+"""A canvas as boxes: the calls that are stored, and the links that they have not sent yet."""
+
+import uuid
+from collections import Counter, defaultdict
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import Any
+
+from operations.celery.caller import results
+from operations.celery.calls.message import request_id_of
+from operations.celery.canvas import signatures
+from operations.celery.canvas.places import IN_CANVAS
+from operations.choices import State
+from operations.database import Row, fetch_all, fetch_one
+from operations.models import Operation
+from operations.observability.durations import duration
+from sekali.celery_kinds import CELERY_PREFIX
+
+#: More calls than this after the same predecessor share one box.
+SIDE_BY_SIDE = 5
+#: A task that calls itself has a canvas without end.
+MOST_CALLS, MOST_BOXES = 25_000, 100
+NOT_SENT = "not sent"
+#: The first that a box has gives it its colour.
+STATES = ("dead", "failed", "cancelled", "running", "pending", "done", NOT_SENT)
+
+_COLUMNS = f"""
+id, seq, state, COALESCE(canvas, '{{}}') AS place, payload #>> '{{celery,id}}' AS task_id,
+COALESCE(payload #>> '{{celery,task}}', substr(kind, {len(CELERY_PREFIX) + 1})) AS name,
+CASE WHEN state <> 'pending' THEN
+    extract(epoch FROM COALESCE(finished_at, statement_timestamp()) - started_at)::float8
+END AS seconds
+"""
+_CALLS = (
+    f"SELECT {_COLUMNS} FROM operations_operation WHERE {IN_CANVAS} ORDER BY seq LIMIT %(most)s"  # noqa: S608
+)
+#: It was a plain call, until it called others.
+_ROOT = f"""
+SELECT {_COLUMNS} FROM operations_operation WHERE {results.OF_TASK} AND canvas IS NULL
+ORDER BY seq DESC LIMIT 1
+"""  # noqa: S608
+_LINKS = """
+SELECT payload #> '{celery,callbacks}' AS link, payload #> '{celery,chain}' AS chain,
+    payload #> '{celery,chord}' AS chord
+FROM operations_operation WHERE id = %(id)s
+"""
+
+
+@dataclass(eq=False)
+class Call:
+    id: uuid.UUID
+    seq: int
+    state: str
+    place: dict[str, Any]
+    task_id: str | None
+    name: str
+    seconds: float | None
+
+
+@dataclass(eq=False)
+class Box:
+    name: str
+    after: list["Box"]
+    calls: list[Call] = field(default_factory=list)
+    unsent: int = 0
+
+    @property
+    def counts(self) -> dict[str, int]:
+        counts = Counter(call.state for call in self.calls) + Counter({NOT_SENT: self.unsent})
+        return {state: counts[state] for state in STATES if counts[state]}
+
+    @property
+    def size(self) -> int:
+        return len(self.calls) + self.unsent
+
+    @property
+    def summary(self) -> str:
+        if self.size > 1:
+            return ", ".join(f"{count:,} {state}" for state, count in self.counts.items())
+        if not self.calls:
+            return NOT_SENT
+        (call,) = self.calls
+        return call.state + ("" if call.seconds is None else f", {duration(call.seconds)}")
+
+
+@dataclass
+class Join:
+    """A chord whose body has no stored call."""
+
+    #: None if only Celery counts it.
+    id: str | None
+    body: str
+    #: The first boxes of the body share this list as their ``after``.
+    parts: list[Box]
+
+
+class Outline:
+    def __init__(self, canvas: str) -> None:
+        self.id = canvas
+        rows = fetch_all(_CALLS, {"canvas": canvas, "most": MOST_CALLS + 1})
+        self.is_cut = len(rows) > MOST_CALLS
+        self.calls = [Call(**row) for row in results.about_task(_ROOT, canvas) + rows[:MOST_CALLS]]
+        self.boxes: list[Box] = []
+        self.joins: dict[str, Join] = {}
+        self._sent_bodies = {call.place.get("body_of") for call in self.calls}
+        self._add_calls()
+        if not self.is_cut:
+            self._add_unsent()
+
+    @classmethod
+    def of(cls, operation: Operation) -> "Outline | None":
+        """None unless it is a call that is linked to another."""
+        outline = cls(id) if (id := canvas_of(operation)) else None
+        return outline if outline and sum(box.size for box in outline.boxes) > 1 else None
+
+    def _add_calls(self) -> None:
+        box_of: dict[Call, Box] = {}
+        for stage in _stages(self.calls):
+            siblings: dict[tuple[Box, ...], list[Call]] = defaultdict(list)
+            for before, calls in stage:
+                siblings[tuple(dict.fromkeys(box_of[call] for call in before))] += calls
+            for after, calls in siblings.items():
+                for some in [calls] if len(calls) > SIDE_BY_SIDE else [[call] for call in calls]:
+                    if self._is_full():
+                        return
+                    self.boxes.append(Box(_names(call.name for call in some), list(after), some))
+                    box_of |= dict.fromkeys(some, self.boxes[-1])
+
+    def _is_full(self) -> bool:
+        self.is_cut |= (is_full := len(self.boxes) >= MOST_BOXES)
+        return is_full
+
+    def _add_unsent(self) -> None:
+        """The first unfinished call in a box stands for the others."""
+        stored = self.boxes.copy()
+        for box in stored:
+            if unfinished := [call for call in box.calls if call.state != State.DONE]:
+                links = fetch_one(_LINKS, {"id": unfinished[0].id}) or {}
+                self._follow(links, [box], len(unfinished))
+        # A part that is pickled, or has succeeded, has only the name of its body.
+        for box in stored:
+            bodies = {call.place.get("part_of"): call.place.get("body") for call in box.calls}
+            for id, name in bodies.items():
+                if id:
+                    self._join({"task": name, "options": {signatures.MARK: {"id": id}}}, [box])
+
+    def _follow(self, options: Row, ends: list[Box], count: int) -> list[Box]:
+        """Add what these options of a call send after it. Returns the last boxes of its chain."""
+        for link in signatures.listed(options.get("link")):
+            self._expand(link, ends, count)
+        for body in signatures.listed(options.get("chord")):
+            self._join(body, ends)
+        for link in reversed(signatures.listed(options.get("chain"))):
+            ends = self._expand(link, ends, count)
+        return ends
+
+    def _join(self, body: Any, parts: list[Box]) -> None:
+        id = signatures.mark_of(body).get("id")
+        key = str(id or signatures.options_of(body).get("task_id"))
+        if join := self.joins.get(key):
+            join.parts += [box for box in parts if box not in join.parts]
+        elif key not in self._sent_bodies:
+            self.joins[key] = join = Join(id and key, signatures.name_of(body), parts.copy())
+            self._expand(body, join.parts, 1)
+
+    def _expand(
+        self, signature: Any, after: list[Box], count: int, *, joins: bool = True
+    ) -> list[Box]:
+        """Add the boxes of a signature, and return the last ones.
+
+        :param joins: False inside a signature that names the chord's body itself
+        """
+        options, type = signatures.options_of(signature), signatures.type_of(signature)
+        tasks = signatures.tasks_of(signature)
+        if self._is_full():
+            return []
+        if type == "chain":
+            for task in tasks:
+                after = self._expand(task, after, count, joins=joins)
+        elif type in ("group", "chord"):
+            if len(tasks) > SIDE_BY_SIDE:
+                after = self._unsent(map(signatures.name_of, tasks), after, count * len(tasks))
+            elif tasks:
+                after = [
+                    end for each in tasks for end in self._expand(each, after, count, joins=False)
+                ]
+            if type == "chord":
+                after = self._expand(signatures.body_of(signature), after, count, joins=joins)
+        else:
+            after = self._unsent([signatures.name_of(signature)], after, count)
+        return self._follow(options if joins else options | {"chord": None}, after, count)
+
+    def _unsent(self, names: Iterable[str], after: list[Box], count: int) -> list[Box]:
+        self.boxes.append(Box(_names(names), after, unsent=count))
+        return self.boxes[-1:]
+
+    def in_order(self) -> list[Box]:
+        """Each box after those that lead to it, and one branch after the other."""
+        ordered: list[Box] = []
+        stack = [box for box in reversed(self.boxes) if not box.after]
+        while stack:
+            ordered.append(last := stack.pop())
+            following = (box for box in reversed(self.boxes) if last in box.after)
+            stack += [box for box in following if set(box.after).issubset(ordered)]
+        return ordered
+
+
+def canvas_of(operation: Operation) -> str | None:
+    return str(operation.canvas["id"]) if operation.canvas else task_id_of(operation)
+
+
+def task_id_of(operation: Operation) -> str | None:
+    """As the places of other calls have it."""
+    request = operation.kind.startswith(CELERY_PREFIX) and operation.payload.get("celery")
+    return request_id_of(str(request.get("id"))) if isinstance(request, dict) else None
+
+
+def _stages(calls: list[Call]) -> list[list[tuple[list[Call], list[Call]]]]:
+    """By their distance from the start: some calls, and those that they have led to."""
+    latest: dict[str, Call] = {}  # a replacement has the id of the task that it replaces
+    parts: dict[Any, dict[str, Call]] = defaultdict(dict)
+    depth: dict[Call, int] = {}
+    families: dict[Any, tuple[int, list[Call], list[Call]]] = {}
+    for call in calls:
+        chord, parent = call.place.get("body_of", ""), latest.get(call.place.get("parent", ""))
+        key = chord if chord in parts else parent
+        if key not in families:
+            before = list(parts[chord].values()) if chord in parts else [parent] if parent else []
+            families[key] = max((depth[each] + 1 for each in before), default=0), before, []
+        depth[call], _, siblings = families[key]
+        siblings.append(call)
+        task_id = request_id_of(str(call.task_id))
+        latest[task_id] = parts[call.place.get("part_of")][task_id] = call
+    stages = defaultdict(list)
+    for distance, before, siblings in families.values():
+        stages[distance].append((before, siblings))
+    return [stages[distance] for distance in sorted(stages)]
+
+
+def _names(names: Iterable[str]) -> str:
+    first, *others = dict.fromkeys(names)
+    return f"{first} and {len(others)} more" if others else first

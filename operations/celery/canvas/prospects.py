@@ -1,0 +1,145 @@
+"""Says in words where a canvas stands, and what a replay would set off."""
+
+import uuid
+from collections import Counter
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass
+
+from django.db.models import QuerySet
+from django.template.defaultfilters import pluralize
+
+from operations.celery.canvas.outline import Box, Call, Join, Outline
+from operations.choices import OPEN, LetterState, State
+from operations.models import Chord, DeadLetter, Operation
+
+#: A preview reads so many canvases, which it finds among so many dead letters.
+PREVIEWED, SEARCHED = 3, 1_000
+#: Failed calls that are listed by name.
+LISTED = 20
+
+
+@dataclass(frozen=True)
+class Prospect:
+    text: str
+    needs_attention: bool = True
+
+
+def of_chords(outline: Outline) -> list[Prospect]:
+    """One for each chord whose body has no call."""
+    joins = () if outline.is_cut else outline.joins.values()
+    return list(dict.fromkeys(_of_chord(join) for join in joins))
+
+
+def _of_chord(join: Join, replayed: Collection[uuid.UUID] = ()) -> Prospect:
+    count = Chord.objects.defer("body").filter(pk=join.id).first() if join.id else None
+    calls, body = _awaited(join), f"The chord's body {join.body}"
+    states = Counter(call.state for call in calls if call.id not in replayed)
+    if count and count.state == "sent":
+        return Prospect(f"{body} was sent, but has no stored call.", needs_attention=False)
+    if count and count.state == "refused":
+        return Prospect(f"{body} could not be called. Its result has the error.")
+    if lost := states[State.FAILED] + states[State.CANCELLED]:
+        return Prospect(
+            f"{body} cannot run: {_calls(lost)} before it {pluralize(lost, 'was,were')} "
+            "discarded or cancelled, or ended with an expected error."
+        )
+    if not _can_count(join, count):
+        why = "a part is not durable, or its result was not stored"
+        why = why if join.id else "Sekali does not count this chord"
+        if any(call.state == State.DEAD for call in calls):
+            return Prospect(f"{body} cannot run, even after a replay: {why}.")
+        return Prospect(f"{body} has no stored call, and only Celery can send it: {why}.", False)
+    if dead := states[State.DEAD]:
+        others = "other dead" if replayed else "dead"
+        return Prospect(f"{body} waits for the replay of {_calls(dead, others)}.")
+    rest = sum(states[state] for state in OPEN)
+    if replayed:
+        others = f", after {_calls(rest, 'unfinished')}" if rest else ""
+        return Prospect(f"{body} runs if this replay succeeds{others}.", needs_attention=False)
+    text = f"waits for {_calls(rest, 'unfinished')}" if rest else "is about to be sent"
+    return Prospect(f"{body} {text}.", needs_attention=False)
+
+
+def _awaited(join: Join) -> list[Call]:
+    """The stored parts, and the calls that have yet to send the others."""
+    calls, seen = [], set()
+    stack = [(box, True) for box in join.parts]
+    while stack:
+        box, is_part = stack.pop()
+        if (box, is_part) not in seen:
+            seen.add((box, is_part))
+            calls += [c for c in box.calls if not is_part or c.place.get("part_of") == join.id]
+            stack += [(before, False) for before in box.after if box.unsent]
+    return list(dict.fromkeys(calls))
+
+
+def _can_count(join: Join, count: Chord | None) -> bool:
+    """Whether the results that are stored, and those that may still come, are all."""
+    if join.id is None or any(box.unsent for box in join.parts):
+        return join.id is not None
+    parts = _awaited(join)
+    size = (count and count.size) or max((call.place.get("size", 0) for call in parts), default=0)
+    stored = count.succeeded - count.added if count else 0
+    return 0 < size <= stored + sum(call.state != State.DONE for call in parts)
+
+
+def _calls(count: int, adjective: str = "") -> str:
+    return " ".join(filter(None, (f"{count:,}", adjective, f"call{pluralize(count)}")))
+
+
+def after_replay(letters: QuerySet[DeadLetter]) -> list[str]:
+    """What follows if these dead letters are replayed with success."""
+    letters = letters.filter(state=LetterState.OPEN)
+    first = Operation.objects.filter(pk__in=letters.values("operation")[:SEARCHED])
+    places = first.filter(canvas__isnull=False).values_list("canvas", flat=True)
+    canvases = list(dict.fromkeys(place["id"] for place in places if place))
+    sentences: list[str] = []
+    for outline in map(Outline, canvases[:PREVIEWED]):
+        dead = [call.id for call in outline.calls if call.state == State.DEAD]
+        replayed = letters.filter(operation__in=dead).values_list("operation", flat=True)
+        sentences += _consequences(outline, set(replayed))
+    if len(canvases) > PREVIEWED:
+        sentences.append(
+            "Further calls belong to other canvases, which also go on if they succeed."
+        )
+    return list(dict.fromkeys(sentences))
+
+
+def _consequences(outline: Outline, replayed: set[uuid.UUID]) -> Iterator[str]:
+    if outline.is_cut:
+        yield "The rest of a canvas runs if this replay succeeds. It is too large to show."
+        return
+    joins = outline.joins.values()
+    for box in outline.boxes:
+        if box.unsent and not any(box.after is join.parts for join in joins):
+            for before in box.after:
+                if any(call.id in replayed for call in before.calls):
+                    yield f"If {before.name} succeeds, its canvas goes on with {box.name}."
+    for join in joins:
+        if any(call.id in replayed for call in _awaited(join)):
+            yield _of_chord(join, replayed).text
+
+
+def failed_in(box: Box) -> list[Call]:
+    """The first failed calls of a box that stands for many."""
+    failed = [call for call in box.calls if call.state in (State.DEAD, State.FAILED)]
+    return failed[:LISTED] if box.size > 1 else []
+
+
+def tree(operation: Operation) -> list[str]:
+    """The lines that show its canvas at the command line. ``+`` begins a parallel branch."""
+    if (outline := Outline.of(operation)) is None:
+        return []
+    lines, levels = [f"Canvas {outline.id}"], dict[Box, int]()
+    for box in outline.in_order():
+        is_branch = sum(other.after == box.after for other in outline.boxes) > 1
+        level = min((levels[before] for before in box.after), default=0)
+        levels[box] = max(level - (len(box.after) > 1), 0) + is_branch
+        indent = "  " * (levels[box] + 1)
+        id = f"  {box.calls[0].task_id}" if len(box.calls) == 1 else ""
+        here = "  (this call)" if id and box.calls[0].id == operation.pk else ""
+        lines.append(f"{indent}{'+' if is_branch else '>'} {box.name}: {box.summary}{id}{here}")
+        lines += [f"{indent}    {call.state}  {call.task_id}" for call in failed_in(box)]
+    if outline.is_cut:
+        lines.append("  Only the beginning of this canvas is shown.")
+    return lines + [f"  {prospect.text}" for prospect in of_chords(outline)]
