@@ -202,6 +202,11 @@ def registered(names: Iterable[str]) -> list[Dependency]:
     return [_registered[name] for name in names if name in _registered]
 
 
+def names() -> list[str]:
+    """The names of the dependencies of this process."""
+    return sorted(_registered)
+
+
 def list_statuses() -> list[DependencyStatus]:
     """The status of every dependency of this process, by name.
 
@@ -209,4 +214,4 @@ def list_statuses() -> list[DependencyStatus]:
 
     :raises SharedStateUnavailable: that server does not answer
     """
-    return [_registered[name].status() for name in sorted(_registered)]
+    return [_registered[name].status() for name in names()]

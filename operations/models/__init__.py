@@ -22,6 +22,7 @@ from operations.models.operation import Heartbeat, Operation
 from operations.models.owner_quota import OwnerQuota
 from operations.models.rate import RateStart as RateStart
 from operations.models.rate import ThrottledKey as ThrottledKey
+from operations.models.receipt import Receipt as Receipt
 from operations.models.replay_run import ReplayItem, ReplayRun, ReplayRunKey
 from operations.models.schedule import Schedule
 from operations.models.step import Signal, Step

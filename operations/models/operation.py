@@ -94,6 +94,7 @@ class Operation(PinnedModel):
     deployment = models.TextField(null=True, help_text="Who sends this call. Empty: anybody.")  # noqa: DJ001
     queue = models.TextField(null=True, help_text="The queue of a call's next message.")  # noqa: DJ001
     canvas = models.JSONField(null=True, help_text="A call's place among those linked to it.")
+    unclaimed = models.SmallIntegerField(null=True, help_text="Messages taken without a claim.")
 
     class Meta(PinnedModel.Meta):
         permissions: ClassVar = [
@@ -154,6 +155,15 @@ class Operation(PinnedModel):
                 fields=["kind", "sent_at"],
                 condition=IN_LINE & Q(sent_at__isnull=False),
                 name="operations_in_broker",
+            ),
+            # The same for Celery tasks, by queue; see ``celery.dispatcher.lost_calls``.
+            models.Index(
+                Func(template="COALESCE(deployment, '')", output_field=models.TextField()),
+                Func(template="COALESCE(queue, '')", output_field=models.TextField()),
+                F("priority"),
+                F("due_at"),
+                condition=IN_LINE & Q(kind__startswith="celery:", sent_at__isnull=False),
+                name="operations_in_queue",
             ),
             # The next operation on a resource.
             models.Index(

@@ -6,7 +6,7 @@ from collections import Counter
 
 from operations.observability import logs, process_counts
 from operations.observability.metrics import UNCLAIMED
-from operations.states import operation_errors
+from operations.states import deployments, operation_errors
 from operations.states.cancellation import cancel_where
 from operations.states.next_up import wake_on_commit
 from operations.states.shared_sql import IS_EXPIRED
@@ -18,7 +18,8 @@ BATCH = 2_000
 #: ``FOR UPDATE`` passes over one that an open transaction has joined, and so gives a new deadline.
 _OVERDUE = f"""o.id = ANY(ARRAY(
     SELECT id FROM operations_operation AS o
-    WHERE {IS_EXPIRED} AND finished_at IS NULL AND (%(id)s::uuid IS NULL OR id = %(id)s::uuid)
+    WHERE {IS_EXPIRED} AND finished_at IS NULL
+      AND (%(id)s::uuid IS NULL AND {deployments.IS_OURS} OR id = %(id)s::uuid)
     ORDER BY expires_at LIMIT {BATCH} FOR UPDATE SKIP LOCKED
 ))"""
 
@@ -26,7 +27,7 @@ _OVERDUE = f"""o.id = ANY(ARRAY(
 def expire(id: uuid.UUID | None = None) -> int:
     """Cancel a batch of the operations whose deadline has passed, or this one. Returns how many."""
     error = json.dumps(operation_errors.of_expiry())
-    rows = cancel_where(_OVERDUE, indexed=True, id=id, error=error)
+    rows = cancel_where(_OVERDUE, indexed=True, id=id, error=error, **deployments.parameters())
     wake_on_commit(row["resource"] for row in rows)
     for kind, count in Counter(row["kind"] for row in rows).items():
         log.info("operations_expired", extra={"kind": kind, "count": count})

@@ -12,17 +12,18 @@ from typing import NamedTuple
 
 from operations.database import execute, fetch_all
 from operations.kinds import Kind, registry
-from operations.states import claims, next_up
+from operations.states import claims, deployments, next_up
+from operations.states.deployments import IS_OURS
 from operations.states.messages import Envelope, messages
 from operations.states.next_up import LANE
 from operations.states.shared_sql import IN_LINE, IS_DUE
 from sekali.conf import conf
 
-WAKE_SLEEPERS = """
+WAKE_SLEEPERS = f"""
 UPDATE operations_operation SET asleep = false WHERE id = ANY(ARRAY(
     SELECT id FROM operations_operation
     WHERE asleep AND finished_at IS NULL AND due_at <= statement_timestamp()
-      AND kind <> ALL(%(served)s::text[])
+      AND kind <> ALL(%(served)s::text[]) AND {IS_OURS}
     ORDER BY due_at LIMIT %(limit)s FOR NO KEY UPDATE SKIP LOCKED
 ))
 RETURNING kind
@@ -36,7 +37,8 @@ def wake_sleepers(limit: int) -> int:
     """
     woken: list[str] = []
     while True:
-        rows = fetch_all(WAKE_SLEEPERS, {"limit": limit, "served": list(set(woken))}, indexed=True)
+        parameters = {"limit": limit, "served": list(set(woken)), **deployments.parameters()}
+        rows = fetch_all(WAKE_SLEEPERS, parameters, indexed=True)
         woken += (row["kind"] for row in rows)
         if not rows or len(rows) < limit:
             return len(woken)
@@ -100,11 +102,11 @@ def due() -> dict[str, Due]:
 #: ``IS TRUE`` keeps the planner on the primary key.
 _MARK_SENT = f"""
 UPDATE operations_operation
-SET sent_at = statement_timestamp(), parked = false,
+SET sent_at = statement_timestamp(), parked = false, unclaimed = NULL,
     due_at = statement_timestamp() + %(lost_after)s * interval '1 second'
 WHERE id = ANY(ARRAY(
     SELECT id FROM operations_operation AS o
-    WHERE id = ANY(%(ids)s::uuid[]) AND ({IS_DUE}) IS TRUE
+    WHERE id = ANY(%(ids)s::uuid[]) AND ({IS_DUE}) IS TRUE AND {IS_OURS}
     ORDER BY array_position(%(ids)s::uuid[], id) LIMIT %(limit)s FOR NO KEY UPDATE SKIP LOCKED
 ))
 RETURNING id, kind, sent_at
@@ -115,13 +117,15 @@ def enqueue_due(
     kinds: Sequence[str],
     limit: int,
     *,
+    paused_queues: Sequence[str] = (),  # noqa: ARG001
     sendable: object = None,  # noqa: ARG001
     passing_over: object = (),  # noqa: ARG001
     counted: bool = False,  # noqa: ARG001
 ) -> list[Envelope]:
     """Mark up to ``limit`` operations that can start as sent, and return their messages in order.
 
-    The keyword arguments are deprecated and ignored.
+    Calls for ``paused_queues`` stay where they are. The other keyword arguments are
+    deprecated and ignored.
     """
     marked: list[Envelope] = []
     for name in kinds:
@@ -132,6 +136,7 @@ def enqueue_due(
             lanes = {row["id"]: row["lane"] for row in rows}
             age = conf.SEKALI_LOST_MESSAGE_AGE
             parameters = {"ids": list(lanes), "limit": most - len(marked), "lost_after": age}
+            parameters |= deployments.parameters()
             sent = {row["id"]: row for row in fetch_all(_MARK_SENT, parameters, indexed=True)}
             marked += messages(sent[id] for id in lanes if id in sent)
             if kind.unique and len(sent) < len(lanes):
@@ -147,7 +152,7 @@ def enqueue_due(
 _MOST_MESSAGES = f"""
 SELECT most - (
     SELECT count(*) FROM operations_operation
-    WHERE kind = %(kind)s AND {IN_LINE} AND sent_at IS NOT NULL
+    WHERE kind = %(kind)s AND {IN_LINE} AND sent_at IS NOT NULL AND {IS_OURS}
 ) AS most
 FROM LEAST(%(starts)s::int, (
     SELECT LEAST(ceil(rate)::int, max_running) FROM operations_kindcontrol WHERE kind = %(kind)s
@@ -158,7 +163,8 @@ FROM LEAST(%(starts)s::int, (
 def _most_messages(kind: Kind, otherwise: int) -> int:
     """More messages than a limit allows at once would only be refused, and sent again."""
     starts = kind.parsed_rate.starts if kind.parsed_rate and not kind.rate_key else None
-    rows = fetch_all(_MOST_MESSAGES, {"kind": kind.name, "starts": starts}, indexed=True)
+    parameters = {"kind": kind.name, "starts": starts, **deployments.parameters()}
+    rows = fetch_all(_MOST_MESSAGES, parameters, indexed=True)
     return int(rows[0]["most"]) if rows else otherwise
 
 

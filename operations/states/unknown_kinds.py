@@ -2,28 +2,23 @@
 
 Two kinds of process can notice. A worker learns it from a message, and starts the clock of that
 operation. A dispatcher sends no message for a kind that it does not know, and starts the clock of
-the kind. When either clock passes ``SEKALI_DEFER_LIMIT``, ``_GIVE_UP`` makes the dead letters.
+the kind. When either clock passes ``SEKALI_DEFER_LIMIT``, ``give_up`` makes the dead letters.
+The calls of another deployment are not for this one to know.
 """
 
-import json
 import uuid
-from typing import NamedTuple
 
-from operations.choices import Category
 from operations.database import fetch_all, fetch_one
 from operations.kinds import registry
 from operations.observability import logs
-from operations.observability.signature import signature
-from operations.states import operation_errors
+from operations.states import deployments, undeliverable
+from operations.states.deployments import IS_OURS
 from operations.states.ending_types import Failure
-from operations.states.messages import Envelope
-from operations.states.next_up import wake_on_commit
 from operations.states.shared_sql import (
     BACKLOG,
     BLOCKED_BY_DEAD,
-    INSERT_DEAD_LETTERS,
-    failure_parameters,
 )
+from operations.states.undeliverable import GivenUp
 from sekali.conf import conf
 
 log = logs.get_logger(__name__)
@@ -38,48 +33,26 @@ REMEDY = (
 _TOO_LONG_AGO = "statement_timestamp() - %(limit)s * interval '1 second'"
 
 #: One operation that was deferred for too long, or without an ``id``, the backlog of a kind.
-_GIVE_UP = f"""
-WITH freed AS (
-    UPDATE operations_operation AS o
-    SET state = 'dead', due_at = NULL, finished_at = statement_timestamp(),
-        version = o.version + 1, error = %(error)s::jsonb, unique_key = NULL
-    WHERE o.state IS NOT DISTINCT FROM 'pending' AND (
-        o.id = %(id)s AND NOT {BLOCKED_BY_DEAD} AND o.deferred_since < {_TOO_LONG_AGO}
-        OR %(id)s IS NULL AND o.id = ANY(ARRAY(
-            SELECT id FROM {BACKLOG} AS o
-            WHERE kind = %(kind)s AND not_before < {_TOO_LONG_AGO} LIMIT 5000
-        ))
-    )
-    RETURNING o.id, o.kind, o.resource, o.seq, o.state, o.attempts, o.started_at,
-        o.started_at AS last_processed_at
-), letter AS (
-    {INSERT_DEAD_LETTERS}
-)
-SELECT resource FROM freed
+_HAS_WAITED_TOO_LONG = f"""
+o.id = %(id)s AND NOT {BLOCKED_BY_DEAD} AND o.deferred_since < {_TOO_LONG_AGO}
+OR %(id)s IS NULL AND o.id = ANY(ARRAY(
+    SELECT id FROM {BACKLOG} AS o
+    WHERE kind = %(kind)s AND not_before < {_TOO_LONG_AGO} AND {IS_OURS} LIMIT 5000
+))
 """
-
-
-class GivenUp(NamedTuple):
-    """How many operations are dead now, and the messages for those that waited behind them."""
-
-    dead: int
-    woken: list[Envelope]
 
 
 def give_up(kind: str, id: uuid.UUID | None = None, failure: Failure | None = None) -> GivenUp:
     """Make dead letters of what has waited too long: one operation, or the backlog of the kind."""
-    cause = Category.UNROUTABLE, "UnknownKind", f"No worker knows the kind {kind!r}."
-    failure = failure or Failure(*cause, signature=signature(*cause, ""))
-    parameters = {
-        **failure_parameters(failure),
-        "id": id,
-        "kind": kind,
-        "blockable_kinds": registry.blockable(),
-        "limit": conf.SEKALI_DEFER_LIMIT,
-        "error": json.dumps(operation_errors.of_failure(failure)),
-    }
-    rows = fetch_all(_GIVE_UP, parameters, indexed=True)
-    return GivenUp(len(rows), wake_on_commit(row["resource"] for row in rows))
+    return undeliverable.give_up(
+        _HAS_WAITED_TOO_LONG,
+        failure or undeliverable.failure("UnknownKind", f"No worker knows the kind {kind!r}."),
+        id=id,
+        kind=kind,
+        blockable_kinds=registry.blockable(),
+        limit=conf.SEKALI_DEFER_LIMIT,
+        **deployments.parameters(),
+    )
 
 
 _POSTPONE = f"""
@@ -130,7 +103,7 @@ WITH known AS (
 )
 INSERT INTO operations_kindcontrol AS control (kind, accepting, paused, unknown_since)
 SELECT DISTINCT kind, true, false, statement_timestamp() FROM {BACKLOG} AS o
-WHERE kind <> ALL(%(known)s::text[]) ORDER BY kind
+WHERE kind <> ALL(%(known)s::text[]) AND {IS_OURS} ORDER BY kind
 ON CONFLICT (kind) DO UPDATE
 SET unknown_since = COALESCE(control.unknown_since, excluded.unknown_since)
 RETURNING kind, unknown_since < {_TOO_LONG_AGO} AS too_long
@@ -143,21 +116,23 @@ def expire() -> int:
     Every dispatcher must call this several times within the defer limit.
     """
     known = [kind.name for kind in registry.kinds()]
-    rows = fetch_all(_MARK, {"known": known, "limit": conf.SEKALI_DEFER_LIMIT}, indexed=True)
+    parameters = {"known": known, "limit": conf.SEKALI_DEFER_LIMIT, **deployments.parameters()}
+    rows = fetch_all(_MARK, parameters, indexed=True)
     return sum(give_up(row["kind"]).dead for row in rows if row["too_long"])
 
 
 _UNKNOWN = "SELECT kind FROM operations_kindcontrol WHERE unknown_since IS NOT NULL"
 _WAITING = f"""
-SELECT kind, count(*) AS number FROM {BACKLOG} AS o WHERE kind = ANY(%(kinds)s::text[])
-GROUP BY kind ORDER BY kind
+SELECT kind, count(*) AS number FROM {BACKLOG} AS o
+WHERE kind = ANY(%(kinds)s::text[]) AND {IS_OURS} GROUP BY kind ORDER BY kind
 """
 
 
 def waiting() -> dict[str, int]:
     """How many wait, by kind. This process may know more kinds, for example from its URLs."""
     kinds = [row["kind"] for row in fetch_all(_UNKNOWN, {})]
-    rows = fetch_all(_WAITING, {"kinds": kinds}, indexed=True) if kinds else []
+    parameters = {"kinds": kinds, **deployments.parameters()}
+    rows = fetch_all(_WAITING, parameters, indexed=True) if kinds else []
     return {row["kind"]: row["number"] for row in rows}
 
 

@@ -1,21 +1,29 @@
 """Publishes a stored call to the project's own broker, with a header that names its operation."""
 
 import re
+import time
 import uuid
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from celery.backends.redis import RedisBackend
+from kombu.exceptions import OperationalError
+from kombu.utils.url import url_to_parts
 
 from locks.cache.breaker import Breaker, breaker_for
+from operations.celery.calls import addresses, refusals
 from operations.celery.calls.message import OWN, Message
+from sekali.conf import conf
 
-#: One more try replaces a connection that has died since its last use.
-_AT_ONCE = {"max_retries": 1, "interval_start": 0, "interval_step": 0, "interval_max": 0}
+#: For the further tries that replace a connection which has died since its last use.
+_AT_ONCE = {"interval_start": 0, "interval_step": 0, "interval_max": 0}
 #: With quorum queues, Celery sends a delayed message there. Its routing key begins with the delay.
 _DELAYED, _DELAY = "celery_delayed_27", re.compile(r"^(?:[01]\.){28}")
+
+_paused_until: WeakKeyDictionary[Any, dict[str, float]] = WeakKeyDictionary()
 
 
 @dataclass(frozen=True)
@@ -35,6 +43,8 @@ class Ticket:
     kind: str = ""
     #: Added by the worker that has received it.
     claimed_by: str = ""
+    #: That of the row. If it is empty, publishing fills in that of the application.
+    deployment: str = ""
 
     def header(self) -> dict[str, Any]:
         return vars(self) | {"id": str(self.id), "sent": repr(self.sent)}
@@ -70,9 +80,26 @@ def breaker_of(app: Any) -> Breaker:
     return breaker_for(f"celery:{app.conf.broker_write_url}")
 
 
+def paused_queues(app: Any) -> list[str]:
+    """The queues that have just refused a message, although their broker is up."""
+    pauses = _paused_until.get(app, {}).copy()
+    return [queue for queue, until in pauses.items() if time.monotonic() < until]
+
+
+def note_failure(app: Any, queue: str, error: BaseException) -> None:
+    """Pause as much as the error is about: the broker, one queue, or nothing."""
+    if refusals.is_outage(error):
+        breaker_of(app).failed()
+        return
+    breaker_of(app).succeeded()
+    if not refusals.is_permanent(error):
+        _paused_until.setdefault(app, {})[queue] = time.monotonic() + conf.SEKALI_PUBLISH_PAUSE
+
+
 def publish(app: Any, producer: Any, message: Message, ticket: Ticket) -> None:
     """Its delay is over, and its time to live has run since the call."""
     headers, options = message.headers | {OWN: ticket.header()}, dict(message.options)
+    headers[OWN]["deployment"] = ticket.deployment or addresses.deployment_of(app)
     now = datetime.now(UTC)
     if (eta := message.time("eta", app)) and eta > now:
         headers["eta"] = None  # an operator has ended the delay
@@ -100,8 +127,44 @@ def publish(app: Any, producer: Any, message: Message, ticket: Ticket) -> None:
 
 def send(producer: Any, body: Any, **options: Any) -> None:
     """Fail at once if the broker is down."""
-    producer.connection.ensure_connection(max_retries=0)
-    producer.publish(body, **options | {"retry": True, "retry_policy": dict(_AT_ONCE)})
+    connect(producer)
+    policy = _AT_ONCE | {"max_retries": max(1, len(_nodes(producer.connection)))}
+    producer.publish(body, **options | {"retry": True, "retry_policy": policy})
+
+
+def connect(producer: Any) -> str | None:
+    """Try each node of the broker once, without a pause. Raise if none responds.
+
+    :returns: the URL of the node, if it has failed over to another one
+    """
+    connection, node = producer.connection, None
+    if connection.connected:
+        return None
+    # Not kombu's own failover: with the strategy "shuffle" it may try one node again and again.
+    others = [url for url in _nodes(connection) if not _is_at(connection, url)]
+    while True:
+        try:
+            connection.ensure_connection(max_retries=0)
+            break
+        except OperationalError:
+            if not others:
+                raise
+            connection.switch(node := others.pop(0))
+    if _nodes(connection):
+        producer.revive(connection)  # its channel may be that of another node
+    return node
+
+
+def _nodes(connection: Any) -> list[str]:
+    """Empty for a single URL, and for sentinels, whose client asks all of them by itself."""
+    if len(connection.alt) < 2 or "sentinel" in str(connection.transport_cls).lower():
+        return []
+    return list(dict.fromkeys(connection.alt))
+
+
+def _is_at(connection: Any, url: str) -> bool:
+    node = url_to_parts(url)
+    return node.hostname == connection.hostname and node.port in (None, connection.port)
 
 
 def check_backend(backend: Any) -> None:

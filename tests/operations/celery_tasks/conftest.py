@@ -9,7 +9,9 @@ from django.contrib.auth.models import Group
 
 from deploy.local import TREE
 from operations.celery import DurableTask, make_durable
+from operations.celery.calls import receipts
 from operations.celery.tasks import own_connection, selection
+from operations.states import deployments
 from sekali import discovery
 from tests.host.installation import Project
 from tests.lab.fixtures import DATABASE, make_available, use_database
@@ -23,8 +25,11 @@ def _own_applications(own_kinds, monkeypatch):
     """Each test here makes its own Celery applications, whose tasks become kinds."""
     warnings.filterwarnings("ignore", "Call to deprecated setex")  # in Celery's result backend
     monkeypatch.setattr(discovery, "postponed", [])
+    monkeypatch.setattr(receipts, "_memory", receipts._Memory())
+    monkeypatch.setattr(deployments, "_synonyms", [])
     yield
     selection.applications.clear()
+    deployments.applications.clear()
     own_connection.close_idle()
 
 

@@ -22,10 +22,10 @@ from kombu.common import Broadcast
 from kombu.transport.redis import Channel
 
 from operations import DatabaseUnavailable, KeyReused, testing
-from operations.broker import lost_messages
+from operations.broker import BrokerUnavailable, lost_messages
 from operations.celery import DurableTask, make_durable
 from operations.celery.caller import left_out
-from operations.celery.calls import publishing
+from operations.celery.calls import addresses, publishing, receipts
 from operations.celery.calls.message import Message
 from operations.celery.child import claiming
 from operations.celery.dispatcher import dispatching
@@ -34,6 +34,7 @@ from operations.celery.tasks import selection
 from operations.controls import kind_controls
 from operations.kinds import registry
 from operations.models import Operation
+from sekali.task_ids import task_id_of
 from tests.lab.accepting import operator
 from tests.operations import celery_tasks
 from tests.operations.admin.test_operations import confirmation
@@ -42,6 +43,7 @@ from tests.operations.admin.test_operations import confirmation
 @pytest.fixture
 def app(durable_app, database, monkeypatch):
     monkeypatch.setattr(dispatching, "_memory", dispatching._Memory())
+    addresses.add(durable_app)
     return durable_app
 
 
@@ -342,7 +344,7 @@ def test_neither_a_time_to_live_nor_a_native_delay_starts_again(app, echo):
     message = Message.stored(echo, Operation.objects.get().payload)
     message.options |= delayed | {"expiration": 5000}
     ticket = publishing.Ticket.read(take(app)[0].headers)
-    publishing.publish(app, producer := mock.Mock(), message, ticket)
+    publishing.publish(app, producer := mock.MagicMock(), message, ticket)
     published = producer.publish.call_args.kwargs
     assert published["routing_key"] == "0." * 28 + "mail"
     assert published["expiration"] < 100
@@ -358,7 +360,8 @@ def test_run_again_in_the_admin_publishes_a_call_that_workers_accept(app, admin_
     assert "Enqueued 1 new" in confirmation(admin_client, "run_again", Operation.objects.get().pk)()
     dispatching.step()
     (message,) = take(app, "urgent")
-    message.accept, new = {message.content_type}, str(Operation.objects.get(state="pending").pk)
+    message.accept = {message.content_type}
+    new = task_id_of(Operation.objects.get(state="pending").pk)
     assert list(message.decode()[0]) == [1]
     names = ("id", "root_id", "eta", "expires")
     assert [message.headers[name] for name in names] == [new, new, None, None]
@@ -375,7 +378,8 @@ def test_a_lost_message_is_sent_again_with_a_growing_delay(app, echo):
     assert row.due_at - row.sent_at == timedelta(seconds=22)
 
 
-def test_in_a_shared_queue_a_message_is_lost_only_once_it_is_overtaken(app, echo):
+def test_in_a_shared_queue_a_message_is_lost_only_once_it_is_overtaken(app, echo, settings):
+    settings.SEKALI_LOST_MESSAGE_INTERVAL = 0
     echo.delay("lost")
     take(app)
     make_overdue()
@@ -385,7 +389,8 @@ def test_in_a_shared_queue_a_message_is_lost_only_once_it_is_overtaken(app, echo
     app.send_task("of.another.project")
     for priority, resent in (5, 0), (0, 1):
         assert resend() == 0
-        dispatching.note_taken(publishing.Ticket.read(tickets[priority].headers))
+        receipts.note(publishing.Ticket.read(tickets[priority].headers))
+        receipts.write(app)
         assert resend() == 0  # the worker may have prefetched both a moment ago
         assert resend() == resent
 
@@ -490,7 +495,8 @@ def test_while_the_broker_is_down_a_call_is_stored_and_nothing_waits_for_it(app,
         "kombu.utils.functional.sleep", side_effect=AssertionError("it waits")
     ) as sleep:
         results = [echo.delay(number) for number in (1, 2)]
-        dispatching.step()
+        with pytest.raises(BrokerUnavailable):
+            dispatching.step()
     assert not sleep.called
     assert Operation.objects.filter(sent_at=None).count() == 2
     broker.start()

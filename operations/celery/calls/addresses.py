@@ -1,0 +1,60 @@
+"""Where an application's broker is, and so which deployment its calls belong to."""
+
+import re
+from functools import lru_cache
+from typing import Any
+
+from kombu.utils.url import url_to_parts
+
+from operations.states import deployments
+
+#: Schemes that reach the same server through another client, or with TLS.
+_SCHEMES = {"pyamqp": "amqp", "librabbitmq": "amqp", "amqps": "amqp", "rediss": "redis"}
+_PORTS = {"amqp": 5672, "redis": 6379, "sentinel": 26379}
+#: The transport options that keep two projects apart behind one URL.
+_NAMESPACES = ("master_name", "global_keyprefix", "region", "queue_name_prefix")
+
+
+def add(app: Any) -> None:
+    """This process serves the application's deployment. Its configuration is not read yet."""
+    deployments.applications[app] = address_of
+
+
+def deployment_of(app: Any) -> str:
+    return deployments.name_for(address_of(app))
+
+
+def urls_of(app: Any) -> list[str]:
+    """Celery takes one URL, a list, or several with semicolons between them."""
+    given = app.conf.broker_write_url or "amqp://"
+    return given.split(";") if isinstance(given, str) else list(given)
+
+
+def address_of(app: Any) -> str:
+    """It has no credentials, and depends neither on the order of nodes nor on spelled defaults.
+
+    Rows hold this text. A release that changed it would strand the calls that are waiting.
+    """
+    options = app.conf.broker_transport_options or {}
+    words = [";".join(sorted({_node(url) for url in urls_of(app) if url}))]
+    words += [f"{name}={options[name]}" for name in _NAMESPACES if options.get(name)]
+    if queues := options.get("predefined_queues"):
+        # Only the URLs of these tell one account or environment on SQS from another.
+        # One is enough, and a further queue must not change the address.
+        default = queues.get(app.conf.task_default_queue) or next(iter(queues.values()))
+        words.append(f"queue={default.get('url')}")
+    return " ".join(words)
+
+
+@lru_cache(maxsize=64)
+def _node(url: str) -> str:
+    parts = url_to_parts(re.sub("://[^?]*@", "://", url if "://" in url else f"amqp://{url}"))
+    scheme = _SCHEMES.get(parts.scheme, parts.scheme)
+    host = parts.hostname or ""
+    if host in ("127.0.0.1", "::1") or (not host and scheme in _PORTS):
+        host = "localhost"
+    port = parts.port or _PORTS.get(scheme)
+    path = (parts.path or "").strip("/") or ("0" if scheme in ("redis", "sentinel") else "")
+    if database := parts.query.get("virtual_host"):  # the path is that of a socket
+        path += f"/{database}"
+    return f"{scheme}://{host}{f':{port}' if port else ''}{f'/{path}' if path else ''}"

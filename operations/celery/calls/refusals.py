@@ -1,0 +1,74 @@
+"""What an error while publishing says: about the broker, one queue, or one message.
+
+A full queue is no outage, and must not hold up the others. A message that the broker will never
+take must not wait for ever.
+"""
+
+from collections.abc import Iterator
+
+from amqp import exceptions as amqp
+
+#: kombu's errors for SQS and botocore's. They go by name, since boto3 may not be installed.
+_PERMANENT_TYPES = {"UndefinedQueueException", "ParamValidationError"}
+_PERMANENT_CODES = {
+    "AccessDenied",
+    "AccessDeniedException",
+    "AWS.SimpleQueueService.NonExistentQueue",
+    "AWS.SimpleQueueService.UnsupportedOperation",
+    "InvalidMessageContents",
+    "InvalidParameterValue",
+    "MissingParameter",
+    "QueueDoesNotExist",
+}
+#: The class of AMQP's methods that log in. An error there is about no queue and no message.
+_CONNECTION_CLASS = 10
+
+
+def is_permanent(error: BaseException) -> bool:
+    """Whether the broker would refuse the same message again, until somebody changes something."""
+    return any(
+        type(each).__name__ in _PERMANENT_TYPES
+        or (_is_of_sqs_queue(each) and _code_of(each) in _PERMANENT_CODES)
+        or (_is_of_channel(each) and isinstance(each, amqp.PreconditionFailed | amqp.AccessRefused))
+        or isinstance(each, amqp.FrameSyntaxError)  # a header that AMQP cannot carry
+        for each in _causes(error)
+    )
+
+
+def is_outage(error: BaseException) -> bool:
+    """Whether the messages for other queues would fail too."""
+    return not is_permanent(error) and not any(
+        isinstance(each, amqp.MessageNacked)
+        or _is_of_channel(each)
+        or _is_of_sqs_queue(each)
+        or "WRONGTYPE" in str(each)  # Redis has another key of the queue's name
+        for each in _causes(error)
+    )
+
+
+def reason(error: BaseException) -> str:
+    if isinstance(error, amqp.MessageNacked):
+        return "The broker has rejected the message. Its queue may be full."
+    return str(error) or type(error).__name__
+
+
+def _causes(error: BaseException | None) -> Iterator[BaseException]:
+    """kombu wraps some errors of a client in its own."""
+    while error is not None:
+        yield error
+        error = error.__cause__
+
+
+def _is_of_channel(error: BaseException) -> bool:
+    if not isinstance(error, amqp.ChannelError):
+        return False
+    return bool(error.method_sig) and error.method_sig[0] > _CONNECTION_CLASS
+
+
+def _is_of_sqs_queue(error: BaseException) -> bool:
+    requests = "SendMessage", "CreateQueue", "GetQueueAttributes"
+    return getattr(error, "operation_name", "") in requests
+
+
+def _code_of(error: BaseException) -> str:
+    return str(getattr(error, "response", {}).get("Error", {}).get("Code"))

@@ -1,0 +1,159 @@
+"""Publishes calls that are marked as sent, and decides what becomes of those that are refused."""
+
+import uuid
+from collections.abc import Callable
+from contextlib import AbstractContextManager, ExitStack
+from typing import Any
+
+from operations.celery.calls import addresses, connections, publishing, refusals
+from operations.celery.calls.message import Message
+from operations.celery.calls.publishing import Ticket
+from operations.celery.tasks import declaration, running, selection
+from operations.database import Row, execute, fetch_all
+from operations.observability import logs
+from operations.states import deployments, undeliverable
+from sekali.conf import conf
+
+log = logs.get_logger(__name__)
+
+Connect = Callable[[Any], AbstractContextManager[Any]]
+
+NOTE = f"CASE WHEN attempts > 0 THEN ({running.LAST_NOTE.format(id='o.id')}) END AS note"
+_CALLS = f"""
+SELECT id, kind, payload, epoch, sent_at, deployment, {running.IS_REPLAY} AS is_replay, {NOTE}
+FROM unnest(%(ids)s::uuid[]) WITH ORDINALITY AS given (id, place)
+JOIN operations_operation AS o USING (id)
+WHERE (state = 'pending' AND sent_at IS NOT NULL) IS TRUE ORDER BY place
+"""  # noqa: S608
+#: The queue is noted, so that later rounds can pass over the call while that queue refuses.
+_OWE = """
+UPDATE operations_operation
+SET sent_at = NULL, due_at = statement_timestamp() + %(delay)s * interval '1 second',
+    queue = (%(queues)s::text[])[array_position(%(ids)s::uuid[], id)]
+WHERE id = ANY(ARRAY(
+    SELECT id FROM operations_operation
+    WHERE id = ANY(%(ids)s::uuid[]) AND (state = 'pending' AND sent_at IS NOT NULL) IS TRUE
+    FOR NO KEY UPDATE SKIP LOCKED
+))
+"""
+
+
+def confirming(app: Any) -> AbstractContextManager[Any]:
+    return connections.new_producer(app, confirms=True)
+
+
+class Producers(ExitStack):
+    """One for each application, connected at its first use."""
+
+    def __init__(self, connect: Connect = connections.new_producer) -> None:
+        super().__init__()
+        self._connect = connect
+        self._producers: dict[Any, Any] = {}
+
+    def of(self, app: Any) -> Any:
+        """None while its broker is down."""
+        if publishing.breaker_of(app).is_open:
+            return None
+        try:
+            if app not in self._producers:
+                self._producers[app] = self.enter_context(self._connect(app))
+            publishing.connect(self._producers[app])
+        except Exception as error:  # noqa: BLE001  (each transport has its own)
+            publishing.breaker_of(app).failed()
+            about = {"broker": addresses.address_of(app), "reason": refusals.reason(error)}
+            log.warning("broker_unavailable", extra=about)
+            return None
+        return self._producers[app]
+
+    def begin_to_confirm(self) -> bool:
+        """Replace the producers by confirming ones. Return False if they confirm already."""
+        if self._connect is confirming:
+            return False
+        self.close()
+        self._connect, self._producers = confirming, {}
+        return True
+
+
+def publish(
+    ids: list[uuid.UUID], connect: Connect = connections.new_producer, *, is_resent: bool = False
+) -> None:
+    """Each call is published, is owed again, or becomes a dead letter."""
+    owed: dict[uuid.UUID, str] = {}
+    with Producers(connect) as producers:
+        for row in fetch_all(_CALLS, {"ids": ids}, indexed=True) if ids else ():
+            task = declaration.tasks[row["kind"]]
+            try:
+                message, ticket = message_of(task, row, is_resent=is_resent)
+            except Exception as error:  # noqa: BLE001  (the payload may be anything)
+                _give_up(row["id"], task.name, "UnreadableCall", f"It makes no message: {error!r}")
+                continue
+            app = app_of(task, message.app, row["deployment"])
+            if not _try(app, producers, message, ticket):
+                owed[ticket.id] = message.queue
+    if owed:
+        _owe(owed)
+
+
+def _try(app: Any, producers: Producers, message: Message, ticket: Ticket) -> bool:
+    """Return False if the message is still owed, and keeps its place."""
+    if message.queue in publishing.paused_queues(app) or not (producer := producers.of(app)):
+        return False
+    try:
+        publishing.publish(app, producer, message, ticket)
+    except Exception as error:  # noqa: BLE001  (each transport has its own)
+        # Unless it confirms each message, RabbitMQ reports a refusal at some later one.
+        if not refusals.is_outage(error) and producers.begin_to_confirm():
+            return _try(app, producers, message, ticket)
+        task = message.headers["task"]
+        if refusals.is_permanent(error):
+            why = f"The broker refuses it for the queue {message.queue}: {refusals.reason(error)}"
+            _give_up(ticket.id, task, "MessageRefused", why)
+            return True
+        report_failure(app, task, message.queue, error)
+        if not refusals.is_outage(error):
+            return False
+        # This very message may be what breaks the connection, so the others go first.
+        _owe({ticket.id: message.queue}, delay=conf.SEKALI_LOST_MESSAGE_AGE)
+    return True
+
+
+def report_failure(app: Any, task: str, queue: str, error: Exception) -> None:
+    publishing.note_failure(app, queue, error)
+    about = {"task": task, "queue": queue, "reason": refusals.reason(error)}
+    if refusals.is_outage(error):
+        log.warning("broker_unavailable", extra=about)
+    else:
+        log.warning("queue_refuses", extra=about)
+
+
+def _owe(queues: dict[uuid.UUID, str], delay: float = 0) -> None:
+    execute(_OWE, {"ids": list(queues), "queues": list(queues.values()), "delay": delay})
+
+
+def _give_up(id: uuid.UUID, task: str, error_type: str, why: str) -> None:
+    log.error("message_not_published", extra={"operation_id": str(id), "task": task, "reason": why})
+    undeliverable.give_up_sent(id, undeliverable.failure(error_type, why))
+
+
+def message_of(task: Any, row: Row, *, is_resent: bool) -> tuple[Message, Ticket]:
+    message = Message.stored(task, running.next_call(row["payload"], row["note"]))
+    message.headers.setdefault("id", str(row["id"]))
+    return message, Ticket(
+        row["id"],
+        sent=row["sent_at"].timestamp(),
+        epoch=row["epoch"] or 0,
+        line=publishing.line_of(message.queue, message.options.get("priority")),
+        is_resent=is_resent,
+        is_replay=row["is_replay"],
+        kind=row["kind"],
+        deployment=row["deployment"] or "",
+    )
+
+
+def app_of(task: Any, name: str, deployment: str | None) -> Any:
+    """A ``shared_task`` is in every application, and each may have another broker."""
+    own = selection.app_of(task)
+    if not (others := [app for app in list(selection.applications) if app is not own]):
+        return own
+    names = deployments.with_synonyms({deployment or ""})
+    return max(own, *others, key=lambda a: (a.main == name, addresses.deployment_of(a) in names))

@@ -1,0 +1,29 @@
+"""Which servers a project needs besides PostgreSQL.
+
+With only ``make_durable()`` it needs its own broker, whichever that is, and no Redis.
+"""
+
+from locks.cache.definition import definitions
+from operations.dependencies import dependency
+from operations.kinds import registry
+from operations.states import deployments
+from sekali.conf import conf
+
+#: Where the settings point that a project has not made.
+_DEFAULT = "redis://localhost:6379/"
+
+
+def needs_own_broker() -> bool:
+    """Whether ``sekali_worker`` has work, for which it is woken through ``SEKALI_BROKER_URL``."""
+    return not deployments.applications or bool(registry.pulled_kinds())
+
+
+def needs_redis() -> bool:
+    """Whether the project has the lease server and the cache, or a feature that uses them."""
+    return (
+        needs_own_broker()
+        or not (conf.LOCKS_URL.startswith(_DEFAULT) and conf.CACHE_URL.startswith(_DEFAULT))
+        or any(address.startswith(_DEFAULT) for address in deployments.addresses())
+        or (conf.LOCKS_BACKEND != "postgres" and any(kind.resource for kind in registry.kinds()))
+        or bool(definitions or dependency.names())
+    )

@@ -1,0 +1,30 @@
+"""What the project's Celery workers have taken from their queues."""
+
+from typing import ClassVar
+
+from django.db import models
+
+from sekali.pinned_model import PinnedModel
+
+
+class Receipt(PinnedModel):
+    """The latest message of one deployment, queue and priority that workers have received.
+
+    It tells a dispatcher how far that queue has come, and which names stand for one deployment.
+    """
+
+    receiver = models.TextField(help_text="The deployment of the workers.")
+    deployment = models.TextField(blank=True, help_text="The deployment of the message.")
+    line = models.TextField(blank=True, help_text="Its queue and priority.")
+    sent_at = models.DateTimeField()
+
+    class Meta(PinnedModel.Meta):
+        default_permissions = ()
+        constraints: ClassVar = [
+            models.UniqueConstraint(
+                fields=["receiver", "deployment", "line"], name="operations_one_receipt_per_line"
+            )
+        ]
+
+    def __str__(self) -> str:
+        return f"{self.line} of {self.deployment}"

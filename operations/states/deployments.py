@@ -1,0 +1,137 @@
+"""Deployments: a stored Celery call belongs to the one that stored it, and others leave it alone.
+
+A deployment is named by ``SEKALI_DEPLOYMENT``, or else by its broker's address and its database's
+name. One broker may be spelled in two ways. Two names therefore count as one deployment once a
+worker with the first has received a message with the second. A row without a name belongs to all.
+"""
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
+
+from django.db import connection
+
+from operations.database import array, execute, fetch_all
+from operations.states.shared_sql import BACKLOG
+from sekali.conf import conf
+
+#: May this process send, expire or end the operation? It takes :func:`parameters`.
+IS_OURS = "(deployment IS NULL OR deployment = ANY(%(deployments)s::text[]))"
+
+#: For each Celery application whose calls are stored, the function that returns its address.
+applications: WeakKeyDictionary[Any, Callable[[Any], str]] = WeakKeyDictionary()
+#: The pairs of names that stand for one deployment, as of the last :func:`refresh`.
+_synonyms: list[set[str]] = []
+
+
+def name_for(address: str) -> str:
+    """The deployment of the calls that this process sends to the broker at this address."""
+    return conf.SEKALI_DEPLOYMENT or f"{connection.settings_dict['NAME']} on {address}"
+
+
+def addresses() -> list[str]:
+    """The brokers of this process's applications."""
+    return [address_of(app) for app, address_of in list(applications.items())]
+
+
+def name() -> str:
+    """The deployment of this process. It is empty without a setting and without applications."""
+    return next(map(name_for, addresses()), conf.SEKALI_DEPLOYMENT)
+
+
+def served() -> list[str]:
+    """All names whose calls are this process's. It makes no query."""
+    return sorted(with_synonyms({name(), *map(name_for, addresses())} - {""}))
+
+
+def with_synonyms(names: set[str]) -> set[str]:
+    more = names.union(*(pair for pair in _synonyms if pair & names))
+    return names if more == names else with_synonyms(more)
+
+
+def is_ours(deployment: str | None) -> bool:
+    return not deployment or deployment in served()
+
+
+def parameters() -> dict[str, str]:
+    """The parameters of ``IS_OURS``."""
+    return {"deployments": array(served())}
+
+
+_SYNONYMS = """
+SELECT DISTINCT receiver, deployment FROM operations_receipt WHERE deployment NOT IN ('', receiver)
+"""
+
+
+def refresh() -> None:
+    """Read what workers have learnt about the spellings of their brokers."""
+    _synonyms[:] = [set(row.values()) for row in fetch_all(_SYNONYMS, {})]
+
+
+_WITH_WORKERS = """
+SELECT DISTINCT deployment FROM operations_node
+WHERE role = 'celery_worker' AND seen_at > statement_timestamp() - %(ttl)s * interval '1 second'
+"""
+
+
+def with_workers() -> set[str]:
+    """The deployments that have a running Celery worker on this database."""
+    refresh()
+    rows = fetch_all(_WITH_WORKERS, {"ttl": conf.SEKALI_CLAIM_TTL})
+    return with_synonyms({row["deployment"] for row in rows})
+
+
+class Foreign(NamedTuple):
+    """The waiting calls of another deployment. If it has workers, nothing is wrong with them."""
+
+    name: str
+    waiting: int
+    has_workers: bool
+
+
+_FOREIGN = f"""
+SELECT deployment, count(*) AS waiting FROM (
+    SELECT deployment FROM {BACKLOG} AS o
+    UNION ALL SELECT deployment FROM operations_operation WHERE asleep AND finished_at IS NULL
+) AS o
+WHERE NOT {IS_OURS} GROUP BY deployment ORDER BY deployment
+"""
+
+
+def foreign() -> list[Foreign]:
+    """The other deployments whose calls wait in this database."""
+    alive = with_workers()
+    return [
+        Foreign(row["deployment"], row["waiting"], row["deployment"] in alive)
+        for row in fetch_all(_FOREIGN, parameters(), indexed=True)
+    ]
+
+
+#: A dead call can be replayed, and the result backend has yet to hear of an unannounced one.
+_HAS_FUTURE = """(
+    state IN ('pending', 'running') OR finished_at IS NOT NULL AND state = 'dead'
+    OR announced IS NULL AND kind LIKE 'celery:%%' AND state = 'cancelled'
+)"""
+_ADOPTABLE = f"""
+SELECT DISTINCT deployment FROM operations_operation
+WHERE {_HAS_FUTURE} AND NOT {IS_OURS} ORDER BY deployment
+"""
+#: A message in the other broker is of no use here, so the dispatcher owes a new one.
+_ADOPT = f"""
+UPDATE operations_operation
+SET deployment = NULLIF(%(ours)s, ''),
+    due_at = CASE WHEN state = 'pending' THEN COALESCE(sent_at, due_at) ELSE due_at END,
+    sent_at = CASE WHEN state <> 'pending' THEN sent_at END
+WHERE deployment = %(theirs)s AND {_HAS_FUTURE}
+"""
+
+
+def adoptable() -> list[str]:
+    """The other deployments with calls that wait, run, or can be replayed."""
+    refresh()
+    return [row["deployment"] for row in fetch_all(_ADOPTABLE, parameters(), indexed=True)]
+
+
+def adopt(deployment: str) -> int:
+    """Make those calls of another deployment ours. Returns how many."""
+    return execute(_ADOPT, {"ours": name(), "theirs": deployment})
