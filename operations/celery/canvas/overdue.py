@@ -15,6 +15,7 @@ from operations.celery.tasks import declaration, running, selection
 from operations.database import Row, execute, fetch_all, fetch_one
 from operations.middleware import chain
 from operations.observability import logs
+from operations.states import deployments
 from sekali.conf import conf
 
 log = logs.get_logger(__name__)
@@ -27,7 +28,7 @@ _IS_UNFINISHED = f"""(
 _DUE = f"""
 SELECT id, task FROM operations_chord AS c
 WHERE due_at <= statement_timestamp() AND {_IS_UNFINISHED} AND task = ANY(%(tasks)s::text[])
-  AND (%(may_unpickle)s OR serializer <> 'pickle')
+  AND (%(may_unpickle)s OR serializer <> 'pickle') AND {deployments.IS_OURS}
 ORDER BY due_at LIMIT {BATCH}
 """  # noqa: S608
 _READ = f"""
@@ -83,7 +84,7 @@ def finish() -> None:
         and running.has_backend(task)
         and (may_unpickle or task.backend.serializer != "pickle")
     }
-    parameters = {"tasks": list(tasks), "may_unpickle": may_unpickle}
+    parameters = {"tasks": list(tasks), "may_unpickle": may_unpickle, **deployments.parameters()}
     for found in fetch_all(_DUE, parameters, indexed=True) if tasks else ():
         task = tasks[found["task"]]
         if not endings.is_backend_up(task):

@@ -15,7 +15,8 @@ from typing import Any
 
 from django.db import Error
 
-from operations.celery.tasks import running
+from operations.celery.calls.addresses import deployment_of
+from operations.celery.tasks import running, selection
 from operations.celery.tasks.own_connection import Loan
 from operations.database import DatabaseUnavailable, Row, fetch_all, persistently
 from sekali.conf import conf
@@ -52,7 +53,7 @@ ON CONFLICT (id) DO UPDATE
 SET ended = c.ended + excluded.ended, succeeded = c.succeeded + excluded.succeeded,
     size = COALESCE(c.size, excluded.size), body = COALESCE(c.body, excluded.body),
     serializer = CASE WHEN c.body IS NULL THEN excluded.serializer ELSE c.serializer END,
-    context = COALESCE(excluded.context, c.context),
+    context = COALESCE(excluded.context, c.context), deployment = excluded.deployment,
     due_at = CASE
         WHEN c.state IN ('counting', 'failed')
          AND c.ended + excluded.ended >= COALESCE(c.size, excluded.size) + c.added
@@ -141,7 +142,8 @@ def close(id: str, state: str) -> None:
 
 
 def _chord(mark: Row, task: Any) -> Row:
-    return {"id": mark["id"], "canvas": mark["canvas"], "task": task.name, "deployment": None}
+    own = {"task": task.name, "deployment": deployment_of(selection.app_of(task))}
+    return {"id": mark["id"], "canvas": mark["canvas"], **own}
 
 
 def _run(sql: str, parameters: Row, *, prepared: bool = False) -> list[Row]:

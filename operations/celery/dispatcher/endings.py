@@ -30,6 +30,7 @@ from operations.choices import State
 from operations.database import Row, execute, fetch_all, fetch_one, persistently
 from operations.middleware import chain
 from operations.observability import logs
+from operations.states import deployments
 from sekali.celery_kinds import CELERY_PREFIX
 from sekali.conf import conf
 
@@ -46,7 +47,7 @@ AND {IS_UNRESERVED}
 #: Only a worker of the project may unpickle.
 _UNANNOUNCED = f"""
 SELECT id FROM operations_operation
-WHERE {_IS_UNANNOUNCED} AND kind = ANY(%(kinds)s::text[])
+WHERE {_IS_UNANNOUNCED} AND kind = ANY(%(kinds)s::text[]) AND {deployments.IS_OURS}
   AND (%(may_unpickle)s OR payload #> '{{celery,sekali,opaque}}' IS NULL)
 ORDER BY finished_at LIMIT {BATCH}
 """  # noqa: S608
@@ -88,7 +89,7 @@ def erase_old_results() -> None:
 
 
 def announce(kinds: list[str]) -> None:
-    parameters = {"kinds": kinds, "may_unpickle": bool(running.workers)}
+    parameters = {"kinds": kinds, "may_unpickle": bool(running.workers), **deployments.parameters()}
     for found in fetch_all(_UNANNOUNCED, parameters, indexed=True):
         reserve = partial(fetch_one, _RESERVE, found | {"length": conf.SEKALI_CLAIM_TTL})
         if (row := persistently(reserve)) is None:
