@@ -5,12 +5,12 @@ import inspect
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, Unpack, overload
 
-from rest_framework.serializers import Serializer
-
 from operations.kinds.registry import Options, register
 from operations.python_api.enqueueing import Enqueuer
 
 if TYPE_CHECKING:
+    from rest_framework.serializers import Serializer
+
     from operations.attempts.claim import Claim
 
 P = ParamSpec("P")
