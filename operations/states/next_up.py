@@ -327,7 +327,11 @@ def sweep(after: Row | None = None) -> Row | None:
 
 
 LANE = "COALESCE(owner_id::text, '') || ':' || scope"
-_IS_WANTED = "(%(besides)s::text[] IS NULL OR resource <> ALL(%(besides)s::text[]))"
+_IS_WANTED = """(%(besides)s::text[] IS NULL OR resource <> ALL(%(besides)s::text[]))
+    AND (%(deployments)s::text[] IS NULL OR deployment IS NULL
+        OR deployment = ANY(%(deployments)s::text[]))
+    AND (%(paused_queues)s::text[] IS NULL OR queue IS NULL
+        OR queue <> ALL(%(paused_queues)s::text[]))"""
 
 _PAGES_READ = "pg_stat_get_xact_blocks_fetched('operations_unsent'::regclass)"
 
@@ -386,14 +390,26 @@ class Look(NamedTuple):
     pages: int = 0
 
 
-def look(kind: Kind, size: int, besides: Collection[str] = (), *, is_deep: bool = False) -> Look:
+def look(
+    kind: Kind,
+    size: int,
+    besides: Collection[str] = (),
+    *,
+    is_deep: bool = False,
+    deployments: Collection[str] | None = None,
+    paused_queues: Collection[str] = (),
+) -> Look:
     """The next due operations in the order of the rule. It changes and locks nothing.
 
     :param besides: resources to leave out
     :param is_deep: far more are likely to be due, so the highest priority alone may be enough
+    :param deployments: leave out the calls of any other deployment
+    :param paused_queues: leave out the calls for these queues
     """
     parameters = {"kind": kind.name, "size": size, "served": served.get(kind.name, "")}
     parameters["besides"] = array(besides) if besides else None
+    parameters["deployments"] = None if deployments is None else array(deployments)
+    parameters["paused_queues"] = array(paused_queues) if paused_queues else None
     wanted = 1 if is_deep else size
     first = fetch_all(_FIRST, {**parameters, "size": wanted}, prepared=True)
     rows = [row for row in first if row["id"]]
@@ -401,7 +417,7 @@ def look(kind: Kind, size: int, besides: Collection[str] = (), *, is_deep: bool 
         shares = fetch_all(_IN_TURN, {**parameters, "rank": rows[-1]["rank"]}, prepared=True)
         rows = list({row["seq"]: row for row in (*shares, *rows)}.values())
         if is_deep and len(rows) < size:
-            return look(kind, size, besides)
+            return look(kind, size, besides, deployments=deployments, paused_queues=paused_queues)
     turns = Counter[tuple[int, str]]()
     for row in rows:
         row["turn"] = turns[row["rank"], row["lane"]]
@@ -424,7 +440,13 @@ def look_behind(kind: Kind, last: Row, size: int) -> list[Row]:
     return fetch_all(_BEHIND, {**place, "kind": kind.name, "size": size}, prepared=True)
 
 
-def choose(kind: Kind, size: int) -> Look:
+def choose(
+    kind: Kind,
+    size: int,
+    *,
+    deployments: Collection[str] | None = None,
+    paused_queues: Collection[str] = (),
+) -> Look:
     """:func:`look` for operations that can start. It parks or throttles those that cannot.
 
     It takes several statements, so that PostgreSQL knows how many rows each one gets. It expects
@@ -436,7 +458,7 @@ def choose(kind: Kind, size: int) -> Look:
     ready: dict[uuid.UUID, Row] = {}
     seen: set[str] = set()
     while True:
-        found = look(kind, page, seen)
+        found = look(kind, page, seen, deployments=deployments, paused_queues=paused_queues)
         admitted = {row["id"]: row for row in _admitted(found.rows, kind)}
         throttled, left = rates.throttle(kind, admitted)
         ready |= {id: row for id, row in admitted.items() if id not in throttled}
