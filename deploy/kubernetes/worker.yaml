@@ -1,10 +1,14 @@
 # For a group of queues of its own, copy the Deployment and add the arguments --queues NAME,NAME.
 # For kinds that mostly wait, also add --threads 50.
+# The probes also fit a `celery worker` under make_durable(), if its image sets SEKALI_ALIVE_PATH.
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: worker}
 spec:
   selector: {matchLabels: {app: sekali, role: worker}}
+  # An old pod ends only when a new one has started and stayed up, so a release that crashes stops.
+  strategy: {rollingUpdate: {maxUnavailable: 0, maxSurge: 25%}}
+  minReadySeconds: 30
   template:
     metadata: {labels: {app: sekali, role: worker}}
     spec:
@@ -15,10 +19,14 @@ spec:
           args: [worker, --concurrency, "4"]
           env:
             - {name: SEKALI_SHUTDOWN_GRACE, value: "100"}
+          startupProbe:
+            exec: {command: [sh, -c, 'test "$(find "$SEKALI_ALIVE_PATH" -mmin -1)"']}
+            periodSeconds: 5
+            timeoutSeconds: 5
+            failureThreshold: 60
           # It asks no server, since a restart would not bring that back.
           livenessProbe:
             exec: {command: [sh, -c, 'test "$(find "$SEKALI_ALIVE_PATH" -mmin -2)"']}
-            initialDelaySeconds: 60
             periodSeconds: 30
             timeoutSeconds: 5
           resources:

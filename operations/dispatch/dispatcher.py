@@ -1,7 +1,8 @@
 """The dispatcher's rounds: everything that happens because time has passed.
 
 It rescues operations, ends their waits, and wakes workers for due work that has no taker. It is not
-on the way of an ordinary operation. Any number of dispatchers may run.
+on the way of an ordinary operation. Any number of dispatchers may run, although ``turns`` sees to
+it that few do.
 """
 
 import math
@@ -9,18 +10,20 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from django.db import InterfaceError, OperationalError, connection
+from django.db import connection
 
 from locks.cache import invalidation_records
 from operations.attempts import complete_rescue
 from operations.broker import Broker, BrokerUnavailable
 from operations.controls import kind_history
 from operations.controls.load_shedding import LoadShedding
-from operations.database import Row, execute, is_read_only
+from operations.controls.needed_servers import needs_redis
+from operations.database import Row, execute
 from operations.dead_letters import groups
 from operations.dead_letters.recorder import Recorder
 from operations.dead_letters.run_progress import advance_runs
 from operations.dispatch import duties
+from operations.dispatch.presence import Presence, is_outage
 from operations.dispatch.wake_ups import Waker
 from operations.housekeeping.statistics import analyze_outgrown_tables
 from operations.kinds import registry
@@ -52,12 +55,13 @@ class Dispatcher:
     """Makes rounds until it is told to stop.
 
     :param broker: None where only the project's own Celery workers run operations
+    :param presence: this process's row, which knows of outages. Without it, no rescue waits
     """
 
-    def __init__(self, broker: Broker | None) -> None:
-        self._broker = broker
+    def __init__(self, broker: Broker | None, presence: Presence | None = None) -> None:
+        self._broker, self._presence = broker, presence
         self._dead_letter_recorder = broker and Recorder(broker)
-        self._waker = broker and Waker(broker, _errors_logged)
+        self._waker = broker and Waker(broker, self._errors_logged)
         self._load_shedding = LoadShedding()
         self._scheduler = Scheduler()
         self._next_run: dict[Callable[[], object], float] = {}
@@ -81,7 +85,9 @@ class Dispatcher:
             self._every(0, analyze_outgrown_tables)
             self._every(EXPIRY_INTERVAL, self._expire)
             self._every(TIDY_INTERVAL, rates.tidy)
-            with _errors_logged():
+            if self._presence:
+                self._every(TIDY_INTERVAL, self._presence.forget_others)
+            with self._errors_logged():
                 full = self.round() >= conf.SEKALI_DISPATCH_BATCH or self._has_more_sleepers
                 full = full or self._scheduler.has_more
                 pause, failed = 0 if full else conf.SEKALI_DISPATCH_INTERVAL, 0
@@ -118,7 +124,7 @@ class Dispatcher:
         :raises BrokerUnavailable: the broker does not answer; operations were rescued all the same
         """
         invalidation_records.apply_due()
-        complete_rescue(*rescue.rescue_expired(), lambda _: None)  # this round wakes workers
+        self._rescue()
         wake_parents()
         deliver_signals()
         self._load_shedding.update()
@@ -131,15 +137,23 @@ class Dispatcher:
             self._every(seconds, duty)
         self._ping()
         sent = self._waker.wake() if self._waker else 0
-        process_counts.add({(ROUNDS.name,): 1})
+        if needs_redis():
+            process_counts.add({(ROUNDS.name,): 1})
         return sent
 
     def _every(self, seconds: float, step: Callable[[], object]) -> None:
         """Run a step, unless it ran less than so many seconds ago."""
         if time.monotonic() >= self._next_run.get(step, 0):
             self._next_run[step] = time.monotonic() + seconds
-            with _errors_logged():
+            with self._errors_logged():
                 step()
+
+    def _rescue(self) -> None:
+        """After an outage, the workers that are alive get a claim's length to renew theirs."""
+        if self._presence and not self._presence.is_steady:
+            return
+        until = self._presence.steady_until if self._presence else None
+        complete_rescue(*rescue.rescue_expired(until), lambda _: None)  # this round wakes workers
 
     def _expire(self) -> None:
         if expiry.expire() == expiry.BATCH:
@@ -178,20 +192,24 @@ class Dispatcher:
             self._next_ping = time.monotonic() + PING_INTERVAL
 
     def _unmark_overdue(self) -> None:
-        if outbox.unmark_overdue([kind.name for kind in registry.kinds() if not kind.relayed]):
+        if outbox.unmark_overdue([kind.name for kind in registry.pulled_kinds()]):
             crash_point("broker.forgotten")
 
-
-@contextmanager
-def _errors_logged() -> Iterator[None]:
-    """Log any exception inside the block and go on: the next round tries again."""
-    try:
-        yield
-    except BrokerUnavailable as error:
-        log.warning("broker_unavailable", extra={"reason": str(error), "broker": conf.BROKER_URL})
-    except Exception as error:
-        if isinstance(error, OperationalError | InterfaceError) or is_read_only(error):
-            log.warning("database_unavailable", extra={"reason": str(error)})
-        else:  # a bug in one step must not keep the others from being done
-            log.exception("dispatcher_step_failed")
-        connection.close()
+    @contextmanager
+    def _errors_logged(self) -> Iterator[None]:
+        """Log any exception inside the block and go on: the next round tries again."""
+        try:
+            yield
+        except BrokerUnavailable as error:
+            where = {"broker": conf.BROKER_URL} if self._broker else {}
+            log.warning("broker_unavailable", extra={"reason": str(error), **where})
+            if self._presence:
+                self._presence.step_back()
+        except Exception as error:
+            if is_outage(error):
+                log.warning("database_unavailable", extra={"reason": str(error)})
+                if self._presence:
+                    self._presence.note_failure(error)
+            else:  # a bug in one step must not keep the others from being done
+                log.exception("dispatcher_step_failed")
+            connection.close()

@@ -1,4 +1,6 @@
-"""The record of workers, dispatchers and beat."""
+"""What the running processes record about themselves, and what people have been told."""
+
+from typing import ClassVar
 
 from django.db import models
 
@@ -23,6 +25,65 @@ class Node(PinnedModel):
     capacity = models.IntegerField(db_default=0, help_text="How many tasks it can run at once.")
     started_at = models.DateTimeField()
     seen_at = models.DateTimeField(help_text="Its last sign of life.")
+    stopped = models.BooleanField(db_default=False, help_text="It has shut down in order.")
+    abilities = models.JSONField(default=list, help_text="What it can dispatch.")
+    dispatches = models.BooleanField(db_default=False)
+    in_line_since = models.DateTimeField(null=True, help_text="The earliest one dispatches.")
+    steady_since = models.DateTimeField(
+        null=True, help_text="Since when it knows of no outage of the database."
+    )
 
     def __str__(self) -> str:
         return self.name
+
+
+class BeatEntry(PinnedModel):
+    """An entry in the schedule of Celery's beat. ``operations.celery.beat`` writes these rows."""
+
+    deployment = models.TextField(blank=True)
+    app = models.TextField(blank=True, help_text="The name of the Celery application.")
+    name = models.TextField()
+    task = models.TextField()
+    schedule = models.TextField()
+    due_at = models.DateTimeField(null=True, help_text="Empty if it can change while beat runs.")
+    last_at = models.DateTimeField(null=True)
+    last_task_id = models.TextField(blank=True)
+    error = models.TextField(blank=True, help_text="Why beat could not make its latest call.")
+
+    class Meta(PinnedModel.Meta):
+        default_permissions = ()
+        constraints: ClassVar = [
+            models.UniqueConstraint(
+                fields=["deployment", "app", "name"], name="operations_one_beat_entry"
+            )
+        ]
+
+    def __str__(self) -> str:
+        return self.name
+
+
+class Notice(PinnedModel):
+    """A problem, and whether one receiver has heard of it. See ``diagnostics.notifications``."""
+
+    deployment = models.TextField(blank=True)
+    receiver = models.CharField(max_length=64, help_text="A digest, since URLs hold secrets.")
+    source = models.TextField(help_text="The check that has found the problem.")
+    subject = models.TextField(help_text="What tells it from the check's other problems.")
+    problem = models.TextField()
+    action = models.TextField()
+    link = models.TextField(blank=True)
+    began_at = models.DateTimeField()
+    ended_at = models.DateTimeField(null=True)
+    told = models.BooleanField(help_text="The receiver has heard that it began.")
+    taken_until = models.DateTimeField(null=True, help_text="No other process sends it until then.")
+
+    class Meta(PinnedModel.Meta):
+        default_permissions = ()
+        constraints: ClassVar = [
+            models.UniqueConstraint(
+                fields=["deployment", "receiver", "source", "subject"], name="operations_one_notice"
+            )
+        ]
+
+    def __str__(self) -> str:
+        return self.problem

@@ -3,12 +3,13 @@
 import json
 import uuid
 from dataclasses import dataclass, replace
+from datetime import datetime
 from typing import Any
 
 from operations.choices import Category, Outcome, State
 from operations.database import execute, fetch_all
 from operations.observability.signature import signature
-from operations.states import operation_errors
+from operations.states import deployments, operation_errors
 from operations.states.claimed_row import ClaimedRow
 from operations.states.ending_types import Failure
 from operations.states.messages import Envelope
@@ -78,6 +79,8 @@ WITH lost AS (
     WHERE {RUNNING} AND (
         starts_with(claimed_by, %(process)s)
         OR %(process)s::text IS NULL AND due_at <= statement_timestamp() AND NOT {CLAIM_IS_ALIVE}
+            AND {deployments.IS_OURS}
+            AND (statement_timestamp() < %(until)s::timestamptz) IS NOT FALSE
     )
     ORDER BY due_at LIMIT %(limit)s FOR NO KEY UPDATE SKIP LOCKED
 ), judged AS MATERIALIZED (
@@ -113,18 +116,21 @@ WITH lost AS (
 ANY_EXPIRED = f"""
 SELECT FROM operations_operation AS o
 WHERE state = 'running' AND due_at <= statement_timestamp() AND NOT {CLAIM_IS_ALIVE}
+  AND {deployments.IS_OURS}
 ORDER BY due_at LIMIT 1
 """
 
 
-def rescue_expired() -> tuple[list[Rescued], list[Envelope]]:
+def rescue_expired(until: datetime | None = None) -> tuple[list[Rescued], list[Envelope]]:
     """End the attempts whose claims were not renewed in time.
 
+    :param until: do nothing if the database gets the statement later than this. Whatever has held
+        it up may have held up the renewals too
     :returns: the operations, and messages to publish
     """
-    if not execute(ANY_EXPIRED, {}, indexed=True):
+    if not execute(ANY_EXPIRED, deployments.parameters(), indexed=True):
         return [], []  # nearly always, and the whole statement takes milliseconds to plan
-    return _rescue(None, 500, _WORKER_LOST)
+    return _rescue(None, 500, _WORKER_LOST, until)
 
 
 def rescue_claims_of(
@@ -212,13 +218,15 @@ def _prefix(process: str) -> str:
 
 
 def _rescue(
-    process: str | None, limit: int, failure: Failure
+    process: str | None, limit: int, failure: Failure, until: datetime | None = None
 ) -> tuple[list[Rescued], list[Envelope]]:
     rows = fetch_all(
         RESCUE,
         {
             "process": process,
             "limit": limit,
+            "until": until,
+            **deployments.parameters(),
             "max_losses": conf.SEKALI_MAX_LOSSES,
             "timed_out": failure is _TIMED_OUT,
             "spread": conf.SEKALI_PARK_DELAY,

@@ -3,6 +3,7 @@
 import gc
 import logging
 import os
+from contextlib import ExitStack
 from typing import Any
 
 import psutil
@@ -23,7 +24,9 @@ from operations.dependencies.bulkhead import set_pool
 from operations.diagnostics import checks
 from operations.diagnostics.checks.refused_servers import log_refusals
 from operations.dispatch.migrating import wait_for_migrations
+from operations.dispatch.presence import Offer, Presence, listed
 from operations.kinds import registry
+from operations.models import Node
 from operations.observability import logs, process_counts, traces
 from operations.observability.readiness import tell_ready
 from operations.worker import kind_tasks, logging_setup, prefork, remote_control
@@ -34,6 +37,8 @@ log = logs.get_logger(__name__)
 
 #: Tasks after which Celery's Django fixup closes the database connection. Its default is one.
 CONNECTION_REUSE = 10_000
+#: In Celery's configuration: ``sekali_worker`` keeps this worker's row in the record of nodes.
+IS_LISTED = "sekali_is_listed"
 
 
 class Amqp(AMQP):
@@ -95,11 +100,22 @@ class Setup(bootsteps.Step):
         parent.app.conf.worker_max_tasks_per_child = parent.max_tasks_per_child
         kind_tasks.remove_other_tasks(parent.app)
         _consume_alias_queues(parent.app.amqp.queues)
+        if not parent.app.conf.get(IS_LISTED):
+            _list_while_running(parent)
         remote_control.restrict()
         signals.worker_ready.connect(lambda **_: tell_ready(), weak=False)
         signals.task_postrun.connect(_after_task)
         # Otherwise each child's garbage collector would copy the memory that they share.
         gc.freeze()
+
+
+def _list_while_running(worker: Any) -> None:
+    prefix, stack = get_broker().prefix, ExitStack()
+    queues = [name.removeprefix(prefix) for name in worker.app.amqp.queues.consume_from]
+    offer = Offer(queues, "prefork", worker.concurrency)
+    presence = Presence(Node.Role.SEKALI_WORKER, str(worker.hostname), lambda: offer)
+    signals.worker_ready.connect(lambda **_: stack.enter_context(listed(presence)), weak=False)
+    signals.worker_shutdown.connect(lambda **_: stack.close(), weak=False)
 
 
 def _allow_for_size_at_start(worker: Any) -> None:

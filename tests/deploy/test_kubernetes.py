@@ -1,6 +1,8 @@
 """The manifests in ``deploy/kubernetes``."""
 
+import os
 import re
+import subprocess
 from collections.abc import Iterator
 from typing import Any
 
@@ -134,3 +136,16 @@ def test_selectors_settings_and_metrics_exist() -> None:
     named = set(re.findall(r"\bsekali_\w+", text))
     assert named
     assert named <= {metric.name for metric in METRICS.values()}
+
+
+@pytest.mark.parametrize("name", ["worker", "dispatcher"])
+def test_a_release_that_crashes_on_start_replaces_no_pod(name, tmp_path):
+    spec = ALL["Deployment", name]["spec"]
+    assert spec["strategy"]["rollingUpdate"]["maxUnavailable"] == 0
+    assert spec["minReadySeconds"] > 0
+    probe = PODS[name]["containers"][0]["startupProbe"]["exec"]["command"]
+    alive = tmp_path / "alive"
+    environment = os.environ | {"SEKALI_ALIVE_PATH": str(alive)}
+    assert subprocess.call(probe, env=environment) != 0
+    alive.touch()
+    assert subprocess.call(probe, env=environment) == 0

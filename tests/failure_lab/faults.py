@@ -15,7 +15,7 @@ from django.db import DatabaseError, connection
 from django.db.models import Max
 
 from operations.choices import State
-from operations.models import Operation
+from operations.models import Node, Operation
 from sekali.crashpoints import POINTS
 from tests.failure_lab.bad_jobs import fill_the_pools
 from tests.lab.crash import Crash
@@ -95,6 +95,21 @@ class Faults:
 
     def dispatcher_killed(self) -> None:
         self._kill(self.stack.dispatchers)
+
+    def dispatching_process_killed(self) -> None:
+        """It stays away until another one has taken over, or for a claim's length."""
+        stack, spared = self.stack, self.spared
+        with suppress(DatabaseError):
+            leaders = Node.objects.filter(dispatches=True).order_by("-seen_at")
+            if (leader := leaders.first()) is None:
+                return
+            name = leader.name.partition("@")[0]
+            for process in (*stack.workers[spared:], *stack.dispatchers[spared:]):
+                if process.is_running and name in (process.name, f"dispatch-{process.pid}"):
+                    process.kill()
+                    successors = leaders.filter(seen_at__gt=leader.seen_at).exclude(pk=leader.pk)
+                    poll(successors.exists, settings.SEKALI_CLAIM_TTL)
+        _revive(self)
 
     def api_paused(self) -> None:
         _pause(self.random.choice(self.stack.apis))
@@ -195,6 +210,22 @@ class Faults:
 
     def database_frozen(self) -> None:
         _freeze(self.stack.lab.postgres)
+
+    def database_hangs_past_all_claims(self) -> None:
+        _freeze(self.stack.lab.postgres, settings.SEKALI_CLAIM_TTL + 1)
+
+    def workers_reconnect_one_by_one(self) -> None:
+        """After an outage in which their claims have expired, and later than the dispatchers."""
+        workers = self.random.sample(self.stack.workers, len(self.stack.workers))
+        for worker in workers:
+            worker.stop()
+        try:
+            self.database_sessions_cut()
+            self.database_hangs_past_all_claims()
+        finally:
+            for worker in workers:
+                time.sleep(settings.SEKALI_CLAIM_TTL / 2 / len(workers))
+                worker.cont()
 
     def database_sessions_cut(self) -> None:
         with self.stack.lab.postgres.connect() as session:

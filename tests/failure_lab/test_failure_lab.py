@@ -23,7 +23,7 @@ IS_CHAOS = "CHAOS_SECONDS" in os.environ
 #: Each acts every two seconds on average.
 CLIENTS = 200 if IS_CHAOS else 20
 FIRST = (
-    *("leases_wiped", "cache_wiped"),
+    *("leases_wiped", "cache_wiped", "dispatching_process_killed", "workers_reconnect_one_by_one"),
     *("threads_stuck", "pool_exhausted", "job_always_crashes"),
 )
 

@@ -8,11 +8,12 @@ from django.core.management.base import BaseCommand
 
 from operations.attempts import session
 from operations.broker import get_broker
+from operations.controls.needed_servers import needs_own_broker, needs_redis
 from operations.diagnostics.checks import TAGS, exit_without_postgres
 from operations.diagnostics.checks.refused_servers import log_refusals
-from operations.dispatch.dispatcher import Dispatcher
-from operations.dispatch.migrating import wait_for_migrations
-from operations.observability import traces
+from operations.dispatch.presence import Presence, name_for
+from operations.dispatch.turns import take_turns
+from operations.models import Node
 from operations.observability.liveness import show_life
 from operations.observability.readiness import tell_ready
 from sekali import discovery
@@ -24,19 +25,23 @@ class Command(BaseCommand):
 
     def handle(self, *_: Any, **__: Any) -> None:
         exit_without_postgres()
-        discovery.finish()
-        stop = threading.Event()
-        for number in (signal.SIGTERM, signal.SIGINT):
-            signal.signal(number, lambda *_: stop.set())
-        session.configure("dispatcher")
+        dispatch(Presence(Node.Role.DISPATCHER, name_for("dispatch")))
+
+
+def dispatch(presence: Presence) -> None:
+    """Make this process a dispatcher."""
+    discovery.finish()
+    stop = threading.Event()
+    for number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(number, lambda *_: stop.set())
+    session.configure("dispatcher")
+    if needs_redis():
         log_refusals()
-        dispatcher = Dispatcher(get_broker())
-        tell_ready()
+    broker = get_broker() if needs_own_broker() else None
+    tell_ready()
 
-        def between_rounds(pause: float) -> bool:
-            show_life()
-            return stop.wait(pause)
+    def between_rounds(pause: float) -> bool:
+        show_life()
+        return stop.wait(pause)
 
-        with traces.unrecorded():
-            if wait_for_migrations(between_rounds, needs_database=True):
-                dispatcher.run(between_rounds)
+    take_turns(presence, broker, between_rounds)

@@ -10,13 +10,12 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
 from multiprocessing.connection import wait
 from typing import Any
 
 from celery import signals
 from celery.utils.nodenames import host_format
-from django.core.management import call_command
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.db import connections
 from django.utils.autoreload import get_child_arguments
@@ -26,10 +25,14 @@ from operations.broker import get_broker
 from operations.broker.queue_names import HOUSEKEEPING
 from operations.diagnostics.checks import TAGS, exit_without_postgres
 from operations.dispatch.migrating import wait_for_migrations
+from operations.dispatch.presence import Offer, Presence, listed
 from operations.kinds import registry
+from operations.management.commands.dispatch import dispatch
+from operations.models import Node
 from operations.observability.logs import TextFormatter
 from operations.observability.running_workers import THREADS_CAPACITY, Capacity
 from operations.worker import logging_setup
+from operations.worker.startup import IS_LISTED
 from sekali import discovery
 from sekali.celery import app
 from sekali.conf import conf
@@ -90,7 +93,10 @@ class Command(BaseCommand):
             "quiet": options["verbosity"] < 2,
         }
         run = _run_threads if options["threads"] else _run_processes
-        with nullcontext() if options["no_dispatcher"] else _dispatcher():
+        offer = _offer(queues or known, options)
+        presence = Presence(Node.Role.SEKALI_WORKER, node, lambda: offer)
+        app.conf[IS_LISTED] = True
+        with listed(presence) if options["no_dispatcher"] else _dispatcher(presence):
             code = run(node, options, common)
         if code:
             sys.exit(code)
@@ -123,6 +129,13 @@ def _check_sizes(options: dict[str, Any]) -> None:
         raise CommandError("--connections needs --threads. Without it each process has its own.")
 
 
+def _offer(queues: list[str], options: dict[str, Any]) -> Offer:
+    processes = options["concurrency"] or os.cpu_count() or 1
+    if options["threads"]:
+        return Offer(queues, "threads", processes * options["threads"])
+    return Offer(queues, "prefork", processes)
+
+
 def _run_processes(node: str, options: dict[str, Any], common: dict[str, Any]) -> int:
     asked_to_stop = threading.Event()
     signals.worker_shutting_down.connect(lambda **_: asked_to_stop.set(), weak=False)
@@ -148,11 +161,13 @@ def _run_threads(node: str, options: dict[str, Any], common: dict[str, Any]) -> 
 
 
 @contextmanager
-def _dispatcher() -> Iterator[None]:
-    """Run a dispatcher in a fork. If either process ends, so does the other."""
+def _dispatcher(presence: Presence) -> Iterator[None]:
+    """Run a dispatcher in a fork, which keeps the worker's row. Each ends with the other."""
     connections.close_all()
     gc.freeze()  # keeps the memory shared
-    fork = multiprocessing.get_context("fork").Process(target=_dispatch, args=[os.getpid()])
+    fork = multiprocessing.get_context("fork").Process(
+        target=_dispatch, args=[os.getpid(), presence]
+    )
     fork.start()
     worker_ended = threading.Event()
 
@@ -173,7 +188,7 @@ def _dispatcher() -> Iterator[None]:
         fork.kill()
 
 
-def _dispatch(worker: int) -> None:
+def _dispatch(worker: int, presence: Presence) -> None:
     def stop_with_worker() -> None:
         while os.getppid() == worker:
             time.sleep(0.5)
@@ -185,7 +200,7 @@ def _dispatch(worker: int) -> None:
     os.environ.pop("NOTIFY_SOCKET", None)
     conf.SEKALI_ALIVE_PATH = ""
     try:
-        call_command("dispatch")
+        dispatch(presence)
     finally:
         logging_setup.stop_listeners()
 

@@ -1,0 +1,251 @@
+"""A process's row in the record of nodes. The one statement that renews it answers two questions.
+
+**Who dispatches?** The nodes stand in a line, and one dispatches unless a live node ahead of it has
+all of its abilities. A node that falls silent, hangs or cannot reach its broker goes to the back.
+No lock is held, so this works behind a pooler. For a moment two nodes may dispatch, which is safe.
+
+**May it rescue?** A claim that has expired during an outage of the database says nothing about its
+worker. So a node rescues only when the database has been steady for a claim's length.
+"""
+
+import json
+import math
+import os
+import socket
+import threading
+import time
+import uuid
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from datetime import datetime
+from typing import NamedTuple
+
+from django.db import Error, InterfaceError, OperationalError, connection
+from psycopg import errors as pg
+
+from operations.database import DatabaseUnavailable, Row, execute, fetch_all, is_read_only
+from operations.database.dedicated import dedicated
+from operations.observability import logs, traces
+from operations.states import deployments
+from sekali.conf import conf
+
+log = logs.get_logger(__name__)
+
+#: So many nodes at the front of a line renew their rows often, to be ready to take over. The others
+#: leave fewer old row versions behind, which all must read while a long transaction is open.
+FRONT = 3
+#: Seconds between two renewals at the front, and further back.
+OFTEN, SELDOM = 1.25, 5.0
+#: Seconds without a renewal after which the next node takes over, and that count as an outage.
+SILENCE, GAP = 4.0, 9.0
+
+_AGO = "statement_timestamp() - interval '1 second' *"
+#: One with more abilities is ahead wherever it stands, unless it has just gone to the back.
+#:
+#: A new node learns from the live ones since when the database is steady. If there are only workers
+#: that have fallen silent, they may be about to reconnect.
+_RENEW = f"""
+WITH live AS (
+    SELECT id, abilities, in_line_since, steady_since FROM operations_node
+    WHERE id <> %(id)s AND NOT stopped AND seen_at > {_AGO} %(silence)s
+), own AS (
+    SELECT in_line_since, steady_since, %(was_cut_off)s OR seen_at < {_AGO} %(gap)s AS was_away
+    FROM operations_node WHERE id = %(id)s
+), times AS (
+    SELECT COALESCE(
+        (SELECT in_line_since FROM own WHERE NOT was_away AND NOT %(steps_back)s),
+        statement_timestamp()
+    ) AS in_line_since, COALESCE(
+        (SELECT statement_timestamp() WHERE %(was_cut_off)s OR (SELECT was_away FROM own)),
+        (SELECT steady_since FROM own),
+        (SELECT min(steady_since) FROM live),
+        (SELECT statement_timestamp() FROM operations_node
+         WHERE capacity > 0 AND NOT stopped LIMIT 1),
+        {_AGO} %(ttl)s
+    ) AS steady_since
+), line AS (
+    SELECT count(*) AS ahead FROM live, times
+    WHERE live.abilities @> %(abilities)s::jsonb AND (
+        (live.in_line_since, live.id) < (times.in_line_since, %(id)s)
+        OR NOT live.abilities <@ %(abilities)s::jsonb AND live.in_line_since < {_AGO} %(gap)s
+    )
+)
+INSERT INTO operations_node (
+    id, name, role, deployment, queues, pool, capacity, abilities, dispatches,
+    started_at, seen_at, in_line_since, steady_since
+)
+SELECT %(id)s, %(name)s, %(role)s, %(deployment)s, %(queues)s, %(pool)s,
+    %(capacity)s, %(abilities)s, ahead = 0 AND %(abilities)s <> '[]',
+    statement_timestamp(), statement_timestamp(), in_line_since, steady_since
+FROM times, line
+ON CONFLICT (id) DO UPDATE
+SET queues = excluded.queues, capacity = excluded.capacity,
+    abilities = excluded.abilities, dispatches = excluded.dispatches, seen_at = excluded.seen_at,
+    in_line_since = excluded.in_line_since, steady_since = excluded.steady_since
+RETURNING dispatches, (SELECT ahead FROM line), steady_since <= {_AGO} %(ttl)s AS is_steady,
+    seen_at + interval '1 second' * %(gap)s AS steady_until
+"""  # noqa: S608
+_STEP_BACK = f"""
+UPDATE operations_node
+SET seen_at = statement_timestamp(), in_line_since = statement_timestamp(), dispatches = false,
+    steady_since = CASE WHEN seen_at < {_AGO} %(gap)s THEN statement_timestamp()
+        ELSE steady_since END
+WHERE id = %(id)s
+"""  # noqa: S608
+_SIGN_OFF = """
+UPDATE operations_node SET stopped = true, dispatches = false, seen_at = statement_timestamp()
+WHERE id = %(id)s
+"""
+_FORGET = f"DELETE FROM operations_node WHERE seen_at < {_AGO} 600"  # noqa: S608
+
+
+class Offer(NamedTuple):
+    """What a worker takes, and how many tasks at once."""
+
+    queues: Sequence[str] = ()
+    pool: str = ""
+    capacity: int = 0
+
+
+class Presence:
+    """Keeps one row. No failure of the database is raised.
+
+    :param offer: is asked at each renewal, since remote control and autoscaling change it
+    """
+
+    def __init__(self, role: str, name: str, offer: Callable[[], Offer] = Offer) -> None:
+        self.id, self.role, self.name, self._offer = uuid.uuid4(), role, name, offer
+        self.dispatches = self.is_steady = False
+        #: How long ``is_steady`` holds without another renewal, by the clock of the database.
+        self.steady_until: datetime | None = None
+        self._was_cut_off = self._steps_back = False
+        self._renew_at, self._last_failure = -math.inf, ""
+        # With short claims, everything here must be quicker too.
+        self._scale = min(1, conf.SEKALI_CLAIM_TTL / 15)
+        self._gap = GAP * self._scale
+
+    @property
+    def due_in(self) -> float:
+        """The seconds until the next renewal; negative if that is late."""
+        return self._renew_at - time.monotonic()
+
+    @property
+    def is_recorded(self) -> bool:
+        """Whether the latest renewal has succeeded."""
+        return self.steady_until is not None and not self._last_failure
+
+    def renew(self, abilities: Sequence[str] = ()) -> None:
+        """Write the row, and learn whether to dispatch. A node without abilities never does."""
+        interval = OFTEN
+        try:
+            (row,) = fetch_all(_RENEW, self._parameters(abilities))
+        except Exception as error:  # noqa: BLE001  (the process must go on)
+            self._renewal_failed(error)
+        else:
+            if row["dispatches"] != self.dispatches:
+                event = "dispatching_started" if row["dispatches"] else "dispatching_handed_over"
+                log.info(event, extra={"node": self.name})
+            self.dispatches, self.is_steady = row["dispatches"], row["is_steady"]
+            self.steady_until, self._last_failure = row["steady_until"], ""
+            self._was_cut_off = self._steps_back = False
+            if row["ahead"] >= FRONT or not abilities:
+                interval = SELDOM
+        self._renew_at = time.monotonic() + interval * self._scale
+
+    def step_back(self) -> None:
+        """Let the next node in line try, from the next renewal on."""
+        self._steps_back = True
+
+    def step_back_now(self) -> None:
+        """For another thread, while the one that renews the row is held up."""
+        with suppress(Error, DatabaseUnavailable):
+            execute(_STEP_BACK, {"id": self.id, "gap": self._gap})
+
+    def note_failure(self, error: Exception) -> None:
+        """One statement that is slow or meets a lock has kept no worker from renewing its claim."""
+        local = pg.LockNotAvailable, pg.QueryCanceled, pg.DeadlockDetected, pg.SerializationFailure
+        if not isinstance(error.__cause__, local):
+            self._was_cut_off, self.is_steady = True, False
+
+    def sign_off(self) -> None:
+        """The next node in line then takes over without waiting."""
+        with suppress(Error, DatabaseUnavailable):
+            execute(_SIGN_OFF, {"id": self.id})
+
+    def forget_others(self) -> None:
+        """Delete the rows of nodes that are long gone, and not just cut off."""
+        if self.is_steady and self.is_recorded:
+            execute(_FORGET, {})
+
+    def _parameters(self, abilities: Sequence[str]) -> Row:
+        offer = self._offer()
+        return {
+            "id": self.id,
+            "name": self.name,
+            "role": str(self.role),
+            "deployment": deployments.name(),
+            "queues": json.dumps(sorted(offer.queues)),
+            "pool": offer.pool,
+            "capacity": offer.capacity,
+            "abilities": json.dumps(sorted(abilities)),
+            "was_cut_off": self._was_cut_off,
+            "steps_back": self._steps_back,
+            "silence": SILENCE * self._scale,
+            "gap": self._gap,
+            "ttl": conf.SEKALI_CLAIM_TTL,
+        }
+
+    def _renewal_failed(self, error: Exception) -> None:
+        if str(error) != self._last_failure:
+            self._last_failure = str(error)
+            log.warning("node_not_recorded", extra={"node": self.name, "reason": str(error)})
+        connection.close()
+        if is_outage(error):
+            self.note_failure(error)
+        else:
+            # The role may lack a grant on this table. It is better that all dispatch than none.
+            self.dispatches, self.is_steady, self.steady_until = True, True, None
+
+
+def is_outage(error: Exception) -> bool:
+    unavailable = OperationalError, InterfaceError, DatabaseUnavailable
+    return isinstance(error, unavailable) or is_read_only(error)
+
+
+def name_for(program: str) -> str:
+    """For a node that Celery has not named."""
+    return f"{program}-{os.getpid()}@{socket.gethostname()}"
+
+
+@contextmanager
+def in_background(name: str, run: Callable[[Callable[[float], bool]], None]) -> Iterator[None]:
+    """Run a loop during the block, in a thread that connects by itself when it needs to.
+
+    :param run: gets a function that waits for so many seconds, and returns whether to stop
+    """
+    stopping = threading.Event()
+
+    def target() -> None:
+        with dedicated(), traces.unrecorded():
+            run(stopping.wait)
+
+    thread = threading.Thread(target=target, name=name, daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        stopping.set()
+        thread.join(2)
+
+
+@contextmanager
+def listed(presence: Presence) -> Iterator[None]:
+    """Keep the row of a worker that has no dispatcher."""
+
+    def keep(stopping: Callable[[float], bool]) -> None:
+        while not stopping(max(0, presence.due_in)):
+            presence.renew()
+        presence.sign_off()
+
+    with in_background("sekali-node", keep):
+        yield

@@ -1,0 +1,18 @@
+import pytest
+
+from operations.kinds import registry
+from tests.operations.celery_tasks.conftest import _own_applications, durable_app, site
+
+__all__ = ["_own_applications", "durable_app", "site"]
+
+
+@pytest.fixture
+def mail_task(durable_app, database, monkeypatch):
+    """The only task of a project that has ``make_durable()`` and no operations."""
+    monkeypatch.setattr(registry, "_kinds", {})
+
+    @durable_app.task(name="shop.mail", shared=False)
+    def mail(*_):
+        pass
+
+    return mail

@@ -1,0 +1,164 @@
+"""Who dispatches, and when a dispatcher may rescue."""
+
+import threading
+from datetime import timedelta
+from functools import partial
+
+import pytest
+from django.db import connection
+from django.db.models import F
+from django.db.models.functions import Now
+from django.utils import timezone
+
+from operations.broker import BrokerUnavailable
+from operations.dispatch import duties, presence, turns
+from operations.dispatch.dispatcher import Dispatcher
+from operations.dispatch.presence import Presence, in_background
+from operations.models import Node, Operation
+from operations.states.rescue import rescue_expired
+from tests.lab.accepting import accept
+from tests.lab.nodes import add_node
+from tests.lab.waiting import PATIENCE, wait_until
+from tests.operations.states.steps import claim, expire
+
+pytestmark = pytest.mark.usefixtures("database", "locks")
+
+MINUTE = timedelta(minutes=1)
+
+
+@pytest.fixture(autouse=True)
+def _time_passes_only_when_told(monkeypatch):
+    monkeypatch.setattr(presence, "SILENCE", 40)
+    monkeypatch.setattr(presence, "GAP", 50)
+
+
+def joined(abilities="a"):
+    node = Presence("dispatcher", "node")
+    node.renew(abilities)
+    return node
+
+
+def dispatching(*nodes, abilities="a"):
+    for node in nodes:
+        node.renew(abilities)
+    return [node.dispatches for node in nodes]
+
+
+def fall_silent(node):
+    Node.objects.filter(pk=node.id).update(seen_at=Now() - MINUTE)
+
+
+@pytest.mark.parametrize("leave", [fall_silent, Presence.sign_off, Presence.step_back_now])
+def test_one_node_dispatches_and_the_next_takes_over(leave):
+    first, second, third = joined(), joined(), joined()
+    assert dispatching(third, second, first) == [False, False, True]
+    leave(first)
+    assert dispatching(third, second) == [False, True]
+
+
+def test_a_node_that_returns_does_not_take_its_place_back():
+    first, second = joined(), joined()
+    fall_silent(first)
+    assert dispatching(second, first, second) == [True, False, True]
+
+
+def test_a_node_dispatches_unless_another_can_do_all_that_it_can():
+    beat, worker, other_release = joined("a"), joined("ab"), joined("c")
+    assert [beat.dispatches, worker.dispatches, other_release.dispatches] == [True] * 3
+    Node.objects.update(in_line_since=F("in_line_since") - MINUTE)
+    assert dispatching(beat) == [False]
+    assert dispatching(worker, abilities="ab") == [True]
+    worker.sign_off()
+    assert dispatching(beat) == [True]
+
+
+def test_a_worker_without_a_dispatcher_is_not_in_line():
+    assert [joined("").dispatches, joined("a").dispatches] == [False, True]
+
+
+def test_all_dispatch_if_the_role_may_not_write_the_record(caplog):
+    with connection.cursor() as cursor:
+        cursor.execute("REVOKE INSERT ON operations_node FROM CURRENT_USER")
+    try:
+        assert dispatching(joined(), joined()) == [True, True]
+    finally:
+        with connection.cursor() as cursor:
+            cursor.execute("GRANT INSERT ON operations_node TO CURRENT_USER")
+    assert "node_not_recorded" in caplog.text
+
+
+def broker_is_down():
+    raise BrokerUnavailable("refused")
+
+
+def test_a_node_that_cannot_reach_its_broker_lets_the_next_one_try(monkeypatch):
+    monkeypatch.setattr(duties, "_intervals", {})
+    first, second = joined(), joined()
+    Dispatcher(None, first).round()
+    assert dispatching(first, second) == [True, False]
+    duties.add(f"{__name__}.broker_is_down")
+    Dispatcher(None, first).round()
+    assert dispatching(first, second) == [False, True]
+
+
+@pytest.mark.full
+def test_a_node_whose_round_hangs_stays_listed_and_lets_the_next_one_try(monkeypatch):
+    goes_on = threading.Event()
+    monkeypatch.setattr(Dispatcher, "run", lambda *_: goes_on.wait(PATIENCE))
+    monkeypatch.setattr(turns, "OFTEN", 0.05)
+    first = Presence("dispatcher", "first")
+    with in_background("first", partial(turns.take_turns, first, None)):
+        row, second = wait_until(Node.objects.first), Presence("dispatcher", "second")
+        wait_until(lambda: dispatching(second, abilities=row.abilities) == [True])
+        wait_until(Node.objects.filter(pk=row.pk, seen_at__gt=row.seen_at).exists)
+        goes_on.set()
+
+
+@pytest.fixture
+def expired():
+    id = accept(publish=False)
+    claim(id)
+    expire(id)
+
+
+def is_rescued_by(node):
+    Dispatcher(None, node).round()
+    return Operation.objects.get().state == "pending"
+
+
+def lose_connection(node):
+    connection.connection.close()
+    node.renew("a")
+
+
+@pytest.mark.parametrize("outage", [fall_silent, lose_connection])
+def test_after_an_outage_workers_get_the_length_of_a_claim(expired, outage):
+    node = joined()
+    outage(node)
+    node.renew("a")
+    assert not is_rescued_by(node)
+    assert not is_rescued_by(joined())
+    Node.objects.update(steady_since=Now() - MINUTE)
+    node.renew("a")
+    assert is_rescued_by(node)
+
+
+@pytest.mark.parametrize("has_witness", [True, False])
+def test_a_new_node_waits_for_silent_workers_unless_another_saw_no_outage(expired, has_witness):
+    if has_witness:
+        joined()
+    add_node(silent_for=60)
+    assert is_rescued_by(joined()) == has_witness
+
+
+def test_a_rescue_that_the_outage_has_held_up_does_nothing(expired):
+    assert rescue_expired(until=timezone.now() - MINUTE) == ([], [])
+    assert rescue_expired(until=timezone.now() + MINUTE)[0]
+
+
+def test_nodes_that_are_long_gone_are_forgotten():
+    node = joined()
+    add_node("old", silent_for=3600)
+    add_node("recent", silent_for=60)
+    node.forget_others()
+    assert set(Node.objects.values_list("name", flat=True)) == {"node", "recent"}
