@@ -46,7 +46,16 @@ class Conf(Source):
         "Default: it follows from the broker's address and the database's name.",
     )
     SEKALI_NOTIFY: Setting[list[str]] = Setting(
-        env.words, [], "Mail addresses and Apprise URLs that hear when a problem begins or ends."
+        env.addresses,
+        [],
+        "Mail addresses and Apprise URLs that hear when a problem begins or ends. In the "
+        "environment, separate them with spaces.",
+    )
+    SEKALI_ADMIN_URL = Setting(
+        text,
+        "",
+        "For links in notifications, such as https://example.com/admin/. "
+        "Default: it follows from CSRF_TRUSTED_ORIGINS or ALLOWED_HOSTS.",
     )
 
     topic("Separate servers")

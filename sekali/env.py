@@ -25,6 +25,7 @@ T = TypeVar("T")
 
 #: Types of variables that may contain secrets.
 SECRET, URL, DATABASE = "secret", "URL", "postgresql://user@host:port/name"
+ADDRESSES = "a list of mail addresses and URLs"
 
 _BOOLEANS = {"1": True, "true": True, "yes": True, "0": False, "false": False, "no": False}
 _FILE = "_FILE"
@@ -110,6 +111,10 @@ seconds_list: _Reader[tuple[float, ...]] = _Reader(
 words = _Reader(
     lambda raw: [part.strip() for part in raw.split(",") if part.strip()],
     "words separated by commas",
+)
+#: Mail addresses and URLs. A comma inside a URL separates nothing unless another URL follows it.
+addresses = _Reader(
+    lambda raw: re.findall(r"\w+://(?:(?!,(?:\s|$|\w+://))\S)+|[^\s,]+", raw), ADDRESSES
 )
 
 

@@ -1,4 +1,4 @@
-"""Writes the dashboards of this directory: ``python -m deploy.grafana.generate``."""
+"""Writes the dashboards that the package ships: ``python -m deploy.grafana.generate``."""
 
 import json
 from pathlib import Path
@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 from operations.observability.metrics import METRICS
 
-DIRECTORY = Path(__file__).parent
+DIRECTORY = Path(__file__).parents[2] / "operations" / "diagnostics" / "monitoring"
 _WIDTH, _HEIGHT = 12, 8
 
 
@@ -90,6 +90,15 @@ DASHBOARDS: dict[str, list[Panel]] = {
             "ops",
         ),
         Panel("Paused kinds", "sekali_kind_paused == 1", "{{kind}}"),
+    ],
+    "workers": [
+        Panel("Processes", "sekali_nodes", "{{role}}"),
+        Panel("Workers for each queue", "sekali_consumers", "{{queue}}"),
+        Panel("Waiting in each queue", "sekali_queue_waiting", "{{queue}}"),
+        Panel("Longest wait", "sekali_queue_oldest_seconds", "{{queue}}", "s"),
+        Panel("Hanging tasks", "sekali_attempts_hanging", "{{kind}}"),
+        Panel("Overdue schedules", "sekali_schedules_overdue"),
+        Panel("Calls of a deployment that is not running", "sekali_calls_stranded"),
     ],
     "dependencies": [
         Panel(

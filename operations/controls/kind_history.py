@@ -60,6 +60,12 @@ def recent() -> dict[str, Activity]:
     return _read("kind", span=60, since=time.time() - 360, kind="")
 
 
+def last_day() -> tuple[float, dict[str, Activity]]:
+    """The current hour and the 24 before it: their length in seconds, and what each kind did."""
+    since = (time.time() // 3600 - 24) * 3600
+    return time.time() - since, _read("kind", span=3600, since=since, kind="")
+
+
 def series(step: int, points: int, kind: str = "") -> dict[int, Activity]:
     """The latest intervals of ``step`` seconds, by the Unix time of their start, oldest first."""
     since = (int(time.time()) // step - points + 1) * step

@@ -104,6 +104,33 @@ DISPATCHER_SILENT = _metric(
     "gauge",
     "Time since a dispatcher last reached the broker.",
 )
+NODES = _metric(
+    "sekali_nodes",
+    "gauge",
+    "Running processes: celery_worker, sekali_worker, dispatcher or beat.",
+    "role",
+)
+QUEUE_WAITING = _metric(
+    "sekali_queue_waiting",
+    "gauge",
+    "Calls and operations that are due and have not started, by the worker that they need.",
+    *("queue", "role"),
+)
+QUEUE_OLDEST = _metric(
+    "sekali_queue_oldest_seconds", "gauge", "The longest wait among them.", "queue", "role"
+)
+HANGING = _metric(
+    "sekali_attempts_hanging", "gauge", "Attempts that run far longer than usual.", "kind"
+)
+OVERDUE = _metric(
+    "sekali_schedules_overdue", "gauge", "Schedules and entries of beat that have missed a call."
+)
+BEAT_STOPPED = _metric(
+    "sekali_beat_stopped", "gauge", "1 while Celery's beat has entries and is not running."
+)
+STRANDED = _metric(
+    "sekali_calls_stranded", "gauge", "Calls that wait for a deployment that is not running."
+)
 
 # --- the broker ------------------------------------------------------------------------
 

@@ -57,6 +57,10 @@ WRONG = 'sekali_cache_mismatches_total{entry="e"}'
 GOOD = 'sekali_http_requests_total{status="200"}'
 BAD = 'sekali_http_requests_total{status="500"}'
 UP = 'sekali_source_up{source="broker"}'
+BEAT = "sekali_beat_stopped"
+OVERDUE = "sekali_schedules_overdue"
+STRANDED = "sekali_calls_stranded"
+HANGING = 'sekali_attempts_hanging{kind="k"}'
 
 STUCK = {
     READY: "5x60",
@@ -92,6 +96,10 @@ CASES = {
         {"sekali_dispatcher_silent_seconds": "1x50 60+60x10"},
         {"sekali_dispatcher_silent_seconds": "30x60"},
     ),
+    "SekaliBeatStopped": Case({BEAT: "0x50 1x10"}, {BEAT: "0x58 1x2"}),
+    "SekaliScheduleOverdue": Case({OVERDUE: "2x60", BEAT: "0x60"}, {OVERDUE: "2x60", BEAT: "1x60"}),
+    "SekaliCallsStranded": Case({STRANDED: "0x40 7x20"}, {STRANDED: "0x55 7x5"}),
+    "SekaliTaskHanging": Case({HANGING: "_x50 1x10"}, {HANGING: "1x30 stale"}),
     "SekaliRetryStorm": Case(
         # However much another kind does.
         {RUNNING: "0+10x60", RETRIES: "0+5x60", OTHERS: "0+1000x60"},

@@ -5,7 +5,9 @@
 ``finding``       what a check reports
 ``servers``       settings, connections, clocks, permissions, migrations
 ``kinds``         the health of each kind
-``work``          workers, dispatcher, operations, leases, cache, dependencies
+``fleet``         workers, queues, hanging tasks, schedules, deployments
+``growth``        how large the tables will get
+``work``          dispatcher, operations, leases, cache, dependencies
 ================  ==================================================================
 """
 

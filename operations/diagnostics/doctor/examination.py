@@ -3,7 +3,7 @@
 import time
 from collections.abc import Iterable, Iterator
 
-from operations.diagnostics.doctor import kinds, servers, work
+from operations.diagnostics.doctor import fleet, growth, kinds, servers, work
 from operations.diagnostics.doctor.finding import Check, Finding
 
 #: By name: the server that a check asks first, and the check.
@@ -17,17 +17,24 @@ CHECKS: dict[str, tuple[str, Check]] = {
     "cache": ("the cache", servers.check_cache),
     "servers": ("the cache", servers.check_layout),
     "clocks": ("PostgreSQL", servers.check_clocks),
-    "workers": ("the lease server", work.check_workers),
+    "workers": ("PostgreSQL", fleet.check_workers),
+    "unserved queues": ("PostgreSQL", fleet.check_unserved_queues),
     "dispatcher": ("PostgreSQL", work.check_dispatcher),
+    "schedules": ("PostgreSQL", fleet.check_schedules),
+    "deployments": ("PostgreSQL", fleet.check_deployments),
     "unknown kinds": ("PostgreSQL", kinds.check_unknown_kinds),
     "operations": ("PostgreSQL", work.check_operations),
     "claims": ("PostgreSQL", work.check_claims),
     "time limits": ("PostgreSQL", work.check_time_limits),
+    "hanging tasks": ("PostgreSQL", fleet.check_hanging),
     "progress": ("PostgreSQL", work.check_progress),
     "dead letters": ("PostgreSQL", work.check_dead_letters),
+    "causes": ("PostgreSQL", work.check_causes),
     "replay runs": ("PostgreSQL", work.check_runs),
     "transactions": ("PostgreSQL", work.check_old_transactions),
     "pruning": ("PostgreSQL", work.check_pruning),
+    "table size": ("PostgreSQL", growth.check_growth),
+    "notifications": ("PostgreSQL", work.check_notifications),
     "leases": ("the lease server", work.check_leases),
     "invalidations": ("PostgreSQL", work.check_invalidations),
     "dependencies": ("the lease server", work.check_dependencies),
@@ -43,7 +50,8 @@ def examine(names: Iterable[str] = CHECKS) -> Iterator[tuple[str, list[Finding]]
     for name in names:
         server, check = CHECKS[name]
         if server in silent:
-            yield name, [Finding(f"Skipped: {server} did not respond.", "Restore it.", "outage")]
+            problem = f"Skipped: {server} did not respond."
+            yield name, [Finding(problem, "Restore it.", "outage", hides_others=True)]
             continue
         started = time.monotonic()
         try:
@@ -57,6 +65,7 @@ def examine(names: Iterable[str] = CHECKS) -> Iterator[tuple[str, list[Finding]]
                     f"Cannot check {name}: {reason}",
                     "Check that the server is running and that its URL is correct.",
                     "outage",
+                    hides_others=True,
                 )
             ]
         yield name, found

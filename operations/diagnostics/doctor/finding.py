@@ -14,12 +14,19 @@ class Finding:
     :param action: what to do about it, with commands
     :param runbook: the name of its page in the runbook
     :param advice: a suggestion, which does not fail ``manage.py doctor``
+    :param subject: names the problem for as long as it lasts, while its text changes. People are
+        notified only of problems that have one, and these must quote no arguments
+    :param page: the model whose list in the admin tells more, or that and a primary key
+    :param hides_others: the check may not have seen its other problems, so none has ended
     """
 
     problem: str
     action: str
     runbook: str = ""
     advice: bool = False
+    subject: str = ""
+    page: tuple[str, ...] = ("overview",)
+    hides_others: bool = False
 
 
 #: A check finds nothing if all is well. It may raise any exception.

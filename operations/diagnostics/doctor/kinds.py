@@ -3,16 +3,15 @@
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from locks import LeaseUnavailable
-from operations.controls import kind_history, kind_status
+from operations.controls import kind_history, kind_status, queues
 from operations.dead_letters import groups
 from operations.dependencies import registered
 from operations.diagnostics.doctor.finding import Finding
-from operations.kinds import Kind, registry
+from operations.kinds import registry
 from operations.models import LetterGroup
 from operations.observability.durations import duration
-from operations.observability.running_workers import queues_by_worker
 from operations.states import unknown_kinds
+from sekali.celery_kinds import CELERY_PREFIX
 
 #: Seconds within which a due operation should start.
 START_TIME = 300
@@ -25,13 +24,13 @@ class KindHealth:
     """
     :param recent: the attempts of the last five minutes
     :param breakers: the state of each dependency's circuit breaker
-    :param has_worker: None if the lease server is down
+    :param has_worker: False if it has work for a queue that nobody consumes
     """
 
     status: kind_status.KindStatus
     recent: kind_history.Activity
     breakers: dict[str, str]
-    has_worker: bool | None
+    has_worker: bool
     has_letters: bool
 
     @property
@@ -47,7 +46,7 @@ class KindHealth:
         """What is wrong, the worst first."""
         status = self.status
         found = {
-            "no worker": self.has_worker is False,
+            "no worker": not self.has_worker,
             "dependency down": {"open", "half-open"} & set(self.breakers.values()),
             "failing": self.recent.errors > FAILING * self.recent.attempts,
             "overloaded": status.shedding,
@@ -57,13 +56,14 @@ class KindHealth:
             "recovering": "recovering" in self.breakers.values(),
             "retrying": self.recent.errors and status.pending > status.ready + status.blocked,
             "dead letters": self.has_letters,
-            "unknown": self.has_worker is None,
+            "unknown": "unknown" in self.breakers.values(),
         }
         return [name for name, applies in found.items() if applies]
 
     def findings(self) -> Iterator[Finding]:
         """The symptoms that no other check reports."""
-        name, waiting = self.status.kind, f"Backlog: {self.status.pending:,}."
+        name = self.status.kind.removeprefix(CELERY_PREFIX)
+        waiting = f"Backlog: {self.status.pending:,}."
         findings = {
             "failing": Finding(
                 f"{self.error_rate} of the recent attempts of {name} failed.",
@@ -92,10 +92,7 @@ class KindHealth:
 
 def examine_kinds() -> list[KindHealth]:
     """Every registered kind: those with symptoms first, then the busiest."""
-    try:
-        consumed = set().union(*queues_by_worker().values())
-    except LeaseUnavailable:
-        consumed = None
+    unserved = {kind for each in queues.statuses() if each.is_unserved for kind in each.kinds}
     breakers = {}
     for dependency in registered({name for one in registry.kinds() for name in one.dependencies}):
         breaker = dependency.breaker_state()
@@ -109,17 +106,12 @@ def examine_kinds() -> list[KindHealth]:
             status,
             recent.get(status.kind, kind_history.Activity()),
             {n: breakers[n] for n in registry.get(status.kind).dependencies if n in breakers},
-            _has_worker(registry.get(status.kind), consumed),
+            status.kind not in unserved,
             status.kind in with_letters,
         )
         for status in kind_status.list_kinds()
     ]
     return sorted(found, key=lambda k: (-len(k.symptoms), -k.status.pending, -k.recent.attempts))
-
-
-def _has_worker(kind: Kind, consumed: set[str] | None) -> bool | None:
-    """A project's own Celery workers do not announce their queues. Without one, calls are late."""
-    return kind.relayed or (None if consumed is None else kind.queue in consumed)
 
 
 def check_unknown_kinds() -> Iterator[Finding]:

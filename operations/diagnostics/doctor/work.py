@@ -9,15 +9,21 @@ from locks.cache import invalidation_records
 from locks.leases.held_leases import held_leases, is_old
 from operations import dependencies
 from operations.choices import LetterState, RunState
+from operations.controls.needed_servers import needs_redis
+from operations.controls.workers import how_to_start
 from operations.database import fetch_all
+from operations.dead_letters import groups
 from operations.diagnostics.doctor.finding import Finding
+from operations.diagnostics.doctor.fleet import check_workers as check_workers  # noqa: PLC0414
 from operations.diagnostics.doctor.kinds import examine_kinds
+from operations.diagnostics.receivers import receivers
 from operations.housekeeping import prune
 from operations.kinds import registry
 from operations.models import DeadLetter, ReplayRun
 from operations.observability.durations import duration
-from operations.observability.running_workers import queues_by_worker
+from operations.states import deployments
 from operations.states.shared_sql import CLAIM_IS_ALIVE, RUNNING
+from sekali.celery_kinds import CELERY_PREFIX
 from sekali.conf import conf
 from sekali.database import sql_cursor
 
@@ -29,28 +35,6 @@ PRUNING_TIME = 86_400
 OLD_TRANSACTION = 60
 #: The same for the next end of an attempt in a process that makes several.
 STANDSTILL = 60
-
-
-def check_workers() -> Iterator[Finding]:
-    """Every queue has a worker that consumes it."""
-    kinds = list(registry.kinds())
-    if kinds and all(kind.relayed for kind in kinds):
-        return  # the project's own workers include a dispatcher, whose check notices them
-    workers = queues_by_worker()
-    if not workers:
-        yield Finding(
-            "No sekali_worker is running. Other Celery workers don't run operations.",
-            "Start one: manage.py sekali_worker",
-            "backlog",
-        )
-        return
-    consumed = set().union(*workers.values())
-    for queue in sorted(set(registry.queues()) - consumed):
-        yield Finding(
-            f"No worker consumes the queue {queue}.",
-            f"Start one: manage.py sekali_worker --queues {queue}",
-            "backlog",
-        )
 
 
 _DISPATCHER = """
@@ -68,7 +52,7 @@ def check_dispatcher() -> Iterator[Finding]:
         since = "yet" if silent is None else f"for {duration(silent)}"
         yield Finding(
             f"No dispatcher has reached the broker {since}.",
-            "Start manage.py sekali_worker, or look for broker_unavailable in its log.",
+            f"Start {how_to_start()}, or look for broker_unavailable in its log.",
             "outage",
         )
 
@@ -76,13 +60,13 @@ def check_dispatcher() -> Iterator[Finding]:
 _LOST = f"""
 SELECT count(*), min(id::text) AS example FROM operations_operation AS o
 WHERE state = 'running' AND due_at < statement_timestamp() - interval '{GRACE} seconds'
-  AND NOT {CLAIM_IS_ALIVE}
+  AND NOT {CLAIM_IS_ALIVE} AND {deployments.IS_OURS}
 """  # noqa: S608
 
 
 def check_claims() -> Iterator[Finding]:
     """Operations whose worker died are rescued."""
-    (lost,) = fetch_all(_LOST, {})
+    (lost,) = fetch_all(_LOST, deployments.parameters())
     if lost["count"]:
         yield Finding(
             f"Operations that lost their worker and have not been rescued yet: {lost['count']:,}.",
@@ -99,7 +83,7 @@ WITH busy AS (
         array_agg(DISTINCT kind) AS kinds, min(id::text) AS example,
         extract(epoch FROM statement_timestamp() - max(started_at))::float8 AS seconds
     FROM operations_operation AS o
-    WHERE {RUNNING} AND {CLAIM_IS_ALIVE}
+    WHERE {RUNNING} AND {CLAIM_IS_ALIVE} AND kind = ANY(%(kinds)s::text[])
     GROUP BY 1
 ), recent AS (
     SELECT kind, worker, started_at, finished_at FROM operations_attempt
@@ -120,7 +104,9 @@ ORDER BY process LIMIT 10
 
 def check_progress() -> Iterator[Finding]:
     """No process with threads holds its claims and finishes nothing."""
-    for row in fetch_all(_STANDING_STILL, {"limit": STANDSTILL}):
+    # All claims of a ``celery worker`` bear the name of its main process.
+    kinds = [kind.name for kind in registry.pulled_kinds()]
+    for row in fetch_all(_STANDING_STILL, {"limit": STANDSTILL, "kinds": kinds}):
         if row["seconds"] > 2 * (row["longest"] or 0):
             yield Finding(
                 f"The worker process {row['process']} has held {row['claims']:,} claims for "
@@ -150,6 +136,54 @@ def check_dead_letters() -> Iterator[Finding]:
         )
 
 
+#: A message with an argument in it can make each failure a cause of its own. So beyond the first
+#: few, the causes with one exception in the same kinds count as one.
+_CAUSES = """
+SELECT kinds, error, CASE WHEN place <= 5 THEN signature END AS signature, sum(open)::bigint AS open
+FROM (
+    SELECT *, COALESCE(NULLIF(error_type, ''), category) AS error, row_number() OVER (
+        PARTITION BY kinds, error_type, category ORDER BY first_seen, signature) AS place
+    FROM operations_lettergroup WHERE open > 0
+) AS cause GROUP BY 1, 2, 3 ORDER BY 4 DESC, 1, 2, 3
+"""
+
+
+def check_causes() -> Iterator[Finding]:
+    """Each cause of open dead letters, without the error's message, which may quote arguments."""
+    groups.count_changes()
+    for cause in fetch_all(_CAUSES, {}):
+        names = [kind.removeprefix(CELERY_PREFIX) for kind in cause["kinds"] if kind]
+        where = (", ".join(names[:3]) or "a message") + " and others" * (len(names) > 3)
+        signature, count = cause["signature"], cause["open"]
+        yield Finding(
+            f"{cause['error']} in {where} has left {count:,} dead letter{pluralize(count)}"
+            + ("." if signature else " with further messages."),
+            "Fix the cause, then replay or discard: manage.py dead_letters causes",
+            "dead-letters",
+            subject=signature or f"{cause['error']} {where}",
+            page=("lettergroup", signature) if signature else ("lettergroup",),
+        )
+
+
+_UNDELIVERED = """
+SELECT DISTINCT receiver FROM operations_notice
+WHERE deployment = %(deployment)s AND taken_until IS NOT NULL
+  AND COALESCE(ended_at, began_at) < statement_timestamp() - interval '5 minutes'
+"""
+
+
+def check_notifications() -> Iterator[Finding]:
+    """Each receiver of notifications can be reached."""
+    rows = fetch_all(_UNDELIVERED, {"deployment": deployments.name()})
+    failing = {row["receiver"]: "it has accepted no message for minutes" for row in rows}
+    for receiver in receivers():
+        if fault := receiver.fault() or failing.get(receiver.digest):
+            yield Finding(
+                f"Cannot notify {receiver}: {fault}.",
+                "Correct SEKALI_NOTIFY, or look for not_notified in the workers' logs.",
+            )
+
+
 def check_runs() -> Iterator[Finding]:
     """No replay run is waiting for an operator."""
     for run in ReplayRun.objects.filter(state=RunState.PAUSED)[:10]:
@@ -162,7 +196,8 @@ def check_runs() -> Iterator[Finding]:
 
 def check_leases() -> Iterator[Finding]:
     """No lease is held for longer than attempts take."""
-    for lease in filter(is_old, held_leases()):
+    has_leases = needs_redis() or conf.LOCKS_BACKEND == "postgres"
+    for lease in filter(is_old, held_leases() if has_leases else ()):
         yield Finding(
             f"{lease.process} on {lease.host} has held {lease.key} for {duration(lease.age)}.",
             "Check whether that process hangs: manage.py leases",
@@ -236,7 +271,7 @@ def check_pruning() -> Iterator[Finding]:
     if prune.is_late(PRUNING_TIME):
         yield Finding(
             "Expired operations should have been deleted more than a day ago.",
-            "Check that manage.py sekali_worker is running.",
+            f"Check that a worker is running: {how_to_start()}",
         )
 
 

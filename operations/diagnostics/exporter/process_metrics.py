@@ -1,24 +1,12 @@
-"""The counts that processes send, and the queues that workers consume."""
+"""The counts that processes send."""
 
 from collections import Counter, defaultdict
 
-from operations.broker.queue_names import HOUSEKEEPING
+from operations.diagnostics.exporter.fleet_metrics import consumers as consumers  # noqa: PLC0414
 from operations.diagnostics.exporter.sample import Distribution, Sample, Samples
 from operations.http import request_counts
-from operations.kinds import registry
 from operations.observability import metrics, process_counts
 from operations.observability.metrics import METRICS
-from operations.observability.running_workers import capacities, queues_by_worker
-
-
-def consumers() -> Samples:
-    """How many workers take messages from each queue, and how many attempts they can make."""
-    workers = queues_by_worker()
-    slots = {name: capacity.slots for name, capacity in capacities(workers).items()}
-    for queue in (*registry.queues(), HOUSEKEEPING):
-        names = [name for name, queues in workers.items() if queue in queues]
-        yield Sample(metrics.CONSUMERS, len(names), (queue,))
-        yield Sample(metrics.SLOTS, sum(slots.get(name, 0) for name in names), (queue,))
 
 
 def counts() -> Samples:

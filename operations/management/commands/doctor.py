@@ -1,17 +1,20 @@
-"""``manage.py doctor [--json]``."""
+"""``manage.py doctor [--json] [--notify]``."""
 
 import json
 import sys
 from argparse import ArgumentParser
 from contextlib import suppress
-from dataclasses import asdict
 from typing import Any
 
-from locks import LeaseUnavailable
+from django.core.management.base import CommandError
+from django.db import DatabaseError
+
 from locks.management.base import ReportCommand
+from operations.controls import workers
 from operations.diagnostics.doctor import examine
 from operations.diagnostics.doctor.finding import RUNBOOK, Finding
-from operations.observability.running_workers import capacities, queues_by_worker
+from operations.diagnostics.notifications.rounds import notify_now
+from sekali.conf import conf
 from sekali.one_line import one_line
 
 
@@ -21,23 +24,39 @@ class Command(ReportCommand):
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         parser.add_argument("--json", action="store_true", help="Write the problems as JSON.")
+        parser.add_argument(
+            "--notify",
+            action="store_true",
+            help="Tell SEKALI_NOTIFY of the problems that have begun or ended. For cron.",
+        )
 
     def handle(self, *_: Any, **options: Any) -> None:
+        if options.get("notify") and not conf.SEKALI_NOTIFY:
+            raise CommandError("--notify needs a mail address or a URL in SEKALI_NOTIFY.")
         report = {}
         for name, findings in examine():
-            report[name] = [asdict(finding) for finding in findings if not finding.advice]
-            if options["json"]:
-                continue
-            if not findings:
-                self.stdout.write(f"{self.style.SUCCESS('ok')}       {name}")
-            for finding in findings:
-                self._write(name, finding)
+            report[name] = findings
+            if not options["json"]:
+                self._write_check(name, findings)
+        problems = {
+            name: [_as_json(finding) for finding in findings if not finding.advice]
+            for name, findings in report.items()
+        }
+        has_database = not any(finding.hides_others for finding in report["database"])
         if options["json"]:
-            self.stdout.write(json.dumps(report))
-        else:
+            self.stdout.write(json.dumps(problems))
+        elif has_database:
             self._list_workers()
-        if any(report.values()):
+        if options.get("notify"):
+            _notify(report)
+        if any(problems.values()):
             sys.exit(1)
+
+    def _write_check(self, name: str, findings: list[Finding]) -> None:
+        if not findings:
+            self.stdout.write(f"{self.style.SUCCESS('ok')}       {name}")
+        for finding in findings:
+            self._write(name, finding)
 
     def _write(self, name: str, finding: Finding) -> None:
         mark = self.style.WARNING("advice ") if finding.advice else self.style.ERROR("PROBLEM")
@@ -47,9 +66,30 @@ class Command(ReportCommand):
             self.stdout.write(f"           Runbook: {RUNBOOK / finding.runbook}.md")
 
     def _list_workers(self) -> None:
-        with suppress(LeaseUnavailable):  # which is among the findings
-            workers = queues_by_worker()
-            sizes = {name: f" with {each}" for name, each in capacities(workers).items()}
-            for name, queues in sorted(workers.items()):
-                listed = ", ".join(sorted(queues))
-                self.stdout.write(one_line(f"{name} consumes {listed}{sizes.get(name, '')}"))
+        with suppress(DatabaseError):  # which is among the findings
+            for worker in workers.running():
+                self.stdout.write(one_line(_describe(worker)))
+
+
+def _describe(worker: workers.Worker) -> str:
+    if worker.is_lost:
+        return f"{worker.name} has stopped responding"
+    text = f"{worker.name} runs {worker.role.label}"
+    if worker.is_worker:
+        text = f"{worker.name} consumes {', '.join(worker.queues) or 'nothing'}"
+    text += f" with {worker.size}" * bool(worker.size)
+    text += f" for {worker.deployment}" * worker.is_foreign
+    return text + ", and dispatches" * worker.dispatches
+
+
+def _as_json(finding: Finding) -> dict[str, Any]:
+    return {name: getattr(finding, name) for name in ("problem", "action", "runbook", "advice")}
+
+
+def _notify(report: dict[str, list[Finding]]) -> None:
+    try:
+        failures = notify_now(report)
+    except DatabaseError as error:
+        failures = [f"Cannot notify without PostgreSQL, which knows who was told: {error}"]
+    if failures:
+        raise CommandError(" ".join(failures))

@@ -34,7 +34,7 @@ def _values() -> Iterator[str]:
 
 
 def _shown(variable: env.Variable, value: Any) -> Any:
-    if variable.type == env.SECRET:
+    if variable.type in (env.SECRET, env.ADDRESSES):
         return HIDDEN if value else "(not set)"
     return redact_value(value)
 

@@ -118,7 +118,8 @@ def test_a_problem_is_found_and_only_then(
 def test_a_project_with_only_celery_tasks_needs_no_sekali_worker(monkeypatch, relayed):
     kind = replace(registry.get("scripted.local"), relayed=relayed)
     monkeypatch.setattr(registry, "_kinds", {kind.name: kind})
-    assert bool(list(work.check_workers())) != relayed
+    (found,) = work.check_workers()
+    assert ("sekali_worker" in found.action) != relayed
     assert [health.has_worker for health in examine_kinds()] == [relayed]
 
 

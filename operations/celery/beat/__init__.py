@@ -1,0 +1,14 @@
+"""The project's ``celery beat``. ``process`` runs in it, and ``entries`` reads what it records."""
+
+from typing import Any
+
+from django.utils.module_loading import import_string
+
+from operations.celery.caller import left_out
+from operations.celery.tasks import selection
+
+
+def on_beat_init(sender: Any, **_: Any) -> None:
+    if sender.app in selection.applications and not left_out.why_without_store(sender.app):
+        # It needs Django's models, which make_durable() must do without.
+        import_string("operations.celery.beat.process.start")(sender.scheduler)

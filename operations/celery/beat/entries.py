@@ -1,0 +1,144 @@
+"""Beat's entries with their last calls, for the admin, ``doctor`` and the metrics."""
+
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+from celery import schedules
+from celery.utils.time import maybe_make_aware
+from django.apps import apps
+
+from operations.celery.tasks import selection
+from operations.controls import workers
+from operations.database import fetch_all
+from operations.states import deployments
+
+#: An entry is overdue when its call is this late.
+GRACE = timedelta(seconds=60)
+#: How many rows of django-celery-beat are read.
+MOST = 2000
+
+#: After a week, the team has evidently stopped using that beat.
+_RECORDED = """
+SELECT name, task, schedule, last_at, last_task_id, due_at, error FROM operations_beatentry
+WHERE deployment = ANY(%(deployments)s::text[])
+  AND (due_at > statement_timestamp() - interval '7 days' OR name = ANY(%(configured)s::text[]))
+    IS NOT FALSE
+ORDER BY last_at NULLS FIRST
+"""
+
+
+@dataclass(frozen=True)
+class Entry:
+    """
+    :param due_at: its next call; None if there is none, or only its scheduler knows it
+    :param error: the exception with which beat has failed to make its latest call
+    """
+
+    name: str
+    task: str
+    schedule: str
+    enabled: bool = True
+    last_at: datetime | None = None
+    last_task_id: str = ""
+    due_at: datetime | None = None
+    error: str = ""
+
+    @property
+    def is_overdue(self) -> bool:
+        is_late = self.due_at is not None and self.due_at + GRACE < datetime.now(UTC)
+        return self.enabled and (is_late or bool(self.error))
+
+
+def entries() -> list[Entry]:
+    """Those in the settings, those that beat has recorded, and those of django-celery-beat."""
+    if not selection.applications:
+        return []  # only under make_durable() does beat tell us anything
+    found = {entry.name: entry for entry in _configured()}
+    deployments.refresh()
+    parameters = {"deployments": ["", *deployments.served()], "configured": list(found)}
+    recorded = {row["name"]: Entry(**row) for row in fetch_all(_RECORDED, parameters)}
+    if apps.is_installed("django_celery_beat"):
+        found |= {entry.name: entry for entry in _periodic_tasks(recorded)}
+        recorded = {name: entry for name, entry in recorded.items() if entry.due_at}
+    return sorted((found | recorded).values(), key=lambda entry: entry.name)
+
+
+def is_stopped(listed: list[Entry] | None = None) -> bool:
+    """Whether there are entries, and no beat to call them.
+
+    :param listed: the result of :func:`entries`, if the caller has it
+    """
+    if not any(entry.enabled for entry in (entries() if listed is None else listed)):
+        return False
+    beats = [each for each in workers.running() if each.role == workers.Role.BEAT]
+    return all(each.is_foreign for each in beats)
+
+
+def describe(schedule: Any) -> str:
+    schedule = schedules.maybe_schedule(schedule)
+    if type(schedule) is schedules.schedule:
+        return f"every {_interval(schedule.seconds)}"
+    return " ".join(repr(schedule).strip("<>").removeprefix("crontab:").split("(m/h/")[0].split())
+
+
+def _interval(seconds: float) -> str:
+    for unit, length in (("day", 86_400), ("hour", 3_600), ("minute", 60)):
+        if seconds and seconds % length == 0:
+            return unit if seconds == length else f"{seconds / length:g} {unit}s"
+    return "second" if seconds == 1 else f"{seconds:g} seconds"
+
+
+def next_run(schedule: Any, since: datetime) -> datetime | None:
+    """None for a project's own class of schedule that cannot tell."""
+    with suppress(Exception):
+        left: timedelta = schedule.remaining_estimate(since.astimezone(schedule.tz))
+        return datetime.now(UTC) + left
+    return None
+
+
+def _configured() -> Iterator[Entry]:
+    for app in list(selection.applications):
+        for name, entry in app.conf.beat_schedule.items():
+            fields = entry if isinstance(entry, dict) else vars(entry)
+            yield Entry(str(name), str(fields.get("task")), describe(fields.get("schedule")))
+
+
+def _periodic_tasks(recorded: dict[str, Entry]) -> Iterator[Entry]:
+    """Their scheduler saves ``last_run_at`` only every few minutes, so our record is newer."""
+    rows: Any = apps.get_model("django_celery_beat", "PeriodicTask").objects.all()
+    rows = rows.select_related("interval", "crontab", "solar", "clocked").defer("args", "kwargs")
+    for row in rows.order_by("-enabled", "pk")[:MOST]:
+        entry = recorded.get(row.name) or Entry(row.name, "", "")
+        last_at = _latest(entry.last_at, row.last_run_at and maybe_make_aware(row.last_run_at))
+        try:
+            schedule = row.schedule
+        except (AttributeError, ValueError) as error:  # beat passes over such a row too
+            yield replace(entry, task=row.task, enabled=row.enabled, error=type(error).__name__)
+            continue
+        yield replace(
+            entry,
+            task=row.task,
+            schedule=describe(schedule),
+            enabled=row.enabled,
+            last_at=last_at,
+            due_at=_next_run_of(row, schedule, last_at),
+        )
+
+
+def _next_run_of(row: Any, schedule: Any, last_at: datetime | None) -> datetime | None:
+    if not row.enabled or (row.one_off and last_at):
+        return None
+    # A row that has never run, or was switched off and on, counts from its latest change.
+    changed_at = None if row.last_run_at else row.date_changed
+    since = _latest(last_at, changed_at) or datetime.now(UTC)
+    if row.start_time and not last_at:
+        since = _latest(since, row.start_time) or since
+    due_at = _latest(next_run(schedule, since), row.start_time)
+    return None if due_at and row.expires and row.expires.astimezone(UTC) < due_at else due_at
+
+
+def _latest(*moments: datetime | None) -> datetime | None:
+    return max((moment.astimezone(UTC) for moment in moments if moment), default=None)

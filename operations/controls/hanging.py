@@ -1,0 +1,67 @@
+"""Attempts that have run for far longer than those of their kind usually do."""
+
+import time
+import uuid
+from collections import Counter
+from dataclasses import dataclass
+
+from operations.controls import kind_history
+from operations.database import fetch_all
+from operations.states.shared_sql import CLAIM_IS_ALIVE, RUNNING
+
+#: An attempt hangs when it has taken so many times as long as 95 % of its kind did in a week.
+FACTOR = 10
+#: It gets at least so many seconds; and more if its kind has had fewer than ``KNOWN`` attempts.
+SHORTEST, SHORTEST_IF_NEW = 60, 3600
+KNOWN = 3
+_WEEK = 7 * 86_400
+
+#: One whose worker is lost does not hang: it is about to be rescued.
+_RUNNING_LONG = f"""
+SELECT id, kind, split_part(claimed_by, '/', 1) AS worker,
+    extract(epoch FROM statement_timestamp() - started_at)::float8 AS seconds
+FROM operations_operation AS o
+WHERE {RUNNING} AND {CLAIM_IS_ALIVE}
+  AND started_at < statement_timestamp() - %(shortest)s * interval '1 second'
+ORDER BY started_at LIMIT 10000
+"""
+
+
+@dataclass(frozen=True)
+class Hanging:
+    """
+    :param seconds: for how long it has run
+    :param usual: the median of its kind in seconds; None if no attempt has ended within a week
+    """
+
+    id: uuid.UUID
+    kind: str
+    worker: str
+    seconds: float
+    usual: float | None
+
+
+def attempts() -> list[Hanging]:
+    """Those that hang, the longest first."""
+    rows = fetch_all(_RUNNING_LONG, {"shortest": SHORTEST}, indexed=True)
+    times = {kind: _run_times(kind) for kind in {row["kind"] for row in rows}}
+    limits = {kind: _limit(buckets) for kind, buckets in times.items()}
+    return [
+        Hanging(**row, usual=kind_history.percentile(times[row["kind"]], 0.5) or None)
+        for row in rows
+        if row["seconds"] > limits[row["kind"]]
+    ]
+
+
+def _run_times(kind: str) -> Counter[int]:
+    return sum(kind_history.run_times(kind, _WEEK, int(time.time()) - _WEEK).values(), Counter())
+
+
+def _limit(buckets: Counter[int]) -> float:
+    if buckets.total() < KNOWN:
+        return max(SHORTEST_IF_NEW, FACTOR * kind_history.percentile(buckets, 1))
+    # Among few attempts, one earlier hang would otherwise hide the next.
+    usual = buckets - Counter([max(buckets)])
+    # A kind whose calls differ widely gets twice the time of its slow ones.
+    slow = kind_history.percentile(usual, 0.995)
+    return max(FACTOR * kind_history.percentile(usual, 0.95), 2 * slow)

@@ -1,0 +1,148 @@
+"""What waits in each queue of this deployment, how fast it moves, and who consumes it."""
+
+from collections import defaultdict
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from operations.controls import workers
+from operations.controls.workers import QUEUE, Role, Worker, place_of
+from operations.database import Row, fetch_all
+from operations.kinds import registry
+from operations.models import Node, Operation
+from operations.states import deployments
+from operations.states.deployments import IS_OURS
+from operations.states.shared_sql import BACKLOG, RUNNING
+
+#: The rate comes from the attempts of so many seconds, or from so many attempts if that is less.
+RATE_PERIOD, RATE_ATTEMPTS = 300, 2000
+
+_WAITING = f"""
+SELECT kind, {QUEUE} AS queue, count(*) AS number,
+    extract(epoch FROM statement_timestamp() - min(not_before))::float8 AS oldest
+FROM {BACKLOG} AS o WHERE not_before <= statement_timestamp() AND {IS_OURS} GROUP BY 1, 2
+"""
+_RUNNING = f"""
+SELECT kind, {QUEUE} AS queue, count(*) AS number FROM operations_operation AS o
+WHERE {RUNNING} AND {IS_OURS} GROUP BY 1, 2
+"""
+#: ``unlisted``: the workers without a row, so those of release 0.5, that have just ended one.
+_ENDED = f"""
+WITH recent AS (
+    SELECT operation_id, finished_at, outcome, split_part(worker, '/', 1) AS worker
+    FROM operations_attempt
+    WHERE finished_at > statement_timestamp() - interval '{RATE_PERIOD} seconds'
+    ORDER BY finished_at DESC LIMIT {RATE_ATTEMPTS}
+), period AS (
+    SELECT CASE WHEN count(*) < {RATE_ATTEMPTS} THEN {RATE_PERIOD}
+        ELSE greatest(0.1, extract(epoch FROM statement_timestamp() - min(finished_at))) END
+    FROM recent
+)
+SELECT kind, queue, (count(*) * 60 / (TABLE period))::float8 AS rate,
+    array_agg(DISTINCT worker) FILTER (
+        WHERE finished_at > statement_timestamp() - interval '20 seconds' AND outcome <> 'lost'
+          AND worker NOT IN (SELECT name FROM operations_node)
+    ) AS unlisted
+FROM recent, LATERAL (
+    SELECT kind, {QUEUE} AS queue FROM operations_operation AS o
+    WHERE id = operation_id AND {IS_OURS} LIMIT 1
+) AS call GROUP BY 1, 2
+"""
+
+
+@dataclass(frozen=True)
+class Queue:
+    """
+    :param role: the sort of worker that it needs. The two sorts share no queue, whatever its name
+    :param waiting: the calls or operations that are due and have not started
+    :param oldest: the seconds for which the first of them has been due
+    :param rate: the attempts that end in a minute
+    :param capacity: how many tasks its workers can run at once, from this queue or others
+    :param kinds: those that depend on it: operations always, and tasks while their calls wait there
+    """
+
+    name: str
+    role: Node.Role
+    waiting: int
+    oldest: float
+    running: int
+    rate: float
+    workers: tuple[str, ...]
+    capacity: int
+    kinds: frozenset[str] = frozenset()
+
+    @property
+    def is_unserved(self) -> bool:
+        """A Celery queue may well have no worker while it is empty, as with an autoscaler."""
+        return not self.workers and (self.waiting > 0 or self.role == Role.SEKALI_WORKER)
+
+    @property
+    def start_command(self) -> str:
+        return workers.command_for(self.role, self.name)
+
+
+def statuses(running: list[Worker] | None = None) -> list[Queue]:
+    """The queues that have a task, a call or a Celery worker. Those without a worker come first.
+
+    :param running: the result of ``workers.running()``, if the caller has it
+    """
+    running = workers.running() if running is None else running
+    waiting, busy, ended = map(_by_queue, (_WAITING, _RUNNING, _ENDED))
+    places = {*waiting, *busy, *ended, *(place_of(kind.name) for kind in registry.kinds())}
+    for worker in running:
+        if worker.role == Role.CELERY_WORKER and not worker.is_foreign:
+            places |= {(worker.role, name) for name in worker.queues}
+    found = []
+    for place in places:
+        role, name = place
+        serving = [worker for worker in running if worker.serves(role, name)]
+        names = {worker.name for worker in serving} | _unlisted(role, ended[place])
+        kinds = {row["kind"] for row in waiting[place]}
+        if role == Role.SEKALI_WORKER:
+            kinds |= {kind.name for kind in registry.pulled_kinds() if kind.queue == name}
+        queue = Queue(
+            name,
+            role,
+            waiting=sum(row["number"] for row in waiting[place]),
+            oldest=max((row["oldest"] for row in waiting[place]), default=0.0),
+            running=sum(row["number"] for row in busy[place]),
+            rate=sum(row["rate"] for row in ended[place]),
+            workers=tuple(sorted(names)),
+            capacity=sum(worker.capacity for worker in serving),
+            kinds=frozenset(kinds),
+        )
+        if name:
+            found.append(queue)
+    return sorted(found, key=lambda each: (not each.is_unserved, each.name, each.role))
+
+
+def of(operation: Operation) -> str:
+    """Its queue; empty if only the broker knows where its route ends."""
+    return _place_of(operation)[1]
+
+
+def has_worker(operation: Operation) -> bool:
+    """False if it is certain that no worker consumes the operation's queue."""
+    role, name = _place_of(operation)
+    if not name or any(worker.serves(role, name) for worker in workers.running()):
+        return True
+    return role == Role.CELERY_WORKER and bool(_unlisted(role, _by_queue(_ENDED)[role, name]))
+
+
+def _place_of(operation: Operation) -> tuple[Node.Role, str]:
+    match operation.queue, operation.payload:
+        case None, {"celery": {"sekali": {"queue": str(name)}}}:
+            return place_of(operation.kind, name)
+        case name, _:
+            return place_of(operation.kind, name)
+
+
+def _unlisted(role: Node.Role, ended: Iterable[Row]) -> set[str]:
+    is_celery = role == Role.CELERY_WORKER
+    return {name for row in ended if is_celery for name in row["unlisted"] or ()}
+
+
+def _by_queue(sql: str) -> defaultdict[tuple[Node.Role, str], list[Row]]:
+    found = defaultdict(list)
+    for row in fetch_all(sql, deployments.parameters(), indexed=True):
+        found[place_of(row["kind"], row["queue"])].append(row)
+    return found

@@ -1,0 +1,240 @@
+"""Who is working: the one list behind the admin, ``doctor`` and the metrics.
+
+It comes from the record of nodes. Workers of release 0.5 have no row there. A ``sekali_worker`` of
+any release also tells the lease server what it consumes, and any worker shows in its claims.
+"""
+
+import re
+import shlex
+import uuid
+from collections import defaultdict
+from dataclasses import dataclass, replace
+from datetime import datetime
+
+from locks import LeaseUnavailable
+from operations.database import Row, fetch_all
+from operations.kinds import registry
+from operations.models import Node
+from operations.observability import running_workers
+from operations.states import deployments
+from operations.states.shared_sql import CLAIM_IS_ALIVE, RUNNING
+from sekali.celery_kinds import CELERY_PREFIX
+
+Role = Node.Role
+
+#: How many tasks are listed for each worker.
+TASKS_SHOWN = 20
+#: The commands that start each sort of worker.
+COMMANDS = {
+    Role.CELERY_WORKER: "celery -A YOUR_PROJECT worker",
+    Role.SEKALI_WORKER: "manage.py sekali_worker",
+}
+_UNITS = {"prefork": "process", "solo": "process", "gevent": "greenlet", "eventlet": "greenlet"}
+
+#: The queue of a Celery call ``o``. Release 0.5 has it only in the payload.
+QUEUE = f"""CASE WHEN starts_with(o.kind, '{CELERY_PREFIX}')
+    THEN COALESCE(o.queue, o.payload #>> '{{celery,sekali,queue}}') END"""
+
+#: A node that was killed is gone at once if another one has started under its name.
+_NODES = f"""
+SELECT *, NOT stopped
+    AND seen_at > statement_timestamp() - interval '{running_workers.EXPIRY} seconds'
+    AND (started_at = latest_start OR seen_at > latest_start) AS is_live
+FROM (
+    SELECT *, max(started_at) FILTER (WHERE NOT stopped)
+        OVER (PARTITION BY name, role, deployment, queues) AS latest_start
+    FROM operations_node
+) AS node ORDER BY started_at
+"""
+_CLAIMS = f"""
+SELECT id, kind, {QUEUE} AS queue, started_at, split_part(claimed_by, '/', 1) AS worker,
+    {CLAIM_IS_ALIVE} AS is_alive
+FROM operations_operation AS o WHERE {RUNNING} ORDER BY started_at LIMIT 10000
+"""
+
+
+@dataclass(frozen=True)
+class Task:
+    """An operation or a Celery call that a worker is running."""
+
+    id: uuid.UUID
+    kind: str
+    queue: str
+    started_at: datetime
+
+
+@dataclass(frozen=True)
+class Worker:
+    """A worker of either sort, ``manage.py dispatch``, or beat.
+
+    :param queues: those that it consumes now; none while it starts, reconnects or stops
+    :param parts: the names of its processes, if it is a ``sekali_worker`` on threads
+    :param seen_at: None if only its claims tell of it
+    :param is_lost: it holds claims that nobody renews
+    :param is_foreign: it belongs to another deployment
+    :param tasks: the oldest of the ``busy`` ones
+    """
+
+    name: str
+    role: Node.Role
+    deployment: str = ""
+    queues: tuple[str, ...] = ()
+    pool: str = ""
+    capacity: int = 0
+    parts: tuple[str, ...] = ()
+    started_at: datetime | None = None
+    seen_at: datetime | None = None
+    dispatches: bool = False
+    is_lost: bool = False
+    is_foreign: bool = False
+    busy: int = 0
+    tasks: tuple[Task, ...] = ()
+
+    @property
+    def is_worker(self) -> bool:
+        return self.role in COMMANDS
+
+    @property
+    def size(self) -> str:
+        """Such as ``4 processes``; empty if it is not known."""
+        unit = _UNITS.get(self.pool, "thread")
+        ending = "" if self.capacity == 1 else "es" if unit == "process" else "s"
+        return f"{self.capacity:,} {unit}{ending}" if self.capacity else ""
+
+    def serves(self, role: Node.Role, queue: str) -> bool:
+        return self.role == role and queue in self.queues and not self.is_foreign
+
+
+def running() -> list[Worker]:
+    """All workers, dispatchers and beats, by name. Processes that share a name are one entry."""
+    deployments.refresh()
+    rows = fetch_all(_NODES, {})
+    found = _by_name([_of_node(row) for row in rows if row["is_live"]])
+    if (announced := _announced()) is not None:
+        for name, worker in found.items():
+            if worker.role == Role.SEKALI_WORKER:
+                heard = announced.pop(name, Worker(name, worker.role))
+                found[name] = replace(worker, queues=heard.queues, parts=heard.parts)
+        found = announced | found
+
+    claims: defaultdict[str, list[Row]] = defaultdict(list)
+    whole = {part: worker.name for worker in found.values() for part in worker.parts}
+    for claim in fetch_all(_CLAIMS, {}, indexed=True):
+        name = whole.get(claim["worker"], claim["worker"])
+        parent = re.sub(r"-\d+@", "@", name)  # if the lease server cannot tell
+        is_part = name not in found and parent in found and found[parent].role == Role.SEKALI_WORKER
+        claims[parent if is_part else name].append(claim)
+    last_rows = {row["name"]: row for row in rows}
+    for name, held in claims.items():
+        worker = found.get(name) or _of_claims(name, held, last_rows.get(name))
+        found[name] = replace(worker, busy=len(held), tasks=tuple(map(_task, held[:TASKS_SHOWN])))
+    return [found[name] for name in sorted(found)]
+
+
+def place_of(kind: str, stored_queue: str | None = None) -> tuple[Node.Role, str]:
+    """The sort of worker that runs a kind, and the queue; empty if only the broker knows that."""
+    known = registry.find(kind)
+    if known is None:
+        is_task = kind.startswith(CELERY_PREFIX)
+        return Role.CELERY_WORKER if is_task else Role.SEKALI_WORKER, stored_queue or ""
+    if not known.relayed:
+        return Role.SEKALI_WORKER, known.queue
+    return Role.CELERY_WORKER, known.queue if stored_queue is None else stored_queue
+
+
+def needed_roles() -> list[Node.Role]:
+    """The sorts of worker that this project has work for."""
+    return sorted({place_of(kind.name)[0] for kind in registry.kinds()}) or [Role.SEKALI_WORKER]
+
+
+def how_to_start() -> str:
+    return " and ".join(COMMANDS[role] for role in needed_roles())
+
+
+def command_for(role: Node.Role, queue: str) -> str:
+    return f"{COMMANDS[role]} --queues {shlex.quote(queue)}"
+
+
+def running_deployments() -> set[str]:
+    """Those whose calls a live node sends, even if their workers are scaled to zero."""
+    names = {row["deployment"] for row in fetch_all(_NODES, {}) if row["is_live"]}
+    return deployments.with_synonyms(names)
+
+
+#: Every dispatcher notes its rounds there, and one of this release also renews its row.
+_UNLISTED_DISPATCHER = f"""
+SELECT FROM operations_brokermark
+WHERE confirmed_at > statement_timestamp() - interval '{running_workers.EXPIRY} seconds'
+  AND NOT EXISTS (SELECT FROM operations_node WHERE seen_at > confirmed_at - interval '5 seconds')
+"""
+
+
+def only_earlier_release_runs() -> bool:
+    """An idle Celery worker of release 0.5 shows only in the rounds of its dispatcher."""
+    return bool(fetch_all(_UNLISTED_DISPATCHER, {}))
+
+
+def _of_node(row: Row) -> Worker:
+    copied = "deployment", "pool", "capacity", "started_at", "seen_at", "dispatches"
+    is_bound = row["role"] != Role.SEKALI_WORKER  # operations belong to no deployment
+    return Worker(
+        row["name"],
+        Role(row["role"]),
+        queues=tuple(row["queues"]),
+        is_foreign=is_bound and not deployments.is_ours(row["deployment"]),
+        **{name: row[name] for name in copied},
+    )
+
+
+def _of_claims(name: str, held: list[Row], last_row: Row | None) -> Worker:
+    is_lost = not any(claim["is_alive"] for claim in held)
+    if last_row:  # it is finishing its tasks, or has died
+        return replace(_of_node(last_row), queues=(), dispatches=False, is_lost=is_lost)
+    role = place_of(held[0]["kind"])[0]
+    is_earlier_release = role == Role.CELERY_WORKER and not is_lost
+    queues = {_task(claim).queue for claim in held} if is_earlier_release else ()
+    return Worker(name, role, queues=tuple(sorted(queues)), is_lost=is_lost)
+
+
+def _task(claim: Row) -> Task:
+    _, queue = place_of(claim["kind"], claim["queue"])
+    return Task(claim["id"], claim["kind"], queue, claim["started_at"])
+
+
+def _announced() -> dict[str, Worker] | None:
+    """What the lease server knows; None if it is down, or of no use to this project."""
+    if Role.SEKALI_WORKER not in needed_roles():
+        return None
+    try:
+        processes = running_workers.workers()
+        capacities = running_workers.capacities(each.name for each in processes)
+    except LeaseUnavailable:
+        return None
+    found = []
+    for name, queues, seen_at in processes:
+        slots, _, whole = capacities.get(name, (0, 0, ""))
+        worker = Worker(name, Role.SEKALI_WORKER, "", tuple(sorted(queues)), "prefork", slots)
+        if whole:
+            worker = replace(worker, name=whole, pool="threads", parts=(name,))
+        found.append(replace(worker, seen_at=seen_at))
+    return _by_name(found)
+
+
+def _by_name(workers: list[Worker]) -> dict[str, Worker]:
+    found: dict[str, Worker] = {}
+    for worker in sorted(workers, key=lambda each: each.is_foreign):
+        name = worker.name
+        if name in found and worker.is_foreign != found[name].is_foreign:
+            name = f"{name} {worker.deployment}"
+        if same := found.get(name):
+            found[name] = replace(
+                same,
+                queues=tuple(sorted({*same.queues, *worker.queues})),
+                capacity=same.capacity + worker.capacity,
+                parts=same.parts + worker.parts,
+                seen_at=min(filter(None, (same.seen_at, worker.seen_at))),
+                dispatches=same.dispatches or worker.dispatches,
+            )
+        else:
+            found[name] = worker
+    return found

@@ -1,0 +1,157 @@
+"""Checks of who does the work: workers and their queues, beat, and other deployments."""
+
+from collections import defaultdict
+from collections.abc import Iterator
+from datetime import UTC, datetime
+
+from django.template.defaultfilters import pluralize
+
+from operations.celery.beat import entries as beat
+from operations.controls import hanging, queues, workers
+from operations.controls.workers import COMMANDS, Role
+from operations.diagnostics.doctor.finding import Finding
+from operations.kinds import registry
+from operations.observability.durations import duration
+from operations.schedules.overdue import overdue
+from operations.states import deployments
+from sekali.celery_kinds import CELERY_PREFIX
+
+
+def check_workers() -> Iterator[Finding]:
+    """Each sort of worker that the project needs is running, and so is one for each operation."""
+    running = [each for each in workers.running() if not each.is_foreign]
+    needed = workers.needed_roles()
+    if Role.CELERY_WORKER in needed:
+        yield from _check_celery_workers(running)
+    if Role.SEKALI_WORKER in needed:
+        yield from _check_sekali_workers(running)
+
+
+def _check_celery_workers(running: list[workers.Worker]) -> Iterator[Finding]:
+    if any(each.role == Role.CELERY_WORKER and each.queues for each in running):
+        return
+    own = [each for each in queues.statuses(running) if each.role == Role.CELERY_WORKER]
+    if any(queue.workers for queue in own) or workers.only_earlier_release_runs():
+        return
+    # While beat dispatches, an autoscaler may stop all workers until the next call.
+    is_scaled_down = any(each.dispatches and not each.is_worker for each in running)
+    yield Finding(
+        "No Celery worker is running, or none has reached the broker.",
+        f"Start one: {COMMANDS[Role.CELERY_WORKER]}",
+        "no-worker",
+        advice=is_scaled_down and not any(queue.waiting for queue in own),
+        subject=Role.CELERY_WORKER,
+        page=("worker",),
+    )
+
+
+def _check_sekali_workers(running: list[workers.Worker]) -> Iterator[Finding]:
+    consumed = {name for each in running if each.role == Role.SEKALI_WORKER for name in each.queues}
+    if not consumed:
+        yield Finding(
+            "No sekali_worker is running. Other Celery workers don't run operations.",
+            f"Start one: {COMMANDS[Role.SEKALI_WORKER]}",
+            "no-worker",
+            subject=Role.SEKALI_WORKER,
+            page=("worker",),
+            hides_others=True,
+        )
+        return
+    for queue in sorted(set(registry.queues()) - consumed):
+        yield Finding(
+            f"No worker consumes the queue {queue}.",
+            f"Start one: {workers.command_for(Role.SEKALI_WORKER, queue)}",
+            "no-worker",
+            subject=f"queue {queue}",
+            page=("queue",),
+        )
+
+
+def check_unserved_queues() -> Iterator[Finding]:
+    """Each queue in which Celery calls wait has a worker. Any call can name a new queue."""
+    for queue in queues.statuses():
+        if queue.is_unserved and queue.role == Role.CELERY_WORKER:
+            yield Finding(
+                f"No worker consumes the queue {queue.name}. {_calls_wait(queue.waiting)} there, "
+                f"the oldest for {duration(queue.oldest)}.",
+                f"Start one: {queue.start_command}",
+                "no-worker",
+                subject=queue.name,
+                page=("queue",),
+            )
+
+
+def check_hanging() -> Iterator[Finding]:
+    """No attempt runs for far longer than its kind usually does."""
+    by_kind = defaultdict(list)
+    for attempt in hanging.attempts():
+        by_kind[attempt.kind].append(attempt)
+    for kind, (longest, *others) in by_kind.items():
+        yield Finding(
+            f"{kind.removeprefix(CELERY_PREFIX)} seems to hang: it has run on {longest.worker} for "
+            f"{duration(longest.seconds)}"
+            + (f", and usually takes {duration(longest.usual)}." if longest.usual else ".")
+            + (f" Other calls of it that hang: {len(others):,}." if others else ""),
+            f"Look at manage.py operation {longest.id}, and stop it on its page in the admin.",
+            "hanging-task",
+            subject=kind,
+            page=("operation", str(longest.id)),
+        )
+
+
+def check_schedules() -> Iterator[Finding]:
+    """Sekali's schedules and beat's entries make their calls in time."""
+    for name, seconds in overdue().items():
+        yield Finding(
+            f"The schedule {name} is overdue by {duration(seconds)}.",
+            "Check that a worker that knows its kind is running, and read its page in the admin.",
+            "beat",
+            subject=f"schedule {name}",
+            page=("schedule",),
+        )
+    entries = beat.entries()
+    late = [entry for entry in entries if entry.is_overdue]
+    if beat.is_stopped(entries):
+        names = ", ".join(entry.name for entry in late[:5]) + " and others" * (len(late) > 5)
+        yield Finding(
+            "Celery's beat is not running." + (f" Overdue entries: {names}." if late else ""),
+            "Start it: celery -A YOUR_PROJECT beat",
+            "beat",
+            subject="beat",
+            page=("schedule",),
+            hides_others=True,
+        )
+        return
+    for entry in late:
+        yield Finding(
+            f"Beat's entry {entry.name} is overdue{_why_overdue(entry)}.",
+            "Read beat's log, and check that it uses the scheduler that holds this entry.",
+            "beat",
+            subject=f"entry {entry.name}",
+            page=("schedule",),
+        )
+
+
+def _why_overdue(entry: beat.Entry) -> str:
+    if entry.due_at and not entry.error:
+        return f" by {duration((datetime.now(UTC) - entry.due_at).total_seconds())}"
+    return f": its call failed with {entry.error}"
+
+
+def check_deployments() -> Iterator[Finding]:
+    """No call waits for a deployment that has no process left to send it."""
+    others, running = deployments.foreign(), workers.running_deployments()
+    for name, number, _ in others:
+        yield Finding(
+            f"{_calls_wait(number)} for the deployment {name}, which is "
+            + ("running." if name in running else "not running."),
+            "If this deployment replaces that one, take them over: manage.py sekali_tasks adopt "
+            "--reason '...'. Don't do so on a copy of its database.",
+            "deployments",
+            advice=name in running,
+            subject=name,
+        )
+
+
+def _calls_wait(number: int) -> str:
+    return f"{number:,} call{pluralize(number, ' waits,s wait')}"

@@ -1,0 +1,91 @@
+"""How large the tables will get if work goes on at the rate of the last day."""
+
+from collections.abc import Iterator
+
+from operations.controls import kind_history
+from operations.database import Row, fetch_all
+from operations.diagnostics.doctor.finding import Finding
+from operations.kinds import registry
+from operations.observability.durations import duration
+from sekali.conf import conf
+
+_HOUR, _DAY = 3600, 86_400
+#: An operation's indexes and its other rows take about so many bytes.
+OVERHEAD = 700
+#: From so many operations on, the size of the tables says more than a sample of their rows.
+MANY = 5000
+
+_SIZES = """
+SELECT (
+    SELECT sum(pg_total_relation_size(('operations_' || name)::regclass))::float8
+    FROM unnest('{operation,attempt,attemptlog,idempotencyrecord,step}'::text[]) AS name
+) AS bytes, pg_total_relation_size('operations_deadletter') AS letter_bytes, (
+    SELECT COALESCE(NULLIF(pg_stat_get_live_tuples(oid), 0), reltuples)::float8 FROM pg_class
+    WHERE oid = 'operations_operation'::regclass
+) AS operations, (
+    SELECT COALESCE(avg(size), 0)::float8 FROM (
+        SELECT pg_column_size(o) AS size FROM operations_operation AS o ORDER BY id DESC LIMIT 200
+    ) AS sample
+) AS row_bytes, (
+    SELECT extract(epoch FROM statement_timestamp() - LEAST(
+        (SELECT min(at) FROM operations_attempttotal WHERE span = 3600) + interval '1 hour',
+        (SELECT min(finished_at) FROM operations_attempt)))::float8
+) AS age
+"""
+_LETTERS = """
+SELECT kind, count(*) AS number, avg(size)::float8 AS size FROM (
+    SELECT kind, created_at, 300 + pg_column_size(message) + pg_column_size(traceback) AS size
+    FROM operations_deadletter WHERE state = 'open' ORDER BY id DESC LIMIT 100000
+) AS letter WHERE created_at > statement_timestamp() - interval '1 day' GROUP BY kind
+"""
+
+
+def check_growth() -> Iterator[Finding]:
+    """Only advice, since PostgreSQL does not tell how much room its disk has."""
+    seconds, activity = kind_history.last_day()
+    if not activity:
+        return
+    (sizes,) = fetch_all(_SIZES, {})
+    period = max(_HOUR, min(seconds, sizes["age"] or 0))
+    each = _bytes_of_an_operation(sizes)
+    final = sum(one.done / period * each * _retention(kind) for kind, one in activity.items())
+    ended, for_ever = sum(one.done for one in activity.values()), 0.0
+    for letters in fetch_all(_LETTERS, {}):
+        ended += letters["number"]
+        growth = letters["number"] / period * (each + letters["size"])
+        kind = registry.find(letters["kind"])
+        if kind and kind.dead_letter_retention:
+            final += growth * (kind.dead_letter_retention.total_seconds() + _retention(kind.name))
+        else:
+            for_ever += growth
+    yield Finding(
+        f"The tables take {_size(sizes['bytes'] + sizes['letter_bytes'])}. At the rate of the last "
+        f"{duration(period)}, {ended / period * _DAY:,.0f} calls a day, they will level off at "
+        f"about {_size(final)}."
+        + (f" Open dead letters add {_size(for_ever * 30 * _DAY)} a month." if for_ever else ""),
+        "To keep less, set retention= and dead_letter_retention= in make_durable(), retention= on "
+        "a kind, or SEKALI_OPERATION_RETENTION.",
+        "table-size",
+        advice=True,
+    )
+
+
+def _bytes_of_an_operation(sizes: Row) -> float:
+    sampled: float = sizes["row_bytes"] + OVERHEAD
+    if sizes["operations"] < MANY:
+        return sampled
+    # After a large deletion most of the files is free space, which new rows will use.
+    return float(min(sizes["bytes"] / sizes["operations"], 5 * sampled))
+
+
+def _retention(name: str) -> float:
+    kind = registry.find(name)
+    own = kind and kind.retention
+    return own.total_seconds() if own else conf.SEKALI_OPERATION_RETENTION
+
+
+def _size(count: float) -> str:
+    for unit, length in (("TB", 1e12), ("GB", 1e9), ("MB", 1e6)):
+        if count >= length:
+            return f"{count / length:,.{int(count < 10 * length)}f} {unit}"
+    return f"{count / 1e3:.0f} kB"

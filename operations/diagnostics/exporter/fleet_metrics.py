@@ -1,0 +1,43 @@
+"""Workers and their queues, attempts that hang, schedules, and the calls of other deployments."""
+
+from collections import Counter
+
+from operations.broker.queue_names import HOUSEKEEPING
+from operations.celery.beat import entries as beat
+from operations.controls import hanging, queues, workers
+from operations.controls.workers import Role
+from operations.diagnostics.exporter.sample import Sample, Samples
+from operations.observability import metrics
+from operations.schedules.overdue import overdue
+from operations.states import deployments
+
+
+def consumers() -> Samples:
+    """The processes, and what waits for them in each queue."""
+    running = [each for each in workers.running() if not (each.is_foreign or each.is_lost)]
+    for role in Role:
+        yield Sample(metrics.NODES, sum(each.role == role for each in running), (role.value,))
+    served: dict[str, tuple[int, int]] = {}
+    for queue in queues.statuses(running):
+        yield Sample(metrics.QUEUE_WAITING, queue.waiting, (queue.name, queue.role.value))
+        yield Sample(metrics.QUEUE_OLDEST, queue.oldest, (queue.name, queue.role.value))
+        if queue.workers or queue.is_unserved:
+            # Of two with one name, the first is the one that lacks a worker.
+            served.setdefault(queue.name, (len(queue.workers), queue.capacity))
+    if Role.SEKALI_WORKER in workers.needed_roles():
+        sizes = [each.capacity for each in running if each.serves(Role.SEKALI_WORKER, HOUSEKEEPING)]
+        served.setdefault(HOUSEKEEPING, (len(sizes), sum(sizes)))
+    for name, (count, slots) in served.items():
+        yield Sample(metrics.CONSUMERS, count, (name,))
+        yield Sample(metrics.SLOTS, slots, (name,))
+
+
+def late_work() -> Samples:
+    """What ``doctor`` would report about hanging tasks, schedules and deployments."""
+    for kind, count in Counter(each.kind for each in hanging.attempts()).items():
+        yield Sample(metrics.HANGING, count, (kind,))
+    entries = beat.entries()
+    yield Sample(metrics.OVERDUE, len(overdue()) + sum(each.is_overdue for each in entries))
+    yield Sample(metrics.BEAT_STOPPED, beat.is_stopped(entries))
+    others, running = deployments.foreign(), workers.running_deployments()
+    yield Sample(metrics.STRANDED, sum(each.waiting for each in others if each.name not in running))

@@ -1,0 +1,67 @@
+"""The words of a notification, and its link."""
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from typing import NamedTuple
+from urllib.parse import urljoin
+
+from django.conf import settings
+from django.urls import reverse
+from django.utils.text import Truncator
+
+from operations.database import Row
+from operations.observability.durations import duration
+from sekali.conf import conf
+from sekali.one_line import one_line
+
+#: More problems than this share one message if they begin or end together. It lists as many.
+SEPARATE = 5
+_LOCAL = ("localhost", ".localhost", "127.0.0.1", "[::1]")
+
+
+class Message(NamedTuple):
+    title: str
+    body: str
+    notices: list[Row]
+
+
+def messages(notices: Sequence[Row], plain: Callable[[str], str]) -> Iterator[Message]:
+    """:param plain: keeps the receiver from reading markup in a text"""
+    sender = one_line(f"Sekali {conf.SEKALI_DEPLOYMENT}".strip())
+    for has_ended in (False, True):
+        rows = [row for row in notices if row["told"] == has_ended]
+        for together in [rows] if len(rows) > SEPARATE else [[row] for row in rows]:
+            first_sentence = together[0]["problem"].partition(". ")[0].removesuffix(".")
+            topic = f"{len(together):,} problems" if len(together) > 1 else first_sentence
+            title = f"{sender}: {'Resolved: ' if has_ended else ''}{topic}"
+            parts = [_paragraph(row, plain) for row in together[:SEPARATE]]
+            if len(together) > SEPARATE:
+                parts.append(f"And {len(together) - SEPARATE:,} more.")
+            yield Message(plain(Truncator(title).chars(150)), "\n\n".join(parts), together)
+
+
+def _paragraph(notice: Row, plain: Callable[[str], str]) -> str:
+    lines = [notice["problem"], notice["action"]]
+    if notice["told"]:
+        lasted = duration((notice["ended_at"] - notice["began_at"]).total_seconds())
+        lines = [f"This problem has ended after {lasted}:", notice["problem"]]
+    return "\n".join([*map(plain, lines), notice["link"]]).strip()
+
+
+def link_to(page: Sequence[str]) -> str:
+    """The address of a page in the admin; empty in a project without one."""
+    model, *key = page
+    admin = _admin_url()
+    return admin and f"{admin}operations/{model}/" + "".join(f"{each}/change/" for each in key)
+
+
+def _admin_url() -> str:
+    if conf.SEKALI_ADMIN_URL:
+        return conf.SEKALI_ADMIN_URL.rstrip("/") + "/"
+    hosts = [host.lstrip(".") for host in settings.ALLOWED_HOSTS if host not in _LOCAL]
+    origins = [*settings.CSRF_TRUSTED_ORIGINS, *(f"https://{host}" for host in hosts)]
+    origin = next((each for each in origins if "*" not in each), "http://localhost:8000")
+    # A worker may have no URLs, or be unable to import them. The message matters more.
+    with suppress(Exception):
+        return urljoin(origin, reverse("admin:index"))
+    return ""

@@ -1,0 +1,210 @@
+"""What ``doctor`` and the metrics say about a project that has only ``make_durable()``."""
+
+import re
+from datetime import timedelta
+
+import pytest
+from celery import beat
+from celery.schedules import crontab
+from django.db.models import F
+from django.db.models.functions import Now
+
+from operations import states
+from operations.celery.beat import entries
+from operations.celery.beat.process import Diary
+from operations.controls import queues, workers
+from operations.diagnostics.doctor import examine
+from operations.diagnostics.exporter import fleet_metrics
+from operations.models import Attempt, BrokerMark, Node, Operation, StoredSchedule
+from operations.models.node import BeatEntry
+from operations.states.ending_types import Done
+from tests.lab.nodes import add_node
+from tests.operations.states.steps import RETENTION, claim, expire
+
+HOUR = timedelta(hours=1)
+
+
+def found(check):
+    return dict(examine([check]))[check]
+
+
+def metric(name):
+    samples = [*fleet_metrics.consumers(), *fleet_metrics.late_work()]
+    return {each.labels: each.value for each in samples if each.metric.name == name}
+
+
+def started(task, worker="celery@host", **options):
+    task.apply_async(**options)
+    call = Operation.objects.latest("seq")
+    return claim(call.pk, call.kind, by=f"{worker}/1#{call.seq}")
+
+
+def finished(task, seconds=1, **options):
+    held = started(task, **options)
+    states.settle(held.row, Done(None), retention=RETENTION)
+    began = F("finished_at") - timedelta(seconds=seconds)
+    Attempt.objects.filter(operation=held.id).update(started_at=began)
+
+
+def test_without_a_worker_the_advice_is_celerys_command(mail_task):
+    mail_task.delay()
+    for check in ("workers", "dispatcher", "unserved queues"):
+        (finding,) = found(check)
+        assert "celery -A" in finding.action
+        assert "sekali_worker" not in finding.action
+    add_node()
+    assert found("workers") == found("unserved queues") == []
+
+
+def test_workers_may_be_scaled_to_zero_while_beat_dispatches_and_nothing_waits(mail_task):
+    mail_task.apply_async(countdown=3600)
+    add_node("beat", role="beat", dispatches=True)
+    assert [each.advice for each in found("workers")] == [True]
+    assert metric("sekali_consumers") == {}
+    mail_task.delay()
+    assert [each.advice for each in found("workers")] == [False]
+
+
+@pytest.mark.parametrize("other", [{"stopped": True}, {"silent_for": 60}, {"deployment": "blue"}])
+def test_a_queue_without_a_worker_is_named(mail_task, other):
+    add_node()
+    add_node("other@host", queues=["the reports"], **other)
+    mail_task.apply_async(queue="the reports")
+    Operation.objects.update(queue=None, deployment=None)  # as release 0.5 stores it
+    mail_task.apply_async(queue="the reports")
+    Operation.objects.update(not_before=Now() - HOUR)
+    (finding,) = found("unserved queues")
+    assert "the reports. 2 calls wait there, the oldest for 6" in finding.problem
+    assert finding.action.endswith("--queues 'the reports'")
+    assert metric("sekali_consumers") == {("celery",): 1, ("the reports",): 0}
+    assert not any(map(queues.has_worker, Operation.objects.all()))
+
+
+def test_a_queue_and_its_workers_are_counted(mail_task):
+    add_node(capacity=4)
+    add_node(queues=["mail"])  # a second worker on this host, under Celery's default name
+    add_node("idle@host", pool="gevent", capacity=100)
+    for _ in range(5):
+        finished(mail_task)
+    held = started(mail_task)
+    mail_task.delay()
+    busy, idle = workers.running()
+    assert (busy.queues, busy.size, busy.tasks[0].id) == (
+        ("celery", "mail"),
+        "6 processes",
+        held.id,
+    )
+    assert (idle.size, idle.busy, idle.is_lost) == ("100 greenlets", 0, False)
+    queue, _ = queues.statuses()
+    assert (queue.waiting, queue.running, queue.rate, len(queue.workers)) == (1, 1, 1, 2)
+
+
+def test_a_worker_that_was_killed_and_restarted_counts_once(mail_task):
+    add_node(silent_for=3)
+    add_node(started_at=Now())
+    assert [each.capacity for each in workers.running()] == [2]
+
+
+def test_a_worker_of_the_last_release_shows_in_its_work(mail_task):
+    mail_task.delay()
+    BrokerMark.objects.create(number=0, confirmed_at=Now())
+    assert not found("workers")
+    held = started(mail_task, "old@host")
+    assert [(each.name, each.is_lost) for each in workers.running()] == [("old@host", False)]
+    assert not found("unserved queues")
+    expire(held.id)
+    assert workers.running()[0].is_lost
+    assert found("unserved queues")
+    finished(mail_task, worker="older@host")
+    assert not found("unserved queues")
+
+
+@pytest.mark.parametrize(
+    ("history", "normal", "hangs"),
+    [([1, 1, 1, 900], 5, 90), ([100] * 3, 800, 1200), ([], 3000, 4000)],
+)
+def test_a_task_hangs_if_it_takes_far_longer_than_its_kind(mail_task, history, normal, hangs):
+    for seconds in history:
+        finished(mail_task, seconds)
+    held = started(mail_task)
+    Operation.objects.update(started_at=Now() - timedelta(seconds=normal))
+    assert not found("hanging tasks")
+    Operation.objects.update(started_at=Now() - timedelta(seconds=hangs))
+    (finding,) = found("hanging tasks")
+    assert finding.problem.startswith("shop.mail seems to hang: it has run on celery@host")
+    assert str(held.id) in finding.action
+    assert metric("sekali_attempts_hanging") == {("celery:shop.mail",): 1}
+
+
+def test_beats_entries_are_listed_and_reported_when_they_miss_a_call(mail_task):
+    app = mail_task.app
+    app.conf.result_expires = None
+    assert not found("schedules")
+    app.conf.beat_schedule = {
+        "hourly": {"task": "shop.mail", "schedule": 3600},
+        "wrong": {"task": "shop.mail", "schedule": crontab(0, 4), "kwargs": {"secret": 1}},
+    }
+    assert [each.schedule for each in entries.entries()] == ["every hour", "0 4 * * *"]
+    assert [each.problem for each in found("schedules")] == ["Celery's beat is not running."]
+    assert metric("sekali_beat_stopped") == {(): True}
+
+    add_node("beat", role="beat")
+    diary = Diary(scheduler := beat.Scheduler(app))
+    scheduler.apply_entry(scheduler.schedule["hourly"])
+    diary.write()
+    Diary(beat.Scheduler(app)).write()  # a restart that has lost beat's file
+    hourly, wrong = entries.entries()
+    assert hourly.last_task_id == Operation.objects.get().payload["celery"]["id"]
+    assert (hourly.due_at > hourly.last_at + HOUR / 2, wrong.last_at) == (True, None)
+    assert not found("schedules")
+
+    scheduler.apply_entry(scheduler.schedule["wrong"])
+    diary.write()
+    BeatEntry.objects.filter(name="hourly").update(due_at=Now() - 3 * HOUR)
+    assert [each.problem for each in found("schedules")] == [
+        "Beat's entry hourly is overdue by 3 h.",
+        "Beat's entry wrong is overdue: its call failed with TypeError.",
+    ]
+    assert metric("sekali_schedules_overdue") == {(): 2}
+
+    app.conf.beat_schedule = {}
+    Diary(beat.Scheduler(app)).write()
+    assert not entries.entries()
+
+
+def test_a_stored_schedule_is_overdue_unless_it_is_paused(mail_task):
+    fields = {"priority": 0, "payload": {}, "payload_revision": 1, "next_at": Now() - 3 * HOUR}
+    StoredSchedule.objects.create(name="digest", kind="gone", every=HOUR, **fields)
+    assert not found("schedules")
+    StoredSchedule.objects.update(due_at=F("next_at"))
+    assert found("schedules")[0].problem == "The schedule digest is overdue by 3 h."
+
+
+def test_calls_of_another_deployment_are_a_problem_once_it_is_gone(mail_task):
+    mail_task.delay()
+    assert not found("deployments")
+    Operation.objects.update(deployment="blue")
+    add_node(deployment="blue")
+    assert [each.advice for each in found("deployments")] == [True]
+    Node.objects.update(stopped=True)
+    (finding,) = found("deployments")
+    assert finding.problem.startswith("1 call waits for the deployment blue")
+    assert ("sekali_tasks adopt" in finding.action, finding.advice) == (True, False)
+    assert metric("sekali_calls_stranded") == {(): 1}
+    assert not found("unserved queues")
+
+
+def test_the_size_of_the_tables_follows_from_rate_and_retention(mail_task, settings):
+    def megabytes():
+        (finding,) = found("table size")
+        assert finding.advice
+        assert "240 calls a day" in finding.problem
+        return float(re.search(r"about ([\d.]+) MB", finding.problem)[1])
+
+    assert not found("table size")
+    for _ in range(10):
+        finished(mail_task)
+    by_default = megabytes()
+    assert 20 < by_default < 60  # 21,600 calls of one to three kilobytes
+    settings.SEKALI_OPERATION_RETENTION = timedelta(days=9)
+    assert megabytes() == pytest.approx(by_default / 10, rel=0.1)

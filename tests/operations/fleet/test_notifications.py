@@ -1,0 +1,191 @@
+"""``SEKALI_NOTIFY``: one message when a problem begins, and one when it ends."""
+
+import json
+import sys
+import threading
+from datetime import timedelta
+from io import StringIO
+
+import pytest
+from django.core.mail.backends import locmem
+from django.core.management import CommandError, call_command
+from django.db.models.functions import Now
+
+from operations.diagnostics.doctor import examination, examine
+from operations.diagnostics.notifications import rounds
+from operations.diagnostics.receivers import Receiver
+from operations.models import DeadLetter, Node, Operation
+from operations.models.node import Notice
+from sekali import env
+from tests.lab.nodes import add_node
+from tests.lab.receiver import receiver
+from tests.lab.waiting import PATIENCE, wait_until
+from tests.operations.dead_letters.dead import die, failure
+
+EARLIER = Now() - timedelta(minutes=10)
+
+
+@pytest.fixture(autouse=True)
+def _healthy_project(settings, mail_task):
+    settings.SEKALI_NOTIFY = ["ops@example.com"]
+    settings.CSRF_TRUSTED_ORIGINS = ["https://*.example.com", "https://shop.example.com"]
+    add_node(seen_at=Now() + timedelta(hours=1))
+    mail_task.delay()
+
+
+def notify():
+    return rounds.notify_now(dict(examine(rounds.PATIENCE)))
+
+
+def join(prefix):
+    for thread in threading.enumerate():
+        if thread.name.startswith(prefix):
+            thread.join(PATIENCE)
+
+
+def dispatchers_round():
+    rounds.start()
+    join("sekali-doctor")
+    join("sekali-receiver")
+
+
+def fail(task, cause):
+    task.delay("4111-1111")
+    call = Operation.objects.latest("seq")
+    die(call.pk, call.kind, failure(f"{cause:064}", "No card 4111-1111"))
+
+
+def test_a_problem_is_told_once_when_it_has_lasted_and_once_when_it_is_over(mail_task, mailoutbox):
+    mail_task.apply_async(queue="reports")
+    dispatchers_round()
+    assert not mailoutbox
+    Notice.objects.update(began_at=EARLIER)
+    dispatchers_round()
+    notify()
+    (began,) = mailoutbox
+    assert began.subject == "Sekali: No worker consumes the queue reports"
+    assert began.body.endswith("https://shop.example.com/admin/operations/queue/")
+
+    add_node("reports@host", queues=["reports"])
+    dispatchers_round()
+    assert len(mailoutbox) == 1
+    Notice.objects.update(ended_at=EARLIER)
+    dispatchers_round()
+    notify()
+    assert [each.subject for each in mailoutbox[1:]] == [began.subject.replace(":", ": Resolved:")]
+    assert not Notice.objects.exists()
+
+
+def test_2000_failures_of_three_causes_give_three_messages(mail_task, mailoutbox):
+    for cause in range(3):
+        fail(mail_task, cause)
+        notify()
+    letters = list(DeadLetter.objects.values())
+    more = (letters[n % 3] | {"id": None, "operation_id": None} for n in range(1997))
+    DeadLetter.objects.bulk_create(DeadLetter(**fields) for fields in more)
+    notify()
+    assert len(mailoutbox) == 3
+    for cause, mail in enumerate(mailoutbox):
+        assert "RuntimeError in shop.mail" in mail.subject
+        assert f"/lettergroup/{cause:064}/change/" in mail.body
+        assert "4111" not in mail.subject + mail.body
+
+
+def test_an_error_whose_message_always_differs_floods_nobody(mail_task, mailoutbox):
+    for cause in range(8):
+        fail(mail_task, cause)
+    notify()
+    fail(mail_task, 9)
+    notify()
+    assert [mail.subject for mail in mailoutbox] == ["Sekali: 6 problems"]
+
+
+def test_a_check_that_fails_ends_no_problem(mail_task, mailoutbox, monkeypatch):
+    fail(mail_task, 1)
+    notify()
+    monkeypatch.setitem(examination.CHECKS, "causes", ("PostgreSQL", lambda: 1 / 0))
+    notify()
+    assert len(mailoutbox) == 1
+
+
+def test_a_slow_receiver_holds_up_nothing_and_hears_once(
+    mail_task, mailoutbox, settings, monkeypatch
+):
+    settings.SEKALI_NOTIFY = ["slow@example.com", "ops@example.com"]
+    responds, send = threading.Event(), locmem.EmailBackend.send_messages
+
+    def send_slowly(backend, messages):
+        if messages[0].to == ["slow@example.com"]:
+            responds.wait(PATIENCE)
+        return send(backend, messages)
+
+    monkeypatch.setattr(locmem.EmailBackend, "send_messages", send_slowly)
+    fail(mail_task, 1)
+    rounds.start()
+    wait_until(lambda: mailoutbox)
+    notify()  # as another process would
+    responds.set()
+    join("sekali-doctor")
+    join("sekali-receiver")
+    assert [mail.to for mail in mailoutbox] == [["ops@example.com"], ["slow@example.com"]]
+
+
+@pytest.mark.full
+def test_a_url_that_was_down_hears_later_and_its_secret_shows_nowhere(
+    mail_task, mailoutbox, settings, lab, caplog
+):
+    port = lab.port()
+    settings.SEKALI_NOTIFY = [f"json://127.0.0.1:{port}/s3cr3tpath", "ops@example.com"]
+    mail_task.apply_async(queue="<!channel>\nBcc: x@example.com")
+    (failed,) = notify()
+    Notice.objects.update(began_at=EARLIER)
+    (finding,) = dict(examine(["notifications"]))["notifications"]
+    assert "receiver 1 (json://)" in finding.problem
+    call_command("settings", stdout=(output := StringIO()))
+    shown = [failed, finding, caplog.text, output.getvalue(), list(Notice.objects.values())]
+    assert "s3cr3t" not in str(shown)
+
+    Notice.objects.update(taken_until=EARLIER)
+    with receiver(port) as received:
+        assert notify() == notify() == []
+    ((_, body),), (mail,) = received.bodies, mailoutbox
+    assert "!channel" in json.loads(body)["message"]
+    assert b"<" not in body
+    assert mail.message()["Bcc"] is None
+
+
+@pytest.mark.parametrize(
+    "markup", ["<!here>", "@everyone", "[x](y)", "https://x", "*x*", "_x_", "`x`", "&lt;", "||x||"]
+)
+def test_text_stays_text_in_a_chat(markup):
+    text = Receiver(1, "slack://").plain(f"shop.send_mail {markup}")
+    assert text.startswith("shop.send_mail ")
+    assert markup not in text
+
+
+def test_doctor_names_a_receiver_that_cannot_work(settings, monkeypatch):
+    monkeypatch.setitem(sys.modules, "apprise", None)
+    settings.SEKALI_NOTIFY = ["ops@example.com", "ops", "slack://a/b/c"]
+    typo, url = dict(examine(["notifications"]))["notifications"]
+    assert "receiver 2 (mail): it is neither" in typo.problem
+    assert "sekali[notify]" in url.problem
+
+
+def test_a_url_in_the_environment_may_hold_commas():
+    parts = ["a@b.de", "c@d.de", "x://t?to=1,2", "y://u", "e@f.de"]
+    assert env.addresses.parse("{},{} {},{}, {}".format(*parts)) == parts
+
+
+@pytest.mark.full
+@pytest.mark.usefixtures("locks", "cache_server")
+def test_cron_reports_that_all_workers_are_gone(mailoutbox, settings):
+    Operation.objects.all().delete()
+    Node.objects.update(stopped=True)
+    for _ in range(2):
+        with pytest.raises(SystemExit):
+            call_command("doctor", "--notify")
+    (mail,) = mailoutbox
+    assert "No Celery worker is running" in mail.subject
+    settings.SEKALI_NOTIFY = []
+    with pytest.raises(CommandError, match="SEKALI_NOTIFY"):
+        call_command("doctor", "--notify")
