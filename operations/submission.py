@@ -18,7 +18,7 @@ from uuid_utils.compat import uuid7
 
 from operations.broker.after_commit import publish_on_commit
 from operations.controls import load_shedding, quotas
-from operations.database import DatabaseUnavailable, RowLocked, persistently
+from operations.database import DatabaseUnavailable, RowLocked, forks, persistently
 from operations.errors import InvalidKey, KeyReused, NotAccepting, QuotaUsedUp
 from operations.kinds import Kind, Payload, drf, payload, registry
 from operations.kinds.encoding import plain
@@ -101,8 +101,8 @@ class Submission:
     traceparent: str = ""
     id: uuid.UUID = field(default_factory=uuid7)
     has_quota: bool = True
-    #: For a relayed kind: the caller publishes the message, unless it is delayed.
-    send: bool = True
+    #: The caller publishes the message for ``queue`` now, unless the operation has to wait.
+    send: bool = False
     #: The caller's context, as JSON text.
     captured: str | None = field(default_factory=chain.capture)
     #: The input as JSON data, before validation; and after it.
@@ -188,6 +188,10 @@ class Submission:
         :param read: sets :attr:`input`, and may return what :meth:`earlier` has found. Whatever it
             raises, a repeated request gets its operation: its unique value is taken by then
         """
+        with forks.avoiding_inherited():
+            return self._accept(read)
+
+    def _accept(self, read: Callable[[], object]) -> Accepted:
         try:
             outcome = read()
         except (Error, DatabaseUnavailable, KeyReused):
@@ -324,7 +328,7 @@ class Submission:
             max_delay=kind.max_delay,
             precondition=self.precondition,
             retention=kind.key_retention,
-            send=self.send and kind.relayed,
+            send=self.send,
             deployment=self.deployment,
             queue=self.queue,
             has_rate=bool(kind.rate),
@@ -343,7 +347,7 @@ class Submission:
     def _publish(self, operation: dict[str, Any]) -> Accepted:
         crash_point("accept.stored")
         is_new = operation["id"] == self.id  # otherwise it is the waiting one of ``unique``
-        if not self.kind.relayed:
+        if self.queue is None:
             del operation["sent"]
             if is_new and operation["wait"] <= 0:
                 publish_on_commit([Envelope(self.id, self.kind.name)])

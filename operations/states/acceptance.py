@@ -68,13 +68,13 @@ _WOULD_OVERTAKE = f"""CASE WHEN %(has_rate)s OR EXISTS (
     ORDER BY priority * -1, {LANE}, seq LIMIT 1
 ) IS NOT NULL ELSE false END"""
 
-#: The record of the key comes first. If the key is known, nothing is inserted there, and then
-#: there is no operation either.
-ACCEPT = f"""
-WITH admitted AS (
+_ADMITTED = f"""
     SELECT %(kind)s::text AS kind, %(resource)s::text AS resource, %(rate_key)s::text AS rate_key
     WHERE NOT EXISTS (SELECT FROM {_REFUSING})
-), record AS (
+"""
+#: The record of the key comes first. If the key is known, nothing is inserted there, and then
+#: there is no operation either.
+_RECORD = f"""
     INSERT INTO operations_idempotencyrecord
         (owner_id, scope, kind, key, fingerprint, fingerprint_version, operation_id, replays,
          created_at, expires_at)
@@ -84,6 +84,12 @@ WITH admitted AS (
     FROM admitted WHERE %(has_key)s
     ON CONFLICT DO NOTHING
     RETURNING kind
+"""
+ACCEPT = f"""
+WITH admitted AS (
+    {_ADMITTED}
+), record AS (
+    {_RECORD}
 ), new AS MATERIALIZED (
     SELECT *, %(can_send)s AND start = statement_timestamp() AND NOT {_WOULD_OVERTAKE} AS send
     FROM admitted AS o, {_TIMES}
@@ -106,6 +112,27 @@ FROM new
 ON CONFLICT (kind, unique_key) WHERE {_IS_UNIQUE} DO NOTHING
 RETURNING {VISIBLE_COLUMNS}, o.sent_at IS NOT NULL AS sent
 """
+
+#: The same for an operation that is due at once, and has no deadline, unique value or message.
+#: A connection of the project plans each statement anew, and this one is much quicker to plan.
+_INSERT_NOW = f"""
+INSERT INTO operations_operation AS o
+    (id, owner_id, scope, priority, kind, payload, validated, payload_revision, resource, state,
+     claimed_by, not_before, due_at, created_at, effects_began, attempts, losses, bugs, deferrals,
+     version, precondition, request_id, traceparent, captured, on_failure, rate_key)
+SELECT %(id)s, %(owner_id)s, %(scope)s, %(priority)s, kind, %(payload)s::jsonb, %(validated)s::text,
+    %(payload_revision)s, %(resource)s, 'pending', '',
+    statement_timestamp(), statement_timestamp(), statement_timestamp(), false, 0, 0, 0, 0, 1,
+    %(precondition)s::jsonb, %(request_id)s, %(traceparent)s, %(captured)s::jsonb,
+    %(on_failure)s::boolean, %(rate_key)s::text
+FROM {{}} RETURNING {VISIBLE_COLUMNS}, false AS sent
+"""
+ACCEPT_NOW = f"WITH admitted AS ({_ADMITTED}) {_INSERT_NOW.format('admitted')}"
+ACCEPT_NOW_BY_KEY = f"""
+WITH admitted AS ({_ADMITTED}), record AS ({_RECORD}) {_INSERT_NOW.format("record")}
+"""
+#: The parameters that only ``ACCEPT`` knows.
+_OPTIONS = ("at", "delay", "deadline", "lifetime", "debounce", "unique_key", "deployment", "queue")
 
 #: The weakest lock. Until the caller commits, it keeps the handler from starting, which must see
 #: what the caller has changed. Other callers, claims and the dispatcher do not wait for it.
@@ -232,6 +259,8 @@ def accept(
         "can_send": send,
         "lost_after": conf.SEKALI_LOST_MESSAGE_AGE,
     }
+    if not send and all(parameters[name] is None for name in _OPTIONS):
+        return fetch_one(ACCEPT_NOW_BY_KEY if key else ACCEPT_NOW, parameters, prepared=True)
     if key or unique_key is None:
         return fetch_one(ACCEPT, parameters, prepared=True)
     join = _debounce if debounce else _join

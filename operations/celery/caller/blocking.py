@@ -7,6 +7,7 @@ from typing import TypeVar
 
 from locks.leases import side_thread
 from operations.attempts import awaiting, event_loop
+from operations.database import forks
 from operations.middleware import chain
 
 T = TypeVar("T")
@@ -18,7 +19,8 @@ PATIENCE = 10
 def query(function: Callable[[], T]) -> T:
     """Call the function. In an event loop, block it meanwhile, as Celery's own calls do."""
     if not side_thread.has_event_loop():
-        return function()
+        with forks.avoiding_inherited():
+            return function()
     if event_loop.is_current():
         return _on_own_thread(function)
     return side_thread.start(function).result()

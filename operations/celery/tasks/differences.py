@@ -1,10 +1,7 @@
 """What would differ for one task, beyond what differs for all."""
 
-import inspect
-import re
 import sys
 from collections.abc import Iterator
-from contextlib import suppress
 from importlib.util import find_spec
 from typing import Any
 
@@ -12,17 +9,6 @@ from celery import signals
 
 from operations.celery.calls import routes
 from operations.celery.tasks import declaration, selection
-
-#: What a task's source may use, and ``sekali_worker`` does not offer.
-_USES = {
-    r"\b(chord|send_task)\(|\.(starmap|chunks)\(": (
-        "chord headers, send_task(), starmap() and chunks() still need a Celery worker."
-    ),
-    r"\brequest\.properties\b": "request.properties is empty.",
-    r"\bredelivered\b": "redelivered is set only after a lost worker or a Reject.",
-    r"\bterminate=|\.terminate\(": "terminate does not stop a running task.",
-    r"\.inspect\(|\.ping\(": "inspect and ping do not reach sekali_worker.",
-}
 
 
 def describe(task: Any) -> dict[str, Any]:
@@ -50,13 +36,11 @@ def _on_projects_worker(task: Any) -> Iterator[str]:
 
 
 def _locks(task: Any) -> Iterator[str]:
-    """The base classes of celery-once and celery-singleton take a lock, for example."""
-    for cls in type(task).__mro__:
-        if cls.__module__.partition(".")[0] in ("celery", "operations"):
-            continue
-        if re.search(r"(?i)(?<!b)lock|\.add\(|\bnx\b|setnx", _source(vars(cls).get("apply_async"))):
-            yield f"{cls.__name__} takes a lock when it is called, which a rollback leaves behind."
-            return
+    if cls := selection.wrapper_of_calls(task):
+        yield (
+            f"{cls.__name__} has its own way of calling it. If that takes a lock, a rollback "
+            "leaves the lock behind. Its delay_on_commit() stores the call only after the commit."
+        )
 
 
 def _on_sekali_worker(task: Any) -> Iterator[str]:
@@ -71,14 +55,6 @@ def _on_sekali_worker(task: Any) -> Iterator[str]:
         yield f"rate_limit {task.rate_limit} counts for all workers together."
     if task.Request != "celery.worker.request:Request":
         yield "its Request class is not used."
-    source = _source(getattr(task, "_orig_run", task.run))
-    yield from (text for pattern, text in _USES.items() if re.search(pattern, source))
-
-
-def _source(function: Any) -> str:
-    with suppress(OSError, TypeError):  # it has none
-        return inspect.getsource(function)
-    return ""
 
 
 def lost_on_sekali_worker(app: Any) -> Iterator[str]:
@@ -92,6 +68,9 @@ def lost_on_sekali_worker(app: Any) -> Iterator[str]:
     if "flower" in sys.modules or find_spec("flower"):
         yield "your Flower, which does not see them"
     yield "inspect, ping and terminate of your application, also as health checks"
+    yield "request.properties, which is empty"
+    yield "redelivered, except after a lost worker or a Reject"
+    yield "chord headers, send_task(), starmap() and chunks(), which still need a Celery worker"
     yield "a warm shutdown that waits for as long as a task needs"
     if find_spec("pytest"):
         yield "Celery's pytest fixtures, whose worker does not run them; use testing.drain()"

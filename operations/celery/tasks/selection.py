@@ -64,6 +64,18 @@ def has_own_strategy(task: Any) -> bool:
     return bool(task.Strategy != "celery.worker.strategy:default")
 
 
+def wrapper_of_calls(task: Any) -> type | None:
+    """The task's base class with an ``apply_async()`` of its own, if it has one.
+
+    That of celery-once takes a lock there, for example, which no rollback releases.
+    """
+    for cls in type(task).__mro__:
+        is_foreign = cls.__module__.partition(".")[0] not in ("celery", "operations")
+        if is_foreign and vars(cls).keys() & {"apply_async", "delay"}:
+            return cls
+    return None
+
+
 def is_durable(task: Any) -> bool:
     """Whether new calls of the task are stored."""
     if is_relayed(task):

@@ -24,7 +24,8 @@ def _key() -> None:
     """Accept every key as new. The database must have no unique constraint either."""
     from operations.states import acceptance
 
-    _cut(acceptance, "ACCEPT", "ON CONFLICT DO NOTHING")
+    for statement in ("ACCEPT", "ACCEPT_NOW_BY_KEY"):
+        _cut(acceptance, statement, "ON CONFLICT DO NOTHING")
 
 
 _EPOCH = (

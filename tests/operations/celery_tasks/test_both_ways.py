@@ -150,7 +150,7 @@ def test_a_dead_letter_keeps_its_arguments_and_hides_them_by_name(task, echo):
     def reset(user, token, *more):
         raise KeyError
 
-    reset.apply_async(["ada", "739146", 3], link=echo.si("739146"), argsrepr="739146")
+    reset.apply_async(["ada", "739146", 3], link=echo.si("739146"), argsrepr="('ada', '739146', 3)")
     testing.drain()
     letter = DeadLetter.objects.get()
     assert LetterDetails(letter).data["payload"]["args"] == ["ada", "[hidden]", 3]
@@ -473,7 +473,7 @@ def test_sekali_tasks_names_a_base_class_that_takes_a_lock(either_app, task):
             return super().apply_async(*args, **options)
 
     lines = differences.describe(task(name="once", base=Once)(lambda: None))["differences"]
-    assert "Once takes a lock when it is called, which a rollback leaves behind." in lines
+    assert any("Once has its own way of calling it. If that takes a lock" in each for each in lines)
 
 
 def test_a_row_of_the_last_release_runs(task):
@@ -487,19 +487,13 @@ def test_a_row_of_the_last_release_runs(task):
     assert add.AsyncResult(str(id)).get() == [3, 1]
 
 
-def test_sekali_tasks_names_what_sekali_worker_lacks(either_app, task):
-    @task(bind=True)
-    def peek(self):
-        return self.request.properties
-
+def test_sekali_tasks_names_what_sekali_worker_lacks(either_app):
     either_app.steps["worker"].add("django_structlog.celery.steps:DjangoStructLogInitStep")
     lost = list(differences.lost_on_sekali_worker(either_app))
     assert [each for each in lost if "bootstep" in each] == [
         "the bootstep django_structlog.celery.steps:DjangoStructLogInitStep"
     ]
-    described = differences.describe(peek)
-    is_named = "request.properties is empty." in described["differences"]
-    assert is_named == (described["worker"] == "sekali_worker")
+    assert "request.properties, which is empty" in lost
 
 
 def test_waiting_calls_are_listed_and_cancelled(task, echo):
