@@ -16,9 +16,10 @@ from django.core import exceptions
 from django.db import Error, transaction
 from uuid_utils.compat import uuid7
 
+from operations import forks
 from operations.broker.after_commit import publish_on_commit
 from operations.controls import load_shedding, quotas
-from operations.database import DatabaseUnavailable, RowLocked, forks, persistently
+from operations.database import DatabaseUnavailable, RowLocked, persistently
 from operations.errors import InvalidKey, KeyReused, NotAccepting, QuotaUsedUp
 from operations.kinds import Kind, Payload, drf, payload, registry
 from operations.kinds.encoding import plain
@@ -114,6 +115,8 @@ class Submission:
     #: For a call that has a message of its own: who sends it, and to which queue.
     deployment: str | None = None
     queue: str | None = None
+    #: Its place among the calls that are linked to it.
+    canvas: dict[str, Any] | None = None
 
     def __post_init__(self) -> None:
         if self.kind.alias_of:
@@ -331,6 +334,7 @@ class Submission:
             send=self.send,
             deployment=self.deployment,
             queue=self.queue,
+            canvas=json.dumps(self.canvas) if self.canvas else None,
             has_rate=bool(kind.rate),
         )
 

@@ -8,7 +8,9 @@ from typing import Any
 
 from celery import Celery, signals
 
-from operations.celery.caller import left_out, revoking, sending
+from operations.celery.caller import hooks, left_out, revoking, sending
+from operations.celery.calls import addresses
+from operations.celery.canvas import chords
 from operations.celery.child import claiming
 from operations.celery.tasks import declaration, discovery, selection
 from operations.celery.tasks.selection import Selection
@@ -93,6 +95,9 @@ def _install(chosen: Selection, app: Any) -> None:
     app.steps["consumer"].add("operations.celery.main.consuming:Claims")
     app.steps["worker"].add("operations.celery.main.upkeep:Upkeep")
     signals.worker_process_init.connect(claiming.prepare_child)
+    hooks.install()
+    chords.install(app)
+    addresses.add(app)
     discovery.add(app)
 
 

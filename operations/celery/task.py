@@ -7,7 +7,7 @@ from typing import Any
 from celery.contrib.django.task import DjangoTask
 from django.db import connection
 
-from operations.celery.caller import left_out, revoking, sending
+from operations.celery.caller import hooks, left_out, revoking, sending
 from operations.celery.caller.results import DurableResult
 from operations.celery.calls import routes
 from operations.celery.tasks import declaration, running, selection
@@ -31,6 +31,7 @@ class DurableTask(DjangoTask):
     def bind(cls, app: Any) -> Any:
         bound = super().bind(app)
         if cls.name and selection.is_durable(cls) and not selection.is_relayed(cls):
+            hooks.install()
             left_out.watch(cls.name)
             revoking.extend_control(app)
         return bound

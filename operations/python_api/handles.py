@@ -17,6 +17,7 @@ from operations.database import fetch_one, persistently
 from operations.errors import OperationFailed, OperationNotFound, UnknownKind
 from operations.kinds import invocation, registry
 from operations.states import cancellation, steps
+from sekali import task_ids
 
 R = TypeVar("R")
 
@@ -50,7 +51,7 @@ class Handle(Generic[R]):
     """The operation ``id``. Attributes keep their values until :meth:`refresh` or :meth:`wait`."""
 
     def __init__(self, id: uuid.UUID, row: dict[str, Any] | None = None) -> None:
-        self.id = id
+        self.id = id if row else task_ids.operation_id_of(str(id)) or id
         self._row = row or {}
 
     def _column(self, name: str) -> Any:

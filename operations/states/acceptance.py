@@ -99,7 +99,7 @@ INSERT INTO operations_operation AS o
     (id, owner_id, scope, priority, kind, payload, validated, payload_revision, resource,
      unique_key, state, claimed_by, run_after, not_before, asleep, due_at, sent_at, effects_began,
      attempts, losses, bugs, deferrals, precondition, request_id, traceparent, created_at, version,
-     captured, on_failure, expires_at, rate_key, deployment, queue)
+     captured, on_failure, expires_at, rate_key, deployment, queue, canvas)
 SELECT %(id)s, %(owner_id)s, %(scope)s, %(priority)s, kind, %(payload)s::jsonb, %(validated)s::text,
     %(payload_revision)s, resource, %(unique_key)s::text, 'pending', '',
     delayed_to, start, start > statement_timestamp(),
@@ -107,7 +107,7 @@ SELECT %(id)s, %(owner_id)s, %(scope)s, %(priority)s, kind, %(payload)s::jsonb, 
     CASE WHEN send THEN statement_timestamp() END,
     false, 0, 0, 0, 0, %(precondition)s::jsonb, %(request_id)s, %(traceparent)s,
     statement_timestamp(), 1, %(captured)s::jsonb, %(on_failure)s::boolean, deadline, rate_key,
-    %(deployment)s::text, %(queue)s::text
+    %(deployment)s::text, %(queue)s::text, %(canvas)s::jsonb
 FROM new
 ON CONFLICT (kind, unique_key) WHERE {_IS_UNIQUE} DO NOTHING
 RETURNING {VISIBLE_COLUMNS}, o.sent_at IS NOT NULL AS sent
@@ -132,7 +132,7 @@ ACCEPT_NOW_BY_KEY = f"""
 WITH admitted AS ({_ADMITTED}), record AS ({_RECORD}) {_INSERT_NOW.format("record")}
 """
 #: The parameters that only ``ACCEPT`` knows.
-_OPTIONS = ("at", "delay", "deadline", "lifetime", "debounce", "unique_key", "deployment", "queue")
+_OPTIONS = ("at", "delay", "deadline", "lifetime", "debounce", "unique_key", "queue", "canvas")
 
 #: The weakest lock. Until the caller commits, it keeps the handler from starting, which must see
 #: what the caller has changed. Other callers, claims and the dispatcher do not wait for it.
@@ -242,6 +242,7 @@ def accept(
         "on_failure": None,
         "rate_key": None,
         "has_rate": False,
+        "canvas": None,
         **dict.fromkeys(("fingerprint", "fingerprint_version", "retention", "deployment", "queue")),
         **columns,
         **_key_parameters(owner, scope, key),

@@ -5,27 +5,32 @@ the statement of ``acceptance`` than to run the whole view.
 """
 
 import json
+import uuid
 from collections.abc import Sequence
-from datetime import datetime
+from datetime import datetime, timedelta
 
-from operations.database import Row, array, fetch_all
+from operations.database import Row, array, execute, fetch_all
 from sekali.conf import conf
+
+#: The columns of a call that are named as in its ``Submission``.
+COPIED = ["scope", "priority", "request_id", "traceparent", "captured"]
+COPIED += ["deployment", "queue", "canvas"]
 
 #: An operator's control may refuse a call or hold it back, which ``acceptance`` decides.
 _INSERT = """
 INSERT INTO operations_operation
     (id, kind, payload, scope, priority, request_id, traceparent, captured, deployment, queue,
-     run_after, not_before, asleep, expires_at, sent_at, due_at, created_at,
+     canvas, run_after, not_before, asleep, expires_at, sent_at, due_at, created_at,
      validated, payload_revision, resource, state, claimed_by, effects_began, attempts, losses,
      bugs, deferrals, version)
 SELECT id, kind, payload, scope, priority, request_id, traceparent, captured::jsonb, deployment,
-    queue, statement_timestamp() + run_after, statement_timestamp() + start, asleep,
+    queue, canvas, statement_timestamp() + run_after, statement_timestamp() + start, asleep,
     statement_timestamp() + expires, CASE WHEN send THEN statement_timestamp() END,
     statement_timestamp() + due, statement_timestamp(),
     '', '1', '', 'pending', '', false, 0, 0, 0, 0, 1
 FROM jsonb_to_recordset(%(calls)s::jsonb) AS call (
     id uuid, kind text, payload jsonb, scope text, priority smallint, request_id text,
-    traceparent text, captured text, deployment text, queue text,
+    traceparent text, captured text, deployment text, queue text, canvas jsonb,
     run_after interval, start interval, asleep boolean, expires interval, send boolean, due interval
 )
 WHERE NOT EXISTS (
@@ -49,11 +54,46 @@ def accept(calls: Sequence[Row]) -> datetime | None:
     return rows[0]["created_at"] if rows else None
 
 
-def times(run_after: float | None, expires: float | None, *, can_send: bool) -> Row:
-    """Both are seconds from now. In the result, ``send`` tells the caller to publish the call."""
-    start = max(run_after or 0, 0)
+def times(run_after: timedelta | None, expires: timedelta | None, *, can_send: bool) -> Row:
+    """Both count from now. In the result, ``send`` tells the caller to publish the call."""
+    start = max(run_after or timedelta(0), timedelta(0))
     send = can_send and not start
-    due = conf.SEKALI_LOST_MESSAGE_AGE if send else start
-    seconds = {"run_after": run_after, "start": start, "expires": expires, "due": due}
-    intervals = {name: f"{each:.6f} s" for name, each in seconds.items() if each is not None}
-    return intervals | {"asleep": start > 0, "send": send}
+    due = timedelta(seconds=conf.SEKALI_LOST_MESSAGE_AGE) if send else start
+    durations = {"run_after": run_after, "start": start, "expires": expires, "due": due}
+    return {"asleep": bool(start), "send": send} | {
+        name: f"{each.total_seconds():.6f} s"
+        for name, each in durations.items()
+        if each is not None
+    }
+
+
+_OWE = """
+UPDATE operations_operation SET sent_at = NULL, due_at = statement_timestamp()
+WHERE id = ANY(ARRAY(
+    SELECT id FROM operations_operation
+    WHERE id = ANY(%(ids)s::uuid[]) AND (state = 'pending' AND sent_at IS NOT NULL) IS TRUE
+    FOR NO KEY UPDATE SKIP LOCKED
+))
+"""
+
+
+def owe(ids: Sequence[uuid.UUID]) -> None:
+    """Leave calls to the dispatcher, because their caller could not publish them."""
+    execute(_OWE, {"ids": array(ids)})
+
+
+_WITHDRAW = """
+WITH withdrawn AS (
+    DELETE FROM operations_operation
+    WHERE id = ANY(%(ids)s::uuid[]) AND (state = 'pending' AND epoch IS NULL) IS TRUE
+    RETURNING id
+), record AS (
+    DELETE FROM operations_idempotencyrecord WHERE operation_id IN (SELECT id FROM withdrawn)
+)
+SELECT id FROM withdrawn
+"""
+
+
+def withdraw(ids: Sequence[uuid.UUID]) -> set[uuid.UUID]:
+    """Undo the acceptance of calls whose caller gets an error. Return those not yet begun."""
+    return {row["id"] for row in fetch_all(_WITHDRAW, {"ids": array(ids)})}

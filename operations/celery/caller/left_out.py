@@ -9,6 +9,7 @@ from celery import signals
 from django.apps import apps
 from django.db import DEFAULT_DB_ALIAS, connection, connections, router
 
+from operations.celery.calls import addresses
 from operations.celery.tasks import declaration, selection
 from operations.database import DatabaseUnavailable, execute, persistently
 from operations.observability import logs
@@ -22,9 +23,12 @@ _durable_names: set[str] = set()
 _is_accounted_for: ContextVar[bool] = ContextVar("is_accounted_for", default=False)
 _migrated: set[str] = set()
 
+#: The caller may have changed its search path.
 _IS_MIGRATED = """
-SELECT FROM pg_attribute
-WHERE attrelid = to_regclass('operations_operation') AND attname = 'queue'
+SELECT FROM pg_attribute WHERE attname = 'canvas' AND attrelid IN (
+    SELECT COALESCE(to_regclass('operations_operation'), oid) FROM pg_class
+    WHERE relname = 'operations_operation'
+)
 """
 
 
@@ -53,7 +57,7 @@ def why_not_on_sekali_worker(task: Any, options: Mapping[str, Any]) -> str:
 
 def why_without_store(app: Any) -> str:
     """Why this process stores no calls for the project's own workers; empty if it does."""
-    if str(app.conf.broker_write_url).startswith("memory:"):
+    if addresses.urls_of(app)[0].startswith("memory:"):
         return "its broker is memory://"
     if why := why_no_database():
         return why

@@ -17,7 +17,7 @@ from django.db import connection
 
 from operations.celery.caller import blocking
 from operations.celery.calls import codec
-from operations.celery.calls.message import operation_id_of, request_id_of
+from operations.celery.calls.message import request_id_of
 from operations.celery.tasks import running
 from operations.choices import OPEN, Category, State
 from operations.database import Row, fetch_all, persistently
@@ -25,6 +25,7 @@ from operations.errors import OperationFailed
 from operations.kinds import invocation
 from operations.python_api.handles import Handle
 from sekali.celery_kinds import CELERY_PREFIX
+from sekali.task_ids import operation_id_of
 
 #: The calls with this task id. Operations that a task enqueues inherit its request id.
 OF_TASK = f"""

@@ -6,6 +6,7 @@ from typing import Any
 from celery.utils.imports import symbol_by_name
 
 from operations.celery.caller import blocking, left_out, results
+from operations.celery.canvas import places
 from operations.celery.tasks import running, selection
 from operations.database import DatabaseUnavailable
 from operations.observability import logs
@@ -36,6 +37,8 @@ class Cancelling:
     def revoke(self, task_id: Any, *args: Any, **options: Any) -> Any:
         broadcast = super().revoke  # type: ignore[misc]
         ids = task_id if isinstance(task_id, list | tuple | set) else [task_id]
+        if places.is_unsent_body(ids):
+            return None
         if self.app in selection.applications:
             # The project's workers may hold the task, or have to terminate it.
             try:
@@ -43,6 +46,9 @@ class Cancelling:
                     cancel(id)
             except DatabaseUnavailable as error:
                 log.warning("database_unavailable", extra={"reason": str(error)})
+            # A stored call has its id as text, also if its caller has given a UUID.
+            if texts := [str(id) for id in ids if not isinstance(id, str | None)]:
+                task_id = [*ids, *texts]
             return broadcast(task_id, *args, **options)
         others = [id for id in ids if not cancel(id)]
         if len(others) < len(ids):

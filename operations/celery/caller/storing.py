@@ -1,30 +1,41 @@
-"""Stores a finished message as an operation, or as the next attempt of the one that is running."""
+"""What a finished message becomes: an operation, or the next attempt of the one that is running."""
 
 import hashlib
 import json
-import traceback
 import uuid
-from collections.abc import Callable
-from contextlib import nullcontext
-from dataclasses import dataclass
+from contextvars import ContextVar
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from functools import partial
+from enum import Enum, auto
 from typing import Any
 
-from django.db import IntegrityError, connection, transaction
-
-from operations.celery.calls import publishing
-from operations.celery.calls.message import Message, request_id_of
+from operations.celery.caller.sender import Sender
+from operations.celery.calls import addresses, publishing
+from operations.celery.calls.deadline import Deadline
+from operations.celery.calls.message import OWN, Message, request_id_of
 from operations.celery.calls.publishing import Ticket
+from operations.celery.canvas import places
 from operations.celery.tasks import declaration, running
-from operations.database import Row, execute, fetch_one, is_alive, persistently
-from operations.errors import KeyReused
+from operations.celery.tasks.selection import options_of
 from operations.kinds import Kind
-from operations.kinds.payload import Input
+from operations.observability import logs, traces
 from operations.submission import Submission, check_key, check_scope, key_text, owner_id
 from sekali.task_ids import task_id_of
 
-_TASK_ID = "SELECT payload #>> '{celery,id}' AS id FROM operations_operation WHERE id = %(id)s"
+#: A task with other options than these relies on its operation.
+_HARMLESS = {"keep_arguments", "personal", "queues", "critical"}
+_HARMLESS |= {"retention", "key_retention", "dead_letter_retention"}
+
+#: The task is calling ``retry(throw=False)``. Its next attempt would be stored when this one ends,
+#: but the task may go on until its hard time limit, which is final on the project's worker.
+task_goes_on: ContextVar[bool] = ContextVar("task_goes_on", default=False)
+
+
+class Fate(Enum):
+    NEW_OPERATION = auto()
+    #: The same, after the running task's transaction. Celery raises next, which would roll it back.
+    LATER_OPERATION = auto()
+    NEXT_ATTEMPT = auto()
 
 
 @dataclass
@@ -42,86 +53,118 @@ class Call:
     id: uuid.UUID
     #: What the caller has passed to Celery.
     options: dict[str, Any]
-    #: Called after the commit, with the ticket of a message that is due.
-    on_commit: Callable[[Ticket | None], None]
+    sender: Sender
+    submission: Submission = field(init=False)
+    #: That of an earlier call, if it has joined one.
+    task_id: str = field(init=False)
+    #: It cannot be sent as before, without its operation.
+    needs_row: bool = field(init=False)
+    #: Celery sends it because the running task has ended: the next link of a chain, for example.
+    is_follow_up: bool = False
     #: After an error, the operation may exist all the same: only the response may have been lost.
     has_reached_database: bool = False
-    #: Celery sends it because the running task has ended: the next link of a chain, for example.
-    _is_follow_up: bool = False
-    #: It replaces the running task, or is the body of its chord.
+    is_new: bool = False
+    #: Its caller publishes it with this ticket, before the deadline.
+    ticket: Ticket | None = None
+    deadline: Deadline | None = None
+    #: Its caller publishes an introduction instead; see ``receipts``.
+    introduces: bool = False
+    #: It replaces the running task, or is the body of a chord.
     _continues_run: bool = False
 
-    def store(self) -> str:
-        """Return the task's id, which is that of an earlier call if it has joined one."""
-        run, headers = running.current.get(), self.message.headers
-        if run is None:
-            return self._insert()
-        is_retry = _is_retry(run, headers)
-        if is_retry and run.next_call is None and not (self.kind.relayed and _goes_on()):
-            eta = self.message.time("eta", self.task.app)
-            run.next_call = self.message.payload()
-            run.delay = max((eta - datetime.now(UTC)).total_seconds(), 0) if eta else 0
-            self.on_commit(None)
-            return str(headers["id"])
-        nesting = "replaced_task_nesting"
-        is_replacement = (headers.get(nesting) or 0) > (run.request.get(nesting) or 0)
-        is_chord_body = _is_chord_body(run, self.options)
-        self._continues_run = is_replacement or is_chord_body
-        self._is_follow_up = is_chord_body or self.options.get("parent_id") == run.request["id"]
-        is_named = bool(self.own.get("key") or self.kind.unique)
-        if is_retry:
-            self.own = {"scope": run.claim.scope, "owner": run.claim.owner_id} | self.own
-        elif (self._is_follow_up or is_replacement) and not is_named:
-            self.own["key"], self._is_follow_up = _key_of_follow_up(run, self.kind), True
-        elif self.own.get("key"):
-            self._is_follow_up = False  # a key of the caller's that is reused must raise
-        if (is_retry or is_replacement) and run.claim.session.in_transaction:
-            run.postponed.append(self._insert)  # Celery raises next, which would roll it back
-            return str(headers["id"])
-        if headers["id"] != run.request["id"]:
-            run.children.append(headers["id"])
-        return self._insert()
-
-    def _insert(self) -> str:
-        app, task_id = self.task.app, str(self.message.headers["id"])
+    def __post_init__(self) -> None:
+        """The caller's context is read now, although the call may be stored later."""
+        self.task_id = str(self.message.headers["id"])
         key, scope = key_text(self.own.get("key")), self.own.get("scope") or ""
         check_key(key)
         check_scope(scope)
-        submission = Submission(
+        is_chosen = self.task_id != task_id_of(self.id)
+        request_id = request_id_of(self.task_id) if is_chosen else logs.current("request_id")
+        self.submission = submission = Submission(
             self.kind,
             id=self.id,
-            request_id="" if task_id == task_id_of(self.id) else request_id_of(task_id),
+            request_id=request_id or "",
+            traceparent=traces.current_traceparent() or "",
             key=key,
             scope=scope,
             owner=owner_id(self.own.get("owner")),
             priority=self._rank(),
-            run_after=self.message.time("eta", app),
-            expires=self.message.time("expires", app),
-            send=self.kind.relayed and _can_publish(app),
-            queue=self.message.queue if self.kind.relayed else None,
-            variant=self._variant() if self.kind.unique else "",
+            canvas=places.place_of(self.message.headers, self.options),
         )
-        # No limit applies, since the broker would have taken the message.
-        submission.sent = data = self.named | self.message.payload()
-        submission.input = Input(data, json.dumps(data), "", data)
-        # Celery closes the project's connection after each task. A new one would cost more than
-        # the rest of the call.
-        with running.own_connection() if _commits_at_once() else nullcontext():
-            if (operation := self._accept(submission)) is None:
-                return task_id
-            if operation["id"] != self.id:
-                earlier = fetch_one(_TASK_ID, {"id": operation["id"]}) or {}
-                return str(earlier.get("id") or operation["id"])
-        if self.kind.relayed or running.has_backend(self.task):
+        if self.kind.relayed:
+            submission.deployment = addresses.deployment_of(self.task.app)
+            submission.queue = self.message.queue
+        has_options = not self.kind.relayed or options_of(self.task).keys() - _HARMLESS
+        has_own = any(value is not None for value in self.own.values())
+        self.needs_row = bool(has_options or has_own or submission.captured or submission.scope)
+
+    def prepare(self) -> Fate:
+        """Complete the submission, or give the call to the running attempt."""
+        submission, payload = self.submission, self.message.payload()
+        if submission.canvas:
+            payload["celery"][OWN]["canvas"] = submission.canvas["id"]
+        submission.sent = self.named | payload
+        if key := places.key_of_body(self.kind.name):
+            submission.key = submission.key or key
+            self.is_follow_up = self._continues_run = True
+        fate, run = Fate.NEW_OPERATION, running.current.get()
+        if run and _is_retry(run, self.message.headers):
+            fate = self._as_retry(run, payload)
+        elif run:
+            fate = self._as_child(run)
+        if self.kind.unique:
+            submission.variant = self._variant()
+        return fate
+
+    def can_be_held(self) -> bool:
+        """Whether its caller can go on before it is stored, since it gets no other call's id."""
+        may_join = self.own.get("key") is not None or (self.kind.unique and not self._is_awaited())
+        return self.kind.relayed and not may_join
+
+    def note_stored(self, created_at: datetime, *, is_due: bool) -> None:
+        self.is_new = True
+        if is_due:
             line = publishing.line_of(self.message.queue, self.message.options.get("priority"))
-            ticket = Ticket(self.id, operation["created_at"].timestamp(), 0, line)
-            is_due = self.kind.relayed and operation["sent"]
-            committed = partial(self.on_commit, ticket if is_due else None)
-            if connection.in_atomic_block:
-                transaction.on_commit(committed)
-            elif _commits_at_once():
-                committed()
-        return task_id
+            is_alias = self.message.headers["task"] != self.task.name
+            self.ticket = Ticket(
+                self.id,
+                created_at.timestamp(),
+                0,
+                line,
+                kind=self.kind.name if is_alias else "",
+                deployment=self.submission.deployment or "",
+            )
+
+    def _as_retry(self, run: running.Run, payload: dict[str, Any]) -> Fate:
+        first = run.claim.payload["celery"]
+        for mask in first.keys() & {"argsrepr", "kwargsrepr"}:  # Celery drops them
+            payload["celery"].setdefault(mask, first[mask])
+        if run.next_call is None and not (self.kind.relayed and task_goes_on.get()):
+            eta = self.message.time("eta", self.task.app)
+            run.next_call = payload
+            run.delay = max((eta - datetime.now(UTC)).total_seconds(), 0) if eta else 0
+            return Fate.NEXT_ATTEMPT
+        if "scope" not in self.own:
+            self.submission.scope = run.claim.scope
+        if "owner" not in self.own:
+            self.submission.owner = run.claim.owner_id
+        return Fate.LATER_OPERATION if run.claim.session.in_transaction else Fate.NEW_OPERATION
+
+    def _as_child(self, run: running.Run) -> Fate:
+        headers, nesting = self.message.headers, "replaced_task_nesting"
+        is_replacement = (headers.get(nesting) or 0) > (run.request.get(nesting) or 0)
+        if not self.is_follow_up:
+            self._continues_run = is_replacement or _is_chord_body(run, self.options)
+            follows = self._continues_run or self.options.get("parent_id") == run.request["id"]
+            # A key of the caller's that is reused must raise.
+            self.is_follow_up = follows and not self.submission.key
+            if self.is_follow_up and not self.kind.unique:
+                self.submission.key = _key_of_follow_up(run, self.kind)
+        if is_replacement and run.claim.session.in_transaction:
+            return Fate.LATER_OPERATION
+        if self.task_id != str(run.request["id"]):
+            run.children.append(self.task_id)
+        return Fate.NEW_OPERATION
 
     def _variant(self) -> str:
         """What the call would lose by joining another one."""
@@ -137,48 +180,17 @@ class Call:
         if canvas.get("chain") is not None or canvas.get("chord") or self._continues_run:
             return True
         if headers.get("group"):
-            return not self._is_follow_up  # Celery also sends links in a group
+            return not self.is_follow_up  # Celery also sends links in a group
         # A link may have been given its id in advance.
-        return self._is_follow_up and str(headers["id"]) != task_id_of(self.id)
-
-    def _accept(self, submission: Submission) -> Row | None:
-        """None for a follow-up that an earlier attempt has sent, with the result that it had."""
-        if self.kind.relayed and not (connection.in_atomic_block or _is_connected()):
-            persistently(lambda: execute("SELECT", {}))
-        self.has_reached_database = True
-        try:
-            return submission.accept(lambda: None).operation
-        except KeyReused:
-            if not self._is_follow_up:
-                raise
-            return None
-        except IntegrityError as error:
-            if "(owner_id)=" not in str(error):
-                raise
-            raise ValueError("owner is not an existing user.") from error
+        return self.is_follow_up and str(headers["id"]) != task_id_of(self.id)
 
     def _rank(self) -> int:
         """The priority as Sekali counts it. On Redis, Celery starts the lowest number first."""
         if not (priority := self.message.options.get("priority")):
             return 0
-        url = str(self.task.app.conf.broker_url)
+        url = addresses.urls_of(self.task.app)[0]
         rank = int(priority) * (-1 if url.startswith(("redis", "sentinel")) else 1)
         return max(-(2**15), min(rank, 2**15 - 1))
-
-
-def _is_connected() -> bool:
-    return connection.connection is not None and is_alive(connection.connection)
-
-
-def _commits_at_once() -> bool:
-    is_open = connection.connection is not None
-    return bool(connection.autocommit if is_open else connection.settings_dict["AUTOCOMMIT"])
-
-
-def _can_publish(app: Any) -> bool:
-    """Django has no hook for a commit that the project makes by hand."""
-    has_hook = connection.in_atomic_block or _commits_at_once()
-    return has_hook and not publishing.breaker_of(app).is_open
 
 
 def _is_retry(run: running.Run, headers: dict[str, Any]) -> bool:
@@ -198,18 +210,6 @@ def _as_text(signature: Any) -> str:
     if isinstance(signature, list | tuple):
         return " ".join(map(_as_text, signature))
     return repr(signature)
-
-
-def _goes_on() -> bool:
-    """Whether the task has called ``retry(throw=False)``, which Celery tells nobody.
-
-    The next attempt is stored when this one ends. But the task may go on until its hard time limit,
-    which is final on the project's worker.
-    """
-    for frame, _line in traceback.walk_stack(None):
-        if (frame.f_globals.get("__name__"), frame.f_code.co_name) == ("celery.app.task", "retry"):
-            return not frame.f_locals.get("throw", True)
-    return False
 
 
 def _key_of_follow_up(run: running.Run, kind: Kind) -> str:

@@ -74,5 +74,5 @@ def _discard_letters(ages: dict[str, timedelta]) -> None:
             if time.monotonic() > until:
                 break
         if discarded:
-            subject, by = f"{discarded.total()} dead letters", audit.Author("Sekali")
+            subject, by = "dead letters", audit.Author("Sekali")
             audit.record(by, "letters.expire", subject, reason=reason, after=dict(discarded))

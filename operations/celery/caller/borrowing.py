@@ -1,0 +1,117 @@
+"""The connection on which a call is stored.
+
+It is the caller's wherever that can take the call, so that the call commits with the caller's
+changes. Celery uses no database, so its callers may have left their connection in any state.
+"""
+
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from typing import Any, TypeVar
+
+from django.db import DEFAULT_DB_ALIAS, connections
+from psycopg.pq import TransactionStatus
+
+from operations import forks
+from operations.celery.caller import left_out
+from operations.celery.caller.storing import Call
+from operations.celery.tasks import running
+from operations.database import DatabaseUnavailable, is_alive, persistently
+
+T = TypeVar("T")
+
+#: A failed INSERT would end the caller's transaction. The caller may also have changed its role or
+#: its search path.
+_MAY_INSERT = """
+SELECT current_setting('transaction_read_only'),
+    has_table_privilege(to_regclass('operations_operation'), 'INSERT')
+"""
+
+
+@contextmanager
+def connection_for(calls: Sequence[Call]) -> Iterator[None]:  # noqa: ARG001
+    """In this block, the default connection is one that has just responded and can take the calls.
+
+    :raises DatabaseUnavailable: there is none
+    """
+    with ExitStack() as stack:
+        # Celery closes the project's connection after each task. A new one would cost more than
+        # the rest of the call.
+        if commits_at_once():
+            stack.enter_context(running.own_connection())
+        if not _takes_calls(_default()):
+            stack.enter_context(forks.separate_connection())
+            if not _takes_calls(_default()):
+                raise DatabaseUnavailable("It is read-only, or Sekali's tables are out of reach.")
+        yield
+
+
+def afterwards(statement: Callable[[], T]) -> T:
+    """Run a statement about calls that are committed.
+
+    :raises DatabaseUnavailable: it may not have run
+    """
+    with running.own_connection():
+        if commits_at_once() and not _is_unusable(_default()):
+            return persistently(statement)
+        with forks.separate_connection():
+            return persistently(statement)
+
+
+def transaction_takes_calls() -> bool:
+    """Whether the caller is in an ``atomic()`` block with which a call would commit."""
+    db = _default()
+    with suppress(DatabaseUnavailable):
+        return db.in_atomic_block and not is_doomed() and _takes_calls(db)
+    return False
+
+
+def is_doomed() -> bool:
+    """Whether the caller is in a transaction, or a savepoint, that can only be rolled back."""
+    db = _default()
+    if db.connection is None:
+        return False
+    if db.in_atomic_block and (db.needs_rollback or db.connection.closed):
+        return True
+    return bool(db.connection.pgconn.transaction_status == TransactionStatus.INERROR)
+
+
+def commits_at_once() -> bool:
+    db = _default()
+    return bool(db.settings_dict["AUTOCOMMIT"] if db.connection is None else db.autocommit)
+
+
+def place() -> object:
+    """Equal for calls that commit or roll back together."""
+    db = _default()
+    return threading.get_ident(), db.in_atomic_block, *db.savepoint_ids
+
+
+def _default() -> Any:
+    return connections[DEFAULT_DB_ALIAS]
+
+
+def _takes_calls(db: Any) -> bool:
+    if _is_unusable(db):
+        return False
+    if running.current.get() is None:
+        left_out.require_tables()
+    if hasattr(db, "is_sekalis") and db.connection is not None and is_alive(db.connection):
+        return True
+    return persistently(lambda: _may_insert(db))
+
+
+def _is_unusable(db: Any) -> bool:
+    """It belongs to the parent of this fork, or is in the middle of a COPY or a stream."""
+    if db.connection is None:
+        return bool(db.in_atomic_block and db.needs_rollback) or forks.is_inherited(db)
+    session = db.connection.pgconn
+    is_busy = session.transaction_status == TransactionStatus.ACTIVE and not session.pipeline_status
+    return is_busy or forks.is_inherited(db)
+
+
+def _may_insert(db: Any) -> bool:
+    # Past Django's log of queries, which the project's tests may count.
+    with db.wrap_database_errors, db.cursor() as cursor:
+        cursor.cursor.execute(_MAY_INSERT)
+        return tuple(cursor.fetchone()) == ("off", True)

@@ -1,0 +1,356 @@
+"""A caller is no worse off than with plain Celery, whatever state its connection is in."""
+
+import multiprocessing
+import uuid
+from contextlib import contextmanager
+from datetime import UTC, datetime, timedelta
+from unittest import mock
+
+import pytest
+from amqp.exceptions import PreconditionFailed
+from celery import group, signals
+from celery.contrib.django.task import DjangoTask
+from django.db import DataError, connection, connections, transaction
+from django.db.models.functions import Now
+from django.test.utils import CaptureQueriesContext
+from kombu import Producer, Queue
+from kombu.common import Broadcast
+from kombu.exceptions import OperationalError
+
+from operations import Handle, NotAccepting, operation, testing
+from operations.celery import make_durable
+from operations.celery.caller import groups, left_out
+from operations.celery.dispatcher import dispatching
+from operations.celery.tasks import discovery as task_discovery
+from operations.controls import kind_controls
+from operations.models import IdempotencyRecord, Operation
+from sekali import discovery, task_ids
+from tests.lab.accepting import operator
+from tests.lab.proxy import Proxy
+from tests.lab.waiting import PATIENCE, wait_until
+from tests.operations.celery_tasks.test_make_durable import declare, take
+
+
+@pytest.fixture
+def app(durable_app, database):
+    return durable_app
+
+
+@pytest.fixture
+def echo(app):
+    return declare(app, base=DjangoTask)
+
+
+@pytest.fixture(params=["plain", "durable"])
+def either(request, app):
+    """The same task on plain Celery, as the control, and with its calls stored."""
+    return declare(app, base=DjangoTask, sekali=request.param == "durable")
+
+
+def sql(text):
+    with connection.cursor() as cursor:
+        cursor.execute(text)
+        return cursor.fetchone() if cursor.description else None
+
+
+def sent(app):
+    return [message.payload[0][0] for message in take(app)]
+
+
+def assert_delivered(task, values):
+    assert sent(task.app) == values
+    assert Operation.objects.count() == (len(values) if task.sekali else 0)
+
+
+@contextmanager
+def connected_with(**settings):
+    """The project's default connection has these settings."""
+    usual = connections["default"]
+    connections["default"] = own = type(usual)(usual.settings_dict | settings, "default")
+    try:
+        yield own
+    finally:
+        own.close()
+        own.close_pool()
+        connections["default"] = usual
+
+
+@pytest.mark.parametrize(
+    "statement", ["SET TRANSACTION READ ONLY", "SET LOCAL search_path = pg_catalog"]
+)
+def test_a_call_in_a_transaction_that_cannot_store_it(either, statement):
+    with transaction.atomic():
+        sql(statement)
+        either.delay(1)
+        either.delay_on_commit(2)
+        assert (sent(either.app), sql("SELECT 1")) == ([1], (1,))
+    assert sent(either.app) == [2]
+    assert Operation.objects.count() == (2 if either.sekali else 0)
+
+
+def test_a_read_only_session_stays_as_it_is(either):
+    with connected_with():
+        sql("SET default_transaction_read_only = on")
+        either.delay(1)
+        assert sql("SHOW transaction_read_only") == ("on",)
+    assert_delivered(either, [1])
+
+
+def test_a_call_in_the_middle_of_a_copy(either):
+    with connection.cursor() as cursor, cursor.copy("COPY (VALUES (1), (2)) TO STDOUT") as copy:
+        for (value,) in copy.rows():
+            either.delay(value)
+    assert_delivered(either, ["1", "2"])
+
+
+def test_a_call_after_a_failed_query_does_not_hide_its_error(either, caplog):
+    def view():
+        try:
+            sql("SELECT 1 / 0")
+        finally:
+            either.delay(1)
+
+    with pytest.raises(DataError), transaction.atomic():
+        view()
+    assert ("task_rolled_back" in caplog.text) == either.sekali
+
+
+def in_forks(function):
+    context = multiprocessing.get_context("fork")
+    children = [context.Process(target=function, args=[number]) for number in range(3)]
+    for child in children:
+        child.start()
+    for child in children:
+        child.join(PATIENCE)
+        child.kill()
+    assert [child.exitcode for child in children] == [0, 0, 0]
+
+
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
+@pytest.mark.parametrize("options", [{}, {"pool": {"min_size": 1}}], ids=["direct", "pool"])
+def test_forks_leave_the_connection_of_their_parent_alone(either, options):
+    @operation("forked")
+    def forked(number: int) -> None: ...
+
+    with connected_with(OPTIONS=options, CONN_MAX_AGE=0), transaction.atomic():
+        in_forks(lambda number: (either.delay(number), forked.enqueue(number)))
+        assert sql("SELECT pg_current_xact_id_if_assigned()") == (None,)
+    assert sorted(sent(either.app)) == [0, 1, 2]
+    assert Operation.objects.count() == (6 if either.sekali else 3)
+
+
+@pytest.mark.parametrize(
+    "call", [lambda task: task.delay_on_commit(1), lambda task: task.apply_async_on_commit([1])]
+)
+def test_a_call_on_commit_survives_a_caller_that_dies_after_its_commit(either, call):
+    with transaction.atomic():
+        call(either)
+        transaction.set_rollback(True)
+    with transaction.atomic():
+        assert call(either) is None
+        connection.run_on_commit.clear()
+    assert sent(either.app) == []
+    assert Operation.objects.count() == (1 if either.sekali else 0)
+
+
+def test_a_call_on_commit_does_nothing_that_a_rollback_leaves_behind(app, echo):
+    locks = []
+
+    class Once(DjangoTask):
+        def apply_async(self, *args, **options):
+            locks.append(self.name)
+            return super().apply_async(*args, **options)
+
+    app.conf.task_queues = [Queue("celery"), Broadcast("everyone")]
+    with mock.patch.object(Producer, "publish") as publish:
+        with transaction.atomic():
+            declare(app, "once", base=Once).delay_on_commit()
+            echo.apply_async_on_commit(queue="everyone")
+            assert (locks, publish.call_count) == ([], 0)
+        assert (locks, publish.call_count) == (["once"], 2)
+
+
+def test_task_ids_are_random(either):
+    ids = [either.delay().id for _ in range(10)]
+    assert len({id[:8] for id in ids}) == 10
+    assert {uuid.UUID(id).version for id in ids} == {4}
+
+
+def test_a_task_id_finds_its_call(echo):
+    result = echo.delay(1)
+    assert Operation.objects.get(pk=result.id).pk.version == 7
+    assert Handle(uuid.UUID(result.id)).state == "pending"
+    assert task_ids.resolved(other := uuid.uuid4()) == other
+    testing.drain()
+    assert echo.AsyncResult(result.id).get() == [1]
+
+
+def test_a_task_id_may_be_a_uuid(app, echo):
+    runs, revoked = uuid.uuid4(), uuid.uuid4()
+    results = [echo.apply_async([1], task_id=id) for id in (runs, revoked)]
+    app.control.revoke(revoked)
+    testing.drain()
+    assert [result.state for result in results] == ["SUCCESS", "REVOKED"]
+    assert app.AsyncResult(runs).get() == [1]
+
+
+def test_the_delayed_call_of_a_renamed_task_is_sent(app, echo):
+    echo.apply_async([1], countdown=600)
+    Operation.objects.update(kind="celery:old", not_before=Now(), due_at=Now(), asleep=False)
+    dispatching.step()
+    assert sent(app) == []
+    app.tasks["old"] = echo
+    discovery.finish()
+    dispatching.step()
+    assert sent(app) == [1]
+    testing.drain()
+    assert Operation.objects.get().state == "done"
+
+
+def test_a_web_process_finds_tasks_without_the_hooks_of_a_worker(app, admin_client):
+    hooks, packages = [], mock.Mock(return_value=[])
+
+    def prepare_worker(**_):
+        hooks.append(True)
+
+    signals.import_modules.connect(prepare_worker, sender=app)
+    app.autodiscover_tasks(packages)
+    app.send_task("of.another.project")
+    assert admin_client.get("/admin/operations/operation/").status_code == 200
+    assert (hooks, packages.call_count) == ([], 2)
+    task_discovery.all_tasks(app)
+    assert hooks == [True]
+
+
+def test_a_pattern_that_matches_nothing_is_named_with_the_nearest_task(app):
+    make_durable(app, only=["billing.*", "xyz"], exclude=["biling.*", "*.chrage"])
+    declare(app, "billing.tasks.charge")
+    assert task_discovery.unmatched_patterns(app) == [
+        ("only", "xyz", ""),
+        ("exclude", "biling.*", "billing.tasks.charge"),
+        ("exclude", "*.chrage", "billing.tasks.charge"),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("allowed", "is_stored"), [("default", True), ("direct", True), (None, True), ("other", False)]
+)
+def test_a_router_that_sends_the_tables_elsewhere(app, echo, settings, allowed, is_stored):
+    settings.DATABASE_ROUTERS = [
+        mock.Mock(["allow_migrate"], allow_migrate=lambda db, *_, **__: db == allowed)
+    ]
+    aliases = {"direct": connection.settings_dict, "other": {"NAME": "other"}}
+    with mock.patch.dict(connections.settings, aliases):
+        assert ("'other'" not in left_out.why_without_store(app)) == is_stored
+        echo.delay(1)
+    assert (sent(app), Operation.objects.exists()) == ([1], is_stored)
+
+
+@pytest.mark.parametrize("key", [None, "k"])
+@pytest.mark.parametrize("hours", [-2, 2])
+def test_times_count_by_the_clock_of_the_database(echo, key, hours):
+    with transaction.atomic():
+        sql(f"""
+            CREATE FUNCTION statement_timestamp() RETURNS timestamptz
+            RETURN pg_catalog.statement_timestamp() + interval '{hours} hours';
+            SET LOCAL search_path = public, pg_catalog
+        """)
+        echo.apply_async([1], countdown=3600, expires=3 * 3600, key=key)
+        row, hour = Operation.objects.get(), timedelta(hours=1)
+        transaction.set_rollback(True)
+    times = datetime.now(UTC), row.not_before, row.expires_at
+    assert [round((each - row.created_at) / hour) for each in times] == [-hours, 1, 3]
+
+
+@contextmanager
+def refusing(value):
+    publish = Producer.publish
+
+    def refuse(producer, body, **options):
+        if value in str(body):
+            raise PreconditionFailed("message size is larger than max size", (60, 40))
+        return publish(producer, body, **options)
+
+    with mock.patch.multiple(Producer, publish=refuse, supports_batch_publish=False, create=True):
+        yield
+
+
+def test_a_permanent_refusal_raises_in_the_caller(either):
+    with refusing("huge"):
+        with pytest.raises(OperationalError, match="max size"):
+            either.apply_async(["huge"], key="k" if either.sekali else None)
+        with pytest.raises(OperationalError, match="max size"):
+            group(either.s(1), either.s("huge"), either.s(3)).delay()
+        either.delay(4)
+    assert_delivered(either, [1, 4])
+    assert not IdempotencyRecord.objects.exists()
+
+
+def test_a_refusal_after_the_commit_is_left_to_the_dispatcher(app, echo):
+    with refusing("huge"), transaction.atomic():
+        echo.delay("huge")
+        echo.delay(2)
+    assert sent(app) == [2]
+    assert Operation.objects.get(sent_at=None).payload["args"] == ["huge"]
+
+
+@pytest.mark.parametrize("members", [list, iter])
+def test_a_group_is_stored_by_one_statement(app, echo, members, monkeypatch):
+    monkeypatch.setattr(groups, "SLOW", PATIENCE)
+    monkeypatch.setattr(groups, "LONGEST_HOLD", PATIENCE)
+    with CaptureQueriesContext(connection) as queries:
+        result = group(members(echo.s(number) for number in range(20))).delay()
+    assert sum("INSERT" in query["sql"] for query in queries) == 1
+    assert sent(app) == list(range(20))
+    rows = Operation.objects.order_by("seq")
+    assert [row.payload["celery"]["id"] for row in rows] == [each.id for each in result.results]
+
+
+def test_a_group_obeys_the_control_of_its_kind(echo):
+    echo.delay()
+    kind_controls.change("celery:echo", operator(), "a test", max_running=5)
+    group(echo.s(1), echo.s(2)).delay()
+    kind_controls.change("celery:echo", operator(), "a test", accepting=False)
+    with pytest.raises(NotAccepting):
+        group(echo.s(1), echo.s(2)).delay()
+    assert Operation.objects.count() == 3
+
+
+def test_the_members_before_an_error_are_sent(either):
+    with pytest.raises(Exception, match="not JSON serializable"):
+        group(either.s(1), either.s(object())).delay()
+    assert_delivered(either, [1])
+
+
+def test_a_generator_may_wait_for_its_first_members(app, echo, monkeypatch):
+    monkeypatch.setattr(groups, "LONGEST_HOLD", 0.01)
+
+    def members():
+        yield from (echo.s(1), echo.s(2))  # Celery reads one ahead
+        wait_until(Operation.objects.exists)
+        yield echo.s(3)
+
+    group(members()).delay()
+    dispatching.step()
+    assert (sorted(sent(app)), Operation.objects.count()) == ([1, 2, 3], 3)
+
+
+def test_a_group_that_follows_a_task_is_stored_whole_or_not_at_all(app, echo):
+    stopped = declare(app, "stopped")
+    stopped.apply_async(countdown=600)
+    kind_controls.change("celery:stopped", operator(), "a test", accepting=False)
+    (echo.s(1) | group(echo.s(), stopped.s())).delay()
+    testing.drain()
+    assert Operation.objects.filter(kind="celery:echo").count() == 1
+
+
+@pytest.fixture
+def proxy(app, database):
+    with Proxy(database) as proxy, connected_with(HOST="127.0.0.1", PORT=proxy.port):
+        yield proxy
+
+
+def test_a_group_whose_response_is_lost_is_stored_once(app, echo, proxy):
+    proxy.reset_after(b"INSERT INTO operations_operation")
+    group(echo.s(1), echo.s(2)).delay()
+    assert (sent(app), Operation.objects.count()) == ([1, 2], 2)

@@ -1,0 +1,109 @@
+"""How long ``make_durable()`` keeps calls, their arguments and their dead letters."""
+
+from datetime import timedelta
+
+import pytest
+from celery import Celery
+from django.db.models import F
+
+from operations import testing
+from operations.celery import make_durable
+from operations.celery.calls.message import is_erased
+from operations.celery.tasks.selection import options_of
+from operations.housekeeping.prune import prune
+from operations.models import Attempt, AuditEntry, DeadLetter, Operation
+from operations.states import aged_letters
+from tests.lab.waiting import wait_until
+from tests.operations.celery_tasks import declare
+
+DAY = timedelta(days=1)
+
+
+@pytest.fixture
+def app(durable_app, database):
+    return durable_app
+
+
+def prune_after(days):
+    Operation.objects.update(finished_at=F("finished_at") - days * DAY)
+    DeadLetter.objects.update(created_at=F("created_at") - days * DAY)
+    prune()
+
+
+def with_arguments():
+    return {row.kind for row in Operation.objects.all() if not is_erased(row.payload)}
+
+
+def test_arguments_are_kept_for_their_time(app):
+    def poll(self, _customer):
+        if not self.request.retries:
+            self.retry(countdown=0)
+
+    make_durable(app, keep_arguments=7 * DAY)
+    own = {"usual": {}, "always": {"keep_arguments": True}, "never": {"keep_arguments": False}}
+    for name, options in own.items():
+        declare(app, poll, name=name, bind=True, sekali=options).delay("customer 4711")
+    testing.drain()
+    prune_after(6)
+    assert with_arguments() == {"celery:usual", "celery:always"}
+    prune_after(2)
+    assert with_arguments() == {"celery:always"}
+    noted = {each.kind for each in Attempt.objects.all() if "customer 4711" in str(each.details)}
+    assert noted == {"celery:always"}
+
+
+def test_old_dead_letters_are_discarded_with_one_audit_entry(app, monkeypatch):
+    monkeypatch.setattr(aged_letters, "BATCH", 2)
+    make_durable(app, dead_letter_retention=60 * DAY)
+    declare(app, lambda: 1 / 0, name="kept", sekali={"dead_letter_retention": None}).delay()
+    usual = declare(app, lambda: 1 / 0, name="usual")
+    for _ in range(3):
+        usual.delay()
+    testing.drain()
+    prune_after(59)
+    assert not DeadLetter.objects.exclude(state="open").exists()
+    prune_after(2)
+    assert set(DeadLetter.objects.values_list("kind", "state", "operation__state")) == {
+        ("celery:kept", "open", "dead"),
+        ("celery:usual", "discarded", "cancelled"),
+    }
+    assert AuditEntry.objects.get().after == {"celery:usual": 3}
+
+
+def test_a_call_lasts_as_long_as_its_key(app):
+    make_durable(app, retention=DAY)
+    usual = declare(app, lambda: None, name="usual")
+    keyed = declare(app, lambda: None, name="keyed", sekali={"key_retention": 9 * DAY})
+    assert options_of(usual) == {"retention": DAY, "key_retention": DAY}
+    assert options_of(keyed)["retention"] == 9 * DAY
+
+
+@pytest.mark.parametrize("name", ["keep_arguments", "retention", "dead_letter_retention"])
+@pytest.mark.parametrize(("value", "error"), [(7, TypeError), (-DAY, ValueError)])
+def test_a_wrong_time_is_refused(name, value, error):
+    with pytest.raises(error, match=name):
+        make_durable(Celery(set_as_current=False, fixups=[]), **{name: value})
+
+
+BRIEFLY = """
+from datetime import timedelta
+
+from operations.celery import make_durable
+from tests.operations.celery_tasks.site.worker import app
+
+moment = timedelta(seconds=0.1)
+make_durable(app, retention=moment, dead_letter_retention=moment)
+"""
+
+
+@pytest.mark.full
+def test_the_projects_worker_prunes_without_any_other_process(site):
+    (site.path / "briefly.py").write_text(BRIEFLY)
+    site.env["SEKALI_PRUNE_INTERVAL"] = "1"
+    with site.app() as app:
+        app.tasks["echo"].delay(1)
+        app.send_task("echo", kwargs={"unknown": 1})
+    assert Operation.objects.count() == 2
+    site.start("-m celery -A briefly worker -l INFO -c 1 --without-mingle", ready="ready.")
+    wait_until(lambda: not Operation.objects.exists())
+    assert AuditEntry.objects.get().after == {"celery:echo": 1}
