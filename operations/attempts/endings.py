@@ -31,6 +31,7 @@ from operations.observability.stored_text import (
     TEXT_LIMIT,
     TRACEBACK_LIMIT,
     storable,
+    text_of,
 )
 from operations.states.ending_types import Dead, Defer, Done, Ending, Failure, Refusal, Retry
 from operations.states.steps import Suspended
@@ -63,7 +64,9 @@ class Decided(Exception):
             return Refusal(type(error).__name__, _stored(error)[:MESSAGE_LIMIT])
         category = Category.BUG if self.retry_in is None else Category.DEPENDENCY
         is_late = isinstance(error, SoftTimeLimitExceeded)
-        why = _failure(error, Category.TIMEOUT if is_late else category)
+        return self.after(_failure(error, Category.TIMEOUT if is_late else category))
+
+    def after(self, why: Failure) -> Retry | Dead:
         return Dead(why) if self.retry_in is None else Retry(why, self.retry_in)
 
 
@@ -95,8 +98,20 @@ def stops_process(error: BaseException) -> bool:
 
 
 def ending_of(error: BaseException, claim: Claim) -> Ending:
-    """Classify an exception that a handler raised."""
-    return error.ending() if isinstance(error, Decided) else _classify(error, claim)
+    """Classify an exception that a handler raised. One that cannot be read gets an ending too."""
+    try:
+        return error.ending() if isinstance(error, Decided) else _classify(error, claim)
+    except _DATABASES:
+        raise
+    except Exception as problem:  # noqa: BLE001  (an attribute of the error may do anything)
+        name = type(error.error if isinstance(error, Decided) else error).__qualname__[:200]
+        why = Failure(
+            category=Category.BUG,
+            error_type=name,
+            message=f"The error cannot be described: {_stored(problem)}"[:MESSAGE_LIMIT],
+            signature=signature(Category.BUG, name, "", claim.kind.name),
+        )
+        return error.after(why) if isinstance(error, Decided) else _after_bug(claim, why)
 
 
 def _classify(error: BaseException, claim: Claim) -> Ending:
@@ -130,9 +145,12 @@ def _classify(error: BaseException, claim: Claim) -> Ending:
             # A lost connection, a deadlock or a lock time-out is not a bug in the handler.
             return _retry(claim, _failure(error, Category.DEPENDENCY, "database"))
         case _:
-            why = _failure(error, Category.BUG)
-            may_retry = kind.retries_bugs or claim.row.bugs < conf.SEKALI_MAX_BUG_RETRIES
-            return _retry(claim, why) if may_retry else Dead(why)
+            return _after_bug(claim, _failure(error, Category.BUG))
+
+
+def _after_bug(claim: Claim, why: Failure) -> Retry | Dead:
+    may_retry = claim.kind.retries_bugs or claim.row.bugs < conf.SEKALI_MAX_BUG_RETRIES
+    return _retry(claim, why) if may_retry else Dead(why)
 
 
 def _retry(claim: Claim, why: Failure, at_least: float = 0) -> Retry | Dead:
@@ -187,7 +205,7 @@ def _failure(error: BaseException, category: Category, dependency: str = "") -> 
 
 
 def _stored(text: object) -> str:
-    return storable(redact(str(text), TEXT_LIMIT))
+    return storable(redact(text_of(text), TEXT_LIMIT))
 
 
 def describe(ending: AnyEnding | None) -> tuple[DeliveryOutcome, int, dict[str, object]]:

@@ -9,7 +9,7 @@ from types import TracebackType
 from django.conf import settings
 
 from operations.observability.redaction import redact
-from operations.observability.stored_text import storable
+from operations.observability.stored_text import storable, text_of
 
 # Parts of a message that differ between failures of one cause. The first alternative that matches
 # counts. ``keep`` matches numbers that tell causes apart, such as a status.
@@ -73,7 +73,7 @@ def signature_of(category: str, error: BaseException, dependency: str = "") -> s
     only statuses and error codes count, which the cause may lack.
     """
     causes = _causes(error)
-    texts = [redact(str(cause), 4_000) for cause in causes]
+    texts = [redact(text_of(cause), 4_000) for cause in causes]
     codes = {code for text in texts for code in _codes(text)}
     traces = (cause.__traceback__ for cause in reversed(causes))
     trace = next(filter(innermost_own_frame, traces), None)

@@ -12,3 +12,11 @@ RETRY_TRACEBACK_LIMIT = 4_000
 def storable(text: str) -> str:
     """Escape NUL and lone surrogates, which PostgreSQL refuses."""
     return text.replace("\x00", "\\x00").encode("utf-8", "backslashreplace").decode()
+
+
+def text_of(value: object) -> str:
+    """Like ``str()``, but an exception whose own ``__str__`` fails still has a text."""
+    try:
+        return str(value)
+    except Exception:  # noqa: BLE001  (the project's code)
+        return f"<str() of {type(value).__qualname__} failed>"
