@@ -1,0 +1,194 @@
+"""When every part of a chord has succeeded, its body runs once, with the results in order."""
+
+from unittest import mock
+
+import pytest
+from celery import chain, chord, group
+from celery.exceptions import ChordError
+from django.db.models.functions import Now
+from django.utils import translation
+
+from operations import DatabaseUnavailable, testing
+from operations.celery.canvas import overdue, tally
+from operations.models import Chord, ChordPart, Operation
+from tests.operations.celery_tasks import declare
+from tests.operations.celery_tasks.canvas_app import tasks
+
+__all__ = ["tasks"]
+
+#: A header, and what its body gets.
+SHAPES = {
+    "flat": (lambda t: t.parts("abc"), ["a", "b", "c"]),
+    "generator": (lambda t: (t.part.si(value) for value in "abc"), ["a", "b", "c"]),
+    "chains": (lambda t: [chain(t.parts("ax")), chain(t.parts("yb"))], ["x", "b"]),
+    "nested": (lambda t: [t.part.si("a"), chord(t.parts("bc"), t.part.s())], ["a", ["b", "c"]]),
+    "ends_with_group": (
+        lambda t: [t.part.si("x") | group(t.parts("ac")), t.part.si("b")],
+        [["a", "c"], "b"],
+    ),
+    "replaced": (lambda t: [t.spread.si("a", "c"), t.become.si("b")], [["a", "c"], "b"]),
+}
+
+
+def review():
+    Chord.objects.update(due_at=Now())
+    overdue.review()
+
+
+@pytest.mark.parametrize("day", ["good", "replayed", "wiped"])
+@pytest.mark.parametrize("shape", SHAPES)
+def test_the_body_runs_once_with_the_results_in_order(tasks, broker, shape, day):
+    header, expected = SHAPES[shape]
+    tasks.broken = {"a", "b"} if day == "replayed" else set()
+    id = chord(header(tasks), tasks.body.s()).delay().id
+    if day == "wiped":
+        broker.flush()
+    testing.drain()
+    for value in sorted(tasks.broken, reverse=True):
+        tasks.work()
+        tasks.replay(value)
+        testing.drain()
+    # Celery's own count is the negative control.
+    assert tasks.bodies == ([expected] if day == "good" else [])
+    tasks.work()
+    assert tasks.bodies == [expected] == [tasks.app.AsyncResult(id).result]
+    assert len({call.canvas["id"] for call in Operation.objects.all()}) == 1
+    assert not ChordPart.objects.exists()
+    review()
+    assert not Chord.objects.exists()
+
+
+@pytest.mark.parametrize("is_wiped", [False, True])
+def test_a_failed_part_fails_the_chord_once(tasks, broker, is_wiped):
+    tasks.broken = {"a"}
+    result = chord(tasks.parts("ab"), tasks.body.s().on_error(tasks.errback.s())).delay()
+    if is_wiped:
+        broker.flush()
+    tasks.work()
+    tasks.replay("a")
+    tasks.broken = {"a"}
+    tasks.work()
+    assert [type(error) for error in (*tasks.errors, result.result)] == [ChordError] * 2
+    assert "KeyError('a')" in str(result.result)
+    tasks.replay("a")
+    tasks.work()
+    assert (tasks.app.AsyncResult(result.id).result, len(tasks.errors)) == (["a", "b"], 1)
+
+
+def test_a_part_that_is_repaired_before_the_others_end_fails_nothing(tasks):
+    tasks.broken = {"a"}
+    header = [tasks.part.si("a"), tasks.part.si("b").set(countdown=100)]
+    chord(header, tasks.body.s().on_error(tasks.errback.s())).delay()
+    tasks.work()
+    tasks.replay("a")
+    testing.drain(skip_waits=True)
+    tasks.work()
+    assert (tasks.bodies, tasks.errors) == ([["a", "b"]], [])
+
+
+@pytest.mark.parametrize("type", ["chain", "group", "chord"])
+def test_a_body_that_is_a_canvas_is_sent_once_although_its_sender_is_lost(tasks, type):
+    both = [tasks.body.s(), tasks.body.s()]
+    body = {"chain": chain(both), "group": group(both), "chord": chord(both, tasks.part.si("z"))}
+    tasks.broken = {"a"}
+    chord(tasks.parts("ab"), body[type]).delay()
+    with mock.patch.object(tasks.app.control, "broadcast") as broadcast:
+        tasks.work()
+    broadcast.assert_not_called()  # workers would discard a body that was revoked
+    tasks.replay("a")
+    testing.drain()
+    with mock.patch.object(tally, "close", side_effect=SystemExit), pytest.raises(SystemExit):
+        overdue.finish()
+    tasks.work()
+    assert (tasks.bodies, tasks.runs["z"]) == ([["a", "b"]] * 2, type == "chord")
+
+
+def test_a_frozen_chord_can_be_called_twice(tasks):
+    frozen = chord(tasks.parts("ab"), tasks.body.s())
+    frozen.freeze()
+    for _ in range(2):
+        frozen.delay()
+        tasks.work()
+    assert tasks.bodies == [["a", "b"]] * 2
+
+
+def test_the_body_waits_for_an_added_part(tasks, broker):
+    def add(task):
+        task.add_to_chord(tasks.part.si("late").set(countdown=100))
+        return "first"
+
+    chord([declare(tasks.app, add, bind=True).s(), tasks.part.si("b")], tasks.body.s()).delay()
+    tasks.work()
+    assert tasks.bodies == []
+    broker.flush()
+    testing.drain(skip_waits=True)
+    tasks.work()
+    assert [sorted(results) for results in tasks.bodies] == [["b", "first", "late"]]
+
+
+def test_an_overdue_body_has_the_context_of_its_parts(tasks, broker, settings):
+    settings.SEKALI_MIDDLEWARE = ["operations.middleware.Locale"]
+    body = declare(
+        tasks.app, lambda task, _: [translation.get_language(), task.request.parent_id], bind=True
+    )
+    with translation.override("de"):
+        result = chord(tasks.parts("ab"), body.s()).delay()
+    broker.flush()
+    tasks.work()
+    assert result.result == ["de", result.parent[1].id]
+
+
+def test_only_a_worker_unpickles_a_chord(tasks, broker):
+    tasks.app.conf.update(result_serializer="pickle", accept_content=["json", "pickle"])
+    header = [part.set(serializer="pickle") for part in tasks.parts([{1}, {2}])]
+    chord(header, tasks.body.s().set(serializer="pickle")).delay()
+    broker.flush()
+    tasks.work()
+    assert tasks.bodies == []
+    with mock.patch.object(overdue, "running", wraps=overdue.running, workers={tasks.app}):
+        tasks.work()
+    assert tasks.bodies == [[{1}, {2}]]
+
+
+@pytest.mark.parametrize("is_wiped", [False, True])
+def test_a_body_that_cannot_be_called_fails_the_chord_once(tasks, broker, is_wiped):
+    result = chord(tasks.parts("ab"), tasks.body.s("extra").on_error(tasks.errback.s())).delay()
+    if is_wiped:
+        broker.flush()
+    tasks.work()
+    assert "Callback error: TypeError" in str(result.result)
+    assert (len(tasks.errors), ChordPart.objects.count()) == (1, 0)
+
+
+def test_without_the_database_celery_counts_alone(tasks):
+    chord(tasks.parts("ab"), tasks.body.s()).delay()
+    with mock.patch.object(tally, "fetch_all", side_effect=DatabaseUnavailable):
+        testing.drain()
+    tasks.work()
+    assert tasks.bodies == [["a", "b"]]
+
+
+def test_results_stay_while_a_part_can_be_replayed(tasks):
+    tasks.broken = {"a"}
+    chord(tasks.parts("ab"), tasks.body.s()).delay()
+    tasks.work()
+    review()
+    assert ChordPart.objects.count() == 2
+    tasks.discard()
+    review()
+    assert (Chord.objects.count(), ChordPart.objects.count()) == (0, 0)
+
+
+def test_the_body_of_another_deployment_is_left_alone(tasks, broker):
+    chord(tasks.parts("ab"), tasks.body.s()).delay()
+    broker.flush()
+    testing.drain()
+    Chord.objects.update(deployment="production")
+    tasks.work()
+    assert tasks.bodies == []
+
+
+def test_a_plain_call_has_no_place(tasks):
+    tasks.part.delay("a")
+    tasks.work()
+    assert (Operation.objects.get().canvas, Chord.objects.count()) == (None, 0)
