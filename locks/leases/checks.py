@@ -16,6 +16,7 @@ from locks.leases.backends.selection import backend_for
 from locks.leases.backends.valkey.backend import ValkeyBackend
 from locks.leases.backends.valkey.server import server_for
 from locks.leases.errors import LeaseUnavailable
+from sekali import redis_use
 from sekali.conf import conf
 
 #: The scripts ask INFO for two sections at once, which older servers do not support.
@@ -31,7 +32,7 @@ def check_lease_server(
     except ValueError as error:
         hint = "Set SEKALI_LOCKS_BACKEND to 'valkey' or 'postgres'."
         return [checks.Error(str(error), hint=hint, id="locks.E001")]
-    if not isinstance(backend, ValkeyBackend):
+    if not (isinstance(backend, ValkeyBackend) and redis_use.is_needed()):
         return []
     if not conf.LOCKS_URL:
         return [checks.Error("SEKALI_LOCKS_URL is not set.", id="locks.E002")]

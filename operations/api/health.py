@@ -7,9 +7,11 @@ from django.contrib.auth.decorators import login_not_required
 from django.db import connection, transaction
 from django.db.migrations.loader import MigrationLoader
 from django.http import HttpRequest, HttpResponse, JsonResponse
+from django.utils.module_loading import import_string
 from django.views.decorators.csrf import csrf_exempt
 
 from operations.broker import get_broker
+from operations.controls.needed_servers import needs_own_broker
 from operations.http import problem
 from operations.observability import logs
 from sekali.database import sql_cursor
@@ -42,7 +44,10 @@ def _migrations() -> str:
 
 
 def _broker() -> str:
-    get_broker().ping()
+    if needs_own_broker():
+        get_broker().ping()
+    else:  # by name, so that a project without tasks does not load Celery
+        import_string("operations.celery.calls.connections.ping_all")()
     return "ok"
 
 

@@ -13,6 +13,7 @@ from locks import LeaseUnavailable
 from locks.leases import counters as lease_counters
 from locks.leases.backends.valkey.server import server_for
 from locks.unsent_counts import UnsentCounts
+from sekali import redis_use
 from sekali.conf import conf
 from sekali.reporting import Guard
 
@@ -77,7 +78,7 @@ def _send() -> None:
     taken = _unsent.take()
     if conf.LOCKS_BACKEND == "postgres":
         taken.update({(LEASES, name): n for name, n in lease_counters.take().items()})
-    if not taken:
+    if not (taken and redis_use.is_needed()):
         return
     try:
         server_for().pipeline(

@@ -4,7 +4,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple
 
+from operations.broker import BrokerUnavailable
 from operations.celery.calls import addresses, publishing, refusals
+from operations.states import deployments
 
 #: Seconds for which a broker may be silent.
 TIMEOUT = 10
@@ -70,8 +72,16 @@ def state_of(producer: Any, queue: str) -> QueueState:
     )
 
 
-def ping(app: Any) -> None:
-    """Raise if the broker does not respond. On SQS, connecting alone may make no request."""
-    with new_producer(app) as producer:
-        if queues := producer.connection.transport_options.get("predefined_queues"):
-            state_of(producer, next(iter(queues)))
+def ping_all() -> None:
+    """Ask the broker of each application. On SQS, connecting alone may make no request.
+
+    :raises BrokerUnavailable: one does not respond
+    """
+    for app in list(deployments.applications):
+        try:
+            with new_producer(app) as producer:
+                if queues := producer.connection.transport_options.get("predefined_queues"):
+                    state_of(producer, next(iter(queues)))
+        except Exception as error:
+            reason = f"{addresses.address_of(app)}: {refusals.reason(error)}"
+            raise BrokerUnavailable(reason) from error

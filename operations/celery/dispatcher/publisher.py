@@ -13,6 +13,7 @@ from operations.database import Row, execute, fetch_all
 from operations.observability import logs
 from operations.states import deployments, undeliverable
 from sekali.conf import conf
+from sekali.task_ids import task_id_of
 
 log = logs.get_logger(__name__)
 
@@ -137,7 +138,7 @@ def _give_up(id: uuid.UUID, task: str, error_type: str, why: str) -> None:
 
 def message_of(task: Any, row: Row, *, is_resent: bool) -> tuple[Message, Ticket]:
     message = Message.stored(task, running.next_call(row["payload"], row["note"]))
-    message.headers.setdefault("id", str(row["id"]))
+    message.headers.setdefault("id", task_id_of(row["id"]))
     return message, Ticket(
         row["id"],
         sent=row["sent_at"].timestamp(),

@@ -17,6 +17,8 @@ from locks.sentinel import client_for, place_of
 from operations.broker import get_broker
 from operations.broker.queue_names import DEAD_LETTER, HOUSEKEEPING
 from operations.broker.redis import connect
+from operations.celery.calls import connections
+from operations.controls.needed_servers import needs_own_broker, needs_redis
 from operations.diagnostics.checks import TAGS
 from operations.diagnostics.doctor.finding import Finding
 from operations.kinds import registry
@@ -65,6 +67,8 @@ def check_database() -> Iterator[Finding]:
 
 def check_worker_connections() -> Iterator[Finding]:
     """PostgreSQL has room for what busy workers open. Idle ones hold much less."""
+    if not needs_own_broker():
+        return
     needed = sum(each.connections for each in capacities(queues_by_worker()).values())
     with sql_cursor() as cursor:
         cursor.execute(_CONNECTIONS)
@@ -125,7 +129,10 @@ def check_role() -> Iterator[Finding]:
 
 
 def check_broker() -> Iterator[Finding]:
-    """The broker answers, and does not evict messages."""
+    """The project's brokers answer. So does Sekali's own, and it does not evict messages."""
+    connections.ping_all()
+    if not needs_own_broker():
+        return
     get_broker().ping()
     if _is_rabbitmq():
         return
@@ -164,7 +171,7 @@ def check_broker() -> Iterator[Finding]:
 def check_layout() -> Iterator[Finding]:
     """When one Redis server stops being enough."""
     cache, *others = map(place_of, (conf.CACHE_URL, conf.BROKER_URL, conf.LOCKS_URL))
-    if cache not in others:
+    if cache not in others or not needs_redis():
         return
     with client_for(conf.CACHE_URL, socket_timeout=2, socket_connect_timeout=2) as client:
         memory = _memory(client)
@@ -188,6 +195,8 @@ def _memory(client: Any) -> dict[str, Any]:
 
 def check_queues() -> Iterator[Finding]:
     """Each queue exists, with the arguments that all processes declare."""
+    if not needs_own_broker():
+        return
     for queue in (*registry.queues(), HOUSEKEEPING, DEAD_LETTER):
         if fault := get_broker().fault_of(queue):
             yield Finding(
@@ -199,14 +208,17 @@ def check_queues() -> Iterator[Finding]:
 
 def check_cache() -> Iterator[Finding]:
     """The cache answers."""
-    CacheServer().totals()
+    if needs_redis():
+        CacheServer().totals()
     yield from ()
 
 
 def check_clocks() -> Iterator[Finding]:
     """The clocks of this host and of all servers agree. RabbitMQ does not tell its time."""
-    clocks = {"PostgreSQL": _database_time, "the lease server": _lease_server_time}
-    if not _is_rabbitmq():
+    clocks = {"PostgreSQL": _database_time}
+    if needs_redis():
+        clocks["the lease server"] = _lease_server_time
+    if needs_own_broker() and not _is_rabbitmq():
         clocks["the broker"] = _broker_time
     for server, read in clocks.items():
         read()  # connects, which takes time

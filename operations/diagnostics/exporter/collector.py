@@ -19,6 +19,8 @@ from prometheus_client.core import (
 )
 from prometheus_client.registry import Collector
 
+from operations.celery.calls import connections as project_brokers
+from operations.controls.needed_servers import needs_own_broker, needs_redis
 from operations.diagnostics.exporter import (
     cache_metrics,
     dependency_metrics,
@@ -33,13 +35,21 @@ from operations.observability.metrics import METRICS, SOURCE_SECONDS, SOURCE_UP,
 
 log = logs.get_logger(__name__)
 
+
+def _broker() -> Samples:
+    if needs_own_broker():
+        yield from queue_metrics.queues()
+    else:
+        project_brokers.ping_all()
+
+
 #: By the name of the source: the server that it asks, and the function that reads it.
 SOURCES: dict[str, tuple[str, Callable[[], Samples]]] = {
     "backlog": ("postgresql", operation_metrics.backlog),
     "dead_letters": ("postgresql", operation_metrics.dead_letters),
     "invalidations": ("postgresql", cache_metrics.invalidations),
     "attempts": ("postgresql", operation_metrics.attempts),
-    "broker": ("broker", queue_metrics.queues),
+    "broker": ("broker", _broker),
     "dependencies": ("leases", dependency_metrics.statuses),
     "leases": ("leases", lease_metrics.leases),
     "processes": ("leases", process_metrics.counts),
@@ -61,6 +71,8 @@ class SekaliCollector(Collector):
             samples: defaultdict[str, list[Sample]] = defaultdict(list)
             silent: set[str] = set()
             for name, (server, read) in SOURCES.items():
+                if server in ("leases", "cache") and not needs_redis():
+                    continue
                 started = time.monotonic()
                 found = None if server in silent else _read(name, read)
                 seconds = time.monotonic() - started
