@@ -70,7 +70,8 @@ def refresh() -> None:
 
 _WITH_WORKERS = """
 SELECT DISTINCT deployment FROM operations_node
-WHERE role = 'celery_worker' AND seen_at > statement_timestamp() - %(ttl)s * interval '1 second'
+WHERE role = 'celery_worker' AND NOT stopped
+  AND seen_at > statement_timestamp() - %(ttl)s * interval '1 second'
 """
 
 
@@ -118,6 +119,9 @@ WHERE {_HAS_FUTURE} AND NOT {IS_OURS} ORDER BY deployment
 """
 #: A message in the other broker is of no use here, so the dispatcher owes a new one.
 _ADOPT = f"""
+WITH chords AS (
+    UPDATE operations_chord SET deployment = NULLIF(%(ours)s, '') WHERE deployment = %(theirs)s
+)
 UPDATE operations_operation
 SET deployment = NULLIF(%(ours)s, ''),
     due_at = CASE WHEN state = 'pending' THEN COALESCE(sent_at, due_at) ELSE due_at END,

@@ -8,6 +8,7 @@ that has such a message, for example from an earlier release. Workers leave it t
 import uuid
 from collections.abc import Iterable, Sequence
 from datetime import datetime
+from functools import partial
 from typing import NamedTuple
 
 from operations.database import execute, fetch_all
@@ -117,7 +118,7 @@ def enqueue_due(
     kinds: Sequence[str],
     limit: int,
     *,
-    paused_queues: Sequence[str] = (),  # noqa: ARG001
+    paused_queues: Sequence[str] = (),
     sendable: object = None,  # noqa: ARG001
     passing_over: object = (),  # noqa: ARG001
     counted: bool = False,  # noqa: ARG001
@@ -128,11 +129,12 @@ def enqueue_due(
     deprecated and ignored.
     """
     marked: list[Envelope] = []
+    choose = partial(next_up.choose, deployments=deployments.served(), paused_queues=paused_queues)
     for name in kinds:
         kind = registry.get(name)
         most = min(limit, len(marked) + _most_messages(kind, limit))
         wanted = most - len(marked)
-        while len(marked) < most and (rows := next_up.choose(kind, wanted).rows):
+        while len(marked) < most and (rows := choose(kind, wanted).rows):
             lanes = {row["id"]: row["lane"] for row in rows}
             age = conf.SEKALI_LOST_MESSAGE_AGE
             parameters = {"ids": list(lanes), "limit": most - len(marked), "lost_after": age}

@@ -24,6 +24,7 @@ from operations.controls.needed_servers import needs_own_broker, needs_redis
 from operations.diagnostics.exporter import (
     cache_metrics,
     dependency_metrics,
+    fleet_metrics,
     lease_metrics,
     operation_metrics,
     process_metrics,
@@ -53,7 +54,8 @@ SOURCES: dict[str, tuple[str, Callable[[], Samples]]] = {
     "dependencies": ("leases", dependency_metrics.statuses),
     "leases": ("leases", lease_metrics.leases),
     "processes": ("leases", process_metrics.counts),
-    "workers": ("leases", process_metrics.consumers),
+    "workers": ("postgresql", fleet_metrics.consumers),
+    "late_work": ("postgresql", fleet_metrics.late_work),
     "cache": ("cache", cache_metrics.values),
 }
 #: A server that lets a source fail after so many seconds is not asked again in the same scrape.

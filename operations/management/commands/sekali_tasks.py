@@ -146,10 +146,7 @@ class Command(ReportCommand):
 def _describe(task: Any) -> dict[str, Any]:
     """A task that is selected is durable only if its calls have a place to be stored."""
     described = differences.describe(task)
-    why = left_out.why_no_database()
-    if selection.is_relayed(task):
-        why = left_out.why_without_store(task.app)
-    if described["durable"] and why:
+    if described["durable"] and (why := left_out.why_no_database()):
         reason = f"its calls are not stored, since {why}."
         return described | {"durable": False, "worker": "celery worker", "differences": [reason]}
     return described

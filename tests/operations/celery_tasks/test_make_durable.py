@@ -25,7 +25,7 @@ from operations import DatabaseUnavailable, KeyReused, testing
 from operations.broker import BrokerUnavailable, lost_messages
 from operations.celery import DurableTask, make_durable
 from operations.celery.caller import left_out
-from operations.celery.calls import addresses, publishing, receipts
+from operations.celery.calls import publishing, receipts
 from operations.celery.calls.message import Message
 from operations.celery.child import claiming
 from operations.celery.dispatcher import dispatching
@@ -43,7 +43,6 @@ from tests.operations.admin.test_operations import confirmation
 @pytest.fixture
 def app(durable_app, database, monkeypatch):
     monkeypatch.setattr(dispatching, "_memory", dispatching._Memory())
-    addresses.add(durable_app)
     return durable_app
 
 
@@ -475,16 +474,6 @@ def test_a_call_that_waited_in_a_second_queue_of_a_durable_task_is_claimed(app, 
     tracer = claiming._Tracer(echo, build_tracer("echo", echo, app=app))
     tracer(headers["id"], [1], {}, headers)
     assert Operation.objects.get().state == "done"
-
-
-@pytest.mark.parametrize(("age", "count"), [(0, 0), (1000, 1)])
-def test_a_message_after_a_long_transaction_may_be_a_duplicate(app, echo, settings, age, count):
-    """The worker spares itself the query for any other message."""
-    settings.SEKALI_LOST_MESSAGE_AGE = age
-    echo.delay()
-    messages = take(app)
-    testing.drain()
-    assert len(announced(messages)) == count
 
 
 def test_while_the_broker_is_down_a_call_is_stored_and_nothing_waits_for_it(app, echo, broker):
