@@ -8,6 +8,7 @@ from typing import Any
 
 from celery import Celery, signals
 
+from operations.celery.beat import on_beat_init
 from operations.celery.caller import hooks, left_out, revoking, sending
 from operations.celery.calls import addresses
 from operations.celery.canvas import chords
@@ -94,6 +95,9 @@ def _install(chosen: Selection, app: Any) -> None:
     revoking.extend_control(app)
     app.steps["consumer"].add("operations.celery.main.consuming:Claims")
     app.steps["worker"].add("operations.celery.main.upkeep:Upkeep")
+    app.steps["worker"].add("operations.celery.main.membership:Membership")
+    app.steps["consumer"].add("operations.celery.main.membership:SignOfLife")
+    signals.beat_init.connect(on_beat_init)
     signals.worker_process_init.connect(claiming.prepare_child)
     hooks.install()
     chords.install(app)
