@@ -29,6 +29,13 @@ def problem_with_edit(old: dict[str, Any], new: dict[str, Any]) -> str:
     return ""
 
 
+def is_erased(payload: dict[str, Any]) -> bool:
+    """Whether the arguments of an ended call are gone. A whole call has its route."""
+    request = payload.get("celery")
+    is_left_over = isinstance(request, dict) and "delivery_info" not in request
+    return is_left_over and not (payload.get("args") or payload.get("kwargs"))
+
+
 def as_new_task(payload: dict[str, Any], id: str) -> dict[str, Any]:
     """The same call under another task id, since workers discard one that was revoked."""
     left_out = ("eta", "expires", "chord", "group", "group_index", "sekali_returned")

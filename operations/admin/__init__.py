@@ -8,7 +8,7 @@ with registering("operations"):
     from operations.admin.dead_letters import DeadLetterAdmin, LetterGroupAdmin, ReplayRunAdmin
     from operations.admin.kind_controls import KindControlAdmin
     from operations.admin.operations import IdempotencyRecordAdmin, OperationAdmin
-    from operations.admin.overview import OverviewAdmin, WorkerAdmin
+    from operations.admin.overview import OverviewAdmin, QueueAdmin, WorkerAdmin
     from operations.admin.owner_quotas import OwnerQuotaAdmin
     from operations.admin.schedules import ScheduleAdmin
     from operations.admin.stored_schedules import StoredScheduleAdmin
@@ -22,6 +22,7 @@ __all__ = [
     "LetterGroupAdmin",
     "OperationAdmin",
     "OverviewAdmin",
+    "QueueAdmin",
     "WorkerAdmin",
     "ScheduleAdmin",
     "StoredScheduleAdmin",

@@ -67,10 +67,11 @@ def charts(period: str, kind: str = "") -> list[dict[str, Any]]:
             "levels": [(f"{1 - share:.0%}", show(top * share)) for share in (0, 0.5, 1)],
         }
 
+    in_all = f"in the last {period}, one bar per {span.unit}"
     whole = "{:,.0f}".format
     found = [
-        chart("Throughput", f"Finished per {span.unit}", [sum(done)], done, show=whole),
-        chart("Failures", f"Failed attempts per {span.unit}", [sum(errors)], errors, show=whole),
+        chart("Throughput", f"Finished {in_all}", [sum(done)], done, show=whole),
+        chart("Failures", f"Failed attempts {in_all}", [sum(errors)], errors, show=whole),
         chart("Waiting time", "Mean wait for a worker", [mean], means, show=duration),
     ]
     if kind:

@@ -13,12 +13,12 @@ from locks.admin.read_only import GuardedAdmin
 from operations.admin.charts import PERIODS, charts
 from operations.admin.confirmation import author_of
 from operations.admin.late_form import LateForm
-from operations.admin.pages import capped, decisions, finish, refuse, show
+from operations.admin.pages import capped, decisions, finish, refuse, show, with_context
 from operations.admin.reason_field import ReasonField
-from operations.controls import kind_controls
+from operations.controls import kind_controls, kind_names
 from operations.dead_letters import access
 from operations.dead_letters.letter_filter import LetterFilter
-from operations.diagnostics.doctor.kinds import examine_kinds
+from operations.diagnostics.doctor.kinds import KindHealth, examine_kinds
 from operations.kinds.fields import IntegerField, NumberField
 from operations.models import KindControl
 
@@ -30,6 +30,14 @@ else:
 
 #: The page of a kind counts its open dead letters up to this number.
 COUNTED = 1_000
+
+
+def in_use(kinds: list[KindHealth]) -> list[KindHealth]:
+    return [
+        kind
+        for kind in kinds
+        if kind_names.is_listed(kind.status) or kind.has_letters or kind.recent.errors
+    ]
 
 
 class PlainNumber(forms.CharField):
@@ -102,7 +110,7 @@ class KindControlAdmin(GuardedAdmin):
     ) -> Any:
         """The address of a page contains the name of its kind. A primary key is understood, too."""
         kind_controls.create_missing_rows()
-        named = KindControl.objects.filter(kind=object_id).first()
+        named = KindControl.objects.filter(kind=kind_names.resolved(object_id)).first()
         return named or super().get_object(request, object_id, from_field)
 
     def change_view(self, request: HttpRequest, object_id: str, *args: Any, **more: Any) -> Any:
@@ -116,14 +124,15 @@ class KindControlAdmin(GuardedAdmin):
     def changelist_view(
         self,
         request: HttpRequest,
-        extra_context: dict[str, Any] | None = None,  # noqa: ARG002
+        extra_context: dict[str, Any] | None = None,
     ) -> HttpResponse:
         """Every kind, with its controls and its backlog."""
         if not self.has_view_or_change_permission(request):
             raise PermissionDenied
         if request.GET:
             return refuse(request, "This list has no filters.")
-        return show(request, self.admin_site, "kinds", "Kinds", kinds=examine_kinds())
+        page = show(request, self.admin_site, "kinds", "Kinds", kinds=in_use(examine_kinds()))
+        return with_context(page, extra_context)
 
     def render_change_form(
         self, request: HttpRequest, context: dict[str, Any], *args: Any, **options: Any
@@ -132,7 +141,7 @@ class KindControlAdmin(GuardedAdmin):
         name, period = context["original"].kind, request.GET.get("period", "hour")
         letters = LetterFilter(kind=name).letters()[: COUNTED + 1].count()
         context |= {
-            "title": name,
+            "title": kind_names.label(name),
             "subtitle": None,
             "kind": next((one for one in examine_kinds() if one.status.kind == name), None),
             "letters": capped(letters, COUNTED),

@@ -17,26 +17,34 @@ from django.http import Http404, HttpRequest, HttpResponse
 from django.shortcuts import redirect
 from django.template.defaultfilters import pluralize
 from django.urls import URLPattern, path, reverse
+from django.utils.html import format_html
+from django.utils.text import Truncator
 
+from operations.admin import call_facts
 from operations.admin.confirmation import author_of, confirm
 from operations.admin.pages import badge, relative, show, two_lines
 from operations.admin.read_only import COUNTED, ReadOnlyAdmin, SearchForm
-from operations.admin.search import STATES, UNFINISHED, OperationSearchForm, matching
+from operations.admin.search import STATES, UNFINISHED, OperationSearchForm, by_argument, matching
 from operations.admin.signal_page import signal_page
 from operations.admin.situation import situation
+from operations.admin.terminate_page import terminate_page
 from operations.admin.timeline import timeline
+from operations.celery.tasks.describing import HOW_TO_KEEP, Call, erases_arguments
 from operations.choices import Outcome, State
+from operations.controls import kind_names
 from operations.controls.history import (
     find,
     links,
     local_log,
     progress_text,
+    redacted,
     stored_logs,
     waiting_text,
 )
 from operations.controls.waiting import blocked_by
-from operations.dead_letters import interventions, run_again
+from operations.dead_letters import effects, interventions, run_again
 from operations.dead_letters.access import VIEW_SENSITIVE
+from operations.kinds import registry
 from operations.models import Attempt, IdempotencyRecord, Operation
 from operations.models.operation import NOT_DONE
 
@@ -53,12 +61,18 @@ _DELAYED = Q(
     Q(waiting__isnull=True) | Q(waiting__type="sleep"), STATES["pending"], not_before__gt=Now()
 )
 _COUNT = "sekali.matching_operations"
+_BY_ARGUMENT = "sekali.calls_by_argument"
 _COLUMNS = {
     "running": ("attempts", "claimed_by", "started", "how_far"),
     "retrying": ("attempts", "next_attempt", "last_error"),
     "scheduled": ("priority", "accepted", "next_attempt"),
     "waiting": ("waits_for", "how_far", "accepted"),
     "dead": ("attempts", "accepted", "last_error"),
+}
+_CALL_COLUMNS = {
+    "running": ("run_time", "how_far"),
+    "retrying": ("attempts", "next_attempt"),
+    "scheduled": ("accepted", "next_attempt"),
 }
 
 
@@ -70,17 +84,48 @@ class OperationAdmin(ReadOnlyAdmin):
     action_permissions: ClassVar = {"run_now": RUN_NOW, "run_again": RUN_AGAIN, "cancel": CANCEL}
 
     def get_page_urls(self) -> list[URLPattern]:
-        view = self.admin_site.admin_view(signal_page)
-        return [path("<uuid:id>/signal/", view, name="operations_operation_signal")]
+        view = self.admin_site.admin_view
+        return [
+            path("<uuid:id>/signal/", view(signal_page), name="operations_operation_signal"),
+            path(
+                "<uuid:id>/terminate/", view(terminate_page), name="operations_operation_terminate"
+            ),
+        ]
 
     def get_list_display(self, request: HttpRequest) -> Any:
-        more = _COLUMNS.get(request.GET.get("state", ""), ("key", "attempts", "accepted"))
-        return ("operation", "status", "belongs_to", *more)
+        """A list of Celery tasks has the columns that Celery's users know."""
+        state, kind = request.GET.get("state", ""), request.GET.get("kind", "")
+        sorts = {_sort_of(kind_names.resolved(kind))} if kind else _sorts()
+        if sorts == {"task"}:
+            more = _CALL_COLUMNS.get(state, ("run_time", "accepted"))
+            return ("task", "status", "arguments", "runs_on", *more)
+        more = _COLUMNS.get(state, ("key", "attempts", "accepted"))
+        return (
+            "operation",
+            "status",
+            *(["arguments"] if "task" in sorts else []),
+            "belongs_to",
+            *more,
+        )
+
+    def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
+        context = {
+            "has_tasks": "task" in _sorts(),
+            "has_operations": "operation" in _sorts(),
+            "how_to_keep": HOW_TO_KEEP if erases_arguments() else "",
+        }
+        return super().changelist_view(request, context | (extra_context or {}))
+
+    def get_changelist_instance(self, request: HttpRequest) -> Any:
+        changelist: Any = super().get_changelist_instance(request)
+        changelist.by_argument = request.META.get(_BY_ARGUMENT)
+        return changelist
 
     def filter_rows(self, request: HttpRequest, rows: Any, values: dict[str, Any]) -> Any:
         """Finding the matches is the expensive part, so one query counts and identifies them."""
         rows = rows.defer("validated", "result", "returned")
-        found = matching(rows, **values)
+        calls = request.META[_BY_ARGUMENT] = by_argument(rows, values)
+        found = matching(rows, **values, calls=calls.ids if calls else ())
         if values["state"] == "scheduled":  # walk the index to the first match only once
             start = found.order_by("due_at").values_list("due_at", flat=True).first()
             found = found.filter(due_at__gte=start) if start else found.none()
@@ -106,9 +151,36 @@ class OperationAdmin(ReadOnlyAdmin):
     def annotate_page(self, rows: list[Any]) -> None:
         errors = Attempt.objects.exclude(error_type="").order_by("-epoch")[:1]
         prefetch_related_objects(rows, "owner", "record", Prefetch("history", errors, "errors"))
+        latest = Prefetch(
+            "history", Attempt.objects.defer("details").order_by("-epoch")[:1], "latest"
+        )
+        prefetch_related_objects([row for row in rows if kind_names.is_task(row.kind)], latest)
 
     def operation(self, row: Operation) -> str:
-        return two_lines(row.kind, row.pk)
+        call = Call.of(row)
+        return two_lines(call.name, call.task_id) if call else two_lines(row.kind, row.pk)
+
+    def task(self, row: Operation) -> str:
+        return self.operation(row)
+
+    def arguments(self, row: Any) -> str:
+        if (call := Call.of(row)) is None:
+            return ""
+        style = "note" if call.is_erased else "values"
+        values = format_html('<div class="{}">{}</div>', style, Truncator(call.line).chars(200))
+        if row.state == State.DONE or not row.errors:
+            return values
+        error = row.errors[0]
+        return two_lines(values, f"{error.error_type}: {redacted(row, error.message)}")
+
+    @admin.display(description="Queue and worker")
+    def runs_on(self, row: Operation) -> str:
+        call = Call.of(row)
+        queue = call_facts.queue_of(call) if call else ""
+        return two_lines(queue, call_facts.worker_of(row, _latest(row)))
+
+    def run_time(self, row: Operation) -> str:
+        return call_facts.run_time(row, _latest(row))
 
     def status(self, row: Operation) -> str:
         if row.is_open and row.cancel_requested:
@@ -138,7 +210,9 @@ class OperationAdmin(ReadOnlyAdmin):
         return relative(row.not_before)
 
     def last_error(self, row: Any) -> str:
-        return next((two_lines(one.error_type, one.message) for one in row.errors), "-")
+        return next(
+            (two_lines(one.error_type, redacted(row, one.message)) for one in row.errors), "-"
+        )
 
     def waits_for(self, row: Operation) -> str:
         return waiting_text(row)
@@ -179,11 +253,17 @@ class OperationAdmin(ReadOnlyAdmin):
     @admin.action(description="Cancel selected operations", permissions=["cancel"])
     def cancel(self, request: HttpRequest, rows: QuerySet[Any]) -> HttpResponse | None:
         rows = rows.filter(UNFINISHED, cancel_requested=False)
-        text = (
+        of_operations = (
             "Operations that have not started are cancelled immediately. Others, and their "
             "children, stop at their next step. What they have done stays, unless their kind has "
-            "a compensation. This cannot be undone."
+            "a compensation. "
         )
+        of_tasks = (
+            "A Celery task that waits will not run. Cancelling does not stop one that is running: "
+            "it runs to its end, and is not retried. To stop it, use Terminate on its page. "
+        )
+        texts = [of_tasks if sort == "task" else of_operations for sort in sorted(_sorts())]
+        text = f"{''.join(texts)}This cannot be undone."
         act = partial(_apply, request, rows, "cancel")
         return confirm(request, [rows], "Cancel operations", text, act)
 
@@ -207,11 +287,12 @@ class OperationAdmin(ReadOnlyAdmin):
             if value is not None
         }
         logs = stored_logs(operation) if request.user.has_perm(VIEW_LOGS) else []
+        call = Call.of(operation)
         return show(
             request,
             self.admin_site,
-            "operation",
-            operation.kind,
+            "call" if call else "operation",
+            kind_names.label(operation.kind),
             parents=[(reverse("admin:operations_operation_changelist"), "Operations")],
             operation=operation,
             status=self.status(operation),
@@ -223,8 +304,23 @@ class OperationAdmin(ReadOnlyAdmin):
             logs=[(log, local_log(log)) for log in logs],
             links=links(operation),
             timeline=timeline(operation, sensitive=sensitive),
+            effects=effects.described(operation),
             **situation(operation),
+            **(call_facts.call_facts(call, sensitive=sensitive) if call else {}),
         )
+
+
+def _sorts() -> set[str]:
+    """Which of ``task`` and ``operation`` the project has."""
+    return {_sort_of(kind.name) for kind in registry.kinds()}
+
+
+def _sort_of(kind: str) -> str:
+    return "task" if kind_names.is_task(kind) else "operation"
+
+
+def _latest(row: Operation) -> Attempt | None:
+    return next(iter(getattr(row, "latest", ())), None)
 
 
 def _batches(

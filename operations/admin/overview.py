@@ -1,36 +1,38 @@
-"""The overview, the runbook and the list of workers. None of them has a table of its own."""
+"""The overview, the runbook and the lists of workers and queues. None has a table of its own."""
 
 import re
 from typing import Any
 
-from django.contrib import admin, messages
+from django.contrib import admin
 from django.contrib.admin.utils import quote
 from django.core.exceptions import PermissionDenied
 from django.http import Http404, HttpRequest, HttpResponse
 from django.urls import URLPattern, path
 from markdown_it import MarkdownIt
 
-from locks import LeaseUnavailable
 from locks.admin.read_only import ReadOnlyAdmin
 from operations.admin.charts import PERIODS, charts
-from operations.admin.pages import capped, refuse, relative, show
+from operations.admin.kind_controls import in_use
+from operations.admin.pages import capped, refuse, show, with_context
 from operations.admin.read_only import bounded_count, bounded_queries
 from operations.admin.search import STATES, matching
 from operations.choices import State
+from operations.controls import hanging, queues, workers
 from operations.diagnostics.doctor import examine
 from operations.diagnostics.doctor.finding import RUNBOOK
 from operations.diagnostics.doctor.kinds import examine_kinds
-from operations.models import Operation, Overview, Worker
-from operations.observability import running_workers
+from operations.models import Operation, Overview, Queue, Worker
 
 #: Operations that the overview counts in each state.
 COUNTED = 100_000
-#: Running operations that the list of workers counts, and the oldest that it shows for each worker.
-RUNNING_READ, WORK_SHOWN = 10_000, 20
 #: The checks that are quick enough for a page, each with the list that shows the details.
 _CHECKS = {
     "workers": "worker",
+    "unserved queues": "queue",
     "dispatcher": "worker",
+    "deployments": "worker",
+    "hanging tasks": "worker",
+    "schedules": "schedule",
     "dependencies": "kindcontrol",
     "dead letters": "lettergroup",
     "replay runs": "replayrun",
@@ -46,12 +48,12 @@ class PageAdmin(ReadOnlyAdmin):
     def has_view_permission(self, request: HttpRequest, obj: Any = None) -> bool:
         return obj is None and request.user.has_perm("operations.view_operation")
 
-    def changelist_view(self, request: HttpRequest, _extra_context: Any = None) -> HttpResponse:
+    def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
         if not self.has_view_permission(request):
             raise PermissionDenied
         if unknown := request.GET.keys() - self.parameters:
             return refuse(request, f"{min(unknown)}: Unknown filter.")
-        return self.page(request)
+        return with_context(self.page(request), extra_context)
 
     def page(self, request: HttpRequest) -> HttpResponse:
         raise NotImplementedError
@@ -88,7 +90,7 @@ class OverviewAdmin(PageAdmin):
             period=period,
             periods=PERIODS,
             charts=charts(period),
-            kinds=kinds,
+            kinds=in_use(kinds),
         )
 
     def runbook(self, request: HttpRequest, name: str) -> HttpResponse:
@@ -114,37 +116,22 @@ def _count(state: str, period: str) -> dict[str, str]:
 @admin.register(Worker)
 class WorkerAdmin(PageAdmin):
     def page(self, request: HttpRequest) -> HttpResponse:
-        try:
-            workers = _announced_workers()
-        except LeaseUnavailable as error:
-            workers = {}
-            messages.error(request, f"Cannot read the heartbeats: {error}")
-        whole = {part: name for name, row in workers.items() for part in row["parts"]}
-        running = Operation.objects.filter(STATES["running"]).order_by("started_at")
-        for work in running.values("pk", "kind", "claimed_by", "started_at")[:RUNNING_READ]:
-            # A worker without a heartbeat is listed too, as long as it holds a claim.
-            name = work["claimed_by"].partition("/")[0]
-            row = workers.setdefault(whole.get(name, name), {})
-            row["busy"] = row.get("busy", 0) + 1
-            if row["busy"] <= WORK_SHOWN:
-                row.setdefault("work", []).append({**work, "since": relative(work["started_at"])})
-            else:
-                row["more"] = row["busy"] - WORK_SHOWN
-        return show(request, self.admin_site, "workers", "Workers", workers=sorted(workers.items()))
-
-
-def _announced_workers() -> dict[str, dict[str, Any]]:
-    """By name. The processes of a worker on threads are one entry, as old as the most silent."""
-    found = running_workers.workers()
-    capacities = running_workers.capacities(worker.name for worker in found)
-    rows: dict[str, dict[str, Any]] = {}
-    for name, queues, seen in sorted(found, key=lambda worker: worker.last_seen):
-        capacity = capacities.get(name)
-        row = rows.setdefault(
-            (capacity and capacity.part_of) or name,
-            {"seen": relative(seen), "queues": sorted(queues), "parts": [], "slots": 0},
+        processes = workers.running()
+        return show(
+            request,
+            self.admin_site,
+            "workers",
+            "Workers",
+            workers=[each for each in processes if each.is_worker],
+            others=[each for each in processes if not each.is_worker],
+            shows_deployments=len({each.deployment for each in processes} - {""}) > 1,
+            hanging={attempt.id for attempt in hanging.attempts()},
+            how_to_start=workers.how_to_start(),
         )
-        row["parts"] = sorted([*row["parts"], name])
-        row["slots"] += capacity.slots if capacity else 0
-        row["capacity"] = capacity
-    return rows
+
+
+@admin.register(Queue)
+class QueueAdmin(PageAdmin):
+    def page(self, request: HttpRequest) -> HttpResponse:
+        found = sorted(queues.statuses(), key=lambda one: (not one.is_unserved, -one.waiting))
+        return show(request, self.admin_site, "queues", "Queues", queues=found)

@@ -1,7 +1,6 @@
 """What our admin pages have in common."""
 
 import re
-import time
 from contextlib import suppress
 from datetime import datetime
 from typing import Any
@@ -16,8 +15,9 @@ from django.utils.html import format_html
 from django.utils.text import Truncator
 
 from operations.models import AuditEntry
-from operations.observability.durations import duration, local
+from operations.observability.durations import local
 from operations.observability.visible_text import visible_page
+from operations.templatetags.sekali_admin import relative as relative  # noqa: PLC0414
 
 #: Entries of the audit log that a page shows.
 DECISIONS = 10
@@ -31,6 +31,7 @@ _SECTIONS = {
     "replayrun": "Replay runs",
     "kindcontrol": "Kinds",
     "schedule": "Schedules",
+    "queue": "Queues",
     "worker": "Workers",
     "auditentry": "Audit log",
 }
@@ -61,6 +62,13 @@ def finish(request: HttpRequest, response: TemplateResponse) -> TemplateResponse
         if (url := allowed.get(name))
     ]
     response.add_post_render_callback(_escape)
+    return response
+
+
+def with_context(response: HttpResponse, extra_context: Any) -> HttpResponse:
+    """Add what a subclass has passed to a view, as Django's own views do."""
+    if isinstance(response, TemplateResponse) and response.context_data is not None:
+        response.context_data.update(extra_context or {})
     return response
 
 
@@ -99,15 +107,6 @@ def address(row: Model | None) -> str:
     if row is None:
         return ""
     return reverse(f"admin:{row._meta.app_label}_{row._meta.model_name}_change", args=[row.pk])
-
-
-def relative(moment: datetime | None) -> str:
-    """``5 min ago`` or ``in 3 h``, with the exact time on hover."""
-    if moment is None:
-        return "-"
-    seconds = round(moment.timestamp() - time.time())
-    text = f"in {duration(seconds)}" if seconds > 0 else f"{duration(-seconds)} ago"
-    return format_html('<time title="{}">{}</time>', local(moment).isoformat(" ", "seconds"), text)
 
 
 def local_text(value: object) -> str:

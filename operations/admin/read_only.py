@@ -1,7 +1,6 @@
 """Django's change list for large tables: strict filters, bounded counts and bounded queries."""
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from typing import Any, ClassVar
 
 from django import forms
@@ -9,7 +8,7 @@ from django.contrib import admin
 from django.contrib.admin.options import IncorrectLookupParameters
 from django.contrib.admin.views.main import ChangeList
 from django.core.paginator import Paginator
-from django.db import OperationalError, transaction
+from django.db import OperationalError
 from django.db.models import QuerySet
 from django.http import HttpRequest, HttpResponse
 from django.template.response import TemplateResponse
@@ -19,9 +18,9 @@ from psycopg.errors import QueryCanceled
 
 from locks.admin import read_only
 from operations.admin.pages import capped, finish, refuse
+from operations.controls import bounded
 from operations.dead_letters import access
 from operations.dead_letters.letter_filter import InvalidFilter, single_values
-from sekali.database import sql_cursor
 
 #: Rows that a list counts and pages through.
 COUNTED = 10_000
@@ -29,21 +28,9 @@ COUNTED = 10_000
 TIMEOUT = 10_000
 
 
-@contextmanager
-def bounded_queries() -> Iterator[None]:
-    """Read through indexes, and within :data:`TIMEOUT`.
-
-    With a LIMIT the planner expects a table scan to find matches early, but open operations are
-    all at the end of the table.
-    """
-    with transaction.atomic(), sql_cursor() as cursor:
-        for setting in ("enable_seqscan", "enable_mergejoin", "enable_hashjoin", "jit"):
-            cursor.execute(f"SET LOCAL {setting} = off")
-        # With less, a bitmap of 100,000 scattered rows degrades to whole pages.
-        cursor.execute("SET LOCAL work_mem = '32MB'")
-        cursor.execute(f"SET LOCAL statement_timeout = {TIMEOUT}")
-        yield
-        transaction.set_rollback(True)  # restores the settings under ATOMIC_REQUESTS too
+def bounded_queries() -> AbstractContextManager[None]:
+    """Read through indexes, and within :data:`TIMEOUT`."""
+    return bounded.within(TIMEOUT)
 
 
 def bounded_count(rows: QuerySet[Any], limit: int = COUNTED) -> int:

@@ -11,10 +11,14 @@ from django import forms
 from django.utils.text import capfirst
 from rest_framework.exceptions import ValidationError
 
-from operations.admin.dead_letters.edit import PayloadField
 from operations.admin.interval_field import IntervalField
 from operations.admin.late_form import LateForm
+from operations.admin.payload_field import PayloadField
 from operations.admin.reason_field import ReasonField
+from operations.celery.calls import arguments as task_arguments
+from operations.celery.calls.message import MEMBERS
+from operations.celery.tasks import declaration
+from operations.controls import kind_names
 from operations.controls.users import find_user
 from operations.errors import BadPayload, NotReady
 from operations.kinds import Kind, payload, registry
@@ -26,6 +30,7 @@ from operations.models import StoredSchedule
 from operations.observability.durations import local
 from operations.schedules import stored
 from operations.submission import Submission, check_scope
+from sekali.celery_kinds import problem_with_edit
 
 PREVIEWED = 5
 
@@ -33,9 +38,10 @@ PREVIEWED = 5
 def values_of(row: StoredSchedule) -> dict[str, Any]:
     """What the form shows of a schedule."""
     values = {name: getattr(row, name) for name in ("name", "kind", "cron", "every", "overlap")}
+    task = declaration.tasks.get(row.kind)
     return values | {
         "timezone": row.timezone if row.cron else "",
-        "arguments": row.payload,
+        "arguments": task_arguments.by_name(task, row.payload) if task else row.payload,
         "owner": row.owner.get_username() if row.owner else "",
         "scope": row.scope,
         "priority": row.priority,
@@ -59,7 +65,7 @@ class ScheduleForm(LateForm, forms.Form):
     arguments = PayloadField(
         required=False,
         widget=forms.Textarea(attrs={"rows": 3}),
-        help_text='A JSON object, such as {"tenant_id": 7}.',
+        help_text='A JSON object with the arguments by name, such as {"tenant_id": 7}.',
     )
     owner = forms.CharField(required=False, max_length=255, help_text="A username.")
     scope = forms.CharField(required=False, max_length=255, strip=False)
@@ -79,8 +85,8 @@ class ScheduleForm(LateForm, forms.Form):
         self.fields["name"].disabled = row is not None
         self.fields["reason"].required = not (data and "preview" in data)
         names = {kind.name for kind in registry.kinds() if not (kind.alias_of or kind.is_follow_up)}
-        choices = sorted(names | ({row.kind} if row else {""}))
-        self.fields["kind"].choices = [(name, name) for name in choices]  # type: ignore[attr-defined]
+        choices = kind_names.choices(names, row.kind if row else "")
+        self.fields["kind"].choices = choices  # type: ignore[attr-defined]
 
     def clean(self) -> dict[str, Any]:
         values = super().clean()
@@ -120,6 +126,11 @@ class ScheduleForm(LateForm, forms.Form):
         arguments = {} if values["arguments"] is None else values["arguments"]
         if not isinstance(arguments, dict):
             return [("arguments", "Enter a JSON object.")]
+        if task := declaration.tasks.get(kind.name):
+            try:
+                arguments = self._call_of(task, kind, arguments)
+            except (TypeError, BadPayload) as error:
+                return [("arguments", f"The arguments do not fit the task: {error}")]
         if unknown := arguments.keys() - fields_of(shape_of(kind.serializer)).keys():
             return [("arguments", f"There is no argument {min(unknown)!r}.")]
         try:
@@ -132,6 +143,16 @@ class ScheduleForm(LateForm, forms.Form):
         except (BadPayload, ValueError, *MISMATCH) as error:
             return [("arguments", f"The arguments cannot be validated: {error}")]
         return []
+
+    def _call_of(self, task: Any, kind: Kind, named: dict[str, Any]) -> dict[str, Any]:
+        """The payload of a Celery task. Release 0.5 took only a whole one, which still works."""
+        old = {"args": [], "kwargs": {}, "celery": {"task": task.name, "delivery_info": {}}}
+        if self.row and self.row.kind == kind.name:
+            old = self.row.payload
+        new = named if named.keys() >= set(MEMBERS) else task_arguments.replaced(task, old, named)
+        if problem := problem_with_edit(old, new):
+            raise TypeError(problem)
+        return kind.edited(new) if kind.edited else new
 
     def _validate(self, kind: Kind, owner: Any, arguments: dict[str, Any]) -> payload.Input:
         # Unchanged secrets come from the stored input, but only for the same kind and owner.

@@ -1,27 +1,29 @@
 """Finding operations. Each condition repeats the predicate of the partial index that serves it."""
 
-import json
-import re
 import time
 import uuid
+from collections.abc import Sequence
 from contextlib import suppress
 from datetime import datetime
 from typing import Any
 
 from django import forms
 from django.contrib.auth import get_user_model
-from django.db.models import BooleanField, DateTimeField, Func, Q, QuerySet
-from django.db.models.expressions import RawSQL
+from django.db.models import DateTimeField, Func, Q, QuerySet
 
 from operations.admin.read_only import SearchForm, bounded_count
+from operations.celery.calls import finding
 from operations.choices import OPEN
-from operations.dead_letters.letter_filter import Instant, InvalidFilter
+from operations.controls import kind_names, value_search
+from operations.dead_letters.letter_filter import Instant, InvalidFilter, KindName
 from operations.kinds import registry
 from operations.models import IdempotencyRecord
 from operations.models.operation import HAS_ENDED, IN_LINE, NOT_DONE
 
 #: Payloads have no index, so one search reads at most this many.
 PAYLOADS = 200_000
+#: Calls that one search by argument lists.
+MATCHES = 1_000
 PERIODS = {"hour": 3_600, "day": 86_400, "week": 7 * 86_400, "month": 30 * 86_400}
 
 _FEW = 1_000
@@ -44,7 +46,7 @@ _ANY_STATE = UNFINISHED | STATES["done"] | NOT_DONE
 
 
 class OperationSearchForm(SearchForm):
-    kind = forms.CharField(required=False, max_length=100, widget=forms.Select)
+    kind = KindName(required=False, max_length=100, widget=forms.Select)
     period = forms.ChoiceField(
         required=False,
         label="Accepted",
@@ -57,14 +59,37 @@ class OperationSearchForm(SearchForm):
     )
     state__exact = state  # as in older bookmarks
     parent_step = forms.IntegerField(required=False, widget=forms.HiddenInput)
+    queue = forms.CharField(required=False, max_length=255, widget=forms.HiddenInput)
+    before = forms.UUIDField(required=False, widget=forms.HiddenInput)
 
     def __init__(self, data: dict[str, str]) -> None:
         if "state__exact" in data:
             data["state"] = data.pop("state__exact")
+        data["kind"] = kind_names.resolved(data.get("kind", ""))
         super().__init__(data)
         del self.fields["state__exact"]
-        kinds = {"", data.get("kind", ""), *(kind.name for kind in registry.kinds())}
-        self.fields["kind"].widget.choices = [(name, name or "Any") for name in sorted(kinds)]
+        choices = kind_names.choices({"", *(kind.name for kind in registry.kinds())}, data["kind"])
+        self.fields["kind"].widget.choices = [(name, text or "Any") for name, text in choices]
+
+
+def by_argument(rows: QuerySet[Any], values: dict[str, Any]) -> finding.Found | None:
+    """The calls that have the form's text in an argument; None if it does not ask for calls."""
+    text, kind, period = values["q"], values["kind"], values["period"]
+    kinds = [kind] if kind else [each.name for each in registry.kinds()]
+    if not (text and any(map(kind_names.is_task, kinds))):
+        return None
+    with suppress(ValueError):
+        if rows.filter(pk=uuid.UUID(text)).exists():
+            return None
+    start = max(
+        time.time() - PERIODS[period] if period else 0,
+        values["since"].timestamp() if values["since"] else 0,
+    )
+    end = _first_id(values["until"].timestamp()) if values["until"] else None
+    among = matching(rows, **values | {"q": "", "kind": ""}).filter(Q(kind=kind) if kind else Q())
+    return finding.find(
+        text, limit=MATCHES, among=among, before=values["before"] or end, since=_first_id(start)
+    )
 
 
 def matching(
@@ -77,9 +102,13 @@ def matching(
     since: datetime | None = None,
     until: datetime | None = None,
     parent_step: int | None = None,
+    queue: str = "",
+    before: uuid.UUID | None = None,
+    calls: Sequence[uuid.UUID] = (),
 ) -> QuerySet[Any]:
     """Apply the values of :class:`OperationSearchForm`.
 
+    :param calls: those that :func:`by_argument` has found
     :raises InvalidFilter: a search would have to read too many payloads
     """
     # The backlog is smaller than a range of the primary key, but the planner would take the range.
@@ -91,11 +120,13 @@ def matching(
         Q((f"{column}__gte", bound(since.timestamp()))) if since else Q(),
         Q((f"{column}__lt", bound(until.timestamp()))) if until else Q(),
         Q() if parent_step is None else Q(parent_step=parent_step),
+        _in_queue(queue) if queue else Q(),
+        Q(pk__lt=before) if before else Q(),
     )
     if not q:
         return narrowed
-    found = _identified_by(q)
-    if kind and (period or since):
+    found = _identified_by(q) | Q(pk__in=calls)
+    if kind and not kind_names.is_task(kind) and (period or since):
         # Finding the operations of a rare kind reads all sleeping ones, so do it only once.
         ids = list(narrowed.order_by().values_list("pk", flat=True)[:_FEW])
         if len(ids) < _FEW:
@@ -103,7 +134,7 @@ def matching(
         if bounded_count(narrowed, PAYLOADS) > PAYLOADS:
             text = f"A search reads at most {PAYLOADS:,} payloads. Choose a shorter period."
             raise InvalidFilter({"period": [text]})
-        found |= _in_payload(kind, q)
+        found |= Q(pk__in=value_search.containing(narrowed, q, of_tasks=False))
     return narrowed.filter(found)
 
 
@@ -136,13 +167,7 @@ def _identified_by(text: str) -> Q:
     )
 
 
-def _in_payload(name: str, text: str) -> Q:
-    """A whole value at any depth. A match in a personal field would reveal that field."""
-    kind = next((kind for kind in registry.kinds() if kind.name == name), None)
-    if kind is None:
-        return Q()
-    is_literal = re.fullmatch(r"-?(0|[1-9][0-9]*)(\.[0-9]+)?|true|false", text)
-    quoted = json.dumps(text)
-    path = f"strict $.** ? (@ == {quoted} || @ == {text if is_literal else quoted})"
-    sql = "(operations_operation.payload - %s::text[]) @? %s::jsonpath"
-    return Q(RawSQL(sql, (list(kind.personal), path), BooleanField()))  # noqa: S611
+def _in_queue(name: str) -> Q:
+    """Release 0.5 kept a call's queue only in its payload. An operation has that of its kind."""
+    kinds = [kind.name for kind in registry.pulled_kinds() if kind.queue == name]
+    return Q(queue=name) | Q(queue=None, payload__celery__sekali__queue=name) | Q(kind__in=kinds)

@@ -9,8 +9,8 @@ from django.http import HttpRequest, HttpResponse
 from django.shortcuts import get_object_or_404, redirect
 from django.urls import reverse
 
-from operations.admin.dead_letters.edit import PayloadField
 from operations.admin.pages import show
+from operations.admin.payload_field import PayloadField
 from operations.admin.reason_field import ReasonField
 from operations.dead_letters import access, interventions
 from operations.models import Operation

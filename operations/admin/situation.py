@@ -7,9 +7,10 @@ from typing import Any
 
 from operations.admin.pages import address, relative
 from operations.choices import UNSETTLED, State
-from operations.controls import history
+from operations.controls import hanging, history
 from operations.dead_letters import interventions, run_again
 from operations.models import DeadLetter, Operation
+from operations.observability.durations import duration
 from operations.observability.redaction import redact
 
 
@@ -25,6 +26,7 @@ def situation(operation: Operation) -> dict[str, Any]:
             {"what": event.what, "address": address(event.about)}
             for event in history.waits(operation)
         ],
+        "hangs": _hangs(operation),
         "due": relative(operation.not_before),
         "error": _error(operation, letter),
         "letter": letter,
@@ -34,6 +36,14 @@ def situation(operation: Operation) -> dict[str, Any]:
         "successor": obstacle and run_again.successor(operation),
         "predecessor": run_again.predecessor(operation),
     }
+
+
+def _hangs(operation: Operation) -> str:
+    for attempt in hanging.attempts() if operation.state == State.RUNNING else ():
+        if attempt.id == operation.pk:
+            usual = f", and usually takes {duration(attempt.usual)}" if attempt.usual else ""
+            return f"It may hang: it has run for {duration(attempt.seconds)}{usual}."
+    return ""
 
 
 def _error(operation: Operation, letter: DeadLetter | None) -> str:

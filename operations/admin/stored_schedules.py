@@ -1,6 +1,6 @@
-"""The page that adds or changes a stored schedule. ``schedules`` has their list."""
+"""The page that adds or changes a stored schedule, and a list of only these schedules."""
 
-from typing import Any
+from typing import Any, ClassVar
 
 from django.contrib import admin, messages
 from django.core.exceptions import PermissionDenied
@@ -10,47 +10,45 @@ from django.shortcuts import redirect
 from django.urls import reverse
 
 from operations.admin.confirmation import author_of
-from operations.admin.pages import badge, decisions, show, two_lines
-from operations.admin.read_only import ListAdmin
+from operations.admin.pages import decisions, show
+from operations.admin.read_only import ListAdmin, SearchForm
+from operations.admin.schedule_actions import (
+    ACTIONS,
+    CONTROL,
+    DELETE,
+    ScheduleActions,
+    ScheduleColumns,
+)
 from operations.admin.schedule_form import ScheduleForm
 from operations.controls import audit
 from operations.dead_letters import access
-from operations.errors import UnknownKind
-from operations.kinds import registry
-from operations.models import Schedule, StoredSchedule
+from operations.models import StoredSchedule
 from operations.schedules import stored
 
-VIEW, ADD, CHANGE, DELETE = (
-    f"operations.{verb}_storedschedule" for verb in ("view", "add", "change", "delete")
-)
+VIEW, ADD, CHANGE = (f"operations.{verb}_storedschedule" for verb in ("view", "add", "change"))
 
 
 def may_view_stored(request: HttpRequest) -> bool:
     return any(map(request.user.has_perm, ("operations.view_schedule", VIEW, CHANGE)))
 
 
-def status_of(row: Schedule | StoredSchedule) -> str:
-    state = badge("paused" if row.paused else "active")
-    if isinstance(row, Schedule):
-        return state
-    try:
-        registry.get(row.kind)
-    except UnknownKind:
-        return two_lines(badge("broken"), "This version of the code does not define its kind.")
-    return two_lines(state, row.problem)
-
-
 @admin.register(StoredSchedule)
-class StoredScheduleAdmin(ListAdmin):
+class StoredScheduleAdmin(ScheduleColumns, ScheduleActions, ListAdmin):
+    list_display = ("schedule", "timetable", "owner", "scope", "status", "last_run", "next_run")
+    list_display_links = None
+    list_select_related = ("owner",)
+    filter_form = SearchForm
+    search_fields = ("name", "kind", "scope")
+    ordering = ("name",)
+    actions = (*ACTIONS, "delete")
+    action_permissions: ClassVar = dict.fromkeys(actions, CONTROL) | {"delete": DELETE}
+
     def get_model_perms(self, request: HttpRequest) -> dict[str, bool]:  # noqa: ARG002
         """It has no entry of its own in the admin's index."""
         return {}
 
     def has_view_permission(self, request: HttpRequest, obj: Any = None) -> bool:  # noqa: ARG002
         return may_view_stored(request)
-
-    def changelist_view(self, request: HttpRequest, _extra_context: Any = None) -> HttpResponse:
-        return self.admin_site.get_model_admin(Schedule).changelist_view(request)
 
     def changeform_view(
         self, request: HttpRequest, object_id: str | None = None, *_: Any, **__: Any
@@ -79,7 +77,7 @@ class StoredScheduleAdmin(ListAdmin):
             parents=[(back, "Schedules")],
             form=form if may_save else None,
             facts=_audited(row) if row else {},
-            status=status_of(row) if row else "",
+            status=self.status(row) if row else "",
             runs=form.next_runs(),
             decisions=decisions(f"schedule:{row.name}") if row else [],
         )

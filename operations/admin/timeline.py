@@ -18,7 +18,7 @@ from django.utils import timezone
 from operations.admin.pages import address
 from operations.admin.time_axis import TimeAxis
 from operations.choices import Outcome, State
-from operations.controls import history
+from operations.controls import history, kind_names
 from operations.models import Attempt, Operation, Step
 from operations.observability.durations import duration
 from operations.observability.redaction import redact, redact_value
@@ -92,6 +92,8 @@ def timeline(operation: Operation, *, sensitive: bool) -> dict[str, Any]:
         children = _children(steps)
         done = [_step(step, operation, children[step.pk], now) for step in steps]
     rows = [*map(_milestone, history.milestones(operation)), *runs]
+    if kind_names.is_task(operation.kind):  # its page has the arguments by name
+        rows[0].details.pop("payload", None)
     for row in done:
         # A run that ends in a wait is no attempt, so its steps have no parent.
         parent = next((run for run in runs if row.is_work and run.contains(row.end or now)), None)

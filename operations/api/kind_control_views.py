@@ -11,7 +11,7 @@ from rest_framework.request import Request
 from rest_framework.response import Response
 
 from operations.api.request_validation import body_of, refuse_query, validate
-from operations.controls import kind_controls, kind_status
+from operations.controls import kind_controls, kind_names, kind_status
 from operations.controls.audit import Author
 from operations.controls.kind_status import KindStatus
 from operations.dead_letters import access
@@ -122,7 +122,7 @@ class KindDetail(ApiView):
     )
     def patch(self, request: Request, kind: str) -> Response:
         refuse_query(request)
-        _find(kind)
+        kind = _find(kind).kind
         change = KindChange(data=body_of(request))
         validate(change)
         values = dict(change.validated_data)
@@ -140,6 +140,7 @@ def _find(name: str) -> KindStatus:
     """
     :raises ApiProblem: 404
     """
+    name = kind_names.resolved(name)
     for kind in kind_status.list_kinds():
         if kind.kind == name:
             return kind

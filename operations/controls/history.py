@@ -15,7 +15,7 @@ from locks import LeaseUnavailable
 from locks.leases.held_leases import held_leases
 from locks.models import InvalidationRecord
 from operations.choices import State
-from operations.controls import waiting
+from operations.controls import kind_names, waiting
 from operations.kinds import UnknownKind, registry
 from operations.kinds.compensation import COMPENSATION_SUFFIX
 from operations.kinds.invocation import for_viewers, personal_values
@@ -23,11 +23,11 @@ from operations.kinds.on_failure import FAILURE
 from operations.models import Attempt, AuditEntry, DeadLetter, IdempotencyRecord, Operation, Step
 from operations.models.attempt_log import AttemptLog
 from operations.observability.durations import duration, local
-from operations.observability.redaction import hiding, redact
+from operations.observability.redaction import hiding, redact, redact_value
 from operations.observability.stored_text import MESSAGE_LIMIT, storable
 from operations.states import stored_errors
 from operations.states.steps import ERROR
-from sekali.celery_kinds import CELERY_PREFIX
+from sekali.celery_kinds import CELERY_PREFIX, is_erased
 from sekali.conf import conf
 
 _READY = "ready for a worker"
@@ -174,7 +174,11 @@ def _same_task(operation: Operation) -> Iterator[Event]:
     request = operation.payload.get("celery") if operation.kind.startswith(CELERY_PREFIX) else None
     if isinstance(request, dict) and isinstance(task_id := request.get("id"), str):
         for other in _of_task(task_id, operation.request_id).exclude(pk=operation.pk)[:50]:
-            details = {"kind": other.kind, "state": other.state, "attempts": other.attempts}
+            details = {
+                "kind": kind_names.label(other.kind),
+                "state": other.state,
+                "attempts": other.attempts,
+            }
             yield Event(other.created_at, "another call with this task id", details, other)
 
 
@@ -194,15 +198,27 @@ def hiding_personal(operation: Operation) -> AbstractContextManager[None]:
         return hiding(operation.payload.get(name) for name in _personal(operation))
 
 
+def redacted(operation: Operation | None, text: str) -> str:
+    """A stored text about an operation. The release that stored it may have hidden less."""
+    with hiding_personal(operation) if operation else hiding(()):
+        return redact(text)
+
+
 def _personal(operation: Operation) -> frozenset[str]:
     try:
         return registry.get(operation.kind).personal
     except UnknownKind:
-        return frozenset(operation.payload)
+        return frozenset(operation.payload) - {"celery"}
 
 
 def _acceptance(operation: Operation) -> Iterator[Event]:
     payload = for_viewers(operation.kind, operation.payload)
+    if (
+        kind_names.is_task(operation.kind)
+        and operation.finished_at
+        and is_erased(operation.payload)
+    ):
+        payload = None
     undone = None
     if operation.kind.endswith(COMPENSATION_SUFFIX):
         undone = Operation.objects.filter(pk=operation.payload.get("operation")).first()
@@ -369,7 +385,8 @@ def _present(operation: Operation) -> Event:
             details |= {"waits_since": operation.deferred_since, "why": operation.deferred_why}
     else:
         # Not the result, which may be personal.
-        details |= {"error": operation.error}
+        with hiding_personal(operation):
+            details |= {"error": redact_value(operation.error)}
     return Event(None, f"now {operation.state}", details)
 
 

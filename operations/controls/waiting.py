@@ -1,19 +1,17 @@
 """What holds a pending operation now. A limit that has room for it is no reason."""
 
 from collections.abc import Iterator
-from contextlib import suppress
 from dataclasses import replace
 from typing import NamedTuple
 
 from django.db.models import Model, QuerySet
 from django.utils import timezone
 
-from locks import LeaseUnavailable
 from operations.choices import State
+from operations.controls import queues
 from operations.dependencies import registered
 from operations.kinds import Kind, UnknownKind, registry
 from operations.models import KindControl, Operation
-from operations.observability.running_workers import queues_by_worker
 from operations.states import rates
 
 
@@ -46,7 +44,7 @@ def reasons(operation: Operation) -> list[Reason]:
     if operation.parked and not found:
         found.append(Reason("it is in line for its resource"))
     # A limit holds back only an operation that could start otherwise.
-    return found or [*_limited(operation, kind, control)] or [_no_worker(kind)]
+    return found or [*_limited(operation, kind, control)] or [_no_worker(operation)]
 
 
 def blocked_by(operation: Operation) -> Operation | None:
@@ -85,12 +83,9 @@ def _rate_holds(kind: Kind, key: str | None) -> bool:
     return rates.wait_for_room(kind, key) > 0
 
 
-def _no_worker(kind: Kind) -> Reason:
-    # A project's own Celery workers do not announce themselves.
-    if not kind.relayed:
-        with suppress(LeaseUnavailable):
-            if not any(kind.queue in queues for queues in queues_by_worker().values()):
-                return Reason(f"no worker serves its queue {kind.queue}")
+def _no_worker(operation: Operation) -> Reason:
+    if not queues.has_worker(operation):
+        return Reason(f"no worker serves its queue {queues.of(operation)}")
     return Reason("no worker has been free for it yet")
 
 

@@ -1,6 +1,29 @@
-"""What a discard does with the changes that a dead operation has committed."""
+"""What is known about the changes that an operation has committed, and what a discard does."""
 
+from operations.choices import State
 from operations.kinds import UnknownKind, registry
+from operations.models import Operation
+
+
+def are_unknown(operation: Operation) -> bool:
+    """Sekali sees only the transactions that it has opened itself."""
+    if operation.epoch is None or operation.effects_began or operation.state == State.DONE:
+        return False
+    if (kind := registry.find(operation.kind)) is None:
+        return True
+    return not getattr(kind.handler, "is_atomic", kind.atomic)
+
+
+def described(operation: Operation) -> str:
+    if operation.effects_began or operation.state == State.DONE:
+        return "It has committed changes."
+    if are_unknown(operation):
+        return (
+            "Unknown. It is not atomic, so it may have committed changes or called other services."
+        )
+    if operation.epoch is None:
+        return "None committed."
+    return "None committed. A rollback does not undo calls to other services."
 
 
 def on_discard(kind_name: str) -> str:

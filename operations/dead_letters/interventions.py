@@ -37,12 +37,13 @@ def _cancel(ids: list[uuid.UUID]) -> Collection[uuid.UUID]:
 _CHANGES: dict[str, Callable[[list[uuid.UUID]], Collection[uuid.UUID]]] = {
     "run_now": _run_now,
     "cancel": _cancel,
+    "terminate": _cancel,  # the caller then asks the worker
 }
 
 
 @transaction.atomic
 def apply(action: str, ids: list[uuid.UUID], author: Author, reason: str) -> int:
-    """Apply ``run_now`` or ``cancel``, and return the number of operations that it has changed."""
+    """Apply an action, and return the number of operations that it has changed."""
     subjects = [f"operation:{id}" for id in _CHANGES[action](ids)]
     audit.record_each(author, f"operation.{action}", subjects, reason=reason)
     return len(subjects)

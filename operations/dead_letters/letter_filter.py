@@ -15,6 +15,7 @@ from django.db.models import QuerySet
 from django.http import QueryDict
 
 from operations.choices import Category, LetterState, State
+from operations.controls import kind_names
 from operations.controls.users import find_user
 from operations.kinds import drf
 from operations.models import DeadLetter
@@ -111,6 +112,13 @@ class Instant(forms.DateTimeField):
             raise forms.ValidationError(self.error_messages["invalid"], "invalid") from None
 
 
+class KindName(forms.CharField):
+    """The name of a kind, or of a Celery task."""
+
+    def clean(self, value: Any) -> str:
+        return kind_names.resolved(super().clean(value))
+
+
 class Ids(forms.CharField):
     """Primary keys, separated by commas."""
 
@@ -135,7 +143,7 @@ class FilterForm(forms.Form):
     category = forms.ChoiceField(
         choices=_CATEGORIES, required=False, help_text="Only this category of failure."
     )
-    kind = forms.CharField(max_length=100, required=False, help_text="Only this kind.")
+    kind = KindName(max_length=100, required=False, help_text="Only this kind.")
     dependency = forms.CharField(
         max_length=100, required=False, help_text="Only failures of this dependency."
     )

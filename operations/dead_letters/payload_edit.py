@@ -1,5 +1,7 @@
 """New payloads for dead operations: edited by an operator, or for what was undone by hand."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from operations.dead_letters import effects
@@ -65,6 +67,15 @@ def differences(old: Payload, new: Payload) -> list[tuple[str, Any, Any]]:
     return [(n, old.get(n), new.get(n)) for n in names if old.get(n) != new.get(n)]
 
 
+@contextmanager
+def fitting() -> Iterator[None]:
+    """Surround the check of new arguments against their task."""
+    try:
+        yield
+    except (TypeError, BadPayload) as error:
+        raise CannotReplay(f"The arguments do not fit the task: {error}") from error
+
+
 def _kind_of(letter: DeadLetter) -> Kind:
     if letter.operation is None:
         raise CannotReplay("This dead letter has no operation, and so no payload.")
@@ -91,10 +102,8 @@ def input_of(kind: Kind, letter: DeadLetter, payload: Payload) -> Input:
     is_task = kind.name.startswith(CELERY_PREFIX)
     if problem := is_task and problem_with_edit(letter.operation.payload, payload):
         raise CannotReplay(problem)
-    try:
+    with fitting():
         payload = kind.edited(payload) if kind.edited else payload
-    except (TypeError, BadPayload) as error:
-        raise CannotReplay(f"The arguments do not fit the task: {error}") from error
     try:
         with chain.around_stored(letter.operation):
             return revalidate(kind, letter.operation, payload)

@@ -7,10 +7,12 @@ from drf_spectacular.utils import extend_schema_field
 from rest_framework import serializers
 
 from operations.choices import Category, LetterState, RunAction, RunState
+from operations.controls.history import redacted
+from operations.dead_letters import effects
 from operations.dead_letters.run_results import not_succeeded
 from operations.kinds.invocation import for_viewers
 from operations.models import Attempt, DeadLetter, LetterGroup, ReplayRun
-from operations.observability.redaction import HIDDEN
+from operations.observability.redaction import HIDDEN, redact
 
 #: Bytes that are shown of a message that nobody can read.
 BODY_LIMIT = 4_000
@@ -53,11 +55,18 @@ class LetterSummary(serializers.Serializer[Any]):
     )
     reason = serializers.CharField()
 
+    def to_representation(self, instance: DeadLetter) -> Any:
+        data = super().to_representation(instance)
+        for part in (data, *data.get("history", ())):
+            for name in part.keys() & {"message", "traceback"}:
+                part[name] = redacted(instance.operation, part[name])
+        return data
+
     @staticmethod
     def rows(letters: QuerySet[DeadLetter]) -> QuerySet[DeadLetter]:
         """Load what this shows, and not the large columns."""
         return letters.select_related("operation__owner", "decided_by").defer(
-            "traceback", "body", "headers", "replaced_payload", "operation__payload"
+            "traceback", "body", "headers", "replaced_payload"
         )
 
 
@@ -87,6 +96,9 @@ class LetterDetails(LetterSummary):
         help_text="How many dead letters the operation has had, with this one."
     )
     effects_began = serializers.BooleanField(source="operation.effects_began", default=False)
+    effects_unknown = serializers.SerializerMethodField(
+        help_text="It is not atomic, so it may have had effects although none are recorded."
+    )
     payload = serializers.SerializerMethodField(
         help_text="The input of the operation. Personal fields are hidden without a permission."
     )
@@ -101,6 +113,9 @@ class LetterDetails(LetterSummary):
     )
     traceback = serializers.CharField()
     history = serializers.SerializerMethodField(help_text="The latest attempts, newest first.")
+
+    def get_effects_unknown(self, letter: DeadLetter) -> bool:
+        return letter.operation is not None and effects.are_unknown(letter.operation)
 
     def get_deaths(self, letter: DeadLetter) -> int:
         if letter.operation is None:
@@ -139,6 +154,9 @@ class GroupRepresentation(serializers.ModelSerializer[LetterGroup]):
     """The dead letters of one cause."""
 
     assignee = serializers.CharField(source="assignee.get_username", default=None, allow_null=True)
+
+    def to_representation(self, instance: LetterGroup) -> Any:
+        return super().to_representation(instance) | {"message": redact(instance.message)}
 
     class Meta:
         model = LetterGroup

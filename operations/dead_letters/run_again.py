@@ -22,7 +22,7 @@ from operations.models import AuditEntry, Operation
 from operations.schedules.stored import repetition_of
 from operations.submission import Submission
 from sekali import task_ids
-from sekali.celery_kinds import CELERY_PREFIX, as_new_task
+from sekali.celery_kinds import CELERY_PREFIX, as_new_task, is_erased
 
 #: An operation that has expired is ``cancelled``.
 STATES = (State.FAILED, State.CANCELLED)
@@ -56,13 +56,17 @@ def obstacle(operation: Operation) -> str:
     # Once only, so that two operators or a double click do not repeat the work twice.
     if new := successor(operation):
         return f"It has been run again already, as {new}."
-    if operation.validated is None and not operation.payload:
+    if (operation.validated is None and not operation.payload) or _is_erased_call(operation):
         return "Its arguments are no longer stored."
     try:
         kind = registry.get(operation.kind)
     except UnknownKind:
         return f"This version does not know the kind {operation.kind}."
     return "A compensation cannot run by itself." if kind.compensates else ""
+
+
+def _is_erased_call(operation: Operation) -> bool:
+    return operation.kind.startswith(CELERY_PREFIX) and is_erased(operation.payload)
 
 
 @transaction.atomic

@@ -4,6 +4,7 @@ from collections import Counter
 from dataclasses import dataclass
 
 from operations.choices import LetterState
+from operations.dead_letters import effects
 from operations.dead_letters.holds import find_holds
 from operations.dead_letters.letter_filter import LetterFilter
 from operations.dead_letters.obstacles import find_obstacles
@@ -31,6 +32,7 @@ class Preview:
     :param owners: how many users own the operations
     :param largest_owners: the names of those with the most operations, and how many they own
     :param with_effects: operations that have had effects, and continue with what they find
+    :param unknown_effects: operations that are not atomic, and may have had effects
     """
 
     count: int
@@ -42,6 +44,7 @@ class Preview:
     owners: int
     largest_owners: dict[str, int]
     with_effects: int
+    unknown_effects: int = 0
 
     @property
     def total(self) -> str:
@@ -60,7 +63,7 @@ def preview(action: str, letters: LetterFilter, *, force: bool = False) -> Previ
     held: Counter[str] = Counter()
     skipped: Counter[str] = Counter()
     owners: Counter[str] = Counter()
-    examined = with_effects = 0
+    examined = with_effects = unknown_effects = 0
     for start in range(0, len(ids), LOADED):
         part = ids[start : start + LOADED]
         loaded = list(
@@ -73,6 +76,7 @@ def preview(action: str, letters: LetterFilter, *, force: bool = False) -> Previ
         operations = [letter.operation for letter in loaded if letter.operation]
         owners.update(one.owner.get_username() for one in operations if one.owner)
         with_effects += sum(operation.effects_began for operation in operations)
+        unknown_effects += sum(map(effects.are_unknown, operations))
         examined += len(loaded)
     return Preview(
         count=sum(kinds.values()),
@@ -84,6 +88,7 @@ def preview(action: str, letters: LetterFilter, *, force: bool = False) -> Previ
         owners=len(owners),
         largest_owners=dict(owners.most_common(NAMED)),
         with_effects=with_effects,
+        unknown_effects=unknown_effects,
     )
 
 

@@ -5,7 +5,9 @@ from collections.abc import Mapping
 from django.utils.text import Truncator
 
 from operations.admin.pages import local_text
+from operations.controls import kind_names
 from operations.models import LetterGroup
+from operations.observability.redaction import redact
 
 #: Characters of a value that are shown. There may be a thousand ids.
 LONGEST = 100
@@ -19,9 +21,11 @@ def conditions(query: Mapping[str, str]) -> list[tuple[str, str]]:
     """
     shown = dict(query)
     shown |= {name: local_text(shown[name]) for name in shown.keys() & {"since", "until"}}
+    if "kind" in shown:
+        shown["kind"] = kind_names.label(shown["kind"])
     if signature := shown.pop("group", ""):
         group = LetterGroup.objects.filter(pk=signature).first()
         shown["cause"] = (
-            f"{group.error_type or group.category}: {group.message}" if group else signature
+            f"{group.error_type or group.category}: {redact(group.message)}" if group else signature
         )
     return [(name, Truncator(value).chars(LONGEST)) for name, value in shown.items()]

@@ -10,18 +10,20 @@ from typing import Any
 from django import forms
 from django.contrib import admin
 from django.core.exceptions import PermissionDenied
-from django.forms.fields import InvalidJSONInput
 from django.http import Http404, HttpRequest, HttpResponse
 from rest_framework import serializers
-from rest_framework.exceptions import ParseError, ValidationError
+from rest_framework.exceptions import ValidationError
 
+from operations.admin.argument_fields import ArgumentFields
 from operations.admin.dead_letters import way_back
 from operations.admin.dead_letters.decide import one_letter, redirect_to_run
 from operations.admin.pages import show
+from operations.admin.payload_field import PayloadField
+from operations.celery.calls import arguments
+from operations.celery.tasks import declaration, describing
 from operations.choices import LetterState, RunAction
-from operations.dead_letters import access, payload_edit, replay_runs
+from operations.dead_letters import access, effects, payload_edit, replay_runs
 from operations.dead_letters.obstacles import CannotReplay
-from operations.http import json_parser
 from operations.kinds import Payload, UnknownKind, registry
 from operations.kinds.compensation import COMPENSATION_SUFFIX
 from operations.kinds.serializer_fields import fields_of, shape_of
@@ -30,27 +32,6 @@ from operations.models import DeadLetter
 #: The names of the form's own fields. No field of a payload can have them: they hold a hyphen.
 REASON, SHOWN = "decision-reason", "decision-shown"
 _NO_JSON = 'Enter a number, true, false, null, or other JSON such as ["a", "b"].'
-
-
-class PayloadField(forms.JSONField):
-    """JSON by the same rules as in a request of a client."""
-
-    def to_python(self, value: Any) -> Any:
-        """
-        :raises forms.ValidationError: it is no JSON, or cannot be stored
-        """
-        try:
-            read = super().to_python(value)
-            json_parser.load(json.dumps({"value": read}).encode())
-        except ParseError as error:
-            raise forms.ValidationError(str(error.detail)) from error
-        except (ValueError, RecursionError) as error:  # thousands of digits, or of brackets
-            raise forms.ValidationError(self.error_messages["invalid"]) from error
-        return read
-
-    def bound_data(self, data: Any, _initial: Any) -> Any:
-        """Show again what was typed, and not what it means: no page can hold half a character."""
-        return InvalidJSONInput(data or "")
 
 
 def edit_page(request: HttpRequest, letter: int) -> HttpResponse:
@@ -89,7 +70,8 @@ def edit_page(request: HttpRequest, letter: int) -> HttpResponse:
         letter=found,
         obstacle=obstacle,
         form=form,
-        differences=payload_edit.differences(old, payload or old),
+        differences=_differences(found, old, payload or old),
+        effects=effects.described(found.operation) if effects.are_unknown(found.operation) else "",
         shown=_digest(payload) if payload is not None else "",
         shown_name=SHOWN,
     )
@@ -105,13 +87,28 @@ def _obstacle(letter: DeadLetter) -> str:
         payload_edit.editable_kind(letter)
     except CannotReplay as refusal:
         return str(refusal)
+    assert letter.operation is not None
+    if letter.kind in declaration.tasks and arguments.is_opaque(letter.operation.payload):
+        return "These arguments are not JSON, and cannot be changed."
     return ""
 
 
+def _differences(letter: DeadLetter, old: Payload, new: Payload) -> list[tuple[str, Any, Any]]:
+    if (task := declaration.tasks.get(letter.kind)) is None:
+        return payload_edit.differences(old, new)
+    before, after = (
+        {name: describing.as_text(value) for name, value in (named or {}).items()}
+        for named in (arguments.by_name(task, old), arguments.by_name(task, new))
+    )
+    found = payload_edit.differences(before, after)
+    return [(name, was or "(left out)", now or "(left out)") for name, was, now in found]
+
+
 def _form(letter: DeadLetter, request: HttpRequest) -> forms.Form:
-    """A form with a field for each field of the kind's serializer, and one for the reason."""
+    """A form with a field for each argument or member of the payload, and one for the reason."""
     assert letter.operation is not None
     fields: dict[str, forms.Field] = {}
+    initial = letter.operation.payload
     if letter.kind.endswith(COMPENSATION_SUFFIX):
         fields["done_by_hand"] = forms.CharField(
             label="Reference",
@@ -119,6 +116,8 @@ def _form(letter: DeadLetter, request: HttpRequest) -> forms.Form:
             help_text="Proof of your manual fix, e.g. a ticket. The compensation then undoes "
             "only what is in the database.",
         )
+    elif task := declaration.tasks.get(letter.kind):
+        fields, initial = ArgumentFields(task, initial).fields, {}
     else:
         for name, field in _serializer_fields(letter).items():
             fields[name] = _form_field(field)
@@ -126,7 +125,7 @@ def _form(letter: DeadLetter, request: HttpRequest) -> forms.Form:
         label="Reason", max_length=1_000, help_text="Recorded in the audit log."
     )
     form_class: type[forms.Form] = type("PayloadForm", (forms.Form,), fields)
-    return form_class(request.POST or None, initial=letter.operation.payload)
+    return form_class(request.POST or None, initial=initial)
 
 
 def _serializer_fields(letter: DeadLetter) -> dict[str, Any]:
@@ -157,7 +156,7 @@ def _new_payload(letter: DeadLetter, form: forms.Form) -> Payload | None:
         return None
     values = form.cleaned_data
     try:
-        if "done_by_hand" in values:
+        if letter.kind.endswith(COMPENSATION_SUFFIX):
             return payload_edit.settled_by_hand(letter, values["done_by_hand"])
         return payload_edit.edited(letter, _members(letter, form))
     except CannotReplay as refusal:
@@ -171,6 +170,9 @@ def _new_payload(letter: DeadLetter, form: forms.Form) -> Payload | None:
 def _members(letter: DeadLetter, form: forms.Form) -> Payload:
     """The members of the payload. An empty field that was not there before stays away."""
     assert letter.operation is not None
+    if task := declaration.tasks.get(letter.kind):
+        with payload_edit.fitting():
+            return ArgumentFields(task, letter.operation.payload).new_payload(form)
     members: Payload = {}
     for name, field in form.fields.items():
         value = form.cleaned_data[name]

@@ -17,11 +17,14 @@ from operations.admin.late_form import LateForm
 from operations.admin.pages import relative, show, two_lines
 from operations.admin.read_only import ReadOnlyAdmin, SearchForm
 from operations.admin.timeline import timeline
-from operations.controls.history import links
+from operations.celery.tasks.describing import Call
+from operations.controls import kind_names
+from operations.controls.history import links, redacted
 from operations.dead_letters import access, groups
-from operations.dead_letters.letter_filter import LetterFilter
+from operations.dead_letters.letter_filter import KindName, LetterFilter
 from operations.dead_letters.representation import LetterDetails, LetterSummary
 from operations.models import DeadLetter, LetterGroup
+from operations.observability.redaction import redact
 
 #: Dead letters that the page of a group shows.
 SAMPLES = 5
@@ -56,14 +59,14 @@ class CareForm(LateForm, forms.Form):
 
 
 class GroupSearchForm(SearchForm):
-    kind = forms.CharField(required=False, max_length=100)
+    kind = KindName(required=False, max_length=100)
     mine = forms.BooleanField(required=False, label="Assigned to me")
     muted = forms.BooleanField(required=False)
 
 
 @admin.register(LetterGroup)
 class LetterGroupAdmin(ReadOnlyAdmin):
-    list_display = ("cause", "open", "last_24_hours", "blocked", "kinds", "seen", "assigned_to")
+    list_display = ("cause", "open", "last_24_hours", "blocked", "of_kinds", "seen", "assigned_to")
     list_select_related = ("assignee",)
     filter_form = GroupSearchForm
     search_fields = ("error_type", "message", "note")
@@ -73,9 +76,11 @@ class LetterGroupAdmin(ReadOnlyAdmin):
         page = self.admin_site.admin_view(self.group_page)
         return [path("<str:signature>/change/", page, name="operations_lettergroup_change")]
 
-    def changelist_view(self, request: HttpRequest, _extra_context: Any = None) -> HttpResponse:
+    def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
         groups.count_changes()
-        return super().changelist_view(request, {"title": "Dead letters by cause"})
+        return super().changelist_view(
+            request, {"title": "Dead letters by cause", **(extra_context or {})}
+        )
 
     def filter_rows(self, request: HttpRequest, rows: Any, values: dict[str, Any]) -> Any:
         muted = Q(muted_until__gt=timezone.now())
@@ -91,11 +96,15 @@ class LetterGroupAdmin(ReadOnlyAdmin):
         trends, blocked = groups.trends(signatures), groups.blocked_operations(signatures)
         for group in rows:
             group.today, group.trend = sum(trends[group.pk]), _bars(trends[group.pk])
-            group.blocked = blocked[group.pk]
+            group.blocked, group.message = blocked[group.pk], redact(group.message)
 
     def cause(self, group: LetterGroup) -> str:
         name = " · ".join(filter(None, (group.error_type, group.category, group.dependency)))
         return two_lines(name, group.message)
+
+    @admin.display(description="Kinds")
+    def of_kinds(self, group: LetterGroup) -> str:
+        return ", ".join(map(kind_names.label, group.kinds))
 
     def last_24_hours(self, group: Any) -> str:
         html = '<div><span class="trend" aria-hidden="true">{}</span>&nbsp;{}</div>'
@@ -140,14 +149,18 @@ class LetterGroupAdmin(ReadOnlyAdmin):
                 return HttpResponseRedirect(request.path)
         self.annotate_page([group])
         letters = LetterSummary.rows(LetterFilter(group=signature).letters()).order_by("-pk")
+        samples = list(letters[:SAMPLES])
+        for letter in samples:
+            letter.message = redacted(letter.operation, letter.message)
         return show(
             request,
             self.admin_site,
             "group",
-            f"{group.error_type or group.category} in {', '.join(group.kinds) or 'messages'}",
+            f"{group.error_type or group.category} in {self.of_kinds(group) or 'messages'}",
             parents=[(reverse("admin:operations_lettergroup_changelist"), "Causes")],
             group=group,
-            samples=letters[:SAMPLES],
+            kinds=self.of_kinds(group),
+            samples=samples,
             newest=_newest(letters, sensitive=request.user.has_perm(access.VIEW_SENSITIVE))
             if request.user.has_perm(access.VIEW)
             else {},
@@ -165,7 +178,8 @@ def _newest(letters: QuerySet[DeadLetter], *, sensitive: bool) -> dict[str, Any]
     payload = details.get_payload(letter)
     return {
         "payload": json.dumps(payload, indent=2, ensure_ascii=False) if payload else "",
-        "traceback": letter.traceback,
+        "call": Call.of(letter.operation),
+        "traceback": redacted(letter.operation, letter.traceback),
         "timeline": timeline(letter.operation, sensitive=sensitive) if letter.operation else None,
         "links": links(letter.operation) if letter.operation else {},
     }

@@ -18,14 +18,16 @@ from operations.admin.dead_letters.edit import edit_page
 from operations.admin.pages import badge, link, relative, show, two_lines
 from operations.admin.read_only import ReadOnlyAdmin
 from operations.admin.timeline import timeline
+from operations.celery.tasks.describing import Call
 from operations.choices import LetterState
-from operations.controls.history import links
+from operations.controls import kind_names
+from operations.controls.history import links, redacted
 from operations.dead_letters import access, effects, letter_filter
 from operations.dead_letters.blocked_operations import with_blocked
 from operations.dead_letters.letter_filter import FilterForm, InvalidFilter, LetterFilter
 from operations.dead_letters.representation import LetterDetails, LetterSummary
 from operations.kinds.compensation import COMPENSATION_SUFFIX
-from operations.models import DeadLetter
+from operations.models import DeadLetter, Operation
 
 
 class LetterSearchForm(FilterForm):
@@ -56,7 +58,7 @@ class LetterSearchForm(FilterForm):
 
 @admin.register(DeadLetter)
 class DeadLetterAdmin(ReadOnlyAdmin):
-    list_display = ("id", "cause", "kind", "owner", "arrived", "attempts", "blocked", "status")
+    list_display = ("id", "cause", "of_kind", "owner", "arrived", "attempts", "blocked", "status")
     filter_form = LetterSearchForm
     change_list_template = "operations/letters.html"
     ordering = ("-pk",)
@@ -81,7 +83,12 @@ class DeadLetterAdmin(ReadOnlyAdmin):
 
     def cause(self, letter: DeadLetter) -> str:
         group = link("lettergroup", letter.signature, letter.error_type or letter.category)
-        return two_lines(group, letter.message)
+        return two_lines(group, redacted(letter.operation, letter.message))
+
+    @admin.display(description="Kind")
+    def of_kind(self, letter: DeadLetter) -> str:
+        call = Call.of(letter.operation)
+        return two_lines(kind_names.label(letter.kind), call.line if call else "")
 
     def owner(self, letter: DeadLetter) -> object:
         return letter.operation.owner if letter.operation else None
@@ -130,6 +137,10 @@ class DeadLetterAdmin(ReadOnlyAdmin):
             parents=[(way_back.address(request), "Dead letters")],
             list=way_back.kept(request),
             letter=details,
+            call=Call.of(letter.operation),
+            original=letter.replaced_payload
+            and Call.of(Operation(kind=letter.kind, payload=letter.replaced_payload)),
+            effects=effects.described(letter.operation) if letter.operation else "",
             timeline=timeline(letter.operation, sensitive=sensitive) if letter.operation else None,
             links=links(letter.operation) if letter.operation else {},
             arrived=letter.created_at,

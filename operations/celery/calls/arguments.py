@@ -33,9 +33,13 @@ def request_of(payload: dict[str, Any]) -> dict[str, Any]:
     return request if isinstance(request, dict) else {}
 
 
+def is_opaque(payload: dict[str, Any]) -> bool:
+    return bool(request_of(payload).get(OWN, {}).get("opaque"))
+
+
 def read(payload: dict[str, Any]) -> tuple[list[Any], dict[str, Any]] | None:
     """``args`` and ``kwargs`` as JSON data; None if they are something else, such as a pickle."""
-    if request_of(payload).get(OWN, {}).get("opaque"):
+    if is_opaque(payload):
         return None
     args, kwargs = (codec.unpacked(payload.get(name)) for name in ("args", "kwargs"))
     return (args, kwargs) if isinstance(args, list) and isinstance(kwargs, dict) else None
@@ -93,7 +97,7 @@ def check(task: Any, payload: dict[str, Any]) -> None:
 
     :raises TypeError: the arguments do not fit the task
     """
-    if request_of(payload).get(OWN, {}).get("opaque"):
+    if is_opaque(payload):
         return
     if (call := read(payload)) is None:
         raise TypeError("args must be a list, and kwargs must be an object.")

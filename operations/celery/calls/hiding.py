@@ -21,7 +21,6 @@ _LONGEST_MASK = 10_000
 
 def shown(task: Any, personal: Collection[str], payload: dict[str, Any]) -> dict[str, Any]:
     """The payload without its hidden arguments."""
-    personal = () if callable(personal) else personal
     request, call = arguments.request_of(payload), arguments.read(payload)
     seen: dict[str, Any] = {"args": HIDDEN, "kwargs": HIDDEN}
     # Celery's own tasks, such as that of ``chunks()``, carry other calls in their arguments.
@@ -40,7 +39,7 @@ def hide_in_texts(task: Any, claim: Any, args: Sequence[Any], kwargs: dict[str, 
     A retry may have new ones, and only the worker unpickles any.
     """
     request = arguments.request_of(claim.payload)
-    if claim.attempt > 1 or request.get(OWN, {}).get("opaque"):
+    if claim.attempt > 1 or arguments.is_opaque(claim.payload):
         seen = _without_hidden(task, claim.kind.personal, request, args, kwargs)
         redaction.hide_too(redaction.hidden_in({"args": args, "kwargs": kwargs}, seen))
 

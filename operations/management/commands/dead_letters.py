@@ -10,6 +10,10 @@ from django.core.management.base import CommandError
 from rest_framework.exceptions import ValidationError
 
 from locks.management.base import ReportCommand
+from operations.celery.calls import arguments
+from operations.celery.calls.message import MEMBERS
+from operations.celery.tasks import declaration
+from operations.celery.tasks.describing import Call
 from operations.choices import RunAction
 from operations.controls.users import find_user
 from operations.dead_letters import groups, letter_filter, payload_edit, replay_runs
@@ -23,6 +27,7 @@ from operations.dead_letters.representation import (
 )
 from operations.dead_letters.run_preview import preview
 from operations.kinds import Payload, registry
+from operations.kinds.invocation import for_viewers
 from operations.management.author import add_author_arguments, author_of
 from operations.management.names import check_name
 from operations.management.run_output import exit_unless_complete, wait_for_end, write_run
@@ -81,8 +86,16 @@ class Command(ReportCommand):
             action="append",
             default=[],
             metavar="NAME=JSON",
-            help="Set a payload field. A value that is not valid JSON is used as a string.",
+            help="Set a payload field, or an argument of a task. A value that is not valid JSON is "
+            "used as a string.",
         )
+        edit.add_argument(
+            "--unset", action="append", default=[], metavar="NAME", help="Leave one out."
+        )
+        for showing in (show, edit):
+            showing.add_argument(
+                "--sensitive", action="store_true", help="Show secrets and personal data too."
+            )
         settle = actions.add_parser(
             "settle", help="Finish a compensation whose effects you have undone by hand."
         )
@@ -111,7 +124,7 @@ class Command(ReportCommand):
                 case "list":
                     self._list(options)
                 case "show":
-                    self._show(_letter(options["id"]), as_json=options["json"])
+                    self._show(_letter(options["id"]), options)
                 case "edit" | "settle":
                     self._edit(_letter(options["id"]), options)
                 case action:
@@ -146,9 +159,13 @@ class Command(ReportCommand):
         texts = (one_line(" ".join(str(value).split())) for value in values)
         self.stdout.write("\t".join(texts))
 
-    def _show(self, letter: DeadLetter, *, as_json: bool) -> None:
-        details = LetterDetails(letter, context={"sensitive": True}).data
-        if as_json:
+    def _show(self, letter: DeadLetter, options: dict[str, Any]) -> None:
+        details = dict(LetterDetails(letter, context={"sensitive": options["sensitive"]}).data)
+        if call := Call.of(letter.operation):
+            details |= {"task_id": call.task_id, "arguments": call.named}
+            if call.is_erased:
+                details["payload"] = None
+        if options["json"]:
             self.stdout.write(json.dumps(details))
             return
         for name, value in details.items():
@@ -160,13 +177,12 @@ class Command(ReportCommand):
         if options["action"] == "settle":
             payload = payload_edit.settled_by_hand(letter, options["reference"])
         else:
-            old = letter.operation.payload if letter.operation else {}
-            payload = payload_edit.edited(letter, {**old, **_members(options["set"])})
+            changed = _changed(letter, _members(options["set"]), set(options["unset"]))
+            payload = payload_edit.edited(letter, changed)
         if not options["dry_run"]:
             self._start(RunAction.REPLAY, LetterFilter(id=(letter.pk,)), options, payload=payload)
             return
-        old = letter.operation.payload if letter.operation else {}
-        found = payload_edit.differences(old, payload)
+        found = _differences(letter, payload, options)
         if options["json"]:
             changes = {name: {"old": before, "new": after} for name, before, after in found}
             self.stdout.write(json.dumps(changes))
@@ -191,7 +207,10 @@ class Command(ReportCommand):
         owners = ", ".join(f"{name} ({count})" for name, count in found.largest_owners.items())
         self.stdout.write(f"{found.examined} were sampled:")
         self.stdout.write(one_line(f"{found.owners} users own them: {owners}"))
-        self.stdout.write(f"{found.with_effects} have had effects")
+        if found.with_effects or not found.unknown_effects:
+            self.stdout.write(f"{found.with_effects} have had effects")
+        if found.unknown_effects:
+            self.stdout.write(f"{found.unknown_effects} are not atomic, and may have had effects")
         for reason, count in found.held.items():
             self.stdout.write(f"{count} would pause the run: {reason}")
         for reason, count in found.skipped.items():
@@ -291,6 +310,48 @@ def _members(texts: list[str]) -> Payload:
             members[name] = json.loads(value)
         except ValueError:
             members[name] = value
-    if not members:
-        raise CommandError("Use --set at least once.")
     return members
+
+
+def _task_for(letter: DeadLetter, names: set[str]) -> Any:
+    """The letter's task, unless these are names of the stored message's members."""
+    task = declaration.tasks.get(letter.kind)
+    if task is None:
+        return None
+    declared = arguments.parameters(task).parameters.values()
+    own = {one.name for one in declared if one.kind not in (one.VAR_POSITIONAL, one.VAR_KEYWORD)}
+    return None if names & (set(MEMBERS) - own) else task
+
+
+def _changed(letter: DeadLetter, members: Payload, unset: set[str]) -> Payload:
+    if not (members or unset):
+        raise CommandError("Use --set at least once.")
+    payload_edit.editable_kind(letter)
+    assert letter.operation is not None
+    payload, task = letter.operation.payload, _task_for(letter, {*members, *unset})
+    if task and arguments.is_opaque(payload):
+        raise CommandError("These arguments are not JSON, and cannot be changed.")
+    old = (arguments.by_name(task, payload) or {}) if task else payload
+    if missing := unset - old.keys():
+        raise CommandError(f"--unset: it has no {min(missing)!r}.")
+    new = {name: value for name, value in old.items() if name not in unset} | members
+    with payload_edit.fitting():
+        return arguments.replaced(task, payload, new) if task else new
+
+
+def _differences(
+    letter: DeadLetter, new: Payload, options: dict[str, Any]
+) -> list[tuple[str, Any, Any]]:
+    """Hidden values stay hidden, although they are listed as changed."""
+    assert letter.operation is not None
+    task = _task_for(letter, set(_members(options.get("set", []))))
+    both = letter.operation.payload, new
+
+    def named(payload: Payload) -> Payload:
+        return (arguments.by_name(task, payload) or {}) if task else payload
+
+    found = payload_edit.differences(*map(named, both))
+    if options.get("sensitive"):
+        return found
+    before, after = (named(for_viewers(letter.kind, payload)) for payload in both)
+    return [(name, before.get(name), after.get(name)) for name, *_ in found]

@@ -10,7 +10,7 @@ from rest_framework import serializers
 from rest_framework.exceptions import ValidationError
 
 from locks.management.base import ReportCommand
-from operations.controls import kind_controls, kind_status
+from operations.controls import kind_controls, kind_names, kind_status
 from operations.kinds import registry
 from operations.kinds.fields import IntegerField, NumberField
 from operations.management.author import add_author_arguments, author_of
@@ -73,7 +73,7 @@ class Command(ReportCommand):
     def _names(self, options: dict[str, Any]) -> list[str]:
         if bool(options["kinds"]) == options["all"]:
             raise CommandError("Name one or more kinds, or use --all.")
-        return options["kinds"] or [
+        return [kind_names.resolved(name) for name in options["kinds"]] or [
             kind.name for kind in registry.kinds() if not kind.critical and not kind.compensates
         ]
 
@@ -92,7 +92,7 @@ class Command(ReportCommand):
         if as_json:
             self.stdout.write(json.dumps([asdict(kind) for kind in found]))
             return
-        for kind in found:
+        for kind in found if names else filter(kind_names.is_listed, found):
             words = ["accepting" if kind.accepting else "refused"]
             words += ["paused"] if kind.paused else []
             words += ["shedding"] if kind.shedding else []

@@ -1,4 +1,4 @@
-"""``manage.py operation ID|KEY [--json] [--signal NAME|--run-again|--run-now|--cancel]``."""
+"""``manage.py operation ID|KEY [--json] [--signal NAME|--run-again|--run-now|--cancel|…]``."""
 
 import json
 from argparse import ArgumentParser
@@ -9,6 +9,9 @@ from django.utils import timezone
 from rest_framework.exceptions import ParseError
 
 from locks.management.base import ReportCommand
+from operations.celery import terminating
+from operations.celery.tasks.describing import Call
+from operations.choices import State
 from operations.controls.history import Event, find, history, links, local_log, stored_logs
 from operations.dead_letters import interventions
 from operations.dead_letters.run_again import run_again
@@ -22,6 +25,7 @@ _ACTIONS = {
     "run_again": "Enqueue a failed, cancelled or expired operation again, as a new one.",
     "run_now": "Make a scheduled, retrying or sleeping operation due now.",
     "cancel": "Cancel it, or ask it to stop at its next step.",
+    "terminate": "Cancel it, and have its worker stop the running attempt at once.",
 }
 
 
@@ -29,7 +33,7 @@ class Command(ReportCommand):
     help = "Show everything that happened to an operation, or act on it."
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        parser.add_argument("operation", help="its id, or its idempotency key")
+        parser.add_argument("operation", help="its id, its task id, or its idempotency key")
         parser.add_argument("--json", action="store_true", help="Write JSON.")
         actions = parser.add_mutually_exclusive_group()
         actions.add_argument("--signal", metavar="NAME", help="Send the signal that it waits for.")
@@ -48,7 +52,9 @@ class Command(ReportCommand):
         if action or options["signal"] is not None:
             self._act(found, action or "signal", options)
         elif options["reason"]:
-            raise CommandError("--reason needs --signal, --run-again, --run-now or --cancel.")
+            raise CommandError(
+                "--reason needs --signal, --run-again, --run-now, --cancel or --terminate."
+            )
         elif options["json"]:
             self.stdout.write(json.dumps([_report(operation) for operation in found], default=str))
         else:
@@ -69,6 +75,8 @@ class Command(ReportCommand):
                 interventions.send_signal(operation, options["signal"], value, author, reason)
             elif action == "run_again":
                 id = run_again(id, author, reason)
+            elif action == "terminate":
+                terminating.terminate(operation, author, reason, _fail_unless_stopped)
             elif not interventions.apply(action, [id], author, reason):
                 raise CommandError(f"That does not apply to this {operation.state} operation.")
         except (interventions.NotPossible, ValueError) as error:
@@ -77,21 +85,38 @@ class Command(ReportCommand):
             "signal": f"The signal was sent to {id}.",
             "run_again": f"It runs again as {id}.",
             "run_now": f"{id} is due now.",
-            "cancel": f"{id} is cancelled, or will stop at its next step.",
+            "cancel": _after_cancel(operation),
+            "terminate": f"{id} is terminated.",
         }
         self.stdout.write(json.dumps({"id": str(id)}) if options["json"] else done[action])
 
     def _show(self, operation: Operation) -> None:
         self.stdout.write(one_line(f"{operation.kind} {operation.pk}"))
+        if call := Call.of(operation):
+            self.stdout.write(one_line(f"Task id: {call.task_id}"))
+            self.stdout.write(one_line(f"Arguments: {call.line}"))
         for name, address in links(operation).items():
             self.stdout.write(f"{name}: {address}")
         self.stdout.write(f"Time zone: {timezone.get_current_timezone_name()}")
         for event in history(operation):
+            if call:
+                event.details.pop("payload", None)
             self.stdout.write(one_line(_line(event)))
             if event.traceback:
                 self.stdout.write(quoted(event.traceback))
         for log in stored_logs(operation):
             self.stdout.write(f"\n{log}:\n{quoted(local_log(log))}")
+
+
+def _fail_unless_stopped(has_stopped: bool, text: str) -> None:
+    if not has_stopped:
+        raise CommandError(text)
+
+
+def _after_cancel(operation: Operation) -> str:
+    if Call.of(operation) and operation.state == State.RUNNING:
+        return f"{operation.pk} keeps running, but will not be retried. --terminate stops it."
+    return f"{operation.pk} is cancelled, or will stop at its next step."
 
 
 def _value(text: str | None) -> Any:
@@ -107,10 +132,12 @@ def _value(text: str | None) -> Any:
 
 
 def _report(operation: Operation) -> dict[str, Any]:
+    call = Call.of(operation)
     return {
         "id": str(operation.pk),
         "kind": operation.kind,
         "state": operation.state,
+        **({"task_id": call.task_id, "arguments": call.named} if call else {}),
         "links": links(operation),
         "history": [_as_json(event) for event in history(operation)],
         "logs": [

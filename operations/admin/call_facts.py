@@ -1,0 +1,82 @@
+"""What the pages say about the call of a Celery task, beyond its arguments."""
+
+import json
+from typing import Any
+
+from django.utils import timezone
+
+from operations.admin.pages import local_text
+from operations.celery.calls.arguments import request_of
+from operations.celery.tasks.describing import HOW_TO_KEEP, Call, as_text
+from operations.choices import State
+from operations.controls import history, queues
+from operations.kinds.invocation import for_viewers
+from operations.models import Attempt, Operation
+from operations.observability.durations import duration
+from operations.observability.redaction import redact, redact_value
+
+
+def worker_of(operation: Operation, last: Attempt | None) -> str:
+    """Celery's name for the worker of its present or last attempt."""
+    is_running = operation.state == State.RUNNING
+    return (operation.claimed_by if is_running or not last else last.worker).partition("/")[0]
+
+
+def run_time(operation: Operation, last: Attempt | None) -> str:
+    """Of its present or last attempt."""
+    if operation.state == State.RUNNING and operation.started_at:
+        return f"{duration(max(0, (timezone.now() - operation.started_at).total_seconds()))} so far"
+    if last is None:
+        return ""
+    return duration(max(0.001, (last.finished_at - last.started_at).total_seconds()))
+
+
+def queue_of(call: Call) -> str:
+    """Empty for a call of release 0.5 whose route was erased with its arguments."""
+    return "" if call.is_erased and not call.operation.queue else queues.of(call.operation)
+
+
+def call_facts(call: Call, *, sensitive: bool) -> dict[str, Any]:
+    """The values of ``operations/call.html``.
+
+    :param sensitive: show its result and the whole stored message
+    """
+    operation = call.operation
+    last, request = operation.history.order_by("-epoch").first(), request_of(operation.payload)
+    record = getattr(operation, "record", None)
+    facts = {
+        "Task id": call.task_id,
+        "Queue": queue_of(call),
+        "Worker": worker_of(operation, last),
+        "Called": local_text(operation.created_at),
+        "Run time": run_time(operation, last),
+        "Attempts": operation.attempts,
+        "Progress": history.progress_text(operation),
+        "ETA": operation.run_after and local_text(operation.run_after),
+        "Expires": request.get("expires") and local_text(request["expires"]),
+        "Owner": operation.owner,
+        "Scope": operation.scope,
+        "Resource": operation.resource,
+        "Times requested": record and record.replays and record.replays + 1,
+    }
+    payload = operation.payload if sensitive else for_viewers(operation.kind, operation.payload)
+    with history.hiding_personal(operation):
+        traceback = "" if operation.state == State.DONE else redact(_traceback(operation, last))
+        result = as_text(redact_value(operation.result)) if sensitive else ""
+    return {
+        "call": call,
+        "facts": [(name, value) for name, value in facts.items() if value],
+        "traceback": traceback,
+        "result": result,
+        "envelope": "" if call.is_erased else json.dumps(payload, indent=2),
+        "how_to_keep": HOW_TO_KEEP,
+    }
+
+
+def _traceback(operation: Operation, last: Attempt | None) -> str:
+    if operation.state == State.DEAD:
+        letters = operation.letters.order_by("-pk").values_list("traceback", flat=True)
+        return letters.first() or ""
+    details = (last.details if last else None) or {}
+    note = json.loads(details.get("celery") or "{}")
+    return str(details.get("traceback") or note.get("traceback") or "")

@@ -1,0 +1,54 @@
+"""The page on which an operator stops a running attempt."""
+
+import uuid
+
+from django import forms
+from django.contrib import admin, messages
+from django.core.exceptions import PermissionDenied
+from django.http import HttpRequest, HttpResponse
+from django.shortcuts import get_object_or_404, redirect
+
+from operations.admin.confirmation import author_of
+from operations.admin.pages import address, show
+from operations.admin.reason_field import ReasonField
+from operations.celery import terminating
+from operations.controls.kind_names import label
+from operations.dead_letters import access
+from operations.dead_letters.interventions import NotPossible
+from operations.models import Operation
+
+TERMINATE = "operations.terminate_operation"
+
+
+class TerminateForm(forms.Form):
+    reason = ReasonField()
+
+
+def terminate_page(request: HttpRequest, id: uuid.UUID) -> HttpResponse:
+    if request.method == "POST":
+        access.require(request.user, TERMINATE, "operation.terminate", f"operation:{id}")
+    elif not request.user.has_perm(TERMINATE):
+        raise PermissionDenied
+    operation = get_object_or_404(Operation, pk=id)
+    form = TerminateForm(request.POST if request.method == "POST" else None)
+
+    def tell(has_stopped: bool, text: str) -> None:
+        (messages.success if has_stopped else messages.warning)(request, text)
+
+    if form.is_valid():
+        try:
+            terminating.terminate(operation, author_of(request), form.cleaned_data["reason"], tell)
+        except NotPossible as error:
+            messages.error(request, str(error))
+        return redirect(address(operation))
+    return show(
+        request,
+        admin.site,
+        "terminate",
+        f"Terminate {label(operation.kind)}",
+        parents=[(address(operation), label(operation.kind))],
+        back=address(operation),
+        worker=terminating.worker_of(operation),
+        obstacle=terminating.obstacle(operation),
+        form=form,
+    )

@@ -1,0 +1,105 @@
+"""The search for calls by the value of an argument, over all tasks.
+
+An index of values would slow down every call, and would hold secrets. So the search reads the calls
+that still have their arguments, newest first and a window at a time. When its time is up, it says
+where the next search continues.
+"""
+
+import time
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from functools import partial
+from typing import Any
+from uuid import UUID
+
+from django.db import OperationalError
+from django.db.models import Q, QuerySet
+from psycopg.errors import QueryCanceled
+
+from operations.controls import bounded, value_search
+from operations.models import Operation
+from operations.models.operation import HAS_ENDED, IN_LINE
+from sekali.celery_kinds import CELERY_PREFIX
+
+#: Seconds for one search. It begins no further window after four fifths of them.
+TIME_LIMIT = 10.0
+#: Calls in the first and in the largest window.
+WINDOWS = 500, 50_000
+#: Up to so many open operations are read at once, since no index has them in order.
+FEW_OPEN = 100_000
+
+# Each repeats the predicate of a partial index.
+_KEPT = HAS_ENDED & Q(payload__celery__has_key="delivery_info")
+_OPEN = (
+    (IN_LINE & (Q(sent_at__isnull=True) | Q(sent_at__isnull=False)))
+    | Q(asleep=True, finished_at__isnull=True)
+    | Q(state="running", due_at__isnull=False)
+)
+_FIRST, _LAST = UUID(int=0), UUID(int=2**128 - 1)
+
+
+@dataclass
+class Found:
+    #: Newest first.
+    ids: list[UUID] = field(default_factory=list)
+    #: The calls before this id have not been searched. None: all have.
+    before: UUID | None = None
+
+    @property
+    def back_to(self) -> datetime | None:
+        """The time of ``before``, with which an id begins."""
+        if self.before is None:
+            return None
+        return datetime.fromtimestamp(min((self.before.int >> 80) / 1000, time.time()), UTC)
+
+
+def find(
+    text: str,
+    *,
+    limit: int,
+    among: QuerySet[Any] | None = None,
+    before: UUID | None = None,
+    since: UUID = _FIRST,
+) -> Found:
+    """Find calls that have this value in an argument that is not hidden.
+
+    :param before: continue an earlier search
+    :param since: stop at this id
+    """
+    deadline, rows = time.monotonic() + TIME_LIMIT, Operation.objects.order_by()
+    calls = (rows if among is None else among).filter(kind__startswith=CELERY_PREFIX)
+    search = partial(value_search.containing, text=text, of_tasks=True)
+    top, size = before or _LAST, WINDOWS[0]
+    found, walked, of_open = set[UUID](), Q(), []
+    try:
+        with bounded.within(int(TIME_LIMIT * 500) + 1):
+            if rows.filter(_OPEN).values("pk")[: FEW_OPEN + 1].count() <= FEW_OPEN:
+                open_calls = calls.filter(_OPEN, Q(pk__lt=before) if before else Q())
+                of_open, walked = search(open_calls, limit=limit + 1), _KEPT
+    except OperationalError as error:
+        _raise_unless_late(error)  # the windows then take in every row
+    try:
+        while top > since and len(found) <= limit:
+            began = time.monotonic()
+            with bounded.within(max(1, int((deadline - began) * 1000))):
+                older = rows.filter(walked, pk__lt=top).order_by("-pk").values_list("pk", flat=True)
+                bottom = next(iter(older[size - 1 : size]), _FIRST)
+                window = calls.filter(walked, pk__gte=bottom, pk__lt=top)
+                found.update(search(window, limit=limit + 1))
+            found.update(id for id in of_open if id >= bottom)
+            top = bottom
+            if time.monotonic() > deadline - TIME_LIMIT / 5:
+                break
+            if time.monotonic() - began < TIME_LIMIT / 40:
+                size = min(2 * size, WINDOWS[1])
+    except OperationalError as error:
+        _raise_unless_late(error)
+    ids = sorted(found, reverse=True)
+    if len(ids) > limit:
+        return Found(ids[:limit], ids[limit - 1])
+    return Found(ids, top if top > since else None)
+
+
+def _raise_unless_late(error: OperationalError) -> None:
+    if not isinstance(error.__cause__, QueryCanceled):
+        raise error

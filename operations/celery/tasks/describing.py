@@ -1,0 +1,92 @@
+"""A stored call in Celery's words, for pages and commands. Hidden arguments stay hidden."""
+
+import json
+import uuid
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any
+
+from operations.celery.calls import arguments, message
+from operations.celery.tasks import declaration, selection
+from operations.choices import State
+from operations.controls import kind_names
+from operations.kinds.invocation import for_viewers
+from operations.models import Operation
+from operations.observability.redaction import HIDDEN
+from operations.observability.stored_text import storable
+
+HOW_TO_KEEP = "make_durable(app, keep_arguments=timedelta(days=7))"
+
+
+@dataclass
+class Call:
+    operation: Operation
+
+    @classmethod
+    def of(cls, operation: Operation | None) -> "Call | None":
+        """None unless the operation is the call of a Celery task."""
+        return cls(operation) if operation and kind_names.is_task(operation.kind) else None
+
+    @property
+    def name(self) -> str:
+        return kind_names.label(self.operation.kind)
+
+    @property
+    def task_id(self) -> str:
+        return str(arguments.request_of(self.operation.payload).get("id") or self.operation.pk)
+
+    @property
+    def is_erased(self) -> bool:
+        has_ended = not self.operation.is_open and self.operation.state != State.DEAD
+        payload = self.operation.payload
+        return has_ended and (not payload or message.is_erased(payload))
+
+    @cached_property
+    def named(self) -> dict[str, Any] | None:
+        """Its arguments by name; None if they are erased, or can only be hidden as a whole."""
+        return None if self.is_erased else visible(self.operation.kind, self.operation.payload)
+
+    @property
+    def texts(self) -> list[tuple[str, str]]:
+        return [(storable(name), as_text(value)) for name, value in (self.named or {}).items()]
+
+    @property
+    def line(self) -> str:
+        """Its arguments as in a call of a function."""
+        if self.named is None:
+            return "(erased)" if self.is_erased else HIDDEN
+        return ", ".join(f"{name}={text}" for name, text in self.texts)
+
+
+def visible(kind: str, payload: dict[str, Any]) -> dict[str, Any] | None:
+    """The arguments by name, as a viewer sees them."""
+    task = declaration.tasks.get(kind)
+    return arguments.by_name(task, for_viewers(kind, payload)) if task else None
+
+
+def as_text(value: Any) -> str:
+    if value == HIDDEN:
+        return HIDDEN
+    plain = json.loads(json.dumps(value), object_hook=_without_type)
+    return storable(json.dumps(plain, ensure_ascii=False))
+
+
+def _without_type(value: dict[str, Any]) -> Any:
+    """Decoding Celery's JSON could run the project's code, and the stored text is readable."""
+    match value:
+        case {"__type__": "uuid", "__value__": {"hex": str() as digits}}:
+            with suppress(ValueError):
+                return str(uuid.UUID(digits))
+        case {"__type__": str(), "__value__": str() as text}:
+            return text
+    return value
+
+
+def erases_arguments() -> bool:
+    """Whether a task of the project loses its arguments as soon as it succeeds."""
+    return any(
+        not selection.options_of(task).get("keep_arguments")
+        for kind, task in declaration.tasks.items()
+        if not kind_names.is_built_in(kind)
+    )

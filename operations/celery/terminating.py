@@ -1,0 +1,94 @@
+"""Stops a running attempt through Celery's remote control, on behalf of an operator."""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from django.db import transaction
+
+from operations.celery.tasks import declaration, selection
+from operations.celery.tasks.describing import Call
+from operations.choices import State
+from operations.controls import workers
+from operations.controls.audit import Author
+from operations.dead_letters import interventions
+from operations.kinds import registry
+from operations.models import Node, Operation
+from operations.observability.redaction import redact
+from sekali import celery as own_celery
+
+#: Seconds to wait for the worker's reply.
+REPLY_TIME = 5
+#: Celery's pools that have no means to stop a task.
+_UNSTOPPABLE = ("solo", "thread", "threads")
+#: Kombu's transports that have no broadcasts by default.
+_WITHOUT_CONTROL = ("sqs",)
+
+
+def worker_of(operation: Operation) -> str:
+    """Celery's name for the worker that holds its claim."""
+    return operation.claimed_by.partition("/")[0]
+
+
+def obstacle(operation: Operation) -> str:
+    """Why it cannot be terminated; empty if it can."""
+    if operation.state != State.RUNNING:
+        return "It is not running."
+    if (kind := registry.find(operation.kind)) is None:
+        return "This version does not know its kind."
+    if kind.compensates:
+        return "A compensation must run to its end."
+    name = worker_of(operation)
+    for worker in workers.running():
+        is_celerys = worker.name == name and worker.role == Node.Role.CELERY_WORKER
+        if is_celerys and worker.pool in _UNSTOPPABLE:
+            return f"Celery's {worker.pool} pool cannot stop a task. Cancel it, and restart {name}."
+    app, _ = _address(operation)
+    with app.connection_for_write() as broker:
+        has_control = broker.transport.driver_type not in _WITHOUT_CONTROL
+    if not (has_control and app.conf.worker_enable_remote_control):
+        return f"Its worker has no remote control. Cancel it, and restart {name}."
+    return ""
+
+
+def terminate(
+    operation: Operation, author: Author, reason: str, tell: Callable[[bool, str], object]
+) -> None:
+    """Cancel it, so that it cannot run again, and have its worker stop it.
+
+    :param tell: learns whether the worker has confirmed that, and gets a sentence about it. It is
+        called after the commit, because the worker must be able to change the row
+    :raises interventions.NotPossible: the text says why
+    """
+    if why := obstacle(operation):
+        raise interventions.NotPossible(why)
+    if not interventions.apply("terminate", [operation.pk], author, reason):
+        raise interventions.NotPossible("It has just ended.")
+    transaction.on_commit(partial(_ask_worker, operation, tell))
+
+
+def _ask_worker(operation: Operation, tell: Callable[[bool, str], object]) -> None:
+    (app, id), name = _address(operation), worker_of(operation)
+    unsure = "It may still be running, but it will not start again."
+    # A task can catch any other signal, and a blocked C call does not notice one.
+    order = {"task_id": id, "terminate": True, "signal": "SIGKILL"}
+    try:
+        with app.connection_for_write(connect_timeout=REPLY_TIME) as broker:
+            broker.ensure_connection(max_retries=0)
+            replies = app.control.broadcast(
+                "revoke", order, [name], broker, reply=True, timeout=REPLY_TIME
+            )
+    except Exception as error:  # noqa: BLE001  (each transport has its own)
+        tell(False, f"The broker is not available ({redact(str(error))}). {unsure}")
+        return
+    if any(id in str(reply[name].get("ok")) for reply in replies if name in reply):
+        tell(True, f"{name} has terminated it.")
+    else:
+        tell(False, f"{name} has not confirmed the termination. {unsure}")
+
+
+def _address(operation: Operation) -> tuple[Any, str]:
+    """The application whose worker runs it, and the id by which that worker knows it."""
+    if registry.get(operation.kind).relayed:
+        return selection.app_of(declaration.tasks[operation.kind]), Call(operation).task_id
+    return own_celery.app, str(operation.pk)
