@@ -65,7 +65,7 @@ class ArgumentFields:
 class _JsonField(PayloadField):
     """Its initial value is JSON text, so that ``null`` differs from a missing argument."""
 
-    default_error_messages = {"invalid": _NO_JSON}  # noqa: RUF012
+    default_error_messages = {"invalid": _NO_JSON}
 
     def prepare_value(self, value: Any) -> Any:
         return value

@@ -117,7 +117,7 @@ class ScheduleAdmin(ScheduleColumns, ScheduleActions, ReadOnlyAdmin):
 
 
 def _beat(search: str) -> dict[str, Any]:
-    """Beat's entries that match, the overdue ones first, each with its last call if that is stored."""
+    """Beat's entries that match, the overdue ones first, each with its last call."""
     words = search.lower().split()
     found = [
         entry

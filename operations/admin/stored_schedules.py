@@ -1,4 +1,4 @@
-"""The page that adds or changes a stored schedule, and a list of only these schedules."""
+"""The page that adds or changes a stored schedule. ``schedules`` has the common list."""
 
 from typing import Any, ClassVar
 
@@ -22,7 +22,7 @@ from operations.admin.schedule_actions import (
 from operations.admin.schedule_form import ScheduleForm
 from operations.controls import audit
 from operations.dead_letters import access
-from operations.models import StoredSchedule
+from operations.models import Schedule, StoredSchedule
 from operations.schedules import stored
 
 VIEW, ADD, CHANGE = (f"operations.{verb}_storedschedule" for verb in ("view", "add", "change"))
@@ -49,6 +49,12 @@ class StoredScheduleAdmin(ScheduleColumns, ScheduleActions, ListAdmin):
 
     def has_view_permission(self, request: HttpRequest, obj: Any = None) -> bool:  # noqa: ARG002
         return may_view_stored(request)
+
+    def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
+        """A subclass lists only stored schedules, since its columns and filters are for those."""
+        if type(self) is StoredScheduleAdmin and self.admin_site.is_registered(Schedule):
+            return self.admin_site.get_model_admin(Schedule).changelist_view(request, extra_context)
+        return super().changelist_view(request, extra_context)
 
     def changeform_view(
         self, request: HttpRequest, object_id: str | None = None, *_: Any, **__: Any

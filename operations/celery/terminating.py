@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from functools import partial
+from pkgutil import resolve_name
 from typing import Any
 
 from django.db import transaction
@@ -15,7 +16,6 @@ from operations.dead_letters import interventions
 from operations.kinds import registry
 from operations.models import Node, Operation
 from operations.observability.redaction import redact
-from sekali import celery as own_celery
 
 #: Seconds to wait for the worker's reply.
 REPLY_TIME = 5
@@ -91,4 +91,5 @@ def _address(operation: Operation) -> tuple[Any, str]:
     """The application whose worker runs it, and the id by which that worker knows it."""
     if registry.get(operation.kind).relayed:
         return selection.app_of(declaration.tasks[operation.kind]), Call(operation).task_id
-    return own_celery.app, str(operation.pk)
+    # Importing it makes a second application, which a project with only tasks does not need.
+    return resolve_name("sekali.celery:app"), str(operation.pk)

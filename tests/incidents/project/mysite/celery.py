@@ -1,0 +1,10 @@
+from datetime import timedelta
+
+from celery import Celery
+
+from operations.celery import make_durable
+
+app = Celery("mysite")
+make_durable(app, keep_arguments=timedelta(days=7))
+app.config_from_object("django.conf:settings", namespace="CELERY")
+app.autodiscover_tasks()

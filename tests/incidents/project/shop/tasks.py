@@ -1,0 +1,40 @@
+import time
+from pathlib import Path
+
+from celery import shared_task
+from django.contrib.auth.models import Group
+
+
+@shared_task
+def send_invoice(customer_id: int, email: str, token=""):
+    if "@" not in email:
+        raise ValueError(f"The mail server refused {email!r} for the session {token}")
+    return {"sent_to": email}
+
+
+@shared_task
+def price_order(order_id: int):
+    return order_id * 10
+
+
+@shared_task
+def charge_card(amount: int):
+    Group.objects.get_or_create(name=f"charge of {amount}")
+    if Path("bad-deploy").exists():
+        raise KeyError("currency")
+    return amount
+
+
+@shared_task
+def ship_order(paid):
+    return f"shipped for {paid}"
+
+
+@shared_task
+def build_report(month: str):
+    return month
+
+
+@shared_task
+def sync_stock(seconds: float):
+    time.sleep(seconds)

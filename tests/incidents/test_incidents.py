@@ -1,0 +1,221 @@
+"""Five incidents in Chromium, in Django's own theme. ``$SCREENSHOTS`` takes a picture of each page."""
+
+import pytest
+from playwright.sync_api import expect
+
+from tests.lab.chromium import picture
+from tests.lab.waiting import PATIENCE, wait_until
+from tests.operations.dead_letters.test_in_a_browser import HIDDEN_AT_THE_SIDE
+
+pytestmark = pytest.mark.full
+
+
+def look(page, name):
+    """Nothing is out of sight on a phone, and no task has its prefix."""
+    assert "celery:" not in page.locator("#content").inner_text()
+    picture(page, f"{name}-light")
+    page.emulate_media(color_scheme="dark")
+    picture(page, f"{name}-dark")
+    page.emulate_media(color_scheme="light")
+    page.set_viewport_size({"width": 390, "height": 800})
+    picture(page, f"{name}-phone")
+    hidden, width = page.evaluate(f"[{HIDDEN_AT_THE_SIDE}, document.documentElement.scrollWidth]")
+    page.set_viewport_size({"width": 1280, "height": 800})
+    assert (hidden, width) == ([], 390)
+
+
+def go(page, section):
+    page.get_by_label("Sekali").get_by_role("link", name=section, exact=True).click()
+    page.wait_for_load_state()
+
+
+def click(page, name):
+    content = page.locator("#content")
+    content.get_by_role("link", name=name).or_(
+        content.get_by_role("button", name=name)
+    ).first.click()
+    page.wait_for_load_state()
+
+
+def search(page, text):
+    go(page, "Operations")
+    page.locator("[name=q]").fill(text)
+    click(page, "Search")
+
+
+def says(page, *texts):
+    for text in texts:
+        expect(page.locator("#main")).to_contain_text(text)
+
+
+def comes_to_say(page, text):
+    wait_until(lambda: page.reload() and text in page.locator("#main").inner_text(), every=0.5)
+
+
+def count(shop, number, task, state):
+    rows = f"Operation.objects.filter(kind__endswith={task!r}, state={state!r})"
+    wait_until(lambda: int(shop.do(f"print({rows}.count())")) == number, every=0.2)
+
+
+def succeeds(shop, id):
+    result = f"ship_order.AsyncResult({id!r})"
+    wait_until(lambda: shop.do(f"print({result}.state)") == "SUCCESS", every=0.2)
+    return shop.do(f"print({result}.result)")
+
+
+def backdate(shop, id, *columns):
+    shop.do(
+        "import datetime\nthen = datetime.datetime.now(datetime.UTC) - datetime.timedelta(hours=3)\n"
+        f"Operation.objects.filter(pk={id!r}).update(**dict.fromkeys({columns}, then))"
+    )
+
+
+def test_what_happened_for_a_customer(shop, page):
+    shop.do(
+        "send_invoice.delay(4711, 'ada@example.org'); send_invoice.delay(47110, 'b@example.org')"
+    )
+    failed = shop.do("print(send_invoice.delay(4711, 'ada.example.org', 'open-sesame'))")
+    count(shop, 2, "send_invoice", "done")
+    count(shop, 1, "send_invoice", "dead")
+    search(page, "open-sesame")
+    says(page, "Nothing matches")
+    search(page, "4711")
+    expect(page.locator("#result_list tbody tr")).to_have_count(2)
+    says(page, 'customer_id=4711, email="ada@example.org"', "token=[hidden]", "celery@app-1")
+    assert "open-sesame" not in page.content()
+    look(page, "search")
+    click(page, failed)
+    says(page, failed, "celery@app-1", "Run time", "Traceback", "for the session [hidden]")
+    look(page, "call")
+    page.locator(".situation").get_by_role("link", name="Dead letter").click()
+    says(page, "Arguments")
+    look(page, "letter")
+    click(page, "Edit and replay")
+    page.get_by_label("email").fill("ada@example.com")
+    page.get_by_label("Reason").fill("A typo in the address")
+    click(page, "Show what changes")
+    expect(page.locator("ins")).to_have_text(['"ada@example.com"'])
+    look(page, "edit")
+    click(page, "Replay with this payload")
+    assert succeeds(shop, failed) == "{'sent_to': 'ada@example.com'}"
+
+
+def test_a_broken_chain(shop, page):
+    (shop.path / "bad-deploy").touch()
+    last = shop.do("print((price_order.s(77) | charge_card.s() | ship_order.s()).delay())")
+    count(shop, 1, "charge_card", "dead")
+    search(page, "770")
+    click(page, "shop.tasks.charge_card")
+    says(page, "KeyError", "Unknown. It is not atomic", "price_order", "ship_order")
+    look(page, "chain")
+    (shop.path / "bad-deploy").unlink()
+    page.locator(".situation").get_by_role("link", name="Replay").click()
+    click(page, "Replay dead letters")
+    assert succeeds(shop, last) == "shipped for 770"
+
+
+def test_a_bad_deploy(shop, page):
+    (shop.path / "bad-deploy").touch()
+    ids = shop.do("for amount in range(12): print(charge_card.delay(amount))").split()
+    count(shop, 12, "charge_card", "dead")
+    go(page, "Overview")
+    says(page, "Needs attention", "Finished in the last hour")
+    assert "celery.chord_unlock" not in page.content()
+    look(page, "overview")
+    go(page, "Causes")
+    click(page, "KeyError")
+    look(page, "cause")
+    click(page, "Replay all")
+    says(page, "12 may have had effects")
+    assert "None of them" not in page.content()
+    look(page, "replay")
+    (shop.path / "bad-deploy").unlink()
+    click(page, "Replay dead letters")
+    assert [int(succeeds(shop, id)) for id in ids] == list(range(12))
+
+
+def test_a_queue_without_a_worker(shop, page):
+    id = shop.do("print(build_report.delay('2026-03'))")
+    backdate(shop, id, "created_at", "not_before")
+    go(page, "Overview")
+    page.locator(".attention").get_by_role("link", name="reports").click()
+    row = page.get_by_role("row", name="reports")
+    expect(row).to_contain_text("no worker")
+    expect(row).to_contain_text("-Q reports")
+    look(page, "queues")
+    row.get_by_role("link", name="1", exact=True).click()
+    click(page, id)
+    says(page, "no worker serves its queue reports")
+    shop.worker("-n reports@app-2 -Q reports -P threads -c 3")
+    assert succeeds(shop, id) == "2026-03"
+    go(page, "Workers")
+    comes_to_say(page, "0 of 3")
+    assert "no heartbeat" not in page.content()
+
+
+def test_a_task_that_hangs(shop, page):
+    shop.do("for _ in range(25): sync_stock.delay(0)")
+    count(shop, 25, "sync_stock", "done")
+    id = shop.do(f"print(sync_stock.delay({10 * PATIENCE}))")
+    count(shop, 1, "sync_stock", "running")
+    backdate(shop, id, "started_at")
+    go(page, "Overview")
+    expect(page.locator(".attention")).to_contain_text("shop.tasks.sync_stock")
+    go(page, "Workers")
+    says(page, "prefork", "1 of 2", "unusually long")
+    look(page, "workers")
+    click(page, "shop.tasks.sync_stock")
+    says(page, "It may hang")
+    look(page, "hang")
+    click(page, "Cancel")
+    says(page, "does not stop one that is running")
+    page.go_back()
+    click(page, "Terminate")
+    page.get_by_label("Reason").fill("The supplier never responds")
+    look(page, "terminate")
+    click(page, "Terminate")
+    count(shop, 1, "sync_stock", "cancelled")
+    comes_to_say(page, "The supplier never responds")
+    state = f"print(sync_stock.AsyncResult({id!r}).state)"
+    wait_until(lambda: shop.do(state) == "REVOKED")
+
+
+def test_beat_and_a_stored_schedule(shop, page):
+    shop.env = shop.env | {"BEAT": "1"}
+    beat = shop.start("-m celery -A mysite beat -l INFO", ready="Sending due task")
+    go(page, "Schedules")
+    wait_until(lambda: page.reload() and page.locator("#beat .state-done").count(), every=0.5)
+    beat.stop()
+    comes_to_say(page, "Beat is not running")
+    shop.do("User.objects.update(is_superuser=True)")
+    page.reload()
+    click(page, "Add a schedule")
+    page.get_by_label("Kind").select_option(label="shop.tasks.price_order")
+    typed = {
+        "Name": "prices",
+        "Every": "00:00:02",
+        "Arguments": '{"order_id": 31}',
+        "Reason": "New",
+    }
+    for label, text in typed.items():
+        page.get_by_label(label).fill(text)
+    click(page, "Save")
+    says(page, "Saved: prices")
+    look(page, "schedules")
+    wait_until(lambda: shop.do("print(Operation.objects.filter(result=310).exists())") == "True")
+
+
+@pytest.mark.parametrize("place", [0, 99], ids=["before", "after"])
+def test_cachalot_caches_the_projects_tables_but_not_ours(shop, place):
+    settings = f"from mysite.settings import *\nINSTALLED_APPS.insert({place}, 'cachalot')"
+    shop.append(f"cached{place}.py", settings)
+    code = f"""
+import psycopg
+before = Group.objects.count(), AuditEntry.objects.count()
+with psycopg.connect() as other:
+    other.execute("INSERT INTO auth_group (name) VALUES ('unseen {place}')")
+    other.execute('''INSERT INTO operations_auditentry (at, author_name, action, subject, reason)
+        VALUES (now(), '', '', '', '')''')
+print(Group.objects.count() - before[0], AuditEntry.objects.count() - before[1])
+"""
+    assert shop.manage("shell", f"--settings=cached{place}", "-v0", "-c", code) == "0 1\n"
