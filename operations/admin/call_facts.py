@@ -5,6 +5,7 @@ from typing import Any
 
 from django.utils import timezone
 
+from operations.admin import canvas
 from operations.admin.pages import local_text
 from operations.celery.calls.arguments import request_of
 from operations.celery.tasks.describing import HOW_TO_KEEP, Call, as_text
@@ -65,6 +66,7 @@ def call_facts(call: Call, *, sensitive: bool) -> dict[str, Any]:
         result = as_text(redact_value(operation.result)) if sensitive else ""
     return {
         "call": call,
+        "canvas": canvas.context(operation),
         "facts": [(name, value) for name, value in facts.items() if value],
         "traceback": traceback,
         "result": result,

@@ -20,7 +20,7 @@ from django.urls import URLPattern, path, reverse
 from django.utils.html import format_html
 from django.utils.text import Truncator
 
-from operations.admin import call_facts
+from operations.admin import call_facts, canvas
 from operations.admin.confirmation import author_of, confirm
 from operations.admin.pages import badge, relative, show, two_lines
 from operations.admin.read_only import COUNTED, ReadOnlyAdmin, SearchForm
@@ -87,6 +87,11 @@ class OperationAdmin(ReadOnlyAdmin):
         view = self.admin_site.admin_view
         return [
             path("<uuid:id>/signal/", view(signal_page), name="operations_operation_signal"),
+            path(
+                "<uuid:id>/cancel-canvas/",
+                view(canvas.cancel_page),
+                name="operations_operation_cancel_canvas",
+            ),
             path(
                 "<uuid:id>/terminate/", view(terminate_page), name="operations_operation_terminate"
             ),

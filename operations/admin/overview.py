@@ -19,7 +19,7 @@ from operations.admin.search import STATES, matching
 from operations.choices import State
 from operations.controls import hanging, queues, workers
 from operations.diagnostics.doctor import examine
-from operations.diagnostics.doctor.finding import RUNBOOK
+from operations.diagnostics.doctor.finding import RUNBOOK, Finding
 from operations.diagnostics.doctor.kinds import examine_kinds
 from operations.models import Operation, Overview, Queue, Worker
 
@@ -72,7 +72,7 @@ class OverviewAdmin(PageAdmin):
         if period not in PERIODS:
             return refuse(request, "period: Choose hour, day or week.")
         kinds = examine_kinds()
-        findings = [(one, _CHECKS[name]) for name, found in examine(_CHECKS) for one in found]
+        findings = [(one, _page_of(one, name)) for name, found in examine(_CHECKS) for one in found]
         findings += [
             (one, f"kindcontrol/{quote(kind.status.kind)}/change")
             for kind in kinds
@@ -104,6 +104,16 @@ class OverviewAdmin(PageAdmin):
         return show(request, self.admin_site, "runbook", title.lstrip("# "), html=html)
 
 
+def _page_of(finding: Finding, check: str) -> str:
+    """Where its details are, relative to the app's index."""
+    match finding.page:
+        case model, pk:
+            return f"{model}/{quote(pk)}/change"
+        case [model] if model != "overview":
+            return model
+    return _CHECKS[check]
+
+
 def _count(state: str, period: str) -> dict[str, str]:
     if state not in (State.DONE, State.FAILED, State.CANCELLED):
         period = ""  # what is unfinished counts however old it is
@@ -124,7 +134,6 @@ class WorkerAdmin(PageAdmin):
             "Workers",
             workers=[each for each in processes if each.is_worker],
             others=[each for each in processes if not each.is_worker],
-            shows_deployments=len({each.deployment for each in processes} - {""}) > 1,
             hanging={attempt.id for attempt in hanging.attempts()},
             how_to_start=workers.how_to_start(),
         )

@@ -18,6 +18,7 @@ from operations.controls import kind_names, value_search
 from operations.dead_letters.letter_filter import Instant, InvalidFilter, KindName
 from operations.kinds import registry
 from operations.models import IdempotencyRecord
+from operations.models.canvas_lookups import in_canvas, in_group
 from operations.models.operation import HAS_ENDED, IN_LINE, NOT_DONE
 
 #: Payloads have no index, so one search reads at most this many.
@@ -162,6 +163,8 @@ def _identified_by(text: str) -> Q:
         Q(pk__in=ids)
         | Q(owner__in=list(users._default_manager.filter(named).values_list("pk", flat=True)))
         | Q(request_id=text)
+        | in_canvas(text)
+        | in_group(text)
         | Q(HAS_ENDED, resource=text)
         | Q(state__in=OPEN, resource=text)
     )

@@ -12,7 +12,7 @@ from operations.controls import queues
 from operations.dependencies import registered
 from operations.kinds import Kind, UnknownKind, registry
 from operations.models import KindControl, Operation
-from operations.states import rates
+from operations.states import deployments, rates
 
 
 class Reason(NamedTuple):
@@ -27,6 +27,10 @@ class Reason(NamedTuple):
 
 def reasons(operation: Operation) -> list[Reason]:
     """Why a pending operation has not begun, at least one reason."""
+    if operation.deployment:
+        deployments.refresh()
+        if not deployments.is_ours(operation.deployment):
+            return [Reason(f"it belongs to another deployment, {operation.deployment}")]
     try:
         kind = registry.get(operation.kind)
     except UnknownKind:

@@ -18,7 +18,8 @@ from operations.choices import Category, LetterState, State
 from operations.controls import kind_names
 from operations.controls.users import find_user
 from operations.kinds import drf
-from operations.models import DeadLetter
+from operations.models import DeadLetter, Operation
+from operations.models.canvas_lookups import in_canvas
 
 #: Matches dead letters in every state.
 ANY_STATE = "any"
@@ -49,6 +50,7 @@ class LetterFilter:
     :param until: the time of arrival must be before it
     :param text: a part of the message, in any case
     :param group: the signature of a group
+    :param canvas: the root id of a chain, group or chord
     """
 
     id: tuple[int, ...] = ()
@@ -61,6 +63,7 @@ class LetterFilter:
     until: datetime | None = None
     text: str = ""
     group: str = ""
+    canvas: str = ""
 
     def letters(self) -> QuerySet[DeadLetter]:
         """The dead letters that match, in no order."""
@@ -79,6 +82,8 @@ class LetterFilter:
             found = found.filter(operation__owner=user.pk) if user else found.filter(pk=0)
             if self.state == LetterState.OPEN:  # implied, but lets an index skip their other work
                 found = found.filter(operation__state=State.DEAD)
+        if self.canvas:
+            found = found.filter(operation__in=Operation.objects.filter(in_canvas(self.canvas)))
         conditions = {
             "category": self.category,
             "kind": self.kind,
@@ -159,6 +164,9 @@ class FilterForm(forms.Form):
     )
     group = forms.CharField(
         max_length=64, required=False, help_text="Only the group with this signature."
+    )
+    canvas = forms.CharField(
+        max_length=255, required=False, help_text="Only the calls with this root id."
     )
     id = Ids(max_length=20_000, required=False, help_text="Only these, separated by commas.")
 

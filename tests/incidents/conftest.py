@@ -29,7 +29,7 @@ def shop(lab, tmp_path_factory):
         shop.env["DJANGO_SETTINGS_MODULE"] = "mysite.console"
         with open_shell(shop) as shell:
             shell(_OPERATOR)
-            address = f"127.0.0.1:{free_port()}"
+            address = f"127.0.0.1:{lab.port()}"
             shop.url = f"http://{address}/admin/"
             shop.start(
                 f"manage.py runserver {address} --insecure --noreload", url=f"{shop.url}login/"

@@ -1,4 +1,4 @@
-"""Five incidents in Chromium, in Django's own theme. ``$SCREENSHOTS`` takes a picture of each page."""
+"""Five incidents in Chromium, in Django's own theme. ``$SCREENSHOTS`` gets their pictures."""
 
 import pytest
 from playwright.sync_api import expect
@@ -65,7 +65,7 @@ def succeeds(shop, id):
 
 def backdate(shop, id, *columns):
     shop.do(
-        "import datetime\nthen = datetime.datetime.now(datetime.UTC) - datetime.timedelta(hours=3)\n"
+        "from datetime import *\nthen = datetime.now(UTC) - timedelta(hours=3)\n"
         f"Operation.objects.filter(pk={id!r}).update(**dict.fromkeys({columns}, then))"
     )
 
@@ -141,7 +141,7 @@ def test_a_queue_without_a_worker(shop, page):
     page.locator(".attention").get_by_role("link", name="reports").click()
     row = page.get_by_role("row", name="reports")
     expect(row).to_contain_text("no worker")
-    expect(row).to_contain_text("-Q reports")
+    expect(row).to_contain_text("--queues reports")
     look(page, "queues")
     row.get_by_role("link", name="1", exact=True).click()
     click(page, id)

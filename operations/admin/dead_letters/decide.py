@@ -16,6 +16,7 @@ from operations.admin.dead_letters import way_back
 from operations.admin.dead_letters.conditions import conditions
 from operations.admin.pages import refuse, show
 from operations.admin.reason_field import ReasonField
+from operations.celery.canvas import prospects
 from operations.choices import RunAction
 from operations.dead_letters import access, effects, letter_filter, replay_runs
 from operations.dead_letters.letter_filter import InvalidFilter, LetterFilter
@@ -103,6 +104,7 @@ def decide_page(request: HttpRequest) -> HttpResponse:
         preview=found,
         kinds=found.kinds.items(),
         on_discard=[(kind, effects.on_discard(kind)) for kind in found.kinds if kind],
+        prospects=prospects.after_replay(letters.letters()) if action == RunAction.REPLAY else (),
         skipped=found.skipped.items(),
         parents=[(way_back.address(request), "Dead letters")],
         conditions=conditions(letters.as_query()),

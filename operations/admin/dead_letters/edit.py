@@ -20,6 +20,7 @@ from operations.admin.dead_letters.decide import one_letter, redirect_to_run
 from operations.admin.pages import show
 from operations.admin.payload_field import PayloadField
 from operations.celery.calls import arguments
+from operations.celery.canvas import prospects
 from operations.celery.tasks import declaration, describing
 from operations.choices import LetterState, RunAction
 from operations.dead_letters import access, effects, payload_edit, replay_runs
@@ -73,6 +74,7 @@ def edit_page(request: HttpRequest, letter: int) -> HttpResponse:
         differences=_differences(found, old, payload or old),
         effects=effects.described(found.operation) if effects.are_unknown(found.operation) else "",
         shown=_digest(payload) if payload is not None else "",
+        prospects=prospects.after_replay(one_letter(letter).letters()),
         shown_name=SHOWN,
     )
 

@@ -41,7 +41,7 @@ class LetterSearchForm(FilterForm):
             raise InvalidFilter({"q": ["Use either q or text."]})
         text = data.pop("text", "")
         super().__init__({"state": LetterState.OPEN, **data, "q": text or data.get("q", "")})
-        for name in ("text", "group", "id"):
+        for name in ("text", "group", "canvas", "id"):
             self.fields[name].widget = forms.HiddenInput()
 
     def letter_filter(self) -> LetterFilter:

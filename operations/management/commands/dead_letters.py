@@ -12,6 +12,7 @@ from rest_framework.exceptions import ValidationError
 from locks.management.base import ReportCommand
 from operations.celery.calls import arguments
 from operations.celery.calls.message import MEMBERS
+from operations.celery.canvas import prospects
 from operations.celery.tasks import declaration
 from operations.celery.tasks.describing import Call
 from operations.choices import RunAction
@@ -211,6 +212,9 @@ class Command(ReportCommand):
             self.stdout.write(f"{found.with_effects} have had effects")
         if found.unknown_effects:
             self.stdout.write(f"{found.unknown_effects} are not atomic, and may have had effects")
+        if action == RunAction.REPLAY:
+            for sentence in prospects.after_replay(letters.letters()):
+                self.stdout.write(one_line(sentence))
         for reason, count in found.held.items():
             self.stdout.write(f"{count} would pause the run: {reason}")
         for reason, count in found.skipped.items():

@@ -10,6 +10,7 @@ from rest_framework.exceptions import ParseError
 
 from locks.management.base import ReportCommand
 from operations.celery import terminating
+from operations.celery.canvas import prospects
 from operations.celery.tasks.describing import Call
 from operations.choices import State
 from operations.controls.history import Event, find, history, links, local_log, stored_logs
@@ -95,6 +96,8 @@ class Command(ReportCommand):
         if call := Call.of(operation):
             self.stdout.write(one_line(f"Task id: {call.task_id}"))
             self.stdout.write(one_line(f"Arguments: {call.line}"))
+            for line in prospects.tree(operation):
+                self.stdout.write(one_line(line))
         for name, address in links(operation).items():
             self.stdout.write(f"{name}: {address}")
         self.stdout.write(f"Time zone: {timezone.get_current_timezone_name()}")

@@ -121,7 +121,7 @@ def test_the_secrets_of_an_operation_follow_the_same_rule(staff, broker):
         raise ValueError(f"Refused {password}")
 
     log_in.enqueue(SECRET)
-    testing.drain(raise_errors=False)
+    testing.drain(skip_waits=True)
     assert SECRET not in all_that_viewers_see(staff, DeadLetter.objects.get())
 
 

@@ -1,4 +1,4 @@
-from mysite.settings import *  # noqa: F403
+from mysite.settings import *
 from mysite.settings import INSTALLED_APPS
 
 needed = ["admin", "auth", "contenttypes", "sessions", "messages", "staticfiles"]
