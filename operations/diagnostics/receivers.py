@@ -2,6 +2,7 @@
 
 import hashlib
 import re
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -90,9 +91,10 @@ class Receiver:
         except ImportError:
             raise NotDelivered("a URL needs pip install 'sekali[notify]'") from None
         service = apprise.Apprise()
-        if not service.add([self.address]):
-            raise NotDelivered("Apprise does not accept this URL")
-        return service
+        with suppress(ValueError):  # which may quote the URL
+            if service.add([self.address]):
+                return service
+        raise NotDelivered("Apprise does not accept this URL")
 
 
 def receivers() -> list[Receiver]:

@@ -7,6 +7,7 @@ from operations.celery.beat import entries as beat
 from operations.controls import hanging, queues, workers
 from operations.controls.workers import Role
 from operations.diagnostics.exporter.sample import Sample, Samples
+from operations.kinds import registry
 from operations.observability import metrics
 from operations.schedules.overdue import overdue
 from operations.states import deployments
@@ -34,8 +35,9 @@ def consumers() -> Samples:
 
 def late_work() -> Samples:
     """What ``doctor`` would report about hanging tasks, schedules and deployments."""
-    for kind, count in Counter(each.kind for each in hanging.attempts()).items():
-        yield Sample(metrics.HANGING, count, (kind,))
+    hung = Counter(each.kind for each in hanging.attempts())
+    for kind in {*hung, *(kind.name for kind in registry.kinds())}:
+        yield Sample(metrics.HANGING, hung[kind], (kind,))
     entries = beat.entries()
     yield Sample(metrics.OVERDUE, len(overdue()) + sum(each.is_overdue for each in entries))
     yield Sample(metrics.BEAT_STOPPED, beat.is_stopped(entries))

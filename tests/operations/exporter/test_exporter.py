@@ -86,9 +86,12 @@ def test_a_source_that_is_down_hides_no_other(stack: Stack) -> None:
     url = stack.add_exporter()
     for server, sources in (
         (stack.lab.broker, {"broker"}),
-        (stack.lab.locks, {"leases", "dependencies", "processes", "workers"}),
+        (stack.lab.locks, {"leases", "dependencies", "processes"}),
         (stack.lab.cache, {"cache"}),
-        (stack.lab.postgres, {"backlog", "attempts", "dead_letters", "invalidations"}),
+        (
+            stack.lab.postgres,
+            {"backlog", "attempts", "dead_letters", "invalidations", "workers", "late_work"},
+        ),
     ):
         server.stop()
         scrape = Scrape(url)

@@ -131,6 +131,7 @@ def test_a_slow_receiver_holds_up_nothing_and_hears_once(
 
 
 @pytest.mark.full
+@pytest.mark.filterwarnings("ignore:.imghdr. is deprecated")  # which Apprise imports
 def test_a_url_that_was_down_hears_later_and_its_secret_shows_nowhere(
     mail_task, mailoutbox, settings, lab, caplog
 ):
