@@ -8,8 +8,11 @@ from django.utils.module_loading import import_string
 
 from locks.leases.forced_release import register_guard
 from operations.attempts.release import operation_is_running
+from operations.controls import needed_servers
 from operations.diagnostics import checks
-from sekali import project_checks, query_caches, unmigrated
+from operations.dispatch import duties
+from sekali import project_checks, query_caches, redis_use, unmigrated
+from sekali.conf import conf
 from sekali.discovery import discover
 
 
@@ -24,6 +27,9 @@ class OperationsApp(AppConfig):
         for check in project_checks.ALL:
             register(check, Tags.compatibility)
         register_guard(operation_is_running)
+        redis_use.decide_by(needed_servers.needs_redis)
+        if conf.SEKALI_NOTIFY:
+            duties.add("operations.diagnostics.notifications.rounds.start", every=10)
         unmigrated.connect(self)
         query_caches.exempt(self)
         _offer_short_accessor(self.get_model("ApiToken"))
