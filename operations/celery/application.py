@@ -9,7 +9,7 @@ from typing import Any
 from celery import Celery, signals
 
 from operations.celery.beat import on_beat_init
-from operations.celery.caller import hooks, left_out, revoking, sending
+from operations.celery.caller import groups, hooks, left_out, revoking, sending
 from operations.celery.calls import addresses
 from operations.celery.canvas import chords
 from operations.celery.child import claiming
@@ -121,13 +121,13 @@ def _send_task(
         return call(**options)  # a ``DurableTask`` that is not selected
     own = sending.take_own_options(options)
     sending.strip_ticket(options)
-    if not (why := left_out.why_without_store(app)):
+    if not (why := groups.once(left_out.why_without_store, app)):
         task = options.get("task_type") or discovery.find(app, name)
         why = _why_left_to_celery(app, task, kwargs, options)
     if why:
         left_out.refuse_key(name, own, why)
         return call(**options)
-    kind = declaration.kind_of(task)
+    kind = groups.once(declaration.kind_of, task)
     assert kind is not None
     return sending.send(task, kind, own, options, call)
 
@@ -137,16 +137,24 @@ def _why_left_to_celery(app: Any, task: Any, kwargs: Any, options: dict[str, Any
         task = discovery.find(app, kwargs["task"]["task"])  # the one that it calls
     if task is None:
         return "this project does not define the task"
-    if not (selection.is_relayed(task) and selection.is_durable(task)):
-        return "the task is left to Celery"
-    if app.conf.task_always_eager:
-        return "task_always_eager is set"
+    if why := groups.once(_why_not_selected, app, task):
+        return why
     given = options.get("connection") or getattr(options.get("producer"), "connection", None)
-    if given and _address(given) != _address(app.producer_pool.connections.connection):
+    if given and groups.once(_is_other_broker, app, given):
         return "it goes to another broker"
     if options.get("connection"):
         options["producer"] = app.amqp.Producer(options.pop("connection"), auto_declare=False)
     return ""
+
+
+def _why_not_selected(app: Any, task: Any) -> str:
+    if not (selection.is_relayed(task) and selection.is_durable(task)):
+        return "the task is left to Celery"
+    return "task_always_eager is set" if app.conf.task_always_eager else ""
+
+
+def _is_other_broker(app: Any, connection: Any) -> bool:
+    return _address(connection) != _address(app.producer_pool.connections.connection)
 
 
 def _address(connection: Any) -> tuple[Any, ...]:

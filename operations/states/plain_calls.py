@@ -16,6 +16,15 @@ from sekali.conf import conf
 COPIED = ["scope", "priority", "request_id", "traceparent", "captured"]
 COPIED += ["deployment", "queue", "canvas"]
 
+_TYPES = {
+    "id": "uuid",
+    "priority": "smallint",
+    **dict.fromkeys(("kind", "scope", "request_id", "traceparent", "captured"), "text"),
+    **dict.fromkeys(("deployment", "queue"), "text"),
+    **dict.fromkeys(("payload", "canvas"), "jsonb"),
+    **dict.fromkeys(("run_after", "start", "expires", "due"), "interval"),
+    **dict.fromkeys(("asleep", "send"), "boolean"),
+}
 #: An operator's control may refuse a call or hold it back, which ``acceptance`` decides.
 _INSERT = """
 INSERT INTO operations_operation
@@ -23,24 +32,34 @@ INSERT INTO operations_operation
      canvas, run_after, not_before, asleep, expires_at, sent_at, due_at, created_at,
      validated, payload_revision, resource, state, claimed_by, effects_began, attempts, losses,
      bugs, deferrals, version)
-SELECT id, kind, payload, scope, priority, request_id, traceparent, captured::jsonb, deployment,
-    queue, canvas, statement_timestamp() + run_after, statement_timestamp() + start, asleep,
-    statement_timestamp() + expires, CASE WHEN send THEN statement_timestamp() END,
-    statement_timestamp() + due, statement_timestamp(),
+SELECT {id}, {kind}, {payload}, {scope}, {priority}, {request_id}, {traceparent}, {captured}::jsonb,
+    {deployment}, {queue}, {canvas}, statement_timestamp() + {run_after},
+    statement_timestamp() + {start}, {asleep},
+    statement_timestamp() + {expires}, CASE WHEN {send} THEN statement_timestamp() END,
+    statement_timestamp() + {due}, statement_timestamp(),
     '', '1', '', 'pending', '', false, 0, 0, 0, 0, 1
-FROM jsonb_to_recordset(%(calls)s::jsonb) AS call (
-    id uuid, kind text, payload jsonb, scope text, priority smallint, request_id text,
-    traceparent text, captured text, deployment text, queue text, canvas jsonb,
-    run_after interval, start interval, asleep boolean, expires interval, send boolean, due interval
-)
-WHERE NOT EXISTS (
-    SELECT FROM operations_kindcontrol AS control WHERE control.kind = ANY(%(kinds)s::text[]) AND (
+{source} WHERE NOT EXISTS (
+    SELECT FROM operations_kindcontrol AS control WHERE control.kind = {kinds} AND (
         NOT accepting OR shed_until > statement_timestamp()
         OR rate IS NOT NULL OR max_running IS NOT NULL
     )
 )
 RETURNING created_at
 """
+_INSERT_ONE = _INSERT.format(
+    **{
+        name: f"%({name})s" + ("" if type == "text" else f"::{type}")
+        for name, type in _TYPES.items()
+    },
+    source="",
+    kinds="%(kind)s",
+)
+_RECORD = ", ".join(f"{name} {type}" for name, type in _TYPES.items())
+_INSERT_MANY = _INSERT.format(
+    **{name: name for name in _TYPES},
+    source=f"FROM jsonb_to_recordset(%(calls)s::jsonb) AS call ({_RECORD})",
+    kinds="ANY(%(kinds)s::text[])",
+)
 
 
 def accept(calls: Sequence[Row]) -> datetime | None:
@@ -49,8 +68,13 @@ def accept(calls: Sequence[Row]) -> datetime | None:
     :param calls: the columns of each, with those of :func:`times`
     :returns: the time of acceptance; None if a kind has a control, and nothing was inserted
     """
-    parameters = {"calls": json.dumps(calls), "kinds": array({call["kind"] for call in calls})}
-    rows = fetch_all(_INSERT, parameters, prepared=True)
+    if len(calls) == 1:
+        sql, values = _INSERT_ONE, dict.fromkeys(_TYPES) | calls[0]
+        values |= {name: json.dumps(values[name]) for name in ("payload", "canvas") if values[name]}
+    else:
+        kinds = array({call["kind"] for call in calls})
+        sql, values = _INSERT_MANY, {"calls": json.dumps(calls), "kinds": kinds}
+    rows = fetch_all(sql, values, prepared=True)
     return rows[0]["created_at"] if rows else None
 
 

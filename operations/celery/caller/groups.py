@@ -6,11 +6,11 @@ generator may rely on that. So the calls of a slow one are not held for long.
 
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 from operations.celery.caller import blocking, borrowing, inserting, outgoing
 from operations.celery.caller.storing import Call
@@ -18,6 +18,7 @@ from operations.database.dedicated import dedicated
 from operations.observability import logs
 
 log = logs.get_logger(__name__)
+T = TypeVar("T")
 
 #: The most calls, and about the most bytes of their bodies, that are held at once.
 MOST_CALLS, MOST_BYTES = 1_000, 4_000_000
@@ -37,6 +38,9 @@ class Group:
         self._bytes = 0
         self._timer: threading.Timer | None = None
         self._is_overdue = False
+        #: How many of the held calls the timer has stored.
+        self._stored = 0
+        self.answers: dict[tuple[Any, ...], Any] = {}
 
     def add(self, call: Call, producer: Any) -> None:
         if not call.can_be_held():
@@ -62,7 +66,10 @@ class Group:
             timer.cancel()
             timer.join()
             self._is_overdue = False
-        calls, self._held, self._bytes = self._held, [], 0
+        stored, calls = self._held[: self._stored], self._held[self._stored :]
+        self._held, self._stored, self._bytes = [], 0, 0
+        if stored:
+            blocking.query(partial(outgoing.hand_over, stored, producer))
         if calls:
             # As ``send_task()`` does, which may have returned by now.
             with calls[
@@ -77,6 +84,7 @@ class Group:
         try:
             with dedicated(), borrowing.connection_for(calls):
                 inserting.insert(calls, can_send=False)
+            self._stored = len(calls)
         except Exception as error:  # noqa: BLE001  (the caller tries again, and gets the error)
             log.warning(
                 "group_not_stored", extra={"task": calls[0].task.name, "reason": str(error)}
@@ -90,6 +98,15 @@ def current() -> Group | None:
     """None also on another thread, and in a transaction that the group's generator has begun."""
     group = _current.get()
     return group if group and group.place == borrowing.place() else None
+
+
+def once(question: Callable[..., T], *about: Any) -> T:
+    """Ask about the configuration only once for a whole group. Celery is slow to read it."""
+    group, key = _current.get(), (question, *about)
+    answers: dict[Any, T] = group.answers if group and group.place else {}
+    if key not in answers:
+        answers[key] = question(*about)
+    return answers[key]
 
 
 @contextmanager

@@ -15,6 +15,7 @@ from kombu.exceptions import KombuError
 from operations.celery.caller import borrowing, inserting, left_out
 from operations.celery.caller.storing import Call
 from operations.celery.calls import publishing, receipts, refusals
+from operations.celery.calls.message import Message
 from operations.celery.calls.publishing import Ticket
 from operations.celery.tasks import running
 from operations.database import DatabaseUnavailable, is_read_only
@@ -126,15 +127,21 @@ def _publish_all(app: Any, producer: Any, waiting: deque[Call]) -> None:
     is_batch = len(waiting) > 1 and getattr(producer, "supports_batch_publish", False)
     if is_batch:
         publishing.connect(producer)
+    declared: set[str] = set()
     with producer.batch() if is_batch else nullcontext():
         for call in waiting.copy():
-            _publish(app, producer, call)
+            message = call.message
+            if is_batch and message.queue in declared:  # it would copy the queue each time
+                message = replace(message, declare=[], queue="")
+            _publish(app, producer, call, message)
+            if call.ticket and message.queue:
+                declared.add(message.queue)
             if not is_batch:
                 waiting.popleft()
     waiting.clear()
 
 
-def _publish(app: Any, producer: Any, call: Call) -> None:
+def _publish(app: Any, producer: Any, call: Call, message: Message) -> None:
     sender = call.sender
     if subscription := sender.take_subscription():
         if isinstance(subscription.backend, RPCBackend):  # it uses the broker
@@ -142,7 +149,7 @@ def _publish(app: Any, producer: Any, call: Call) -> None:
         publishing.check_backend(subscription.backend)
         subscription.begin(producer)
     if ticket := _valid_ticket(call):
-        publishing.publish(app, producer, call.message, ticket)
+        publishing.publish(app, producer, message, ticket)
     elif call.introduces:
         receipts.introduce(app, producer, call.message, call.id)
     while sender.events:

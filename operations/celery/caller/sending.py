@@ -13,7 +13,7 @@ from celery.result import task_join_will_block
 from operations.celery.caller import blocking, groups, left_out, outgoing, storing
 from operations.celery.caller.sender import Sender, Subscription
 from operations.celery.caller.storing import Call, Fate
-from operations.celery.calls import publishing, routes
+from operations.celery.calls import addresses, publishing, routes
 from operations.celery.calls.message import OWN, Message
 from operations.celery.tasks import running
 from operations.database import DatabaseUnavailable
@@ -128,6 +128,9 @@ class StandIn:
         call = Call(
             self.task, self.kind, message, named, self.own, self.id, self._options, self.sender
         )
+        if self.kind.relayed:
+            call.submission.deployment = groups.once(addresses.deployment_of, self.app)
+            call.submission.queue = message.queue
         try:
             fate = call.prepare()
         except DatabaseUnavailable as error:

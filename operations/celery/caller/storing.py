@@ -91,9 +91,6 @@ class Call:
             priority=self._rank(),
             canvas=places.place_of(self.message.headers, self.options),
         )
-        if self.kind.relayed:
-            submission.deployment = addresses.deployment_of(self.task.app)
-            submission.queue = self.message.queue
         has_options = not self.kind.relayed or options_of(self.task).keys() - _HARMLESS
         has_own = any(value is not None for value in self.own.values())
         self.needs_row = bool(has_options or has_own or submission.captured or submission.scope)

@@ -56,6 +56,8 @@ def unpacked(data: Any) -> Any:
 
 def is_storable(data: Any, depth: int = 0) -> bool:
     match data:
+        case None | int():
+            return True
         case str():
             return "\0" not in data and (
                 data.isascii() or data.encode(errors="replace").decode() == data

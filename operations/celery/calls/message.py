@@ -72,7 +72,14 @@ class Message:
         message = cls(
             text, content_type, encoding, headers, options, queue, app.main or "", declare
         )
-        reprs = _reprs(app, *body[:2])
+        # Celery's own function is slow, and for most small arguments gives the same.
+        reprs = (
+            {"argsrepr": repr(body[0]), "kwargsrepr": repr(body[1])}
+            if len(text) < 500 and "json" in content_type
+            else {}
+        )
+        if not reprs or any(headers.get(name) != reprs[name] for name in reprs):
+            reprs = _reprs(app, *body[:2])
         message.default_reprs = tuple(name for name in reprs if headers.get(name) == reprs[name])
         return message
 
