@@ -11,6 +11,7 @@ from typing import Any, Generic, NamedTuple, TypeVar, cast, overload
 from asgiref.sync import sync_to_async
 from django.db import connection
 
+from operations import forks
 from operations.broker.after_commit import publish_on_commit
 from operations.choices import OPEN, State
 from operations.database import fetch_one, persistently
@@ -103,7 +104,8 @@ class Handle(Generic[R]):
 
         :raises OperationNotFound: it was rolled back or pruned
         """
-        row = persistently(lambda: fetch_one(_READ, {"id": self.id}))
+        with forks.avoiding_inherited():
+            row = persistently(lambda: fetch_one(_READ, {"id": self.id}))
         if row is None:
             raise OperationNotFound(f"There is no operation {self.id}.")
         self._row = row

@@ -102,8 +102,9 @@ class Call:
             payload["celery"][OWN]["canvas"] = submission.canvas["id"]
         submission.sent = self.named | payload
         if key := places.key_of_body(self.kind.name):
+            self._continues_run = "body_of" in (submission.canvas or ())
+            self.is_follow_up = self._continues_run or not submission.key
             submission.key = submission.key or key
-            self.is_follow_up = self._continues_run = True
         fate, run = Fate.NEW_OPERATION, running.current.get()
         if run and _is_retry(run, self.message.headers):
             fate = self._as_retry(run, payload)
