@@ -1,0 +1,162 @@
+"""Each queue is judged by itself, when it refuses a message and when it has lost one."""
+
+import time
+from datetime import timedelta
+from unittest import mock
+
+import pytest
+from celery import group
+from django.db import transaction
+from django.db.models.functions import Now
+from kombu import Queue
+from kombu.transport.redis import Transport
+
+from operations.celery.calls import deadline, publishing, receipts
+from operations.celery.dispatcher import dispatching, lost_calls
+from operations.diagnostics.doctor.examination import examine
+from operations.models import DeadLetter, Operation
+from tests.lab.closed_port import CLOSED_PORT
+from tests.lab.proxy import Proxy
+from tests.lab.waiting import wait_until
+from tests.operations.broker.conftest import rabbit_server
+from tests.operations.celery_tasks.test_make_durable import app, echo, make_overdue, resend, take
+
+__all__ = ["app", "echo", "rabbit_server"]
+
+
+def receive(app, message):
+    receipts.note(publishing.Ticket.read(message.headers))
+    receipts.write(app)
+
+
+def ids(messages):
+    return [each.headers["id"] for each in messages]
+
+
+@pytest.mark.parametrize("columns", [{}, {"queue": None, "deployment": None}], ids=["new", "0.5"])
+def test_a_lost_call_is_found_behind_the_backlog_of_another_queue(app, echo, columns):
+    group(echo.s().set(queue="slow") for _ in range(250)).delay()
+    lost = echo.delay()
+    take(app)
+    make_overdue()
+    Operation.objects.filter(queue="celery").update(due_at=Now())
+    Operation.objects.update(**columns)
+    assert resend() + resend() == 1
+    assert ids(take(app)) == [lost.id]
+
+
+@pytest.mark.parametrize(("driver", "resent"), [("redis", 1), ("sqs", 0)])
+def test_only_an_ordered_queue_shows_a_loss_by_overtaking(app, echo, driver, resent):
+    echo.delay()
+    make_overdue()
+    echo.delay()
+    receive(app, take(app)[1])
+    app.send_task("of.another.project")
+    with mock.patch.object(Transport, "driver_type", driver):
+        assert resend() + resend() == resent
+
+
+def test_what_was_sent_before_a_commit_overtakes_nothing(app, echo):
+    echo.delay("sent during the transaction")
+    receive(app, take(app)[0])
+    Operation.objects.update(kind="celery:claimed")
+    echo.delay()
+    make_overdue()  # it was stored before the other one
+    assert resend() + resend() == 0
+
+
+@pytest.mark.parametrize("search_first", [True, False])
+def test_a_long_transaction_gives_one_message_for_each_call(app, echo, monkeypatch, search_first):
+    messages = []
+
+    def search():
+        messages.extend(take(app))
+        resend()
+
+    with transaction.atomic():
+        if search_first:
+            transaction.on_commit(search)
+        results = [echo.delay()]
+        transaction.on_commit(search)
+        results += [echo.delay() for _ in range(3)]
+        Operation.objects.update(due_at=Now())
+        monkeypatch.setattr(deadline, "time", mock.Mock(monotonic=lambda: time.monotonic() + 600))
+    assert ids(messages + take(app)) == [each.id for each in results]
+
+
+@pytest.mark.parametrize("options", [{"DelaySeconds": 60}, {"headers": {"x-delay": 60_000}}])
+def test_a_message_that_the_broker_delays_is_not_lost_meanwhile(app, echo, options):
+    echo.apply_async(**options)
+    take(app)
+    make_overdue()
+    assert resend() + resend() == 0
+    Operation.objects.update(sent_at=Now() - timedelta(seconds=71), due_at=Now())
+    assert resend() == 1
+
+
+def test_a_call_that_nobody_claims_becomes_a_dead_letter(app, echo):
+    echo.delay()
+    for _ in range(lost_calls.MOST_UNCLAIMED):
+        assert len(take(app)) == 1
+        make_overdue()
+        resend()
+    assert take(app) == []
+    assert DeadLetter.objects.get().error_type == "NeverClaimed"
+
+
+def test_a_refusing_queue_holds_up_no_other(app, echo, broker, settings, monkeypatch):
+    monkeypatch.setattr(dispatching, "BATCH", 2)
+    settings.SEKALI_PUBLISH_PAUSE = 600
+    with broker.client() as client:
+        client.set("taken", "no list")
+    for _ in range(3):
+        echo.apply_async(queue="taken")
+    other = echo.delay()
+    assert ids(take(app)) == [other.id]
+    Operation.objects.update(sent_at=None, due_at=Now())
+    publishing._paused_until.clear()
+    for _ in range(2):
+        dispatching.step()
+    assert ids(take(app)) == [other.id]
+    assert Operation.objects.filter(state="pending", sent_at=None).count() == 3
+
+
+@pytest.mark.full
+def test_a_queue_that_rabbitmq_will_never_declare(app, echo, rabbit_server):
+    rabbit_server.recover()
+    app.conf.broker_url = rabbit_server.url
+    queues = [Queue(name, routing_key=name) for name in ("differs", "sound")]
+    app.conf.task_queues = queues
+    with rabbit_server.connect() as connection:
+        connection.channel().queue_declare("differs", durable=True, arguments={"x-max-length": 9})
+    with pytest.raises(Exception, match="PRECONDITION_FAILED"):
+        echo.apply_async(queue="differs")
+    _, sound = (echo.apply_async(queue=queue.name, countdown=600) for queue in queues)
+    Operation.objects.update(asleep=False, not_before=Now(), due_at=Now())
+    dispatching.step()
+    assert "PRECONDITION_FAILED" in DeadLetter.objects.get().message
+    for _ in range(lost_calls.MOST_UNCLAIMED + 1):  # it has no consumer that could have run it
+        assert ids(wait_until(lambda: take(app, "sound"))) == [sound.id]
+        Operation.objects.filter(state="pending").update(due_at=Now())
+        resend()
+
+
+@pytest.mark.parametrize(
+    "server", ["broker", pytest.param("rabbit_server", marks=pytest.mark.full)]
+)
+def test_a_caller_fails_over_when_its_node_dies(request, app, echo, server):
+    url = request.getfixturevalue(server).url
+    with Proxy(url) as first, Proxy(url) as second:
+        app.conf.broker_url = [first.url, second.url, url]
+        app.conf.broker_transport_options = {"confirm_publish": True}
+        results = [echo.apply_async(queue="cluster")]
+    results.append(echo.apply_async(queue="cluster"))
+    app.conf.broker_url = url
+    assert ids(take(app, "cluster")) == [each.id for each in results]
+
+
+def test_doctor_names_the_projects_broker_when_it_is_down(app):
+    app.conf.broker_url = f"redis://:secret@127.0.0.1:{CLOSED_PORT}/0"
+    ((_, (finding,)),) = examine(["broker"])
+    assert f"redis://localhost:{CLOSED_PORT}/0" in finding.problem
+    assert "secret" not in finding.problem
