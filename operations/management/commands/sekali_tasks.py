@@ -17,6 +17,7 @@ from operations.celery.tasks import differences, discovery, selection
 from operations.choices import State
 from operations.controls import audit
 from operations.dead_letters import interventions
+from operations.management import finding
 from operations.management.author import add_author_arguments, author_of
 from operations.models import Operation
 from operations.observability.durations import local
@@ -48,7 +49,8 @@ class Command(ReportCommand):
             "deployment's name.",
         )
         parser.add_argument("--id", metavar="TASK_ID", help="Only the calls with this task id.")
-        parser.add_argument("--limit", type=int, default=100, help="How many calls to list.")
+        finding.add_arguments(parser)
+        parser.set_defaults(limit=100)
         parser.add_argument("--json", action="store_true", help="Write JSON.")
         add_author_arguments(parser, reason_required=False)
 
@@ -62,6 +64,8 @@ class Command(ReportCommand):
             self._cancel(options)
         elif action == "waiting":
             self._list_calls(options)
+        elif action == "find":
+            finding.write(self, options["pattern"], options)
         elif action == "adopt":
             self._adopt(options)
         else:
