@@ -16,7 +16,7 @@ from operations.controls import audit, kind_names
 from operations.errors import BadPayload, NotAccepting, NotReady, QuotaUsedUp, UnknownKind
 from operations.kinds import registry
 from operations.models import Operation, Schedule, StoredSchedule
-from operations.schedules import declared, stored, ticks
+from operations.schedules import declared, overdue, stored, ticks
 
 CONTROL = "operations.change_schedule"
 DELETE = "operations.delete_storedschedule"
@@ -24,7 +24,9 @@ ACTIONS = ("pause", "resume", "run_now")
 
 
 def status_of(row: Schedule | StoredSchedule) -> str:
-    state = badge("paused" if row.paused else "active")
+    state = badge(
+        "paused" if row.paused else "overdue" if getattr(row, "is_overdue", False) else "active"
+    )
     if isinstance(row, Schedule):
         return state
     if registry.find(row.kind) is None:
@@ -36,8 +38,9 @@ class ScheduleColumns:
     def annotate_page(self, rows: list[Any]) -> None:
         last = Operation.objects.filter(pk__in=[row.last_operation for row in rows])
         states = dict(last.values_list("pk", "state"))
+        late = overdue.overdue()
         for row in rows:
-            row.last_state = states.get(row.last_operation)
+            row.last_state, row.is_overdue = states.get(row.last_operation), row.name in late
 
     @admin.display(description="Name and kind")
     def schedule(self, row: Any) -> str:

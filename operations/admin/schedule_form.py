@@ -16,7 +16,8 @@ from operations.admin.late_form import LateForm
 from operations.admin.payload_field import PayloadField
 from operations.admin.reason_field import ReasonField
 from operations.celery.calls import arguments as task_arguments
-from operations.celery.calls.message import MEMBERS
+from operations.celery.calls import codec
+from operations.celery.calls.message import MEMBERS, OWN
 from operations.celery.tasks import declaration
 from operations.controls import kind_names
 from operations.controls.users import find_user
@@ -146,7 +147,10 @@ class ScheduleForm(LateForm, forms.Form):
 
     def _call_of(self, task: Any, kind: Kind, named: dict[str, Any]) -> dict[str, Any]:
         """The payload of a Celery task. Release 0.5 took only a whole one, which still works."""
-        old = {"args": [], "kwargs": {}, "celery": {"task": task.name, "delivery_info": {}}}
+        request: dict[str, Any] = {"task": task.name, "delivery_info": {}}
+        if not codec.is_json(task.serializer):
+            request[OWN] = {"format": list(codec.format_of("json"))}
+        old = {"args": [], "kwargs": {}, "celery": request}
         if self.row and self.row.kind == kind.name:
             old = self.row.payload
         new = named if named.keys() >= set(MEMBERS) else task_arguments.replaced(task, old, named)

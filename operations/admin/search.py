@@ -171,6 +171,7 @@ def _identified_by(text: str) -> Q:
 
 
 def _in_queue(name: str) -> Q:
-    """Release 0.5 kept a call's queue only in its payload. An operation has that of its kind."""
-    kinds = [kind.name for kind in registry.pulled_kinds() if kind.queue == name]
-    return Q(queue=name) | Q(queue=None, payload__celery__sekali__queue=name) | Q(kind__in=kinds)
+    """Release 0.5 kept a call's queue only in its payload. The default is that of the kind."""
+    kinds = [kind.name for kind in registry.kinds() if kind.queue == name]
+    of_kind = Q(kind__in=kinds, payload__celery__sekali__queue__isnull=True)
+    return Q(queue=name) | Q(Q(payload__celery__sekali__queue=name) | of_kind, queue=None)

@@ -140,10 +140,12 @@ def _attempts(attempts: list[Attempt]) -> Iterator[Row]:
         if attempt.next_delay and following:
             due = end + timedelta(seconds=attempt.next_delay)
             idle.append((end, min(due, following.started_at), "waiting"))
+        batch = (attempt.details or {}).get("batch", {})
         details = {
             "held_back": held if (held := (queued - ready).total_seconds()) >= LEAST_HELD else None,
             "queued": (start - queued).total_seconds() or None,
             "worker": attempt.worker,
+            "in_a_batch_of": batch.get("size"),
             **history.ending_of(attempt),
             "invalidated": ", ".join(keys),
         }
@@ -156,6 +158,8 @@ def _attempts(attempts: list[Attempt]) -> Iterator[Row]:
             outcome=attempt.outcome,
             details=history.as_texts(details),
             error=error,
+            # The first item of a batch has the handler's log.
+            address=address(Operation(pk=batch["first"])) if batch else "",
             idle=idle,
             is_work=True,
         )

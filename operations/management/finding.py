@@ -14,7 +14,7 @@ from operations.observability.durations import local
 from operations.observability.stored_text import storable
 from sekali.one_line import one_line
 
-LIMIT = 50
+LIMIT = 100
 
 
 def add_arguments(parser: ArgumentParser) -> None:

@@ -39,4 +39,4 @@ def new_context(browser: Browser) -> BrowserContext:
 def picture(page: Page, name: str) -> None:
     """Save a screenshot, if the variable ``SCREENSHOTS`` names a directory for it."""
     if directory := os.environ.get("SCREENSHOTS"):
-        page.screenshot(path=f"{directory}/{name}.png", full_page=True)
+        page.screenshot(path=f"{directory}/{name}.png", full_page=True, animations="disabled")

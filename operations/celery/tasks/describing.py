@@ -11,12 +11,14 @@ from operations.celery.calls import arguments, message
 from operations.celery.tasks import declaration, selection
 from operations.choices import State
 from operations.controls import kind_names
-from operations.kinds.invocation import for_viewers
+from operations.kinds import registry
 from operations.models import Operation
-from operations.observability.redaction import HIDDEN
+from operations.observability.redaction import HIDDEN, redact_value
 from operations.observability.stored_text import storable
 
 HOW_TO_KEEP = "make_durable(app, keep_arguments=timedelta(days=7))"
+#: Characters that are read of one text. A list would otherwise search megabytes for secrets.
+_LONGEST = 10_000
 
 
 @dataclass
@@ -34,7 +36,10 @@ class Call:
 
     @property
     def task_id(self) -> str:
-        return str(arguments.request_of(self.operation.payload).get("id") or self.operation.pk)
+        return str(
+            arguments.request_of(self.operation.payload).get("id")
+            or message.task_id_of(self.operation.pk)
+        )
 
     @property
     def is_erased(self) -> bool:
@@ -45,7 +50,10 @@ class Call:
     @cached_property
     def named(self) -> dict[str, Any] | None:
         """Its arguments by name; None if they are erased, or can only be hidden as a whole."""
-        return None if self.is_erased else visible(self.operation.kind, self.operation.payload)
+        kind, task = registry.find(self.operation.kind), declaration.tasks.get(self.operation.kind)
+        if self.is_erased or not (task and kind and kind.shown):
+            return None
+        return arguments.by_name(task, redact_value(kind.shown(self.operation.payload), _LONGEST))
 
     @property
     def texts(self) -> list[tuple[str, str]]:
@@ -57,12 +65,6 @@ class Call:
         if self.named is None:
             return "(erased)" if self.is_erased else HIDDEN
         return ", ".join(f"{name}={text}" for name, text in self.texts)
-
-
-def visible(kind: str, payload: dict[str, Any]) -> dict[str, Any] | None:
-    """The arguments by name, as a viewer sees them."""
-    task = declaration.tasks.get(kind)
-    return arguments.by_name(task, for_viewers(kind, payload)) if task else None
 
 
 def as_text(value: Any) -> str:

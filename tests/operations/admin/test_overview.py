@@ -82,8 +82,8 @@ def test_a_kind_is_healthy_only_when_it_is(supplier_fails):
 
 def test_the_pages_work_without_redis(chief, locks):
     locks.kill()
-    assert "Cannot check workers" in read(chief, f"{ADMIN}overview/")
-    assert "Cannot read the heartbeats" in read(chief, f"{ADMIN}worker/")
+    assert "No sekali_worker is running" in read(chief, f"{ADMIN}overview/")
+    assert "No worker is running" in read(chief, f"{ADMIN}worker/")
 
 
 def test_workers_show_their_queues_and_current_work(chief):
@@ -91,6 +91,7 @@ def test_workers_show_their_queues_and_current_work(chief):
     for name, id in ids.items():
         claim(id)
         Operation.objects.filter(pk=id).update(claimed_by=f"{name}/7")
+    Operation.objects.filter(pk=ids["gone@host"]).update(due_at=Now() - timedelta(minutes=1))
     announce("alive@host", ["mail", "reports"])
     alive, gone = read(chief, f"{ADMIN}worker/").split("gone@host")
     assert all(text in alive for text in ("mail, reports", str(ids["alive@host"])))
@@ -98,7 +99,7 @@ def test_workers_show_their_queues_and_current_work(chief):
 
 
 def test_the_processes_of_a_worker_on_threads_are_one_row(chief, monkeypatch):
-    monkeypatch.setattr("operations.admin.overview.WORK_SHOWN", 1)
+    monkeypatch.setattr("operations.controls.workers.TASKS_SHOWN", 1)
     announce("forks@host", ["mail"], Capacity(4, 8))
     for name in ("waits-1@host", "waits-2@host"):
         announce(name, ["mail"], Capacity(50, 12, part_of="waits@host"))
@@ -106,7 +107,7 @@ def test_the_processes_of_a_worker_on_threads_are_one_row(chief, monkeypatch):
         Operation.objects.filter(pk=id).update(claimed_by=f"{name}/7")
     forks, threads = read(chief, f"{ADMIN}worker/").split("waits@host")
     assert all(text in forks for text in ("4 processes", "0 of 4"))
-    expected = ("50 threads in each of: waits-1@host, waits-2@host", "2 of 100", "and 1 more")
+    expected = ("100 threads in waits-1@host, waits-2@host", "2 of 100", "and 1 more")
     assert all(text in threads for text in expected)
     assert "no heartbeat" not in threads
 
