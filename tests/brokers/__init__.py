@@ -1,0 +1,1 @@
+"""Deployments, queues and brokers with real workers, beside plain Celery as the control."""

@@ -1,0 +1,117 @@
+import json
+import re
+import sys
+from contextlib import ExitStack
+from itertools import count
+
+import psycopg
+import pytest
+
+from deploy.local import TREE
+from tests.host.installation import Project
+from tests.lab.waiting import wait_until
+from tests.operations.broker.conftest import rabbit_server
+
+__all__ = ["rabbit_server"]
+
+SERVICE = "tests.brokers.service"
+ENVIRONMENT = {
+    "DJANGO_SETTINGS_MODULE": f"{SERVICE}.settings",
+    "PYTHONPATH": str(TREE),
+    "C_FORCE_ROOT": "1",
+    "SEKALI_DISPATCH_INTERVAL": "0.1",
+    "SEKALI_LOST_MESSAGE_INTERVAL": "0.2",
+    "AWS_ACCESS_KEY_ID": "testing",
+    "AWS_SECRET_ACCESS_KEY": "testing",
+    "AWS_EC2_METADATA_DISABLED": "true",
+    "AWS_CONFIG_FILE": "/dev/null",
+    "AWS_SHARED_CREDENTIALS_FILE": "/dev/null",
+}
+
+
+class Service(Project):
+    """One deployment of ``service``. All those of a test note their runs in one file."""
+
+    def __init__(self, lab, path, database, options):
+        path.mkdir()
+        ports = re.findall(r"127\.0\.0\.1:(\d+)", f"{database} {options}")
+        options |= {"name": path.name, "directory": str(path.parent), "ports": [*map(int, ports)]}
+        super().__init__(
+            lab, sys.executable, path, database, **ENVIRONMENT, SERVICE=json.dumps(options)
+        )
+        self.database = database
+
+    def allow(self, port):
+        """Let it connect to a server of the test that its settings do not name."""
+        options = json.loads(self.env["SERVICE"])
+        self.env["SERVICE"] = json.dumps(options | {"ports": [*options["ports"], port]})
+
+    def worker(self, options="-P solo"):
+        command = f"-m celery -A {SERVICE} worker -l INFO --without-mingle --without-gossip"
+        return self.start(f"{command} -n {self.path.name}@test {options}", ready=" ready.")
+
+    def manage(self, *arguments):
+        return self.run("-m", "django", *arguments)
+
+    def call(self, *lines):
+        """Run Python among the names of the service, and return the words that it has printed."""
+        start = f"import django; django.setup(); from {SERVICE} import *"
+        return self.run("-c", "\n".join([start, *lines])).split()
+
+    def runs(self, at_least=0):
+        """Which service has run which call."""
+        wait_until(lambda: len(read(self.path.parent / "runs")) >= at_least)
+        return sorted(read(self.path.parent / "runs"))
+
+    def column(self, sql):
+        with psycopg.connect(self.database) as session:
+            return [value for (value,) in session.execute(sql)]
+
+    def dead_letters(self):
+        return self.column("SELECT error_type || ': ' || message FROM operations_deadletter")
+
+
+def read(path):
+    lines = path.read_text().splitlines() if path.exists() else []
+    return [tuple(json.loads(line)) for line in lines]
+
+
+@pytest.fixture(params=[pytest.param(False, id="plain"), pytest.param(True, id="durable")])
+def is_durable(request):
+    return request.param
+
+
+@pytest.fixture
+def new_service(lab, postgres, migrated_template, tmp_path, is_durable):
+    """Makes a service, by default with a new database. Other keywords are Celery's settings."""
+    numbers = count()
+    with ExitStack() as stack:
+
+        def make(name, broker_url, *, database=None, task="note", apps=(), **celery):
+            database = database or postgres.create(f"service_{next(numbers)}", migrated_template)
+            options = {"is_durable": is_durable, "task": task, "apps": apps}
+            options["celery"] = {"broker_url": broker_url, **celery}
+            service = stack.enter_context(Service(lab, tmp_path / name, database, options))
+            stack.callback(lambda: print(*(each.output()[-4000:] for each in service.started)))  # noqa: T201
+            return service
+
+        yield make
+    assert read(tmp_path / "refused") == []
+
+
+@pytest.fixture
+def rabbit(rabbit_server):
+    rabbit_server.recover()
+    with rabbit_server.connect() as connection:
+        for queue in ("celery", "full"):
+            connection.channel().queue_delete(queue)
+    return rabbit_server
+
+
+@pytest.fixture(scope="module")
+def sqs(lab, tmp_path_factory):
+    """The host and port of moto, which stands in for SQS."""
+    port, path = lab.port(), tmp_path_factory.mktemp("moto")
+    with Project(lab, sys.executable, path, lab.postgres.url, **ENVIRONMENT) as project:
+        project.start(f"-m moto.server -H 127.0.0.1 -p {port}", ready="Running on")
+        yield f"127.0.0.1:{port}"

@@ -1,0 +1,11 @@
+import os
+
+from tests.brokers.service import OPTIONS
+
+SECRET_KEY = "only for the tests of brokers"
+INSTALLED_APPS = ["django.contrib.auth", "django.contrib.contenttypes", *OPTIONS["apps"]]
+DATABASES = {
+    "default": {"ENGINE": "django.db.backends.postgresql", "NAME": os.environ["PGDATABASE"]}
+}
+if OPTIONS["is_durable"]:
+    INSTALLED_APPS += ["operations", "locks"]
