@@ -151,8 +151,10 @@ class Search:
         )
 
     def _unclaimed(self, call: _Call) -> int:
-        """Nobody has taken a message from a queue that nobody reads."""
-        return int(call.row["unclaimed"] or 0) + self._queues[call.app, call.queue].may_be_read
+        """A message does not count if it may only have moved on to another queue or broker."""
+        is_one_broker = call.app.conf.broker_read_url == call.app.conf.broker_write_url
+        was_taken = is_one_broker and self._queues[call.app, call.queue].may_be_read
+        return int(call.row["unclaimed"] or 0) + bool(was_taken)
 
     def _mark(self, calls: list[_Call]) -> list[uuid.UUID]:
         columns = {

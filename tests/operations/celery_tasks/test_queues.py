@@ -104,6 +104,15 @@ def test_a_call_that_nobody_claims_becomes_a_dead_letter(app, echo):
     assert DeadLetter.objects.get().error_type == "NeverClaimed"
 
 
+def test_a_call_that_may_wait_in_the_workers_own_broker_is_not_given_up(app, echo):
+    app.conf.broker_read_url = f"redis://127.0.0.1:{CLOSED_PORT}"
+    echo.delay()
+    take(app)
+    make_overdue()
+    Operation.objects.update(unclaimed=lost_calls.MOST_UNCLAIMED - 1)
+    assert resend() == 1
+
+
 def test_a_refusing_queue_holds_up_no_other(app, echo, broker, settings, monkeypatch):
     monkeypatch.setattr(dispatching, "BATCH", 2)
     settings.SEKALI_PUBLISH_PAUSE = 600
