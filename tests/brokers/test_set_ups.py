@@ -15,7 +15,7 @@ pytestmark = pytest.mark.full
 
 CALLS = (
     "note.delay('at once')",
-    "note.apply_async(['delayed'], countdown=0.5)",
+    "note.apply_async(['delayed'], countdown=1)",
     "note.delay('retried', retries=1)",
 )
 RUNS = [("shop", "at once"), ("shop", "delayed"), ("shop", "retried")]
@@ -126,19 +126,17 @@ def test_sentinel(new_service, lab):
 
 @pytest.mark.release
 def test_quorum_queues(new_service, rabbit):
-    rabbit.wipe()
     shop = new_service(
         "shop",
         rabbit.url,
+        task_default_queue="replicated",
         task_default_queue_type="quorum",
         task_default_exchange_type="topic",
         broker_transport_options={"confirm_publish": True},
     )
-    worker = shop.worker()
+    shop.worker()
     shop.call(*CALLS)
     assert shop.runs(3) == RUNS
-    worker.discard()
-    rabbit.wipe()
 
 
 @pytest.mark.release

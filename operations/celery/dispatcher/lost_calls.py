@@ -97,6 +97,8 @@ class _Call(NamedTuple):
         request = running.next_call({"celery": first}, row["note"])["celery"]
         own, route = request.get(OWN) or {}, request.get("delivery_info") or {}
         task, queue = declaration.tasks[row["kind"]], own.get("queue", route.get("routing_key", ""))
+        if usual := publisher.missing_route(task, queue, route):
+            queue, route = usual["routing_key"], usual
         app = publisher.app_of(task, own.get("app", ""), row["deployment"])
         line = publishing.line_of(queue, route.get("priority"))
         held = _delay_in_broker(request, own.get("options", {}))

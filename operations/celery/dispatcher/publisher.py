@@ -5,7 +5,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack
 from typing import Any
 
-from operations.celery.calls import addresses, connections, publishing, refusals
+from operations.celery.calls import addresses, connections, publishing, refusals, routes
 from operations.celery.calls.message import Message
 from operations.celery.calls.publishing import Ticket
 from operations.celery.tasks import declaration, running, selection
@@ -139,6 +139,8 @@ def _give_up(id: uuid.UUID, task: str, error_type: str, why: str) -> None:
 def message_of(task: Any, row: Row, *, is_resent: bool) -> tuple[Message, Ticket]:
     message = Message.stored(task, running.next_call(row["payload"], row["note"]))
     message.headers.setdefault("id", task_id_of(row["id"]))
+    if route := missing_route(task, message.queue, message.options):
+        message.queue, message.options = route["routing_key"], message.options | route
     return message, Ticket(
         row["id"],
         sent=row["sent_at"].timestamp(),
@@ -149,6 +151,13 @@ def message_of(task: Any, row: Row, *, is_resent: bool) -> tuple[Message, Ticket
         kind=row["kind"],
         deployment=row["deployment"] or "",
     )
+
+
+def missing_route(task: Any, queue: str, route: dict[str, Any]) -> dict[str, Any]:
+    """The task's own route if the call has none, as that of a stored schedule. Otherwise empty."""
+    if queue or route.get("exchange"):
+        return {}
+    return {"exchange": "", "routing_key": routes.own_queue(task), "priority": task.priority}
 
 
 def app_of(task: Any, name: str, deployment: str | None) -> Any:

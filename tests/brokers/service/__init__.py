@@ -37,7 +37,7 @@ app.conf.update(OPTIONS["celery"])
 @app.task(name=OPTIONS["task"], bind=True)
 def note(self, text, _padding="", *, retries=0):
     if self.request.retries < retries:
-        raise self.retry(countdown=0.1)
+        raise self.retry(countdown=1)
     _append("runs", OPTIONS["name"], text)
     return text
 

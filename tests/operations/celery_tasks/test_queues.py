@@ -94,6 +94,17 @@ def test_a_message_that_the_broker_delays_is_not_lost_meanwhile(app, echo, optio
     assert resend() == 1
 
 
+def test_a_call_without_a_route_takes_that_of_its_task(app, echo):
+    app.conf.task_routes = {"echo": {"queue": "reports"}}
+    echo.apply_async(queue="other")
+    of_schedule = {"args": [], "kwargs": {}, "celery": {"task": "echo", "delivery_info": {}}}
+    Operation.objects.update(payload=of_schedule, queue=None, sent_at=None, due_at=Now())
+    dispatching.step()
+    make_overdue()
+    assert resend() == 0
+    assert len(take(app, "reports")) == resend() == 1
+
+
 def test_a_call_that_nobody_claims_becomes_a_dead_letter(app, echo):
     echo.delay()
     for _ in range(lost_calls.MOST_UNCLAIMED):
