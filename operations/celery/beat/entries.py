@@ -81,7 +81,16 @@ def describe(schedule: Any) -> str:
     schedule = schedules.maybe_schedule(schedule)
     if type(schedule) is schedules.schedule:
         return f"every {_interval(schedule.seconds)}"
-    return " ".join(repr(schedule).strip("<>").removeprefix("crontab:").split("(m/h/")[0].split())
+    if isinstance(schedule, schedules.crontab):
+        # As they were written. The repr() of django-celery-beat's class has them in another order.
+        minute, hour, weekday, day, month = schedules.crontab.__reduce__(schedule)[1][:5]
+        zone = [] if str(schedule.tz) == "UTC" else [f"({schedule.tz})"]
+        return " ".join([*map(_cron_field, (minute, hour, day, month, weekday)), *zone])
+    return repr(schedule).strip("<>")
+
+
+def _cron_field(given: Any) -> str:
+    return str(given) if isinstance(given, str | int) else ",".join(map(str, sorted(given)))
 
 
 def _interval(seconds: float) -> str:
