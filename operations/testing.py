@@ -87,7 +87,8 @@ def drain(
     """Run every operation that is due, and those they enqueue, through the worker's own code.
 
     An exception in a handler is not raised here. It leads to a retry or a dead letter, as it does
-    in a worker. Rates do not apply; ``expires`` does, and skipped time counts for it.
+    in a worker. Rates and ``batch_wait`` do not apply; ``expires`` does, and skipped time counts
+    for it.
 
     :param skip_waits: when nothing is due, skip backoff, deferrals, ``run_after``, ``debounce``
         and ``sleep``. A ``wait_for`` polls once more, and goes on waiting for its signal
@@ -144,11 +145,13 @@ def _waiting_for(type: str) -> list[uuid.UUID]:
 # Stands in for the dispatcher.
 _SEND_DUE = """
 WITH due AS (
-    UPDATE operations_operation SET sent_at = statement_timestamp(), asleep = false
+    UPDATE operations_operation
+    SET sent_at = CASE WHEN kind <> ALL(%(batch_kinds)s::text[]) THEN statement_timestamp() END,
+        asleep = false
     WHERE state = 'pending' AND not_before <= statement_timestamp() AND kind = ANY(%(kinds)s)
-    RETURNING id, kind, priority, seq
+    RETURNING id, kind, priority, seq, version
 )
-SELECT id, kind FROM due ORDER BY priority DESC, seq
+SELECT id, kind, version FROM due ORDER BY priority DESC, seq
 """
 
 
@@ -157,8 +160,14 @@ def _run_due(crashed: _Crashes | None) -> bool:
         pass
     steps.wake_parents()
     steps.deliver_signals()
-    due = fetch_all(_SEND_DUE, {"kinds": [kind.name for kind in registry.kinds()]})
-    outcomes = {_attempt(row["id"], row["kind"], crashed) for row in due}
+    names = [kind.name for kind in registry.kinds()]
+    batch_kinds = [kind.name for kind in registry.kinds() if kind.batch]
+    outcomes = {
+        _attempt(row["id"], row["kind"], crashed)
+        for row in fetch_all(_SEND_DUE, {"kinds": names, "batch_kinds": batch_kinds})
+        # An item that has changed has had its turn in the batch of an earlier one.
+        if row["kind"] not in batch_kinds or Operation.objects.filter(**row).exists()
+    }
     return bool(outcomes - {DeliveryOutcome.BUSY})
 
 

@@ -20,6 +20,8 @@ from operations.http.middleware import add_log_fields
 from operations.http.problem import ApiProblem
 from operations.http.request_ids import ids_of
 from operations.kinds import Kind, registry
+from operations.kinds.batch import BatchSignature
+from operations.kinds.encoding import plain
 from operations.middleware import chain
 from operations.observability import redaction
 from operations.python_api.enqueueing import Enqueuer
@@ -156,6 +158,8 @@ class SubmitView(ApiView):
         if not isinstance(body, dict):
             raise ApiProblem(400, "malformed_request", "The input must be a JSON object.")
         version = ExpectedVersion.taken_from(body) if self.has_version else None
+        if isinstance(signature := submission.kind.signature, BatchSignature):
+            body = signature.arguments_in(body, plain(self._url_parameters()))
         self._personal = [body.get(name) for name in submission.kind.personal]
         input = submission.validate(
             body,

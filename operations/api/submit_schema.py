@@ -12,6 +12,7 @@ from operations.api.operation_representation import OperationRepresentation
 from operations.api.preconditions import ExpectedVersion
 from operations.http.schema import IDEMPOTENCY_KEY, IF_MATCH, PREFER, etag_headers, header, problems
 from operations.kinds import Kind
+from operations.kinds.batch import BatchSignature
 from operations.kinds.own_serializers import ParameterField
 from operations.kinds.serializer_fields import shape_of
 
@@ -47,7 +48,11 @@ class SubmitSchema(AutoSchema):
         return [*parameters, IF_MATCH] if self._submits.has_version else parameters
 
     def get_request_serializer(self) -> Any:
-        serializer = self._submits.get_kind().serializer
+        kind = self._submits.get_kind()
+        if isinstance(kind.signature, BatchSignature) and kind.signature.item_fields is not None:
+            item = ParameterSchema(ParameterField(kind.signature.item))
+            return {"application/json": item.map_serializer_field(self, "request")}
+        serializer = kind.serializer
         # DRF writes {id} for the parameter pk, which the pattern still names.
         in_url: set[Any] = {
             name

@@ -16,6 +16,7 @@ from django.db import transaction
 from locks import Lease, LeaseUnavailable
 from operations import dependencies
 from operations.attempts import endings, soft_time_limit
+from operations.attempts.batch import BatchClaim, claim_for, split_or
 from operations.attempts.claim import Claim
 from operations.attempts.endings import AnyEnding, DeliveryOutcome
 from operations.attempts.heartbeat import Heartbeat
@@ -29,10 +30,19 @@ from operations.kinds import Kind, invocation, is_kind_name, registry
 from operations.middleware import chain
 from operations.observability import logs, process_counts, redaction, traces
 from operations.observability.metrics import UNCLAIMED
-from operations.states import cancellation, claims, deferral, rates, reading, steps, unknown_kinds
+from operations.states import (
+    batches,
+    cancellation,
+    claims,
+    deferral,
+    rates,
+    reading,
+    steps,
+    unknown_kinds,
+)
 from operations.states.claimed_row import ClaimedRow
 from operations.states.claims import ClaimRequest
-from operations.states.ending_types import Dead, Defer, Done, Failure, Retry
+from operations.states.ending_types import Dead, Defer, Done, Failure, Retry, Split
 from operations.states.line import Early, Line
 from operations.states.steps import Suspended
 from sekali.conf import conf
@@ -80,7 +90,7 @@ class Executor:
         crash_point("claim.made")
         row, started = claim.row, time.monotonic()
         with (
-            redaction.hiding(invocation.personal_values(kind, row)),
+            redaction.hiding([invocation.personal_values(kind, item) for item in row.items]),
             logs.operation_context(
                 id,
                 kind=kind.name,
@@ -115,6 +125,8 @@ class Executor:
             fields["outcome"] = span.fields["outcome"] = outcome.value
             span.error = str(fields.get("error_type", ""))
             fields["ms"] = round((time.monotonic() - started) * 1000, 1)
+            if kind.batch:
+                fields["items"] = len(row.items)
             log.log(level, "attempt_finished", extra=fields)
         if ending is None or isinstance(ending, Defer):  # these leave no row to count
             process_counts.add({(UNCLAIMED.name, kind.name, outcome.value): 1})
@@ -130,18 +142,21 @@ class Executor:
             if isinstance(which, Line):
                 early, self._early = self._early, None
                 return which.claim(request, early)
+            if kind.batch:
+                return batches.claim_now(request, kind, which)
             return request.first_of([which], on_resources=bool(kind.resource))[1]
 
         def again() -> ClaimedRow | None:
             """A claim may have succeeded although the connection died before its response."""
-            return claims.claim_made(id, kind.name, claimed_by=self.claimed_by) or claim()
+            only = None if kind.batch else id
+            return claims.claim_made(only, kind.name, claimed_by=self.claimed_by) or claim()
 
         is_in_doubt = self.may_have_claimed and self._early and self._early.rider.rows is None
         try:
             row = patiently(again if is_in_doubt else claim, again=again)
         except RowLocked:
             return None
-        return None if row is None else Claim(row, kind, self.session)
+        return None if row is None else claim_for(row, kind, self.session)
 
     def claim_early(self, line: Line) -> Rider | None:
         """Return a claim to send behind another attempt's commit. :meth:`claim` must follow."""
@@ -197,7 +212,7 @@ class Executor:
                 delay = min(conf.SEKALI_PARK_DELAY, endings.seconds_deferred(claim) / 4 + HANDOVER)
                 raise NotReady(delay, "A transaction that has enqueued it is still open.")
         except NotReady as cause:
-            return endings.deferral(claim, cause, began=False)
+            return split_or(endings.deferral(claim, cause, began=False), claim, cause)
         return None
 
     def lease(self, claim: Claim) -> None:
@@ -230,10 +245,10 @@ class Executor:
             return interruption
         except BaseException as error:
             if isinstance(error, Cancelled) and not claim.kind.compensates:  # which must finish
-                return error
+                return split_or(error, claim, error)
             if self.is_fatal(error):
                 raise
-            ending = claim.ended or endings.ending_of(error, claim)
+            ending = claim.ended or split_or(endings.ending_of(error, claim), claim, error)
             if not isinstance(error, endings.Decided):  # Celery has reported that one
                 _log_failure(ending, error)
             if isinstance(ending, Retry | Dead | Defer):
@@ -250,7 +265,8 @@ class Executor:
         ):
             claim.calls = caller.calls
             caller.began = claim.row.received_at  # the timeline places calls from the claim on
-            claim.payload = invocation.load(kind, claim.row)
+            batch = claim if isinstance(claim, BatchClaim) else None
+            claim.payload = batch.load_items() if batch else invocation.load(kind, claim.row)
             if kind.atomic:
                 with claim.fenced():
                     result = _invoke(claim)
@@ -265,6 +281,8 @@ class Executor:
                 raise RuntimeError("The handler returned with a transaction still open.")
             if claim.ended is None:
                 invocation.invalidated_keys(kind, claim)  # in settle(), its error would be lost
+            if batch:
+                return claim.ended or batch.done_with(result)
             if isinstance(result, Done):  # a Celery task's, which has no limit of size
                 return claim.ended or result
             return claim.ended or Done(*invocation.store_result(result))
@@ -297,6 +315,8 @@ class Executor:
         match ending:
             case Done():
                 claim.complete(ending)
+            case Split():
+                batches.split(claim.row)
             case Defer():
                 claim.woken = deferral.defer(claim.row, ending)
             case Suspended():

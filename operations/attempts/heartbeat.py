@@ -156,7 +156,7 @@ def _renew_claims() -> None:
     if not any(now - each.renewed >= interval for each in due):
         return
     try:
-        held = heartbeats.renew_all([each.claim.row for each in due])
+        held = heartbeats.renew_all([item for each in due for item in each.claim.row.items])
     except Exception as error:  # noqa: BLE001  (the thread must go on)
         due[0].context.run(_report, error)
         return

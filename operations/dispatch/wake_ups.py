@@ -17,7 +17,7 @@ from operations.broker import Broker, lost_messages, wake_ups
 from operations.controls import kind_controls
 from operations.dispatch.dependency_pacing import DependencyPacing
 from operations.kinds import Kind, registry
-from operations.states import next_up, outbox, rates
+from operations.states import batches, next_up, outbox, rates
 from operations.states.messages import Envelope
 from sekali.conf import conf
 from sekali.crashpoints import crash_point
@@ -57,7 +57,7 @@ class Waker:
         """Send the wake-ups that are missing. Returns how many."""
         self.again_at, due = math.inf, outbox.due()
         self._backlogs = {name: each for name, each in self._backlogs.items() if name in due}
-        kinds = [kind for kind in registry.kinds() if kind.name in due and not kind.relayed]
+        kinds = [kind for kind in registry.pulled_kinds() if kind.name in due]
         if not kinds:
             return 0
         held, controls = rates.held(kinds), kind_controls.held_kinds()
@@ -115,7 +115,8 @@ class Waker:
             if is_moving or (backlog.delay and not is_lost):
                 return 0
             count = 1
-        rows = next_up.choose(kind, count).rows
+        look = batches.ready(kind, count).look if kind.batch else next_up.choose(kind, count)
+        rows = look.rows[:count]
         if envelopes := [Envelope(row["id"], kind.name, backlog.held_at) for row in rows]:
             self._pacing.record_sent(envelopes)
             crash_point("dispatch.taken")

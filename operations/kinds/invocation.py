@@ -52,13 +52,18 @@ def call(kind: Kind, claim: Any) -> Any:
     if signature is None:
         result = kind.handler(claim, claim.payload)
     else:
-        if unknown := claim.payload.keys() - signature.annotations.keys():
-            why = f"This worker's handler has no parameter {min(unknown)!r}."
-            raise _left_to_a_newer_worker(why)
-        if missing := signature.required - claim.payload.keys():
-            raise BadPayload(f"The stored arguments lack {min(missing)!r}. Give it a default.")
+        check_arguments(kind, claim.payload)
         result = kind.handler(*([claim] if signature.takes_claim else []), **claim.payload)
     return claim.result_of(result)
+
+
+def check_arguments(kind: Kind, arguments: dict[str, Any]) -> None:
+    """Compare stored arguments with the handler's parameters. It raises what :func:`load` does."""
+    assert kind.signature is not None
+    if unknown := arguments.keys() - kind.signature.annotations.keys():
+        raise _left_to_a_newer_worker(f"This worker's handler has no parameter {min(unknown)!r}.")
+    if missing := kind.signature.required - arguments.keys():
+        raise BadPayload(f"The stored arguments lack {min(missing)!r}. Give it a default.")
 
 
 def encode_result(value: Any) -> Any:
@@ -152,9 +157,13 @@ def for_viewers(kind_name: str, stored: dict[str, Any]) -> Any:
 
 
 def invalidated_keys(kind: Kind, claim: Any) -> list[str]:
-    """Return the cache keys that ``invalidates=`` declares for this operation."""
+    """Return the cache keys that ``invalidates=`` declares for this operation or batch."""
     if not kind.invalidates:
         return []
+    return [key for item in (claim.items if kind.batch else [claim]) for key in _keys(kind, item)]
+
+
+def _keys(kind: Kind, claim: Any) -> list[str]:
     values = {}
     for name in kind.field_names & {name for target in kind.invalidates for name in target.fields}:
         if kind.signature and name in claim.payload:

@@ -94,6 +94,9 @@ class Kind:
     rate: str = ""
     rate_key: str = ""
     cancellable: bool = False
+    #: The most operations that one call of the handler gets; 0 if it takes no batches.
+    batch: int = 0
+    batch_wait: float = 0
     #: For the kind that runs operations stored under an old name: the current name.
     alias_of: str = ""
     #: For the kind of a compensation: the kind whose effects it undoes.

@@ -42,7 +42,9 @@ def on_failure_of(kind: Kind, callback: Callable[..., Any], defaults: Mapping[st
         ) from error
 
     def handler(claim: Any, /, *data: Any, **arguments: Any) -> Awaitable[None] | None:
-        if kind.signature:
+        if kind.batch:  # by position, since the name is that of a list
+            data, arguments = tuple(arguments.values()), {}
+        elif kind.signature:
             arguments = kind.signature.defaults | arguments
         arguments["error"] = _error_of((claim.row.captured or {}).get(FAILURE, {}))
         if using := _using(callback):
@@ -94,7 +96,7 @@ def _check(kind: Kind, callback: Any) -> bool:
         raise TypeError("an operation with a serializer cannot take them.")
     parameters = signature_of(callback)
     takes_claim = starts_with_claim(parameters)
-    positional = [None] * (takes_claim + (kind.signature is None))
-    named = dict.fromkeys(kind.signature.annotations if kind.signature else ())
+    named = dict.fromkeys(kind.signature.annotations if kind.signature and not kind.batch else ())
+    positional = [None] * (takes_claim + (kind.signature is None or kind.batch > 0))
     parameters.bind(*positional, **named, error=None)
     return takes_claim

@@ -5,6 +5,7 @@ from datetime import timedelta
 from typing import Any
 
 from operations.kinds import drf
+from operations.kinds.batch import batch_problems
 from operations.kinds.kind import Kind, is_kind_name, names_in
 from operations.kinds.rate import MAX_COUNT
 from operations.kinds.serializer_fields import child_of, fields_of, shape_of
@@ -19,6 +20,7 @@ def problems_with(kind: Kind) -> Iterator[str]:
     """Each option that cannot work, as the end of a sentence that begins with the kind."""
     if not is_kind_name(kind.name):
         yield "the name must be 1 to 100 visible ASCII characters."
+    yield from batch_problems(kind)
     yield from _limits(kind)
     yield from _retries(kind)
     yield from _order(kind)
@@ -77,6 +79,8 @@ def _timing(kind: Kind) -> Iterator[str]:
         if getattr(kind, option) is not None and not is_duration(getattr(kind, option)):
             yield f"{option} is not a positive timedelta of at most 1,000 years."
             return
+    if kind.expires and kind.expires.total_seconds() <= kind.batch_wait:
+        yield "expires must be longer than batch_wait, or items would expire while they wait."
     if kind.debounce and not kind.unique:
         yield "debounce needs unique, which says what calls belong together."
     if kind.max_delay and not (kind.debounce and kind.debounce <= kind.max_delay):

@@ -9,6 +9,8 @@ from typing import Any
 
 from locks.cache.invalidation_target import Target
 
+LARGEST_BATCH = 10_000
+
 
 def read(option: str, value: Any) -> Any:
     """Return the value in its usual form. ``option_checks`` says whether it is in range.
@@ -45,6 +47,12 @@ def _seconds(value: Any) -> Any:
     return value.total_seconds() if isinstance(value, timedelta) else _number(value)
 
 
+def _batch_size(value: Any) -> int:
+    if type(value) is not int or not 1 <= value <= LARGEST_BATCH:
+        raise ValueError
+    return value
+
+
 def _backoff(value: Any) -> Any:
     return tuple(map(_seconds, value)) if isinstance(value, Iterable) else _seconds(value)
 
@@ -75,8 +83,9 @@ _READERS: dict[str, tuple[str, Callable[[Any], Any]]] = {
         (("resource", "unique", "rate_key"), "a string such as 'order:{order_id}'", _template),
         (("atomic", "retry_jitter", "critical", "cancellable"), "True or False", _instance_of(int)),
         (("max_retries",), "a whole number", _number),
+        (("batch",), f"a whole number from 1 to {LARGEST_BATCH}", _batch_size),
         (("payload_revision",), "a whole number", _instance_of(int)),
-        (("soft_time_limit", "time_limit"), "seconds or a timedelta", _seconds),
+        (("soft_time_limit", "time_limit", "batch_wait"), "seconds or a timedelta", _seconds),
         (("retry_backoff",), "a list of delays in seconds, or a factor", _backoff),
         (("key_retention", "retention"), "a timedelta", _instance_of(timedelta)),
         (("dependencies", "aliases"), "a list of names", _names),

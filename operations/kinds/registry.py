@@ -6,13 +6,14 @@ from dataclasses import replace
 from datetime import timedelta
 from difflib import get_close_matches
 from functools import partial
-from typing import Any, Literal, TypedDict, Unpack
+from typing import Any, Literal, TypedDict, Unpack, cast
 
 from django.core.exceptions import ImproperlyConfigured
 
 from locks.cache.invalidation_target import Target
 from operations.errors import UnknownKind
 from operations.kinds import drf, option_types
+from operations.kinds.batch import BatchSignature
 from operations.kinds.compensation import compensation_of
 from operations.kinds.kind import Backoff, Handler, Kind, Precondition
 from operations.kinds.on_failure import on_failure_of
@@ -64,6 +65,13 @@ class Options(TypedDict, total=False):
     on_failure: Callable[..., Any] | None
 
 
+class AllOptions(Options, total=False):
+    """Those of batches stand apart, since they change the type of the decorated function."""
+
+    batch: int
+    batch_wait: float | timedelta
+
+
 class UnknownOption(ImproperlyConfigured, TypeError):
     """A misspelt option. It is also what Python raises for an unknown keyword."""
 
@@ -83,20 +91,21 @@ def register(
     :param fields: of the kind, which no option sets
     :raises ImproperlyConfigured: an option cannot work
     """
-    if unknown := options.keys() - Options.__optional_keys__:
-        similar = get_close_matches(min(unknown), Options.__optional_keys__, n=1)
+    if unknown := options.keys() - AllOptions.__optional_keys__:
+        similar = get_close_matches(min(unknown), AllOptions.__optional_keys__, n=1)
         raise UnknownOption(
             f"Operation kind {name!r}: unexpected keyword argument {min(unknown)!r}."
             + (f" Did you mean {similar[0]!r}?" if similar else "")
         )
     try:
         _check_schema(name, serializer)
-        signature = None if serializer else Signature(handler)
+        schema = BatchSignature if options.get("batch") else Signature
+        signature = None if serializer else schema(handler)
         kind = Kind(
             name=name,
             handler=handler,
             signature=signature,
-            serializer=serializer or None,
+            serializer=cast("Any", serializer or None),
             **{"queue": name, **_with_defaults(options), **fields},
         )
     except TypeError as error:
@@ -151,7 +160,7 @@ def _with_defaults(options: Options) -> dict[str, Any]:
 
 
 def operation(
-    name: str, *, serializer: Any = None, **options: Unpack[Options]
+    name: str, *, serializer: Any = None, **options: Unpack[AllOptions]
 ) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
     """Like :func:`operations.operation`, but leave the function without ``enqueue()``."""
     return lambda handler: register(name, handler, serializer, options).handler

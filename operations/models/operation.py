@@ -95,6 +95,8 @@ class Operation(PinnedModel):
     queue = models.TextField(null=True, help_text="The queue of a call's next message.")  # noqa: DJ001
     canvas = models.JSONField(null=True, help_text="A call's place among those linked to it.")
     unclaimed = models.SmallIntegerField(null=True, help_text="Messages taken without a claim.")
+    batch_size = models.SmallIntegerField(null=True, help_text="The items in its last batch.")
+    batch_limit = models.SmallIntegerField(null=True, help_text="The most in its next batch.")
 
     class Meta(PinnedModel.Meta):
         permissions: ClassVar = [

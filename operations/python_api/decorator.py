@@ -2,11 +2,13 @@
 
 import functools
 import inspect
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable, Sequence
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, Unpack, overload
 
-from operations.kinds.registry import Options, register
+from operations.kinds.registry import AllOptions, Options, register
 from operations.python_api.enqueueing import Enqueuer
+from operations.python_api.handles import Handle
 
 if TYPE_CHECKING:
     from rest_framework.serializers import Serializer
@@ -15,6 +17,8 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 R = TypeVar("R")
+T = TypeVar("T")
+Returned = TypeVar("Returned")
 R_co = TypeVar("R_co", covariant=True)
 F = TypeVar("F", bound=Callable[..., Any])
 Async = Coroutine[Any, Any, R]
@@ -42,6 +46,31 @@ class _Decorator(Protocol):
     def __call__(self, f: Callable[P, R]) -> Declared[Callable[P, R], P, R]: ...
 
 
+class DeclaredBatch(Declared[Callable[[list[T]], Returned], [T], R], Generic[T, Returned, R]):
+    """The same with ``batch``: the function takes a list, and its callers pass single items."""
+
+    if TYPE_CHECKING:
+
+        def enqueue_many(self, items: Iterable[T]) -> Sequence[Handle[R]]: ...  # type: ignore[override]
+
+
+class _BatchDecorator(Protocol):
+    @overload
+    def __call__(self, f: Callable[[list[T]], None]) -> DeclaredBatch[T, None, None]: ...
+    @overload
+    def __call__(self, f: Callable[[list[T]], list[R]]) -> DeclaredBatch[T, list[R], R]: ...
+    @overload
+    def __call__(
+        self, f: Callable[[list[T]], Async[None]]
+    ) -> DeclaredBatch[T, Async[None], None]: ...
+    @overload
+    def __call__(
+        self, f: Callable[[list[T]], Async[list[R]]]
+    ) -> DeclaredBatch[T, Async[list[R]], R]: ...
+    @overload
+    def __call__(self, f: Callable[[list[T]], Returned]) -> DeclaredBatch[T, Returned, Any]: ...
+
+
 @overload
 def operation(name: _WithClaim[P, Async[R]]) -> Declared[_WithClaim[P, Async[R]], P, R]: ...  # type: ignore[overload-overlap]
 @overload
@@ -56,7 +85,15 @@ def operation(name: str | None = None, **options: Unpack[Options]) -> _Decorator
 def operation(
     name: str | None = None, *, serializer: "type[Serializer[Any]]", **options: Unpack[Options]
 ) -> Callable[[F], Declared[F, ..., Any]]: ...
-def operation(name: Any = None, *, serializer: Any = None, **options: Unpack[Options]) -> Any:
+@overload
+def operation(
+    name: str | None = None,
+    *,
+    batch: int,
+    batch_wait: float | timedelta = 0,
+    **options: Unpack[Options],
+) -> _BatchDecorator: ...
+def operation(name: Any = None, *, serializer: Any = None, **options: Unpack[AllOptions]) -> Any:
     """Declare a kind of operation, in an app's ``operations.py`` or ``tasks.py``::
 
         @operation
@@ -71,6 +108,9 @@ def operation(name: Any = None, *, serializer: Any = None, **options: Unpack[Opt
         ``validated_data`` of the accepted request
     :param atomic: by default the handler runs in one transaction, which also marks the operation
         ``done``. With False it opens its own, by steps or ``claim.fenced()``
+    :param batch: run up to so many operations in one call and one transaction. The handler takes
+        a list, and returns None or a result for each item. Callers enqueue single items
+    :param batch_wait: seconds, or a timedelta, for which an item waits for its batch to fill
     :param resource: what operations must not work on at the same time: a template over the
         parameters or fields, ``{owner}`` and ``{id}``
     :param concurrency: how many operations may run at once on each resource; by default 1
@@ -121,8 +161,7 @@ def operation(name: Any = None, *, serializer: Any = None, **options: Unpack[Opt
         with ``code``, and the cause as ``error_type`` and ``message``
     :raises ImproperlyConfigured: an option cannot work
     """
-    if callable(name):
-        return operation(serializer=serializer, **options)(name)
+    bare, name = (name, None) if callable(name) else (None, name)
 
     def declare(handler: Callable[..., Any]) -> Callable[..., Any]:
         kind_name = f"{handler.__module__}.{handler.__name__}" if name is None else name
@@ -140,4 +179,4 @@ def operation(name: Any = None, *, serializer: Any = None, **options: Unpack[Opt
             setattr(function, each, getattr(enqueuer, each))
         return function
 
-    return declare
+    return declare if bare is None else declare(bare)

@@ -4,10 +4,10 @@ import uuid
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from itertools import islice
-from typing import Any, Generic, Literal, ParamSpec, TypeVar
+from typing import Any, Generic, Literal, ParamSpec, Self, TypeVar
 
 from asgiref.sync import sync_to_async
 from django.apps import apps
@@ -15,6 +15,7 @@ from django.db import IntegrityError, transaction
 from django.utils import timezone
 from uuid_utils import uuid7
 
+from operations import forks
 from operations.controls import quotas
 from operations.database import persistently
 from operations.errors import OperationNotFound
@@ -50,7 +51,7 @@ class Enqueuer(Generic[P, R]):
         scope: str | None = None,
         priority: int | None = None,
         expires: timedelta | datetime | None = None,
-    ) -> "Enqueuer[P, R]":
+    ) -> Self:
         """Return a copy with these options.
 
         :param key: an idempotency key of 1 to 255 visible ASCII characters. The same key gives the
@@ -82,7 +83,7 @@ class Enqueuer(Generic[P, R]):
         given = {"key": text, "run_after": run_after, "scope": scope, "priority": priority}
         given |= {"owner": owner_id(owner), "expires": expires}
         changed = {name: value for name, value in given.items() if value is not None}
-        return Enqueuer(self.kind, self._options | changed)
+        return replace(self, _options=self._options | changed)
 
     def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Store an operation with these arguments. It needs only the database.
@@ -102,10 +103,16 @@ class Enqueuer(Generic[P, R]):
     def enqueue_many(self, items: Iterable[Mapping[str, Any]]) -> Sequence[Handle[R]]:
         """Store an operation for each dictionary of arguments: all of them, or none.
 
+        For a kind with ``batch``, pass the items themselves.
+
         :returns: their handles, in the same order
         """
         if "key" in self._options:
             raise TypeError("A key names one operation. Call using(key=...).enqueue() for each.")
+        with forks.avoiding_inherited():
+            return self._store_many(items)
+
+    def _store_many(self, items: Iterable[Mapping[str, Any]]) -> Sequence[Handle[R]]:
         shared = Submission(self.kind, **self._options)
         shared.raise_if_refused()
         has_quota = shared.owner is not None and quotas.quota_of(shared.owner, self.kind.name)
@@ -222,6 +229,8 @@ def _item_named(index: Callable[[], int]) -> Iterator[None]:
 
 
 def _read_item(submission: Submission, item: Mapping[str, Any]) -> payload.Input:
+    if submission.kind.batch:
+        return submission.read_arguments((), dict.fromkeys(submission.kind.field_names, item))
     if not isinstance(item, dict | Mapping):
         raise TypeError("Each item must be a dictionary of keyword arguments.")
     return submission.read_arguments((), item)

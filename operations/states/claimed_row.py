@@ -2,6 +2,7 @@
 
 import time
 import uuid
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -49,6 +50,13 @@ class ClaimedRow:
     #: An operator limits how many of its kind run, or start.
     is_limited: bool = False
     received_at: float = field(default_factory=time.monotonic, compare=False)
+    #: If this is the first item of a batch, the rest of it.
+    others: Sequence["ClaimedRow"] = ()
+
+    @property
+    def items(self) -> list["ClaimedRow"]:
+        """All operations that the claim is about."""
+        return [self, *self.others]
 
     @property
     def age(self) -> timedelta:

@@ -100,29 +100,29 @@ class ClaimRequest:
                 raise
             return ids[0], None  # another operation took the resource at the same moment
 
-    def statement(self, ids: Sequence[uuid.UUID], *, on_resources: bool = True) -> Statement:
-        """The claim, as a try without locks."""
+    def parameters(self) -> Row:
+        """Those of ``claim_parts``, for a try without locks."""
         known = registry.find(self.kind)
-        rated = known if self.limited and known and known.rate else None
-        parameters = next_up.rule_parameters(ids) | rates.rate_parameters(rated)
-        if self.fifo and not (known and known.fifo):
-            parameters["fifo_kinds"] = array([*registry.fifo(), self.kind])
-        parameters |= {
-            "ids": parameters["asking"],
+        return rates.rate_parameters(known if self.limited else None) | {
             "kind": self.kind,
             "claimed_by": self.claimed_by,
             "ttl": conf.SEKALI_CLAIM_TTL,
             "durable": self.durable,
             "sent_at": self.sent_at,
             "limited": self.limited,
+            "controlled": False,
             "on_failure": True if known and known.on_failure else None,
             "debounced": bool(known and known.debounce),
             "shares": bool(known and known.concurrency > 1),
-            "checks_resource": on_resources and not parameters["can_share"],
-            "counted": rated is not None,
-            "locked": False,
-            "controlled": False,
         }
+
+    def statement(self, ids: Sequence[uuid.UUID], *, on_resources: bool = True) -> Statement:
+        """The claim, as a try without locks."""
+        parameters = next_up.rule_parameters(ids) | self.parameters()
+        # Where kinds share resources, only a claim that has locked its own may judge it.
+        parameters["checks_resource"] = on_resources and not parameters["can_share"]
+        if self.fifo and not ((known := registry.find(self.kind)) and known.fifo):
+            parameters["fifo_kinds"] = array([*registry.fifo(), self.kind])
         return Statement(next_up.CLAIM, parameters)
 
     def outcome(self, rows: list[Row]) -> tuple[uuid.UUID | None, ClaimedRow | None]:
@@ -130,29 +130,38 @@ class ClaimRequest:
         if not rows:
             return None, None
         id, row = rows[0]["id"], dict(rows[0])
-        if row["epoch"] is None and self._needs_locks():
+        if row["epoch"] is None and (next_up.rule_parameters()["can_share"] or self.has_limits()):
             row = self._claim_with_locks(id) or row
-        if row["epoch"] is None:
-            return id, None
-        del row["rate_key"], row["has_resource"]
-        row["counted"] = row["counted"] or []
-        return id, ClaimedRow(kind=self.kind, claimed_by=self.claimed_by, **row)
+        del row["has_resource"]
+        return id, None if row["epoch"] is None else self.claimed(row)
 
-    def _needs_locks(self) -> bool:
-        if next_up.rule_parameters()["can_share"] or self.kind in registry.rated():
+    def claimed(self, row: Row) -> ClaimedRow:
+        del row["rate_key"]
+        row["counted"] = row["counted"] or []
+        return ClaimedRow(kind=self.kind, claimed_by=self.claimed_by, **row)
+
+    def has_limits(self) -> bool:
+        if self.kind in registry.rated():
             return True
         return bool(execute(IS_LIMITED, {"kind": self.kind}, prepared=True))
+
+    def lock_control(self) -> bool:
+        """Lock the limits that an operator has set for the kind. Return whether there are any."""
+        lock = f"{IS_LIMITED} FOR NO KEY UPDATE"
+        return self.limited and execute(lock, {"kind": self.kind}, prepared=True) > 0
 
     def _claim_with_locks(self, id: uuid.UUID) -> Row | None:
         parameters = self.statement([id]).parameters
         with read_committed():
-            lock_control = f"{IS_LIMITED} FOR NO KEY UPDATE"
-            controlled = self.limited and execute(lock_control, parameters, prepared=True) > 0
+            parameters |= {"controlled": self.lock_control(), "checks_resource": True}
             execute(LOCK_RESOURCE, {"id": id}, prepared=True)
-            parameters |= {"locked": True, "checks_resource": True, "controlled": controlled}
-            parameters["counted"] |= controlled
             row = fetch_one(next_up.CLAIM, parameters, prepared=True)
-        return row and {**row, "is_limited": controlled}
+        return row and {**row, "is_limited": parameters["controlled"]}
+
+
+def as_one(items: list[ClaimedRow]) -> ClaimedRow | None:
+    """The claim on these rows. There are several only in a batch."""
+    return replace(items[0], others=items[1:]) if items else None
 
 
 #: ``FOR UPDATE`` is the only lock that conflicts with that of ``acceptance.JOIN_UNIQUE``.
@@ -200,13 +209,14 @@ SELECT o.id, {CLAIMED_COLUMNS}, o.epoch AS prior_epoch, o.started_at AS prior_st
 FROM operations_operation AS o
 WHERE (%(id)s::uuid IS NULL OR o.id = %(id)s::uuid)
   AND {RUNNING} AND o.claimed_by = %(claimed_by)s
+ORDER BY o.priority DESC, o.seq
 """
 
 
 def claim_made(id: uuid.UUID | None, kind: str, *, claimed_by: str) -> ClaimedRow | None:
     """Find the claim of this delivery, after its answer was lost with the connection."""
     rows = fetch_all(FIND_CLAIM, {"id": id, "claimed_by": claimed_by}, indexed=True)
-    return ClaimedRow(kind=kind, claimed_by=claimed_by, **rows[0]) if rows else None
+    return as_one([ClaimedRow(kind=kind, claimed_by=claimed_by, **row) for row in rows])
 
 
 #: Only if nothing has changed the operation since before the claim.

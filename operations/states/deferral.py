@@ -15,7 +15,9 @@ from operations.states.shared_sql import (
     AFTER_DELAY,
     CLAIM_IS_HELD,
     IS_EXPIRED,
+    batch_parameters,
     claim_parameters,
+    for_a_batch,
 )
 
 DEFER = f"""
@@ -30,6 +32,7 @@ SET state = 'pending', claimed_by = '', version = version + 1, sent_at = NULL,
     not_before = {AFTER_DELAY}, due_at = {AFTER_DELAY}
 WHERE {CLAIM_IS_HELD}
 """
+_DEFER_BATCH = for_a_batch(DEFER, prior_epoch="bigint", prior_started_at="timestamptz")
 
 
 def defer(claim: ClaimedRow, ending: Defer) -> list[Envelope]:
@@ -41,18 +44,17 @@ def defer(claim: ClaimedRow, ending: Defer) -> list[Envelope]:
     :returns: messages to publish
     :raises ClaimLost: the claim is lost
     """
-    deferred = execute(
-        DEFER,
-        {
-            **claim_parameters(claim),
-            "began": ending.began,
-            "prior_epoch": claim.prior_epoch,
-            "prior_started_at": claim.prior_started_at,
-            "delay": float(ending.delay),
-            "why": ending.why,
-        },
-        prepared=True,
-    )
+    shared = {"began": ending.began, "delay": float(ending.delay), "why": ending.why}
+    if claim.others:
+        own = batch_parameters(
+            claim,
+            prior_epoch=(item.prior_epoch for item in claim.items),
+            prior_started_at=(item.prior_started_at for item in claim.items),
+        )
+        deferred = execute(_DEFER_BATCH, shared | own)
+    else:
+        own = {"prior_epoch": claim.prior_epoch, "prior_started_at": claim.prior_started_at}
+        deferred = execute(DEFER, claim_parameters(claim) | shared | own, prepared=True)
     if not deferred:
         raise ClaimLost(claim.id)
     return wake_on_commit([claim.resource])

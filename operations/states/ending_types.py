@@ -1,5 +1,6 @@
 """The ways in which a worker can end its own attempt, as data. ``settlement.py`` writes them."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -30,6 +31,8 @@ class Done:
     payload: str | None = None
     #: Seconds after which the result is erased.
     keep_result: float | None = None
+    #: The results for ``ClaimedRow.others``, if they have any.
+    others: Sequence["Done"] = ()
 
 
 @dataclass(frozen=True)
@@ -58,6 +61,10 @@ class Defer:
     delay: float
     why: str
     began: bool
+
+
+class Split(Defer):
+    """A batch has failed, and its items are tried again in smaller ones. Nothing is counted."""
 
 
 @dataclass(frozen=True)

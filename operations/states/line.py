@@ -1,12 +1,8 @@
 """What a worker process knows about the operations of a kind that start next.
 
-Finding them costs more than claiming one, so a process remembers the result of a look for a moment,
-and its threads share it. This reserves nothing: another worker may take any of them, and the claim
-checks every condition again.
-
-A look starts at the head of an index, which keeps the entries of past operations until a vacuum.
-The more of those it passes, the longer its result is used. Meanwhile a worker without work only
-looks behind the last operation that it took.
+Finding them costs more than claiming one. So a process *looks* once, keeps the result for a moment,
+and gives each claim the next few as its *candidates*. Its threads share that list. This reserves
+nothing: another worker may take any of them, and the claim checks every condition again.
 """
 
 import math
@@ -15,6 +11,7 @@ import time
 import uuid
 from collections import deque
 from collections.abc import Set
+from dataclasses import dataclass
 from datetime import datetime
 from itertools import islice
 from typing import NamedTuple
@@ -27,10 +24,10 @@ from operations.states.claims import ClaimRequest
 
 #: Seconds for which a look is used, and so for which a new operation can be overtaken.
 FRESH = 0.05
-#: Seconds that it is used for each page of the index that it has read, and at most.
+#: Seconds that it is used for each page that it has read, and at most.
 PER_PAGE, LONGEST = 0.002, 1.0
-#: The fewest operations that a look asks for, and the most that one claim chooses from.
-FEW = 8
+#: The fewest candidates of a claim, and the most.
+FEW, MANY = 8, 512
 
 
 class Early(NamedTuple):
@@ -38,6 +35,60 @@ class Early(NamedTuple):
 
     candidates: list[Row]
     rider: Rider
+
+
+@dataclass
+class LastLook:
+    """How long the result of a look is good.
+
+    A look starts at the head of an index, which keeps the entries of past operations until a
+    vacuum. The more of those it has passed, the longer its result is used.
+    """
+
+    at: float = -math.inf
+    pages: int = 0
+    #: It has found all operations that were due.
+    is_complete: bool = False
+
+    @property
+    def fresh_until(self) -> float:
+        return self.at + min(max(FRESH, self.pages * PER_PAGE), LONGEST)
+
+    @property
+    def is_fresh(self) -> bool:
+        return time.monotonic() < self.fresh_until
+
+    @property
+    def is_too_costly_to_repeat(self) -> bool:
+        return self.pages * PER_PAGE > FRESH and self.is_fresh
+
+    def expire(self) -> None:
+        self.at = -math.inf
+
+
+class Demand:
+    """How many operations to ask for, judging by the last claims.
+
+    All processes go down the same list. A claim needs enough candidates to get past those that the
+    others have taken since its process last claimed, or its statement is wasted.
+    """
+
+    def __init__(self) -> None:
+        #: The most candidates that a recent claim has found taken.
+        self.taken_by_others = 0.0
+        self._used_since_look = 0
+
+    def note_claim(self, *, skipped: int, used: int) -> None:
+        self.taken_by_others = max(skipped, 0.9 * self.taken_by_others)
+        self._used_since_look += used
+
+    def for_a_claim(self) -> int:
+        return min(FEW + int(3 * self.taken_by_others), MANY)
+
+    def for_a_look(self) -> int:
+        """A little more than was used of the last one."""
+        used, self._used_since_look = self._used_since_look, 0
+        return min(self.for_a_claim() + used * 5 // 4, next_up.PAGE)
 
 
 class Line:
@@ -48,20 +99,28 @@ class Line:
         #: A look has found operations of which other workers may not know.
         self.has_news = False
         self._rows: deque[Row] = deque()
+        self._last_look, self._demand = LastLook(), Demand()
+        self._last_claimed: Row | None = None
+        #: The first guards the rows. The second lets only one thread look at a time.
         self._lock, self._looking = threading.Lock(), threading.Lock()
-        self._looked_at, self._lasts, self._is_complete = -math.inf, 0.0, False
-        self._last: Row | None = None
-        self._used = 0
+
+    @property
+    def is_fresh(self) -> bool:
+        return self._last_look.is_fresh
 
     def peek(self, count: int) -> list[uuid.UUID]:
         with self._lock:
             return [row["id"] for row in islice(self._rows, count)]
 
+    def has_more(self) -> bool:
+        """Whether an operation may be able to start."""
+        return bool(self.is_fresh and self._rows) or self._look()
+
     def add(self, row: Row) -> None:
         """Note a new operation. It is next if the last look has left nothing else."""
         with self._lock:
             # A look does not see throttled operations, which have waited for the same room.
-            if self._is_complete and not self._rows and not self.kind.rate_key:
+            if self._last_look.is_complete and not self._rows and not self.kind.rate_key:
                 self._rows.append(row)
 
     def continue_with(self, id: uuid.UUID, resource: str) -> None:
@@ -69,97 +128,110 @@ class Line:
         with self._lock:
             self._rows.appendleft({"id": id, "resource": resource})
 
-    def has_more(self) -> bool:
-        """Whether an operation may be able to start."""
-        return bool(self.is_fresh and self._rows) or self._look()
+    # --- Claiming ---------------------------------------------------------------------
 
     def claim_early(self, request: ClaimRequest) -> Early | None:
         """Choose what to claim behind a commit. :meth:`claim` reads the result."""
-        if not (rows := self._candidates()):
+        if not (rows := self._remembered()):
             return None
         return Early(rows, Rider(request.statement(_ids(rows), on_resources=_have_resources(rows))))
 
     def claim(self, request: ClaimRequest, early: Early | None = None) -> ClaimedRow | None:
-        """Claim the next operation that can start, if there is one."""
+        """Claim the next operation that can start, if there is one.
+
+        A try fails because others have taken all its candidates, or because the first free one must
+        wait. Those behind that one may have to wait too, so the next looks are *thorough*: they set
+        all of them aside together.
+        """
         passed: set[uuid.UUID] = set()
-        is_crowded = False
-        while len(passed) < next_up.PAGE:
-            rows, rider = early or (self._candidates(), None)
-            early = None
-            while not rows:
-                if not self._look(passed, thorough=is_crowded):
-                    return None
-                rows = self._candidates(however_old=True)
+        thorough = False
+        rows, rider = early or (self._candidates(passed, thorough), None)
+        while rows and len(passed) < next_up.PAGE:
             on_resources = _have_resources(rows)
             tried, claimed = request.first_of(_ids(rows), on_resources=on_resources, rider=rider)
-            used = self._use(rows, tried, claimed)
+            used = self._forget_up_to(tried, rows)
             if claimed:
+                self._note_turn(used[-1])
                 return claimed
-            if tried is None or is_crowded:
-                passed.update(used)
-            else:  # those behind it may have to wait too, and can be set aside together
-                is_crowded, self._looked_at = True, -math.inf
+            if tried and not thorough:
+                thorough = True
+                self._last_look.expire()
+            else:
+                passed.update(_ids(used))
+            rows, rider = self._candidates(passed, thorough), None
         return None
 
-    def _candidates(self, *, however_old: bool = False) -> list[Row]:
-        """The operations for one claim. Report its result to :meth:`_use`."""
+    def _candidates(self, passed: Set[uuid.UUID], thorough: bool) -> list[Row]:
+        rows = self._remembered()
+        while not rows and self._look(passed, thorough):  # other threads may use up a look
+            rows = self._take()
+        return rows
+
+    def _remembered(self) -> list[Row]:
+        return self._take() if self._has_enough() else []
+
+    def _has_enough(self) -> bool:
+        """The last few rows of a look are probably taken. They are of use only if none follow."""
+        taken = 0 if self._last_look.is_complete else self._demand.taken_by_others
+        return self.is_fresh and len(self._rows) > taken
+
+    def _take(self) -> list[Row]:
         with self._lock:
-            rows = list(islice(self._rows, FEW)) if however_old or self.is_fresh else []
+            rows = list(islice(self._rows, self._demand.for_a_claim()))
             if rows:  # so that another thread does not try the same one at the same time
                 self._rows.popleft()
         return rows
 
-    def _use(
-        self, rows: list[Row], tried: uuid.UUID | None, claimed: ClaimedRow | None
-    ) -> list[uuid.UUID]:
-        """Forget the candidates up to the one that a claim has tried, and return their ids."""
+    def _forget_up_to(self, tried: uuid.UUID | None, rows: list[Row]) -> list[Row]:
+        """Return the candidates that a claim has skipped, followed by the one that it has tried."""
         ids = _ids(rows)
-        skipped = ids if tried is None else ids[: ids.index(tried)]
-        used = ids[: len(skipped) + 1]
+        skipped = len(ids) if tried is None else ids.index(tried)
+        used = set(ids[: skipped + 1])
         with self._lock:
-            self._used += len(used)
+            self._demand.note_claim(skipped=skipped, used=len(used))
             while self._rows and self._rows[0]["id"] in used:
                 self._rows.popleft()
-        if claimed and "lane" in (row := rows[len(skipped)]):
-            self._last, next_up.served[self.kind.name] = row, row["lane"]
         if skipped and self.kind.unique:
-            claims.knock(skipped)
-        return used
+            claims.knock(ids[:skipped])
+        return rows[: skipped + 1]
 
-    @property
-    def is_fresh(self) -> bool:
-        return time.monotonic() < self._looked_at + min(max(FRESH, self._lasts), LONGEST)
+    def _note_turn(self, row: Row) -> None:
+        if "lane" in row:  # which one from ``continue_with`` lacks
+            self._last_claimed, next_up.served[self.kind.name] = row, row["lane"]
 
-    def _look(self, passed: Set[uuid.UUID] = frozenset(), *, thorough: bool = False) -> bool:
-        """Look again. Return whether that has found anything besides ``passed``.
+    # --- Looking ----------------------------------------------------------------------
 
-        :param thorough: set aside what must wait for its resource or its key
-        """
+    def _look(self, passed: Set[uuid.UUID] = frozenset(), thorough: bool = False) -> bool:
+        """Replace the rows. Return whether there are any besides ``passed``."""
         with self._looking:
-            if self.is_fresh and self._rows and not passed:
+            if self._has_enough() and not passed:
                 return True  # another thread has just looked
             if self.kind.rate_key:  # or new operations would get the room before the dispatcher
                 rates.unthrottle([self.kind])
-            size = min(FEW + self._used * 5 // 4, next_up.PAGE) + len(passed)
-            is_costly = self._lasts > FRESH and self.is_fresh
             # After a look that was cut off, the workers that it has woken wake the next ones.
-            was_complete = self._is_complete
-            if is_costly and self._is_complete and self._last and not thorough:
-                rows = next_up.look_behind(self.kind, self._last, size)
-            else:
-                rows, self._is_complete, pages = (
-                    next_up.choose(self.kind, size)
-                    if thorough
-                    else next_up.look(self.kind, size, is_deep=not was_complete)
-                )
-                self._looked_at, self._lasts = time.monotonic(), pages * PER_PAGE
-                if thorough and not rows:  # a limit may hide a backlog, which must start first
-                    self._looked_at = -math.inf
-            rows = [row for row in rows if row["id"] not in passed]
+            is_news = self._last_look.is_complete
+            size = self._demand.for_a_look() + len(passed)
+            found = self._find_startable(size) if thorough else self._find_due(size)
+            rows = [row for row in found if row["id"] not in passed]
             with self._lock:
-                self._rows, self._used = deque(rows), 0
-                self.has_news |= was_complete
+                self._rows = deque(rows)
+                self.has_news |= is_news
             return bool(rows)
+
+    def _find_due(self, size: int) -> list[Row]:
+        last = self._last_look
+        if last.is_too_costly_to_repeat and last.is_complete and self._last_claimed:
+            return next_up.look_behind(self.kind, self._last_claimed, size)
+        return self._note_look(next_up.look(self.kind, size, is_deep=not last.is_complete))
+
+    def _find_startable(self, size: int) -> list[Row]:
+        if not (rows := self._note_look(next_up.choose(self.kind, size))):
+            self._last_look.expire()  # a limit may hide a backlog, which must start first
+        return rows
+
+    def _note_look(self, look: next_up.Look) -> list[Row]:
+        self._last_look = LastLook(time.monotonic(), look.pages, look.is_complete)
+        return look.rows
 
 
 def _ids(rows: list[Row]) -> list[uuid.UUID]:

@@ -3,7 +3,7 @@
 Among the operations that can start, the highest priority goes first. Then *lanes* take turns: a
 lane is one owner and scope. Then the oldest goes first. An operation can start when its time has
 come, it has not expired, its kind and its rates have room, and its resource admits it
-(``ADMITTED``).
+(see ``admission``).
 
 A free worker asks :func:`look` for the next operations in that order. ``CLAIM`` takes the first of
 them that nobody else has taken, and only the claim decides whether it may start.
@@ -25,17 +25,16 @@ from operations.database import Row, array, fetch_all, persistently
 from operations.database.prepared import Statement
 from operations.kinds import Kind, registry
 from operations.states import bookmarks, rates
-from operations.states.bookmarks import FIRST_SEQ, FIRST_SLOT, SLOTS
+from operations.states import claim_parts as part
+from operations.states.admission import ADMITTED
+from operations.states.bookmarks import FIRST_SEQ
 from operations.states.messages import Envelope
-from operations.states.rates import HELD, RATES
+from operations.states.rates import HELD
 from operations.states.shared_sql import (
     BLOCKED_BY_DEAD,
-    CLAIMED_COLUMNS,
     IN_LINE,
     IS_DUE,
-    IS_EXPIRED,
     LINE_ORDER,
-    RUNNING,
 )
 
 #: The most operations that one statement reads or parks.
@@ -45,62 +44,6 @@ SWEEP = 200
 #: Seconds for which an operation keeps its place on a resource while nobody comes to claim it. So a
 #: kind that has no worker, or whose dependency is down, does not stop the others.
 PLACE_KEPT = 10
-
-#: The operations that may start now on the resource of ``o``: the first contenders, as many as fit.
-#: Kinds with ``concurrency`` run beside each other; any other kind runs alone.
-#:
-#: ``line`` leaves out those that a dead operation blocks. A contender is due, and is present: it is
-#: parked, became due lately, or is one of those that the caller is ``asking`` about. A kind that is
-#: held may wait for long, so it keeps no place meanwhile. A fifo kind must be first in the line. An
-#: operation that is to be cancelled does no more work, so no order holds it.
-#:
-#: Each ``ORDER BY`` keeps the planner on an index, also in a plan made while the table is empty.
-#: ``COALESCE`` hides the conditions from it: if it expected no row to pass, it would sort the line.
-#: ``held_kinds`` stands apart, or its volatile function would make it read all contenders.
-ADMITTED = f"""
-WITH held_kinds AS MATERIALIZED (
-    SELECT kind FROM {HELD}
-), line AS NOT MATERIALIZED (
-    SELECT * FROM operations_operation
-    WHERE resource = o.resource AND resource <> '' AND {IN_LINE} AND seq >= {FIRST_SEQ}
-      AND COALESCE(kind <> ALL(%(blockable_kinds)s::text[]) OR cancel_requested OR (
-          SELECT dead.seq FROM operations_operation AS dead
-          WHERE dead.resource = o.resource AND dead.resource <> '' AND dead.state = 'dead'
-          ORDER BY dead.seq LIMIT 1
-      ) >= seq, true)
-), contender AS NOT MATERIALIZED (
-    SELECT id, priority, seq, COALESCE(
-        (%(concurrencies)s::int[])[array_position(%(sharing_kinds)s::text[], kind::text)], 1
-    ) AS concurrency
-    FROM line
-    WHERE COALESCE(
-        not_before <= statement_timestamp()
-        AND (id = ANY(%(asking)s::uuid[]) OR (
-            (parked
-                OR COALESCE(sent_at, due_at) > statement_timestamp() - %(kept)s * interval '1 s')
-            AND throttled IS NULL AND kind <> ALL(ARRAY(SELECT kind FROM held_kinds))
-        ))
-        AND (kind <> ALL(%(fifo_kinds)s::text[]) OR cancel_requested
-            OR id = (SELECT id FROM line ORDER BY priority * -1, seq LIMIT 1)),
-        false
-    )
-), head AS (
-    SELECT * FROM contender ORDER BY priority * -1, seq LIMIT CASE WHEN %(can_share)s
-        THEN (SELECT concurrency FROM contender ORDER BY priority * -1, seq LIMIT 1) ELSE 1 END
-), running AS (
-    SELECT count(*) AS taken, bool_and(kind = ANY(%(sharing_kinds)s::text[])) AS shares FROM (
-        SELECT kind FROM operations_operation AS other
-        WHERE other.resource = o.resource AND other.resource <> '' AND other.state = 'running'
-          AND other.slot >= {FIRST_SLOT}
-        ORDER BY other.slot
-    ) AS holder
-)
-SELECT id FROM running, (
-    SELECT *, row_number() OVER ahead AS place, min(concurrency) OVER ahead > 1 AS all_share
-    FROM head WINDOW ahead AS (ORDER BY priority * -1, seq)
-) AS placed
-WHERE taken + place = 1 OR (taken + place <= concurrency AND all_share AND shares IS NOT FALSE)
-"""
 
 
 def rule_parameters(asking: Iterable[uuid.UUID] = ()) -> dict[str, Any]:
@@ -127,95 +70,29 @@ def _of_all_kinds() -> dict[str, Any]:
     }
 
 
-#: ``next`` is the first of ``ids`` that is pending and not locked. It is claimed if it is
-#: ``allowed`` to start.
-#:
-#: The epoch is the fencing token: every later statement of the worker names it, and ``claimed_by``.
-#:
-#: The unique index on (resource, slot) of running rows settles simultaneous claims. A trigger
-#: adds ``FIRST_SLOT`` to the slot.
-#:
-#: An operator's limits count only while the row of the control is ``locked``. ``operations_starts``
-#: locks a rate's key until the commit, and counts what was committed before it got the lock. It
-#: cannot above READ COMMITTED, and returns NULL there.
-#:
-#: While an operation runs, ``sent_at`` is the time from which it waited only for a worker. That
-#: wait is not deferred time, so ``deferred_since`` moves forward by it. The first second does
-#: count, so that deferrals without a delay reach the limit too.
-#:
-#: ``set_config`` lasts for this transaction, which is this statement. Without ``durable`` the claim
-#: does not wait for the disk, see ``claims.claim``.
-#:
-#: A debounced operation gives up its unique key at once, since the claim reads its arguments.
-#:
-#: The subquery for the id and ``IS TRUE`` keep the planner on the primary key, see also
-#: ``CLAIM_IS_HELD``.
+#: Takes the ``next`` candidate, and claims it if that is ``allowed``. ``claim_parts`` explains
+#: each part. There is no row if all candidates are taken, and one without an epoch if the next one
+#: must wait. A claim that ``checks_resource`` has a far longer plan; any other refuses resources.
 CLAIM = f"""
 WITH next AS MATERIALIZED (
-    SELECT prior.* FROM unnest((SELECT %(ids)s::uuid[])) AS candidate, LATERAL (
-        SELECT id, kind, resource, rate_key, not_before, expires_at, epoch, started_at
-        FROM operations_operation
-        WHERE id = candidate AND (state = 'pending' AND kind = %(kind)s) IS TRUE
-        FOR NO KEY UPDATE SKIP LOCKED
-    ) AS prior
-    LIMIT 1
+    {part.FIRST_FREE}
 ), allowed AS MATERIALIZED (
     SELECT id FROM next AS o
-    WHERE o.not_before <= statement_timestamp()
-      AND {IS_EXPIRED} IS NOT TRUE
-      AND NOT EXISTS (
-          SELECT FROM operations_kindcontrol AS control
-          WHERE control.kind = o.kind AND (paused OR (
-              %(limited)s AND (rate IS NOT NULL OR max_running IS NOT NULL)
-              AND (NOT %(locked)s OR max_running <= (
-                  SELECT count(*) FROM operations_operation
-                  WHERE kind = control.kind AND {RUNNING}
-              ))
-          ))
-      )
-      AND (NOT %(counted)s OR NOT EXISTS (
-          SELECT FROM {RATES}, operations_starts(rate.kind, rate.key, rate.period, true)
-          WHERE (started < starts) IS NOT TRUE
-      ))
+    WHERE {part.IS_IN_TIME}
+      AND {part.OPERATOR_ALLOWS}
+      AND {part.RATES_HAVE_ROOM}
       AND (o.resource = '' OR (%(checks_resource)s AND o.id IN ({ADMITTED})))
 ), claimed AS (
-    UPDATE operations_operation AS o
-    SET state = 'running',
-        epoch = nextval('operations_epoch'),
-        attempts = o.attempts + 1,
-        claimed_by = %(claimed_by)s,
-        started_at = statement_timestamp(),
-        due_at = statement_timestamp() + %(ttl)s * interval '1 second',
-        sent_at = CASE WHEN o.sent_at IS NULL
-            THEN LEAST(GREATEST(o.due_at, %(sent_at)s::timestamptz), statement_timestamp())
-            ELSE LEAST(o.sent_at, %(sent_at)s::timestamptz) END,
-        deferred_since = o.deferred_since
-            + GREATEST(interval '0', statement_timestamp() - o.not_before - interval '1 second'),
-        slot = CASE WHEN %(shares)s THEN (
-            SELECT min(free) FROM (
-                SELECT count(*), array_agg(mod(slot, {SLOTS})) AS slots FROM operations_operation
-                WHERE resource = o.resource AND resource <> '' AND state = 'running'
-                  AND slot >= {FIRST_SLOT}
-            ) AS taken, generate_series(0, count) AS free WHERE (free = ANY(slots)) IS NOT TRUE
-        ) ELSE 0 END,
-        asleep = false, parked = false, waiting = NULL, throttled = NULL,
-        unique_key = CASE WHEN NOT %(debounced)s THEN o.unique_key END,
-        on_failure = CASE WHEN NOT o.on_failure THEN false ELSE %(on_failure)s::boolean END,
-        version = o.version + 1
+    UPDATE operations_operation AS o SET {part.AS_RUNNING}, batch_size = NULL
     WHERE o.id = (SELECT id FROM allowed)
-    RETURNING {CLAIMED_COLUMNS}, o.rate_key
+    RETURNING {part.RETURNED}
 ), start AS (
-    INSERT INTO operations_ratestart (kind, key, until)
-    SELECT rate.kind, rate.key, o.started_at + period * interval '1 second'
-    FROM claimed AS o, LATERAL {RATES} WHERE %(counted)s
-    RETURNING id
+    {part.COUNT_STARTS}
 )
 SELECT next.id, next.epoch AS prior_epoch, next.started_at AS prior_started_at, claimed.*,
     next.resource <> '' AS has_resource,
-    CASE WHEN %(counted)s THEN ARRAY(SELECT id FROM start) END AS counted
-FROM next LEFT JOIN claimed ON true,
-    set_config('synchronous_commit',
-        CASE WHEN %(durable)s THEN current_setting('synchronous_commit') ELSE 'off' END, true)
+    CASE WHEN {part.HAS_RATE} THEN ARRAY(SELECT id FROM start) END AS counted
+FROM next LEFT JOIN claimed ON true, {part.SET_DURABILITY}
 """
 
 #: Nobody else looks at a resource when a held kind gets room again. So the first parked operation

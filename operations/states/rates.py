@@ -124,8 +124,9 @@ _REFUND = """
 WITH refunded AS (
     DELETE FROM operations_ratestart WHERE id = ANY(%(ids)s::bigint[]) RETURNING kind, key, until
 )
-UPDATE operations_ratestart AS later SET number = number - 1 FROM refunded
-WHERE later.kind = refunded.kind AND later.key = refunded.key AND later.until > refunded.until
+UPDATE operations_ratestart AS later SET number = number - gap.starts
+FROM (SELECT kind, key, count(*) AS starts, max(until) FROM refunded GROUP BY kind, key) AS gap
+WHERE later.kind = gap.kind AND later.key = gap.key AND later.until > gap.max
 """
 
 

@@ -17,6 +17,7 @@ from operations.states.next_up import wake_on_commit
 from operations.states.shared_sql import (
     CLAIM_IS_ALIVE,
     CLAIM_IS_HELD,
+    HALF_A_BATCH,
     INSERT_ATTEMPTS,
     INSERT_DEAD_LETTERS,
     RUNNING,
@@ -72,10 +73,14 @@ FROM freed
 #: In a shared process a neighbour may be to blame. Such a loss makes nothing dead and uses up no
 #: retry. The neighbours start again at different times, so that few meet the culprit twice.
 #:
+#: In a batch any item may be to blame. It is split, and nothing counts; see ``batches``.
+#:
 #: It takes the claims of a ``process``, or without one, those that have expired.
 RESCUE = f"""
 WITH lost AS (
-    SELECT id, claimed_by, sent_at, epoch, not_before, losses FROM operations_operation AS o
+    SELECT id, claimed_by, sent_at, epoch, not_before, losses,
+        (batch_size > 1) IS TRUE AS in_batch
+    FROM operations_operation AS o
     WHERE {RUNNING} AND (
         starts_with(claimed_by, %(process)s)
         OR %(process)s::text IS NULL AND due_at <= statement_timestamp() AND NOT {CLAIM_IS_ALIVE}
@@ -84,15 +89,18 @@ WITH lost AS (
     )
     ORDER BY due_at LIMIT %(limit)s FOR NO KEY UPDATE SKIP LOCKED
 ), judged AS MATERIALIZED (
-    SELECT lost.*, is_shared, NOT is_shared AND losses + 1 >= %(max_losses)s AS is_last,
+    SELECT lost.*, is_shared,
+        NOT (is_shared OR in_batch) AND losses + 1 >= %(max_losses)s AS is_last,
         statement_timestamp() + is_shared::int * random() * %(spread)s * interval '1 second' AS next
     FROM lost, LATERAL (
-        SELECT NOT %(timed_out)s AND strpos(claimed_by, '{SHARED}#') > 0 AS is_shared
+        SELECT NOT (%(timed_out)s OR in_batch) AND strpos(claimed_by, '{SHARED}#') > 0 AS is_shared
     ) AS process
 ), freed AS (
     UPDATE operations_operation AS o
     SET state = CASE WHEN is_last THEN 'dead' ELSE 'pending' END,
-        losses = o.losses + 1,
+        losses = o.losses + (NOT in_batch)::int,
+        attempts = o.attempts - in_batch::int,
+        batch_limit = CASE WHEN in_batch THEN {HALF_A_BATCH} ELSE o.batch_limit END,
         retry_base = o.retry_base + is_shared::int,
         claimed_by = '',
         version = o.version + 1,

@@ -22,15 +22,17 @@ from operations.states.shared_sql import (
     INVALIDATE,
     KEEP_KEYS,
     LOST,
+    batch_parameters,
     claim_parameters,
     failure_parameters,
+    for_a_batch,
     invalidation_parameters,
 )
 
 #: The subquery sees the operation as it was before this statement.
 _SETTLED = f"""
 WITH freed AS (
-    UPDATE operations_operation
+    UPDATE operations_operation AS o
     SET state = %(state)s,
         claimed_by = '',
         version = version + 1,
@@ -52,7 +54,7 @@ WITH freed AS (
         %(claimed_by)s AS worker, %(queued_at)s::timestamptz AS queued_at,
         statement_timestamp() AS last_processed_at,
         CASE WHEN %(ended)s THEN not_before
-            ELSE (SELECT not_before FROM operations_operation WHERE id = %(id)s) END AS ready_at
+            ELSE (SELECT not_before FROM operations_operation WHERE id = o.id) END AS ready_at
 ), attempt AS (
     {INSERT_ATTEMPTS}
 ), kept_key AS (
@@ -103,7 +105,9 @@ def settle(
         **invalidation_parameters(invalidated),
     }
     statement = SETTLE_DEAD if isinstance(ending, Dead) else SETTLE
-    if is_last and statement is SETTLE:
+    if claim.others:
+        _settle_batch(claim, ending, statement, parameters)
+    elif is_last and statement is SETTLE:
         rider = None
         if next_claim:
             rider = Rider(waking([claim.resource])) if claim.resource else next_claim()
@@ -116,6 +120,22 @@ def settle(
     elif not execute(statement, parameters, prepared=True):
         raise ClaimLost(claim.id)
     return wake_on_commit([claim.resource])
+
+
+def _settle_batch(
+    claim: ClaimedRow, ending: Done | Refusal | Retry | Dead, statement: str, shared: dict[str, Any]
+) -> None:
+    """All items end in the same way, each with its own result."""
+    results = [ending, *ending.others] if isinstance(ending, Done) else []
+    own = batch_parameters(
+        claim,
+        result=(None if each.result is None else json.dumps(each.result) for each in results),
+        returned=(each.returned for each in results),
+        queued_at=(item.queued_at for item in claim.items),
+    )
+    statement = for_a_batch(statement, result="text", returned="text", queued_at="text")
+    if execute(statement, shared | own) < len(claim.items):
+        raise ClaimLost(claim.id)
 
 
 def _ending_parameters(ending: Done | Refusal | Retry | Dead) -> dict[str, Any]:

@@ -11,7 +11,8 @@ text, and names no other part. All of them use the same two names:
 ``%(...)s`` is a parameter. Where a part needs several, a function below it returns them.
 """
 
-from collections.abc import Sequence
+import json
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 from locks.cache.invalidation_records import insert_statement, repair_delay
@@ -32,6 +33,37 @@ AND epoch = %(epoch)s AND claimed_by = %(claimed_by)s
 def claim_parameters(claim: ClaimedRow) -> dict[str, Any]:
     """The parameters of ``CLAIM_IS_HELD``."""
     return {"id": claim.id, "epoch": claim.epoch, "claimed_by": claim.claimed_by}
+
+
+#: The same for all items of a batch. No two claims have the same ``claimed_by``.
+BATCH_IS_HELD = """
+id = ANY(%(ids)s::uuid[]) AND state IS NOT DISTINCT FROM 'running' AND claimed_by = %(claimed_by)s
+"""
+#: The ``batch_limit`` of ``o`` after its batch has failed.
+HALF_A_BATCH = "(o.batch_size + 1) / 2"
+
+
+def for_a_batch(statement: str, **own: str) -> str:
+    """Turn a statement about one claimed operation into one about all items of a batch.
+
+    :param own: the parameters of which each item has its own value, with their types
+    """
+    for name, type in own.items():
+        statement = statement.replace(f"%({name})s", f"(%({name})s::jsonb ->> id::text)::{type}")
+    return statement.replace(CLAIM_IS_HELD, BATCH_IS_HELD)
+
+
+def batch_parameters(claim: ClaimedRow, **own: Iterable[object]) -> dict[str, Any]:
+    """The parameters of ``BATCH_IS_HELD`` and :func:`for_a_batch`.
+
+    :param own: values in the order of the items; missing ones are NULL
+    """
+    ids = [str(item.id) for item in claim.items]
+    by_id = {
+        name: json.dumps(dict(zip(ids, values, strict=False)), default=str)
+        for name, values in own.items()
+    }
+    return {"ids": "{" + ",".join(ids) + "}", "claimed_by": claim.claimed_by, **by_id}
 
 
 #: Running, spelled so that it matches the index of all running operations.
@@ -108,9 +140,11 @@ BLOCKED_BY_DEAD = """
 ) < o.seq, false))
 """
 
-#: Records the keys of the cache as invalidated, if there are any and ``freed`` has its one row.
+#: Records the keys of the cache as invalidated, if there are any and ``freed`` has a row.
 INVALIDATE = insert_statement(
-    "%(invalidated)s", "%(repair_delay)s", "(SELECT FROM freed WHERE %(invalidates)s) AS once"
+    "%(invalidated)s",
+    "%(repair_delay)s",
+    "(SELECT FROM freed WHERE %(invalidates)s LIMIT 1) AS once",
 ).strip()
 
 

@@ -21,8 +21,10 @@ from operations.controls import kind_controls
 from operations.database import Rider
 from operations.kinds import Kind
 from operations.states import next_up, outbox, rates, reading
+from operations.states.batch_line import BatchLine
 from operations.states.line import Line
 from operations.states.messages import Envelope
+from operations.worker.batch_alarm import Alarm
 
 #: Seconds after which a slot claims nothing more for its message.
 TURN = 0.25
@@ -42,6 +44,10 @@ def length_of_turn(kind: Kind, threads_per_connection: float) -> float:
     return min(TURN, kind.soft_time_limit / 200, kind.time_limit / 200)
 
 
+def _new_line(kind: Kind) -> Line:
+    return BatchLine(kind, Alarm(kind).set) if kind.batch else Line(kind)
+
+
 class Turn:
     """
     :param new_executor: returns one for each attempt
@@ -55,7 +61,7 @@ class Turn:
         attempt: Callable[[Executor, Claim], DeliveryOutcome | None],
     ) -> None:
         self._kind, self._new_executor, self._attempt = kind, new_executor, attempt
-        self._line = _lines.get(kind.name) or _lines.setdefault(kind.name, Line(kind))
+        self._line = _lines.get(kind.name) or _lines.setdefault(kind.name, _new_line(kind))
         #: When the turn ends, on the monotonic clock.
         self._until = 0.0
         #: The executor of the next attempt, once the current one has begun to settle.
@@ -128,6 +134,8 @@ class Turn:
 
         :param name_next: send the messages of the next operations
         """
+        if name_next and self._kind.batch:  # a message for each item would leave no batch
+            return self.pull(id, sent_at, seconds=0)
         name_next = name_next and self._breaker() == "closed"
         if name_next and patiently(lambda: self._would_overtake(id)):
             self._name_next(at_least=1)

@@ -23,6 +23,7 @@ from operations.states import acceptance, claims, expiry, next_up
 from operations.states.ending_types import Done
 from operations.states.line import Line
 from operations.states.shared_sql import IS_EXPIRED
+from operations.testing import drain
 from tests.failure_lab import checker
 from tests.failure_lab.mixed import calm, invariants, kinds, witness
 from tests.failure_lab.mixed.kinds import call, of
@@ -92,6 +93,16 @@ def test_a_crowded_resource_is_found(mixed, cut):
     (too_many,) = found(invariants.concurrency_is_not_exceeded)
     assert together.startswith("r had")
     assert too_many.startswith("4 of mixed.shared")
+
+
+def test_an_item_that_fails_because_of_another_is_found(mixed, monkeypatch):
+    of(kinds.BATCHED).enqueue_many(["sound 1", "refused 2"])
+    drain()
+    assert found(invariants.an_item_of_a_batch_has_its_own_ending) == []
+    monkeypatch.setattr("operations.attempts.executor.split_or", lambda ending, *_: ending)
+    of(kinds.BATCHED).enqueue_many(["sound 3", "refused 4"])
+    drain()
+    assert "sound 3 is failed" in found(invariants.an_item_of_a_batch_has_its_own_ending)[0]
 
 
 def test_an_exceeded_limit_or_rate_is_found(mixed):

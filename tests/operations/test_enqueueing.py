@@ -428,6 +428,18 @@ bare.enqueue("1")  # type: ignore[arg-type]
 bare.using(key="k").enqueue()  # type: ignore[call-arg]
 named.enqueue(order="1")  # type: ignore[arg-type]
 
+@operation(batch=10, batch_wait=0.5, max_retries=1)
+def many(orders: list[int]) -> list[str]: return []
+@operation("quiet", batch=10)
+async def quiet(orders: list[int]) -> None: ...
+
+assert_type(many([1]), list[str])
+assert_type(many.using(key="k").enqueue(1).wait(), str)
+assert_type(many.using(priority=1).enqueue_many([1])[0].wait(), str)
+assert_type(quiet.enqueue(1).wait(), None)
+many.enqueue([1])  # type: ignore[arg-type]
+quiet.enqueue_many(["1"])  # type: ignore[list-item]
+
 async def fetch(key: str) -> int: return 1
 
 async def steps(claim: Claim) -> None:

@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any
 
 from operations.attempts import Claim, DeliveryOutcome, soft_time_limit
+from operations.attempts.batch import claim_for
 from operations.attempts.endings import AnyEnding
 from operations.attempts.executor import Executor
 from operations.attempts.session import Session
@@ -87,7 +88,7 @@ class Alone(Executor):
     def claim(self, which: Any, kind: Kind, sent_at: datetime | None) -> Claim | None:  # noqa: ARG002
         soft_time_limit.reset()  # the supervisor's timer has run since the worker started
         row = persistently(lambda: rescue.take_over(self._row, self.claimed_by))
-        return None if row is None else Claim(row, kind, self.session)
+        return None if row is None else claim_for(row, kind, self.session)
 
     def park(self, id: uuid.UUID, kind: Kind) -> DeliveryOutcome:  # noqa: ARG002
         return DeliveryOutcome.LOST

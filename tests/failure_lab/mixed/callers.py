@@ -42,6 +42,7 @@ class MixedCaller(threading.Thread):
             # These use up a rate before the first fault, however long they wait for a worker.
             most, _ = kinds.RATES[kinds.SCARCE]
             of(kinds.SCARCE).using(expires=timedelta(hours=1)).enqueue_many([{"on": "a"}] * most)
+            of(kinds.BATCHED).enqueue_many(["before", kinds.CULPRIT, "behind"])
             while not self._over.wait(self._random.uniform(0.2, 0.8)):
                 for action in (self._top_up, self._debounce, self._edit_a_schedule):
                     try:
@@ -65,6 +66,9 @@ class MixedCaller(threading.Thread):
         for kind, each in ((kinds.KEYED, 3), (kinds.SCARCE, 5)):
             if not found[kind]:
                 of(kind).enqueue_many([{"on": "a"}, {"on": "b"}] * each)
+        if not found[kinds.BATCHED]:
+            sorts = self._random.choices(["sound", "refused"], [9, 1], k=6)
+            of(kinds.BATCHED).enqueue_many(f"{sort} {next(self._numbers)}" for sort in sorts)
         if not found[kinds.LONG]:
             start_a_long_handler(f"value {next(self._numbers)}", LONG)
 

@@ -126,6 +126,18 @@ def an_edit_loses_and_repeats_no_tick(run):
             yield f"{found} operations for the tick of {name} at {at} with revision {revision}"
 
 
+def an_item_of_a_batch_has_its_own_ending(run):
+    """It has its own result, and neither fails nor dies in the company of others."""
+    for one in _of_kind(run, kinds.BATCHED):
+        label = one.payload["label"]
+        expected = ("failed", None) if label.startswith("refused") else ("done", label)
+        if label != kinds.CULPRIT and (one.state, one.result) != expected:
+            yield f"{label} is {one.state} with the result {one.result}"
+    in_company = Attempt.objects.filter(kind=kinds.BATCHED, details__has_key="batch")
+    for attempt in in_company.exclude(outcome="done"):
+        yield f"{attempt.operation_id} was {attempt.outcome} in a batch"
+
+
 def nothing_waits_beside_an_idle_worker(run):
     """After the faults, what can start does, also beside long transactions and steady callers."""
     yield from run.waited
@@ -140,5 +152,6 @@ INVARIANTS = [
     the_last_call_wins_after_a_quiet_time,
     only_what_is_late_expires,
     an_edit_loses_and_repeats_no_tick,
+    an_item_of_a_batch_has_its_own_ending,
     nothing_waits_beside_an_idle_worker,
 ]

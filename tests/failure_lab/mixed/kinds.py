@@ -4,16 +4,19 @@ import time
 import uuid
 from datetime import timedelta
 
-from operations import Handle, operation
+from operations import Handle, Refused, operation
 from operations.database import execute, fetch_all
 from operations.kinds import registry
+from operations.models import Operation
 from operations.python_api.enqueueing import Enqueuer
+from tests.failure_lab.bad_jobs import CULPRIT
 from tests.lab.scripted.models import Effect
 
 ALONE, SHARED, LIMITED = "mixed.alone", "mixed.shared", "mixed.limited"
 RATED, KEYED, SCARCE = "mixed.rated", "mixed.keyed", "mixed.scarce"
 LONG, UNIQUE, RECEIVER = "mixed.long", "mixed.unique", "mixed.receiver"
 DEBOUNCED, SCHEDULED = "mixed.debounced", "mixed.scheduled"
+BATCHED = "mixed.batched"
 
 CONCURRENCY = 3
 #: What an operator sets for ``LIMITED``.
@@ -47,6 +50,7 @@ def declare():
         (RECEIVER, receive, {"atomic": False}),
         (DEBOUNCED, read_calls, {"unique": "{on}", "debounce": DEBOUNCE, "max_delay": MAX_DELAY}),
         (SCHEDULED, tell_tick, {}),
+        (BATCHED, take_a_batch, {"batch": 4, "batch_wait": 0.3, "max_retries": 0}),
     ):
         operation(name, queue="scripted.local", **options)(handler)
 
@@ -96,6 +100,18 @@ def receive(claim) -> None:
 def tell_tick(claim, revision: int) -> list:
     _make_effect(claim)
     return [claim.scope, claim.scheduled_for.isoformat(), revision]
+
+
+def take_a_batch(label: list[str]) -> list[str]:
+    """Each item is a label of its own. The checker expects that of a culprit to end as dead."""
+    own = Operation.objects.filter(kind=BATCHED, payload__label__in=label)
+    Effect.objects.bulk_create(Effect(operation_id=one.id, epoch=one.epoch or 0) for one in own)
+    time.sleep(0.1)  # so that faults meet it
+    if CULPRIT in label:
+        raise ValueError("An item is poisoned.")
+    if any(each.startswith("refused") for each in label):
+        raise Refused("poisoned")
+    return label
 
 
 def _spend(seconds):

@@ -1,6 +1,7 @@
 """The rule for what starts next, written in Python and compared with the database."""
 
-from collections import Counter
+import math
+from collections import Counter, defaultdict
 from dataclasses import dataclass
 from datetime import timedelta
 
@@ -21,10 +22,13 @@ from hypothesis.stateful import (
 from hypothesis.strategies import booleans, fixed_dictionaries, integers, lists, sampled_from
 
 from operations import operation, states
+from operations.attempts.executor import Executor
+from operations.attempts.session import Session
 from operations.controls import kind_controls
 from operations.kinds import registry
 from operations.models import Operation, RateStart, ThrottledKey
-from operations.states import acceptance, claims, deferral, expiry, next_up, rates
+from operations.states import acceptance, claims, deferral, expiry, next_up, rates, rescue
+from operations.states.batch_line import BatchLine
 from operations.states.cancellation import request_cancel
 from operations.states.ending_types import Defer, Done, Retry
 from tests.lab.accepting import operator
@@ -44,6 +48,7 @@ KINDS = {
     "m.plain": {},  # never has a resource
 }
 RATED = ("m.rated", "m.metered")
+BATCH = 4
 DECLARED = {}
 JOIN = "SELECT FROM operations_operation WHERE id = %s FOR KEY SHARE"
 NUMBER = integers(0, 20)
@@ -329,6 +334,118 @@ class NextUp(RuleBasedStateMachine):
         assert not parked & startable, "it stays parked"
 
 
+@dataclass
+class Item:
+    id: object
+    scope: str
+    priority: int
+    is_poisoned: bool
+    state: str = "pending"
+    has_waited: bool = False
+    has_begun: bool = False
+    most: int = BATCH
+    attempts: int = 0
+
+
+class Batches(RuleBasedStateMachine):
+    """The same for a kind that takes batches. A failure or a loss alone makes an item dead."""
+
+    def __init__(self):
+        super().__init__()
+        with connection.cursor() as cursor:
+            for table in ("deadletter", "attempt", "operation", "kindcontrol"):
+                cursor.execute(f"DELETE FROM operations_{table}")
+        self.job, self.items, self.running, self.is_paused = DECLARED["m.batch"], {}, [], False
+
+    def pending(self):
+        waiting = (item for item in self.items.values() if item.state == "pending")
+        return sorted(waiting, key=lambda item: -item.priority)
+
+    def startable(self):
+        alike = defaultdict(list)
+        for item in () if self.is_paused else self.pending():
+            alike[item.scope, item.most].append(item)
+        return [
+            items[:most]
+            for (_, most), items in alike.items()
+            if len(items) >= most or any(item.has_waited for item in items)
+        ]
+
+    @rule(
+        scope=CALL["scope"],
+        priority=CALL["priority"],
+        poisons=lists(sampled_from([False, False, True]), min_size=2, max_size=5),
+    )
+    def enqueue(self, scope, priority, poisons):
+        handles = self.job.using(scope=scope, priority=priority).enqueue_many(poisons)
+        for handle, is_poisoned in zip(handles, poisons, strict=True):
+            self.items[handle.id] = Item(handle.id, scope, priority, is_poisoned)
+        self.claim()
+
+    @precondition(pending)
+    @rule(number=NUMBER, event=sampled_from(["waits", "waits", "expires", "is cancelled"]))
+    def an_item(self, number, event):
+        item = self.pending()[number % len(self.pending())]
+        row = Operation.objects.filter(pk=item.id)
+        if event == "waits":
+            item.has_waited = bool(row.update(not_before=Now() - DAY))
+        elif not item.has_begun:
+            row.update(expires_at=Now()) if event == "expires" else request_cancel([item.id])
+            item.state = "cancelled"
+            expiry.expire()
+
+    @rule()
+    def claim_during_a_pause(self):
+        for self.is_paused in (True, False):
+            kind_controls.change("m.batch", operator(), "a test", paused=self.is_paused)
+            self.claim()
+
+    def claim(self):
+        executor, startable = Executor("w/1", Session()), self.startable()
+        claim = executor.claim(BatchLine(self.job.kind), self.job.kind, None)
+        assert bool(claim) == bool(startable), "the claim disagrees"
+        if claim:
+            batch = [self.items[row.id] for row in claim.row.items]
+            assert batch in startable, "it is another batch"
+            assert batch[0].priority == max(first.priority for first, *_ in startable)
+            for item in batch:
+                item.state, item.attempts = "running", item.attempts + 1
+                item.has_begun = item.has_waited = True
+            self.running.append((executor, claim, batch))
+
+    @precondition(lambda self: self.running)
+    @rule(number=NUMBER, is_lost=sampled_from([False, False, True]))
+    def run(self, number, is_lost):
+        """A worker that was taken for lost still runs the handler, and must commit nothing."""
+        executor, claim, batch = self.running.pop(number % len(self.running))
+        if is_lost:
+            rescue.rescue_claims_of(executor.claimed_by)
+        executor.attempt(claim)
+        has_failed = is_lost or any(item.is_poisoned for item in batch)
+        for item in batch:
+            if has_failed and len(batch) > 1:
+                item.state, item.attempts, item.most = "pending", 0, math.ceil(len(batch) / 2)
+            else:
+                item.state = "dead" if has_failed else "done"
+        self.claim()
+
+    @invariant()
+    def only_a_failure_alone_counts(self):
+        found = set(Operation.objects.values_list("id", "state", "attempts"))
+        expected = {(item.id, item.state, item.attempts) for item in self.items.values()}
+        assert found == expected, "an item has another state"
+
+
+@pytest.fixture
+def batch_kind(settings, locks):
+    def handler(poisons: list[bool]) -> None:
+        assert not any(poisons)
+
+    settings.SEKALI_MAX_LOSSES = 1
+    options = {"batch": BATCH, "batch_wait": 3600, "max_retries": 0, "time_limit": 600}
+    DECLARED["m.batch"] = operation("m.batch", **options)(handler)
+
+
 @pytest.fixture
 def run_machine(database, broker, monkeypatch):
     def handler(on: str) -> None: ...
@@ -338,8 +455,8 @@ def run_machine(database, broker, monkeypatch):
     monkeypatch.setattr(NextUp, "url", database)
     # The model has no clock, and a slow machine must not change the result.
     monkeypatch.setattr(next_up, "PLACE_KEPT", 24 * 3600)
-    return lambda examples: run_state_machine_as_test(
-        NextUp,
+    return lambda examples, machine=NextUp: run_state_machine_as_test(
+        machine,
         settings=settings(
             max_examples=examples,
             stateful_step_count=25,
@@ -356,6 +473,23 @@ def run_machine(database, broker, monkeypatch):
 @pytest.mark.parametrize("examples", [4, pytest.param(70, marks=pytest.mark.full)])
 def test_the_database_follows_the_model(run_machine, examples):
     run_machine(examples)
+
+
+@pytest.mark.parametrize("examples", [2, pytest.param(20, marks=pytest.mark.full)])
+def test_batches_follow_the_model(run_machine, batch_kind, examples):
+    run_machine(examples, Batches)
+
+
+@pytest.mark.usefixtures("run_machine", "batch_kind")
+def test_control_the_model_notices_a_loss_that_counts_against_a_whole_batch(monkeypatch):
+    monkeypatch.setattr(rescue, "RESCUE", rescue.RESCUE.replace("batch_size > 1", "false"))
+    machine = Batches()
+    machine.enqueue("a", 0, [False] * BATCH)
+    machine.run(0, is_lost=False)
+    machine.only_a_failure_alone_counts()
+    machine.enqueue("a", 0, [False] * BATCH)
+    with pytest.raises(AssertionError, match="the claim disagrees"):
+        machine.run(0, is_lost=True)
 
 
 def _free_a_resource(machine):

@@ -1,0 +1,71 @@
+"""An attempt at a batch. It goes through the executor as any other, under its first item's id."""
+
+from dataclasses import replace
+from types import SimpleNamespace
+from typing import Any
+
+from operations.attempts.claim import Claim
+from operations.attempts.endings import AnyEnding
+from operations.attempts.session import Session
+from operations.errors import BadPayload, BadResult, DependencyError, NotReady
+from operations.kinds import Kind, invocation
+from operations.observability import logs
+from operations.states.claimed_row import ClaimedRow
+from operations.states.ending_types import Dead, Defer, Done, Retry, Split
+
+log = logs.get_logger(__name__)
+
+
+def claim_for(row: ClaimedRow, kind: Kind, session: Session) -> Claim:
+    return (BatchClaim if kind.batch else Claim)(row, kind, session)
+
+
+class BatchClaim(Claim):
+    def __init__(self, row: ClaimedRow, kind: Kind, session: Session) -> None:
+        super().__init__(row, kind, session)
+        #: For each item, what ``invalidates=`` may name.
+        self.items: list[SimpleNamespace] = []
+        if row.others:
+            self.details["batch"] = {"size": len(row.items), "first": str(row.id)}
+
+    def load_items(self) -> dict[str, list[Any]]:
+        """Return the handler's argument."""
+        (name,) = self.kind.field_names
+        for row in self.row.items:
+            try:
+                payload = invocation.load(self.kind, row)
+                invocation.check_arguments(self.kind, payload)
+            except NotReady as error:
+                if self.row.others:  # only this item must wait for a newer worker
+                    raise BadPayload(error.why) from error
+                raise
+            self.items.append(SimpleNamespace(id=row.id, owner_id=row.owner_id, payload=payload))
+        return {name: [item.payload[name] for item in self.items]}
+
+    def finish(self, result: Any = None) -> None:
+        self._request_end(self.done_with(result))
+
+    def done_with(self, results: Any) -> Done:
+        if results is None:
+            return Done(None)
+        is_list = isinstance(results, list | tuple)
+        if not is_list or len(results) != len(self.items):
+            found = f"a list of {len(results)}" if is_list else type(results).__name__
+            raise BadResult(
+                f"A batch of {len(self.items)} must return None, or a list with a result for each "
+                f"item. It returned {found}."
+            )
+        first, *others = (Done(*invocation.store_result(each)) for each in results)
+        return replace(first, others=others)
+
+
+def split_or(ending: AnyEnding, claim: Claim, error: BaseException) -> AnyEnding:
+    """Split a batch instead of ending it so, if the error may be the fault of a single item."""
+    applies_to_all = isinstance(ending, Defer) or isinstance(error, DependencyError)
+    if applies_to_all or not claim.row.others:
+        return ending
+    why = f"A batch of {len(claim.row.items)} has raised {type(error).__name__}, and is split."
+    # Its items may all succeed alone, and then nothing else shows this error.
+    unexpected = error if isinstance(ending, Retry | Dead) else None
+    log.warning("batch_split", exc_info=unexpected, extra={"task": claim.kind.name, "reason": why})
+    return Split(0, why, began=True)

@@ -1,0 +1,138 @@
+"""The signature and the options of a handler that takes batches.
+
+Its one parameter is a list, but each operation is a single item. So the schema of the kind has the
+name of that parameter with the type of an item, and likewise for the result.
+"""
+
+import typing
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import cached_property
+from types import NoneType, UnionType
+from typing import Any
+
+from typing_extensions import is_typeddict
+
+from operations.kinds import drf, records
+from operations.kinds.kind import Kind
+from operations.kinds.signature import Annotation, Signature
+from sekali.annotations import resolve, type_hints
+
+LONGEST_WAIT = 3_600
+_LISTS = (list, Sequence, Collection, Iterable)
+
+
+class ItemAnnotation(Annotation):
+    """Stands for ``T`` where a function has ``list[T]``."""
+
+    @cached_property
+    def hint(self) -> Any:
+        return _item_of(super().hint) or Any
+
+    def is_list(self) -> bool:
+        with suppress(NameError):  # the class of the items may be defined further down
+            return _item_of(resolve(self._written, self._globals)) is not None
+        return True
+
+
+class BatchSignature(Signature):
+    """
+    :raises TypeError: the function cannot take a batch
+    """
+
+    def __init__(self, function: Callable[..., Any]) -> None:
+        super().__init__(function)
+        if self.takes_claim:
+            raise TypeError(
+                "batch cannot be combined with a 'claim' parameter, because a claim and its steps "
+                "belong to one operation."
+            )
+        if len(self.annotations) != 1:
+            raise TypeError("batch needs a handler with one parameter, the list of items.")
+        (parameter,) = self._signature.parameters.values()
+        self.name, self.item = parameter.name, ItemAnnotation(parameter.annotation, function)
+        self.result = result = ItemAnnotation(self._signature.return_annotation, function)
+        if not self.item.is_list():
+            raise TypeError(f"batch passes a list, so annotate {self.name!r} as list[...].")
+        if not result.is_list():
+            raise TypeError("batch needs a handler that returns None, or a list of results.")
+        self.annotations, self.defaults, self.required = {self.name: self.item}, {}, {self.name}
+        item = parameter.replace(kind=parameter.POSITIONAL_OR_KEYWORD, default=parameter.empty)
+        self._signature = self._signature.replace(parameters=[item])
+
+    @cached_property
+    def item_fields(self) -> set[str] | None:
+        """The known fields of an item. None if an item need not be a JSON object."""
+        names: set[str] = set()
+        for hint in _alternatives(self.item.hint):
+            cls = typing.get_origin(hint) or hint
+            if is_typeddict(cls):
+                names.update(type_hints(cls))
+            elif isinstance(cls, type) and records.is_record(cls):
+                names.update(records.field_names(cls))
+            elif cls not in (dict, Mapping):
+                return None
+        return names
+
+    def arguments_in(self, body: dict[str, Any], url: Mapping[str, Any]) -> dict[str, Any]:
+        """An item that is a JSON object may be the body itself. URL parameters fill its fields.
+
+        :raises ValidationError: the body contradicts the URL
+        """
+        if (fields := self.item_fields) is None:
+            return body
+        is_named = fields and self.name not in fields and body.keys() == {self.name}
+        item = body[self.name] if is_named else body
+        for name in url.keys() & fields if isinstance(item, dict) else ():
+            item = {name: url[name], **item}
+            if str(item[name]) != str(url[name]):
+                raise drf.ValidationError({name: ["This differs from the value in the URL."]})
+        return {self.name: item}
+
+
+def _alternatives(hint: Any) -> list[Any]:
+    origin, arguments = typing.get_origin(hint), typing.get_args(hint)
+    if origin is typing.Annotated:
+        return _alternatives(arguments[0])
+    if origin in (typing.Union, UnionType):
+        return [each for argument in arguments for each in _alternatives(argument)]
+    return _alternatives(hint.__value__) if hasattr(hint, "__value__") else [hint]  # a type alias
+
+
+def _item_of(hint: Any) -> Any:
+    """``T`` for ``list[T]`` or ``list[T] | None``. None if the hint is about something else."""
+    lists = [each for each in _alternatives(hint) if each is not NoneType]
+    if lists in ([], [Any]):
+        return Any
+    if len(lists) > 1 or (typing.get_origin(lists[0]) or lists[0]) not in _LISTS:
+        return None
+    return next(iter(typing.get_args(lists[0])), None) or Any
+
+
+def batch_problems(kind: Kind) -> Iterator[str]:
+    """Each option that cannot work, in the form of ``option_checks``."""
+    if not kind.batch:
+        if kind.batch_wait:
+            yield "batch_wait needs batch."
+        return
+    if not 0 <= kind.batch_wait <= LONGEST_WAIT:
+        yield f"batch_wait must be from 0 to {LONGEST_WAIT} seconds."
+    is_given = {
+        "serializer": kind.signature is None,
+        "atomic=False": not kind.atomic,
+        "concurrency": kind.concurrency != 1,
+        "order": kind.order != "any",
+        "on_dead": kind.on_dead != "continue",
+    }
+    for options, why in _NOT_IN_A_BATCH.items():
+        if given := [each for each in options if is_given.get(each, vars(kind).get(each))]:
+            yield f"batch cannot be combined with {' or '.join(given)}, because {why}."
+
+
+_NOT_IN_A_BATCH = {
+    ("serializer",): "the annotation of the list is the schema of an item",
+    ("atomic=False", "compensate"): "a batch has no steps, and is rolled back as a whole",
+    ("resource", "concurrency", "order", "on_dead"): "the items of a batch run at the same time",
+    ("unique", "debounce", "max_delay", "rate_key", "precondition"): "the items start together",
+    ("cron", "every"): "such a schedule passes no item",
+}

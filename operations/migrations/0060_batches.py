@@ -1,0 +1,24 @@
+"""The size of an operation's last batch, and the limit for its next one."""
+
+from django.db import migrations, models
+
+from sekali.concurrent_index import SHORT_LOCK_WAIT
+from sekali.migration import PostgresMigration
+
+
+class Migration(PostgresMigration):
+    dependencies = [("operations", "0059_turns_and_notices")]
+
+    operations = [
+        SHORT_LOCK_WAIT,
+        migrations.AddField(
+            "operation",
+            "batch_size",
+            models.SmallIntegerField(null=True, help_text="The items in its last batch."),
+        ),
+        migrations.AddField(
+            "operation",
+            "batch_limit",
+            models.SmallIntegerField(null=True, help_text="The most in its next batch."),
+        ),
+    ]

@@ -1,0 +1,239 @@
+"""Batches: which operations run together, when they may, and their common claim.
+
+Each *item* of a batch is an operation with its own row and epoch. All have the same ``claimed_by``.
+
+A batch that fails is split in the table: its items become pending with a ``batch_limit`` of half
+its size. So an exception, a time-out and a lost worker are handled alike, any worker can take a
+half, and each half has the whole time limit.
+"""
+
+import math
+import uuid
+from typing import Any, NamedTuple
+
+from operations.database import Row, execute, fetch_all, read_committed
+from operations.errors import ClaimLost
+from operations.kinds import Kind
+from operations.states import claim_parts as part
+from operations.states import claims, next_up
+from operations.states.claimed_row import ClaimedRow
+from operations.states.claims import ClaimRequest
+from operations.states.next_up import LANE, Look
+from operations.states.shared_sql import BATCH_IS_HELD, HALF_A_BATCH, IS_DUE, batch_parameters
+
+#: The size of the batch that ``o`` may join. One that has failed alone stays alone.
+_MOST = """CASE WHEN o.cancel_requested OR o.bugs > 0 OR o.losses > 0 THEN 1
+    ELSE LEAST(o.batch_limit, %(batch)s::int) END"""
+
+#: What the items of a batch have in common besides their lane. With the same revision and number
+#: of tries, what is decided for the first of them is right for all.
+_ALIKE = f"o.captured, o.payload_revision, o.attempts - o.retry_base, {_MOST}"
+
+#: When ``o`` stops waiting for others. It waits only before its first try.
+_WAITS_UNTIL = """o.not_before
+    + CASE WHEN o.epoch IS NULL THEN %(batch_wait)s::float8 ELSE 0 END * interval '1 second'"""
+
+_DUE = f"operations_operation WHERE kind = %(kind)s AND NOT parked AND {IS_DUE}"
+
+
+def _parameters(kind: Kind) -> dict[str, Any]:
+    # Items with many different contexts must not make each claim read the whole of their lane.
+    window = next_up.PAGE + 10 * kind.batch
+    return {"kind": kind.name, "batch": kind.batch, "batch_wait": kind.batch_wait, "window": window}
+
+
+# --- When a batch may start -----------------------------------------------------------
+
+_HAVE_WAITED = f"""
+SELECT id FROM operations_operation AS o
+WHERE id = ANY(%(ids)s::uuid[]) AND {_WAITS_UNTIL} <= statement_timestamp()
+"""
+
+#: The first item of each batch that is forming, and the seconds that it must still ``wait``.
+#: ``heads`` jumps through the index to each lane of each priority.
+_FORMING = f"""
+WITH RECURSIVE heads(rank, lane) AS (
+    SELECT -32768, ''::text
+    UNION ALL
+    SELECT next.* FROM heads, LATERAL (
+        SELECT priority * -1, {LANE} FROM {_DUE}
+          AND (priority * -1, {LANE}, seq) > (heads.rank, heads.lane, 9223372036854775807)
+        ORDER BY priority * -1, {LANE}, seq LIMIT 1
+    ) AS next
+)
+SELECT (array_agg(id ORDER BY rank, seq))[1] AS id, lane, count(*) AS items,
+    CASE WHEN count(*) >= {_MOST} THEN 0
+        ELSE extract(epoch FROM min({_WAITS_UNTIL}) - statement_timestamp())::float8 END AS wait
+FROM heads, LATERAL (
+    SELECT * FROM {_DUE} AND priority * -1 = heads.rank AND {LANE} = heads.lane
+    ORDER BY seq LIMIT (SELECT %(window)s::int)
+) AS o
+GROUP BY lane, {_ALIKE}
+ORDER BY min(rank), lane <= %(served)s::text, lane, min(seq)
+"""
+#: To state the cost of that statement as a look does.
+_ITEMS_PER_PAGE = 50
+
+
+class Ready(NamedTuple):
+    #: Items whose batches may start, in the order of ``next_up``.
+    look: Look
+    #: The first item of the next batch to stop waiting, and in how many seconds it does.
+    next_item: uuid.UUID | None = None
+    next_in: float = math.inf
+
+
+def ready(kind: Kind, size: int) -> Ready:
+    """Find batches that are full, or have waited for long enough. It locks nothing."""
+    look = next_up.look(kind, size)
+    if not (kind.batch_wait and look.rows):
+        return Ready(look)
+    parameters = {**_parameters(kind), "ids": [row["id"] for row in look.rows]}
+    waited = {row["id"] for row in fetch_all(_HAVE_WAITED, parameters, indexed=True)}
+    if look.rows[0]["id"] in waited:  # as in any backlog, which thus need not be counted
+        rows = [row for row in look.rows if row["id"] in waited]
+        return Ready(Look(rows, look.is_complete and rows == look.rows, look.pages))
+    parameters["served"] = next_up.served.get(kind.name, "")
+    forming = fetch_all(_FORMING, parameters, indexed=True)
+    pages = look.pages + sum(row["items"] for row in forming) // _ITEMS_PER_PAGE
+    look = Look([row for row in forming if row["wait"] <= 0], True, pages)
+    waiting = ((row["wait"], row["id"]) for row in forming if row["wait"] > 0)
+    next_in, next_item = min(waiting, default=(math.inf, None))
+    return Ready(look, next_item, next_in)
+
+
+_FREE = f"""
+SELECT id FROM operations_operation AS o
+WHERE id = ANY(%(ids)s::uuid[]) AND (state = 'pending' AND {part.IS_IN_TIME}) IS TRUE
+FOR NO KEY UPDATE SKIP LOCKED
+"""
+
+
+def free(ids: list[uuid.UUID]) -> set[uuid.UUID]:
+    """Those that nobody has taken or locked. This is cheaper than a claim for each."""
+    return {row["id"] for row in fetch_all(_FREE, {"ids": ids}, indexed=True)} if ids else set()
+
+
+# --- The claim ------------------------------------------------------------------------
+
+#: ``first`` need not be pending any more: it only says where to begin, and what the items are like.
+#: ``behind`` is its lane from there on, through each lower priority. ``items`` locks what fits.
+#: Another worker may have taken some meanwhile, so ``allowed`` asks again whether they must wait.
+#:
+#: An item has a resource only if its kind has declared one before it took batches. ``FULL JOIN``
+#: keeps the planner, which expects one row, from comparing all with all.
+CLAIM = f"""
+WITH RECURSIVE first AS MATERIALIZED (
+    SELECT priority * -1 AS rank, {LANE} AS lane, seq, {_MOST} AS most, ROW({_ALIKE}) AS alike
+    FROM operations_operation AS o WHERE id = %(first)s
+), ranks(rank, seq) AS (
+    SELECT rank, seq FROM first
+    UNION ALL
+    SELECT next.rank, 0 FROM ranks, LATERAL (
+        SELECT priority * -1 AS rank FROM {_DUE} AND priority * -1 > ranks.rank
+        ORDER BY priority * -1 LIMIT 1
+    ) AS next
+), behind AS (
+    SELECT due.id FROM ranks, LATERAL (
+        SELECT id FROM {_DUE} AND priority * -1 = ranks.rank
+          AND {LANE} = (SELECT lane FROM first) AND seq >= ranks.seq
+        ORDER BY seq LIMIT (SELECT %(window)s::int)
+    ) AS due
+), items AS MATERIALIZED (
+    SELECT item.* FROM behind, LATERAL (
+        SELECT id, epoch, started_at, {_WAITS_UNTIL} <= statement_timestamp() AS has_waited
+        FROM operations_operation AS o
+        WHERE id = behind.id AND ({IS_DUE} AND {part.IS_IN_TIME}) IS TRUE
+          AND record_eq(ROW({_ALIKE}), (SELECT alike FROM first))
+        FOR NO KEY UPDATE SKIP LOCKED
+    ) AS item
+    WHERE {part.OPERATOR_ALLOWS}
+    LIMIT (SELECT most FROM first)
+), allowed AS MATERIALIZED (
+    SELECT * FROM items
+    WHERE (SELECT count(*) = (SELECT most FROM first) OR bool_or(has_waited) FROM items)
+    LIMIT %(room)s
+), claimed AS (
+    UPDATE operations_operation AS o
+    SET {part.AS_RUNNING}, batch_size = (SELECT count(*) FROM allowed), resource = ''
+    WHERE o.id = ANY(ARRAY(SELECT id FROM allowed))
+    RETURNING o.id, o.seq, {part.RETURNED}
+), start AS (
+    {part.COUNT_STARTS}
+)
+SELECT claimed.*, allowed.epoch AS prior_epoch, allowed.started_at AS prior_started_at,
+    CASE WHEN id = (SELECT id FROM allowed LIMIT 1) THEN ARRAY(SELECT id FROM start) END AS counted
+FROM allowed FULL JOIN claimed USING (id) ORDER BY priority DESC, seq
+"""
+
+#: How many items may start under the rates and limits of their kind.
+_ROOM = f"""
+SELECT GREATEST(0, LEAST(%(batch)s::int, (
+    SELECT {part.FREE_PLACES} FROM operations_kindcontrol AS control WHERE kind = %(kind)s
+), (
+    SELECT min(starts - started) FROM (SELECT '' AS rate_key) AS o, LATERAL {part.LOCKED_RATES}
+))) AS room
+"""
+
+
+def claim(
+    request: ClaimRequest, kind: Kind, first: uuid.UUID, *, waits: bool = True
+) -> ClaimedRow | None:
+    """Claim the batch that begins at this item. The claim is always durable.
+
+    :param waits: with False, ``batch_wait`` does not count
+    :returns: its first item, with the ``others``
+    """
+    parameters = {**request.parameters(), **_parameters(kind), "first": first, "room": kind.batch}
+    if not waits:
+        parameters["batch_wait"] = 0
+    if request.limited and request.has_limits():
+        with read_committed():
+            parameters["controlled"] = request.lock_control()
+            parameters |= fetch_all(_ROOM, parameters)[0]
+            rows = fetch_all(CLAIM, parameters) if parameters["room"] else []
+    else:
+        rows = fetch_all(CLAIM, parameters, indexed=True)
+    return claims.as_one([_item(request, row, parameters["controlled"]) for row in rows])
+
+
+def _item(request: ClaimRequest, row: Row, is_limited: bool) -> ClaimedRow:
+    del row["seq"]
+    return request.claimed(row | {"is_limited": is_limited})
+
+
+_PUT_IN_LINE = """
+UPDATE operations_operation
+SET sent_at = NULL, asleep = false, parked = false, due_at = LEAST(due_at, statement_timestamp())
+WHERE id = (
+    SELECT id FROM operations_operation
+    WHERE id = %(id)s AND (kind = %(kind)s AND state = 'pending') IS TRUE
+      AND not_before <= statement_timestamp()
+    FOR NO KEY UPDATE SKIP LOCKED
+)
+"""
+
+
+def claim_now(request: ClaimRequest, kind: Kind, id: uuid.UUID) -> ClaimedRow | None:
+    """Claim an item that has a message of its own, with those that are due behind it."""
+    is_due = execute(_PUT_IN_LINE, {"id": id, "kind": kind.name})
+    return claim(request, kind, id, waits=False) if is_due else None
+
+
+# --- After a failure ------------------------------------------------------------------
+
+SPLIT = f"""
+UPDATE operations_operation AS o
+SET state = 'pending', claimed_by = '', version = version + 1, sent_at = NULL,
+    attempts = attempts - 1, batch_limit = {HALF_A_BATCH}, due_at = statement_timestamp()
+WHERE {BATCH_IS_HELD}
+"""
+
+
+def split(claim: ClaimedRow) -> None:
+    """Give the items back, to run in two batches. No attempt is counted.
+
+    :raises ClaimLost: the claim is lost
+    """
+    if not execute(SPLIT, batch_parameters(claim), indexed=True):
+        raise ClaimLost(claim.id)

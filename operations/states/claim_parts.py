@@ -1,0 +1,110 @@
+"""The parts of the statement that claims, in the order in which they act.
+
+``next_up.CLAIM`` puts them together for one operation, and ``batches.CLAIM`` for a batch. Each part
+is about the operation ``o``, and lists the parameters that it adds. A parameter that is NULL or
+false switches its part off, which then costs nothing; see ``database.prepared``.
+"""
+
+from operations.states.bookmarks import FIRST_SLOT, SLOTS
+from operations.states.rates import RATES
+from operations.states.shared_sql import CLAIMED_COLUMNS, IS_EXPIRED, RUNNING
+
+# --- Which one? -----------------------------------------------------------------------
+
+#: Locks the first operation of ``kind`` among ``asking`` that is pending and not locked. The
+#: subquery for the ids and ``IS TRUE`` keep the planner on the primary key.
+FIRST_FREE = """
+SELECT prior.* FROM unnest((SELECT %(asking)s::uuid[])) AS candidate, LATERAL (
+    SELECT id, kind, resource, rate_key, not_before, expires_at, epoch, started_at
+    FROM operations_operation
+    WHERE id = candidate AND (state = 'pending' AND kind = %(kind)s) IS TRUE
+    FOR NO KEY UPDATE SKIP LOCKED
+) AS prior
+LIMIT 1
+"""
+
+# --- May it start? --------------------------------------------------------------------
+
+IS_IN_TIME = f"o.not_before <= statement_timestamp() AND {IS_EXPIRED} IS NOT TRUE"
+
+#: How many more operations may run under an operator's ``control``; NULL for any number.
+FREE_PLACES = f"""
+max_running - (SELECT count(*) FROM operations_operation WHERE kind = control.kind AND {RUNNING})
+"""
+
+#: A pause stops every claim. An operator's limits stop only one that is ``limited``. They can be
+#: counted only while the row of the control is locked, so a claim that is not ``controlled`` in
+#: this way is refused, and ``ClaimRequest`` tries again with the lock.
+OPERATOR_ALLOWS = f"""NOT EXISTS (
+    SELECT FROM operations_kindcontrol AS control
+    WHERE control.kind = %(kind)s AND (paused OR (
+        %(limited)s AND (rate IS NOT NULL OR max_running IS NOT NULL)
+        AND (NOT %(controlled)s OR {FREE_PLACES} <= 0)
+    ))
+)"""
+
+#: The kind declares a rate (see ``rates.rate_parameters``), or an operator may have set one.
+HAS_RATE = "(%(starts)s::int IS NOT NULL OR %(controlled)s)"
+
+#: Each rate with the number that have ``started``. The function locks the rate's key until the
+#: commit, and counts what was committed before. Above READ COMMITTED it cannot, and returns NULL.
+LOCKED_RATES = f"{RATES}, operations_starts(rate.kind, rate.key, rate.period, true)"
+
+RATES_HAVE_ROOM = f"""(NOT {HAS_RATE} OR NOT EXISTS (
+    SELECT FROM {LOCKED_RATES} WHERE (started < starts) IS NOT TRUE
+))"""
+
+# --- Start it -------------------------------------------------------------------------
+
+#: The unique index on (resource, slot) of running rows decides between simultaneous claims. A kind
+#: that ``shares`` its resource takes the lowest free slot. A trigger adds ``FIRST_SLOT``.
+_SLOT = f"""CASE WHEN %(shares)s THEN (
+    SELECT min(free) FROM (
+        SELECT count(*), array_agg(mod(slot, {SLOTS})) AS slots FROM operations_operation
+        WHERE resource = o.resource AND resource <> '' AND state = 'running'
+          AND slot >= {FIRST_SLOT}
+    ) AS taken, generate_series(0, count) AS free WHERE (free = ANY(slots)) IS NOT TRUE
+) ELSE 0 END"""
+
+#: Since when it has waited only for a worker. The parameter ``sent_at`` is that of the message.
+_QUEUED_AT = """CASE WHEN o.sent_at IS NULL
+    THEN LEAST(GREATEST(o.due_at, %(sent_at)s::timestamptz), statement_timestamp())
+    ELSE LEAST(o.sent_at, %(sent_at)s::timestamptz) END"""
+
+#: The wait for a worker is not deferred time. Its first second does count, so that deferrals
+#: without a delay reach their limit too.
+_DEFERRED_SINCE = """o.deferred_since
+    + GREATEST(interval '0', statement_timestamp() - o.not_before - interval '1 second')"""
+
+#: The claim belongs to ``claimed_by`` for ``ttl`` seconds. The epoch is its fencing token.
+#:
+#: A ``debounced`` operation gives up its unique key at once, since the claim reads its arguments.
+#: ``on_failure`` says whether this worker's kind has such a function.
+AS_RUNNING = f"""
+    state = 'running',
+    epoch = nextval('operations_epoch'),
+    claimed_by = %(claimed_by)s,
+    due_at = statement_timestamp() + %(ttl)s * interval '1 second',
+    attempts = o.attempts + 1,
+    version = o.version + 1,
+    started_at = statement_timestamp(),
+    sent_at = {_QUEUED_AT},
+    deferred_since = {_DEFERRED_SINCE},
+    slot = {_SLOT},
+    asleep = false, parked = false, waiting = NULL, throttled = NULL,
+    unique_key = CASE WHEN NOT %(debounced)s THEN o.unique_key END,
+    on_failure = CASE WHEN NOT o.on_failure THEN false ELSE %(on_failure)s::boolean END
+"""
+RETURNED = f"{CLAIMED_COLUMNS}, o.rate_key"
+
+#: Counts each operation in ``claimed`` against its rates.
+COUNT_STARTS = f"""
+INSERT INTO operations_ratestart (kind, key, until)
+SELECT rate.kind, rate.key, o.started_at + period * interval '1 second'
+FROM claimed AS o, LATERAL {RATES} WHERE {HAS_RATE}
+RETURNING id
+"""
+
+#: Only a ``durable`` claim waits for the disk; see ``claims.claim``.
+SET_DURABILITY = """set_config('synchronous_commit',
+    CASE WHEN %(durable)s THEN current_setting('synchronous_commit') ELSE 'off' END, true)"""

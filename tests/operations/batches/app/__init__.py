@@ -1,0 +1,1 @@
+"""An app for the guest project, with handlers that take batches."""

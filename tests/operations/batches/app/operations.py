@@ -1,0 +1,3 @@
+from tests.operations.batches.app import kinds
+
+kinds.declare()

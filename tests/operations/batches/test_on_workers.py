@@ -1,0 +1,70 @@
+"""Batches on real workers, with items that raise, hang, and kill their process."""
+
+from datetime import timedelta
+
+import pytest
+from django.contrib.auth.models import Group
+
+from operations.broker import get_broker
+from operations.models import Attempt, DeadLetter, Operation
+from tests.lab.waiting import wait_until
+from tests.operations.batches.app.kinds import declare
+from tests.operations.worker.test_sekali_worker import start
+
+pytestmark = [pytest.mark.full, pytest.mark.usefixtures("own_kinds")]
+on_both_pools = pytest.mark.parametrize("pool", [[], ["--threads=4"]], ids=["processes", "threads"])
+
+PROJECT = {"DJANGO_SETTINGS_MODULE": "tests.operations.batches.app.settings"}
+
+
+@pytest.fixture
+def kinds(stack, monkeypatch):
+    monkeypatch.setattr(get_broker(), "prefix", "sekali.")
+    return declare()
+
+
+def ended(handles):
+    rows = Operation.objects.filter(pk__in=[each.id for each in handles]).order_by("seq")
+    wait_until(lambda: not rows.filter(finished_at=None).exists())
+    return list(rows)
+
+
+def stored():
+    return sorted(group.name.split()[1] for group in Group.objects.filter(name__startswith="item"))
+
+
+@on_both_pools
+def test_no_item_dies_because_of_another(stack, kinds, pool):
+    start(stack, *pool, **PROJECT)
+    raises, *others = ended(kinds.prompt.enqueue_many(["raises", "a", "b", "c"]))
+    assert (raises.state, raises.attempts) == ("dead", 1)
+    assert {(row.state, row.attempts, row.bugs) for row in others} == {("done", 1, 0)}
+
+    other, kills = ended(kinds.prompt.enqueue_many(["d", "kills"]))
+    assert (other.state, kills.state) == ("done", "dead")
+    # On threads it may also have run alone, beside the item that killed their process.
+    assert pool or (other.attempts, other.losses) == (1, 0)
+
+    rows = ended(kinds.hurried.enqueue_many(["e", "hangs"]))
+    assert [(row.state, row.result) for row in rows] == [("done", 1)] * 2
+    assert Attempt.objects.filter(operation=rows[0], category="timeout").exists()
+
+    assert stored() == [*"abcde", "hangs"]
+    letters = DeadLetter.objects.values_list("operation", "category")
+    assert dict(letters) == {raises.id: "bug", kills.id: "worker_lost"}
+
+
+@on_both_pools
+def test_a_batch_starts_when_it_is_full_or_has_waited_without_a_dispatcher(stack, kinds, pool):
+    start(stack, "--no-dispatcher", *pool, **PROJECT)
+    *full, rest = (kinds.patient.enqueue(name) for name in "abcd")
+    assert [row.result for row in ended(full)] == [3] * 3
+    (late,) = ended([kinds.brief.enqueue("e")])
+    assert late.started_at >= late.created_at + timedelta(seconds=1)
+    assert Operation.objects.get(pk=rest.id).state == "pending"
+
+
+def test_a_worker_that_needs_a_message_for_each_attempt_runs_and_renews_whole_batches(stack, kinds):
+    handles = kinds.prompt.enqueue_many(["lasts", *"abcdefg"])
+    start(stack, REMOTE_CONTROL="1", **PROJECT)
+    assert [row.result for row in ended(handles)] == [4] * 8
