@@ -23,6 +23,7 @@ from kombu.exceptions import EncodeError
 
 from operations.celery.calls import codec
 from operations.errors import BadPayload
+from sekali.celery_kinds import is_erased as is_erased  # noqa: PLC0414
 from sekali.task_ids import operation_id_of as operation_id_of  # noqa: PLC0414
 from sekali.task_ids import task_id_of as task_id_of  # noqa: PLC0414
 
@@ -209,13 +210,6 @@ def erased(payload: dict[str, Any]) -> dict[str, Any]:
     request = payload["celery"]
     kept = {name: request[name] for name in ("id", "task", "parent_id") if name in request}
     return {"args": [], "kwargs": {}, "celery": kept}
-
-
-def is_erased(payload: dict[str, Any]) -> bool:
-    """Whether :func:`erased` has made this payload. A whole call has its route."""
-    request = payload.get("celery")
-    is_left_over = isinstance(request, dict) and "delivery_info" not in request
-    return is_left_over and not (payload.get("args") or payload.get("kwargs"))
 
 
 def request_id_of(task_id: str) -> str:
