@@ -120,7 +120,7 @@ def running() -> list[Worker]:
     claims: defaultdict[str, list[Row]] = defaultdict(list)
     whole = {part: worker.name for worker in found.values() for part in worker.parts}
     for claim in fetch_all(_CLAIMS, {}, indexed=True):
-        name = whole.get(claim["worker"], claim["worker"])
+        name = whole.get(claim["worker"]) or str(claim["worker"])
         parent = re.sub(r"-\d+@", "@", name)  # if the lease server cannot tell
         is_part = name not in found and parent in found and found[parent].role == Role.SEKALI_WORKER
         claims[parent if is_part else name].append(claim)

@@ -117,7 +117,8 @@ def _configured() -> Iterator[Entry]:
 
 def _periodic_tasks(recorded: dict[str, Entry]) -> Iterator[Entry]:
     """Their scheduler saves ``last_run_at`` only every few minutes, so our record is newer."""
-    rows: Any = apps.get_model("django_celery_beat", "PeriodicTask").objects.all()
+    model: Any = apps.get_app_config("django_celery_beat").get_model("PeriodicTask")
+    rows = model.objects.all()
     rows = rows.select_related("interval", "crontab", "solar", "clocked").defer("args", "kwargs")
     for row in rows.order_by("-enabled", "pk")[:MOST]:
         entry = recorded.get(row.name) or Entry(row.name, "", "")

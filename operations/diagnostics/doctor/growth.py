@@ -2,6 +2,8 @@
 
 from collections.abc import Iterator
 
+from operations.celery.tasks import declaration
+from operations.celery.tasks.selection import options_of
 from operations.controls import kind_history
 from operations.database import Row, fetch_all
 from operations.diagnostics.doctor.finding import Finding
@@ -53,9 +55,9 @@ def check_growth() -> Iterator[Finding]:
     for letters in fetch_all(_LETTERS, {}):
         ended += letters["number"]
         growth = letters["number"] / period * (each + letters["size"])
-        kind = registry.find(letters["kind"])
-        if kind and kind.dead_letter_retention:
-            final += growth * (kind.dead_letter_retention.total_seconds() + _retention(kind.name))
+        task = declaration.tasks.get(letters["kind"])
+        if age := task and options_of(task).get("dead_letter_retention"):
+            final += growth * (age.total_seconds() + _retention(letters["kind"]))
         else:
             for_ever += growth
     yield Finding(

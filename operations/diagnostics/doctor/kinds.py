@@ -45,12 +45,13 @@ class KindHealth:
     def symptoms(self) -> list[str]:
         """What is wrong, the worst first."""
         status = self.status
+        allowed = START_TIME + registry.get(status.kind).batch_wait
         found = {
             "no worker": not self.has_worker,
             "dependency down": {"open", "half-open"} & set(self.breakers.values()),
             "failing": self.recent.errors > FAILING * self.recent.attempts,
             "overloaded": status.shedding,
-            "delayed": status.oldest > START_TIME and not status.paused,
+            "delayed": status.oldest > allowed and not status.paused,
             "paused": status.paused,
             "not accepting": not status.accepting,
             "recovering": "recovering" in self.breakers.values(),

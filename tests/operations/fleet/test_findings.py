@@ -9,16 +9,17 @@ from celery.schedules import crontab
 from django.db.models import F
 from django.db.models.functions import Now
 
-from operations import states
+from operations import operation, states
 from operations.celery.beat import entries
 from operations.celery.beat.process import Diary
 from operations.controls import queues, workers
 from operations.diagnostics.doctor import examine
-from operations.diagnostics.exporter import fleet_metrics
+from operations.diagnostics.exporter import fleet_metrics, operation_metrics
 from operations.models import Attempt, BrokerMark, Node, Operation, StoredSchedule
 from operations.models.node import BeatEntry
 from operations.states.ending_types import Done
 from tests.lab.nodes import add_node
+from tests.operations.dead_letters.dead import die
 from tests.operations.states.steps import RETENTION, claim, expire
 
 HOUR = timedelta(hours=1)
@@ -208,3 +209,29 @@ def test_the_size_of_the_tables_follows_from_rate_and_retention(mail_task, setti
     assert 20 < by_default < 60  # 21,600 calls of one to three kilobytes
     settings.SEKALI_OPERATION_RETENTION = timedelta(days=9)
     assert megabytes() == pytest.approx(by_default / 10, rel=0.1)
+
+
+def test_dead_letters_grow_without_end_unless_they_have_a_retention(mail_task):
+    mail_task.delay()
+    die(Operation.objects.get().pk, "celery:shop.mail")
+    assert "Open dead letters add" in found("table size")[0].problem
+    mail_task.sekali = {"dead_letter_retention": timedelta(days=1)}
+    (finding,) = found("table size")
+    assert ("dead letters" in finding.problem, finding.advice) == (False, True)
+
+
+@pytest.mark.usefixtures("locks")
+def test_an_item_that_waits_for_its_batch_is_not_late(mail_task):
+    @operation(batch=100, batch_wait=HOUR)
+    def count(numbers: list[int]) -> None:
+        pass
+
+    def is_late():
+        ages = [each.value for each in operation_metrics.backlog() if "oldest" in each.metric.name]
+        return bool(found("operations")), any(ages)
+
+    count.enqueue(1)
+    Operation.objects.update(created_at=Now() - HOUR / 2)
+    assert is_late() == (False, False)
+    Operation.objects.update(created_at=Now() - 3 * HOUR)
+    assert is_late() == (True, True)
