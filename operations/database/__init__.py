@@ -24,6 +24,7 @@ from psycopg import errors as pg
 from psycopg.rows import dict_row
 
 from locks.transactions import close_as_lost, close_at_once
+from operations.database import deadline
 from operations.database.prepared import COMMIT, LOADERS, Array, Plans, Result, Statement
 from operations.database.prepared import Row as Row
 from sekali.conf import conf
@@ -61,13 +62,24 @@ class Rider:
     rows: list[Row] | None = None
 
 
+@dataclass
+class Sequel:
+    """Statements to send right behind the commit of :func:`fetch_last`, before any rider.
+
+    Whoever wants that sets it as the attribute ``sequel`` of Django's connection.
+    """
+
+    statements: list[Statement]
+    has_run: bool = False
+
+
 def fetch_all(
     sql: str, parameters: Row, *, prepared: bool = False, indexed: bool = False
 ) -> list[Row]:
     """Run a statement and return its rows. JSON is decoded, and times are aware.
 
-    :param prepared: plan it once per session where that is safe; for statements that run for every
-        operation
+    :param prepared: plan it once per session, if that is Sekali's own; for statements that run for
+        every operation
     :param indexed: avoid sequential scans; for statements that read all of a partial index, whose
         size PostgreSQL overestimates. Ignored in a transaction, where it would affect other queries
     """
@@ -131,7 +143,11 @@ def _run(
     database = connections["default"]
     require_postgres(database)
     # Among threads, ``attempts.borrower`` borrows the connection.
-    with getattr(database, "briefly", nullcontext)(), database.wrap_database_errors:
+    with (
+        getattr(database, "briefly", nullcontext)(),
+        database.wrap_database_errors,
+        deadline.unless_busy(),
+    ):
         if prepared and (plans := _plans_of(database)):
             database.validate_no_broken_transaction()
             statements = [Statement(sql, parameters)]
@@ -155,7 +171,11 @@ def _run_prepared(
 ) -> Result:
     if rider:
         rider.may_have_run = True
-    results, error = plans.run([*statements, rider.statement] if rider else statements)
+    sequel: Sequel | None = getattr(database, "sequel", None) if COMMIT in statements else None
+    behind = [*(sequel.statements if sequel else ()), *([rider.statement] if rider else ())]
+    results, error = plans.run([*statements, *behind])
+    if sequel:
+        sequel.has_run = not error
     session = database.connection
     if rider and not session.closed:
         rider.may_have_run, rider.rows = not error, None if error else results[-1].rows
@@ -177,8 +197,10 @@ def _run_prepared(
 
 def _plans_of(database: BaseDatabaseWrapper) -> Plans | None:
     """None: statements cannot be prepared on this connection, or not now."""
-    is_own = conf.SEKALI_ROLE == "worker" or hasattr(database, "is_sekalis")
-    if database.connection is None or not is_own:
+    # The project may reset its own sessions at any time, and often uses one only once.
+    if conf.SEKALI_ROLE not in ("worker", "dispatcher") and not hasattr(database, "is_sekalis"):
+        return None
+    if database.connection is None:
         # Here Django connects, checks the health, and stops a test that may not use the database.
         database.cursor().close()
     # Wrappers may rewrite the statement, and connecting may add one. The query log should show the
@@ -212,14 +234,15 @@ def persistently(
     :param statement: must be safe to run twice
     :param again: what to run from the second try on: the first one may have succeeded, and only
         its answer is lost
-    :param patience: how long to wait for a server that does not answer, in seconds
+    :param patience: how long to wait for a server that does not answer, in seconds. It is ignored
+        inside ``deadline.within()``
     :raises RowLocked: another transaction holds the row
     :raises DatabaseUnavailable: no try succeeded
     """
     database = connections["default"]
     if database.in_atomic_block:
         return statement()
-    deadline = time.monotonic() + patience
+    until = time.monotonic() + (0 if deadline.is_strict() else patience)
     reconnected, contended = False, 0
     while True:
         was_connected = database.connection is not None or hasattr(database, "briefly")
@@ -241,9 +264,9 @@ def persistently(
                 continue
             died = was_connected and (database.connection is None or database.connection.closed)
             close_as_lost(database)
-            if died and not reconnected:
+            if died and not reconnected and not deadline.has_expired(error):
                 reconnected = True
-            elif time.monotonic() < deadline:
+            elif time.monotonic() < until:
                 _pause(UNAVAILABLE_PAUSE)
             else:
                 # PostgreSQL repeats itself on further lines.

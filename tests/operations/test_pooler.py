@@ -79,7 +79,8 @@ def test_operations_are_done_once_behind_a_pooler(
     assert sorted(outcomes) == ["lost", "retry", "retry"]
 
 
-def test_a_pooler_is_noticed_without_any_setting(pooler, monkeypatch):
+def test_a_pooler_is_noticed_without_any_setting(pooler, monkeypatch, settings):
+    settings.SEKALI_ROLE = "dispatcher"
     count = "SELECT count(*) AS n FROM pg_prepared_statements"
     assert fetch_one(count, {}, prepared=True) == {"n": 1}
     connection.close()

@@ -26,6 +26,7 @@ from operations.controls import kind_controls
 from operations.models import IdempotencyRecord, Operation
 from sekali import discovery, task_ids
 from tests.lab.accepting import operator
+from tests.lab.connecting import connected_with
 from tests.lab.proxy import Proxy
 from tests.lab.waiting import PATIENCE, wait_until
 from tests.operations.celery_tasks.test_make_durable import declare, take
@@ -62,17 +63,17 @@ def assert_delivered(task, values):
     assert Operation.objects.count() == (len(values) if task.sekali else 0)
 
 
-@contextmanager
-def connected_with(**settings):
-    """The project's default connection has these settings."""
-    usual = connections["default"]
-    connections["default"] = own = type(usual)(usual.settings_dict | settings, "default")
-    try:
-        yield own
-    finally:
-        own.close()
-        own.close_pool()
-        connections["default"] = usual
+def test_calls_survive_a_reset_of_the_session(echo):
+    @operation("after_reset")
+    def job() -> None: ...
+
+    with connected_with():
+        for _ in range(3):
+            with transaction.atomic():
+                echo.delay()
+                job.enqueue()
+            sql("DISCARD ALL")
+    assert Operation.objects.count() == 6
 
 
 @pytest.mark.parametrize(

@@ -15,6 +15,12 @@ from tests.operations.states.steps import FAILURE, RETENTION, claim
 BACKLOG = 5_000
 
 
+@pytest.fixture(autouse=True)
+def _own_connection(settings):
+    """Only there are statements prepared."""
+    settings.SEKALI_ROLE = "dispatcher"
+
+
 def pages_read() -> int:
     """By all statements on operations so far, without the tests' own and the foreign keys'."""
     with connection.cursor() as cursor:

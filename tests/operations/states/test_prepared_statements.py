@@ -25,6 +25,12 @@ pytestmark = pytest.mark.usefixtures("database")
 _TEXT = st.text(st.characters(exclude_characters="\0", exclude_categories=["Cs"]))
 
 
+@pytest.fixture(autouse=True)
+def _own_connection(settings):
+    """Only there are statements prepared."""
+    settings.SEKALI_ROLE = "dispatcher"
+
+
 @pytest.fixture
 def numbers(database) -> None:
     """A table that the statements of a test can change."""

@@ -1,0 +1,163 @@
+"""Deadlines in the client, for a database that hangs or a proxy that stalls its connections.
+
+The server's own time-outs are of no use then, and TCP notices nothing. There are two sorts:
+
+- :func:`within` is strict, for code that has something better to do than to wait.
+- :func:`unless_busy` applies to all of Sekali's statements. One may rightly wait for a lock or run
+  long, so a second connection first asks the server whether it is working on the statement.
+
+Both count the silence in each round trip, and the time to connect. When one expires, the
+connection is closed and ``OperationalError`` is raised. The statement may still have committed.
+Other queries of the project have no deadline.
+"""
+
+import math
+import time
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
+from contextvars import ContextVar
+from functools import wraps
+from typing import Any, NamedTuple
+
+import psycopg
+from django.db.backends.postgresql.base import DatabaseWrapper
+from psycopg.abc import PQGen
+from psycopg.errors import ConnectionTimeout
+from psycopg.pq import TransactionStatus
+
+#: Seconds of silence after which the server is asked, and for which it may then take to respond.
+USUAL, TO_RESPOND = 10.0, 3.0
+#: Psycopg wakes up ten times a second. A longer gap means that this process itself was held up.
+_LONGEST_GAP = 0.5
+
+#: Behind a pooler the session is not known, so any statement that is old enough may be ours.
+_IS_BUSY = """
+SELECT FROM pg_stat_activity
+WHERE state IN ('active', 'disabled') AND wait_event_type IS DISTINCT FROM 'Client'
+  AND CASE WHEN pg_backend_pid() = %(asking)s THEN pid = %(silent)s
+    ELSE usename = session_user AND query_start < now() - interval '1 second' END
+"""
+
+
+class NoResponse(psycopg.OperationalError):
+    """A deadline has expired."""
+
+
+class _Limits(NamedTuple):
+    strict: float = math.inf
+    unless_busy: float = math.inf
+
+
+_NONE = _Limits()
+_limits: ContextVar[_Limits] = ContextVar("database_deadlines", default=_NONE)
+
+
+def within(seconds: float) -> AbstractContextManager[None]:
+    """In this block, wait no longer for any response. Of nested blocks the shortest counts."""
+    outer = _limits.get()
+    return _limited(_Limits(min(seconds, outer.strict), outer.unless_busy))
+
+
+def unless_busy(seconds: float | None = None) -> AbstractContextManager[None]:
+    """Like :func:`within`, but wait for as long as the server says that it is at work."""
+    outer = _limits.get()
+    return _limited(_Limits(outer.strict, min(seconds or USUAL, outer.unless_busy)))
+
+
+def is_strict() -> bool:
+    """Whether this code runs inside :func:`within`."""
+    return _limits.get().strict < math.inf
+
+
+def has_expired(error: BaseException | None) -> bool:
+    """Whether a deadline is the cause of this error."""
+    while error is not None and not isinstance(error, NoResponse | ConnectionTimeout):
+        error = error.__cause__
+    return error is not None
+
+
+@contextmanager
+def _limited(limits: _Limits) -> Iterator[None]:
+    token = _limits.set(limits)
+    try:
+        yield
+    finally:
+        _limits.reset(token)
+
+
+def _watched(raw: psycopg.Connection[Any], exchange: PQGen[Any], limits: _Limits) -> PQGen[Any]:
+    """Pass on psycopg's steps, and add up the waits after which the socket was not ready."""
+    silence, give_up_at, ask_at = 0.0, *limits
+    try:
+        step = next(exchange)
+        while True:
+            began = time.monotonic()
+            ready = yield step
+            if ready or raw.pgconn.transaction_status != TransactionStatus.ACTIVE:
+                silence, give_up_at, ask_at = 0.0, *limits
+            else:
+                silence += min(time.monotonic() - began, _LONGEST_GAP)
+            if silence > give_up_at:
+                raise _abandon(raw, silence)
+            if silence > ask_at:
+                ask_at += limits.unless_busy
+                if not _is_busy(raw):
+                    give_up_at = silence  # after one more look: it may have finished just now
+            step = exchange.send(ready)
+    except StopIteration as end:
+        return end.value
+
+
+def _is_busy(raw: psycopg.Connection[Any]) -> bool:
+    info = raw.info
+    server: dict[str, Any] = {"host": info.host, "hostaddr": info.hostaddr, "port": info.port}
+    server |= {"password": info.password, "connect_timeout": math.ceil(TO_RESPOND)}
+    try:
+        with (
+            _limited(_Limits(TO_RESPOND)),
+            psycopg.connect(info.dsn, autocommit=True, **server) as other,
+        ):
+            sessions = {"asking": other.info.backend_pid, "silent": info.backend_pid}
+            return psycopg.ClientCursor(other).execute(_IS_BUSY, sessions).rowcount > 0
+    except psycopg.Error as error:
+        return "FATAL" in str(error)  # it is alive, and has no room for us, for example
+
+
+def _abandon(raw: psycopg.Connection[Any], silence: float) -> NoResponse:
+    # A session that waits for a lock would stay, and run its statement much later.
+    if psycopg.capabilities.has_cancel_safe():
+        with suppress(psycopg.Error):
+            raw.cancel_safe(timeout=0.2)
+    raw.pgconn.finish()
+    return NoResponse(f"The database has not responded for {silence:.0f} s.")
+
+
+def _install() -> None:
+    """Neither psycopg nor Django has a hook for this."""
+    wait, connect = psycopg.Connection.wait, DatabaseWrapper.get_new_connection
+
+    @wraps(wait)
+    def wait_within(raw: Any, gen: Any, *args: Any, **kwargs: Any) -> Any:
+        if (limits := _limits.get()) is _NONE and hasattr(raw, "is_sekalis"):
+            limits = _Limits(unless_busy=USUAL)
+        return wait(raw, gen if limits is _NONE else _watched(raw, gen, limits), *args, **kwargs)
+
+    @wraps(connect)
+    def connect_within(db: Any, conn_params: dict[str, Any]) -> Any:
+        limits = _limits.get()
+        own = float(conn_params.get("connect_timeout") or 0)
+        if (seconds := min(limits.strict, own or limits.unless_busy)) < math.inf:
+            conn_params = conn_params | {"connect_timeout": math.ceil(seconds)}
+        if limits.strict < math.inf and db.pool and not db.pool.get_stats()["pool_available"]:
+            db.pool.open()
+            db.pool.putconn(db.pool.getconn(limits.strict))  # Django cannot pass a time-out
+        raw = connect(db, conn_params)
+        if hasattr(db, "is_sekalis"):
+            raw.is_sekalis = True
+        return raw
+
+    psycopg.Connection.wait = wait_within  # type: ignore[method-assign]
+    DatabaseWrapper.get_new_connection = connect_within  # type: ignore[method-assign]
+
+
+_install()
