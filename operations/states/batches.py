@@ -25,9 +25,11 @@ from operations.states.shared_sql import BATCH_IS_HELD, HALF_A_BATCH, IS_DUE, ba
 _MOST = """CASE WHEN o.cancel_requested OR o.bugs > 0 OR o.losses > 0 THEN 1
     ELSE LEAST(o.batch_limit, %(batch)s::int) END"""
 
+_EARLIER_TRIES = "o.attempts - o.retry_base - (o.state <> 'pending')::int"
+
 #: What the items of a batch have in common besides their lane. With the same revision and number
 #: of tries, what is decided for the first of them is right for all.
-_ALIKE = f"o.captured, o.payload_revision, o.attempts - o.retry_base, {_MOST}"
+_ALIKE = f"o.captured, o.payload_revision, {_EARLIER_TRIES}, {_MOST}"
 
 #: When ``o`` stops waiting for others. It waits only before its first try.
 _WAITS_UNTIL = """o.not_before

@@ -10,7 +10,7 @@ from operations import operation
 from operations.controls import kind_controls
 from operations.errors import ClaimLost
 from operations.models import Operation
-from operations.states import claims, rates, settlement
+from operations.states import batches, claims, rates, settlement
 from operations.states.batch_line import BatchLine
 from operations.states.ending_types import Done
 from tests.lab.accepting import backlog, operator
@@ -55,6 +55,14 @@ def test_a_full_batch_passes_tenants_that_still_wait():
         job.using(scope=scope).enqueue_many([scope])
     job.using(scope="z").enqueue_many(range(4))
     assert [taken(job), taken(job)] == [[0, 1, 2], []]
+
+
+def test_a_worker_that_comes_second_gets_the_next_batch_from_the_same_statement():
+    job = declared()
+    first, *_ = job.enqueue_many(range(6))
+    assert taken(job) == [0, 1, 2]
+    row = batches.claim(claims.ClaimRequest("t.batch", "late", fifo=False), job.kind, first.id)
+    assert [item.payload["items"] for item in row.items] == [3, 4, 5]
 
 
 def test_tenants_take_turns():
