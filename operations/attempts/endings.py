@@ -50,18 +50,25 @@ class Decided(Exception):
 
     :param retry_in: seconds until the next attempt; None if there is none
     :param is_expected: it is no bug, and so needs no dead letter
+    :param payload: for an expected error, JSON text that replaces the stored input
     """
 
     def __init__(
-        self, error: BaseException, *, retry_in: float | None = None, is_expected: bool = False
+        self,
+        error: BaseException,
+        *,
+        retry_in: float | None = None,
+        is_expected: bool = False,
+        payload: str | None = None,
     ) -> None:
         super().__init__(error)
         self.error, self.retry_in, self.is_expected = error, retry_in, is_expected
+        self.payload = payload
 
     def ending(self) -> Ending:
         error = self.error
         if self.is_expected:
-            return Refusal(type(error).__name__, _stored(error)[:MESSAGE_LIMIT])
+            return Refusal(type(error).__name__, _stored(error)[:MESSAGE_LIMIT], self.payload)
         category = Category.BUG if self.retry_in is None else Category.DEPENDENCY
         is_late = isinstance(error, SoftTimeLimitExceeded)
         return self.after(_failure(error, Category.TIMEOUT if is_late else category))

@@ -41,6 +41,8 @@ class Refusal:
 
     code: str
     detail: str
+    #: JSON text that replaces the stored input.
+    payload: str | None = None
 
 
 @dataclass(frozen=True)

@@ -167,13 +167,14 @@ def _ending_parameters(ending: Done | Refusal | Retry | Dead) -> dict[str, Any]:
                 "keep_result": keep_result,
                 "effects": True,
             }
-        case Refusal(code, detail):
+        case Refusal(code, detail, payload):
             parameters |= {
                 "state": State.FAILED,
                 "outcome": Outcome.REFUSED,
                 "error": json.dumps(operation_errors.of_refusal(code, detail)),
                 "error_type": code[:200],
                 "message": detail,
+                "payload": payload,
             }
         case Retry(failure, delay):
             parameters |= {
