@@ -7,6 +7,7 @@ from typing import Any
 
 from django.db import transaction
 
+from operations.celery.calls import connections
 from operations.celery.tasks import declaration, selection
 from operations.celery.tasks.describing import Call
 from operations.choices import State
@@ -73,10 +74,9 @@ def _ask_worker(operation: Operation, tell: Callable[[bool, str], object]) -> No
     # A task can catch any other signal, and a blocked C call does not notice one.
     order = {"task_id": id, "terminate": True, "signal": "SIGKILL"}
     try:
-        with app.connection_for_write(connect_timeout=REPLY_TIME) as broker:
-            broker.ensure_connection(max_retries=0)
+        with connections.new_producer(app) as producer:
             replies = app.control.broadcast(
-                "revoke", order, [name], broker, reply=True, timeout=REPLY_TIME
+                "revoke", order, [name], producer.connection, reply=True, timeout=REPLY_TIME
             )
     except Exception as error:  # noqa: BLE001  (each transport has its own)
         tell(False, f"The broker is not available ({redact(str(error))}). {unsure}")
