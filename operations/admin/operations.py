@@ -69,7 +69,7 @@ _COLUMNS = {
     "waiting": ("waits_for", "how_far", "accepted"),
     "dead": ("attempts", "accepted", "last_error"),
 }
-_CALL_COLUMNS = {
+_CALL_COLUMNS: dict[str, tuple[str, ...]] = {
     "running": ("run_time", "how_far"),
     "retrying": ("attempts", "next_attempt"),
     "scheduled": ("accepted", "next_attempt"),
