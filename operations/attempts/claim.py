@@ -16,7 +16,7 @@ from typing import Any, NoReturn, ParamSpec, TypeVar, cast, overload
 from operations.attempts import event_loop, soft_time_limit
 from operations.attempts.awaiting import Awaiting, Completed, Errand
 from operations.attempts.caught_errors import CaughtErrors
-from operations.attempts.fence import FencedClaim
+from operations.attempts.fence import FencedClaim, StoreStep
 from operations.database import persistently
 from operations.errors import BadResult, Cancelled, ClaimLost
 from operations.kinds import invocation
@@ -65,9 +65,9 @@ class Claim(FencedClaim):
         """Run database work exactly once: it commits together with its stored result."""
         if not self._enter(name, "step"):
 
-            def checkpoint(is_last: bool) -> None:
+            def checkpoint(*, with_commit: bool) -> None:
                 try:
-                    self._store(name, "step", result=result, is_last=is_last)
+                    self._store(name, "step", result=result, is_last=with_commit)
                 except Cancelled:
                     self.row = replace(self.row, cancel_requested=True)
                 self._stop_if_cancelled()
@@ -420,9 +420,7 @@ class Claim(FencedClaim):
             self._errors.unstored.pop(row, None)
 
     @contextmanager
-    def _transaction(
-        self, step: str = "", checkpoint: Callable[[bool], None] | None = None
-    ) -> Iterator[None]:
+    def _transaction(self, step: str = "", checkpoint: StoreStep | None = None) -> Iterator[None]:
         try:
             with super()._transaction(step, checkpoint):
                 yield

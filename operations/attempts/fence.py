@@ -1,11 +1,12 @@
 """The right to work on one operation, and transactions that commit only under that right."""
 
+import enum
 import os
 import threading
 import uuid
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from typing import Any
+from typing import Any, Protocol
 
 from django.db import DEFAULT_DB_ALIAS, IntegrityError, transaction
 
@@ -31,6 +32,19 @@ from sekali.crashpoints import crash_point
 
 #: How many invalidated cache keys the history of one attempt keeps.
 MOST_KEYS = 50
+
+
+class Along(enum.Enum):
+    """What shares a round trip with the statement that ends an attempt."""
+
+    NOTHING = enum.auto()
+    COMMIT = enum.auto()
+    COMMIT_AND_NEXT_CLAIM = enum.auto()
+
+
+class StoreStep(Protocol):
+    def __call__(self, *, with_commit: bool) -> None:
+        """Store a step's result. ``with_commit`` sends the COMMIT in the same round trip."""
 
 
 class FencedClaim:
@@ -144,13 +158,11 @@ class FencedClaim:
             raise ClaimLost(self.id)
 
     @contextmanager
-    def _transaction(
-        self, step: str = "", checkpoint: Callable[[bool], None] | None = None
-    ) -> Iterator[None]:
+    def _transaction(self, step: str = "", checkpoint: StoreStep | None = None) -> Iterator[None]:
         """The claim is checked last, so that the operation's row is locked only for a moment.
 
-        :param step: this step's checkpoint is stored, which is such a check too
-        :param checkpoint: stores it after the block, and is told whether the commit may follow
+        :param step: the name of the step, if it is one
+        :param checkpoint: stores the step after the block
         """
         self._check_can_continue()
         self.reporter.flush()
@@ -166,49 +178,59 @@ class FencedClaim:
                     yield
             finally:
                 self._is_fenced = False
-            # ``before_fence`` refuses a step that has asked for a rollback.
-            if checkpoint or not self.session.rollback_requested:
+            # A step cannot be a dry run: ``before_fence`` refuses its rollback.
+            is_dry_run = self.session.rollback_requested and checkpoint is None
+            if not is_dry_run:
                 keys += {*invocation.invalidated_keys(self.kind, self), *collected.keys()}
-                self.session.before_fence(is_last=self.kind.atomic)
-                self.reporter.flush()
-                may_commit = self.session.may_commit_early
-                if checkpoint:
-                    checkpoint(may_commit and not keys and self.requested_end is None)
-                if self.requested_end is not None:
-                    # Otherwise the project's code runs after the commit, and may take any time.
-                    is_over = self.kind.atomic and self.session.ends_with_commit
-                    is_over = is_over and not chain.surrounds_attempts()
-                    self._end(self.requested_end, keys, is_last=may_commit, is_over=is_over)
-                elif keys or not step:
-                    claims.fence(self.row, _left_to_record(keys))
+                self._fence(checkpoint, keys)
             elif isinstance(self.requested_end, Refusal):
                 raise Refused(self.requested_end.code, self.requested_end.detail)
         if self.ended is None:
             soft_time_limit.raise_if_expired()
 
+    def _fence(self, checkpoint: StoreStep | None, keys: list[str]) -> None:
+        """Write the last statements of a transaction. Each of them fails if the claim is lost."""
+        self.session.before_fence(is_last=self.kind.atomic)
+        self.reporter.flush()
+        ending = self.requested_end
+        if checkpoint and ending is None and not keys:  # an ordinary step needs nothing else
+            checkpoint(with_commit=self.session.may_commit_early)
+            return
+        if checkpoint:
+            checkpoint(with_commit=False)
+        if ending is None:
+            claims.fence(self.row, _left_to_record(keys))
+        elif not self.session.may_commit_early:
+            self._end(ending, keys, Along.NOTHING)
+        elif self._project_runs_after_commit():
+            self._end(ending, keys, Along.COMMIT)
+        else:
+            with self.session.resetting_behind_commit():
+                self._end(ending, keys, Along.COMMIT_AND_NEXT_CLAIM)
+
+    def _project_runs_after_commit(self) -> bool:
+        """The rest of a handler, its hooks and middleware need the session, and may take long."""
+        is_handlers_end = self.kind.atomic and self.session.ends_with_commit
+        return not is_handlers_end or chain.surrounds_attempts()
+
     def complete(self, ending: Done) -> None:
-        # The handler has returned outside a transaction.
+        # The handler has returned outside a transaction, and its session has been reset.
         keys = invocation.invalidated_keys(self.kind, self)
         with transaction.atomic() if self.kind.compensates else nullcontext():
             is_alone = not self.session.db.in_atomic_block
-            self._end(ending, keys, is_last=is_alone, is_over=True)
+            self._end(ending, keys, Along.COMMIT_AND_NEXT_CLAIM if is_alone else Along.NOTHING)
         self._committed(ending, keys)
 
-    def _end(
-        self, ending: Done | Refusal, keys: list[str], *, is_last: bool, is_over: bool
-    ) -> None:
-        """
-        :param is_last: this statement may commit
-        :param is_over: none of the project's code runs for this attempt afterwards
-        """
+    def _end(self, ending: Done | Refusal, keys: list[str], along: Along) -> None:
         # The compensation of a cancelled operation is its child; that of a dead one is not.
         if self.kind.compensates and self.row.parent_step is None:
             dead = uuid.UUID(self.row.payload["operation"])
             dead_letters.finish_discard(dead, retention=self.kind.key_retention)
         crash_point("handler.returned")
         next_claim = None
-        if is_over and not keys:  # the cache may be slow
+        if along is Along.COMMIT_AND_NEXT_CLAIM and not keys:  # the cache may be slow
             next_claim, self.next_claim = self.next_claim, None
+        is_last = along is not Along.NOTHING
         self.woken = self.settle(ending, keys, is_last=is_last, next_claim=next_claim)
 
     def _committed(self, ending: Done | Refusal | None, keys: list[str]) -> None:

@@ -11,8 +11,13 @@ _NEVER_IN = frozenset({"logging", "importlib", "_frozen_importlib"})
 _RATHER_NOT_IN = frozenset({"operations", "locks", "sekali", "redis", "contextlib", "asgiref"})
 #: The functions of ``threading`` that take or release a lock for their caller.
 _LOCKING = frozenset({"acquire", "release", "__enter__", "__exit__"})
-#: A function of the ORM that names one of these writes.
-_WRITING = frozenset({"atomic", "mark_for_rollback_on_error"})
+#: The methods of models, querysets and related managers that write.
+_WRITING = frozenset(
+    {
+        *("save_base", "delete", "update", "bulk_create", "bulk_update"),
+        *("get_or_create", "update_or_create", "add", "remove", "clear", "set"),
+    }
+)
 
 
 def _outwards(frame: FrameType | None) -> Iterator[tuple[str, str]]:
@@ -27,7 +32,7 @@ def _packages(frame: FrameType | None) -> list[str]:
 
 
 def manages_connection(frame: FrameType | None) -> bool:
-    """Whether it connects, or begins or ends a transaction. Django must know how that ended."""
+    """Whether it connects, begins or ends a transaction, or closes a cursor. These must end."""
     for module, function in _outwards(frame):
         if module == "django.db.backends.base.base":
             if function in ("on_commit", "run_and_clear_commit_hooks"):
@@ -35,6 +40,8 @@ def manages_connection(frame: FrameType | None) -> bool:
             if function == "connect":
                 return True
         elif module in ("django.db.transaction", "psycopg.transaction"):
+            return True
+        if function == "close" and module.startswith("psycopg."):
             return True
     return False
 
@@ -44,7 +51,7 @@ def orm_write(frame: FrameType | None) -> FrameType | None:
     found = None
     while frame is not None:
         is_orm = str(frame.f_globals.get("__name__")).startswith("django.db.models.")
-        if is_orm and not _WRITING.isdisjoint(frame.f_code.co_names):
+        if is_orm and frame.f_code.co_name in _WRITING:
             found = frame
         frame = frame.f_back
     return found
@@ -56,22 +63,26 @@ def suits_the_database(frame: FrameType | None, *, insist: bool) -> bool:
 
 
 def suits_other_threads(frame: FrameType | None, *, insist: bool) -> bool:
-    if frame is None or _takes_lock(frame) or _finalizes(frame):
+    if frame is None or _takes_lock(frame) or finalizes(frame):
         return False
     stack = _packages(frame)
     return _NEVER_IN.isdisjoint(stack) and (insist or stack[0] not in _RATHER_NOT_IN)
 
 
-def _finalizes(frame: FrameType) -> bool:
+def finalizes(frame: FrameType) -> bool:
     """Python ignores an exception in a finalizer, so the handler would never get it."""
     return any(
-        function == "__del__" or module in ("weakref", "_weakrefset")
+        function in ("__del__", "_on_unraisable") or module in ("weakref", "_weakrefset")
         for module, function in _outwards(frame)
     )
 
 
 def _takes_lock(frame: FrameType) -> bool:
-    """The exception would arrive after ``acquire()``, and before the ``try`` that releases it."""
+    """The exception would arrive after ``acquire()``, and before the ``try`` that releases it.
+
+    A lock is written in C and has no frame, so only the current line shows the call. The result
+    moves the exception by a moment, and never decides whether it comes.
+    """
     if frame.f_globals.get("__name__") == "threading":
         return frame.f_code.co_name in _LOCKING
     return frame.f_lineno in _lines_with_acquire(frame.f_code)

@@ -25,9 +25,10 @@ from psycopg.pq import ExecStatus, TransactionStatus
 from psycopg.sql import quote
 
 from locks.transactions import close_at_once, commit_hooks, rollback_requests
-from operations.attempts import closing, session_changes, soft_time_limit, tenants
-from operations.database import DatabaseUnavailable, persistently
+from operations.attempts import cancelled_reads, closing, session_changes, soft_time_limit, tenants
+from operations.database import DatabaseUnavailable, Sequel, persistently
 from operations.database.dedicated import persistent_settings
+from operations.database.prepared import Statement
 from operations.kinds import registry
 from sekali.celery_kinds import NO_LIMIT
 from sekali.conf import conf
@@ -47,7 +48,7 @@ WHERE value <> ''
 """
 
 # DISCARD ALL would also drop the prepared statements, and cannot run in a transaction.
-_RESET = "RESET SESSION AUTHORIZATION; RESET ALL; DISCARD TEMP; UNLISTEN *;"
+_RESET = ("RESET SESSION AUTHORIZATION", "RESET ALL", "DISCARD TEMP", "UNLISTEN *")
 IN_TRANSACTION = (TransactionStatus.INTRANS, TransactionStatus.INERROR)
 #: PgBouncer keeps these for each client; the last two only if it is told to.
 _TRACKED = (
@@ -75,7 +76,7 @@ class SessionLost(DatabaseUnavailable):
 @dataclass
 class _Statements:
     #: Restores the state that the session had before any handler ran.
-    reset: str
+    reset: list[str]
     #: Restores what settling needs, until the transaction ends.
     for_settling: str = ""
     #: Put the worker's time-outs for queries in force, or the project's.
@@ -116,15 +117,19 @@ def open_connection(db: BaseDatabaseWrapper) -> psycopg.Connection[Any]:
 
 
 def reset_statement(raw: psycopg.Connection[Any]) -> str:
-    return _statements[raw].reset
+    return "".join(f"{sql}\n;" for sql in _statements[raw].reset)
 
 
 def reset(raw: psycopg.Connection[Any]) -> None:
-    """Undo what the project's code may have changed in the session. Mostly that is nothing."""
-    if (changes := session_changes.of(raw)).needs_reset:
+    """Undo whatever the project's code has changed in the session, if it has had the session."""
+    if session_changes.of(raw).is_used:
         send(raw, reset_statement(raw))
-        changes.clear()
-        _statements[raw].is_lifted = False
+        _note_reset(raw)
+
+
+def _note_reset(raw: psycopg.Connection[Any]) -> None:
+    session_changes.of(raw).clear()
+    _statements[raw].is_lifted = False
 
 
 def is_lifted(raw: psycopg.Connection[Any]) -> bool:
@@ -180,13 +185,13 @@ def _set_up(connection: BaseDatabaseWrapper, **_: Any) -> None:
     limit = "".join(sets.pop(name) for name in _QUERY_TIMEOUTS)
     others = "".join(sets.values())
     if pooled:
-        reset = _pooled_reset_statement(connection)
+        reset = _resetting_pooled(connection)
         _remember(connection, _Statements(reset, begin=others + limit, begin_lifted=others))
     else:
         lift = restoring(raw, _QUERY_TIMEOUTS, is_local=False)
         isolation_level = "SET default_transaction_isolation = 'read committed'"
         raw.execute(others + limit + isolation_level, prepare=False)
-        _remember(connection, _Statements(_reset_statement(raw), settling(raw), limit, lift))
+        _remember(connection, _Statements(_resetting(raw), settling(raw), limit, lift))
 
 
 def _remember(db: BaseDatabaseWrapper, statements: _Statements) -> None:
@@ -209,22 +214,22 @@ def _setting(settings: dict[str, str | None], *, is_local: bool) -> str:
     return _SET_IF_DIFFERENT.format(values=values, is_local=is_local)
 
 
-def _reset_statement(raw: psycopg.Connection[Any]) -> str:
+def _resetting(raw: psycopg.Connection[Any]) -> list[str]:
     # PostgreSQL does not list settings with names like ``app.tenant``.
     custom = {name for sql in _on_connect for name in re.findall(r"\w+(?:\.\w+)+", sql)}
-    restore = ", ".join(
-        f"set_config({quote(name)}, {quote(value)}, false)"
+    restore = "".join(
+        f", set_config({quote(name)}, {quote(value)}, false)"
         for name, value in raw.execute(_SESSION_SETTINGS, [[*custom, "role"]])
     )
-    return f"{_RESET} SELECT pg_advisory_unlock_all(), {restore};"
+    return [*_RESET, f"SELECT pg_advisory_unlock_all(){restore}"]
 
 
-def _pooled_reset_statement(db: BaseDatabaseWrapper) -> str:
+def _resetting_pooled(db: BaseDatabaseWrapper) -> list[str]:
     """Restores what this client has asked for. The session's settings may be another client's."""
     own = {name: db.connection.info.parameter_status(name) for name in _TRACKED}
     own["role"] = db.settings_dict["OPTIONS"].get("assume_role")
-    sets = "".join(f"{sql}\n;" for sql in _on_connect if _IS_SET.match(sql))
-    return f"{_RESET} SELECT pg_advisory_unlock_all(); {_setting(own, is_local=False)} {sets}"
+    sets = filter(_IS_SET.match, _on_connect)
+    return [*_RESET, "SELECT pg_advisory_unlock_all()", _setting(own, is_local=False), *sets]
 
 
 class Session:
@@ -261,8 +266,22 @@ class Session:
 
     @property
     def ends_with_commit(self) -> bool:
-        """Whether the commit leaves the session clean, and only the claim's own hook to run."""
-        return len(commit_hooks(self.db)) == 1 and not session_changes.of(self._raw()).needs_reset
+        """Whether the commit leaves only the claim's own hook to run, and a plain reset."""
+        is_plain = not (session_changes.of(self._raw()).is_changed or tenants.has_tenant(self.db))
+        return is_plain and len(commit_hooks(self.db)) == 1
+
+    @contextmanager
+    def resetting_behind_commit(self) -> Iterator[None]:
+        """If a statement of this block takes the COMMIT along, the reset shares its round trip."""
+        raw = self._raw()
+        statements = [Statement(sql.replace("%", "%%"), {}) for sql in self._statements().reset]
+        sequel = self.db.sequel = Sequel(statements)
+        try:
+            yield
+        finally:
+            self.db.sequel = None
+        if sequel.has_run:
+            _note_reset(raw)
 
     def run(self, handler: Callable[[], T]) -> T:
         """Run a handler so that it leaves nothing behind for the next one."""
@@ -275,6 +294,7 @@ class Session:
                 soft_time_limit.blamed(),
                 decimal.localcontext(),
                 tenants.restored(),
+                session_changes.watching_iterators(self.db),
                 closing.sparing_transactions(self.db),
                 closing.only_if(self.db, self._may_close),
             ):
@@ -290,16 +310,20 @@ class Session:
 
     def handling(self) -> AbstractContextManager[None]:
         """Surrounds the handler. The state to return to must be known before it runs."""
-        self._statements()
+        self._hand_over()
         connect = self.db.connect
 
         def reconnect() -> None:
             self.check_state()
             connect()
-            self._statements()
+            self._hand_over()
             self._set_timeouts()
 
         return closing.replaced(self.db, "connect", reconnect)
+
+    def _hand_over(self) -> None:
+        self._statements()
+        session_changes.of(self._raw()).is_used = True
 
     def middleware_entered(self) -> None:
         self._has_middleware_state = self._has_state()
@@ -359,6 +383,7 @@ class Session:
             rollback_requests(self.db) as self._rollbacks,
             closing.refused(self.db),
         ):
+            cancelled_reads.new_transaction(self._raw())
             if begin := self._begin():
                 self.execute(begin)
             yield
@@ -395,15 +420,13 @@ class Session:
         aside only until the commit, because locks and settings must last for ``on_commit`` hooks
         and middleware. A pooler, though, passes the session on at the commit.
         """
-        if not session_changes.of(self._raw()).needs_reset:
-            return ""
-        own, begin = self._statements(), self._begin()
-        if not (is_last or begin):
+        own, begin, raw = self._statements(), self._begin(), self._raw()
+        if not (begin or (is_last and session_changes.of(raw).is_changed)):
             return ""
         # If the handler made no query, this saves the round trip that psycopg takes for BEGIN.
         is_open = self._status() != TransactionStatus.IDLE
         first = "SET CONSTRAINTS ALL IMMEDIATE" if is_open else "BEGIN"
-        return f"{first}; {own.reset + begin if begin else own.for_settling}"
+        return f"{first}; {reset_statement(raw) + begin if begin else own.for_settling}"
 
     def clean_up(self) -> None:
         """Reset the default connection, and close all that a handler may have left unusable."""
@@ -422,18 +445,18 @@ class Session:
 
     def reset(self) -> None:
         self._statements()
-        was_changed = session_changes.of(raw := self._raw()).needs_reset
+        was_used = session_changes.of(raw := self._raw()).is_used
         with self.db.wrap_database_errors, self._libpq:
             reset(raw)
         self._set_timeouts()
-        if was_changed and tenants.has_tenant(self.db):
+        if was_used and tenants.has_tenant(self.db):
             tenants.set_search_path(self.db)
 
     def remember_settings(self) -> None:
         """Take the session's present settings as those to return to."""
         raw = self._raw()
         with self.db.wrap_database_errors:
-            _remember(self.db, _Statements(_reset_statement(raw), settling(raw)))
+            _remember(self.db, _Statements(_resetting(raw), settling(raw)))
 
     def keep_alive(self) -> None:
         """From the heartbeat's thread: restart the server's timer for an idle transaction.

@@ -2,12 +2,15 @@
 
 A statement counts as a change unless it is known to be harmless: it reads or writes rows, and calls
 only functions that PostgreSQL declares free of side effects. That covers what the ORM writes. A
-wrong guess therefore costs a reset, and never a setting. A table or view with code of its own is
-judged in ``hidden_changes``.
+table or view with code of its own is judged in ``hidden_changes``.
+
+This is a guess, and serves only within an attempt: chiefly, to tell whether it can go on with
+another connection. The reset between two attempts does not depend on it.
 """
 
 import enum
 import re
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any
@@ -16,7 +19,7 @@ from weakref import WeakKeyDictionary
 import psycopg
 from psycopg.sql import Composable
 
-from operations.attempts import hidden_changes
+from operations.attempts import closing, hidden_changes
 
 #: The words that may stand before a bracket. A function in SQL or PL/pgSQL can do anything.
 _HARMLESS_WORDS = """
@@ -74,25 +77,32 @@ def reach_of(sql: str) -> Reach:
 _remembered_reach = lru_cache(1000)(reach_of)
 
 
+def reach(sql: str) -> Reach:
+    return (_remembered_reach if len(sql) < 4000 else reach_of)(sql)
+
+
 @dataclass
 class Changes:
     """What has happened to one session since its last reset."""
 
     #: django-tenants sets its search path again on any other session.
     has_tenant: bool = False
-    needs_reset: bool = False
+    #: The project's code has had the session, so it must be reset. This one is no guess.
+    is_used: bool = False
+    #: Its settings may differ from those that settling needs.
+    is_changed: bool = False
     #: The code that runs on it may rely on a setting, a lock or a temporary table.
     has_state: bool = False
 
     def note(self, sql: str) -> None:
-        reach = (_remembered_reach if len(sql) < 4000 else reach_of)(sql)
-        if reach is not Reach.NOT_AT_ALL:
-            self.needs_reset = True
-        if reach is Reach.SESSION and not (self.has_tenant and sql.startswith("SET search_path")):
+        self.is_used, found = True, reach(sql)
+        if found is not Reach.NOT_AT_ALL:
+            self.is_changed = True
+        if found is Reach.SESSION and not (self.has_tenant and sql.startswith("SET search_path")):
             self.has_state = True
 
     def clear(self) -> None:
-        self.needs_reset = self.has_state = False
+        self.is_used = self.is_changed = self.has_state = False
 
 
 _changes: WeakKeyDictionary[psycopg.Connection[Any], Changes] = WeakKeyDictionary()
@@ -115,6 +125,24 @@ def watch(raw: psycopg.Connection[Any], *, has_tenant: bool) -> None:
         base: Any = raw.cursor_factory
         raw.cursor_factory = _noting(base)
     _changes[raw] = Changes(has_tenant)
+
+
+def watching_iterators(db: Any) -> AbstractContextManager[None]:
+    """Django makes the cursor of ``iterator()`` without the connection's factory."""
+    chunked_cursor = db.chunked_cursor
+
+    def noting_cursor() -> Any:
+        cursor = chunked_cursor()
+
+        def execute(sql: Any, params: Any = None) -> Any:
+            del cursor.execute  # it runs one statement, and should be freed without a collection
+            of(db.connection).note(text_of(sql, db.connection))
+            return cursor.execute(sql, params)
+
+        cursor.execute = execute
+        return cursor
+
+    return closing.replaced(db, "chunked_cursor", noting_cursor)
 
 
 def text_of(query: Any, raw: psycopg.Connection[Any]) -> str:

@@ -21,7 +21,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from functools import cache, wraps
+from functools import cache, partial, wraps
 from types import FrameType
 from typing import Any, NoReturn
 
@@ -58,12 +58,15 @@ class Timer:
         self.began = time.monotonic()
         #: When the clock started, and since when it stands still.
         self._clock: tuple[float, float | None] = self.began, None
-        #: While another thread holds it, the attempt cannot leave its handler.
-        self.lock = threading.Lock()
+        #: While another thread holds it, the attempt cannot leave its handler. A finalizer
+        #: may make a query at any moment, and so take it a second time.
+        self.lock = threading.RLock()
+        #: The frames that the lock's holder has looked at.
+        self._seen: list[FrameType | None] = []
         self.handler_is_running = False
         #: The limit has expired, and the handler has not been told.
         self.is_pending = False
-        self.has_fired = self.repeats_signal = False
+        self.has_fired = self.is_signalled = self.repeats_signal = False
         self._expired_at, self._cancelled_at = math.inf, -math.inf
         #: Where another thread has injected the exception.
         self._injected_at: _Place | None = None
@@ -106,13 +109,13 @@ class Timer:
 
         Python raises the exception when the thread next runs Python code, so not during a sleep.
         """
-        with self.lock:
+        with self._holding():
             if self.has_fired:
                 return
             self.note_expiry()
             if not self.handler_is_running:
                 return
-            frame = self.frame()
+            frame = self._look()
             place = _place(frame)
             if self.cancel is not None and not safe_points.runs_awaited_function(frame):
                 self.fire()
@@ -121,7 +124,7 @@ class Timer:
                 self.suits_the_database(frame)
                 and safe_points.suits_other_threads(frame, insist=self.overdue > PATIENCE)
                 # The thread may have had a turn meanwhile.
-                and _place(self.frame()) == place
+                and _place(self._look()) == place
             ):
                 ctypes.pythonapi.PyThreadState_SetAsyncExc(
                     ctypes.c_ulong(self._thread), ctypes.py_object(SoftTimeLimitExceeded)
@@ -132,17 +135,44 @@ class Timer:
                 self._cancel_query()
 
     def repeat_signal(self) -> None:
-        """From another thread, after a signal that came at a bad moment."""
+        """The signal came at a bad moment. Have another thread send it at a better one."""
+        self.repeats_signal = True
+        # ``threading`` takes locks that the interrupted code may hold.
+        _thread.start_new_thread(self._keep_signalling, ())
+
+    def _keep_signalling(self) -> None:
         while True:
             # Each signal restarts psycopg's wait, which must end for the signal to be handled.
             time.sleep(0.01 if self.query is None else QUERY_GRACE / 2)
-            with self.lock:
+            with self._holding():
                 if not (self.is_pending and self.handler_is_running):
                     return
-                if self.suits_the_database(self.frame()):
+                if self.suits_the_database(self._look()):
                     signal.pthread_kill(self._thread, SIG_SOFT_TIMEOUT)
                 else:
                     self._cancel_query()
+
+    def fire_again(self) -> None:
+        """Python has discarded the exception, so the handler still has not been told."""
+        with self.lock:
+            self.is_pending, self.has_fired, self._injected_at = True, False, None
+        if self.is_signalled:
+            self.repeat_signal()
+
+    @contextmanager
+    def _holding(self) -> Iterator[None]:
+        """Hold the lock, and free no frame meanwhile.
+
+        A frame may have the last reference to an ``iterator()``. Closing that needs the connection,
+        which the attempt's thread may hold while it waits for this lock.
+        """
+        with self.lock:
+            yield
+        self._seen.clear()
+
+    def _look(self) -> FrameType | None:
+        self._seen.append(frame := self.frame())
+        return frame
 
     def frame(self) -> FrameType | None:
         return sys._current_frames().get(self._thread)
@@ -156,7 +186,7 @@ class Timer:
 
     def _cancel_query(self) -> None:
         """The caller holds the lock, so the request cannot hit a later query."""
-        raw, frame = self.query, self.frame()
+        raw, frame = self.query, self._look()
         is_due = min(self.overdue, time.monotonic() - self._cancelled_at) > QUERY_GRACE
         is_spared = safe_points.manages_connection(frame) or self.spared_write(frame)
         if raw is not None and is_due and not is_spared:
@@ -246,7 +276,16 @@ def watch_queries() -> None:
                     pass
 
     psycopg.Connection.wait = watched_wait  # type: ignore[method-assign,assignment]
-    cancelled_reads.protect(lambda: _current.timer.cancel is not None)
+    cancelled_reads.protect(lambda: _current.timer.handler_is_running)
+    sys.unraisablehook = partial(_on_unraisable, sys.unraisablehook)
+
+
+def _on_unraisable(report: Callable[[Any], object], unraisable: Any) -> None:
+    """Python discards an exception in a finalizer, such as that of an abandoned generator."""
+    if unraisable.exc_type is SoftTimeLimitExceeded and timer().has_fired:
+        timer().fire_again()
+    else:
+        report(unraisable)
 
 
 def _interrupt_after(own: Timer, write: FrameType) -> None:
@@ -358,11 +397,10 @@ def expire() -> None:
     own = timer()
     if own.has_fired and own.repeats_signal:
         return
+    own.is_signalled = True
     own.note_expiry()
     if own.handler_is_running:
-        if own.suits_the_database(sys._getframe()):
+        if own.suits_the_database(sys._getframe()) and not safe_points.finalizes(sys._getframe()):
             _interrupt()
         if not own.repeats_signal:
-            own.repeats_signal = True
-            # ``threading`` takes locks that the interrupted code may hold.
-            _thread.start_new_thread(own.repeat_signal, ())
+            own.repeat_signal()

@@ -15,7 +15,7 @@ from billiard import current_process
 from celery import Celery, Task
 from celery.exceptions import Ignore, Reject, Retry
 from celery.result import allow_join_result
-from celery.signals import task_failure, task_received, task_retry, task_success
+from celery.signals import task_failure, task_postrun, task_received, task_retry, task_success
 from celery.worker import state
 from celery.worker.request import Request
 
@@ -41,6 +41,10 @@ DEFER_UNKNOWN_KIND, UNKNOWN_TASK = "operations.defer_unknown_kind", "sekali_unkn
 REVOKED, REPORTED = "sekali_revoked", "sekali_reported"
 #: In the request that a tracer gets: the function that the task calls.
 _WORK = "sekali_work"
+
+_AFTER_TASK: tuple[Any, ...] = (task_success, task_failure, task_retry, task_postrun)
+#: The modules whose receivers of these signals every worker has.
+_OWN_RECEIVERS = ("celery.fixups.django", "operations.worker.startup")
 
 #: Signals that end a child, as remote control may name them. None stands for SIGTERM.
 _DEADLY = (
@@ -201,12 +205,25 @@ class KindTask(Task):
                 "argsrepr": repr([id]),
                 "request_id": claim.row.request_id,
             }
+            if is_followed := self._is_followed_by_receivers():
+                claim.next_claim = None  # they may take any time, or cancel the next operation
             self._tracer(id, [id], {}, {**message, **own, _WORK: lambda: self._signalled(work())})
+            if is_followed:
+                executor.session.clean_up()
         if is_reported:
             events.ended(
                 claim.id, outcome.value if outcome else "error", time.monotonic() - started
             )
         return outcome
+
+    def _is_followed_by_receivers(self) -> bool:
+        """Whether the tracer runs code of the project after the attempt."""
+        return any(
+            getattr(receiver, "__module__", None) not in _OWN_RECEIVERS
+            for signal in _AFTER_TASK
+            if signal.receivers
+            for receiver in signal._live_receivers(self)
+        )
 
     def _signalled(self, outcome: str) -> str:
         """A project that shares this application may watch operations through Celery's signals."""

@@ -8,11 +8,12 @@ the attempt.
 import re
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from copy import deepcopy
 from functools import cache
 from typing import Any
 
+import psycopg
 from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.postgresql.base import CursorDebugWrapper, DatabaseWrapper
 from django.db.backends.utils import CursorWrapper
@@ -84,8 +85,12 @@ class Borrower(DatabaseWrapper):
         self._is_reserved = True
 
     def _borrow(self, use: Use, line: object = None) -> None:
-        if self.connection is not None or self.in_atomic_block:
-            return
+        if self.connection is None and not self.in_atomic_block:
+            self._wait_for_loan(use, line)
+        if self.for_handler and self.connection is not None and not self._is_reserved:
+            session_changes.of(self.connection).is_used = True
+
+    def _wait_for_loan(self, use: Use, line: object) -> None:
         if self._is_reserved:  # it has lost the connection with which it was admitted
             use = Use.TRANSACTION
         with soft_time_limit.postponed(), soft_time_limit.timer().stopped():
@@ -111,6 +116,9 @@ class Borrower(DatabaseWrapper):
             return
         if self._is_reserved or loan.is_kept or session_changes.of(loan.raw).has_state:
             return
+        while loan.abandoned:
+            with suppress(psycopg.Error):
+                loan.abandoned.pop().close()
         has_begun = loan.raw.pgconn.transaction_status in session.IN_TRANSACTION  # by its own SQL
         if not has_begun and all(cursor.closed for cursor in loan.cursors):
             self.give_back()
@@ -143,6 +151,8 @@ class Borrower(DatabaseWrapper):
     def handling(self, guard: Callable[[], None] | None = None) -> Iterator[None]:
         """Surrounds code of the project. Whatever it leaves open ends with the block."""
         self.for_handler, self.guard = True, guard
+        if self.connection is not None:
+            session_changes.of(self.connection).is_used = True
         try:
             yield
         finally:
@@ -208,6 +218,7 @@ class _Cursor(CursorWrapper):
 
     def __init__(self, cursor: Any, db: Borrower) -> None:
         super().__init__(cursor, db)
+        self._loan = db.loan
         if db.loan is not None and not db.is_brief:
             db.loan.cursors.add(cursor)
 
@@ -224,12 +235,17 @@ class _Cursor(CursorWrapper):
         return super().callproc(procname, params, kparams)
 
     def close(self) -> None:
-        try:
-            self.cursor.close()
-        finally:
-            # The garbage collector closes the cursor of an abandoned iterator, in any thread.
-            if threading.get_ident() == self.db.thread:
+        if threading.get_ident() == self.db.thread:
+            try:
+                self.cursor.close()
+            finally:
                 self.db.return_if_idle()
+        elif self._loan is not None and hasattr(self.cursor, "name"):
+            # The garbage collector closes an abandoned iterator in any thread, even the watchdog.
+            # That thread must not wait for this attempt's connection.
+            self._loan.abandoned.append(self.cursor)
+        else:
+            self.cursor.close()
 
 
 class _DebugCursor(_Cursor, CursorDebugWrapper):

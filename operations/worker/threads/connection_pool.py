@@ -45,6 +45,10 @@ LINGER = 10.0
 SURPLUS_IDLE, MAX_IDLE = 1.0, 60.0
 #: Ticks without an admission, after which only one thread keeps waiting for each line.
 CROWD_PATIENCE = 10
+#: Ticks for which a queue must stall before it gets the first additional connection.
+STALL_PATIENCE = 2
+#: It waits so many times as long if the cause seems to be a slow server.
+SLOW_SERVER_FACTOR = 10
 
 
 class Use(enum.Enum):
@@ -82,6 +86,26 @@ class _Queue:
     #: For how many ticks its threads have waited while no connection came back for them.
     stalled: int = 0
 
+    def tick(self) -> None:
+        if self.waiting:
+            self.stalled += 1
+        if time.monotonic() > self.allowed_until:
+            self.allowed = 0
+
+    def allow_one_more(self) -> None:
+        self.allowed, self.allowed_until = self.lent + 1, time.monotonic() + LINGER
+
+    def likely_lock_holder(self) -> _Waiter:
+        """Guess which waiting thread holds the lock that keeps the others from finishing.
+
+        Python does not tell. Mostly it is the attempt that has come furthest, or the thread that
+        has only just taken its lock, so these two take turns. After a wrong guess the queue stalls
+        again, and the next thread gets a connection: a mistake costs time, and no attempt.
+        """
+        furthest = min(self.waiting, key=attrgetter("attempt_began"))
+        latest = self.waiting[-1]
+        return latest if self.lent % 2 else furthest
+
 
 @dataclass(eq=False)
 class Loan:
@@ -96,6 +120,8 @@ class Loan:
     #: Nobody else gets it, for example because it had an error.
     is_spoilt: bool = False
     cursors: WeakSet[Any] = field(default_factory=WeakSet)
+    #: Cursors on the server that another thread has found unused, for the borrower to close.
+    abandoned: list[Any] = field(default_factory=list)
 
 
 def _options(raw: Connection) -> tuple[Any, ...]:
@@ -225,6 +251,8 @@ class Pool:
         while True:
             time.sleep(TICK)
             with self._lock:
+                for queue in self._queues.values():
+                    queue.tick()
                 has_grown, unused = self._relieve_a_stalled_queue(), self._take_unused()
                 self._send_spare_threads_away()
                 self._give_places()
@@ -235,29 +263,29 @@ class Pool:
                 threading.Thread(target=self._report, daemon=True).start()
 
     def _relieve_a_stalled_queue(self) -> bool:
-        now = time.monotonic()
-        for queue in self._queues.values():
-            queue.stalled += bool(queue.waiting)
-            if now > queue.allowed_until:
-                queue.allowed = 0
-        # Each further one takes longer. If all are in queries, then the server is slow, which
-        # more connections would make worse.
-        ticks = 2 + max(self._lent - self._size, 0)
-        statuses = {loan.raw.pgconn.transaction_status for loan in self._loans.copy()}
-        if statuses <= {TransactionStatus.ACTIVE}:
-            ticks *= 10
-        for use, queue in self._queues.items():
-            if queue.stalled < ticks or use is Use.ADMISSION:
-                continue
-            if use is Use.TRANSACTION:
-                # Any thread but the lock's holder would keep the connection, and wait too. The
-                # holder has mostly come furthest, or has only just taken its lock.
-                oldest = min(queue.waiting, key=attrgetter("attempt_began"))
-                self._give_place(queue, queue.waiting[-1] if queue.lent % 2 else oldest)
-            else:
-                queue.allowed, queue.allowed_until = queue.lent + 1, now + LINGER
+        """Break what may be a deadlock with one more connection. Return whether there was one."""
+        patience = self._patience()
+        # A single statement always ends, so all threads that wait for one can share the connection.
+        for queue in (self._own, self._queues[Use.QUERY]):
+            if queue.stalled >= patience:
+                queue.allow_one_more()
+                return True
+        # A transaction keeps it, and then waits for the same lock, unless its thread holds that.
+        queue = self._queues[Use.TRANSACTION]
+        if queue.stalled >= patience:
+            self._give_place(queue, queue.likely_lock_holder())
             return True
         return False
+
+    def _patience(self) -> int:
+        """For how many ticks a queue may stall. Each additional connection adds one."""
+        ticks = STALL_PATIENCE + max(self._lent - self._size, 0)
+        # Threads in a query wait for no lock of Python, and more of them would slow the server.
+        are_all_in_queries = all(
+            loan.raw.pgconn.transaction_status == TransactionStatus.ACTIVE
+            for loan in self._loans.copy()
+        )
+        return ticks * SLOW_SERVER_FACTOR if are_all_in_queries else ticks
 
     def _send_spare_threads_away(self) -> None:
         """Wake-ups keep coming for what stays pending. They would take all threads from others."""

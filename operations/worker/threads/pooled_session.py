@@ -37,6 +37,7 @@ class PooledSession(Session):
 
     def clean_up(self) -> None:
         """A connection to another database would stay open in each of the threads."""
+        self.db.give_back()
         for db in connections.all(initialized_only=True):
             db.queries_log.clear()
             if db is not self.db and db.connection is not None:

@@ -3,6 +3,9 @@
 A thread cannot be killed. At the hard limit its attempt is ended in the database, and its session
 is closed. Then the process asks to *retire*: to take no more work, and end after its other
 attempts.
+
+The watchdog's own thread only reads clocks. Acting on a limit may mean waiting for the database,
+or for a lock that the handler holds, so each expired limit gets a thread of its own.
 """
 
 import threading
@@ -46,6 +49,11 @@ class _Watched:
     overdue: list[psutil.Process] = field(default_factory=list)
     #: The watchdog has given it up, and has stored its ending.
     is_ended: bool = False
+    #: A thread is acting on its soft limit, or on its hard one.
+    is_past_soft_limit: bool = False
+    is_past_limit: bool = False
+    #: Keeps its thread from going on to the next attempt, which would be cut off instead.
+    lock: threading.Lock = field(default_factory=threading.Lock)
 
 
 class Watchdog:
@@ -56,7 +64,6 @@ class Watchdog:
     def __init__(self, channel: Channel, stop: Callable[[], None], threads: int) -> None:
         self._channel, self._stop, self._threads = channel, stop, threads
         self._watched: set[_Watched] = set()
-        self._lock = threading.Lock()
         self._has_worked = self._is_worn = False
         #: The attempts that were given up, and whose threads have not returned.
         self._stuck: set[_Watched] = set()
@@ -77,7 +84,7 @@ class Watchdog:
                 yield
             finally:
                 self._has_worked = True
-                with self._lock:  # so that the thread's next attempt is not cut off instead
+                with watched.lock:
                     self._watched.discard(watched)
                     self._stuck.discard(watched)
                 prefork.kill(watched.overdue)
@@ -89,30 +96,45 @@ class Watchdog:
                 self._give_up(watched, ExitReason.REVOKED)
 
     def _run(self) -> None:
-        process, reported, pause = psutil.Process(), 0.0, TICK
+        process, reported = psutil.Process(), 0.0
         while True:
-            time.sleep(pause)
-            pause = min(map(self._check, self._watched.copy()), default=TICK)
+            time.sleep(TICK)
+            for watched in self._watched.copy():
+                self._check(watched)
             if time.monotonic() - reported >= 1:
                 reported = time.monotonic()
                 self._channel.tell(News.ALIVE)
                 # A process that is too large from its start would otherwise never work.
-                if self._has_worked and process.memory_info().rss > conf.SEKALI_CHILD_MEMORY << 20:
-                    self._retire("It uses more than SEKALI_CHILD_MEMORY.")
+                may_retire = self._has_worked and not self._is_worn
+                if may_retire and process.memory_info().rss > conf.SEKALI_CHILD_MEMORY << 20:
+                    _aside(self._retire, "It uses more than SEKALI_CHILD_MEMORY.")
 
-    def _check(self, watched: _Watched) -> float:
-        """Return when to look again."""
-        kind, timer = watched.claim.kind, watched.timer
-        elapsed = timer.elapsed
+    def _check(self, watched: _Watched) -> None:
+        kind, elapsed = watched.claim.kind, watched.timer.elapsed
         if elapsed >= kind.time_limit:
-            self._give_up(watched, ExitReason.TIMED_OUT)
-        elif (overdue := elapsed - kind.soft_time_limit) >= 0 and not timer.has_fired:
+            if not watched.is_past_limit:
+                watched.is_past_limit = _aside(self._give_up, watched, ExitReason.TIMED_OUT)
+        elif elapsed >= kind.soft_time_limit and not watched.is_past_soft_limit:
+            watched.is_past_soft_limit = _aside(self._keep_interrupting, watched)
+
+    def _keep_interrupting(self, watched: _Watched) -> None:
+        try:
+            while watched in self._watched:
+                time.sleep(self._interrupt(watched))
+        finally:
+            watched.is_past_soft_limit = False  # after an error, another thread takes over
+
+    def _interrupt(self, watched: _Watched) -> float:
+        """Return when to look again."""
+        timer = watched.timer
+        overdue = timer.elapsed - watched.claim.kind.soft_time_limit
+        if not timer.has_fired:
             if not timer.is_pending:
                 # Listed now, because the exception may end a shell and orphan its children.
                 watched.overdue = watched.programs.running()
             timer.interrupt()
             return HURRIED_TICK if overdue < HURRY else TICK
-        elif overdue > BLOCKED and timer.is_blocked:  # the exception arrives when its call ends
+        if overdue > BLOCKED and timer.is_blocked:  # the exception arrives when its call ends
             running = watched.programs.running()
             if timer.is_blocked:  # so they are not the next attempt's
                 prefork.kill([*watched.overdue, *running])
@@ -120,7 +142,7 @@ class Watchdog:
 
     def _give_up(self, watched: _Watched, reason: ExitReason) -> None:
         claim = watched.claim
-        with self._lock:
+        with watched.lock:
             if watched not in self._watched:
                 return
             self._watched.remove(watched)
@@ -143,8 +165,7 @@ class Watchdog:
         if len(self._stuck) * 2 >= self._threads:  # too few are left to wait for its turn
             self._stop()
             self._channel.tell(News.RETIRING)
-        # The database may be slow, and other attempts have their limits.
-        threading.Thread(target=self._end_attempt, args=(watched, reason), daemon=True).start()
+        _aside(self._end_attempt, watched, reason)  # remote control must not wait for the database
 
     def _end_attempt(self, watched: _Watched, reason: ExitReason) -> None:
         try:
@@ -157,3 +178,12 @@ class Watchdog:
             self._is_worn = True
             log.warning("process_retiring", extra={"reason": why})
             self._channel.tell(News.WORN)
+
+
+def _aside(function: Callable[..., None], *args: object) -> bool:
+    """Call it in a new thread. Return False if the process cannot have one now."""
+    try:
+        threading.Thread(target=function, args=args, name="time-limit", daemon=True).start()
+    except RuntimeError:
+        return False
+    return True

@@ -77,7 +77,7 @@ def test_the_orm_changes_no_session_unless_it_calls_a_function_that_may(db):
     Counter.objects.aggregate(Count("pk"), most=Coalesce(Max("value"), 0))
     list(User.objects.annotate(a=TruncDay(Now()), b=Lower("email"), c=Cast("pk", User.email.field)))
     Counter.objects.filter(name__iexact="b").delete()
-    assert not changes.needs_reset
+    assert not changes.is_changed
     list(Counter.objects.annotate(lock=Func(Value(51), function="pg_advisory_unlock")))
     assert changes.has_state
 

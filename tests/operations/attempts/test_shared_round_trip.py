@@ -65,6 +65,29 @@ def test_the_next_operation_is_claimed_with_the_commit(atomic):
     assert (written(), row(second).attempts) == (["x", "x"], 1)
 
 
+@pytest.mark.parametrize("atomic", [True, False])
+@pytest.mark.parametrize("fails", [True, False])
+def test_state_that_nobody_saw_being_made_does_not_reach_the_next_attempt(atomic, fails):
+    seen = []
+
+    def work():
+        raw = psycopg.ClientCursor(connection.connection)
+        seen.extend(
+            raw.execute(
+                "SELECT current_setting('app.tenant', true) = 'a' IS TRUE, to_regclass('scratch'), "
+                "count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()"
+            )
+        )
+        raw.execute(
+            "SET app.tenant = 'a'; CREATE TEMP TABLE scratch (); SELECT pg_advisory_lock(7)"
+        )
+        if fails:
+            raise ValueError
+
+    pull(two_of(work, atomic=atomic, max_retries=0)[0])
+    assert seen == [(False, None, 0)] * 2
+
+
 def with_hook(claim):
     transaction.on_commit(lambda: None)
 

@@ -76,6 +76,17 @@ def test_a_setting_lasts_for_its_attempt_however_it_was_made(sql):
     assert [row.result for row in ended(ordinary("setting", 3, sql=sql))] == [["", "a"]] * 3
 
 
+@pytest.mark.full
+@pytest.mark.parametrize("kind", ["iterating", "iterating_atomic"])
+def test_so_does_one_that_an_iterator_has_made(kind):
+    assert [row.result for row in ended(ordinary(kind, 8))] == [["", "a"]] * 8
+
+
+@pytest.mark.full
+def test_functions_that_write_do_not_overflow_the_servers_cache_of_subtransactions():
+    assert 1 < ended(ordinary("writing_reads"))[0].result < 64
+
+
 def test_an_advisory_lock_lasts_until_the_commit():
     assert_done_at_once(ordinary("increment", 20))
     assert Counter.objects.filter(name="increment", value=20).delete()[0] == 1
@@ -116,7 +127,7 @@ def test_a_handler_that_may_catch_the_soft_limit_sees_the_operation_it_has_enque
 
 BUSY = (
     *("python", "long query", "short queries", "transactions", "other database", "program"),
-    "enqueue",
+    *("enqueue", "finalizer"),
 )
 
 
@@ -144,8 +155,14 @@ def test_an_atomic_handler_keeps_its_earlier_writes_and_can_add_more(kind, how):
 
 
 @pytest.mark.full
+def test_it_does_not_matter_under_which_name_a_handler_catches_the_limit():
+    assert_done_at_once(rows := ordinary("careless"))
+    assert labels(rows) == [""]
+
+
+@pytest.mark.full
 def test_a_transaction_that_the_soft_limit_has_aborted_commits_nothing_and_is_no_bug():
-    rows = ordinary("late_atomic", how="long write") | ordinary("careless")
+    rows = ordinary("late_atomic", how="long write")
     found = {(row.history.get().category, row.history.get().error_type) for row in ended(rows)}
     assert (found, labels(rows)) == ({("timeout", "SoftTimeLimitExceeded")}, [])
 

@@ -99,4 +99,4 @@ if os.environ.get("SHARE_EVERYTHING"):
     vars(timezone)["_active"] = SimpleNamespace()
     vars(sentry_sdk)["isolation_scope"] = lambda: nullcontext(sentry_sdk.get_isolation_scope())
     vars(sentry_sdk)["set_tag"] = sentry_sdk.get_global_scope().set_tag
-    vars(session)["reset_statement"] = lambda _: "SELECT 1"
+    vars(session)["_resetting"] = lambda _: ["SELECT 1"]

@@ -12,7 +12,7 @@ from asgiref.sync import sync_to_async
 from celery import shared_task
 from celery.exceptions import SoftTimeLimitExceeded
 from django.db import connection, transaction
-from django.db.models import Func
+from django.db.models import Func, TextField
 
 from operations import operation
 from operations.attempts import soft_time_limit
@@ -86,6 +86,29 @@ def setting(claim, sql: str) -> list[str]:
     return [before, claim.step("read", select, read)]
 
 
+def set_through_iterator(claim) -> list[str]:
+    read = "SELECT COALESCE(current_setting('app.tenant', true), '')"
+    before = select(read)
+    write(claim)
+    tenant = Func(template="set_config('app.tenant', 'a', false)", output_field=TextField())
+    list(Effect.objects.annotate(tenant=tenant)[:1].iterator())
+    return [before, select(read)]
+
+
+operation("ordinary.iterating", atomic=False, **PATIENT)(set_through_iterator)
+operation("ordinary.iterating_atomic", **PATIENT)(set_through_iterator)
+
+
+@operation("ordinary.writing_reads", **PATIENT)
+def writing_reads(claim) -> int:
+    """Return how many transaction ids its rows have."""
+    run("""CREATE FUNCTION pg_temp.note() RETURNS void LANGUAGE plpgsql
+        AS $$ BEGIN INSERT INTO notes DEFAULT VALUES; END $$; CREATE TEMP TABLE notes ()""")
+    for _ in range(100):
+        select("SELECT pg_temp.note()")
+    return select("SELECT count(DISTINCT xmin::text) FROM notes")
+
+
 @operation("ordinary.increment", **PATIENT)
 def increment():
     select("SELECT pg_advisory_lock(54)")
@@ -105,6 +128,13 @@ def dropped(claim):
     session = select("SELECT pg_backend_pid()")
     claim.call("drop", drop)
     claim.step("write", lambda: write(claim, select("SELECT current_setting('app.tenant', true)")))
+
+
+def slow_to_close():
+    try:
+        yield
+    finally:
+        be_busy("python")
 
 
 def be_busy(how):
@@ -135,6 +165,8 @@ plain_task = shared_task(be_busy, name="ordinary.plain_task")
 
 def catch_the_limit(claim, how):
     try:
+        if how == "finalizer":  # Python discards the exception that ends it
+            next(slow_to_close())
         be_busy(how)
     except SoftTimeLimitExceeded:
         write(claim, "caught")

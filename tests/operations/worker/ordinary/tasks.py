@@ -7,6 +7,7 @@ from celery import shared_task
 from operations import operation
 from operations.celery import DurableTask
 from operations.database import fetch_one
+from sekali.task_ids import operation_id_of
 from tests.operations.worker.ordinary import operations as ordinary
 
 SHOW = "SELECT current_setting('statement_timeout') AS timeout"
@@ -15,7 +16,7 @@ ATOMIC = {**DURABLE, "sekali": {"atomic": True}}
 
 
 def as_claim(task):
-    return SimpleNamespace(id=task.request.id, epoch=0)
+    return SimpleNamespace(id=operation_id_of(task.request.id), epoch=0)
 
 
 @shared_task(**DURABLE)

@@ -7,8 +7,10 @@ from celery import current_task, signals
 from celery.worker import state
 from django.conf import settings
 from django.contrib.auth.models import Group
+from django.db import connection
 
 from operations import Refused, operation
+from operations.models import Operation
 from operations.worker import pulling
 from operations.worker.kind_tasks import KindTask
 from tests.lab.waiting import wait_until
@@ -53,3 +55,15 @@ def note(signal, task_id, **_):
 if "SIGNAL_LOG" in os.environ:
     signals.task_prerun.connect(note)
     signals.task_postrun.connect(note)
+
+
+def look_after(sender, **_):
+    """Note how many operations are claimed, and leave a setting behind."""
+    running = Operation.objects.filter(state="running").count()
+    Group.objects.create(name=f"after {sender.request.id}: {running} running")
+    with connection.cursor() as cursor:
+        cursor.execute("SET default_transaction_read_only = on")
+
+
+if name := os.environ.get("LOOK_AFTER"):
+    getattr(signals, name).connect(look_after)
