@@ -8,11 +8,13 @@ import json
 import os
 import resource
 import shutil
+import subprocess
 import sys
 import time
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from datetime import UTC, datetime
+from functools import cache, partial
 
 from deploy.local import TREE
 from deploy.local.server_account import server_account
@@ -34,11 +36,12 @@ def parse():
     add("--sides", nargs="+", action="extend", choices=WORKERS, help="run these tools")
     add("--cases", nargs="+", action="extend", metavar="TEXT", help="cases with this in their name")
     add("--rounds", type=int, help="of every case; default: one to three, depending on the case")
-    add("--minutes", type=float, default=20, help="leave out later rounds to end in this time")
+    add("--minutes", type=float, default=25, help="leave out later rounds to end in this time")
     add("--seconds", type=int, default=3, help="of each measurement of an API or of enqueueing")
     add("--scale", type=float, default=1, help="factor for all numbers of jobs and rows")
     add("--connections", type=int, help="for each process of sekali_worker --threads")
     add("--rabbitmq", action="store_true", help="the drains of Sekali and Celery on RabbitMQ")
+    add("--against", metavar="COMMIT", help="compare Sekali with this commit, not with other tools")
     options = parser.parse_args()
     counts = (options.rounds, options.seconds, options.connections)
     if any(each is not None and each < 1 for each in counts) or options.scale < 0.05:
@@ -108,9 +111,11 @@ def _measure(section, lab, options, deadline):
         broker = lab.broker
         if options.rabbitmq or section.is_on_rabbitmq:
             broker = sides.enter_context(closing(rabbitmq(lab, server_account())))
-        cases, comparisons = section.define(
-            lambda tool, **more: sides.enter_context(Side(lab, broker, tool, **more)), options
-        )
+
+        def side(tool, **more):
+            return sides.enter_context(Side(lab, broker, tool, **more))
+
+        cases, comparisons = section.define(side, options)
         wanted = report.main_cases(comparisons) if options.main else cases
         selected = {
             name: replace(case, rounds=options.rounds or case.rounds)
@@ -119,11 +124,35 @@ def _measure(section, lab, options, deadline):
             and case.side.tool in options.sides
             and any(text.lower() in name.lower() for text in options.cases or [""])
         }
+        if commit := options.against:
+            earlier, _ = section.define(
+                partial(side, source=_export(commit, lab.directory)), options
+            )
+            selected = _in_pairs(selected, earlier, label := f" at {commit}")
+            comparisons = report.with_earlier(comparisons, label)
         if selected:
             print(f"\n{section.title}", flush=True)
             broker.start()
         figures, errors = rounds.run(selected, deadline)
     return figures, errors, report.results(comparisons, figures)
+
+
+@cache
+def _export(commit, directory):
+    """Only the library, so that both commits run the jobs of this one."""
+    (source := directory / "earlier").mkdir()
+    archive = ["git", "archive", commit, "operations", "locks", "sekali"]
+    files = subprocess.check_output(archive, cwd=TREE)
+    subprocess.run(["tar", "x"], input=files, cwd=source, check=True)
+    return source
+
+
+def _in_pairs(cases, earlier, label):
+    pairs = {}
+    for name, case in cases.items():
+        if case.side.tool == "sekali":
+            pairs |= {name: case, name + label: replace(earlier[name], rounds=case.rounds)}
+    return pairs
 
 
 if __name__ == "__main__":

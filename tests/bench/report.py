@@ -6,6 +6,7 @@ from statistics import median
 RATE = "per second"
 #: For each job or request: that of the tool's processes, of PostgreSQL and of the broker.
 CPU = "CPU ms"
+CLAIMS = "claim statements per job"
 #: More is better of these. The targets of other units are upper bounds.
 _HIGHER_IS_BETTER = (RATE, "calls at once")
 
@@ -55,6 +56,12 @@ class Result:
 def main_cases(comparisons):
     """The names of the cases that the main comparisons need."""
     return {name for one in comparisons if one.is_main for name in (one.measured, one.base)}
+
+
+def with_earlier(comparisons, label):
+    """Compare each measured case with itself in an earlier commit, whose cases end in ``label``."""
+    measured = {(one.measured, one.unit): None for one in comparisons if one.base}
+    return [Comparison(name, name + label, 1.0, unit=unit, is_main=True) for name, unit in measured]
 
 
 def results(comparisons, figures):

@@ -16,9 +16,9 @@ from urllib.parse import urlsplit
 
 from tests.bench import large_tables
 from tests.bench.load import Request, send, send_orders
-from tests.bench.report import CPU, RATE, Comparison
+from tests.bench.report import CLAIMS, CPU, RATE, Comparison
 from tests.bench.rounds import Case
-from tests.bench.shop import BUSY_KINDS, STARTS_PER_SECOND
+from tests.bench.shop import BATCH, BUSY_KINDS, GROUP, STARTS_PER_SECOND
 from tests.bench.side import CELERY, EVERY_CALL_WAKES, ORDERS, WORKERS
 from tests.lab.waiting import poll
 
@@ -26,8 +26,8 @@ _IN_POSTGRES = {"Procrastinate": "procrastinate", "django-tasks-db": "django_tas
 _EVENTS = {"BENCH_EVENTS": "1"}
 #: Django's connection pool, of this size in each process.
 _POOL = {"BENCH_POOL": "10"}
-#: What purchases must reach, and aim at, as a multiple of Celery's.
-_PURCHASES = (1.05, 1.4)
+#: The defaults of Django and Celery, with which each request and each task connects anew.
+_AS_INSTALLED = {"BENCH_AS_INSTALLED": "1"}
 _main = partial(Comparison, is_main=True)
 
 
@@ -42,6 +42,87 @@ def _drain(options, job, count):
 def _threads(options, threads=50):
     connections = f"--connections {options.connections}" if options.connections else ""
     return [f"django sekali_worker -c 2 --threads {threads} {connections}"]
+
+
+def _durable(side, **env):
+    return side("sekali", workers=WORKERS["celery"], BENCH_JOBS="celery", **env)
+
+
+def baselines(side, options):
+    """A durable task has the settings of the Celery with which it is compared."""
+    many, few = _drain(options, "purchase", 1000), _drain(options, "purchase", 500)
+    installed, tuned = "Celery as installed", "Tuned Celery"
+    history = "Celery with django-celery-results"
+    with_results = side("celery", prepare=methodcaller("call", "migrate"), BENCH_RESULTS="1")
+    cases = {
+        "Durable purchases, as installed": Case(_durable(side, **_AS_INSTALLED), few),
+        installed: Case(side("celery", **_AS_INSTALLED), few),
+        "Purchases": Case(side("sekali"), many),
+        history: Case(with_results, many),
+        tuned: Case(side("celery"), many),
+        "Durable purchases, tuned": Case(_durable(side), many),
+    }
+    return cases, [
+        _main("Purchases", installed, 1.8, 2.5),
+        _main("Purchases", history, 1.1, 1.4),
+        _main("Purchases", tuned),
+        _main("Durable purchases, as installed", installed, 0.85, 1.0),
+        _main("Durable purchases, tuned", tuned, 0.55, 0.75),
+        Comparison("Durable purchases, tuned", history),
+    ]
+
+
+def callers(side, options):
+    def view(side):
+        return side.serve(side.new_orders("/api/v1/call"), options.seconds)
+
+    group = methodcaller("enqueue", options.seconds, loop="keep_sending_groups")
+    views = {
+        "View with a durable `delay()`, new connection": Case(
+            _durable(side, **_AS_INSTALLED), view
+        ),
+        "View with a plain `delay()`": Case(side("celery", **_AS_INSTALLED), view),
+    }
+    groups = {
+        f"Durable `group()` of {GROUP}": Case(_durable(side), group),
+        f"Plain `group()` of {GROUP}": Case(side("celery"), group),
+    }
+    return views | groups, [_main(*views, 1.4, 1.2, unit=CPU), _main(*groups, 1.3, 1.0, unit=CPU)]
+
+
+def processes(side, options):
+    jobs = methodcaller("drain_counting_claims", "noop", _size(options, 3000))
+    few, many = cases = {
+        f"{count} processes": Case(
+            side("sekali", workers=[f"django sekali_worker -c {count}"]), jobs, 2
+        )
+        for count in (4, 32)
+    }
+    return cases, [
+        _main(few, None, unit=CLAIMS),
+        _main(many, None, 1.2, 1.0, unit=CLAIMS),
+        _main(many, few),
+    ]
+
+
+def batches(side, options):
+    """Each job stores one row. Only the workers are measured, and not the enqueueing."""
+
+    def case(tool, count, fill, **env):
+        return Case(side(tool, **env), methodcaller("drain", "record", _size(options, count), fill))
+
+    ours = f"Batches of {BATCH}"
+    cases = {
+        "Tuned Celery": case("celery", 1500, "enqueue"),
+        "celery-batches": case("celery", 4000, "enqueue", BENCH_BATCHES="1"),
+        ours: case("sekali", 30_000, "send_all", BENCH_BATCHES="1"),
+        "PgQueuer": case("pgqueuer", 15_000, "send_all"),
+    }
+    return cases, [
+        _main(ours, "Tuned Celery", 10, 25),
+        _main(ours, "celery-batches", 4, 8),
+        _main(ours, "PgQueuer", 2, 5),
+    ]
 
 
 def waiting(side, options):
@@ -107,19 +188,19 @@ def drain(side, options):
     threads = side("sekali", workers=_threads(options), **_EVENTS)
     cases = {
         "Purchases, events on": Case(side("sekali", **_EVENTS), purchases),
-        "Celery, events on": Case(side("celery", **_EVENTS), purchases),
+        "Tuned Celery, events on": Case(side("celery", **_EVENTS), purchases),
         "Purchases on threads, events on": Case(threads, purchases),
-        "Celery, events off": Case(side("celery"), purchases),
+        "Tuned Celery, events off": Case(side("celery"), purchases),
         "Purchases, events off": Case(side("sekali"), purchases),
         "Dramatiq": Case(side("dramatiq"), purchases),
         **{name: Case(side(tool), purchases, 1) for name, tool in _IN_POSTGRES.items()},
     }
     return cases, [
-        _main("Purchases, events off", "Celery, events off", *_PURCHASES),
-        _main("Purchases, events on", "Celery, events on", *_PURCHASES),
-        _main("Purchases, events off", "Dramatiq", 0.9, 1.1),
-        Comparison("Purchases on threads, events on", "Celery, events on", 0.85, 1.1),
-        Comparison("Purchases, events off", "Celery, events off", 1.3, 1.1, unit="MiB"),
+        _main("Purchases, events off", "Tuned Celery, events off"),
+        _main("Purchases, events on", "Tuned Celery, events on"),
+        _main("Purchases, events off", "Dramatiq"),
+        Comparison("Purchases on threads, events on", "Tuned Celery, events on"),
+        Comparison("Purchases, events off", "Tuned Celery, events off", 1.3, 1.1, unit="MiB"),
         *(Comparison("Purchases, events off", name, 1.2, 2) for name in _IN_POSTGRES),
     ]
 
@@ -127,7 +208,7 @@ def drain(side, options):
 def durable(side, options):
     """The same tasks on the same ``celery worker``, with and without ``make_durable``."""
     count, jobs = _size(options, 1500), _drain(options, "noop", 2000)
-    ours = partial(side, "sekali", workers=WORKERS["celery"], BENCH_JOBS="celery")
+    ours = partial(_durable, side)
     plain = partial(side, "celery")
     disk, per_call = "MiB per million", "ms per call"
 
@@ -142,15 +223,15 @@ def durable(side, options):
 
     cases = {
         "Durable purchases": Case(ours(), stored_purchases),
-        "Celery's purchases": Case(plain(), methodcaller("drain", "purchase", count)),
+        "Tuned Celery's purchases": Case(plain(), methodcaller("drain", "purchase", count)),
         "Empty durable tasks": Case(ours(), jobs, 1),
-        "Celery's empty tasks": Case(plain(), jobs, 1),
+        "Tuned Celery's empty tasks": Case(plain(), jobs, 1),
         "Durable `delay()`": Case(ours(), calls, 2),
         "Celery's `delay()`": Case(plain(), calls, 2),
     }
     return cases, [
-        _main("Durable purchases", "Celery's purchases", 0.7, 0.85),
-        Comparison("Empty durable tasks", "Celery's empty tasks"),
+        _main("Durable purchases", "Tuned Celery's purchases"),
+        Comparison("Empty durable tasks", "Tuned Celery's empty tasks"),
         Comparison("Durable `delay()`", "Celery's `delay()`", unit=per_call),
         Comparison("Durable purchases", None, unit=disk),
     ]
@@ -160,24 +241,24 @@ def on_rabbitmq(side, options):
     purchases = _drain(options, "purchase", 1000)
     cases, comparisons = {}, []
     for events, env in {"off": {}, "on": _EVENTS}.items():
-        ours, celery = f"Purchases on RabbitMQ, events {events}", f"Celery, events {events}"
+        ours, celery = f"Purchases on RabbitMQ, events {events}", f"Tuned Celery, events {events}"
         cases[ours] = Case(side("sekali", **env), purchases, 2)
         cases[celery] = Case(side("celery", **env), purchases, 2)
-        comparisons.append(_main(ours, celery, *_PURCHASES))
+        comparisons.append(_main(ours, celery))
     return cases, comparisons
 
 
 def no_op(side, options):
     jobs, busy = _drain(options, "noop", 2000), f"Empty jobs of {BUSY_KINDS} busy kinds"
     cases = {
-        "Celery": Case(side("celery"), jobs),
+        "Tuned Celery": Case(side("celery"), jobs),
         "Empty jobs": Case(side("sekali"), jobs),
         busy: Case(side("sekali", BENCH_KINDS=str(BUSY_KINDS)), _drain(options, "busy", 2000), 2),
         "Dramatiq": Case(side("dramatiq"), _drain(options, "noop", 4000), 2),
         **{name: Case(side(tool), jobs, 1) for name, tool in _IN_POSTGRES.items()},
     }
     return cases, [
-        _main("Empty jobs", "Celery", 0.9, 1.2),
+        _main("Empty jobs", "Tuned Celery"),
         _main("Empty jobs", "Dramatiq"),
         _main(busy, "Empty jobs"),
         *(Comparison("Empty jobs", name, 1.2, 2) for name in _IN_POSTGRES),
@@ -185,10 +266,10 @@ def no_op(side, options):
 
 
 def locking(side, options):
-    tools = {"Purchases with `resource`": "sekali", "Celery with a lock": "celery"}
+    tools = {"Purchases with `resource`": "sekali", "Tuned Celery with a lock": "celery"}
     purchases = _drain(options, "locked", 1000)
     cases = {name: Case(side(tool), purchases, 2) for name, tool in tools.items()}
-    return cases, [_main(*cases, 0.95, 1.2)]
+    return cases, [_main(*cases)]
 
 
 def accept(side, options):
@@ -229,7 +310,7 @@ def accept(side, options):
 
 def latency(side, options):
     """From POST to the commit, with random arrivals at half of what the slower side sustains."""
-    sides = {"POST to done": side("sekali"), "Celery": side("celery")}
+    sides = {"POST to done": side("sekali"), "Tuned Celery": side("celery")}
     capacities = {}
 
     def orders(side, count, rate):
@@ -377,6 +458,10 @@ class Section(NamedTuple):
 
 
 SECTIONS = {
+    "baselines": Section("Purchases, beside three set-ups of Celery", baselines, 150),
+    "callers": Section("What `make_durable` costs a caller", callers, 60),
+    "processes": Section("Empty jobs on few and many processes", processes, 45),
+    "batches": Section("Jobs that store a row each, in batches", batches, 110),
     "waiting": Section("Jobs that wait half a second for a service", waiting, 150),
     "in-flight": Section("Jobs that all wait at once", in_flight, 60),
     "accept": Section("Requests", accept, 75),

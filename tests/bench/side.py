@@ -21,7 +21,7 @@ from deploy.local import TREE
 from deploy.local.command import Command
 from deploy.local.ports import HOST
 from tests.bench.load import NEW, Request, requests_per_second
-from tests.bench.report import CPU, RATE
+from tests.bench.report import CLAIMS, CPU, RATE
 from tests.bench.shop import STEPS
 from tests.lab.process import Process
 from tests.lab.processes import answers
@@ -49,6 +49,7 @@ WORKERS = {
     "procrastinate": ["django procrastinate worker"] * 4,
     "django_tasks": ["django db_worker --interval 0.01 --no-startup-delay"] * 4,
     "dbos": ["tests.bench.shop work"] * 4,
+    "pgqueuer": ["tests.bench.shop work"] * 4,
 }
 #: Callers publish only while the queue has room, which it always has when workers keep up.
 EVERY_CALL_WAKES = {"SEKALI_OWNER_BURST": "1000000"}
@@ -62,6 +63,7 @@ _WRITES = {
     "locked": ("shop_payment", 1),
     "waiting": ("shop_order", 2),
     "stepless": ("shop_order", 2),
+    "record": ("shop_order", 1),
     "steps": ("shop_order", STEPS),
 }
 _CANCEL = """
@@ -73,10 +75,15 @@ _CONSUME = {
     "sekali": _CANCEL.format("NULL"),
     "procrastinate": "UPDATE procrastinate_jobs SET status = 'cancelled' WHERE status = 'todo'",
 }
+#: Only a claim draws an epoch for an existing operation.
+_CLAIMS = """
+SELECT COALESCE(sum(calls), 0)::bigint FROM pg_stat_statements JOIN pg_database ON oid = dbid
+WHERE datname = current_database() AND query ~ 'UPDATE operations_operation' AND query ~ 'nextval'
+"""
 #: Where CPU time is spent.
 _PARTS = ("Python", "PostgreSQL", "broker")
 _numbers = numbers()
-#: By tool: the ``Authorization`` headers of the customers in its template database, by scheme.
+#: By template database: the ``Authorization`` headers of its customers, by scheme.
 _customers = {}
 
 
@@ -86,11 +93,12 @@ class Side(ExitStack):
     :param broker: the server that carries its messages
     :param workers: the command lines of its workers, after ``python -m``
     :param prepare: fills its database, once
+    :param source: a directory with Sekali's packages of another commit
     """
 
     patience = PATIENCE
 
-    def __init__(self, lab, broker, tool, *, workers=None, prepare=None, **env):
+    def __init__(self, lab, broker, tool, *, workers=None, prepare=None, source=None, **env):
         super().__init__()
         self.lab, self.broker, self.tool, self.prepare = lab, broker, tool, prepare
         self.worker_lines = workers or WORKERS[tool]
@@ -105,6 +113,9 @@ class Side(ExitStack):
             "BROKER_URL": broker.url,
             **dict.fromkeys(("LOCKS_URL", "CACHE_URL"), lab.broker.url),
         }
+        if source:
+            self.env |= {"PYTHONSAFEPATH": "1", "PYTHONPATH": f"{source}{os.pathsep}{TREE}"}
+        self._template = f"{tool}_earlier_template" if source else f"{tool}_template"
         self._own_env = env
         self.db, self.processes = None, []
 
@@ -112,13 +123,13 @@ class Side(ExitStack):
         """Create its database, unless that is done."""
         if self.db is not None:
             return
-        postgres, template = self.lab.postgres, f"{self.tool}_template"
+        postgres, template = self.lab.postgres, self._template
         self.tally.touch()
-        if self.tool not in _customers:
+        if template not in _customers:
             self.env["DATABASE_URL"] = postgres.create(template)
-            _customers[self.tool] = self.call("install")
+            _customers[template] = self.call("install")
         self.env |= {"DATABASE_URL": postgres.create(self.name, template), **self._own_env}
-        self.customers = _customers[self.tool][self.env.get("BENCH_SCHEME", "Token")]
+        self.customers = _customers[template][self.env.get("BENCH_SCHEME", "Token")]
         self.callback(postgres.drop, self.name)
         self.db = self.enter_context(psycopg.connect(self.env["DATABASE_URL"], autocommit=True))
         self.callback(lambda: [process.discard() for process in self.processes])
@@ -190,26 +201,28 @@ class Side(ExitStack):
         yield  # so that no side goes on while another still empties the broker
         return {RATE: served / seconds, **_per_job(cpu, served)}
 
-    def enqueue(self, seconds, *, backlog=True):
+    def enqueue(self, seconds, *, backlog=True, loop="keep_enqueueing"):
         """Measure a loop that enqueues while no worker runs, for one second in each turn."""
-        with self.running(["tests.bench.shop keep_enqueueing"]) as (caller,):
+        with self.running([f"tests.bench.shop {loop}"]) as (caller,):
             self.wait_for_jobs(200)
-            family, elapsed, jobs = _family(caller.pid), 0, 0
+            family, elapsed, jobs, cpu = _family(caller.pid), 0, 0, Counter()
             _signal(family, signal.SIGSTOP)
             for _ in range(seconds):
                 yield
+                before = self.cpu()
                 with nullcontext() if backlog else self.without_backlog():
                     began, first = self.wait_for_jobs(0)
                     _signal(family, signal.SIGCONT)
                     time.sleep(1)
                     _signal(family, signal.SIGSTOP)
                     ended, last = self.wait_for_jobs(0)
+                cpu += self.cpu() - before
                 elapsed, jobs = elapsed + ended - began, jobs + last - first
             if not caller.is_running or "publishing_paused" in caller.output():
                 raise RuntimeError(f"{self.tool} did not keep enqueueing")
         yield  # so that no side empties the broker while another is measured
         self.discard_backlog()
-        return {RATE: jobs / elapsed}
+        return {RATE: jobs / elapsed, **_per_job(cpu, jobs)}
 
     def discard_backlog(self):
         time.sleep(0.1)  # for requests that are still under way
@@ -279,10 +292,10 @@ class Side(ExitStack):
         if not poll(lambda: self.count(table) == count, PATIENCE):
             raise RuntimeError(f"{table} has {self.count(table)} rows instead of {count}")
 
-    def drain(self, job, count):
+    def drain(self, job, count, fill="enqueue"):
         """Measure workers on a backlog, between 20% and 90% of it to leave out their start."""
         self.empty_broker()
-        self.call("purchases" if job in ("purchase", "locked") else "enqueue", job, count)
+        self.call("purchases" if job in ("purchase", "locked") else fill, job, count)
         self.db.execute("ANALYZE")
         table, each = _WRITES.get(job, ("shop_payment", 0))
         rows = self.count(table) + each * count
@@ -296,6 +309,17 @@ class Side(ExitStack):
         if not (jobs := last - first):
             raise RuntimeError(f"{count} jobs are too few to measure")
         return {RATE: jobs / (ended - began), **peaks, **_per_job(cpu, jobs)}
+
+    def drain_counting_claims(self, job, count):
+        """Also those that found nothing count, from the workers' start to their end."""
+        with self.lab.postgres.connect(self.name) as superuser:
+            superuser.execute("CREATE EXTENSION IF NOT EXISTS pg_stat_statements")
+            superuser.execute("SELECT pg_stat_statements_reset()")
+            figures = self.drain(job, count)
+            (claims,) = superuser.execute(_CLAIMS).fetchone()
+        if claims < count:
+            raise RuntimeError(f"Only {claims} statements look like claims of the {count} jobs")
+        return figures | {CLAIMS: claims / count}
 
     def drain_calls(self, count, seconds, job="waiting"):
         """Drain jobs that call a service, which answers after so many seconds."""

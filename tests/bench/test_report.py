@@ -14,6 +14,7 @@ from tests.bench.report import (
     results,
     summary,
     target_table,
+    with_earlier,
 )
 
 
@@ -65,6 +66,12 @@ def test_the_summary_has_the_main_comparisons_and_every_miss():
     assert main_cases(asked) == {"main", "theirs"}
     rows = summary(results(asked, figures(main=[9], slow=[1], fast=[9], theirs=[10]))).splitlines()
     assert [row.split()[1] for row in rows[2:]] == ["main", "slow"]
+
+
+def test_a_case_must_be_as_good_as_in_an_earlier_commit():
+    asked = with_earlier([Comparison("ours", "one", 5), Comparison("ours", "other")], "_before")
+    (found,) = results(asked, figures(ours=[9], ours_before=[10]))
+    assert (found.median, found.verdict) == (0.9, "**missed**")
 
 
 def test_a_failing_case_leaves_the_others_their_results():

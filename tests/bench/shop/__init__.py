@@ -10,6 +10,8 @@ TOOL = os.environ.get("BENCH_TOOL", "")
 MODULE = os.environ.get("BENCH_JOBS", TOOL)
 CUSTOMERS = PRODUCTS = 1000
 STEPS = 5
+#: The items of a batch, and the tasks of a group.
+BATCH = GROUP = 100
 #: The jobs named "busy" are spread over so many kinds.
 BUSY_KINDS = 100
 #: The limit of the kind that has a rate.

@@ -12,7 +12,11 @@ import django
 from django.core.management import call_command
 from django.db import transaction
 
-from tests.bench.shop import CUSTOMERS, MODULE, PRODUCTS, TOOL, tool
+from tests.bench.shop import CUSTOMERS, GROUP, MODULE, PRODUCTS, TOOL, tool
+
+
+def migrate():
+    call_command("migrate", verbosity=0)
 
 
 def install():
@@ -22,8 +26,8 @@ def install():
 
     from tests.bench.shop.models import Order, Product
 
-    call_command("migrate", verbosity=0)
-    if TOOL == "dbos":
+    migrate()
+    if TOOL in ("dbos", "pgqueuer"):
         tool().install()
     Product.objects.bulk_create(Product(sku=f"sku-{n}", available=10**15) for n in range(PRODUCTS))
     users = User.objects.bulk_create(User(username=f"customer-{n}") for n in range(CUSTOMERS))
@@ -48,12 +52,10 @@ def purchases(job, count):
         for n in range(count)
     ]
     with transaction.atomic():
-        if MODULE == "sekali":
-            for order in orders:
-                keyed = tool().JOBS[job].using(owner=order.user_id, key=str(time.time_ns()))
-                keyed.enqueue(sku=order.sku, quantity=order.quantity)
-        else:
-            for order in Order.objects.bulk_create(orders):
+        for order in Order.objects.bulk_create(orders):
+            if MODULE == "sekali":
+                tool().JOBS[job].using(owner=order.user_id, key=str(order.pk)).enqueue(order.pk)
+            else:
                 tool().send(job, order.pk)
 
 
@@ -70,6 +72,21 @@ def keep_enqueueing():
     for number in itertools.count():
         send("noop", number)
         count_job()
+
+
+def keep_sending_groups():
+    from celery import group
+
+    from tests.bench.shop.work import count_job
+
+    task = tool().JOBS["noop"]
+    while True:
+        group(task.s(number) for number in range(GROUP)).delay()
+        count_job(GROUP)
+
+
+def send_all(job, count):
+    tool().send_all(job, range(count))
 
 
 def enqueue_many(job, count):

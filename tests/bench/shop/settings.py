@@ -13,6 +13,7 @@ _APPS = {
     "procrastinate": ["procrastinate.contrib.django"],
     "django_tasks": ["django_tasks", "django_tasks_db"],
     "dbos": [],
+    "pgqueuer": [],
 }
 
 SECRET_KEY = "only for measurements"
@@ -39,6 +40,10 @@ DATABASES = {
         "CONN_MAX_AGE": None,
     }
 }
+if "BENCH_AS_INSTALLED" in os.environ:
+    del DATABASES["default"]["CONN_MAX_AGE"]
+if "BENCH_RESULTS" in os.environ:
+    INSTALLED_APPS.append("django_celery_results")
 if pool_size := os.environ.get("BENCH_POOL"):
     _pool = {"min_size": 2, "max_size": int(pool_size)}
     DATABASES["default"] |= {"CONN_MAX_AGE": 0, "OPTIONS": {"pool": _pool}}

@@ -1,14 +1,15 @@
 """Sekali's view, or bare DRF views in which the order serves as the status resource."""
 
 from django.db import transaction
+from django.http import HttpResponse
 from django.urls import path
 from rest_framework.generics import get_object_or_404
 from rest_framework.response import Response
 from rest_framework.views import APIView
 
-from tests.bench.shop import TOOL, tool
+from tests.bench.shop import MODULE, tool
 from tests.bench.shop.models import Order
-from tests.bench.shop.work import PurchaseRequest
+from tests.bench.shop.work import PurchaseRequest, step
 
 
 class Purchase(APIView):
@@ -30,12 +31,19 @@ class Status(APIView):
         return Response({"id": order.pk, "status": order.status, "created_at": order.created_at})
 
 
-if TOOL == "sekali":
+def one_call(request):
+    """The smallest view that has something to pass to a task."""
+    tool().JOBS["noop"].delay(step(0))
+    return HttpResponse(status=202)
+
+
+if MODULE == "sekali":
     from operations.api import SubmitView
 
-    urlpatterns = [path("orders", SubmitView.as_view(kind="bench.purchase"))]
+    urlpatterns = [path("orders", SubmitView.as_view(kind="bench.order"))]
 else:
     urlpatterns = [
         path("orders", Purchase.as_view(send=tool().send)),
         path("orders/<int:pk>", Status.as_view()),
+        path("call", one_call),
     ]

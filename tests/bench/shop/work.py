@@ -21,9 +21,9 @@ def _tally():
     return os.open(os.environ["BENCH_TALLY"], os.O_WRONLY | os.O_APPEND)
 
 
-def count_job():
+def count_job(jobs=1):
     """Append a byte to a file, so that watching a drain puts no load on the servers."""
-    os.write(_tally(), b".")
+    os.write(_tally(), b"." * jobs)
 
 
 def pay(order):
@@ -34,9 +34,9 @@ def pay(order):
     count_job()
 
 
-def purchase(number):
-    """A peer's purchase. The job may be delivered twice, so it checks the order's status."""
-    with transaction.atomic():
+def purchase(number: int):
+    """Four queries in one transaction. A job may be delivered twice, so it checks the status."""
+    with transaction.atomic(savepoint=False):
         order = Order.objects.get(pk=number)
         if order.status == "pending":
             Order.objects.filter(pk=number).update(status="done")
@@ -49,6 +49,19 @@ def noop(number: int):
 
 def step(number):
     return Order.objects.create(user_id=1 + number % CUSTOMERS, sku="step", quantity=1).pk
+
+
+def record(number: int):
+    step(number)
+    count_job()
+
+
+def record_all(numbers: list[int]) -> None:
+    """The rows that ``record`` would store, in one statement."""
+    Order.objects.bulk_create(
+        Order(user_id=1 + number % CUSTOMERS, sku="step", quantity=1) for number in numbers
+    )
+    count_job(len(numbers))
 
 
 def pooled_step(number):

@@ -1,14 +1,15 @@
 import os
 
 from operations import operation
-from tests.bench.shop import BUSY_KINDS, STARTS_PER_SECOND, STEPS, work
+from tests.bench.shop import BATCH, BUSY_KINDS, STARTS_PER_SECOND, STEPS, work
 from tests.bench.shop.models import Order
 
 
-def purchase(claim, request):
-    order = Order.objects.create(user_id=claim.owner_id, status="done", **request)
-    work.pay(order)
-    return {"order": order.pk}
+def order(claim, request):
+    """For ``SubmitView``, which leaves to the job the row that a peer's view stores."""
+    number = Order.objects.create(user_id=claim.owner_id, **request).pk
+    work.purchase(number)
+    return {"order": number}
 
 
 def steps(claim, number: int):
@@ -41,16 +42,18 @@ def keyed(number: int, account: int = 1):
     work.count_job()
 
 
-_request = {"serializer": work.PurchaseRequest}
 JOBS = {
-    "purchase": operation("bench.purchase", **_request)(purchase),
-    "locked": operation("bench.locked", resource="bench:{owner}", **_request)(purchase),
+    "order": operation("bench.order", serializer=work.PurchaseRequest)(order),
+    "purchase": operation("bench.purchase")(work.purchase),
+    "locked": operation("bench.locked", resource="order:{number}")(work.purchase),
     "noop": operation("bench.noop")(work.noop),
     "steps": operation("bench.steps", atomic=False)(steps),
     "parent": operation("bench.parent", atomic=False)(parent),
     "waiting": operation("bench.waiting", atomic=False)(waiting),
     "stepless": operation("bench.stepless", atomic=False)(stepless),
 }
+if "BENCH_BATCHES" in os.environ:
+    JOBS["record"] = operation("bench.record", batch=BATCH)(work.record_all)
 if "BENCH_RATES" in os.environ:
     JOBS["rated"] = operation("bench.rated", rate=f"{STARTS_PER_SECOND}/s")(work.noop)
     _per_key = {"rate": f"{STARTS_PER_SECOND}/s", "rate_key": "{account}"}
@@ -65,3 +68,7 @@ _MORE_KINDS = [
 def send(job, number):
     kind = _MORE_KINDS[number % BUSY_KINDS] if job == "busy" else JOBS[job]
     kind.enqueue(number)
+
+
+def send_all(job, numbers):
+    JOBS[job].enqueue_many(numbers)
