@@ -5,20 +5,28 @@ changes. Celery uses no database, so its callers may have left their connection 
 """
 
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Any, TypeVar
+from weakref import WeakKeyDictionary
 
 from django.db import DEFAULT_DB_ALIAS, connections
 from psycopg.pq import TransactionStatus
+from psycopg_pool import PoolTimeout
 
+from locks.cache.breaker import Breaker
 from operations import forks
 from operations.celery.caller import left_out
-from operations.celery.caller.storing import Call
 from operations.celery.tasks import running
-from operations.database import DatabaseUnavailable, is_alive, persistently
+from operations.database import DatabaseUnavailable, deadline, is_alive, persistently
+from sekali.conf import conf
 
 T = TypeVar("T")
+
+#: The seconds for which a caller waits for the database, and for which callers then avoid it.
+PATIENCE, PAUSE = 3.0, 10.0
+
+_breakers: WeakKeyDictionary[Any, Breaker] = WeakKeyDictionary()
 
 #: A failed INSERT would end the caller's transaction. The caller may also have changed its role or
 #: its search path.
@@ -29,12 +37,13 @@ SELECT current_setting('transaction_read_only'),
 
 
 @contextmanager
-def connection_for(calls: Sequence[Call]) -> Iterator[None]:  # noqa: ARG001
-    """In this block, the default connection is one that has just responded and can take the calls.
+def connection_for(app: Any, *, needs_row: bool = False) -> Iterator[None]:
+    """In this block, the default connection is one that has just responded and can take calls.
 
     :raises DatabaseUnavailable: there is none
     """
     with ExitStack() as stack:
+        stack.enter_context(_bounded(app, needs_row=needs_row))
         # Celery closes the project's connection after each task. A new one would cost more than
         # the rest of the call.
         if commits_at_once():
@@ -46,12 +55,36 @@ def connection_for(calls: Sequence[Call]) -> Iterator[None]:  # noqa: ARG001
         yield
 
 
+@contextmanager
+def _bounded(app: Any, *, needs_row: bool) -> Iterator[None]:
+    """Don't wait for a database that hangs, and don't try one that has just done so.
+
+    :param needs_row: the call has no other way. Its key may be held by another transaction
+    :raises DatabaseUnavailable: it hangs
+    """
+    if not commits_at_once():  # giving up would also end the caller's transaction
+        with deadline.unless_busy(PATIENCE):
+            yield
+        return
+    breaker = _breakers.get(app) or _breakers.setdefault(app, Breaker(lambda: PAUSE))
+    if not breaker.may_ask():
+        raise DatabaseUnavailable("It did not respond a moment ago.")
+    longest = conf.DATABASE_STATEMENT_TIMEOUT if needs_row else PATIENCE
+    try:
+        with deadline.within(longest), deadline.unless_busy(PATIENCE):
+            yield
+    except Exception as error:
+        (breaker.failed if deadline.has_expired(error) else breaker.succeeded)()
+        raise
+    breaker.succeeded()
+
+
 def afterwards(statement: Callable[[], T]) -> T:
     """Run a statement about calls that are committed.
 
     :raises DatabaseUnavailable: it may not have run
     """
-    with running.own_connection():
+    with deadline.within(PATIENCE), running.own_connection():
         if commits_at_once() and not _is_unusable(_default()):
             return persistently(statement)
         with forks.separate_connection():
@@ -61,7 +94,7 @@ def afterwards(statement: Callable[[], T]) -> T:
 def transaction_takes_calls() -> bool:
     """Whether the caller is in an ``atomic()`` block with which a call would commit."""
     db = _default()
-    with suppress(DatabaseUnavailable):
+    with suppress(DatabaseUnavailable), deadline.unless_busy(PATIENCE):
         return db.in_atomic_block and not is_doomed() and _takes_calls(db)
     return False
 
@@ -94,11 +127,16 @@ def _default() -> Any:
 def _takes_calls(db: Any) -> bool:
     if _is_unusable(db):
         return False
-    if running.current.get() is None:
-        left_out.require_tables()
-    if hasattr(db, "is_sekalis") and db.connection is not None and is_alive(db.connection):
-        return True
-    return persistently(lambda: _may_insert(db))
+    try:
+        if running.current.get() is None:
+            left_out.require_tables()
+        if hasattr(db, "is_sekalis") and db.connection is not None and is_alive(db.connection):
+            return True
+        return persistently(lambda: _may_insert(db))
+    except DatabaseUnavailable as error:
+        if isinstance(getattr(error.__cause__, "__cause__", None), PoolTimeout):
+            return False  # other threads may hold all of the project's connections
+        raise
 
 
 def _is_unusable(db: Any) -> bool:

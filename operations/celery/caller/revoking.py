@@ -5,7 +5,7 @@ from typing import Any
 
 from celery.utils.imports import symbol_by_name
 
-from operations.celery.caller import blocking, left_out, results
+from operations.celery.caller import blocking, borrowing, left_out, results
 from operations.celery.canvas import places
 from operations.celery.tasks import running, selection
 from operations.database import DatabaseUnavailable
@@ -29,6 +29,14 @@ def cancel(task_id: Any, *, spare_replays: bool = False) -> bool:
     return bool(rows)
 
 
+def _cancel_all(app: Any, task_ids: Any) -> None:
+    """Like a call, a revocation must not hide the error of a transaction that has failed."""
+    if not borrowing.is_doomed():
+        with borrowing.connection_for(app):
+            for id in task_ids:
+                cancel(id)
+
+
 class Cancelling:
     """Stands before the application's ``Control`` class."""
 
@@ -42,8 +50,8 @@ class Cancelling:
         if self.app in selection.applications:
             # The project's workers may hold the task, or have to terminate it.
             try:
-                for id in () if left_out.why_without_store(self.app) else ids:
-                    cancel(id)
+                if not left_out.why_without_store(self.app):
+                    blocking.query(partial(_cancel_all, self.app, ids))
             except DatabaseUnavailable as error:
                 log.warning("database_unavailable", extra={"reason": str(error)})
             # A stored call has its id as text, also if its caller has given a UUID.

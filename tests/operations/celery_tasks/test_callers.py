@@ -17,12 +17,14 @@ from kombu import Producer, Queue
 from kombu.common import Broadcast
 from kombu.exceptions import OperationalError
 
-from operations import Handle, NotAccepting, operation, testing
+from locks.leases import side_thread
+from operations import DatabaseUnavailable, Handle, NotAccepting, operation, testing
 from operations.celery import make_durable
-from operations.celery.caller import groups, left_out
+from operations.celery.caller import borrowing, groups, inserting, left_out
 from operations.celery.dispatcher import dispatching
 from operations.celery.tasks import discovery as task_discovery
 from operations.controls import kind_controls
+from operations.database import deadline
 from operations.models import IdempotencyRecord, Operation
 from sekali import discovery, task_ids
 from tests.lab.accepting import operator
@@ -355,3 +357,57 @@ def test_a_group_whose_response_is_lost_is_stored_once(app, echo, proxy):
     proxy.reset_after(b"INSERT INTO operations_operation")
     group(echo.s(1), echo.s(2)).delay()
     assert (sent(app), Operation.objects.count()) == ([1, 2], 2)
+
+
+@pytest.mark.parametrize("is_connected", [True, pytest.param(False, marks=pytest.mark.full)])
+def test_callers_stop_trying_a_database_that_hangs(either, proxy, monkeypatch, is_connected):
+    if is_connected:
+        sql("SELECT 1")
+    monkeypatch.setattr(borrowing, "PATIENCE", 0.1)
+    monkeypatch.setattr(borrowing, "PAUSE", PATIENCE)
+    proxy.black_hole()
+    first = either.delay(1)
+    with mock.patch("psycopg.connect", side_effect=AssertionError("it tries again")):
+        group(either.s(2), either.s(3)).delay()
+        if either.sekali:
+            first.revoke()
+            with pytest.raises(DatabaseUnavailable):
+                either.apply_async([4], key="k")
+    assert ["sekali" in each.headers for each in take(either.app)] == [False] * 3
+
+
+def test_a_call_that_may_have_been_stored_says_so(app, echo, proxy, monkeypatch):
+    monkeypatch.setattr(borrowing, "PAUSE", 0)
+    insert = inserting.insert
+
+    def without_response(*args, **options):
+        proxy.drop_reply()
+        with deadline.within(0.1):
+            insert(*args, **options)
+
+    with mock.patch.object(inserting, "insert", without_response):
+        echo.delay(1)
+    echo.delay(2)
+    assert ["unconfirmed" in each.headers["sekali"] for each in take(app)] == [True, False]
+
+
+@pytest.mark.full
+def test_a_key_waits_for_the_transaction_that_holds_it(echo):
+    def repeat():
+        sql("SET lock_timeout = 0")
+        return echo.apply_async([1], key="k")
+
+    with transaction.atomic():
+        first = echo.apply_async([1], key="k")
+        second = side_thread.start(repeat)
+        sql(f"SELECT pg_sleep({borrowing.PATIENCE + 1})")
+    assert second.result(PATIENCE).id == first.id
+
+
+@pytest.mark.full
+def test_a_call_does_not_need_a_place_in_the_projects_pool(either):
+    with connected_with(OPTIONS={"pool": {"min_size": 1}}, CONN_MAX_AGE=0) as own:
+        own.pool.open()
+        with own.pool.connection():
+            either.delay(1)
+    assert_delivered(either, [1])
