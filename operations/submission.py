@@ -16,10 +16,9 @@ from django.core import exceptions
 from django.db import Error, transaction
 from uuid_utils.compat import uuid7
 
-from operations import forks
 from operations.broker.after_commit import publish_on_commit
 from operations.controls import load_shedding, quotas
-from operations.database import DatabaseUnavailable, RowLocked, persistently
+from operations.database import DatabaseUnavailable, RowLocked, forks, persistently
 from operations.errors import InvalidKey, KeyReused, NotAccepting, QuotaUsedUp
 from operations.kinds import Kind, Payload, drf, payload, registry
 from operations.kinds.encoding import plain

@@ -15,9 +15,8 @@ from django.db import IntegrityError, transaction
 from django.utils import timezone
 from uuid_utils import uuid7
 
-from operations import forks
 from operations.controls import quotas
-from operations.database import persistently
+from operations.database import forks, persistently
 from operations.errors import OperationNotFound
 from operations.kinds import Kind, payload
 from operations.kinds.cron import ambiguity

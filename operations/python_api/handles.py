@@ -11,10 +11,9 @@ from typing import Any, Generic, NamedTuple, TypeVar, cast, overload
 from asgiref.sync import sync_to_async
 from django.db import connection
 
-from operations import forks
 from operations.broker.after_commit import publish_on_commit
 from operations.choices import OPEN, State
-from operations.database import fetch_one, persistently
+from operations.database import fetch_one, forks, persistently
 from operations.errors import OperationFailed, OperationNotFound, UnknownKind
 from operations.kinds import invocation, registry
 from operations.states import cancellation, steps

@@ -6,8 +6,8 @@ from concurrent.futures import wait
 from typing import TypeVar
 
 from locks.leases import side_thread
-from operations import forks
 from operations.attempts import awaiting, event_loop
+from operations.database import forks
 from operations.middleware import chain
 
 T = TypeVar("T")

@@ -15,10 +15,9 @@ from psycopg.pq import TransactionStatus
 from psycopg_pool import PoolTimeout
 
 from locks.cache.breaker import Breaker
-from operations import forks
 from operations.celery.caller import left_out
 from operations.celery.tasks import running
-from operations.database import DatabaseUnavailable, deadline, is_alive, persistently
+from operations.database import DatabaseUnavailable, deadline, forks, is_alive, persistently
 from sekali.conf import conf
 
 T = TypeVar("T")

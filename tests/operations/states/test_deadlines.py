@@ -5,7 +5,7 @@ from django.contrib.auth.models import Group
 from django.db import OperationalError, connection, transaction
 
 from operations.database import DatabaseUnavailable, deadline, execute, persistently
-from operations.forks import separate_connection
+from operations.database.forks import separate_connection
 from tests.lab.connecting import connected_with
 from tests.lab.proxy import Proxy
 

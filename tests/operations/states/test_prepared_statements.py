@@ -197,7 +197,8 @@ def test_a_statement_whose_own_commit_fails_has_no_result() -> None:
     assert fetch_all("SELECT n FROM effects", {}, prepared=True) == []
 
 
-def test_a_kept_cursor_does_not_let_a_test_past_the_ban_on_queries(django_db_blocker):
+def test_a_kept_cursor_does_not_let_a_test_past_the_ban_on_queries(settings, django_db_blocker):
+    settings.SEKALI_ROLE = "api"
     assert fetch_one("SELECT 1 AS n", {}, prepared=True) == {"n": 1}
     with django_db_blocker.block(), pytest.raises(RuntimeError, match="not allowed"):
         fetch_one("SELECT 1 AS n", {}, prepared=True)
