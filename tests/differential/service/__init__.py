@@ -1,11 +1,15 @@
-"""A project with one task and no Redis. ``tests.brokers.conftest.Service`` configures it."""
+"""A project with a few tasks and no Redis. ``conftest.Service`` configures it."""
 
+import ctypes
 import json
 import os
 import sys
+import time
 from pathlib import Path
 
 from celery import Celery
+from celery.exceptions import Reject
+from django.db import connection
 
 OPTIONS = json.loads(os.environ["SERVICE"])
 
@@ -48,3 +52,50 @@ def error_of(call):
     except Exception as error:  # noqa: BLE001
         return type(error).__name__
     return None
+
+
+@app.task
+def wait(text, *, connects=False):
+    """Runs until the test opens the gate."""
+    if connects:
+        connection.ensure_connection()
+    note(text)
+    while not Path(OPTIONS["directory"], "gate").exists():
+        time.sleep(0.05)
+
+
+@app.task
+def block(seconds):
+    note("block")
+    ctypes.CDLL(None).sleep(seconds)
+
+
+@app.task(throws=KeyError)  # Celery wants a tuple
+def misdeclared():
+    note("misdeclared")
+    raise KeyError
+
+
+class UnprintableError(Exception):
+    def __str__(self):
+        raise ValueError
+
+
+@app.task
+def unprintable():
+    note("unprintable")
+    raise UnprintableError
+
+
+@app.task
+def requeue():
+    note("requeue")
+    raise Reject(requeue=True)
+
+
+@app.task(bind=True, acks_late=True)
+def reject_once(self):
+    if self.request.get("x-death"):
+        return note("returned")
+    note("rejected")
+    raise Reject(requeue=False)

@@ -14,7 +14,7 @@ from tests.operations.broker.conftest import rabbit_server
 
 __all__ = ["rabbit_server"]
 
-SERVICE = "tests.brokers.service"
+SERVICE = "tests.differential.service"
 ENVIRONMENT = {
     "DJANGO_SETTINGS_MODULE": f"{SERVICE}.settings",
     "PYTHONPATH": str(TREE),
@@ -67,6 +67,19 @@ class Service(Project):
         with psycopg.connect(self.database) as session:
             return [value for (value,) in session.execute(sql)]
 
+    def print_logs(self):
+        for process in self.started:
+            print(process.output()[-4000:])  # noqa: T201  (shown if the test fails)
+
+    def open_gate(self):
+        (self.path.parent / "gate").touch()
+
+    def endings(self):
+        """The states of the stored calls, once all have ended."""
+        states = "SELECT state FROM operations_operation ORDER BY seq"
+        wait_until(lambda: not {"pending", "running"} & set(self.column(states)), every=0.1)
+        return self.column(states)
+
     def dead_letters(self):
         return self.column("SELECT error_type || ': ' || message FROM operations_deadletter")
 
@@ -76,8 +89,14 @@ def read(path):
     return [tuple(json.loads(line)) for line in lines]
 
 
-@pytest.fixture(params=[pytest.param(False, id="plain"), pytest.param(True, id="durable")])
+@pytest.fixture(
+    params=[
+        pytest.param(False, id="plain", marks=pytest.mark.release),
+        pytest.param(True, id="durable"),
+    ]
+)
 def is_durable(request):
+    """The control runs none of our code, so it is enough to run it before a release."""
     return request.param
 
 
@@ -92,7 +111,7 @@ def new_service(lab, postgres, migrated_template, tmp_path, is_durable):
             options = {"is_durable": is_durable, "task": task, "apps": apps}
             options["celery"] = {"broker_url": broker_url, **celery}
             service = stack.enter_context(Service(lab, tmp_path / name, database, options))
-            stack.callback(lambda: print(*(each.output()[-4000:] for each in service.started)))  # noqa: T201
+            stack.callback(service.print_logs)
             return service
 
         yield make

@@ -147,3 +147,19 @@ def test_result_backends(new_service, rabbit, backend):
     shop.worker()
     results = shop.call(*(f"print({call}.get(timeout=120))" for call in CALLS))
     assert " ".join(results) == "at once delayed retried"
+
+
+def test_a_long_transaction_gives_one_message_for_each_call(new_service, broker):
+    shop = new_service("shop", broker.url)
+    shop.env["SEKALI_LOST_MESSAGE_AGE"] = "1"
+    shop.worker("-P solo -Q other")
+    shop.call(
+        "import time; from django.db import transaction",
+        "with transaction.atomic():",
+        "    transaction.on_commit(lambda: time.sleep(1))",  # the dispatcher sees the calls first
+        "    for _ in range(1000): note.delay('')",
+        "    time.sleep(1)",
+    )
+    with broker.client() as client:
+        wait_until(lambda: client.llen("celery") >= 1000)
+        assert client.llen("celery") == 1000

@@ -1,1 +1,0 @@
-"""Deployments, queues and brokers with real workers, beside plain Celery as the control."""

@@ -1,0 +1,1 @@
+"""Bad days and unusual set-ups with real workers, beside plain Celery as the control."""
