@@ -156,8 +156,8 @@ def _install() -> None:
             raw.is_sekalis = True
         return raw
 
-    psycopg.Connection.wait = wait_within  # type: ignore[method-assign]
-    DatabaseWrapper.get_new_connection = connect_within  # type: ignore[method-assign]
+    psycopg.Connection.wait = wait_within  # type: ignore[method-assign,assignment]
+    DatabaseWrapper.get_new_connection = connect_within  # type: ignore[method-assign,assignment]
 
 
 _install()
