@@ -1,34 +1,39 @@
 """Two threads in the main process of a project's own ``celery worker``, after ``make_durable()``.
 
-One is a dispatcher, so that the project needs no further process. The other one renews the claims
-of the worker's tasks, which a child cannot do while its task holds the GIL.
+One renews the claims of the worker's tasks, which a child cannot do while its task holds the GIL.
+The other one stores what the worker owes the database. Neither sends a statement while it is idle.
 """
 
 import os
 import sys
 import threading
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import cache
+from importlib import import_module
 from typing import Any
 
-from celery import bootsteps
+from celery import bootsteps, signals
 from celery.worker import state
 from django.db import connection
+from kombu.utils.compat import detect_environment
 from kombu.utils.objects import cached_property
 
 from operations.celery.caller import left_out, revoking
+from operations.celery.calls import receipts
 from operations.celery.calls.publishing import Ticket
+from operations.celery.main import bookkeeping
 from operations.celery.tasks import declaration, own_connection, running, selection
-from operations.database import execute
+from operations.database import deadline, execute, persistently
 from operations.database.dedicated import dedicated
-from operations.dispatch.dispatcher import Dispatcher
-from operations.dispatch.migrating import wait_for_migrations
 from operations.observability import logs, traces
 from sekali.conf import conf
 
 log = logs.get_logger(__name__)
+
+#: Seconds for which a warm shutdown waits for the database, if it has endings to store.
+SHUTDOWN_PATIENCE = 600
 
 _LIBRARIES = ("celery.", "kombu.")
 _RENEW = """
@@ -41,7 +46,8 @@ SET claimed_by = excluded.claimed_by, expires_at = excluded.expires_at
 """
 #: A message that waits in a worker has left its queue, and would be taken for lost.
 _HOLD = """
-UPDATE operations_operation SET due_at = statement_timestamp() + %(age)s * interval '1 second'
+UPDATE operations_operation
+SET unclaimed = NULL, due_at = statement_timestamp() + %(age)s * interval '1 second'
 WHERE id = ANY(ARRAY(
     SELECT id FROM operations_operation WHERE id = ANY(%(ids)s::uuid[]) AND (
         state = 'pending' AND sent_at IS NOT NULL
@@ -56,78 +62,104 @@ class Upkeep(bootsteps.StartStopStep):
 
     def __init__(self, parent: Any, **options: Any) -> None:
         super().__init__(parent, **options)
-        self._worker, self._stopping = parent, threading.Event()
-        self._threads: list[threading.Thread] = []
-        self._renew_at = self._rescue_at = 0.0
+        self._worker, self._has_stopped = parent, False
+        self._keeper: threading.Thread | None = None
+        self._renew_at = self._look_at = 0.0
         self._waiting: set[Ticket] = set()
         self._revoked: set[str] = set()
 
     def include_if(self, parent: Any) -> bool:
-        if why := left_out.why_without_store(parent.app):
-            log.info("tasks_not_durable", extra={"reason": why})
+        app = parent.app
+        tasks = {task for task in app.tasks.values() if selection.is_of_project(task)}
+        selected = sorted(task.name for task in tasks if selection.is_durable(task))
+        if why := left_out.why_without_store(app):
+            if selected and "DATABASES" in why:
+                raise SystemExit(
+                    f"This worker cannot run stored calls, because {why}. Give it the database, "
+                    "or leave its tasks to Celery, here and in their callers: "
+                    f"make_durable(app, exclude={selected!r})."
+                )
+            log.warning("tasks_not_durable", extra={"reason": why})
             return False
-        for task in parent.app.tasks.values():
-            if selection.is_relayed(task):
-                declaration.kind_of(task)
+        declaration.declare_all(app.tasks)
+        log.info("tasks_durable", extra={"count": len(selected), "of": len(tasks)})
         return True
 
     def start(self, parent: Any) -> None:
         running.workers.add(parent.app)
         unlock_in_forks()
-        self._stopping.clear()
-        self._threads = [
-            threading.Thread(target=self._dispatch, name="sekali-dispatcher", daemon=True),
-            threading.Thread(target=self._keep, name="sekali-claims", daemon=True),
-        ]
-        for thread in self._threads:
-            thread.start()
+        self._has_stopped = False
+        signals.worker_shutdown.connect(self._finish, sender=parent)
+        self._keeper = threading.Thread(target=self._keep, name="sekali-upkeep", daemon=True)
+        self._keeper.start()
+        _start_native_thread(self._renew)
 
-    def stop(self, parent: Any) -> None:
-        """Celery stops the pool later. The claims of its tasks are renewed until they end."""
-        self._stopping.set()
-        for thread in () if state.active_requests else self._threads:
-            thread.join(5)
+    def stop(self, _parent: Any) -> None:
+        """Celery stops the pool later, and its tasks still need both threads."""
+
+    def terminate(self, parent: Any) -> None:
+        self._has_stopped = True
         running.workers.discard(parent.app)
 
-    def terminate(self, _parent: Any) -> None:
-        self._stopping.set()
+    def _finish(self, **_: Any) -> None:
+        """The pool has stopped. A task whose ending is not stored now would run again."""
+        give_up_at = time.monotonic() + SHUTDOWN_PATIENCE
+        if bookkeeping.owed:
+            reason = "The worker exits when the database has taken the endings of its last tasks."
+            log.warning(
+                "shutdown_delayed", extra={"count": len(bookkeeping.owed), "reason": reason}
+            )
+        while bookkeeping.owed and time.monotonic() < give_up_at:
+            if self._has_stopped or state.should_terminate is not None:
+                break
+            time.sleep(0.1)
+        self.terminate(self._worker)
+        assert self._keeper is not None
+        self._keeper.join(5)
 
-    def _dispatch(self) -> None:
-        def stopping(pause: float) -> bool:
-            self._stopping.wait(pause)
-            # After an outage of the database, live workers get to renew their claims first.
-            while time.monotonic() < self._rescue_at and not self._stopping.wait(0.1):
-                pass
-            return self._stopping.is_set()
-
-        with dedicated(), traces.unrecorded():
-            if wait_for_migrations(stopping, needs_database=True):
-                Dispatcher(None).run(stopping)
-
-    def _keep(self) -> None:
-        tick = min(1, conf.SEKALI_CLAIM_TTL / 6, conf.SEKALI_LOST_MESSAGE_AGE / 4)
-        with dedicated(), traces.unrecorded():
-            while not self._stopping.wait(tick) or _tickets(state.reserved_requests):
+    def _repeat(self, step: Callable[[], None]) -> None:
+        tick = min(0.25, conf.SEKALI_CLAIM_TTL / 6, conf.SEKALI_LOST_MESSAGE_AGE / 4)
+        with traces.unrecorded():
+            while not self._has_stopped:
+                time.sleep(tick)
                 try:
-                    self._renew_claims()
-                    self._hold_messages()
-                    self._store_revocations()
+                    step()
                 except Exception as error:  # noqa: BLE001  (the thread must go on)
-                    log.warning("claim_not_renewed", extra={"reason": str(error)})
-                    self._rescue_at = time.monotonic() + 3 * tick
-                    connection.close()
-                if self._stopping.is_set():
-                    if not state.active_requests:
-                        break
-                    time.sleep(tick)
-            own_connection.close_idle()
+                    log.warning("database_unavailable", extra={"reason": str(error)})
+                    time.sleep(3 * tick)
+
+    def _renew(self) -> None:
+        with dedicated():
+            self._repeat(self._renew_claims)
 
     def _renew_claims(self) -> None:
-        if time.monotonic() >= self._renew_at:
-            if tickets := _tickets(state.active_requests):
-                claims = {"ids": [each.id for each in tickets], "ttl": conf.SEKALI_CLAIM_TTL}
-                execute(_RENEW, claims | {"holders": [each.claimed_by for each in tickets]})
-            self._renew_at = time.monotonic() + conf.SEKALI_CLAIM_TTL / 3
+        if time.monotonic() < self._renew_at:
+            return
+        # A child may have begun a reserved request before this process has heard so.
+        tickets = _tickets(state.reserved_requests) | _tickets(state.active_requests)
+        if tickets := tickets | _tickets(bookkeeping.owed):
+            claims = {"ids": [each.id for each in tickets], "ttl": conf.SEKALI_CLAIM_TTL}
+            claims["holders"] = [each.claimed_by for each in tickets]
+            with deadline.within(max(conf.SEKALI_CLAIM_TTL / 6, own_connection.BRIEF)):
+                persistently(lambda: execute(_RENEW, claims))
+        self._renew_at = time.monotonic() + conf.SEKALI_CLAIM_TTL / 3
+
+    def _keep(self) -> None:
+        self._repeat(self._keep_books)
+        own_connection.close_idle()
+
+    def _keep_books(self) -> None:
+        with own_connection.Loan():
+            try:
+                bookkeeping.catch_up()
+                if time.monotonic() >= self._look_at:
+                    self._look_at = time.monotonic() + min(1, conf.SEKALI_LOST_MESSAGE_AGE / 4)
+                    self._hold_messages()
+                    self._store_revocations()
+                    receipts.write(self._worker.app)
+            except Exception:
+                connection.close()
+                raise
 
     def _hold_messages(self) -> None:
         buckets = list(self._worker.consumer.task_buckets.values())
@@ -147,6 +179,14 @@ class Upkeep(bootsteps.StartStopStep):
             revoking.cancel(id, spare_replays=True)
             self._revoked.add(id)
         self._revoked &= revoked
+
+
+def _start_native_thread(target: Callable[[], None]) -> None:
+    """Under gevent a thread is a greenlet, which a task's blocking C call would hold up."""
+    if detect_environment() == "gevent":
+        import_module("gevent.monkey").get_original("_thread", "start_new_thread")(target, ())
+    else:
+        threading.Thread(target=target, name="sekali-claims", daemon=True).start()
 
 
 @cache

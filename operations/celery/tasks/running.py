@@ -23,13 +23,13 @@ from operations.attempts.claim import Claim
 from operations.attempts.endings import Decided
 from operations.celery.calls import codec, message
 from operations.celery.calls.publishing import Ticket
-from operations.celery.tasks.own_connection import Loan
+from operations.celery.tasks.own_connection import Loan, briefly
 from operations.celery.tasks.selection import options_of
 from operations.database import DatabaseUnavailable, execute, fetch_one, persistently
 from operations.errors import BadResult
 from operations.kinds import invocation
 from operations.observability import logs, tracebacks
-from operations.observability.stored_text import TRACEBACK_LIMIT
+from operations.observability.stored_text import TRACEBACK_LIMIT, text_of
 from operations.states.ending_types import Done
 from operations.states.shared_sql import CLAIM_IS_HELD, EXTRA_RETENTION, claim_parameters
 from sekali.conf import conf
@@ -71,6 +71,8 @@ class Delivery:
     request: dict[str, Any]
     #: What the tracer has returned or raised; None if it was not called.
     outcome: Any = None
+    #: How the task itself has ended. Nothing that fails afterwards changes that.
+    ending: Done | Decided | None = None
 
 
 @dataclass
@@ -122,24 +124,61 @@ class Run:
 
         :raises Decided: it failed, or asked for a retry
         """
-        for store in self.postponed:
-            store()
-        if self.state == states.REJECTED and self.error.requeue and self.next_call is None:
+        try:
+            ending = self._full_ending(value)
+        except Exception as error:
+            if self.claim.session.in_transaction and not self.claim.kind.relayed:
+                raise  # the task's changes roll back with its ending
+            log.exception("ending_not_described", extra={"task": self.task.name})
+            ending = self._minimal_ending(error)
+        if delivery := delivered.get():
+            delivery.ending = ending
+        if isinstance(ending, Decided):
+            raise ending from ending.error
+        return ending
+
+    def _full_ending(self, value: Any) -> Done | Decided:
+        while self.postponed:
+            self.postponed[0]()
+            del self.postponed[0]
+        if self._is_requeued and self.next_call is None:
             self.next_call = stored_call(self.claim)
-        # The retry of a task that is no longer selected has gone to Celery.
-        is_handed_over = self.state == states.RETRY and self.claim.kind.relayed
-        has_ended_well = self.state in (states.SUCCESS, states.IGNORED) or is_handed_over
-        is_done = self.next_call is None and has_ended_well
         keeps_children = self.children and not has_backend(self.task)
-        if self.state != states.SUCCESS or not is_done or keeps_children:
+        if self.state != states.SUCCESS or not self._is_done or keeps_children:
             self.claim.details["celery"] = _note(self)
-        if is_done:
+        if self._is_done:
             return _done(self, value if self.state == states.SUCCESS else None)
         cause = _cause(self) or Retry("The task called retry(throw=False).")
         if self.next_call is not None:
-            raise Decided(cause, retry_in=self.delay) from cause
-        is_expected = isinstance(cause, tuple(self.task.throws or ()))
-        raise Decided(cause, is_expected=is_expected) from cause
+            return Decided(cause, retry_in=self.delay)
+        throws = self.task.throws or ()
+        if isinstance(cause, tuple(throws) if isinstance(throws, list | set) else throws):
+            return Decided(cause, is_expected=True, payload=_erased(self))
+        return Decided(cause)
+
+    def _minimal_ending(self, problem: Exception) -> Done | Decided:
+        """The task has returned or raised, so our own problem is no reason to run it again."""
+        cause = self.error if isinstance(self.error, BaseException) else problem
+        if self.postponed:  # a call of the task is not stored, which an operator must see
+            return Decided(problem)
+        if self._is_done:
+            return Done(None, payload=_erased(self))
+        if self.next_call is not None:
+            self.claim.details["celery"] = json.dumps({"state": self.state, "next": self.next_call})
+        return Decided(cause, retry_in=self.delay if self.next_call or self._is_requeued else None)
+
+    @property
+    def _is_done(self) -> bool:
+        # The retry of a task that is no longer selected has gone to Celery.
+        is_handed_over = self.state == states.RETRY and self.claim.kind.relayed
+        has_ended_well = self.state in (states.SUCCESS, states.IGNORED) or is_handed_over
+        return self.next_call is None and has_ended_well
+
+    @property
+    def _is_requeued(self) -> bool:
+        """Celery cannot requeue a message that it has acknowledged."""
+        is_possible = self.task.acks_late or not self.claim.kind.relayed
+        return bool(self.state == states.REJECTED and self.error.requeue and is_possible)
 
 
 current: ContextVar[Run | None] = ContextVar("durable_task", default=None)
@@ -190,20 +229,24 @@ def replays(claim: Claim) -> int:
     """How often operators have replayed the operation."""
     if claim.row.prior_epoch is None:
         return 0
-    with own_connection():
+    with own_connection(), _deadline():
         return persistently(lambda: execute(_REPLAYS.format(id="%(id)s"), {"id": claim.id}))
 
 
 def _last_note(claim: Claim) -> str | None:
     if claim.attempt == 1:
         return None
-    with own_connection():
+    with own_connection(), _deadline():
         last = persistently(lambda: fetch_one(LAST_NOTE.format(id="%(id)s"), {"id": claim.id}))
     return last["note"] if last else None
 
 
 def own_connection() -> AbstractContextManager[object]:
     return Loan() if delivered.get() else nullcontext()
+
+
+def _deadline() -> AbstractContextManager[None]:
+    return briefly() if delivered.get() else nullcontext()
 
 
 def _cause(this: Run) -> Any:
@@ -218,18 +261,24 @@ def _note(this: Run) -> str:
         described = DisabledBackend(this.task.app).prepare_exception(cause, "json")
         error = as_data(this.task, described)
         if error is None or len(json.dumps(error)) > conf.SEKALI_RESULT_LIMIT:
-            error = described | {"exc_message": [str(cause)[:TRACEBACK_LIMIT]]}
+            error = described | {"exc_message": [text_of(cause)[:TRACEBACK_LIMIT]]}
         note["error"] = error
         note["traceback"] = tracebacks.formatted(cause)[-TRACEBACK_LIMIT:]
     return json.dumps(note)
 
 
+def _erased(this: Run) -> str | None:
+    """The payload of a task that nobody will replay; None if it keeps its arguments."""
+    if options_of(this.task).get("keep_arguments"):
+        return None
+    if not delivered.get():  # the project's worker does that under the deadline of its settlement
+        with suppress(DatabaseUnavailable):
+            erase_retries(this.claim)
+    return json.dumps(message.erased(this.claim.payload))
+
+
 def _done(this: Run, value: Any) -> Done:
-    task, payload = this.task, None
-    if not options_of(task).get("keep_arguments"):
-        payload = json.dumps(message.erased(this.claim.payload))
-        if this.claim.row.prior_epoch is not None:
-            _erase_retries(this.claim)
+    task, payload = this.task, _erased(this)
     if value is None or ignores_result(task, this.request):
         return Done(None, payload=payload)
     data = as_data(task, value)
@@ -253,8 +302,8 @@ def _lifetime_of_result(this: Run) -> float | None:
     return float(seconds)
 
 
-def _erase_retries(claim: Claim) -> None:
-    with own_connection(), suppress(DatabaseUnavailable):
+def erase_retries(claim: Claim) -> None:
+    if claim.row.prior_epoch is not None:
         parameters = claim_parameters(claim.row) | {"call": json.dumps(stored_call(claim))}
         persistently(lambda: execute(_ERASE_RETRIES, parameters))
 

@@ -16,7 +16,7 @@ from django.db import transaction
 
 from operations.attempts.claim import Claim
 from operations.attempts.endings import Decided
-from operations.celery.calls import codec
+from operations.celery.calls import codec, hiding
 from operations.celery.calls.message import Message
 from operations.celery.tasks.running import (
     Delivery,
@@ -53,6 +53,7 @@ def run(task: Any, claim: Claim) -> Done:
     delivery = delivered.get()
     task = delivery.task if delivery else task
     args, kwargs, request = _read(task, claim, delivery)
+    hiding.hide_in_texts(task, claim, args, kwargs)
     this = Run(task, claim, request, args)
     is_atomic = bool(options_of(task).get("atomic"))
     with claim.session.without_timeouts():

@@ -1,0 +1,86 @@
+"""What a child leaves to the main process, when the database has not taken it at the first try."""
+
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import Any
+
+from django.db import InterfaceError, OperationalError
+from psycopg.errors import ProgramLimitExceeded
+
+from operations.attempts.claim import Claim
+from operations.attempts.endings import AnyEnding
+from operations.attempts.executor import Executor
+from operations.attempts.release import publish_woken
+from operations.celery.child.session import ProjectSession
+from operations.celery.tasks import running
+from operations.choices import Category
+from operations.database import DatabaseUnavailable, is_read_only
+from operations.errors import ClaimLost
+from operations.kinds import registry
+from operations.observability import logs
+from operations.observability.signature import signature
+from operations.states.claimed_row import ClaimedRow
+from operations.states.ending_types import Dead, Done, Failure, Refusal
+
+log = logs.get_logger(__name__)
+
+
+@dataclass
+class Unstored:
+    """The ending of a task that has returned or raised."""
+
+    row: ClaimedRow
+    ending: AnyEnding
+    details: dict[str, Any]
+
+    def store(self) -> None:
+        """If the database will never take all of it, store at least that the task has ended."""
+        claim = Claim(self.row, registry.get(self.row.kind), ProjectSession())
+        with suppress(ClaimLost):  # an earlier try has committed after all, for example
+            try:
+                claim.details = self.details
+                settle(claim, self.ending)
+            except Exception as error:
+                if isinstance(error, ClaimLost) or is_outage(error):
+                    raise
+                log.exception("ending_shortened", extra={"kind": claim.kind.name})
+                claim.details = {}
+                settle(claim, _minimal(self.ending, claim.kind.name))
+            publish_woken(claim.woken)
+
+
+@dataclass
+class Parcel:
+    """Takes the place of a failed task's ``ExceptionInfo``, which every pool delivers."""
+
+    #: What the pool would have delivered: a result, or the ``ExceptionInfo`` of a broken tracer.
+    outcome: Any
+    #: None if the task has not run, so that its call must be sent again.
+    unstored: Unstored | None
+    #: Celery reads this before it passes the parcel on.
+    exception: None = None
+
+
+def settle(claim: Claim, ending: AnyEnding) -> AnyEnding:
+    if isinstance(ending, Done | Refusal) and ending.payload:
+        running.erase_retries(claim)
+    return Executor("", claim.session, claim.row.claimed_by).settle(claim, ending)
+
+
+def is_outage(error: BaseException) -> bool:
+    """Whether the same statement may succeed later."""
+    if isinstance(error, DatabaseUnavailable):
+        return error.__cause__ is None or is_outage(error.__cause__)
+    if isinstance(error, OperationalError | InterfaceError):
+        return not isinstance(error.__cause__, ProgramLimitExceeded)
+    return is_read_only(error)
+
+
+def _minimal(ending: AnyEnding, kind: str) -> AnyEnding:
+    why = "The task has raised an error, whose details could not be stored. See the worker's log."
+    if isinstance(ending, Done):
+        return Done(None, payload=ending.payload)
+    if isinstance(ending, Refusal):
+        return replace(ending, detail=why)
+    cause = Category.BUG, "EndingNotStored", why
+    return Dead(Failure(*cause, signature=signature(*cause, kind)))

@@ -1,0 +1,315 @@
+"""The endings that the main process of the project's worker learns of.
+
+A child that was killed, timed out or terminated cannot end its own attempt.
+"""
+
+import json
+import os
+import secrets
+import uuid
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext, suppress
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from celery import Task
+from celery.app.task import Context
+from celery.exceptions import (
+    Reject,
+    Terminated,
+    TimeLimitExceeded,
+    WorkerLostError,
+)
+from celery.states import FAILURE, REJECTED
+from celery.worker import state
+from django.db import transaction
+
+import locks
+from operations.attempts.claim import Claim
+from operations.attempts.endings import Decided
+from operations.attempts.release import complete_rescue, lease_owner, logging_outage, publish_woken
+from operations.celery.calls.message import OWN
+from operations.celery.calls.publishing import Ticket
+from operations.celery.child.handing_over import Parcel
+from operations.celery.child.session import ProjectSession
+from operations.celery.dispatcher import endings
+from operations.celery.main import bookkeeping
+from operations.celery.tasks import declaration, running
+from operations.choices import Category
+from operations.database import Row, execute, fetch_one, persistently
+from operations.errors import ClaimLost
+from operations.middleware import chain
+from operations.observability import logs
+from operations.states import (
+    cancellation,
+    claims,
+    operation_errors,
+    rescue,
+)
+from operations.states.ending_types import Dead
+from operations.states.next_up import wake_on_commit
+
+log = logs.get_logger(__name__)
+
+#: Each attempt gets a message of its own, so an older one says nothing about a later attempt.
+_IS_AWAITED = "o.state = 'pending' AND COALESCE(o.epoch, 0) = %(epoch)s"
+_READ = f"""
+SELECT {_IS_AWAITED} AS is_awaited, captured, scope FROM operations_operation o WHERE id = %(id)s
+"""  # noqa: S608
+_IS_OURS = f"o.id = %(id)s AND ({_IS_AWAITED} OR o.claimed_by = %(claimed_by)s) IS TRUE"
+_TAKE_ANNOUNCEMENT = f"""
+UPDATE operations_operation SET announced = true
+WHERE id = %(id)s
+  AND (state = 'cancelled' AND announced IS NULL AND {endings.IS_UNRESERVED}) IS TRUE
+"""  # noqa: S608
+_NOTE_TERMINATION = """
+INSERT INTO operations_attempt (operation_id, epoch, kind, worker, started_at, finished_at, outcome,
+    category, dependency, error_type, message)
+SELECT id, epoch, kind, claimed_by, started_at, statement_timestamp(), 'revoked', '', '', '', ''
+FROM operations_operation
+WHERE id = %(id)s AND (state = 'running' AND claimed_by = %(claimed_by)s) IS TRUE
+ON CONFLICT DO NOTHING
+"""
+_TERMINATED = {
+    "title": "Terminated",
+    "detail": "It was terminated while it ran. What it had committed stays.",
+}
+
+
+class StoredRequest:
+    """Stands before the ``Request`` class of each task."""
+
+    request_dict: dict[str, Any]
+    hostname: str
+    task: Any
+    on_success: Callable[..., Any]
+    is_requeued = False
+    _claim: Claim | None = None
+    _has_ended = False
+
+    def __init__(self, *args: Any, **options: Any) -> None:
+        super().__init__(*args, **options)
+        self.ticket = Ticket.read(self.request_dict)
+        if self.ticket:
+            # Named here, so that this process can renew and end the claim of its child.
+            self.ticket = _for_worker(self.ticket, self.request_dict, self.hostname)
+            self.request_dict[OWN] = self.ticket.header()
+
+    @property
+    def _celery(self) -> Any:
+        return super()
+
+    def on_failure(self, exc_info: Any, *args: Any, **options: Any) -> Any:
+        def as_celery() -> Any:
+            return self._celery.on_failure(exc_info, *args, **options)
+
+        if isinstance(exc_info, Parcel):
+            return self._take_over(exc_info)
+        error = getattr(exc_info.exception, "exc", None) or exc_info.exception
+        if isinstance(error, Reject):
+            with self._callers_context():
+                return as_celery()
+        if not self.ticket or options.get("return_ok") or isinstance(error, Terminated):
+            return as_celery()
+        is_lost = isinstance(error, WorkerLostError | SystemExit | KeyboardInterrupt)
+        # Celery 5.6 ignores this option.
+        is_retried = hasattr(Task, "retry_on_worker_lost") and self.task.retry_on_worker_lost
+        if is_lost and not is_retried and self._rescue():
+            return self._report_retry(error)
+        return self._end(error, as_celery)
+
+    def _take_over(self, parcel: Parcel) -> Any:
+        assert self.ticket is not None
+        if parcel.unstored:
+            bookkeeping.owed.append(bookkeeping.Debt(self.ticket, parcel.unstored.store))
+        else:
+            bookkeeping.unclaimed.append(self.ticket)
+        if isinstance(parcel.outcome, tuple):
+            return self.on_success(parcel.outcome)
+        return self._celery.on_failure(parcel.outcome)
+
+    def _store(self, statements: Callable[[], bool | None]) -> bool | None:
+        assert self.ticket is not None
+        return bookkeeping.now_or_later(self.task.name, self.ticket, statements)
+
+    def _callers_context(self) -> AbstractContextManager[None]:
+        """For the ``link_error`` that Celery sends from here, where no middleware runs."""
+        if self.ticket and chain.installed():
+            with bookkeeping.if_possible(self.task.name):
+                if row := read_call(self.ticket.id):
+                    return chain.inheriting(row["captured"], row["scope"])
+        return nullcontext()
+
+    def _report_retry(self, error: BaseException) -> Any:
+        """Celery would call ``link_error`` and fail the chord, although the task runs again."""
+        state.task_ready(self)
+        self._celery.acknowledge()
+        return self._celery.send_event("task-retried", exception=repr(error), traceback="")
+
+    def on_timeout(self, soft: bool, timeout: float) -> Any:
+        def as_celery() -> Any:
+            return self._celery.on_timeout(soft, timeout)
+
+        if soft or not self.ticket or state.should_terminate:
+            return as_celery()
+        return self._end(TimeLimitExceeded(timeout), as_celery)
+
+    def reject(self, requeue: bool = False) -> Any:
+        self.is_requeued = self.is_requeued or requeue
+        return self._celery.reject(requeue=requeue)
+
+    def cancel(self, *args: Any, **options: Any) -> None:
+        """The worker is shutting down at once, or has lost its broker."""
+        self._celery.cancel(*args, **options)
+        if self.ticket:
+            self._store(partial(_take_back, self.ticket, rescue.return_claims_of))
+
+    def _announce_revoked(self, reason: str, terminated: bool, signum: Any, expired: bool) -> None:
+        is_news = (
+            not self.ticket or self._store(partial(_cancel, self.ticket, expired)) is not False
+        )
+        if is_news or terminated:
+            with self._callers_context():
+                self._celery._announce_revoked(reason, terminated, signum, expired)
+            return
+        # It has been announced, or has ended otherwise. A chord must count it only once.
+        state.task_ready(self)
+        self._celery.acknowledge()
+        self._already_revoked = True
+
+    def _rescue(self) -> bool:
+        """Return False if the task has run without an operation."""
+        assert self.ticket is not None
+        end = rescue.return_claims_of if state.should_terminate else rescue.rescue_claims_of
+        return self._store(partial(_take_back, self.ticket, end)) is not False
+
+    def _end(self, error: BaseException, as_celery: Callable[[], Any]) -> Any:
+        """Let Celery handle the error, and end the attempt as it has decided."""
+        is_known = False
+        if not self._has_ended:
+            with bookkeeping.if_possible(self.task.name):
+                self._claim, is_known = self._find_claim(error), True
+        if is_known and self._claim is None:
+            # The limit also runs while the child waits for its claim.
+            is_repeated = isinstance(error, TimeLimitExceeded) and self._rescue()
+            return self._report_retry(error) if is_repeated else as_celery()
+        # Celery reports a hard time limit twice. Within a run, ``link_error`` is stored once.
+        is_first, self._has_ended = not self._has_ended, True
+        run = self._run(self._claim, error)
+        try:
+            if run is None:
+                return as_celery()
+            with run.entered(), chain.inheriting(run.claim.row.captured, run.claim.scope):
+                return as_celery()
+        finally:
+            if is_first:
+                self._store(lambda: self._settle(run or self._run(self._find_claim(error), error)))
+
+    def _run(self, claim: Claim | None, error: BaseException) -> running.Run | None:
+        if claim is None:
+            return None
+        return running.Run(self.task, claim, self.request_dict, state=FAILURE, error=error)
+
+    def _settle(self, run: running.Run | None) -> None:
+        if run is None:
+            return
+        if self.is_requeued:
+            run = replace(run, state=REJECTED, error=Reject(run.error, requeue=True))
+        with suppress(ClaimLost):
+            _settle(run)
+            _free(run.claim.resource, run.claim.id, run.claim.row.claimed_by)
+
+    def _find_claim(self, error: BaseException) -> Claim | None:
+        ticket = self.ticket
+        assert ticket is not None
+        kind = declaration.stored_kind(self.task, ticket.kind)
+        find = partial(claims.claim_made, ticket.id, kind.name, claimed_by=ticket.claimed_by)
+        if row := persistently(find):
+            return Claim(row, kind, ProjectSession())
+        if isinstance(error, TimeLimitExceeded | WorkerLostError):
+            return None
+        return _claim_unread(self.task, ticket)  # the child has failed before its claim
+
+
+def _take_back(ticket: Ticket, end: Callable[[str], tuple[Any, Any]]) -> bool:
+    """End the claim of a child that is gone. Return False if the call has no operation."""
+    if read_call(ticket.id) is None:
+        return False
+    complete_rescue(*end(ticket.claimed_by), publish_woken)
+    return True
+
+
+def _cancel(ticket: Ticket, expired: bool) -> bool:
+    """Return whether it is for this worker to announce that."""
+    if read_call(ticket.id) is None:  # this also replaces a dead connection
+        return True
+    why = operation_errors.of_expiry() if expired else operation_errors.of_revocation()
+    with transaction.atomic():
+        if execute(_NOTE_TERMINATION, vars(ticket)):
+            why |= _TERMINATED
+        rows = cancellation.cancel_where(_IS_OURS, error=json.dumps(why), **vars(ticket))
+        is_first = execute(_TAKE_ANNOUNCEMENT, {"id": ticket.id})
+    for row in rows:
+        _free(row["resource"], ticket.id, ticket.claimed_by)
+        publish_woken(wake_on_commit([row["resource"]]))
+    return bool(is_first)
+
+
+def _settle(run: running.Run) -> None:
+    try:
+        run.ending()
+    except Decided as decided:
+        ending = decided.ending()
+        causes = {TimeLimitExceeded: Category.TIMEOUT, WorkerLostError: Category.WORKER_LOST}
+        if isinstance(ending, Dead) and (category := causes.get(type(run.error))):
+            ending = Dead(replace(ending.failure, category=category))
+        publish_woken(run.claim.settle(ending))  # type: ignore[arg-type]
+
+
+def _free(resource: str, id: uuid.UUID, claimed_by: str) -> None:
+    if resource:
+        with logging_outage("lease_not_released"):
+            locks.release(resource, lease_owner(id, claimed_by))
+
+
+def read_call(id: uuid.UUID, epoch: int = 0) -> Row | None:
+    parameters = {"id": id, "epoch": epoch}
+    return persistently(lambda: fetch_one(_READ, parameters, prepared=True))
+
+
+def end_unreadable(consumer: Any, message: Any, ticket: Ticket, error: Exception) -> None:
+    """Celery drops the message. Without a dead letter, the dispatcher would send it for ever."""
+    task = consumer.app.tasks[message.headers["task"]]
+    if not endings.is_backend_up(task):
+        return  # the dispatcher sends it again, so that the caller can learn of the error then
+    ticket = _for_worker(ticket, message.headers, consumer.hostname)
+    with bookkeeping.if_possible(task.name), suppress(ClaimLost):
+        if claim := _claim_unread(task, ticket):
+            request = Context(message.headers | message.properties)
+            stores = running.stores_errors(task, request)
+            try:
+                task.backend.mark_as_failure(
+                    request.id, error, request=request, store_result=stores
+                )
+            except Exception:
+                log.exception("ending_not_announced", extra={"operation_id": str(ticket.id)})
+            # Last, because nobody would tell the backend if this process died after it.
+            _settle(running.Run(task, claim, message.headers, state=FAILURE, error=error))
+
+
+def _claim_unread(task: Any, ticket: Ticket) -> Claim | None:
+    """Claim a call that cannot be read, in order to end it. Sending it again would not help."""
+    kind = declaration.stored_kind(task, ticket.kind)
+    row = claims.claim(ticket.id, kind.name, claimed_by=ticket.claimed_by, fifo=False)
+    return Claim(row, kind, ProjectSession()) if row else None
+
+
+def kind_of_message(ticket: Ticket, headers: dict[str, Any]) -> str:
+    """A renamed task may have been called by its old name."""
+    return ticket.kind or declaration.kind_name(str(headers.get("task")))
+
+
+def _for_worker(ticket: Ticket, headers: dict[str, Any], hostname: str) -> Ticket:
+    claimed_by = f"{hostname[:200]}/{os.getpid()}#{secrets.token_hex(8)}"
+    return replace(ticket, kind=kind_of_message(ticket, headers), claimed_by=claimed_by)
