@@ -23,7 +23,7 @@ from typing import NamedTuple
 from django.db import Error, InterfaceError, OperationalError, connection
 from psycopg import errors as pg
 
-from operations.database import DatabaseUnavailable, Row, execute, fetch_all, is_read_only
+from operations.database import DatabaseUnavailable, Row, deadline, execute, fetch_all, is_read_only
 from operations.database.dedicated import dedicated
 from operations.observability import logs, traces
 from operations.states import deployments
@@ -169,7 +169,7 @@ class Presence:
 
     def sign_off(self) -> None:
         """The next node in line then takes over without waiting."""
-        with suppress(Error, DatabaseUnavailable):
+        with suppress(Error, DatabaseUnavailable), deadline.within(1):
             execute(_SIGN_OFF, {"id": self.id})
 
     def forget_others(self) -> None:

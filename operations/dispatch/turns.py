@@ -9,6 +9,7 @@ from operator import attrgetter
 from django.db import connection
 
 from operations.broker import Broker
+from operations.database import deadline
 from operations.dispatch import duties
 from operations.dispatch.dispatcher import Dispatcher
 from operations.dispatch.migrating import wait_for_migrations
@@ -45,7 +46,7 @@ def take_turns(
                 return False
         return True
 
-    with traces.unrecorded():
+    with traces.unrecorded(), deadline.unless_busy():
         if not wait_for_migrations(stopping, needs_database=True):
             return
         dispatcher = Dispatcher(broker, presence)

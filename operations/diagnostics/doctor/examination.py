@@ -3,6 +3,7 @@
 import time
 from collections.abc import Iterable, Iterator
 
+from operations.database import deadline
 from operations.diagnostics.doctor import fleet, growth, kinds, servers, work
 from operations.diagnostics.doctor.finding import Check, Finding
 
@@ -55,7 +56,8 @@ def examine(names: Iterable[str] = CHECKS) -> Iterator[tuple[str, list[Finding]]
             continue
         started = time.monotonic()
         try:
-            found = list(check())
+            with deadline.unless_busy():
+                found = list(check())
         except Exception as error:  # noqa: BLE001  (the other checks must run all the same)
             if time.monotonic() - started > SLOW:
                 silent.add(server)
