@@ -8,9 +8,8 @@ import contextvars
 import decimal
 import os
 import re
-import threading
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
@@ -21,12 +20,13 @@ from django.db import DEFAULT_DB_ALIAS, Error, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 from django.utils import timezone, translation
+from psycopg import generators
 from psycopg.pq import ExecStatus, TransactionStatus
 from psycopg.sql import quote
 
 from locks.transactions import close_at_once, commit_hooks, rollback_requests
 from operations.attempts import cancelled_reads, closing, session_changes, soft_time_limit, tenants
-from operations.database import DatabaseUnavailable, Sequel, persistently
+from operations.database import DatabaseUnavailable, Sequel, deadline, persistently
 from operations.database.dedicated import persistent_settings
 from operations.database.prepared import Statement
 from operations.kinds import registry
@@ -146,8 +146,15 @@ def set_timeouts(raw: psycopg.Connection[Any], *, lifted: bool) -> None:
 
 def send(raw: psycopg.Connection[Any], sql: str) -> None:
     """Run statements without the cost of a cursor, which would read the result of each."""
+    with raw.lock:
+        _send_locked(raw, sql)
+
+
+def _send_locked(raw: psycopg.Connection[Any], sql: str) -> None:
     encoding = raw.info.encoding
-    result = raw.pgconn.exec_(sql.encode(encoding))
+    raw.pgconn.send_query(sql.encode(encoding))
+    with deadline.unless_busy():
+        result = raw.wait(generators.execute(raw.pgconn))[-1]
     if result.status == ExecStatus.FATAL_ERROR:
         error = psycopg.errors.error_from_result(result, encoding)
         raise psycopg.OperationalError(str(error)) if raw.closed else error
@@ -159,6 +166,11 @@ def _set_up(connection: BaseDatabaseWrapper, **_: Any) -> None:
     if connection.force_debug_cursor:
         connection.force_debug_cursor = False
         _on_connect[:] = [query["sql"] for query in connection.queries]
+    with deadline.unless_busy():
+        _adjust(connection)
+
+
+def _adjust(connection: BaseDatabaseWrapper) -> None:
     raw = connection.connection
     backend, isolation, on_windows = raw.execute(_INSPECT).fetchone()
     # A pooler announces a made-up process id. It lends the session to other clients too.
@@ -232,6 +244,17 @@ def _resetting_pooled(db: BaseDatabaseWrapper) -> list[str]:
     return [*_RESET, "SELECT pg_advisory_unlock_all()", _setting(own, is_local=False), *sets]
 
 
+def _with_deadline(db: BaseDatabaseWrapper, name: str) -> AbstractContextManager[None]:
+    """For one method. The queries of a handler and of its hooks have only its time limits."""
+    method = getattr(db, name)
+
+    def bounded() -> None:
+        with deadline.unless_busy():
+            method()
+
+    return closing.replaced(db, name, bounded)
+
+
 class Session:
     """The database connection as one attempt uses it."""
 
@@ -239,8 +262,6 @@ class Session:
         # Not ``django.db.connection``, which is a different connection in the heartbeat's thread.
         self.db: Any = connections[DEFAULT_DB_ALIAS]
         self._rollbacks: list[bool] = []
-        #: Keeps the heartbeat away during a call that psycopg does not know of.
-        self._libpq = threading.Lock()
         self._pid = os.getpid()
         self._is_lifted = self._has_middleware_state = self._may_reconnect = False
         #: The connection has ended while it had state.
@@ -372,13 +393,15 @@ class Session:
 
     def _set_timeouts(self) -> None:
         if (raw := self.db.connection) is not None and raw in _statements:
-            with self.db.wrap_database_errors, self._libpq:
+            with self.db.wrap_database_errors:
                 set_timeouts(raw, lifted=self._is_lifted)
 
     @contextmanager
     def transaction(self, step: str) -> Iterator[None]:
         """A plain ``transaction.atomic()``, with time-outs also behind a pooler."""
         with (
+            _with_deadline(self.db, "_commit"),
+            _with_deadline(self.db, "_rollback"),
             transaction.atomic(),
             rollback_requests(self.db) as self._rollbacks,
             closing.refused(self.db),
@@ -446,7 +469,7 @@ class Session:
     def reset(self) -> None:
         self._statements()
         was_used = session_changes.of(raw := self._raw()).is_used
-        with self.db.wrap_database_errors, self._libpq:
+        with self.db.wrap_database_errors:
             reset(raw)
         self._set_timeouts()
         if was_used and tenants.has_tenant(self.db):
@@ -468,24 +491,24 @@ class Session:
             return
         # Psycopg holds its lock during a query or a commit. Its execute() would wait for that,
         # and might then begin a new transaction.
-        with ExitStack() as held:
-            for lock in (raw.lock, self._libpq):
-                if not lock.acquire(blocking=False):
-                    return
-                held.callback(lock.release)
+        if not raw.lock.acquire(blocking=False):
+            return
+        try:
             is_idle = raw.pgconn.transaction_status in IN_TRANSACTION
             with suppress(psycopg.Error):  # a pipeline; or dead, which the handler will notice
                 if is_idle and self.db.connection is raw:  # among threads, it may be another's
-                    raw.pgconn.exec_(b"")
+                    _send_locked(raw, "")
+        finally:
+            raw.lock.release()
 
     def execute(self, sql: str, parameters: Any = None) -> psycopg.Cursor[Any]:
         """Run a statement past Django's wrappers. This also works from an ``async`` handler."""
-        with self.db.wrap_database_errors:
+        with self.db.wrap_database_errors, deadline.unless_busy():
             return psycopg.ClientCursor(self._raw()).execute(sql, parameters)
 
     def _send(self, sql: str) -> None:
         raw = self._raw()
-        with self.db.wrap_database_errors, self._libpq:
+        with self.db.wrap_database_errors:
             send(raw, sql)
 
     def _raw(self) -> psycopg.Connection[Any]:

@@ -15,6 +15,7 @@ from celery import bootsteps, signals
 from django.db import Error, connections
 
 from operations.attempts import complete_rescue, publish_woken
+from operations.database import DatabaseUnavailable, deadline
 from operations.observability import logs, traces
 from operations.states import rescue
 from operations.worker import prefork
@@ -26,6 +27,8 @@ log = logs.get_logger(__name__)
 INTERVAL = 0.1
 #: Seconds for which a worker that stops tries to recover its claims.
 RECOVERY_PATIENCE = 3.0
+#: Seconds for which code that also enforces limits waits for a silent database.
+DATABASE_PATIENCE = 2.0
 
 
 class ExitReason(enum.Enum):
@@ -50,14 +53,15 @@ def recover_claims(process: str, reason: ExitReason | None) -> bool:
     :returns: False if the database failed. The dispatcher rescues them once their claims expire
     """
     try:
-        if reason in (None, ExitReason.TIMED_OUT):
-            taken = rescue.rescue_claims_of(process, timed_out=reason is not None)
-        else:
-            taken = rescue.return_claims_of(process, revoked=reason is ExitReason.REVOKED)
+        with deadline.unless_busy(DATABASE_PATIENCE):
+            if reason in (None, ExitReason.TIMED_OUT):
+                taken = rescue.rescue_claims_of(process, timed_out=reason is not None)
+            else:
+                taken = rescue.return_claims_of(process, revoked=reason is ExitReason.REVOKED)
         for operation in taken[0]:
             events.ended(operation.id, operation.state.value)
         complete_rescue(*taken, publish_woken)
-    except Error as error:
+    except (Error, DatabaseUnavailable) as error:
         log.warning("claims_not_rescued", extra={"child": process, "reason": str(error)})
         return False
     finally:

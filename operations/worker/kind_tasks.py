@@ -25,6 +25,7 @@ from operations.attempts.session import Session
 from operations.broker.messages import SENT_AT, sent_at_of
 from operations.kinds import registry
 from operations.observability import logs, traces
+from operations.observability.stored_text import text_of
 from operations.worker import prefork, pulling, remote_control, task_events
 from operations.worker.child_watch import ExitReason, kill_child
 from operations.worker.task_events import events
@@ -148,8 +149,9 @@ class KindTask(Task):
         try:
             with traces.unrecorded():
                 outcome = self._deliver(id, request)
-        except Exception:
-            log.exception("message_failed", extra={"operation_id": str(id), "kind": self.name})
+        except Exception as error:
+            fields = {"operation_id": str(id), "kind": self.name, "reason": text_of(error)}
+            log.exception("message_failed", extra=fields)
             outcome = None  # the dispatcher sends another one
         if outcome is DeliveryOutcome.UNKNOWN:
             return self._reject(task_id, request, "there is no such operation of this kind")

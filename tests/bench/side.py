@@ -20,7 +20,7 @@ import psycopg
 from deploy.local import TREE
 from deploy.local.command import Command
 from deploy.local.ports import HOST
-from tests.bench.load import NEW, Request, requests_per_second
+from tests.bench.load import NEW, Request, requests_per_second, send
 from tests.bench.report import CLAIMS, CPU, RATE
 from tests.bench.shop import STEPS
 from tests.lab.process import Process
@@ -180,6 +180,7 @@ class Side(ExitStack):
         """Starts the API, and warms it up."""
         url = f"http://{(address := f'{HOST}:{self.lab.port()}')}"
         self.start(f"{_GUNICORN} --bind {address}", lambda _: answers(url))
+        send(url, self.new_orders()[:16])  # the first requests may take more than a second
         requests_per_second(url, self.new_orders(), 1)
         self.db.execute("ANALYZE")
         self.discard_backlog()

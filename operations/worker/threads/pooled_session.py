@@ -10,6 +10,7 @@ from django.db import connections
 from locks.transactions import close_at_once
 from operations.attempts import soft_time_limit
 from operations.attempts.session import Session
+from operations.database import deadline
 from operations.worker.threads.borrower import Borrower
 from operations.worker.threads.connection_pool import Use
 
@@ -51,7 +52,7 @@ class PooledSession(Session):
         if self.db.connection is not None:
             return super().execute(sql, parameters)
         # Not through Django's object: an ``async`` handler calls this from another thread.
-        with soft_time_limit.postponed(), self.db.wrap_database_errors:
+        with soft_time_limit.postponed(), self.db.wrap_database_errors, deadline.unless_busy():
             loan = self.db.lender.lend(Use.OWN)
             try:
                 return psycopg.ClientCursor(loan.raw).execute(sql, parameters)

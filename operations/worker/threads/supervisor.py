@@ -23,6 +23,7 @@ from billiard.pool import SIG_SOFT_TIMEOUT
 from django.db import Error, connections
 
 from operations.attempts import publish_woken
+from operations.database import deadline
 from operations.dependencies.bulkhead import set_pool
 from operations.errors import ClaimLost
 from operations.kinds import registry
@@ -33,7 +34,12 @@ from operations.states.claimed_row import ClaimedRow
 from operations.states.ending_types import Defer
 from operations.states.rescue import SHARED
 from operations.worker import prefork
-from operations.worker.child_watch import RECOVERY_PATIENCE, ExitReason, recover_claims
+from operations.worker.child_watch import (
+    DATABASE_PATIENCE,
+    RECOVERY_PATIENCE,
+    ExitReason,
+    recover_claims,
+)
 from operations.worker.threads import process
 from operations.worker.threads.channel import Channel, News
 from sekali.celery import app
@@ -186,7 +192,8 @@ class Supervisor:
         if self._is_stopping or alone >= MOST_ALONE * self._processes:
             delay = conf.SEKALI_PARK_DELAY * random.uniform(0.5, 1.5)  # noqa: S311
             why = "Its worker was lost before, so it waits for a process of its own."
-            with suppress(ClaimLost, Error):  # the dispatcher rescues it then
+            # After an error the dispatcher rescues it.
+            with suppress(ClaimLost, Error), deadline.within(DATABASE_PATIENCE):
                 publish_woken(deferral.defer(row, Defer(delay, why, began=False)))
             return
         node, kind = row.claimed_by.rpartition("/")[0], registry.get(row.kind)

@@ -168,8 +168,11 @@ class Watchdog:
         _aside(self._end_attempt, watched, reason)  # remote control must not wait for the database
 
     def _end_attempt(self, watched: _Watched, reason: ExitReason) -> None:
+        """If this gives up, the attempt counts as lost once its claim has expired."""
+        name, until = watched.claim.row.claimed_by, time.monotonic() + conf.SEKALI_CLAIM_TTL
         try:
-            recover_claims(watched.claim.row.claimed_by, reason)
+            while not recover_claims(name, reason) and time.monotonic() < until:
+                time.sleep(1)
         finally:
             watched.is_ended = True
 

@@ -1,6 +1,7 @@
 """What middleware or a handler has set up in the database session lasts, or the attempt ends."""
 
 from contextlib import contextmanager, nullcontext, suppress
+from urllib.parse import urlsplit
 
 import pytest
 from django.contrib.auth.models import User
@@ -13,6 +14,8 @@ from operations import operation, testing
 from operations.attempts import session_changes
 from operations.attempts.session import Session
 from operations.attempts.session_changes import Reach, reach_of
+from operations.database import deadline
+from tests.lab.proxy import Proxy
 from tests.lab.scripted.models import Counter
 from tests.lab.waiting import wait_until
 from tests.operations.attempts.running import attempt, elsewhere, row, sql, write, written
@@ -173,6 +176,24 @@ def test_an_attempt_does_not_go_on_without_its_state(
         assert sql("SELECT category FROM operations_attempt") == "dependency"
     wait_until(lambda: attempt(handle).state == "done")
     assert (seen == ["tenant, public"], len(calls)) == (guarded, 1)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("statement", [b"RESET ALL", b"COMMIT"])
+def test_a_connection_that_stalls_is_given_up(as_worker, monkeypatch, statement):
+    @operation("t.stalling", atomic=False)
+    def work(claim):
+        monkeypatch.setattr(deadline, "USUAL", 1)
+        wire.drop_reply(statement)
+        with claim.fenced():
+            write(claim)
+
+    server = connection.settings_dict
+    with Proxy(f"postgres://{server['HOST']}:{server['PORT']}") as wire:
+        server["PORT"] = urlsplit(wire.url).port
+        as_worker()
+        state = attempt(work.enqueue()).state
+        assert (state, written()) == ("pending" if statement == b"COMMIT" else "done", ["x"])
 
 
 def test_an_attempt_without_state_goes_on_with_another_connection(as_worker):

@@ -1,14 +1,17 @@
 import itertools
+import os
 import time
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
+from pathlib import Path
 
+from celery.exceptions import SoftTimeLimitExceeded
 from django.db import transaction
 
 from locks import Lease
 from operations import operation
 from operations.attempts import soft_time_limit
 from tests.lab.scripted.models import Effect
-from tests.operations.worker.threaded.operations import wait_at, write
+from tests.operations.worker.threaded.operations import select, wait_at, write
 
 
 def first_rows():
@@ -41,3 +44,20 @@ def obstructing(claim, gate: str):
 def endless():
     while True:
         time.sleep(0.01)
+
+
+@operation("overdue.querying", soft_time_limit=4, time_limit=6, retry_backoff=0.1)
+def querying(claim, gate: str):
+    write(claim)
+    if claim.attempt == 1:
+        Path(f"{gate}.{claim.id}").write_text(str(os.getpid()))
+        for _ in range(2):  # the soft limit ends the first
+            with suppress(SoftTimeLimitExceeded):
+                select("SELECT pg_sleep(600)")
+
+
+@operation("overdue.computing", atomic=False, soft_time_limit=4, time_limit=600)
+def computing(claim, gate: str):
+    with suppress(SoftTimeLimitExceeded):
+        wait_at(gate, claim)
+    Path(gate).touch()
