@@ -49,6 +49,7 @@ nav:
       - Guarantees: guarantees.md
       - States: states.md
       - Admin: operators.md
+      - Without an admin: how-to/console.md
       - Troubleshooting: troubleshooting.md
       - Deploying: deploy.md
       - Upgrading: upgrading.md

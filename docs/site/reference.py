@@ -39,6 +39,13 @@ INTERNAL = {
     *("is_operation", "load_from_source", "longest_ttl", "never_hides", "post", "refusal"),
     *("retry_step_of", "ttl_of", "version_key", "version_ttl"),
 }
+#: The page of settings explains these types once.
+TYPES = {
+    "seconds above 0": "duration",
+    "one of 1, 0, true, false": "flag",
+    "a whole number >= 0": "count",
+    "a whole number": "count",
+}
 #: Classes that users get from Sekali, and never create.
 NOT_CREATED = {"Claim", "Enqueuer", "Handle", "Schedule", "SubmitView", "Target"}
 
@@ -167,7 +174,10 @@ def settings() -> list[str]:
     others = [each for each in conf.variables() if each.name not in own]
     for each in others:
         env.VARIABLES[each.name] = each._replace(topic="Settings")
-    return re.split(r"\n+(?=## Settings\n)", output("settings", "--list"))
+    text = output("settings", "--list")
+    for spelled_out, name in TYPES.items():
+        text = text.replace(f"| {spelled_out}", f"| {name}")
+    return re.split(r"\n+(?=## Settings\n)", text)
 
 
 def type_of(schema: Any) -> str:

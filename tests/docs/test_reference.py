@@ -8,7 +8,7 @@ import pytest
 from deploy.local import TREE
 from docs.site import reference
 from operations.kinds.timetable import Timetable, timetable_problems
-from tests.docs.pages import read
+from tests.docs.pages import blocks, read
 
 PACKAGES = ("config", "locks", "operations", "purchases", "sekali")
 #: These tell of earlier releases.
@@ -62,3 +62,10 @@ def test_the_cron_examples_fire_when_the_page_says():
         "0 9 * * MON#1": "Mon 03 09:00",
         "0 9 * * 5L": "Fri 28 09:00",
     }
+
+
+def test_the_recipe_for_the_pages_is_the_one_that_the_incidents_run_on():
+    files = {file: code for _, file, code in blocks(read("how-to/console")) if file}
+    assert len(files) == 2
+    for file, code in files.items():
+        assert (TREE / "tests" / "incidents" / "project" / file).read_text().endswith(code)
