@@ -45,9 +45,15 @@ from shop_retries.operations import send_invoice
 send_invoice.enqueue(7).wait(timeout=60)  # raises OperationFailed
 Handle(operations.get(kind__endswith=".on_failure").pk).wait(timeout=60)
 """
+BATCHES = """
+for each in operations:
+    Handle(each.pk).wait(60)
+assert View.objects.count() == 1001
+"""
 #: Each page, and what must hold after its examples beyond what they state themselves.
 PAGES = {
     "background-jobs": "assert handles[1].wait(60) == Decimal('1.11')",
+    "batches": BATCHES,
     "caching": "assert Product.objects.get().price == 150",
     "call-a-service": "assert operations.get().attempts == 2",
     "endpoint": "Handle(operations.get().pk).wait(60); assert Coupon.objects.count() == 1",
