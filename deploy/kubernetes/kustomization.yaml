@@ -1,4 +1,4 @@
-# kubectl apply --kustomize deploy/kubernetes     (docs/deploy.md has the steps before it)
+# kubectl apply --kustomize deploy/kubernetes     (docs/example/deploy.md has the steps before it)
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: sekali
@@ -15,4 +15,4 @@ patches:
   - {target: {kind: Deployment}, path: common.yaml}
   - {target: {kind: Job}, path: common.yaml}
 images:
-  - {name: sekali, newName: registry.example.org/sekali, newTag: "0.5.0"}
+  - {name: sekali, newName: registry.example.org/sekali, newTag: "0.6.0"}

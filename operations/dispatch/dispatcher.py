@@ -9,6 +9,7 @@ import math
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 
 from django.db import connection
 
@@ -60,6 +61,7 @@ class Dispatcher:
 
     def __init__(self, broker: Broker | None, presence: Presence | None = None) -> None:
         self._broker, self._presence = broker, presence
+        self._errors_logged = partial(_errors_logged, broker, presence)
         self._dead_letter_recorder = broker and Recorder(broker)
         self._waker = broker and Waker(broker, self._errors_logged)
         self._load_shedding = LoadShedding()
@@ -195,21 +197,24 @@ class Dispatcher:
         if outbox.unmark_overdue([kind.name for kind in registry.pulled_kinds()]):
             crash_point("broker.forgotten")
 
-    @contextmanager
-    def _errors_logged(self) -> Iterator[None]:
-        """Log any exception inside the block and go on: the next round tries again."""
-        try:
-            yield
-        except BrokerUnavailable as error:
-            where = {"broker": conf.BROKER_URL} if self._broker else {}
-            log.warning("broker_unavailable", extra={"reason": str(error), **where})
-            if self._presence:
-                self._presence.step_back()
-        except Exception as error:
-            if is_outage(error):
-                log.warning("database_unavailable", extra={"reason": str(error)})
-                if self._presence:
-                    self._presence.note_failure(error)
-            else:  # a bug in one step must not keep the others from being done
-                log.exception("dispatcher_step_failed")
-            connection.close()
+
+@contextmanager
+def _errors_logged(
+    broker: Broker | None = None, presence: Presence | None = None
+) -> Iterator[None]:
+    """Log any exception inside the block and go on: the next round tries again."""
+    try:
+        yield
+    except BrokerUnavailable as error:
+        where = {"broker": conf.BROKER_URL} if broker else {}
+        log.warning("broker_unavailable", extra={"reason": str(error), **where})
+        if presence:
+            presence.step_back()
+    except Exception as error:
+        if is_outage(error):
+            log.warning("database_unavailable", extra={"reason": str(error)})
+            if presence:
+                presence.note_failure(error)
+        else:  # a bug in one step must not keep the others from being done
+            log.exception("dispatcher_step_failed")
+        connection.close()

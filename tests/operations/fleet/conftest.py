@@ -1,5 +1,6 @@
 import pytest
 
+from operations.celery.tasks import declaration
 from operations.kinds import registry
 from tests.operations.celery_tasks.conftest import _own_applications, durable_app, site
 
@@ -15,4 +16,5 @@ def mail_task(durable_app, database, monkeypatch):
     def mail(*_):
         pass
 
+    declaration.kind_of(mail)
     return mail
