@@ -6,7 +6,8 @@ from typing import Any
 from django import forms
 
 from operations.admin.payload_field import PayloadField
-from operations.celery.calls import arguments, codec
+from operations.celery.calls import arguments, codec, hiding
+from operations.observability.redaction import HIDDEN
 
 #: The field that adds keyword arguments to a task that takes any.
 _FURTHER = "**"
@@ -22,6 +23,11 @@ class ArgumentFields:
             for name, one in arguments.parameters(task).parameters.items()
         }
         self.fields = {name: self._field(name) for name in {**self.declared, **self.old}}
+        # Whoever may edit may see personal data, but has no need for a password on the screen.
+        for name, shown in (arguments.by_name(task, hiding.shown(task, (), payload)) or {}).items():
+            if shown is HIDDEN:
+                self.fields[name].initial = HIDDEN
+                self.fields[name].help_text += " It keeps its value unless you replace it."
 
     def new_payload(self, form: forms.Form) -> dict[str, Any]:
         """:raises TypeError: what was typed does not fit the task"""

@@ -128,7 +128,7 @@ class OperationAdmin(ReadOnlyAdmin):
 
     def filter_rows(self, request: HttpRequest, rows: Any, values: dict[str, Any]) -> Any:
         """Finding the matches is the expensive part, so one query counts and identifies them."""
-        rows = rows.defer("validated", "result", "returned")
+        rows = rows.defer("result", "returned")
         calls = request.META[_BY_ARGUMENT] = by_argument(rows, values)
         found = matching(rows, **values, calls=calls.ids if calls else ())
         if values["state"] == "scheduled":  # walk the index to the first match only once

@@ -95,9 +95,11 @@ def test_what_happened_for_a_customer(shop, page):
     page.get_by_label("Reason").fill("A typo in the address")
     click(page, "Show what changes")
     expect(page.locator("ins")).to_have_text(['"ada@example.com"'])
+    assert "open-sesame" not in page.content()
     look(page, "edit")
     click(page, "Replay with this payload")
     assert succeeds(shop, failed) == "{'sent_to': 'ada@example.com'}"
+    assert "open-sesame" in shop.do(f"print(Operation.objects.get(pk={failed!r}).payload)")
 
 
 def test_a_broken_chain(shop, page):
@@ -186,6 +188,7 @@ def test_beat_and_a_stored_schedule(shop, page):
     go(page, "Schedules")
     wait_until(lambda: page.reload() and page.locator("#beat .state-done").count(), every=0.5)
     beat.stop()
+    shop.do("Node.objects.filter(role='beat').update(seen_at='2020-01-01T00:00Z')")
     comes_to_say(page, "Beat is not running")
     shop.do("User.objects.update(is_superuser=True)")
     page.reload()
