@@ -178,6 +178,7 @@ def test_a_task_that_hangs(shop, page):
     click(page, "Terminate")
     count(shop, 1, "sync_stock", "cancelled")
     comes_to_say(page, "The supplier never responds")
+    says(page, "terminated while it ran", "Run time")
     state = f"print(sync_stock.AsyncResult({id!r}).state)"
     wait_until(lambda: shop.do(state) == "REVOKED")
 
