@@ -141,7 +141,8 @@ _MARGIN = 1_000
 #: A longer name of a member may be a secret or a person's address.
 _LONGEST_PLAIN_NAME = 20
 
-_personal: ContextVar[tuple[str, ...]] = ContextVar("sekali_personal", default=())
+#: A list, because a handler adds to it from its own copy of the context.
+_personal: ContextVar[list[str]] = ContextVar("sekali_personal")
 
 
 @contextmanager
@@ -151,7 +152,7 @@ def hiding(values: Iterable[Any]) -> Iterator[None]:
     :param values: payload fields that the kind declares as personal; lists and objects are
         searched for texts
     """
-    token = _personal.set(())
+    token = _personal.set([])
     try:
         hide_too(values)
         yield
@@ -163,7 +164,8 @@ def hide_too(values: Iterable[Any]) -> None:
     """Add values to those of the surrounding :func:`hiding`."""
     if found := {text for value in values for text in _texts(value) if len(text) >= SHORTEST}:
         # The longest first, since one value may contain another.
-        _personal.set(tuple(sorted(found.union(_personal.get()), key=len, reverse=True)))
+        hidden = _personal.get([])
+        hidden[:] = sorted(found.union(hidden), key=len, reverse=True)
 
 
 def is_secret(name: Any, value: Any) -> bool:
@@ -215,7 +217,7 @@ def redact(text: str, limit: int | None = None) -> str:
         second for every few megabytes
     """
     # Before the cut, since a part of such a value would not be found.
-    for value in (*_own_secrets(), *_personal.get()):
+    for value in (*_own_secrets(), *_personal.get(())):
         text = text.replace(value, HIDDEN)
     if limit is None or len(text) <= limit + _MARGIN:
         return _without_patterns(text)

@@ -109,6 +109,15 @@ def test_exhausted_retries_quote_no_arguments(task):
     assert dead().message.endswith("] args:[hidden]")
 
 
+def test_the_new_secret_of_a_retry_is_hidden(task):
+    @task(bind=True)
+    def log_in(self, token):
+        raise ValueError(f"Refused {token}") if token else self.retry(args=[SECRET], countdown=0)
+
+    log_in.delay("")
+    assert dead().message == "Refused [hidden]"
+
+
 def test_a_personal_argument_hides_no_other(task):
     task(sekali={"personal": ["name"]})(lambda customer, name: (customer, name)).delay(7, SECRET)
     assert "shop.mail(customer=7, name=[hidden])" in command("sekali_tasks", "find", 7)
