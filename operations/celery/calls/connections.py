@@ -78,6 +78,8 @@ def ping_all() -> None:
     :raises BrokerUnavailable: one does not respond
     """
     for app in list(deployments.applications):
+        if app.conf.task_always_eager:
+            continue
         try:
             with new_producer(app) as producer:
                 if queues := producer.connection.transport_options.get("predefined_queues"):

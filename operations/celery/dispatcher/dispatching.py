@@ -10,8 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from operations.broker import BrokerUnavailable
-from operations.celery.calls import addresses, publishing, receipts
-from operations.celery.calls.publishing import Ticket
+from operations.celery.calls import addresses, publishing
 from operations.celery.dispatcher import endings, lost_calls, publisher
 from operations.celery.tasks import declaration, selection
 from operations.kinds import registry
@@ -32,10 +31,6 @@ class _Memory:
 
 
 _memory = _Memory()
-
-
-def note_taken(ticket: Ticket) -> None:
-    receipts.note(ticket)
 
 
 def step() -> None:

@@ -11,7 +11,7 @@ from django.db.models.functions import Now
 from kombu import Queue
 from kombu.transport.redis import Transport
 
-from operations.celery.calls import deadline, publishing, receipts
+from operations.celery.calls import connections, deadline, publishing, receipts
 from operations.celery.dispatcher import dispatching, lost_calls
 from operations.diagnostics.doctor.examination import examine
 from operations.models import DeadLetter, Operation
@@ -180,3 +180,5 @@ def test_doctor_names_the_projects_broker_when_it_is_down(app):
     ((_, (finding,)),) = examine(["broker"])
     assert f"redis://localhost:{CLOSED_PORT}/0" in finding.problem
     assert "secret" not in finding.problem
+    app.conf.task_always_eager = True
+    connections.ping_all()  # such a project needs no broker

@@ -1,0 +1,65 @@
+"""Each call runs once, in the deployment whose broker plain Celery would have given it to."""
+
+import pytest
+
+from tests.lab.proxy import Proxy
+from tests.lab.waiting import wait_until
+
+pytestmark = pytest.mark.full
+
+
+def test_a_restored_copy_runs_the_waiting_calls_only_after_adopting_them(
+    new_service, broker, locks, postgres, is_durable
+):
+    production = new_service("production", broker.url)
+    production.env["SEKALI_LOST_MESSAGE_AGE"] = "0.1"
+    production.call("note.delay('queued')", "note.apply_async(['delayed'], countdown=0.5)")
+    copy = postgres.create("service_copy", production.env["PGDATABASE"])
+    staging = new_service("staging", locks.url, database=copy)
+    staging.worker()
+    staging.call("note.apply_async(['own'], countdown=1)")
+    wait_until(lambda: ("staging", "own") in staging.runs())
+    assert staging.runs() == [("staging", "own")]
+    if is_durable:
+        with pytest.raises(AssertionError, match="sekali_tasks adopt"):
+            staging.manage("doctor")
+        assert ": 2." in staging.manage("sekali_tasks", "adopt", "--reason", "It has moved.")
+        assert staging.runs(3) == [("staging", text) for text in ("delayed", "own", "queued")]
+
+
+@pytest.mark.parametrize("task", ["note", pytest.param("another", marks=pytest.mark.release)])
+def test_two_brokers_share_a_database(new_service, broker, locks, task):
+    blue = new_service("blue", broker.url)
+    green = new_service("green", locks.url, database=blue.database, task=task)
+    green.env["SEKALI_DEFER_LIMIT"] = "0.4"
+    blue.call("note.delay('queued')", "note.apply_async(['delayed'], countdown=0.5)")
+    green.worker()
+    green.call("note.apply_async(['own'], countdown=1)")
+    green.runs(1)
+    blue.worker()
+    assert blue.runs(3) == [("blue", "delayed"), ("blue", "queued"), ("green", "own")]
+
+
+def test_two_services_share_a_broker_but_no_database(new_service, broker, is_durable):
+    shop, billing = new_service("shop", broker.url), new_service("billing", broker.url)
+    shop.env["SEKALI_LOST_MESSAGE_AGE"] = "0.1"
+    billing.worker()
+    shop.call("note.delay('once')")
+    if is_durable:
+        shop.worker("-P solo -Q other")
+        (letter,) = wait_until(shop.dead_letters)
+        assert "a worker with another database" in letter
+    assert shop.runs(1) == [("billing", "once")]
+
+
+def test_a_delayed_call_runs_although_its_caller_spells_the_broker_differently(
+    new_service, broker, is_durable
+):
+    workers = new_service("workers", broker.url)
+    workers.worker()
+    if is_durable:
+        wait_until(lambda: workers.column("SELECT name FROM operations_node"))
+    with Proxy(broker.url) as proxy:
+        web = new_service("web", proxy.url, database=workers.database)
+        web.call("note.apply_async(['delayed'], {'retries': 1}, countdown=1)")
+        assert workers.runs(1) == [("workers", "delayed")]
