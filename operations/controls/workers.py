@@ -46,10 +46,14 @@ FROM (
     FROM operations_node
 ) AS node ORDER BY started_at
 """
+#: A batch takes one slot, so its first item stands for all.
 _CLAIMS = f"""
-SELECT id, kind, {QUEUE} AS queue, started_at, split_part(claimed_by, '/', 1) AS worker,
-    {CLAIM_IS_ALIVE} AS is_alive
-FROM operations_operation AS o WHERE {RUNNING} ORDER BY started_at LIMIT 10000
+SELECT * FROM (
+    SELECT DISTINCT ON (slot_of) id, kind, {QUEUE} AS queue, started_at,
+        split_part(claimed_by, '/', 1) AS worker, {CLAIM_IS_ALIVE} AS is_alive,
+        CASE WHEN kind = ANY(%(batched)s::text[]) THEN claimed_by ELSE id::text END AS slot_of
+    FROM operations_operation AS o WHERE {RUNNING} ORDER BY slot_of, seq
+) AS claim ORDER BY started_at LIMIT 10000
 """
 
 
@@ -119,7 +123,8 @@ def running() -> list[Worker]:
 
     claims: defaultdict[str, list[Row]] = defaultdict(list)
     whole = {part: worker.name for worker in found.values() for part in worker.parts}
-    for claim in fetch_all(_CLAIMS, {}, indexed=True):
+    batched = [kind.name for kind in registry.kinds() if kind.batch]
+    for claim in fetch_all(_CLAIMS, {"batched": batched}, indexed=True):
         name = whole.get(claim["worker"]) or str(claim["worker"])
         parent = re.sub(r"-\d+@", "@", name)  # if the lease server cannot tell
         is_part = name not in found and parent in found and found[parent].role == Role.SEKALI_WORKER

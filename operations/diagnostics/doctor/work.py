@@ -79,7 +79,8 @@ def check_claims() -> Iterator[Finding]:
 #: the kinds that they are running, if there was one.
 _STANDING_STILL = f"""
 WITH busy AS (
-    SELECT regexp_replace(claimed_by, '#[^#]*$', '') AS process, count(*) AS claims,
+    SELECT regexp_replace(claimed_by, '#[^#]*$', '') AS process,
+        count(DISTINCT claimed_by) AS claims,
         array_agg(DISTINCT kind) AS kinds, min(id::text) AS example,
         extract(epoch FROM statement_timestamp() - max(started_at))::float8 AS seconds
     FROM operations_operation AS o

@@ -235,3 +235,16 @@ def test_an_item_that_waits_for_its_batch_is_not_late(mail_task):
     assert is_late() == (False, False)
     Operation.objects.update(created_at=Now() - 3 * HOUR)
     assert is_late() == (True, True)
+
+
+@pytest.mark.usefixtures("locks")
+def test_a_batch_takes_one_slot_of_its_worker(mail_task):
+    @operation("count", batch=100)
+    def count(numbers: list[int]) -> None:
+        pass
+
+    for number in range(3):
+        claim(count.enqueue(number).id, "count", by="own@host/1#batch")
+    Operation.objects.update(started_at=Now() - HOUR)
+    assert [each.busy for each in workers.running()] == [1]
+    assert not found("progress")
