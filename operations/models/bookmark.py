@@ -1,4 +1,4 @@
-"""Where scans may begin. A trigger writes these tables, see ``operations.states.bookmarks``."""
+"""Where scans may begin. A trigger writes them, see ``operations.states.bookmarks``."""
 
 from django.db import models
 
@@ -24,7 +24,7 @@ class ResourceBookmark(PinnedModel):
 
 
 class KindBookmark(PinnedModel):
-    """Leads past the messages of a kind that were claimed."""
+    """Unused. The table stays for one release, since the dumps of 0.5.0 include it."""
 
     kind = models.CharField(max_length=100, primary_key=True)
     first_sent_at = models.DateTimeField(help_text="That of the oldest message in the broker.")
