@@ -17,7 +17,8 @@ from operations.broker import Broker, lost_messages, wake_ups
 from operations.controls import kind_controls
 from operations.dispatch.dependency_pacing import DependencyPacing
 from operations.kinds import Kind, registry
-from operations.states import batches, next_up, outbox, rates
+from operations.states import batches, next_up, rates
+from operations.states.fronts import Fronts
 from operations.states.messages import Envelope
 from sekali.conf import conf
 from sekali.crashpoints import crash_point
@@ -48,6 +49,7 @@ class Waker:
     def __init__(self, broker: Broker, guard: Callable[[], AbstractContextManager[None]]) -> None:
         self._broker, self._guard = broker, guard
         self._pacing = DependencyPacing()
+        self._fronts = Fronts()
         self._backlogs: dict[str, _Backlog] = {}
         self._moved_at: dict[str, float] = {}
         #: When a limited kind may have room again, on the monotonic clock.
@@ -55,9 +57,10 @@ class Waker:
 
     def wake(self, *, only_limited: bool = False) -> int:
         """Send the wake-ups that are missing. Returns how many."""
-        self.again_at, due = math.inf, outbox.due()
+        pulled = registry.pulled_kinds()
+        self.again_at, due = math.inf, self._fronts.due(kind.name for kind in pulled)
         self._backlogs = {name: each for name, each in self._backlogs.items() if name in due}
-        kinds = [kind for kind in registry.pulled_kinds() if kind.name in due]
+        kinds = [kind for kind in pulled if kind.name in due]
         if not kinds:
             return 0
         held, controls = rates.held(kinds), kind_controls.held_kinds()
@@ -115,8 +118,10 @@ class Waker:
             if is_moving or (backlog.delay and not is_lost):
                 return 0
             count = 1
-        look = batches.ready(kind, count).look if kind.batch else next_up.choose(kind, count)
-        rows = look.rows[:count]
+        if kind.batch:
+            rows = batches.ready(kind, count).look.rows[:count]
+        else:
+            rows = next_up.choose(kind, count, horizon=self._fronts.horizons[kind.name]).rows
         if envelopes := [Envelope(row["id"], kind.name, backlog.held_at) for row in rows]:
             self._pacing.record_sent(envelopes)
             crash_point("dispatch.taken")

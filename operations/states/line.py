@@ -21,6 +21,7 @@ from operations.kinds import Kind
 from operations.states import claims, next_up, rates
 from operations.states.claimed_row import ClaimedRow
 from operations.states.claims import ClaimRequest
+from operations.states.horizon import Horizon
 
 #: Seconds for which a look is used, and so for which a new operation can be overtaken.
 FRESH = 0.05
@@ -100,6 +101,7 @@ class Line:
         self.has_news = False
         self._rows: deque[Row] = deque()
         self._last_look, self._demand = LastLook(), Demand()
+        self._horizon = Horizon(margin=0.1)
         self._last_claimed: Row | None = None
         #: The first guards the rows. The second lets only one thread look at a time.
         self._lock, self._looking = threading.Lock(), threading.Lock()
@@ -118,6 +120,7 @@ class Line:
 
     def add(self, row: Row) -> None:
         """Note a new operation. It is next if the last look has left nothing else."""
+        self._horizon.include(row["due_at"])
         with self._lock:
             # A look does not see throttled operations, which have waited for the same room.
             if self._last_look.is_complete and not self._rows and not self.kind.rate_key:
@@ -221,11 +224,12 @@ class Line:
     def _find_due(self, size: int) -> list[Row]:
         last = self._last_look
         if last.is_too_costly_to_repeat and last.is_complete and self._last_claimed:
-            return next_up.look_behind(self.kind, self._last_claimed, size)
-        return self._note_look(next_up.look(self.kind, size, is_deep=not last.is_complete))
+            return next_up.look_behind(self.kind, self._last_claimed, size, self._horizon)
+        look = next_up.look(self.kind, size, is_deep=not last.is_complete, horizon=self._horizon)
+        return self._note_look(look)
 
     def _find_startable(self, size: int) -> list[Row]:
-        if not (rows := self._note_look(next_up.choose(self.kind, size))):
+        if not (rows := self._note_look(next_up.choose(self.kind, size, horizon=self._horizon))):
             self._last_look.expire()  # a limit may hide a backlog, which must start first
         return rows
 

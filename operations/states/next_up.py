@@ -28,6 +28,7 @@ from operations.states import bookmarks, rates
 from operations.states import claim_parts as part
 from operations.states.admission import ADMITTED
 from operations.states.bookmarks import FIRST_SEQ
+from operations.states.horizon import FUTILE_VISITS, IS_WITHIN, Horizon
 from operations.states.messages import Envelope
 from operations.states.rates import HELD
 from operations.states.shared_sql import (
@@ -204,7 +205,8 @@ def sweep(after: Row | None = None) -> Row | None:
 
 
 LANE = "COALESCE(owner_id::text, '') || ':' || scope"
-_IS_WANTED = """(%(besides)s::text[] IS NULL OR resource <> ALL(%(besides)s::text[]))
+_IS_WANTED = f"""{IS_WITHIN}
+    AND (%(besides)s::text[] IS NULL OR resource <> ALL(%(besides)s::text[]))
     AND (%(deployments)s::text[] IS NULL OR deployment IS NULL
         OR deployment = ANY(%(deployments)s::text[]))
     AND (%(paused_queues)s::text[] IS NULL OR queue IS NULL
@@ -214,9 +216,10 @@ _PAGES_READ = "pg_stat_get_xact_blocks_fetched('operations_unsent'::regclass)"
 
 #: The first operations in the order of their index. There is always a row, for ``pages``.
 _FIRST = f"""
-SELECT first.*, {_PAGES_READ} - before AS pages
-FROM {_PAGES_READ} AS before LEFT JOIN (
-    SELECT id, resource, seq, priority * -1 AS rank, {LANE} AS lane,
+SELECT first.*, {_PAGES_READ} - before.pages AS pages,
+    {FUTILE_VISITS} - before.visits AS futile_visits, statement_timestamp() AS seen_at
+FROM (SELECT {_PAGES_READ} AS pages, {FUTILE_VISITS} AS visits) AS before LEFT JOIN (
+    SELECT id, resource, seq, due_at, priority * -1 AS rank, {LANE} AS lane,
         {LANE} <= %(served)s::text AS has_had_turn
     FROM operations_operation
     WHERE kind = %(kind)s AND NOT parked AND {IS_DUE} AND {_IS_WANTED}
@@ -273,6 +276,7 @@ def look(
     besides: Collection[str] = (),
     *,
     is_deep: bool = False,
+    horizon: Horizon | None = None,
     deployments: Collection[str] | None = None,
     paused_queues: Collection[str] = (),
 ) -> Look:
@@ -280,6 +284,7 @@ def look(
 
     :param besides: resources to leave out
     :param is_deep: far more are likely to be due, so the highest priority alone may be enough
+    :param horizon: leave out what is behind it, and keep it up to date
     :param deployments: leave out the calls of any other deployment
     :param paused_queues: leave out the calls for these queues
     """
@@ -287,14 +292,31 @@ def look(
     parameters["besides"] = array(besides) if besides else None
     parameters["deployments"] = None if deployments is None else array(deployments)
     parameters["paused_queues"] = array(paused_queues) if paused_queues else None
+    parameters["horizon"] = horizon and horizon.for_a_search()
     wanted = 1 if is_deep else size
     first = fetch_all(_FIRST, {**parameters, "size": wanted}, prepared=True)
     rows = [row for row in first if row["id"]]
-    if is_cut_off := len(rows) == wanted:  # so the last priority may have further lanes
+    is_cut_off = len(rows) == wanted
+    if horizon and not besides:
+        oldest = min(row["due_at"] or row["seen_at"] for row in first)
+        if is_cut_off:
+            horizon.include(oldest)
+        else:
+            horizon.move_to(oldest)
+        if parameters["horizon"] is None:
+            horizon.note_full_search(first[-1]["futile_visits"])
+    if is_cut_off:  # so the last priority may have further lanes
         shares = fetch_all(_IN_TURN, {**parameters, "rank": rows[-1]["rank"]}, prepared=True)
         rows = list({row["seq"]: row for row in (*shares, *rows)}.values())
         if is_deep and len(rows) < size:
-            return look(kind, size, besides, deployments=deployments, paused_queues=paused_queues)
+            return look(
+                kind,
+                size,
+                besides,
+                horizon=horizon,
+                deployments=deployments,
+                paused_queues=paused_queues,
+            )
     turns = Counter[tuple[int, str]]()
     for row in rows:
         row["turn"] = turns[row["rank"], row["lane"]]
@@ -307,20 +329,23 @@ _BEHIND = f"""
 SELECT id, resource, seq, priority * -1 AS rank, {LANE} AS lane FROM operations_operation
 WHERE kind = %(kind)s AND NOT parked AND {IS_DUE}
   AND priority * -1 = %(rank)s::int AND {LANE} = %(lane)s AND seq > %(seq)s::bigint
+  AND {IS_WITHIN}
 ORDER BY seq LIMIT (SELECT %(size)s::int)
 """
 
 
-def look_behind(kind: Kind, last: Row, size: int) -> list[Row]:
+def look_behind(kind: Kind, last: Row, size: int, horizon: Horizon) -> list[Row]:
     """The operations that follow one in its lane. This passes no entry of an earlier operation."""
     place = {name: last[name] for name in ("rank", "lane", "seq")}
-    return fetch_all(_BEHIND, {**place, "kind": kind.name, "size": size}, prepared=True)
+    parameters = {**place, "kind": kind.name, "size": size, "horizon": horizon.for_a_search()}
+    return fetch_all(_BEHIND, parameters, prepared=True)
 
 
 def choose(
     kind: Kind,
     size: int,
     *,
+    horizon: Horizon | None = None,
     deployments: Collection[str] | None = None,
     paused_queues: Collection[str] = (),
 ) -> Look:
@@ -335,7 +360,9 @@ def choose(
     ready: dict[uuid.UUID, Row] = {}
     seen: set[str] = set()
     while True:
-        found = look(kind, page, seen, deployments=deployments, paused_queues=paused_queues)
+        found = look(
+            kind, page, seen, horizon=horizon, deployments=deployments, paused_queues=paused_queues
+        )
         admitted = {row["id"]: row for row in _admitted(found.rows, kind)}
         throttled, left = rates.throttle(kind, admitted)
         ready |= {id: row for id, row in admitted.items() if id not in throttled}

@@ -19,7 +19,7 @@ def find(id: uuid.UUID, *, owner: int) -> dict[str, Any] | None:
 
 
 NAMED = f"""
-SELECT id, resource, seq, priority * -1 AS rank, {LANE} AS lane,
+SELECT id, resource, seq, due_at, priority * -1 AS rank, {LANE} AS lane,
     state = 'pending' AND sent_at IS NOT NULL AS is_marked,
     state = 'pending' AND NOT parked AND due_at <= statement_timestamp() AS is_due
 FROM operations_operation WHERE id = %(id)s AND kind IS NOT DISTINCT FROM %(kind)s

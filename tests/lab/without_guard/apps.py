@@ -82,9 +82,11 @@ def _resource() -> None:
 def _resend() -> None:
     """Believe that every single message arrives."""
     from operations.states import outbox
+    from operations.states.fronts import Fronts
 
     _replace(outbox, "unmark_overdue", lambda *_: 0)
     _replace(outbox, "due", dict)
+    _replace(Fronts, "due", lambda *_: {})
 
 
 def _fill() -> None:
