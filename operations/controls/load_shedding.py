@@ -18,6 +18,7 @@ import time
 from operations.database import execute, fetch_all
 from operations.kinds import Kind, registry
 from operations.observability import logs
+from operations.states.horizon import FUTILE_VISITS
 from operations.states.shared_sql import BACKLOG, BLOCKED_BY_DEAD
 from sekali.celery_kinds import CELERY_PREFIX
 from sekali.conf import conf
@@ -46,11 +47,12 @@ WHERE kind = ANY(%(kinds)s::text[]) AND shed_until IS NOT NULL
 
 #: Does any kind refuse operations, or might it have to? This is far cheaper than ``_UPDATE``.
 _MAY_CHANGE = f"""
-SELECT count(*) AS depth,
+WITH before AS MATERIALIZED (SELECT {FUTILE_VISITS} AS visits)
+SELECT count(*) AS depth, {FUTILE_VISITS} - (SELECT visits FROM before) AS futile_visits,
     count(*) > %(depth)s OR extract(epoch FROM statement_timestamp() - min(ready_at)) > %(age)s
     OR EXISTS (SELECT FROM operations_kindcontrol WHERE shed_until IS NOT NULL OR NOT accepting)
     AS may_change
-FROM {BACKLOG} AS o
+FROM {BACKLOG} AS o WHERE (SELECT visits FROM before) IS NOT NULL
 """
 
 _UPDATE = f"""
@@ -95,7 +97,7 @@ class LoadShedding:
         self._next_update = 0.0
         self._interval = INTERVAL
         self._shedding: set[str] = set()
-        #: At the last count: the backlog, the time, and the writes to the table until then.
+        #: At the last count: the rows read, the time, and the writes to the table until then.
         self._depth, self._counted_at, self._writes = 0, 0.0, 0
 
     def update(self) -> None:
@@ -130,7 +132,8 @@ class LoadShedding:
         }
         (found,) = fetch_all(_MAY_CHANGE, parameters, indexed=True)
         rows = fetch_all(_UPDATE, parameters, indexed=True) if found["may_change"] else []
-        self._depth = found["depth"]
+        # Beside a long transaction, counting also reads the rows that have left the backlog.
+        self._depth = max(found["depth"], found["futile_visits"] - ROWS_PER_SECOND)
         shedding = {row["kind"] for row in rows if row["sheds"]}
         for kind in sorted(shedding - self._shedding):
             log.warning("load_shedding_started", extra={"kind": kind})
