@@ -26,6 +26,7 @@ from operations.observability.redaction import redact, redact_value
 from operations.observability.stored_text import TEXT_LIMIT
 from operations.observability.visible_text import visible
 from sekali.reporting import GuardedLogger, completers
+from sekali.task_ids import task_id_of
 
 _context: ContextVar[dict[str, object]] = ContextVar("sekali_log_context", default={})  # noqa: B039
 
@@ -47,8 +48,8 @@ def context(**ids: object) -> Iterator[None]:
 
 
 def operation_context(id: UUID, **ids: object) -> AbstractContextManager[None]:
-    """:func:`context` with the ids of an operation. Its id is also that of its Celery task."""
-    return context(operation_id=str(id), job_id=str(id), **ids)
+    """:func:`context` with the ids of an operation and of its Celery task."""
+    return context(operation_id=str(id), job_id=task_id_of(id), **ids)
 
 
 def current(name: str) -> str:
