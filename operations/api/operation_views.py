@@ -215,7 +215,7 @@ def _read_id(request: Request, id: str) -> uuid.UUID:
     if not _UUID.fullmatch(id):
         raise _not_found(id)
     found = task_ids.resolved(uuid.UUID(id))
-    add_log_fields(request, operation_id=str(found), job_id=str(found))
+    add_log_fields(request, operation_id=str(found), job_id=task_ids.task_id_of(found))
     return found
 
 

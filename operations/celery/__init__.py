@@ -1,32 +1,22 @@
 """Runs a project's Celery tasks as operations. It can be imported before Django is set up.
 
-With :func:`make_durable` the project's own workers run them, and their kinds are *relayed*. With
-:class:`DurableTask` alone, ``sekali_worker`` does. Both ways share storing and running.
+This is the life of one call under :func:`make_durable`. Each package is named for where it runs.
 
-==================  ==================================================================
-``application``     ``make_durable()``
-``task``            the base class
-``selection``       which tasks are durable, and whose workers run them
-``discovery``       finds the project's tasks
-``declaration``     the kinds of a task
-``left_out``        the calls that stay with Celery
-``sending``         takes the finished message from Celery
-``routes``          which queue it goes to
-``message``         the message and its payload; ``codec`` has the values
-``storing``         stores it as an operation, or as a retry
-``publishing``      publishes it to the project's broker
-``dispatching``     publishes what has waited, and what was lost
-``consuming``       the main process of the project's worker
-``claiming``        its claims; ``own_connection`` has their connections
-``tracing``         one attempt, through Celery's own tracer
-``running``         what that attempt has seen, and how it ends
-``endings``         tells Celery of the endings that no tracer saw
-``results``         an operation as an ``AsyncResult``
-``revoking``        ``app.control.revoke()`` for operations
-``hiding``          what a viewer sees of the arguments
-``differences``     what ``manage.py sekali_tasks`` says about a task
-``blocking``        queries on behalf of async code
-==================  ==================================================================
+1. In the ``caller``, ``delay()`` goes through all of Celery's own code. Where Celery would publish
+   the message, it is stored as a row, in the caller's transaction. After the commit it goes to the
+   project's queue, with a *ticket* that names the row.
+2. The ``main`` process of the project's worker receives it. It drops a duplicate, and lets Celery
+   pass any other message to the pool. It renews the claim for as long as the task runs.
+3. The ``child`` claims the row, runs Celery's tracer, and stores how the task has ended. If the
+   child dies or the database is away, the main process stores the ending instead.
+4. The ``dispatcher`` publishes what the caller could not: a delayed call, a retry, a replay, or a
+   call whose message or worker was lost. It also tells Celery of endings that no worker has seen.
+
+All four share ``calls``, which is what a message and its payload are, and ``tasks``, which is how a
+task becomes a kind. ``canvas`` adds chains, groups and chords, and ``beat`` records beat's entries.
+
+The kinds of such tasks are called *relayed*. With :class:`DurableTask` alone, calls are stored in
+the same way, and ``sekali_worker`` runs them.
 """
 
 from operations.celery import checks

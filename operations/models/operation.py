@@ -19,6 +19,15 @@ NOT_DONE = HAS_ENDED & Q(state__in=("failed", "dead", "cancelled"))
 LANE = Func(
     template="COALESCE(owner_id::text, '') || ':' || scope", output_field=models.TextField()
 )
+# Which columns each state has.
+_FITS_OPEN = Q(
+    due_at__isnull=False, finished_at__isnull=True, result__isnull=True, error__isnull=True
+) & (Q(state="pending") | (Q(state="running", epoch__isnull=False) & ~Q(claimed_by="")))
+_FITS_ENDED = Q(due_at__isnull=True, finished_at__isnull=False) & (
+    Q(state="done", error__isnull=True)
+    | Q(state="cancelled", result__isnull=True)
+    | ((Q(state="failed") | Q(state="dead")) & Q(result__isnull=True, error__isnull=False))
+)
 
 
 class Operation(PinnedModel):
@@ -106,20 +115,10 @@ class Operation(PinnedModel):
             ("rerun_operation", "Can run ended operations again"),
         ]
         constraints: ClassVar = [
-            # Which columns each state has. PostgreSQL reads the expression of a constraint anew in
-            # each statement that writes a row. A call of a function is the shortest one.
+            # One constraint, since PostgreSQL reads each anew in every statement that writes a row.
+            # With a function, each new connection would have to load PL/pgSQL.
             models.CheckConstraint(
-                condition=Func(
-                    F("state"),
-                    F("due_at"),
-                    F("finished_at"),
-                    F("epoch"),
-                    F("claimed_by"),
-                    F("result"),
-                    F("error"),
-                    function="operations_fits_state",
-                    output_field=models.BooleanField(),
-                ),
+                condition=_FITS_OPEN | _FITS_ENDED,
                 name="operations_columns_fit_state",
             ),
             models.UniqueConstraint(

@@ -64,7 +64,7 @@ def test_a_test_database_without_migrations_equals_a_migrated_one(host, postgres
     host.append("schema.py", SCHEMA)
     migrate = commands("makemigrations people parcels -v0", "migrate -v0")
     migrated = host.shell(migrate + "from schema import schema; print(schema(), end='')")
-    assert "operations_fits_state" in migrated
+    assert "operations_follow_failure" in migrated
     host.append(
         "parcels/tests.py",
         f"""

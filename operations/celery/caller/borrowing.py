@@ -6,17 +6,16 @@ changes. Celery uses no database, so its callers may have left their connection 
 
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
 from django.db import DEFAULT_DB_ALIAS, connections
 from psycopg.pq import TransactionStatus
-from psycopg_pool import PoolTimeout
 
 from locks.cache.breaker import Breaker
 from operations.celery.caller import left_out
-from operations.celery.tasks import running
+from operations.celery.tasks import own_connection, running
 from operations.database import DatabaseUnavailable, deadline, forks, is_alive, persistently
 from sekali.conf import conf
 
@@ -43,10 +42,7 @@ def connection_for(app: Any, *, needs_row: bool = False) -> Iterator[None]:
     """
     with ExitStack() as stack:
         stack.enter_context(_bounded(app, needs_row=needs_row))
-        # Celery closes the project's connection after each task. A new one would cost more than
-        # the rest of the call.
-        if commits_at_once():
-            stack.enter_context(running.own_connection())
+        stack.enter_context(_workers_own())
         if not _takes_calls(_default()):
             stack.enter_context(forks.separate_connection())
             if not _takes_calls(_default()):
@@ -83,7 +79,7 @@ def afterwards(statement: Callable[[], T]) -> T:
 
     :raises DatabaseUnavailable: it may not have run
     """
-    with deadline.within(PATIENCE), running.own_connection():
+    with deadline.within(PATIENCE), _workers_own():
         if commits_at_once() and not _is_unusable(_default()):
             return persistently(statement)
         with forks.separate_connection():
@@ -119,6 +115,15 @@ def place() -> object:
     return threading.get_ident(), db.in_atomic_block, *db.savepoint_ids
 
 
+def _workers_own() -> AbstractContextManager[object]:
+    """Celery closes the project's connection after each task, and a new one is expensive.
+
+    But where connections are scarce, a task that has one must not need a second.
+    """
+    has_its_share = own_connection.server.is_nearly_full and _default().connection is not None
+    return running.own_connection() if commits_at_once() and not has_its_share else nullcontext()
+
+
 def _default() -> Any:
     return connections[DEFAULT_DB_ALIAS]
 
@@ -133,7 +138,7 @@ def _takes_calls(db: Any) -> bool:
             return True
         return persistently(lambda: _may_insert(db))
     except DatabaseUnavailable as error:
-        if isinstance(getattr(error.__cause__, "__cause__", None), PoolTimeout):
+        if db.settings_dict["OPTIONS"].get("pool") and not deadline.has_expired(error):
             return False  # other threads may hold all of the project's connections
         raise
 

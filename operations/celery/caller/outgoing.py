@@ -9,6 +9,7 @@ from itertools import groupby
 from typing import Any
 
 from celery.backends.rpc import RPCBackend
+from celery.exceptions import SoftTimeLimitExceeded
 from django.db import connection, transaction
 from kombu.exceptions import KombuError
 
@@ -98,6 +99,8 @@ def _publish_or_owe(app: Any, waiting: deque[Call], given: Any, has_caller: bool
                 with app.producer_or_acquire(given) as producer:
                     _publish_all(app, producer, waiting)
                 breaker.succeeded()
+            except SoftTimeLimitExceeded:  # that of the calling task, and no fault of the broker
+                raise
             except Exception as error:  # each transport has its own
                 call = waiting[0]
                 queue = call.message.queue

@@ -523,7 +523,11 @@ def test_a_cancelled_call_runs_again_under_a_new_task_id(echo):
 def test_a_failed_call_runs_again_with_its_retries_and_without_its_key(task):
     stock = []
 
-    @task(bind=True, throws=(IndexError,), sekali={"resource": "shelf:{shelf}"})
+    @task(
+        bind=True,
+        throws=(IndexError,),
+        sekali={"resource": "shelf:{shelf}", "keep_arguments": True},
+    )
     def take(self, shelf):
         if not self.request.retries:
             raise self.retry(countdown=0)

@@ -10,12 +10,14 @@ import pytest
 from amqp.exceptions import PreconditionFailed
 from celery import group, signals
 from celery.contrib.django.task import DjangoTask
+from celery.exceptions import SoftTimeLimitExceeded
 from django.db import DataError, connection, connections, transaction
 from django.db.models.functions import Now
 from django.test.utils import CaptureQueriesContext
 from kombu import Producer, Queue
 from kombu.common import Broadcast
 from kombu.exceptions import OperationalError
+from rest_framework.test import APIClient
 
 from locks.leases import side_thread
 from operations import DatabaseUnavailable, Handle, NotAccepting, operation, testing
@@ -289,6 +291,12 @@ def test_a_permanent_refusal_raises_in_the_caller(either):
     assert not IdempotencyRecord.objects.exists()
 
 
+def test_a_soft_time_limit_while_publishing_reaches_the_caller(either):
+    limit = mock.patch.object(Producer, "publish", side_effect=SoftTimeLimitExceeded)
+    with limit, pytest.raises(SoftTimeLimitExceeded):
+        either.delay(1)
+
+
 def test_a_refusal_after_the_commit_is_left_to_the_dispatcher(app, echo):
     with refusing("huge"), transaction.atomic():
         echo.delay("huge")
@@ -411,3 +419,10 @@ def test_a_call_does_not_need_a_place_in_the_projects_pool(either):
         with own.pool.connection():
             either.delay(1)
     assert_delivered(either, [1])
+
+
+def test_an_owner_follows_and_cancels_a_call_by_its_task_id(echo, admin_user):
+    result, client = echo.apply_async([1], owner=admin_user), APIClient()
+    client.force_authenticate(admin_user)
+    assert client.get(f"/api/v1/operations/{result.id}").json()["state"] == "pending"
+    assert client.post(f"/api/v1/operations/{result.id}/cancel").json()["state"] == "cancelled"
