@@ -9,6 +9,8 @@ import time
 from contextlib import AbstractContextManager, ExitStack
 from typing import Any
 
+from django.db import connection
+
 from operations.attempts.claim import Claim
 from operations.attempts.endings import AnyEnding, DeliveryOutcome, ending_of
 from operations.attempts.executor import Executor
@@ -18,12 +20,25 @@ from operations.celery.child import handing_over, session
 from operations.celery.child.handing_over import Unstored
 from operations.celery.dispatcher import dispatching
 from operations.celery.tasks import declaration, own_connection, running
+from operations.database import deadline
 from operations.errors import Cancelled, ClaimLost
 from operations.kinds import Kind
 from operations.states.ending_types import Defer, Done, Retry
 
 #: A healthy database gets so many seconds, however close the time limit is.
 SHORTEST_WAIT = 0.1
+
+
+class _Heartbeat(Heartbeat):
+    """Keeps no connection where those are scarce. The main process renews the claim too."""
+
+    def tend(self) -> None:
+        # The settlement waits for a report of progress that is being stored.
+        with deadline.within(own_connection.BRIEF):
+            super().tend()
+        if own_connection.server.is_nearly_full:
+            self.renewed = time.monotonic()
+            connection.close()
 
 
 class ProjectExecutor(Executor):
@@ -56,11 +71,7 @@ class ProjectExecutor(Executor):
         return super().admit(claim)
 
     def heartbeat(self, claim: Claim) -> AbstractContextManager[None]:
-        """The main process renews the claim too, so that is not worth a scarce connection."""
-        heartbeat = Heartbeat(claim)
-        if own_connection.server.is_nearly_full:
-            heartbeat.renewed = math.inf
-        return heartbeat
+        return _Heartbeat(claim)
 
     def run(self, claim: Claim) -> AnyEnding:
         self._deadline.close()

@@ -20,7 +20,7 @@ from operations.kinds import registry
 from operations.observability import logs
 from operations.observability.signature import signature
 from operations.states.claimed_row import ClaimedRow
-from operations.states.ending_types import Dead, Done, Failure, Refusal
+from operations.states.ending_types import Dead, Done, Failure, Refusal, Retry
 
 log = logs.get_logger(__name__)
 
@@ -64,6 +64,8 @@ class Parcel:
 def settle(claim: Claim, ending: AnyEnding) -> AnyEnding:
     if isinstance(ending, Done | Refusal) and ending.payload:
         running.erase_retries(claim)
+    elif isinstance(ending, Retry):
+        running.move_to_queue_of_retry(claim)
     return Executor("", claim.session, claim.row.claimed_by).settle(claim, ending)
 
 

@@ -5,8 +5,7 @@ thread keeps trying it, and the claims in question are renewed meanwhile.
 """
 
 from collections import deque
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from typing import NamedTuple, TypeVar
 
 from operations.attempts.release import complete_rescue, publish_woken
@@ -19,6 +18,7 @@ from operations.states import rescue
 
 log = logs.get_logger(__name__)
 T = TypeVar("T")
+U = TypeVar("U")
 
 #: How many unclaimed calls one statement gives back.
 BATCH = 1000
@@ -41,6 +41,7 @@ WHERE id = ANY(%(ids)s::uuid[]) AND (claimed_by = ANY(%(holders)s::text[])) IS T
 
 
 class Debt(NamedTuple):
+    task: str
     ticket: Ticket
     store: Callable[[], object]
 
@@ -51,36 +52,49 @@ owed: deque[Debt] = deque()
 unclaimed: deque[Ticket] = deque()
 
 
-@contextmanager
-def if_possible(task: str) -> Iterator[None]:
-    """An error ends the block, and not the worker."""
+def if_possible(task: str, statements: Callable[[], T], otherwise: U) -> T | U:
+    """Return what the statements return. Their error must not end the worker."""
     try:
         with Loan(), briefly():
-            yield
+            return statements()
     except Exception as error:  # noqa: BLE001
         log.warning("database_unavailable", extra={"task": task, "reason": str(error)})
+        return otherwise
 
 
 def now_or_later(task: str, ticket: Ticket, store: Callable[[], T]) -> T | None:
     """Return None if it is left for later. ``store`` must be safe to repeat."""
-    with if_possible(task):
-        return store()
-    owed.append(Debt(ticket, store))
-    return None
+    if any(debt.ticket == ticket for debt in owed.copy()):
+        return None  # the first ending counts: a terminated child is then also reported as lost
+    result = if_possible(task, store, otherwise=Debt(task, ticket, store))
+    if isinstance(result, Debt):
+        owed.append(result)
+        return None
+    return result
 
 
 def catch_up() -> None:
     """Store what is owed, until the database fails. Only one thread may call this."""
     while owed:
+        debt = owed[0]
         try:
             with deadline.within(deadline.USUAL):
-                owed[0].store()
+                debt.store()
         except Exception as error:
             if is_outage(error):
                 owed.rotate(-1)  # its row alone may be locked
                 raise
-            log.exception("ending_not_stored", extra={"operation_id": str(owed[0].ticket.id)})
+            report_lost(debt, str(error), exc_info=True)
         owed.popleft()
+
+
+def report_lost(debt: Debt, reason: str, *, exc_info: bool = False) -> None:
+    about = {"task": debt.task, "operation_id": str(debt.ticket.id), "reason": reason}
+    log.error("ending_not_stored", extra=about, exc_info=exc_info)
+
+
+def give_back_unclaimed() -> None:
+    """Have them sent again. Only one thread may call this."""
     while tickets := [unclaimed[place] for place in range(min(BATCH, len(unclaimed)))]:
         _give_back(tickets)
         for _ in tickets:

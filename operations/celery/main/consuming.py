@@ -7,10 +7,8 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from celery import bootsteps
-from celery.exceptions import (
-    InvalidTaskError,
-)
+from celery import bootsteps, signals
+from celery.exceptions import InvalidTaskError
 from celery.utils.imports import symbol_by_name
 from celery.utils.log import get_logger
 from celery.worker import state
@@ -26,10 +24,7 @@ from operations.celery.main import bookkeeping, requests
 from operations.celery.tasks import selection
 from operations.database import execute, fetch_one, persistently
 from operations.observability import logs
-from operations.states import (
-    dead_letters,
-    unknown_kinds,
-)
+from operations.states import dead_letters, unknown_kinds
 from sekali.conf import conf
 
 log = logs.get_logger(__name__)
@@ -80,7 +75,7 @@ class Claims(bootsteps.Step):
             claiming.wrap_tracers(parent.app)
 
         parent.update_strategies = update_strategies
-        parent.on_unknown_task = partial(_on_unknown_task, parent.on_unknown_task)
+        parent.on_unknown_task = partial(_on_unknown_task, parent, parent.on_unknown_task)
 
 
 def _without_duplicates(strategy: Callable[..., Any], consumer: Any) -> Callable[..., Any]:
@@ -104,9 +99,8 @@ def _without_duplicates(strategy: Callable[..., Any], consumer: Any) -> Callable
 def _judge(message: Any, ticket: Ticket) -> _Verdict:
     receipts.note(ticket)
     if rejections := _rejections(message.headers):
-        with bookkeeping.if_possible(message.headers.get("task")):
-            return _reopen(ticket, message.headers, rejections)
-        return _Verdict.LATER
+        reopen = partial(_reopen, ticket, message.headers, rejections)
+        return bookkeeping.if_possible(message.headers.get("task"), reopen, _Verdict.LATER)
     if _is_duplicate(message, ticket):
         return _Verdict.DROP
     if ticket.is_replay:  # the worker remembers an id that has expired
@@ -120,10 +114,12 @@ def _judge_unstored(headers: Any) -> _Verdict:
         return _Verdict.DROP
     if (id := publishing.unconfirmed_id(headers)) is None:
         return _Verdict.RUN
-    with bookkeeping.if_possible(headers.get("task")):
-        # If the call was stored after all, the dispatcher sends it.
-        return _Verdict.DROP if requests.read_call(id) else _Verdict.RUN
-    return _Verdict.LATER
+    # If the call was stored after all, the dispatcher sends it.
+    return bookkeeping.if_possible(
+        headers.get("task"),
+        lambda: _Verdict.DROP if requests.read_call(id) else _Verdict.RUN,
+        otherwise=_Verdict.LATER,
+    )
 
 
 def _rejections(headers: Any) -> int:
@@ -149,22 +145,31 @@ def _reopen(ticket: Ticket, headers: Any, rejections: int) -> _Verdict:
     return _Verdict.RUN
 
 
-def _on_unknown_task(as_celery: Callable[..., Any], body: Any, message: Any, error: Any) -> Any:
+def _on_unknown_task(
+    consumer: Any, as_celery: Callable[..., Any], body: Any, message: Any, error: Any
+) -> Any:
     """A stored call waits for a worker that knows its task, so it has not failed."""
     if (ticket := Ticket.read(message.headers)) is None:
         return as_celery(body, message, error)
-    task, is_stored = message.headers.get("task"), True
+    task = message.headers.get("task")
     receipts.note(ticket)
-    with bookkeeping.if_possible(task):
-        if is_stored := requests.read_call(ticket.id) is not None:
-            unknown_kinds.defer(ticket.id, requests.kind_of_message(ticket, message.headers))
-    if not is_stored:
+    if not bookkeeping.if_possible(task, partial(_defer, ticket, message.headers), otherwise=True):
         return as_celery(body, message, error)
     reason = "This worker does not have the task. The call waits for one that does."
     log.warning(
         "task_unknown", extra={"task": task, "operation_id": str(ticket.id), "reason": reason}
     )
+    id = message.headers.get("id")
+    signals.task_unknown.send(sender=consumer, message=message, exc=error, name=task, id=id)
     return message.ack_log_error(get_logger(__name__), (Exception,))
+
+
+def _defer(ticket: Ticket, headers: Any) -> bool:
+    """Return False if the call has no operation."""
+    if requests.read_call(ticket.id) is None:
+        return False
+    unknown_kinds.defer(ticket.id, requests.kind_of_message(ticket, headers))
+    return True
 
 
 def _receive_later(consumer: Any, message: Any) -> None:
@@ -188,10 +193,9 @@ def _is_duplicate(message: Any, ticket: Ticket) -> bool:
         return True
     if not (ticket.is_resent or (message.delivery_info or {}).get("redelivered")):
         return False
-    with bookkeeping.if_possible(message.headers.get("task")):
-        row = requests.read_call(ticket.id, ticket.epoch)
-        return row is not None and not row["is_awaited"]
-    return False  # the claim decides
+    read = partial(requests.read_call, ticket.id, ticket.epoch)
+    row = bookkeeping.if_possible(message.headers.get("task"), read, otherwise=None)
+    return row is not None and not row["is_awaited"]  # without a row, the claim decides
 
 
 def _is_alive(request: Any) -> bool:

@@ -8,19 +8,14 @@ import os
 import secrets
 import uuid
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
 from celery import Task
 from celery.app.task import Context
-from celery.exceptions import (
-    Reject,
-    Terminated,
-    TimeLimitExceeded,
-    WorkerLostError,
-)
+from celery.exceptions import Reject, Terminated, TimeLimitExceeded, WorkerLostError
 from celery.states import FAILURE, REJECTED
 from celery.worker import state
 from django.db import transaction
@@ -31,22 +26,16 @@ from operations.attempts.endings import Decided
 from operations.attempts.release import complete_rescue, lease_owner, logging_outage, publish_woken
 from operations.celery.calls.message import OWN
 from operations.celery.calls.publishing import Ticket
-from operations.celery.child.handing_over import Parcel
+from operations.celery.child.handing_over import Parcel, Unstored
 from operations.celery.child.session import ProjectSession
 from operations.celery.dispatcher import endings
 from operations.celery.main import bookkeeping
 from operations.celery.tasks import declaration, running
 from operations.choices import Category
 from operations.database import Row, execute, fetch_one, persistently
-from operations.errors import ClaimLost
 from operations.middleware import chain
 from operations.observability import logs
-from operations.states import (
-    cancellation,
-    claims,
-    operation_errors,
-    rescue,
-)
+from operations.states import cancellation, claims, operation_errors, rescue
 from operations.states.ending_types import Dead
 from operations.states.next_up import wake_on_commit
 
@@ -122,7 +111,8 @@ class StoredRequest:
     def _take_over(self, parcel: Parcel) -> Any:
         assert self.ticket is not None
         if parcel.unstored:
-            bookkeeping.owed.append(bookkeeping.Debt(self.ticket, parcel.unstored.store))
+            debt = bookkeeping.Debt(self.task.name, self.ticket, parcel.unstored.store)
+            bookkeeping.owed.append(debt)
         else:
             bookkeeping.unclaimed.append(self.ticket)
         if isinstance(parcel.outcome, tuple):
@@ -136,9 +126,9 @@ class StoredRequest:
     def _callers_context(self) -> AbstractContextManager[None]:
         """For the ``link_error`` that Celery sends from here, where no middleware runs."""
         if self.ticket and chain.installed():
-            with bookkeeping.if_possible(self.task.name):
-                if row := read_call(self.ticket.id):
-                    return chain.inheriting(row["captured"], row["scope"])
+            read = partial(read_call, self.ticket.id)
+            if row := bookkeeping.if_possible(self.task.name, read, otherwise=None):
+                return chain.inheriting(row["captured"], row["scope"])
         return nullcontext()
 
     def _report_retry(self, error: BaseException) -> Any:
@@ -188,8 +178,9 @@ class StoredRequest:
         """Let Celery handle the error, and end the attempt as it has decided."""
         is_known = False
         if not self._has_ended:
-            with bookkeeping.if_possible(self.task.name):
-                self._claim, is_known = self._find_claim(error), True
+            self._claim, is_known = bookkeeping.if_possible(
+                self.task.name, lambda: (self._find_claim(error), True), otherwise=(None, False)
+            )
         if is_known and self._claim is None:
             # The limit also runs while the child waits for its claim.
             is_repeated = isinstance(error, TimeLimitExceeded) and self._rescue()
@@ -216,9 +207,8 @@ class StoredRequest:
             return
         if self.is_requeued:
             run = replace(run, state=REJECTED, error=Reject(run.error, requeue=True))
-        with suppress(ClaimLost):
-            _settle(run)
-            _free(run.claim.resource, run.claim.id, run.claim.row.claimed_by)
+        _settle(run)
+        _free(run.claim.resource, run.claim.id, run.claim.row.claimed_by)
 
     def _find_claim(self, error: BaseException) -> Claim | None:
         ticket = self.ticket
@@ -264,7 +254,7 @@ def _settle(run: running.Run) -> None:
         causes = {TimeLimitExceeded: Category.TIMEOUT, WorkerLostError: Category.WORKER_LOST}
         if isinstance(ending, Dead) and (category := causes.get(type(run.error))):
             ending = Dead(replace(ending.failure, category=category))
-        publish_woken(run.claim.settle(ending))  # type: ignore[arg-type]
+        Unstored(run.claim.row, ending, run.claim.details).store()
 
 
 def _free(resource: str, id: uuid.UUID, claimed_by: str) -> None:
@@ -284,18 +274,19 @@ def end_unreadable(consumer: Any, message: Any, ticket: Ticket, error: Exception
     if not endings.is_backend_up(task):
         return  # the dispatcher sends it again, so that the caller can learn of the error then
     ticket = _for_worker(ticket, message.headers, consumer.hostname)
-    with bookkeeping.if_possible(task.name), suppress(ClaimLost):
-        if claim := _claim_unread(task, ticket):
-            request = Context(message.headers | message.properties)
-            stores = running.stores_errors(task, request)
-            try:
-                task.backend.mark_as_failure(
-                    request.id, error, request=request, store_result=stores
-                )
-            except Exception:
-                log.exception("ending_not_announced", extra={"operation_id": str(ticket.id)})
-            # Last, because nobody would tell the backend if this process died after it.
-            _settle(running.Run(task, claim, message.headers, state=FAILURE, error=error))
+    claim = bookkeeping.if_possible(task.name, partial(_claim_unread, task, ticket), otherwise=None)
+    if claim is None:
+        return
+    request = Context(message.headers | message.properties)
+    stores = running.stores_errors(task, request)
+    try:
+        task.backend.mark_as_failure(request.id, error, request=request, store_result=stores)
+    except Exception:
+        about = {"task": task.name, "operation_id": str(ticket.id)}
+        log.exception("ending_not_announced", extra=about)
+    # Last, because nobody would tell the backend if this process died after it.
+    run = running.Run(task, claim, message.headers, state=FAILURE, error=error)
+    bookkeeping.now_or_later(task.name, ticket, partial(_settle, run))
 
 
 def _claim_unread(task: Any, ticket: Ticket) -> Claim | None:

@@ -79,7 +79,9 @@ class Upkeep(bootsteps.StartStopStep):
                     "or leave its tasks to Celery, here and in their callers: "
                     f"make_durable(app, exclude={selected!r})."
                 )
-            log.warning("tasks_not_durable", extra={"reason": why})
+            # The other reasons are usual in a project's tests.
+            report = log.warning if why == left_out.why_no_database() else log.info
+            report("tasks_not_durable", extra={"reason": why})
             return False
         declaration.declare_all(app.tasks)
         log.info("tasks_durable", extra={"count": len(selected), "of": len(tasks)})
@@ -116,16 +118,17 @@ class Upkeep(bootsteps.StartStopStep):
         self.terminate(self._worker)
         assert self._keeper is not None
         self._keeper.join(5)
+        for debt in bookkeeping.owed.copy():
+            bookkeeping.report_lost(debt, "The worker has stopped first. The task will run again.")
 
-    def _repeat(self, step: Callable[[], None]) -> None:
+    def _repeat(self, *steps: Callable[[], None]) -> None:
+        """A step that keeps failing, on a locked row for example, does not stop the others."""
         tick = min(0.25, conf.SEKALI_CLAIM_TTL / 6, conf.SEKALI_LOST_MESSAGE_AGE / 4)
         with traces.unrecorded():
             while not self._has_stopped:
                 time.sleep(tick)
-                try:
-                    step()
-                except Exception as error:  # noqa: BLE001  (the thread must go on)
-                    log.warning("database_unavailable", extra={"reason": str(error)})
+                if problems := [problem for step in steps if (problem := _try(step))]:
+                    log.warning("database_unavailable", extra={"reason": problems[0]})
                     time.sleep(3 * tick)
 
     def _renew(self) -> None:
@@ -142,24 +145,20 @@ class Upkeep(bootsteps.StartStopStep):
             claims["holders"] = [each.claimed_by for each in tickets]
             with deadline.within(max(conf.SEKALI_CLAIM_TTL / 6, own_connection.BRIEF)):
                 persistently(lambda: execute(_RENEW, claims))
+        else:
+            connection.close()
         self._renew_at = time.monotonic() + conf.SEKALI_CLAIM_TTL / 3
 
     def _keep(self) -> None:
-        self._repeat(self._keep_books)
+        self._repeat(bookkeeping.catch_up, bookkeeping.give_back_unclaimed, self._look_around)
         own_connection.close_idle()
 
-    def _keep_books(self) -> None:
-        with own_connection.Loan():
-            try:
-                bookkeeping.catch_up()
-                if time.monotonic() >= self._look_at:
-                    self._look_at = time.monotonic() + min(1, conf.SEKALI_LOST_MESSAGE_AGE / 4)
-                    self._hold_messages()
-                    self._store_revocations()
-                    receipts.write(self._worker.app)
-            except Exception:
-                connection.close()
-                raise
+    def _look_around(self) -> None:
+        if time.monotonic() >= self._look_at:
+            self._look_at = time.monotonic() + min(1, conf.SEKALI_LOST_MESSAGE_AGE / 4)
+            self._hold_messages()
+            self._store_revocations()
+            receipts.write(self._worker.app)
 
     def _hold_messages(self) -> None:
         buckets = list(self._worker.consumer.task_buckets.values())
@@ -179,6 +178,17 @@ class Upkeep(bootsteps.StartStopStep):
             revoking.cancel(id, spare_replays=True)
             self._revoked.add(id)
         self._revoked &= revoked
+
+
+def _try(step: Callable[[], None]) -> str:
+    """Return why it has failed; empty if it has not."""
+    with own_connection.Loan():
+        try:
+            step()
+        except Exception as error:  # noqa: BLE001  (the thread must go on)
+            connection.close()
+            return str(error) or type(error).__name__
+    return ""
 
 
 def _start_native_thread(target: Callable[[], None]) -> None:

@@ -57,6 +57,10 @@ WITH held AS (
 UPDATE operations_attempt SET details = details - 'celery'
 WHERE operation_id = (SELECT id FROM held) AND details -> 'celery' IS NOT NULL
 """  # noqa: S608
+_MOVE = f"""
+UPDATE operations_operation SET queue = %(queue)s
+WHERE {CLAIM_IS_HELD} AND queue IS DISTINCT FROM %(queue)s
+"""  # noqa: S608
 
 
 @dataclass
@@ -306,6 +310,15 @@ def erase_retries(claim: Claim) -> None:
     if claim.row.prior_epoch is not None:
         parameters = claim_parameters(claim.row) | {"call": json.dumps(stored_call(claim))}
         persistently(lambda: execute(_ERASE_RETRIES, parameters))
+
+
+def move_to_queue_of_retry(claim: Claim) -> None:
+    """The pages and the dispatcher read a waiting call's queue from its row."""
+    if call := next_call({}, claim.details.get("celery")):
+        request = call["celery"]
+        route = request.get("delivery_info", {}).get("routing_key", "")
+        queue = request.get(message.OWN, {}).get("queue", route)
+        persistently(lambda: execute(_MOVE, claim_parameters(claim.row) | {"queue": queue}))
 
 
 def as_data(task: Any, value: Any) -> Any:

@@ -13,10 +13,12 @@ from django.db import transaction
 from django.utils import translation
 
 from operations import states
-from operations.celery.dispatcher import dispatching
+from operations.celery.calls import publishing
+from operations.celery.dispatcher import publisher
 from operations.controls.audit import Author
 from operations.dead_letters.run_again import run_again
 from operations.models import DeadLetter, Operation
+from sekali.task_ids import task_id_of
 from tests.lab.waiting import PATIENCE, wait_until
 
 pytestmark = pytest.mark.full
@@ -201,9 +203,9 @@ def test_a_duplicate_sends_no_signal_and_terminate_still_finds_the_task(app, tas
     row = Operation.objects.filter(pk=result.id).values().get()
     row |= {"note": None, "epoch": None, "is_replay": False}
     for is_resent in (False, True):
-        message, ticket = dispatching._message_of(tasks.wait, row, is_resent=is_resent)
+        message, ticket = publisher.message_of(tasks.wait, row, is_resent=is_resent)
         with app.producer_or_acquire() as producer:
-            dispatching.publishing.publish(app, producer, message, ticket)
+            publishing.publish(app, producer, message, ticket)
     get(tasks.echo.delay(1))  # the worker has read the duplicates
     (active,) = app.control.inspect(timeout=PATIENCE, limit=1).active().values()
     assert result.id in [each["id"] for each in active]
@@ -268,7 +270,7 @@ def test_a_replay_runs_although_the_worker_remembers_its_id_as_revoked(app, task
 def test_a_revoked_call_with_a_resource_runs_again_under_a_new_id(app, tasks, notes, name):
     result = tasks.in_turn.apply_async([name], countdown=600)
     app.control.revoke(result.id, reply=True, timeout=PATIENCE, limit=1)
-    new = app.AsyncResult(str(run_again(ended(result).pk, Author("test"), "test")))
+    new = app.AsyncResult(task_id_of(run_again(ended(result).pk, Author("test"), "test")))
     get(new)
     assert (ended(new).resource, len(notes.of(name))) == (f"order:{name}", 2)
     wait_until(lambda: result.state == "REVOKED")
