@@ -69,7 +69,7 @@ class Service(Project):
 
     def print_logs(self):
         for process in self.started:
-            print(process.output()[-4000:])  # noqa: T201  (shown if the test fails)
+            print(process.output()[-12000:])  # noqa: T201  (shown if the test fails)
 
     def open_gate(self):
         (self.path.parent / "gate").touch()

@@ -99,3 +99,25 @@ def reject_once(self):
         return note("returned")
     note("rejected")
     raise Reject(requeue=False)
+
+
+@app.task(bind=True, throws=(KeyError,))
+def expected(self, secret):
+    if not self.request.retries:
+        raise self.retry(args=[secret], countdown=0)
+    note("expected")
+    raise KeyError
+
+
+@app.task(bind=True)
+def move(self, queue):
+    note("move")
+    raise self.retry(queue=queue, countdown=600)
+
+
+@app.task
+def renamed(text):
+    return note(text)
+
+
+app.tasks["old.name"] = app.tasks[renamed.name]

@@ -1,0 +1,128 @@
+"""Nothing of Celery's waits for a database that hangs, is down, or is short of connections."""
+
+import os
+import signal
+from urllib.parse import urlsplit
+
+import pytest
+
+from tests.lab.closed_port import CLOSED_PORT
+from tests.lab.proxy import Proxy
+from tests.lab.waiting import wait_until
+
+pytestmark = pytest.mark.full
+
+POOLS = [
+    "prefork",
+    *(pytest.param(pool, marks=pytest.mark.release) for pool in ("threads", "gevent", "solo")),
+]
+
+
+@pytest.fixture
+def shop(new_service, broker):
+    """Its processes reach their database through ``shop.proxy``."""
+    shop = new_service("shop", broker.url)
+    with Proxy(shop.database) as shop.proxy:
+        port = urlsplit(shop.proxy.url).port
+        shop.env["PGPORT"] = str(port)
+        shop.allow(port)
+        yield shop
+
+
+def test_limits_ping_and_calls_work_while_the_database_hangs(shop, is_durable):
+    worker = shop.worker("-c 1")
+    shop.call("wait.apply_async(['endless'], time_limit=5)")
+    shop.runs(1)
+    shop.proxy.black_hole()
+    ping = "print(*app.control.ping(timeout=120, limit=1)[0])"
+    assert shop.call("note.delay('meanwhile')", ping) == ["shop@test"]
+    assert shop.runs(2) == [("shop", "endless"), ("shop", "meanwhile")]
+    assert "Hard time limit" in worker.output()
+    if is_durable:
+        wait_until(lambda: "database_unavailable" in worker.output())
+        shop.proxy.heal()
+        assert shop.endings() == ["dead"]
+        assert len(shop.runs()) == 2
+
+
+def cut_off(shop):
+    shop.proxy.lead_to(f"postgresql://127.0.0.1:{CLOSED_PORT}")
+    shop.proxy.reset_all()
+
+
+@pytest.mark.parametrize("pool", POOLS)
+def test_neither_an_ending_nor_a_claim_keeps_a_slot_while_the_database_is_down(
+    shop, is_durable, pool
+):
+    shop.call("wait.apply_async(['first'], link=note.si('link'), time_limit=60)")
+    worker = shop.worker(f"-P {pool} -c 1")
+    shop.runs(1)
+    shop.call("note.delay('stored')")
+    cut_off(shop)
+    shop.open_gate()
+    wait_until(lambda: ("shop", "link") in shop.runs())
+    shop.proxy.lead_to(shop.database)
+    assert shop.endings() == ["done"] * 2 * is_durable
+    assert shop.runs(3) == [("shop", "first"), ("shop", "link"), ("shop", "stored")]
+    assert "Hard time limit" not in worker.output()
+
+
+@pytest.mark.parametrize("pool", POOLS)
+def test_a_warm_shutdown_loses_no_ending(shop, is_durable, pool):
+    shop.call("wait.delay('last')")
+    worker = shop.worker(f"-P {pool} -c 1")
+    shop.runs(1)
+    cut_off(shop)
+    os.kill(worker.pid, signal.SIGTERM)
+    wait_until(lambda: "Warm shutdown" in worker.output())
+    shop.open_gate()
+    wait_until(lambda: "shutdown_delayed" in worker.output() or not worker.is_running)
+    shop.proxy.lead_to(shop.database)
+    wait_until(lambda: not worker.is_running)
+    assert worker.returncode == 0
+    assert shop.column("SELECT state FROM operations_operation") == ["done"] * is_durable
+
+
+@pytest.mark.release
+def test_a_task_that_is_terminated_while_the_database_is_down_stays_so(shop, is_durable):
+    (id,) = shop.call("print(wait.delay('endless').id)")
+    shop.worker("-c 1")
+    shop.runs(1)
+    cut_off(shop)
+    shop.call(f"app.control.revoke({id!r}, terminate=True)", "note.delay('next')")
+    shop.runs(2)
+    shop.proxy.lead_to(shop.database)
+    assert shop.endings() == ["cancelled"] * is_durable
+    assert shop.column("SELECT outcome FROM operations_attempt") == ["revoked"] * is_durable
+    assert shop.runs() == [("shop", "endless"), ("shop", "next")]
+
+
+def test_fourteen_connections_are_enough_for_eight_children(
+    new_service, broker, postgres, is_durable, record_property
+):
+    shop = new_service("shop", broker.url)
+    shop.call("for _ in range(24): wait.delay('query', connects=True)")
+    name = shop.env["PGDATABASE"]
+    with postgres.connect() as session:
+        session.execute(f"ALTER DATABASE {name} CONNECTION LIMIT 14")
+        worker = shop.worker("-c 8")
+        wait_until(lambda: len(shop.runs()) == 8 or "raised unexpected" in worker.output())
+        sessions = session.execute("SELECT FROM pg_stat_activity WHERE datname = %s", [name])
+        record_property("connections", sessions.rowcount)
+        shop.open_gate()
+        wait_until(lambda: len(shop.runs()) == 24 or "raised unexpected" in worker.output())
+        session.execute(f"ALTER DATABASE {name} CONNECTION LIMIT -1")
+    assert "raised unexpected" not in worker.output()
+    assert shop.endings() == ["done"] * 24 * is_durable
+
+
+def test_a_worker_without_a_database_takes_no_stored_call(new_service, broker, is_durable):
+    shop = new_service("shop", broker.url)
+    shop.call("note.delay('kept')")
+    shop.env["WITHOUT_DATABASE"] = "1"
+    if is_durable:
+        with pytest.raises(AssertionError, match=r"(?s)ended at once.*exclude="):
+            shop.worker()
+        del shop.env["WITHOUT_DATABASE"]
+    shop.worker()
+    assert shop.runs(1) == [("shop", "kept")]
