@@ -50,7 +50,7 @@ class SubmitSchema(AutoSchema):
     def get_request_serializer(self) -> Any:
         kind = self._submits.get_kind()
         if isinstance(kind.signature, BatchSignature) and kind.signature.item_fields is not None:
-            item = ParameterSchema(ParameterField(kind.signature.item))
+            item = ParameterSchema(ParameterField(kind.signature.item))  # type: ignore[no-untyped-call]
             return {"application/json": item.map_serializer_field(self, "request")}
         serializer = kind.serializer
         # DRF writes {id} for the parameter pk, which the pattern still names.

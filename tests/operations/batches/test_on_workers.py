@@ -68,3 +68,12 @@ def test_a_worker_that_needs_a_message_for_each_attempt_runs_and_renews_whole_ba
     handles = kinds.prompt.enqueue_many(["lasts", *"abcdefg"])
     start(stack, REMOTE_CONTROL="1", **PROJECT)
     assert [row.result for row in ended(handles)] == [4] * 8
+
+
+def test_processes_compete_for_batches_behind_a_pooler(stack, kinds, pooler):
+    names = [f"{number:03}" for number in range(100)]
+    handles = kinds.prompt.enqueue_many(["raises", *names])
+    stack.env["DATABASE_URL"] = pooler(6).url
+    start(stack, "--concurrency=3", POOLED="1", **PROJECT)
+    assert [row.state for row in ended(handles)] == ["dead", *["done"] * 100]
+    assert stored() == names
