@@ -19,7 +19,7 @@ from operations.broker import Broker, BrokerUnavailable
 from operations.controls import kind_history
 from operations.controls.load_shedding import LoadShedding
 from operations.controls.needed_servers import needs_redis
-from operations.database import Row, execute
+from operations.database import Row, execute, is_read_only
 from operations.dead_letters import groups
 from operations.dead_letters.recorder import Recorder
 from operations.dead_letters.run_progress import advance_runs
@@ -213,8 +213,17 @@ def _errors_logged(
     except Exception as error:
         if is_outage(error):
             log.warning("database_unavailable", extra={"reason": str(error)})
-            if presence:
-                presence.note_failure(error)
+            # A statement that fails in every round must not put off all rescues for ever.
+            if presence and not _is_only_the_statement(error):
+                presence.note_outage()
         else:  # a bug in one step must not keep the others from being done
             log.exception("dispatcher_step_failed")
         connection.close()
+
+
+def _is_only_the_statement(error: BaseException) -> bool:
+    """Whether the server has refused it, and is neither shutting down nor a standby."""
+    while error.__cause__ and not is_read_only(error):
+        error = error.__cause__
+    code = getattr(error, "sqlstate", None)
+    return bool(code and not code.startswith(("08", "57P")))

@@ -21,7 +21,6 @@ from datetime import datetime
 from typing import NamedTuple
 
 from django.db import Error, InterfaceError, OperationalError, connection
-from psycopg import errors as pg
 
 from operations.database import DatabaseUnavailable, Row, deadline, execute, fetch_all, is_read_only
 from operations.database.dedicated import dedicated
@@ -161,11 +160,8 @@ class Presence:
         with suppress(Error, DatabaseUnavailable):
             execute(_STEP_BACK, {"id": self.id, "gap": self._gap})
 
-    def note_failure(self, error: Exception) -> None:
-        """One statement that is slow or meets a lock has kept no worker from renewing its claim."""
-        local = pg.LockNotAvailable, pg.QueryCanceled, pg.DeadlockDetected, pg.SerializationFailure
-        if not isinstance(error.__cause__, local):
-            self._was_cut_off, self.is_steady = True, False
+    def note_outage(self) -> None:
+        self._was_cut_off, self.is_steady = True, False
 
     def sign_off(self) -> None:
         """The next node in line then takes over without waiting."""
@@ -201,7 +197,7 @@ class Presence:
             log.warning("node_not_recorded", extra={"node": self.name, "reason": str(error)})
         connection.close()
         if is_outage(error):
-            self.note_failure(error)
+            self.note_outage()
         else:
             # The role may lack a grant on this table. It is better that all dispatch than none.
             self.dispatches, self.is_steady, self.steady_until = True, True, None

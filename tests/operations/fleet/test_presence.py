@@ -11,6 +11,7 @@ from django.db.models.functions import Now
 from django.utils import timezone
 
 from operations.broker import BrokerUnavailable
+from operations.database import execute
 from operations.dispatch import duties, presence, turns
 from operations.dispatch.dispatcher import Dispatcher
 from operations.dispatch.presence import Presence, in_background
@@ -141,6 +142,24 @@ def test_after_an_outage_workers_get_the_length_of_a_claim(expired, outage):
     Node.objects.update(steady_since=Now() - MINUTE)
     node.renew("a")
     assert is_rescued_by(node)
+
+
+@pytest.mark.parametrize(
+    ("error", "is_outage"),
+    [
+        ("lock_not_available", False),
+        ("program_limit_exceeded", False),
+        ("admin_shutdown", True),
+        ("read_only_sql_transaction", True),
+    ],
+)
+def test_a_step_that_always_fails_is_no_outage(monkeypatch, error, is_outage):
+    step = partial(execute, f"DO 'BEGIN RAISE {error}; END'", {})
+    monkeypatch.setattr(duties, "load", lambda: [(0, step)])
+    node = joined()
+    Dispatcher(None, node).round()
+    node.renew("a")
+    assert node.is_steady != is_outage
 
 
 @pytest.mark.parametrize("has_witness", [True, False])
