@@ -43,6 +43,7 @@ def context(operation: Operation) -> dict[str, Any] | None:
     later = Operation.objects.filter(seq__gt=operation.seq).order_by("seq")
     children = later.filter(children_of(task_id_of(operation) or "", outline.id))
     named = list(children.values_list("pk", "payload__celery__task")[: CHILDREN + 1])
+    failed = [call for box in outline.boxes for call in prospects.failed_in(box)]
     return {
         "id": outline.id,
         "is_cut": outline.is_cut,
@@ -52,7 +53,7 @@ def context(operation: Operation) -> dict[str, Any] | None:
         "group": place.get("group"),
         "picture": picture(outline, operation.pk),
         "prospects": prospects.of_chords(outline),
-        "failed": [call for box in outline.boxes for call in prospects.failed_in(box)],
+        "failed": failed if any(len(box.calls) > 1 for box in outline.boxes) else [],
         "dead": sum(call.state == State.DEAD for call in outline.calls if call.place),
         "remains": outline.is_cut or any(call.state in OPEN for call in outline.calls),
     }

@@ -14,8 +14,8 @@ LETTER = 7
 def picture(outline: Outline, shown: uuid.UUID) -> dict[str, Any]:
     """:param shown: the operation whose page it is"""
     depths: dict[Box, int] = {}
-    rows = defaultdict(list)
-    for box in outline.in_order():
+    rows, earlier = defaultdict(list), outline.in_order()
+    for box in earlier:
         depths[box] = max((depths[before] + 1 for before in box.after), default=0)
         rows[depths[box]].append(box)
     centres: dict[Box, int] = {}
@@ -27,7 +27,13 @@ def picture(outline: Outline, shown: uuid.UUID) -> dict[str, Any]:
         "width": max(x + _width(box) // 2 for box, (x, _) in at.items()) + 2,
         "height": max(y for _, y in at.values()) + HEIGHT + 2,
         "boxes": [_drawn(box, *at[box], shown) for box in at],
-        "lines": [(_line(at[before], at[box]), box.unsent) for box in at for before in box.after],
+        "lines": [
+            (_line(at[before], at[box]), box.unsent)
+            for box in at
+            for before in box.after
+            # A part that was replaced reaches the body through its replacement.
+            if not any(before in earlier[other] for other in box.after)
+        ],
     }
 
 

@@ -137,12 +137,17 @@ class Outline:
             if unfinished := [call for call in box.calls if call.state != State.DONE]:
                 links = fetch_one(_LINKS, {"id": unfinished[0].id}) or {}
                 self._follow(links, [box], len(unfinished))
-        # A part that is pickled, or has succeeded, has only the name of its body.
         for box in stored:
-            bodies = {call.place.get("part_of"): call.place.get("body") for call in box.calls}
-            for id, name in bodies.items():
-                if id:
-                    self._join({"task": name, "options": {signatures.MARK: {"id": id}}}, [box])
+            self._add_named_bodies(box)
+
+    def _add_named_bodies(self, box: Box) -> None:
+        """A part that is pickled, or has succeeded, has only the name of its body."""
+        bodies = {call.place.get("part_of"): call.place.get("body", "") for call in box.calls}
+        bodies = {id: name for id, name in bodies.items() if id and id not in self._sent_bodies}
+        if len(new := [id for id in bodies if id not in self.joins]) > SIDE_BY_SIDE:
+            self._unsent([bodies.pop(id) for id in new], [box], len(new))
+        for id, name in bodies.items():
+            self._join({"task": name, "options": {signatures.MARK: {"id": id}}}, [box])
 
     def _follow(self, options: Row, ends: list[Box], count: int) -> list[Box]:
         """Add what these options of a call send after it. Returns the last boxes of its chain."""
@@ -194,12 +199,13 @@ class Outline:
         self.boxes.append(Box(_names(names), after, unsent=count))
         return self.boxes[-1:]
 
-    def in_order(self) -> list[Box]:
-        """Each box after those that lead to it, and one branch after the other."""
-        ordered: list[Box] = []
+    def in_order(self) -> dict[Box, set[Box]]:
+        """Each box with all that lead to it. It follows those, and one branch follows the other."""
+        ordered: dict[Box, set[Box]] = {}
         stack = [box for box in reversed(self.boxes) if not box.after]
         while stack:
-            ordered.append(last := stack.pop())
+            last = stack.pop()
+            ordered[last] = set(last.after).union(*(ordered[each] for each in last.after))
             following = (box for box in reversed(self.boxes) if last in box.after)
             stack += [box for box in following if set(box.after).issubset(ordered)]
         return ordered

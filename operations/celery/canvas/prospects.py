@@ -1,7 +1,7 @@
 """Says in words where a canvas stands, and what a replay would set off."""
 
 import uuid
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 
@@ -27,10 +27,10 @@ class Prospect:
 def of_chords(outline: Outline) -> list[Prospect]:
     """One for each chord whose body has no call."""
     joins = () if outline.is_cut else outline.joins.values()
-    return list(dict.fromkeys(_of_chord(join) for join in joins))
+    return list(dict.fromkeys(_of_chord(outline, join) for join in joins))
 
 
-def _of_chord(join: Join, replayed: Collection[uuid.UUID] = ()) -> Prospect:
+def _of_chord(outline: Outline, join: Join, replayed: Collection[uuid.UUID] = ()) -> Prospect:
     count = Chord.objects.defer("body").filter(pk=join.id).first() if join.id else None
     calls, body = _awaited(join), f"The chord's body {join.body}"
     states = Counter(call.state for call in calls if call.id not in replayed)
@@ -44,11 +44,7 @@ def _of_chord(join: Join, replayed: Collection[uuid.UUID] = ()) -> Prospect:
             "discarded or cancelled, or ended with an expected error."
         )
     if not _can_count(join, count):
-        why = "a part is not durable, or its result was not stored"
-        why = why if join.id else "Sekali does not count this chord"
-        if any(call.state == State.DEAD for call in calls):
-            return Prospect(f"{body} cannot run, even after a replay: {why}.")
-        return Prospect(f"{body} has no stored call, and only Celery can send it: {why}.", False)
+        return _of_uncounted(outline, join, body)
     if dead := states[State.DEAD]:
         others = "other dead" if replayed else "dead"
         return Prospect(f"{body} waits for the replay of {_calls(dead, others)}.")
@@ -58,6 +54,21 @@ def _of_chord(join: Join, replayed: Collection[uuid.UUID] = ()) -> Prospect:
         return Prospect(f"{body} runs if this replay succeeds{others}.", needs_attention=False)
     text = f"waits for {_calls(rest, 'unfinished')}" if rest else "is about to be sent"
     return Prospect(f"{body} {text}.", needs_attention=False)
+
+
+def _of_uncounted(outline: Outline, join: Join, body: str) -> Prospect:
+    calls = set(_awaited(join))
+    others = {call.state for call in outline.calls if call not in calls}
+    if join.id and others & {*OPEN, State.DEAD}:  # their links may be pickled
+        return Prospect(
+            f"{body} also needs parts that have no stored call yet.", needs_attention=False
+        )
+    why = "a part is not durable, was never sent, or has no stored result"
+    why = why if join.id else "Sekali does not count this chord"
+    if any(call.state == State.DEAD for call in calls):
+        return Prospect(f"{body} cannot run, even after a replay: {why}.")
+    text = f"{body} has no stored call, and only Celery can send it: {why}."
+    return Prospect(text, needs_attention=False)
 
 
 def _awaited(join: Join) -> list[Call]:
@@ -117,29 +128,31 @@ def _consequences(outline: Outline, replayed: set[uuid.UUID]) -> Iterator[str]:
                     yield f"If {before.name} succeeds, its canvas goes on with {box.name}."
     for join in joins:
         if any(call.id in replayed for call in _awaited(join)):
-            yield _of_chord(join, replayed).text
+            yield _of_chord(outline, join, replayed).text
 
 
 def failed_in(box: Box) -> list[Call]:
-    """The first failed calls of a box that stands for many."""
     failed = [call for call in box.calls if call.state in (State.DEAD, State.FAILED)]
-    return failed[:LISTED] if box.size > 1 else []
+    return failed[:LISTED]
 
 
 def tree(operation: Operation) -> list[str]:
     """The lines that show its canvas at the command line. ``+`` begins a parallel branch."""
     if (outline := Outline.of(operation)) is None:
         return []
-    lines, levels = [f"Canvas {outline.id}"], dict[Box, int]()
-    for box in outline.in_order():
-        is_branch = sum(other.after == box.after for other in outline.boxes) > 1
-        level = min((levels[before] for before in box.after), default=0)
-        levels[box] = max(level - (len(box.after) > 1), 0) + is_branch
-        indent = "  " * (levels[box] + 1)
+    lines, siblings = [f"Canvas {outline.id}"], defaultdict(set)
+    for box in outline.boxes:
+        siblings[tuple(box.after)].add(box)
+    forks = [fork for fork in siblings.values() if len(fork) > 1]
+    for box, earlier in outline.in_order().items():
+        is_branch = any(box in fork for fork in forks)
+        unjoined = [fork for fork in forks if fork & {box, *earlier} and not fork <= earlier]
+        indent = "  " * (len(unjoined) + 1)
         id = f"  {box.calls[0].task_id}" if len(box.calls) == 1 else ""
         here = "  (this call)" if id and box.calls[0].id == operation.pk else ""
         lines.append(f"{indent}{'+' if is_branch else '>'} {box.name}: {box.summary}{id}{here}")
-        lines += [f"{indent}    {call.state}  {call.task_id}" for call in failed_in(box)]
+        if box.size > 1:
+            lines += [f"{indent}    {call.state}  {call.task_id}" for call in failed_in(box)]
     if outline.is_cut:
         lines.append("  Only the beginning of this canvas is shown.")
     return lines + [f"  {prospect.text}" for prospect in of_chords(outline)]

@@ -46,6 +46,7 @@ def test_the_body_runs_once_with_the_results_in_order(tasks, broker, shape, day)
     testing.drain()
     for value in sorted(tasks.broken, reverse=True):
         tasks.work()
+        review()
         tasks.replay(value)
         testing.drain()
     # Celery's own count is the negative control.
