@@ -1,0 +1,10 @@
+"""``$RESULTS`` is the result backend."""
+
+import os
+
+from mysite.settings import *
+from mysite.settings import INSTALLED_APPS
+
+INSTALLED_APPS += ["django_celery_results"]
+CELERY_RESULT_BACKEND = os.environ["RESULTS"]
+CELERY_IMPORTS = ["shop.chords"]

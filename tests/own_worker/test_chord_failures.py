@@ -1,0 +1,62 @@
+"""Chords in the failure lab, on both brokers and both result backends."""
+
+import psycopg
+import pytest
+
+from tests.lab.waiting import wait_until
+from tests.own_worker.test_failures import new_drill, rabbit_server
+
+__all__ = ["new_drill", "rabbit_server"]
+
+_WIPE_RESULTS = "TRUNCATE django_celery_results_taskresult, django_celery_results_chordcounter"
+_REPLAY = "manage.py dead_letters replay --kind celery:shop.chords.part --reason fixed"
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("new_drill", "backend"),
+    [
+        ("redis", "redis"),
+        ("rabbitmq", "django-db"),
+        pytest.param("redis", "django-db", marks=pytest.mark.release),
+        pytest.param("rabbitmq", "redis", marks=pytest.mark.release),
+    ],
+    indirect=["new_drill"],
+)
+def test_each_body_runs_once_after_kills_replays_and_a_wipe(new_drill, backend, broker):
+    results = broker.url if backend == "redis" else backend
+    drill = new_drill(DJANGO_SETTINGS_MODULE="mysite.chord_settings", RESULTS=results)
+    shop = drill.shop
+    if backend == "django-db":
+        shop.python("manage.py", "migrate", "django_celery_results")
+    shop.worker("-c 3")
+
+    def wait_for_bodies(fault):
+        names = {name for name in expected if name.startswith(fault)}
+        wait_until(lambda: names <= dict(shop.notes("body")).keys(), message=f"{fault}: no body")
+        shop.wait_until_settled()
+
+    expected = shop.evaluate("shop.chords", "send('dies', 'broken')")
+    wait_for_bodies("dies")
+    wait_until(lambda: {"broken-flat", "broken-chains"} <= {n for (n,) in shop.notes("errback")})
+    errbacks = shop.notes("errback")
+
+    expected |= shop.evaluate("shop.chords", "send('held', shapes=['flat', 'nested'])")
+    wait_until(lambda: len(shop.notes("held")) == 2)
+    broker.flush()
+    drill.wipe()
+    if backend == "django-db":
+        with psycopg.connect(shop.database) as session:
+            session.execute(_WIPE_RESULTS)
+    shop.open("wiped")
+    wait_for_bodies("held")
+
+    shop.open("fixed")
+    shop.python(*_REPLAY.split())
+    wait_for_bodies("broken")
+
+    assert sorted(shop.notes("body")) == sorted(map(list, expected.items()))
+    assert sorted(shop.notes("errback")) == sorted(errbacks) == [["broken-chains"], ["broken-flat"]]
+    assert {state for _, state in shop.stored_calls()} == {"done"}
+    kept = {name: value for name, value in expected.items() if not name.startswith("dies")}
+    assert shop.evaluate("shop.chords", f"results({list(kept)})") == kept
