@@ -4,6 +4,8 @@ import uuid
 from collections import defaultdict
 from typing import Any
 
+from django.utils.text import Truncator
+
 from operations.celery.canvas.outline import Box, Outline
 
 #: In pixels. A box with a bar is twice as wide.
@@ -61,15 +63,13 @@ def _line(start: tuple[int, int], end: tuple[int, int]) -> str:
 
 def _drawn(box: Box, centre: int, top: int, shown: uuid.UUID) -> dict[str, Any]:
     room = _width(box) - 2 * PADDING
-    letters = room // LETTER
     return {
         "x": centre - _width(box) // 2,
         "y": top,
         "width": _width(box),
         "height": HEIGHT,
         "name": box.name,
-        # The end of a dotted name says the most.
-        "label": box.name if len(box.name) <= letters else f"…{box.name[1 - letters :]}",
+        "label": Truncator(box.name.rpartition(".")[2]).chars(room // LETTER),
         "summary": box.summary,
         "state": "unsent" if box.unsent else next(iter(box.counts)),
         "is_shown": any(call.id == shown for call in box.calls),

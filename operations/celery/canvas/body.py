@@ -7,8 +7,9 @@ from typing import Any
 
 from kombu.exceptions import OperationalError
 
-from operations.celery.canvas import signatures, tally
-from operations.celery.canvas.places import Origin
+from operations.celery.calls import signatures
+from operations.celery.canvas import tally
+from operations.celery.tasks.places import Origin
 from operations.database import DatabaseUnavailable
 from operations.observability import logs
 

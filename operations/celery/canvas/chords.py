@@ -21,9 +21,10 @@ from kombu.exceptions import EncodeError
 from kombu.utils.encoding import ensure_bytes
 
 from operations.celery.caller import left_out
-from operations.celery.canvas import places, signatures, tally
+from operations.celery.calls import signatures
+from operations.celery.canvas import tally
 from operations.celery.canvas.body import Body, outage_logged
-from operations.celery.tasks import running, selection
+from operations.celery.tasks import places, running, selection
 from operations.dispatch import duties
 
 #: The chords whose headers this thread is sending, innermost last: each one's mark and results.

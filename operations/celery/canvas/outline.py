@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from operations.celery.caller import results
+from operations.celery.calls import signatures
 from operations.celery.calls.message import request_id_of
-from operations.celery.canvas import signatures
-from operations.celery.canvas.places import IN_CANVAS
+from operations.celery.tasks.places import IN_CANVAS
 from operations.choices import State
 from operations.database import Row, fetch_all, fetch_one
 from operations.models import Operation
@@ -110,7 +110,8 @@ class Outline:
     @classmethod
     def of(cls, operation: Operation) -> "Outline | None":
         """None unless it is a call that is linked to another."""
-        outline = cls(id) if (id := canvas_of(operation)) else None
+        canvas = canvas_of(operation)
+        outline = cls(canvas) if canvas else None
         return outline if outline and sum(box.size for box in outline.boxes) > 1 else None
 
     def _add_calls(self) -> None:

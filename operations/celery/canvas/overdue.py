@@ -7,8 +7,8 @@ from typing import Any
 from celery.exceptions import ChordError
 from kombu import serialization
 
-from operations.celery.calls import codec
-from operations.celery.canvas import signatures, tally
+from operations.celery.calls import codec, signatures
+from operations.celery.canvas import tally
 from operations.celery.canvas.body import Body
 from operations.celery.dispatcher import endings
 from operations.celery.tasks import declaration, running, selection

@@ -1,20 +1,18 @@
 """Cancels what remains of a canvas.
 
 A running task goes on, and then sends its links as always. So it gets the mark ``stopped``, and
-each of its links is cancelled when a worker takes it.
+each of its links is cancelled when a worker takes it; see ``places.follows_stopped()``.
 """
 
 import uuid
 from collections.abc import Callable
-from typing import Any
 
 from django.db import transaction
 
-from operations.attempts.claim import Claim
 from operations.celery.caller import results
 from operations.celery.calls.message import operation_id_of, request_id_of
-from operations.celery.canvas.places import IN_CANVAS
-from operations.celery.tasks import running
+from operations.celery.tasks import places
+from operations.celery.tasks.places import IN_CANVAS
 from operations.database import fetch_all
 
 BATCH = 500
@@ -30,11 +28,6 @@ SET canvas = COALESCE(canvas, jsonb_build_object('id', %(canvas)s::text)) || '{{
 WHERE id = ANY(ARRAY(SELECT id FROM operations_operation WHERE {_REMAINS} LIMIT {BATCH}))
 RETURNING id
 """  # noqa: S608
-#: A replacement has the id of its parent.
-_IS_STOPPED = f"""
-SELECT id, canvas ? 'stopped' AS is_stopped FROM operations_operation WHERE {results.OF_TASK}
-ORDER BY seq DESC LIMIT 2
-"""  # noqa: S608
 
 
 def stop_some(canvas: str, cancel: Callable[[list[uuid.UUID]], object]) -> int:
@@ -46,11 +39,4 @@ def stop_some(canvas: str, cancel: Callable[[list[uuid.UUID]], object]) -> int:
     return len(ids)
 
 
-def follows_stopped(claim: Claim, request: dict[str, Any]) -> bool:
-    """Links have a key. A call that a task's own code has made is not asked about."""
-    is_link = claim.row.idempotency_key or request.get("chain") is not None
-    if not (is_link and request.get("parent_id")):
-        return False
-    with running.own_connection():
-        calls = results.about_task(_IS_STOPPED, request["parent_id"])
-    return next((bool(call["is_stopped"]) for call in calls if call["id"] != claim.id), False)
+follows_stopped = places.follows_stopped

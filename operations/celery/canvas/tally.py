@@ -17,7 +17,7 @@ from django.db import Error
 
 from operations.celery.calls.addresses import deployment_of
 from operations.celery.tasks import running, selection
-from operations.celery.tasks.own_connection import Loan
+from operations.celery.tasks.own_connection import Loan, briefly
 from operations.database import DatabaseUnavailable, Row, fetch_all, persistently
 from sekali.conf import conf
 
@@ -148,7 +148,7 @@ def _chord(mark: Row, task: Any) -> Row:
 
 def _run(sql: str, parameters: Row, *, prepared: bool = False) -> list[Row]:
     try:
-        with Loan() if running.is_in_worker() else nullcontext():
+        with Loan() if running.is_in_worker() else nullcontext(), briefly():
             return persistently(lambda: fetch_all(sql, parameters, prepared=prepared))
     except Error as error:  # such as a missing table, which must not fail a task either
         raise DatabaseUnavailable(str(error)) from error

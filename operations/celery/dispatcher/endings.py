@@ -24,8 +24,8 @@ from kombu.exceptions import KombuError
 from operations.celery.caller import results
 from operations.celery.calls import publishing
 from operations.celery.calls.message import Message
-from operations.celery.canvas.places import Origin
 from operations.celery.tasks import declaration, running, selection
+from operations.celery.tasks.places import Origin
 from operations.choices import State
 from operations.database import Row, execute, fetch_all, fetch_one, persistently
 from operations.middleware import chain

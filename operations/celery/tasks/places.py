@@ -1,0 +1,116 @@
+"""The place of a call in its canvas, which stays when its arguments are erased.
+
+Celery's root id cannot name a canvas, because each member of a leading group is its own root.
+"""
+
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from typing import Any
+
+from operations.attempts.claim import Claim
+from operations.celery.calls import signatures
+from operations.celery.calls.message import OWN, request_id_of
+from operations.celery.tasks import running
+from operations.celery.tasks.own_connection import briefly
+from operations.database import DatabaseUnavailable, fetch_one, persistently
+from sekali.task_ids import operation_id_of
+
+#: Spelled as in the index.
+IN_CANVAS = "canvas IS NOT NULL AND canvas ->> 'id' = %(canvas)s"
+#: A replacement has the task id of its parent.
+_IS_STOPPED = """
+SELECT canvas ? 'stopped' AS is_stopped FROM operations_operation
+WHERE (id = %(id)s OR request_id = %(request_id)s AND request_id <> '')
+  AND payload #>> '{celery,id}' = %(task_id)s AND id <> %(own)s
+ORDER BY seq DESC LIMIT 1
+"""
+
+
+@dataclass
+class Origin:
+    """What sends calls in the place of a running task."""
+
+    canvas: str | None
+    #: A UUID that begins their keys. Whoever takes over from a lost process has the same.
+    keys: str
+    #: The id of the chord whose body they are.
+    chord: str | None = None
+    #: The ids of a body's tasks, while Celery reports the failure of their chord.
+    unsent: frozenset[str] = frozenset()
+    calls: Counter[str] = field(default_factory=Counter)
+
+    @contextmanager
+    def entered(self) -> Iterator[None]:
+        token = origin.set(self)
+        try:
+            yield
+        finally:
+            origin.reset(token)
+
+
+origin: ContextVar[Origin | None] = ContextVar("origin_of_calls", default=None)
+
+
+def place_of(headers: Mapping[str, Any], options: Mapping[str, Any]) -> dict[str, Any] | None:
+    """The value of ``Operation.canvas``. None for a call that is linked to no other.
+
+    :param options: those of ``send_task()``
+    """
+    parent, group, sender = headers.get("parent_id"), headers.get("group"), origin.get()
+    root = None if headers.get("root_id") == headers["id"] else headers.get("root_id")
+    if not (parent or group or root or options.get("chain") or options.get("link")):
+        return None
+    mark = signatures.mark_of(options.get("chord"))
+    ids = {
+        "id": canvas_id(root, options) or headers["id"],
+        "parent": parent,
+        "group": group,
+        "part_of": mark.get("id"),
+        "body_of": sender and sender.chord,
+    }
+    place: dict[str, Any] = {name: request_id_of(str(id)) for name, id in ids.items() if id}
+    if mark:
+        place["body"] = signatures.name_of(options["chord"])
+    if "size" in mark:
+        place["size"] = mark["size"]
+    return place
+
+
+def canvas_id(root: Any, options: Mapping[str, Any]) -> str | None:
+    """That of the sender's canvas, or else an id on which all first calls of a new one agree."""
+    if (sender := origin.get()) and sender.canvas:
+        return sender.canvas
+    if run := running.current.get():
+        inherited = run.claim.payload["celery"].get(OWN, {}).get("canvas")
+        root = inherited or run.request.get("root_id") or run.request["id"]
+    id = root or signatures.last_group(options)
+    return request_id_of(str(id)) if id else None
+
+
+def key_of_body(kind: str) -> str | None:
+    """The key of the next call, if a chord or the report of an ending sends it."""
+    if (sender := origin.get()) is None:
+        return None
+    sender.calls[kind] += 1
+    return f"{sender.keys}:{sender.calls[kind]:012x}"
+
+
+def follows_stopped(claim: Claim, request: Mapping[str, Any]) -> bool:
+    """Whether an operator has cancelled the canvas while the task before this link was running."""
+    is_link = claim.row.idempotency_key or request.get("chain") is not None
+    if is_link and (parent := str(request.get("parent_id") or "")):
+        ids = {"id": operation_id_of(parent), "request_id": request_id_of(parent)}
+        parameters = {"task_id": parent, "own": claim.id, **ids}
+        with suppress(DatabaseUnavailable), running.own_connection(), briefly():
+            row = persistently(lambda: fetch_one(_IS_STOPPED, parameters))
+            return bool(row and row["is_stopped"])
+    return False
+
+
+def is_unsent_body(task_ids: Any) -> bool:
+    """Celery revokes a failed chord's body if it is a group. Workers would refuse its repair."""
+    sender = origin.get()
+    return bool(sender and sender.unsent and sender.unsent.issuperset(task_ids))
