@@ -78,8 +78,8 @@ def fetch_all(
 ) -> list[Row]:
     """Run a statement and return its rows. JSON is decoded, and times are aware.
 
-    :param prepared: plan it once per session, if that is Sekali's own; for statements that run for
-        every operation
+    :param prepared: plan it once per session where that is safe; for statements that run for every
+        operation
     :param indexed: avoid sequential scans; for statements that read all of a partial index, whose
         size PostgreSQL overestimates. Ignored in a transaction, where it would affect other queries
     """
@@ -197,10 +197,12 @@ def _run_prepared(
 
 def _plans_of(database: BaseDatabaseWrapper) -> Plans | None:
     """None: statements cannot be prepared on this connection, or not now."""
-    # The project may reset its own sessions at any time, and often uses one only once.
-    if conf.SEKALI_ROLE not in ("worker", "dispatcher") and not hasattr(database, "is_sekalis"):
+    is_own = conf.SEKALI_ROLE in ("worker", "dispatcher") or hasattr(database, "is_sekalis")
+    # The project may reset its session at any time. Only outside a transaction is that harmless,
+    # since the statement is then repeated. With an age of 0, a session serves one request.
+    if not is_own and (database.settings_dict["CONN_MAX_AGE"] == 0 or not database.autocommit):
         return None
-    if database.connection is None:
+    if database.connection is None or not is_own:
         # Here Django connects, checks the health, and stops a test that may not use the database.
         database.cursor().close()
     # Wrappers may rewrite the statement, and connecting may add one. The query log should show the

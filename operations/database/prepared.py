@@ -129,6 +129,8 @@ class Plans:
         return [Statement(f"BEGIN {level.replace('_', ' ')} {access}", {})]
 
     def _command(self, sql: str, parameters: Row) -> tuple[_Plan, Sequence[Any]]:
+        if not parameters and (bare := self._plans.get((sql, ()))):
+            return bare, ()
         text, values = _specialized(sql, parameters)
         dumped = self._dumper.dump_sequence(values, [PyFormat.TEXT] * len(values))
         key = text, self._dumper.types or ()

@@ -5,12 +5,13 @@ changes. Celery uses no database, so its callers may have left their connection 
 """
 
 import threading
+import time
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
-from django.db import DEFAULT_DB_ALIAS, connections
+from django.db import DEFAULT_DB_ALIAS, ProgrammingError, connections
 from psycopg.pq import TransactionStatus
 
 from locks.cache.breaker import Breaker
@@ -23,6 +24,8 @@ T = TypeVar("T")
 
 #: The seconds for which a caller waits for the database, and for which callers then avoid it.
 PATIENCE, PAUSE = 3.0, 10.0
+#: For so many seconds, a new connection is proof that the database responds.
+_FRESH = 0.25
 
 _breakers: WeakKeyDictionary[Any, Breaker] = WeakKeyDictionary()
 
@@ -34,20 +37,21 @@ SELECT current_setting('transaction_read_only'),
 """
 
 
-@contextmanager
-def connection_for(app: Any, *, needs_row: bool = False) -> Iterator[None]:
-    """In this block, the default connection is one that has just responded and can take calls.
+def write(app: Any, statements: Callable[[], T], *, needs_row: bool = False) -> T:
+    """Run the statements on a connection that has just responded, and that can take calls.
 
     :raises DatabaseUnavailable: there is none
     """
-    with ExitStack() as stack:
-        stack.enter_context(_bounded(app, needs_row=needs_row))
-        stack.enter_context(_workers_own())
-        if not _takes_calls(_default()):
-            stack.enter_context(forks.separate_connection())
+    with _bounded(app, needs_row=needs_row), _workers_own():
+        if _is_fresh(_default()):
+            with suppress(ProgrammingError):  # it has another role or search path, for example
+                return statements()
+        if _takes_calls(_default()):
+            return statements()
+        with forks.separate_connection():
             if not _takes_calls(_default()):
                 raise DatabaseUnavailable("It is read-only, or Sekali's tables are out of reach.")
-        yield
+            return statements()
 
 
 @contextmanager
@@ -126,6 +130,17 @@ def _workers_own() -> AbstractContextManager[object]:
 
 def _default() -> Any:
     return connections[DEFAULT_DB_ALIAS]
+
+
+def _is_fresh(db: Any) -> bool:
+    """This request has just opened it, and an error would end no transaction: no need to ask."""
+    settings = db.settings_dict
+    if settings["CONN_MAX_AGE"] != 0 or settings["OPTIONS"].get("pool") or db.connection is None:
+        return False
+    is_new = db.autocommit and time.monotonic() < (db.close_at or 0) + _FRESH
+    if not is_new or _is_unusable(db) or not is_alive(db.connection):
+        return False
+    return bool(db.connection.info.parameter_status("default_transaction_read_only") == "off")
 
 
 def _takes_calls(db: Any) -> bool:

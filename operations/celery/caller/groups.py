@@ -82,8 +82,8 @@ class Group:
         self._is_overdue = True
         calls = self._held.copy()
         try:
-            with dedicated(), borrowing.connection_for(calls[0].task.app):
-                inserting.insert(calls, can_send=False)
+            with dedicated():
+                borrowing.write(calls[0].task.app, partial(inserting.insert, calls, can_send=False))
             self._stored = len(calls)
         except Exception as error:  # noqa: BLE001  (the caller tries again, and gets the error)
             log.warning(

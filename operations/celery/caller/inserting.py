@@ -6,7 +6,7 @@ from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta
 from functools import partial
 
-from django.db import IntegrityError, transaction
+from django.db import IntegrityError, ProgrammingError, transaction
 
 from operations.celery.caller.storing import Call
 from operations.celery.calls import publishing
@@ -27,7 +27,12 @@ def insert(calls: Sequence[Call], *, can_send: bool) -> None:
 
     :param can_send: otherwise all are left to the dispatcher
     """
-    persistently(partial(_insert, calls, can_send))
+    try:
+        persistently(partial(_insert, calls, can_send))
+    except ProgrammingError:  # the server has refused them, so there is no doubt about their fate
+        for call in calls:
+            call.has_reached_database = False
+        raise
 
 
 def _insert(calls: Sequence[Call], can_send: bool) -> None:

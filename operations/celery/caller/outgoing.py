@@ -42,12 +42,15 @@ def store(calls: Sequence[Call], producer: Any = None, *, has_caller: bool = Fal
             reason = "its transaction has failed"
             log.warning("task_rolled_back", extra={"task": call.task.name, "reason": reason})
         return
-    with borrowing.connection_for(
-        calls[0].task.app, needs_row=any(call.needs_row for call in calls)
-    ):
+
+    def insert() -> tuple[bool, bool]:
         # Django has no hook for a commit that the project makes by hand.
         has_hook, is_committed = connection.in_atomic_block, borrowing.commits_at_once()
         inserting.insert(calls, can_send=has_hook or is_committed)
+        return has_hook, is_committed
+
+    needs_row = any(call.needs_row for call in calls)
+    has_hook, is_committed = borrowing.write(calls[0].task.app, insert, needs_row=needs_row)
     new = [
         call
         for call in calls

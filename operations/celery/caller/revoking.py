@@ -32,9 +32,7 @@ def cancel(task_id: Any, *, spare_replays: bool = False) -> bool:
 def _cancel_all(app: Any, task_ids: Any) -> None:
     """Like a call, a revocation must not hide the error of a transaction that has failed."""
     if not borrowing.is_doomed():
-        with borrowing.connection_for(app, needs_row=True):
-            for id in task_ids:
-                cancel(id)
+        borrowing.write(app, lambda: [cancel(id) for id in task_ids], needs_row=True)
 
 
 class Cancelling:

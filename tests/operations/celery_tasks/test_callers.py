@@ -2,7 +2,7 @@
 
 import multiprocessing
 import uuid
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from datetime import UTC, datetime, timedelta
 from unittest import mock
 
@@ -67,13 +67,15 @@ def assert_delivered(task, values):
     assert Operation.objects.count() == (len(values) if task.sekali else 0)
 
 
-def test_calls_survive_a_reset_of_the_session(echo):
+@pytest.mark.parametrize("age", [0, None])
+@pytest.mark.parametrize("block", [transaction.atomic, nullcontext])
+def test_calls_survive_a_reset_of_the_session(echo, block, age):
     @operation("after_reset")
     def job() -> None: ...
 
-    with connected_with():
+    with connected_with(CONN_MAX_AGE=age):
         for _ in range(3):
-            with transaction.atomic():
+            with block():
                 echo.delay()
                 job.enqueue()
             sql("DISCARD ALL")
@@ -93,11 +95,15 @@ def test_a_call_in_a_transaction_that_cannot_store_it(either, statement):
     assert Operation.objects.count() == (2 if either.sekali else 0)
 
 
-def test_a_read_only_session_stays_as_it_is(either):
-    with connected_with():
-        sql("SET default_transaction_read_only = on")
+@pytest.mark.parametrize("age", [0, None])
+@pytest.mark.parametrize(
+    ("name", "value"), [("default_transaction_read_only", "on"), ("search_path", "pg_catalog")]
+)
+def test_a_session_that_cannot_store_a_call_stays_as_it_is(either, name, value, age):
+    with connected_with(CONN_MAX_AGE=age):
+        sql(f"SET {name} = {value}")
         either.delay(1)
-        assert sql("SHOW transaction_read_only") == ("on",)
+        assert sql(f"SHOW {name}") == (value,)
     assert_delivered(either, [1])
 
 
