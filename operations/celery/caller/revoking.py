@@ -6,8 +6,7 @@ from typing import Any
 from celery.utils.imports import symbol_by_name
 
 from operations.celery.caller import blocking, borrowing, left_out, results
-from operations.celery.canvas import places
-from operations.celery.tasks import running, selection
+from operations.celery.tasks import places, running, selection
 from operations.database import DatabaseUnavailable
 from operations.observability import logs
 from operations.python_api.handles import Handle

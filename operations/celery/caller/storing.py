@@ -14,8 +14,7 @@ from operations.celery.calls import addresses, publishing
 from operations.celery.calls.deadline import Deadline
 from operations.celery.calls.message import OWN, Message, request_id_of
 from operations.celery.calls.publishing import Ticket
-from operations.celery.canvas import places
-from operations.celery.tasks import declaration, running
+from operations.celery.tasks import declaration, places, running
 from operations.celery.tasks.selection import options_of
 from operations.kinds import Kind
 from operations.observability import logs, traces
