@@ -15,13 +15,12 @@ from operations.attempts.claim import Claim
 from operations.attempts.endings import AnyEnding, DeliveryOutcome, ending_of
 from operations.attempts.executor import Executor
 from operations.attempts.heartbeat import Heartbeat
-from operations.celery.canvas import stopping
 from operations.celery.child import handing_over, session
 from operations.celery.child.handing_over import Unstored
 from operations.celery.dispatcher import dispatching
 from operations.celery.tasks import declaration, own_connection, running
 from operations.database import deadline
-from operations.errors import Cancelled, ClaimLost
+from operations.errors import ClaimLost
 from operations.kinds import Kind
 from operations.states.ending_types import Defer, Done, Retry
 
@@ -64,11 +63,6 @@ class ProjectExecutor(Executor):
         # If the time is over and this still runs, the pool does not enforce limits.
         seconds = max(left / 3, SHORTEST_WAIT) if left > 0 else math.inf
         self._deadline.enter_context(own_connection.briefly(min(seconds, own_connection.BRIEF)))
-
-    def admit(self, claim: Claim) -> AnyEnding | None:
-        if stopping.follows_stopped(claim, self._delivery.request):
-            return Cancelled()
-        return super().admit(claim)
 
     def heartbeat(self, claim: Claim) -> AbstractContextManager[None]:
         return _Heartbeat(claim)

@@ -18,6 +18,7 @@ from operations.attempts.claim import Claim
 from operations.attempts.endings import Decided
 from operations.celery.calls import codec, hiding
 from operations.celery.calls.message import Message
+from operations.celery.tasks import places
 from operations.celery.tasks.running import (
     Delivery,
     Run,
@@ -54,6 +55,8 @@ def run(task: Any, claim: Claim) -> Done:
     task = delivery.task if delivery else task
     args, kwargs, request = _read(task, claim, delivery)
     hiding.hide_in_texts(task, claim, args, kwargs)
+    if places.follows_stopped(claim, request):
+        raise Cancelled
     this = Run(task, claim, request, args)
     is_atomic = bool(options_of(task).get("atomic"))
     with claim.session.without_timeouts():
