@@ -1,7 +1,7 @@
 """Handlers that close their connection, as code written for Celery often does."""
 
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from typing import Any
 
 from django.db.transaction import TransactionManagementError
@@ -37,14 +37,18 @@ def only_if(db: Any, may_close: Callable[[], bool]) -> AbstractContextManager[No
     return replaced(db, "close", lambda: close() if may_close() else None)
 
 
-@contextmanager
-def replaced(db: Any, name: str, method: Callable[[], None]) -> Iterator[None]:
-    previous = vars(db).get(name)
-    setattr(db, name, method)
-    try:
-        yield
-    finally:
-        if previous is None:
-            delattr(db, name)
+class replaced:  # noqa: N801
+    """Replaces a method inside a block. A generator would cost each attempt much more."""
+
+    def __init__(self, db: Any, name: str, method: Callable[[], None]) -> None:
+        self._attributes, self._name, self._method = vars(db), name, method
+
+    def __enter__(self) -> None:
+        self._previous = self._attributes.get(self._name)
+        self._attributes[self._name] = self._method
+
+    def __exit__(self, *_: object) -> None:
+        if self._previous is None:
+            del self._attributes[self._name]
         else:
-            setattr(db, name, previous)
+            self._attributes[self._name] = self._previous

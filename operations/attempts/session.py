@@ -11,6 +11,7 @@ import re
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
@@ -86,6 +87,10 @@ class _Statements:
     #: Behind a pooler: set the time-outs for one transaction, with or without those for queries.
     begin: str = ""
     begin_lifted: str = ""
+
+    @cached_property
+    def reset_in_pipeline(self) -> list[Statement]:
+        return [Statement(sql.replace("%", "%%"), {}) for sql in self.reset]
 
 
 _statements: WeakKeyDictionary[psycopg.Connection[Any], _Statements] = WeakKeyDictionary()
@@ -249,7 +254,11 @@ def _with_deadline(db: BaseDatabaseWrapper, name: str) -> AbstractContextManager
     method = getattr(db, name)
 
     def bounded() -> None:
-        with deadline.unless_busy():
+        raw = db.connection
+        if raw is not None and raw.pgconn.transaction_status in IN_TRANSACTION:
+            with deadline.unless_busy():
+                method()
+        else:  # mostly the last statement has taken the COMMIT along
             method()
 
     return closing.replaced(db, name, bounded)
@@ -295,8 +304,7 @@ class Session:
     def resetting_behind_commit(self) -> Iterator[None]:
         """If a statement of this block takes the COMMIT along, the reset shares its round trip."""
         raw = self._raw()
-        statements = [Statement(sql.replace("%", "%%"), {}) for sql in self._statements().reset]
-        sequel = self.db.sequel = Sequel(statements)
+        sequel = self.db.sequel = Sequel(_statements[raw].reset_in_pipeline)
         try:
             yield
         finally:
