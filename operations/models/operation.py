@@ -282,7 +282,7 @@ class Operation(PinnedModel):
                 condition=Q(finished_at__isnull=False, payload__celery__has_key="delivery_info"),
                 name="operations_searchable",
             ),
-            # The calls of a canvas and of a group; see ``celery.canvas.places``.
+            # The calls of a canvas and of a group; see ``celery.tasks.places``.
             models.Index(
                 KeyTextTransform("id", "canvas"),
                 F("seq"),
