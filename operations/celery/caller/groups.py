@@ -37,7 +37,7 @@ class Group:
         self.postponed: list[Call] = []
         self._bytes = 0
         self._timer: threading.Timer | None = None
-        self._is_overdue = False
+        self._is_overdue = self._has_begun = False
         #: How many of the held calls the timer has stored.
         self._stored = 0
         self.answers: dict[tuple[Any, ...], Any] = {}
@@ -51,7 +51,10 @@ class Group:
         self._bytes += len(call.message.body)
         if call.is_follow_up:
             return  # all or none: after a lost worker, the rest would get another group id
-        is_slow = self._is_lazy and time.monotonic() - self._added_at > SLOW
+        # A chord has read the start of its header before this group began, at an unknown pace.
+        may_begin_chord = not self._has_begun and any(map(call.options.get, ("chord", "chain")))
+        self._has_begun = True
+        is_slow = self._is_lazy and (may_begin_chord or time.monotonic() - self._added_at > SLOW)
         is_full = len(self._held) >= MOST_CALLS or self._bytes >= MOST_BYTES
         if is_slow or is_full or self._is_overdue:
             self.flush(producer)

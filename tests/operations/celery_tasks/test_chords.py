@@ -193,3 +193,25 @@ def test_a_plain_call_has_no_place(tasks):
     tasks.part.delay("a")
     tasks.work()
     assert (Operation.objects.get().canvas, Chord.objects.count()) == (None, 0)
+
+
+def test_the_first_part_of_a_generator_is_not_held_back(tasks):
+    """Celery reads two parts before it sends any, so nobody knows yet how slow the generator is."""
+    stored = []
+
+    def header():
+        yield from tasks.parts("ab")
+        stored.append(Operation.objects.count())
+        yield tasks.part.si("c")
+
+    chord(header(), tasks.body.s())()
+    assert stored == [1]
+
+
+def test_each_failed_member_of_a_body_calls_link_error(tasks):
+    tasks.broken = {"x", "y"}
+    canvas = chord(tasks.parts("a"), group(tasks.parts("bxy")))
+    canvas.body.link_error(tasks.errback.s())
+    canvas.delay()
+    tasks.work()
+    assert [error.args for error in tasks.errors] == [("x",), ("y",)]
