@@ -11,7 +11,6 @@ from django.db import transaction
 
 from operations.celery.caller import results
 from operations.celery.calls.message import operation_id_of, request_id_of
-from operations.celery.tasks import places
 from operations.celery.tasks.places import IN_CANVAS
 from operations.database import fetch_all
 
@@ -37,6 +36,3 @@ def stop_some(canvas: str, cancel: Callable[[list[uuid.UUID]], object]) -> int:
         ids = [row["id"] for row in fetch_all(_STOP, {"canvas": canvas, **root})]
         cancel(ids)
     return len(ids)
-
-
-follows_stopped = places.follows_stopped
