@@ -251,8 +251,6 @@ class Pool:
         while True:
             time.sleep(TICK)
             with self._lock:
-                for queue in self._queues.values():
-                    queue.tick()
                 has_grown, unused = self._relieve_a_stalled_queue(), self._take_unused()
                 self._send_spare_threads_away()
                 self._give_places()
@@ -264,6 +262,8 @@ class Pool:
 
     def _relieve_a_stalled_queue(self) -> bool:
         """Break what may be a deadlock with one more connection. Return whether there was one."""
+        for queue in self._queues.values():
+            queue.tick()
         patience = self._patience()
         # A single statement always ends, so all threads that wait for one can share the connection.
         for queue in (self._own, self._queues[Use.QUERY]):
