@@ -10,7 +10,7 @@ from celery.exceptions import TimeLimitExceeded
 from django.db import OperationalError, connection
 
 from operations.models import Operation
-from operations.states import acceptance
+from operations.states import plain_calls
 from tests.lab.waiting import PATIENCE, wait_until
 
 pytestmark = pytest.mark.full
@@ -100,14 +100,14 @@ def test_a_cold_shutdown_gives_the_task_to_the_next_worker(site):
 
 
 @pytest.mark.new_database
-def test_a_time_limit_that_expires_while_the_claim_waits_is_no_failure(site, postgres):
-    site.env["SEKALI_CLAIM_TTL"] = "30"  # for so long a claim waits for the database
+def test_a_call_that_cannot_be_claimed_does_not_wait_for_its_time_limit(site, postgres):
+    site.env["SEKALI_CLAIM_TTL"] = "30"  # longer than the time limit
     worker = site.worker("-c 1")
     with site.app() as app:
         result = app.tasks["echo"].apply_async([1], queue="later", time_limit=10)
         postgres.kill()
         app.control.add_consumer("later")
-        wait_until(lambda: "SIGKILL" in worker.output() or "SIGTERM" in worker.output())
+        wait_until(lambda: "attempt_interrupted" in worker.output())
         postgres.start()
         connection.close()
         wait_until(lambda: row(result)[0] == "done")
@@ -149,18 +149,18 @@ def test_a_database_error_in_the_claim_is_no_failure_and_does_not_end_the_worker
 def test_a_call_whose_commit_is_in_doubt_runs_once(site, postgres):
     """The connection dies before or after the insert has committed, and the server stays down."""
     with site.app() as app:
-        tell, accept, results = app.tasks["tell"], acceptance.accept, []
+        tell, accept, results = app.tasks["tell"], plain_calls.accept, []
 
-        def accept_and_die(*, commits, **columns):
+        def accept_and_die(rows, *, commits):
             if commits:
-                accept(**columns)
+                accept(rows)
             postgres.kill()
             raise OperationalError("server closed the connection unexpectedly")
 
         for name in ("stored", "not stored"):
             postgres.start()
             dying = partial(accept_and_die, commits=name == "stored")
-            with mock.patch.object(acceptance, "accept", dying):
+            with mock.patch.object(plain_calls, "accept", dying):
                 results.append(tell.delay(name=name))
         worker = site.worker("-c 1 --prefetch-multiplier 1")
         wait_until(lambda: worker.output().count("database_unavailable") >= 2)
