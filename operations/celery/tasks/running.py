@@ -152,13 +152,13 @@ class Run:
             self.claim.details["celery"] = _note(self)
         if self._is_done:
             return _done(self, value if self.state == states.SUCCESS else None)
-        cause = _cause(self) or Retry("The task called retry(throw=False).")
+        cause: BaseException = _cause(self) or Retry("The task called retry(throw=False).")
         if self.next_call is not None:
             return Decided(cause, retry_in=self.delay)
         throws = self.task.throws or ()
-        if isinstance(cause, tuple(throws) if isinstance(throws, list | set) else throws):
-            return Decided(cause, is_expected=True, payload=_erased(self))
-        return Decided(cause)
+        is_expected = isinstance(cause, tuple(throws) if isinstance(throws, list | set) else throws)
+        payload = _erased(self) if is_expected else None
+        return Decided(cause, is_expected=is_expected, payload=payload)
 
     def _minimal_ending(self, problem: Exception) -> Done | Decided:
         """The task has returned or raised, so our own problem is no reason to run it again."""
