@@ -57,7 +57,8 @@ def run_in_shell(shell, code):
         r"try: \1\nexcept Exception as error: print(type(error).__name__)  # \2",
         code,
     )
-    assert shell(code).splitlines() == re.findall(r"print\(.*\)  # (.*)", code)
+    printed = shell(code)
+    assert printed.splitlines() == re.findall(r"print\(.*\)  # (.*)", code), code + printed
 
 
 @contextmanager
