@@ -12,7 +12,7 @@ from weakref import WeakKeyDictionary
 from django.db import connection
 
 from operations.database import array, execute, fetch_all
-from operations.states.shared_sql import BACKLOG
+from operations.states.shared_sql import BACKLOG, CLAIM_IS_ALIVE, RUNNING
 from sekali.conf import conf
 
 #: May this process send, expire or end the operation? It takes :func:`parameters`.
@@ -90,10 +90,13 @@ class Foreign(NamedTuple):
     has_workers: bool
 
 
+#: A call whose worker is lost waits too, since only its own deployment rescues it.
 _FOREIGN = f"""
 SELECT deployment, count(*) AS waiting FROM (
     SELECT deployment FROM {BACKLOG} AS o
     UNION ALL SELECT deployment FROM operations_operation WHERE asleep AND finished_at IS NULL
+    UNION ALL SELECT deployment FROM operations_operation AS o
+    WHERE {RUNNING} AND NOT {CLAIM_IS_ALIVE}
 ) AS o
 WHERE NOT {IS_OURS} GROUP BY deployment ORDER BY deployment
 """

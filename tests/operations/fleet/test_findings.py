@@ -195,6 +195,14 @@ def test_calls_of_another_deployment_are_a_problem_once_it_is_gone(mail_task):
     assert not found("unserved queues")
 
 
+def test_a_call_that_lost_its_worker_with_its_deployment_is_reported(mail_task):
+    held = started(mail_task)
+    Operation.objects.update(deployment="blue")
+    assert not found("deployments")
+    expire(held.id)
+    assert found("deployments")[0].problem.startswith("1 call waits for the deployment blue")
+
+
 def test_the_size_of_the_tables_follows_from_rate_and_retention(mail_task, settings):
     def megabytes():
         (finding,) = found("table size")
