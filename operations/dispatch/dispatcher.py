@@ -93,6 +93,8 @@ class Dispatcher:
                 full = self.round() >= conf.SEKALI_DISPATCH_BATCH or self._has_more_sleepers
                 full = full or self._scheduler.has_more
                 pause, failed = 0 if full else conf.SEKALI_DISPATCH_INTERVAL, 0
+            if self._presence and failed > 1:
+                self._presence.step_back()  # the cause may lie in this process
             if self._dead_letter_recorder:
                 self._every(0, self._dead_letter_recorder.record_if_due)
             # After the round: what is new has been sent before anything is replayed.

@@ -102,6 +102,15 @@ def test_a_node_that_cannot_reach_its_broker_lets_the_next_one_try(monkeypatch):
     assert dispatching(first, second) == [False, True]
 
 
+@pytest.mark.parametrize(("rounds", "expected"), [(1, [True, False]), (2, [False, True])])
+def test_a_node_whose_rounds_keep_failing_lets_the_next_one_try(monkeypatch, rounds, expected):
+    monkeypatch.setattr(Dispatcher, "round", lambda _: 1 / 0)
+    first, second = joined(), joined()
+    left = reversed(range(rounds))
+    Dispatcher(None, first).run(lambda _: not next(left))
+    assert dispatching(first, second) == expected
+
+
 @pytest.mark.full
 def test_a_node_whose_round_hangs_stays_listed_and_lets_the_next_one_try(monkeypatch):
     goes_on = threading.Event()
