@@ -44,6 +44,12 @@ def served() -> list[str]:
     return sorted(with_synonyms({name(), *map(name_for, addresses())} - {""}))
 
 
+def common_name() -> str:
+    """One name on which the processes of this deployment agree, however they spell its broker."""
+    refresh()
+    return min(served(), default="")
+
+
 def with_synonyms(names: set[str]) -> set[str]:
     more = names.union(*(pair for pair in _synonyms if pair & names))
     return names if more == names else with_synonyms(more)

@@ -175,7 +175,7 @@ WHERE deployment = %(deployment)s AND taken_until IS NOT NULL
 
 def check_notifications() -> Iterator[Finding]:
     """Each receiver of notifications can be reached."""
-    rows = fetch_all(_UNDELIVERED, {"deployment": deployments.name()})
+    rows = fetch_all(_UNDELIVERED, {"deployment": deployments.common_name()})
     failing = {row["receiver"]: "it has accepted no message for minutes" for row in rows}
     for receiver in receivers():
         if fault := receiver.fault() or failing.get(receiver.digest):

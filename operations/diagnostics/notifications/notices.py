@@ -67,7 +67,7 @@ def record(source: str, findings: Sequence[Finding], receivers: Sequence[Receive
     """Note the problems that one check finds now. Its other problems have ended."""
     problems = {one_line(each.subject)[:300]: each for each in findings if not each.advice}
     problems.pop("", None)
-    check = {"deployment": deployments.name(), "source": source}
+    check = {"deployment": deployments.common_name(), "source": source}
     if problems:
         found = [
             {
@@ -91,7 +91,7 @@ def take(receiver: Receiver, patience: dict[str, float], calm: float) -> list[Ro
     :param calm: the seconds for which one must have been gone
     """
     execute(_FORGET, {"calm": calm})
-    whose = {"deployment": deployments.name(), "receiver": receiver.digest}
+    whose = {"deployment": deployments.common_name(), "receiver": receiver.digest}
     rows = fetch_all(_TAKE, whose | {"patience": json.dumps(patience), "calm": calm})
     return sorted(rows, key=lambda row: row["id"])
 

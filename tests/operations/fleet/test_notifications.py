@@ -16,6 +16,8 @@ from operations.diagnostics.notifications import rounds
 from operations.diagnostics.receivers import Receiver
 from operations.models import DeadLetter, Node, Operation
 from operations.models.node import Notice
+from operations.models.receipt import Receipt
+from operations.states import deployments
 from sekali import env
 from tests.lab.nodes import add_node
 from tests.lab.receiver import receiver
@@ -98,6 +100,20 @@ def test_an_error_whose_message_always_differs_floods_nobody(mail_task, mailoutb
     fail(mail_task, 9)
     notify()
     assert [mail.subject for mail in mailoutbox] == ["Sekali: 6 problems"]
+
+
+def test_processes_that_spell_their_broker_differently_tell_once(
+    mail_task, mailoutbox, settings, monkeypatch
+):
+    monkeypatch.setattr(deployments, "_synonyms", [])
+    fail(mail_task, 1)
+    Operation.objects.update(deployment=None)
+    Node.objects.update(deployment="")
+    Receipt.objects.create(receiver="by name", deployment="by number", line="", sent_at=Now())
+    for name, count in [("by number", 1), ("by name", 1), ("another service", 2)]:
+        settings.SEKALI_DEPLOYMENT = name
+        notify()
+        assert len(mailoutbox) == count
 
 
 def test_a_check_that_fails_ends_no_problem(mail_task, mailoutbox, monkeypatch):
