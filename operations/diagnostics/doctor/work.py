@@ -166,9 +166,10 @@ def check_causes() -> Iterator[Finding]:
         )
 
 
+#: No message is owed for a problem that has returned before its end could be told.
 _UNDELIVERED = """
 SELECT DISTINCT receiver FROM operations_notice
-WHERE deployment = %(deployment)s AND taken_until IS NOT NULL
+WHERE deployment = %(deployment)s AND taken_until IS NOT NULL AND told = (ended_at IS NOT NULL)
   AND COALESCE(ended_at, began_at) < statement_timestamp() - interval '5 minutes'
 """
 

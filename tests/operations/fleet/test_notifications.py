@@ -188,6 +188,15 @@ def test_doctor_names_a_receiver_that_cannot_work(settings, monkeypatch):
     assert "sekali[notify]" in url.problem
 
 
+def test_a_receiver_is_not_blamed_for_a_message_that_is_no_longer_owed(mail_task):
+    fail(mail_task, 1)
+    notify()
+    Notice.objects.update(began_at=EARLIER, ended_at=EARLIER, taken_until=EARLIER)
+    assert dict(examine(["notifications"]))["notifications"]
+    notify()  # finds the problem again
+    assert not dict(examine(["notifications"]))["notifications"]
+
+
 def test_a_url_in_the_environment_may_hold_commas():
     parts = ["a@b.de", "c@d.de", "x://t?to=1,2", "y://u", "e@f.de"]
     assert env.addresses.parse("{},{} {},{}, {}".format(*parts)) == parts
