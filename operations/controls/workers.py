@@ -117,7 +117,7 @@ def running() -> list[Worker]:
     if (announced := _announced()) is not None:
         for name, worker in found.items():
             if worker.role == Role.SEKALI_WORKER:
-                heard = announced.pop(name, Worker(name, worker.role))
+                heard = announced.pop(worker.name, Worker(name, worker.role))
                 found[name] = replace(worker, queues=heard.queues, parts=heard.parts)
         found = announced | found
 
@@ -231,6 +231,8 @@ def _by_name(workers: list[Worker]) -> dict[str, Worker]:
         name = worker.name
         if name in found and worker.is_foreign != found[name].is_foreign:
             name = f"{name} {worker.deployment}"
+        if name in found and worker.role != found[name].role:
+            name = f"{name} {worker.role}"
         if same := found.get(name):
             found[name] = replace(
                 same,

@@ -100,6 +100,15 @@ def test_a_queue_and_its_workers_are_counted(mail_task):
     assert (queue.waiting, queue.running, queue.rate, len(queue.workers)) == (1, 1, 1, 2)
 
 
+@pytest.mark.usefixtures("locks")
+def test_workers_of_two_sorts_may_share_a_name(mail_task):
+    add_node(role="sekali_worker", queues=["default"])
+    add_node()
+    mail_task.delay()
+    assert [each.queues for each in workers.running()] == [("default",), ("celery",)]
+    assert found("workers") == found("unserved queues") == []
+
+
 def test_a_worker_that_was_killed_and_restarted_counts_once(mail_task):
     add_node(silent_for=3)
     add_node(started_at=Now())
