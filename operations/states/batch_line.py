@@ -43,11 +43,14 @@ class BatchLine(Line):
                 return claimed
             # The second look reaches past locked items, and follows a tie with another worker.
             for size in (FEW, MANY):
-                if not self._find_batches(size) or (request.limited and rates.held([self.kind])):
+                if not self._find_batches(size) or self._is_held(request):
                     break
                 if claimed := self._claim_known(request):
                     return claimed
         return None
+
+    def _is_held(self, request: ClaimRequest) -> bool:
+        return request.limited and bool(rates.held([self.kind]))
 
     def _find_batches(self, size: int) -> bool:
         if self._only_waiting and self._last_look.is_too_costly_to_repeat:
@@ -73,6 +76,8 @@ class BatchLine(Line):
                     rows.append({**first, "id": claimed.others[-1].id})
                 self._rows = rows
                 return claimed
+            if rows and self._is_held(request):  # the claim of each other tenant would fail too
+                break
             free = batches.free([row["id"] for row in rows])
             rows = deque(row for row in rows if row["id"] in free)
         return None

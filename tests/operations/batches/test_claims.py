@@ -1,6 +1,7 @@
 """The claim of a batch beside limits, locks, backlogs and rescues."""
 
 import uuid
+from unittest.mock import Mock
 
 import psycopg
 import pytest
@@ -10,7 +11,7 @@ from operations import operation
 from operations.controls import kind_controls
 from operations.errors import ClaimLost
 from operations.models import Operation
-from operations.states import batches, claims, rates, settlement
+from operations.states import batches, claims, line, rates, settlement
 from operations.states.batch_line import BatchLine
 from operations.states.ending_types import Done
 from tests.lab.accepting import backlog, operator
@@ -47,6 +48,19 @@ def test_a_batch_that_does_not_start_gives_all_its_room_back():
     job.enqueue_many(range(15))
     rates.refund([claim(job) for _ in range(3)][1])
     assert [len(taken(job)) for _ in range(2)] == [3, 0]
+
+
+@pytest.mark.parametrize("control", [{"paused": True}, {"max_running": 1}, {}])
+def test_a_kind_that_is_held_does_not_try_the_batch_of_each_tenant(monkeypatch, control):
+    monkeypatch.setattr(line.LastLook, "is_too_costly_to_repeat", True)
+    job = declared(rate="" if control else "1/h")
+    for scope in "abcde":
+        job.using(scope=scope).enqueue_many([scope])
+    assert pull("t.batch", known := BatchLine(job.kind))
+    if control:
+        kind_controls.change("t.batch", operator(), "a test", **control)
+    monkeypatch.setattr(batches, "claim", tries := Mock(wraps=batches.claim))
+    assert (pull("t.batch", known), tries.call_count) == (None, 1)
 
 
 def test_a_full_batch_passes_tenants_that_still_wait():
