@@ -76,6 +76,7 @@ FROM freed
 #: In a batch any item may be to blame. It is split, and nothing counts; see ``batches``.
 #:
 #: It takes the claims of a ``process``, or without one, those that have expired.
+#: ``IS TRUE`` keeps the planner on the primary key, or it would compare all items with all.
 RESCUE = f"""
 WITH lost AS (
     SELECT id, claimed_by, sent_at, epoch, not_before, losses,
@@ -109,7 +110,8 @@ WITH lost AS (
         due_at = CASE WHEN NOT is_last THEN next END,
         finished_at = CASE WHEN is_last THEN statement_timestamp() END,
         error = CASE WHEN is_last THEN %(error)s::jsonb END
-    FROM judged AS lost WHERE o.id = lost.id AND o.state = 'running' AND o.epoch = lost.epoch
+    FROM judged AS lost
+    WHERE o.id = lost.id AND (o.state = 'running' AND o.epoch = lost.epoch) IS TRUE
     RETURNING o.id, o.kind, o.resource, o.seq, o.state, o.epoch, o.attempts, o.started_at,
         o.request_id, lost.claimed_by AS worker, lost.sent_at AS queued_at,
         lost.not_before AS ready_at, statement_timestamp() AS last_processed_at
@@ -165,7 +167,7 @@ WITH held AS (
     SET state = 'pending', claimed_by = '', version = o.version + 1, sent_at = NULL,
         attempts = o.attempts - 1, not_before = statement_timestamp(),
         due_at = statement_timestamp()
-    FROM held WHERE o.id = held.id AND o.state = 'running' AND o.epoch = held.epoch
+    FROM held WHERE o.id = held.id AND (o.state = 'running' AND o.epoch = held.epoch) IS TRUE
     RETURNING o.id, o.kind, o.resource, o.seq, o.state, o.epoch, o.started_at,
         o.request_id, held.claimed_by AS worker, held.sent_at AS queued_at,
         held.not_before AS ready_at
