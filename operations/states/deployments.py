@@ -89,11 +89,10 @@ def with_workers() -> set[str]:
 
 
 class Foreign(NamedTuple):
-    """The waiting calls of another deployment. If it has workers, nothing is wrong with them."""
+    """The waiting calls of another deployment."""
 
     name: str
     waiting: int
-    has_workers: bool
 
 
 #: A call whose worker is lost waits too, since only its own deployment rescues it.
@@ -110,9 +109,9 @@ WHERE NOT {IS_OURS} GROUP BY deployment ORDER BY deployment
 
 def foreign() -> list[Foreign]:
     """The other deployments whose calls wait in this database."""
-    alive = with_workers()
+    refresh()
     return [
-        Foreign(row["deployment"], row["waiting"], row["deployment"] in alive)
+        Foreign(row["deployment"], row["waiting"])
         for row in fetch_all(_FOREIGN, parameters(), indexed=True)
     ]
 

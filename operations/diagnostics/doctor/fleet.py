@@ -141,7 +141,7 @@ def _why_overdue(entry: beat.Entry) -> str:
 def check_deployments() -> Iterator[Finding]:
     """No call waits for a deployment that has no process left to send it."""
     others, running = deployments.foreign(), workers.running_deployments()
-    for name, number, _ in others:
+    for name, number in others:
         yield Finding(
             f"{_calls_wait(number)} for the deployment {name}, which is "
             + ("running." if name in running else "not running."),

@@ -15,7 +15,7 @@ from operations.celery.caller import left_out
 from operations.celery.calls.message import operation_id_of, request_id_of
 from operations.celery.tasks import differences, discovery, selection
 from operations.choices import State
-from operations.controls import audit
+from operations.controls import audit, workers
 from operations.dead_letters import interventions
 from operations.management import finding
 from operations.management.author import add_author_arguments, author_of
@@ -163,16 +163,16 @@ def _author(options: dict[str, Any]) -> audit.Author:
 
 
 def _deployment_to_adopt(given: str | None) -> str:
-    """Without a name, the only other deployment that has calls and no workers."""
+    """Without a name, the only other deployment that has calls and no running process."""
     if not (others := deployments.adoptable()):
         raise CommandError("No other deployment has calls that wait, run or are dead.")
     if given and given in others:
         return given
-    alive = deployments.with_workers()
+    alive = workers.running_deployments()
     abandoned = [name for name in others if name not in alive]
     if given is None and len(abandoned) == 1:
         return abandoned[0]
-    choices = (repr(name) + " (its workers are running)" * (name in alive) for name in others)
+    choices = (repr(name) + " (it is running)" * (name in alive) for name in others)
     raise CommandError(f"Name the deployment to adopt. Choose from: {', '.join(choices)}.")
 
 

@@ -97,10 +97,11 @@ def test_a_received_message_makes_two_names_one_deployment(app, echo, settings):
     assert deployments.foreign() == []
     assert deployments.served() == ["web", "workers"]
     settings.SEKALI_DEPLOYMENT = "a restored copy"
-    assert deployments.foreign() == [("web", 1, False)]
+    assert deployments.foreign() == [("web", 1)]
 
 
-def test_adopting_takes_one_deployment_and_is_audited(app, echo):
+@pytest.mark.parametrize("role", ["celery_worker", "beat"])
+def test_adopting_takes_one_deployment_and_is_audited(app, echo, role):
     for name in ("old", "blue"):
         echo.delay(name)
         Operation.objects.filter(deployment=deployments.name()).update(deployment=name)
@@ -111,13 +112,13 @@ def test_adopting_takes_one_deployment_and_is_audited(app, echo):
         with pytest.raises(CommandError, match="Choose from: 'blue', 'old'"):
             sekali_tasks("adopt", *name, "--reason=Moved")
     times = {"started_at": Now(), "seen_at": Now() + timedelta(hours=1)}
-    Node.objects.create(id=uuid.uuid4(), role="celery_worker", deployment="blue", **times)
+    Node.objects.create(id=uuid.uuid4(), role=role, deployment="blue", **times)
     assert sekali_tasks("adopt", "--reason=Moved") == "Adopted calls of 'old': 1.\n"
     dispatching.step()
     assert [each.decode()[0] for each in take(app)] == [["old"]]
     entry = AuditEntry.objects.get()
     assert (entry.subject, entry.reason, entry.after["calls"]) == ("deployment:old", "Moved", 1)
-    with pytest.raises(CommandError, match="its workers are running"):
+    with pytest.raises(CommandError, match="it is running"):
         sekali_tasks("adopt", "--reason=Moved")
     sekali_tasks("adopt", "blue", "--reason=Moved")
     assert deployments.foreign() == []
