@@ -11,7 +11,7 @@ from operations import operation
 from operations.controls import kind_controls
 from operations.errors import ClaimLost
 from operations.models import Operation
-from operations.states import batches, claims, line, rates, settlement
+from operations.states import batches, claims, line, rates, rescue, settlement
 from operations.states.batch_line import BatchLine
 from operations.states.ending_types import Done
 from tests.lab.accepting import backlog, operator
@@ -115,3 +115,13 @@ def test_a_claim_does_not_read_the_backlog(analyze):
     with explained() as statements:
         assert len(claim(job).items) == 3
     assert [statement for statement in statements if statement.rows > 100] == []
+
+
+@pytest.mark.parametrize("recover", [rescue.rescue_claims_of, rescue.return_claims_of])
+def test_recovering_a_batch_does_not_compare_each_item_with_every_other(recover):
+    job = declared(batch=300)
+    job.enqueue_many(range(300))
+    row = claim(job)
+    with explained() as statements:
+        assert len(recover(row.claimed_by)[0]) == 300
+    assert max(statement.rows for statement in statements) < 3_000
