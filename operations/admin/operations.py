@@ -24,7 +24,14 @@ from operations.admin import call_facts, canvas
 from operations.admin.confirmation import author_of, confirm
 from operations.admin.pages import badge, relative, show, two_lines
 from operations.admin.read_only import COUNTED, ReadOnlyAdmin, SearchForm
-from operations.admin.search import STATES, UNFINISHED, OperationSearchForm, by_argument, matching
+from operations.admin.search import (
+    CHORES,
+    STATES,
+    UNFINISHED,
+    OperationSearchForm,
+    by_argument,
+    matching,
+)
 from operations.admin.signal_page import signal_page
 from operations.admin.situation import situation
 from operations.admin.terminate_page import terminate_page
@@ -131,6 +138,9 @@ class OperationAdmin(ReadOnlyAdmin):
         rows = rows.defer("result", "returned")
         calls = request.META[_BY_ARGUMENT] = by_argument(rows, values)
         found = matching(rows, **values, calls=calls.ids if calls else ())
+        is_general = not (values["q"] or values["kind"] or values["parent_step"])
+        if is_general and values["state"] in ("", "done") and "task" in _sorts():
+            found = found.exclude(CHORES)
         if values["state"] == "scheduled":  # walk the index to the first match only once
             start = found.order_by("due_at").values_list("due_at", flat=True).first()
             found = found.filter(due_at__gte=start) if start else found.none()

@@ -20,6 +20,7 @@ from operations.kinds import registry
 from operations.models import IdempotencyRecord
 from operations.models.canvas_lookups import in_canvas, in_group
 from operations.models.operation import HAS_ENDED, IN_LINE, NOT_DONE
+from sekali.celery_kinds import CELERY_PREFIX
 
 #: Payloads have no index, so one search reads at most this many.
 PAYLOADS = 200_000
@@ -44,6 +45,14 @@ STATES = {
 }
 UNFINISHED = STATES["pending"] | STATES["running"]
 _ANY_STATE = UNFINISHED | STATES["done"] | NOT_DONE
+#: The successes of Celery's own tasks, except those that run the project's code, as ``map`` does.
+CHORES = Q(
+    state="done",
+    kind__in=[
+        f"{CELERY_PREFIX}celery.{name}"
+        for name in ("accumulate", "backend_cleanup", "chord_unlock")
+    ],
+)
 
 
 class OperationSearchForm(SearchForm):
