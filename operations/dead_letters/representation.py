@@ -1,5 +1,6 @@
 """How programs see dead letters and replay runs: in the API, and with ``--json`` in commands."""
 
+import json
 from typing import Any
 
 from django.db.models import QuerySet
@@ -147,7 +148,16 @@ class LetterDetails(LetterSummary):
     def _shown(self, letter: DeadLetter, payload: Any) -> Any:
         if self.context.get("sensitive") or not isinstance(payload, dict):
             return payload
-        return for_viewers(letter.kind, payload)
+        return {name: _writable(value) for name, value in for_viewers(letter.kind, payload).items()}
+
+
+def _writable(value: Any) -> Any:
+    """Arguments that no response can hold, such as NaN, are one JSON text, as they are stored."""
+    try:
+        json.dumps(value, allow_nan=False, ensure_ascii=False).encode()
+    except ValueError:
+        return json.dumps(value)
+    return value
 
 
 class GroupRepresentation(serializers.ModelSerializer[LetterGroup]):

@@ -283,6 +283,9 @@ def _texts(value: Any, around: tuple[int, ...] = ()) -> Iterator[str]:
             yield value
             if repr(value)[1:-1] != value:
                 yield repr(value)[1:-1]  # the form in which a traceback shows it
+        case bytes():
+            yield repr(value)[2:-1]
+            yield value.decode(errors="replace")
         case bool() | None:
             return
         case int() | float():

@@ -19,7 +19,7 @@ from operations.admin.dead_letters import way_back
 from operations.admin.dead_letters.decide import one_letter, redirect_to_run
 from operations.admin.pages import show
 from operations.admin.payload_field import PayloadField
-from operations.celery.calls import arguments
+from operations.celery.calls import arguments, codec
 from operations.celery.canvas import prospects
 from operations.celery.tasks import declaration, describing
 from operations.choices import LetterState, RunAction
@@ -90,8 +90,11 @@ def _obstacle(letter: DeadLetter) -> str:
     except CannotReplay as refusal:
         return str(refusal)
     assert letter.operation is not None
-    if letter.kind in declaration.tasks and arguments.is_opaque(letter.operation.payload):
-        return "These arguments are not JSON, and cannot be changed."
+    if task := declaration.tasks.get(letter.kind):
+        if arguments.is_opaque(letter.operation.payload):
+            return "These arguments are not JSON, and cannot be changed."
+        if not codec.is_storable(list(arguments.by_name(task, letter.operation.payload) or ())):
+            return "The name of an argument is not valid text. Use manage.py dead_letters edit."
     return ""
 
 

@@ -60,6 +60,12 @@ def _without_hidden(
         is_personal = name in personal if name in declared else keywords in personal
         return HIDDEN if is_masked or is_personal or redaction.is_secret(name, value) else value
 
+    # A required secret seems to be missing if a decorator supplies an argument before it, or if the
+    # task has gained a parameter. It may then be any of the positional arguments.
+    for name in names[len(args) :]:
+        is_missing = name not in kwargs and declared[name].default is declared[name].empty
+        if is_missing and (name in personal or redaction.is_secret(name, HIDDEN)):
+            names = ("secret",) * len(args)
     # If the task has lost a parameter, nothing says whether its argument is a secret.
     further = rest[1:] if rest[1:] in declared else "secret"
     names += (further,) * (len(args) - len(names))
