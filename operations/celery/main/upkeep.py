@@ -28,9 +28,11 @@ from operations.celery.tasks import declaration, own_connection, running, select
 from operations.database import deadline, execute, persistently
 from operations.database.dedicated import dedicated
 from operations.observability import logs, traces
+from operations.observability.repeated_lines import RepeatedLines
 from sekali.conf import conf
 
 log = logs.get_logger(__name__)
+log.logger.addFilter(RepeatedLines())  # both threads try a database that is down every second
 
 #: Seconds for which a warm shutdown waits for the database, if it has endings to store.
 SHUTDOWN_PATIENCE = 600
