@@ -142,7 +142,7 @@ def _run(
 ) -> Result:
     database = connections["default"]
     require_postgres(database)
-    # Among threads, ``attempts.borrower`` borrows the connection.
+    # Among threads, ``worker.threads.borrower`` borrows the connection.
     with (
         getattr(database, "briefly", nullcontext)(),
         database.wrap_database_errors,
