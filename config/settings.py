@@ -38,7 +38,7 @@ EXTRA_APPS = env.words(
 ADMIN_SECOND_FACTOR = env.flag(
     "ADMIN_SECOND_FACTOR",
     False,
-    "The admin asks for a code of an authenticator app, too (docs/security.md).",
+    "The admin asks for a code of an authenticator app, too (docs/example/deploy.md).",
 )
 LOG_LEVEL = env.text("LOG_LEVEL", "INFO", "DEBUG, INFO, WARNING or ERROR.")
 LOG_FORMAT = env.choice(
