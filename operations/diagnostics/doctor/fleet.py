@@ -54,7 +54,7 @@ def _check_sekali_workers(running: list[workers.Worker]) -> Iterator[Finding]:
             "no-worker",
             subject=Role.SEKALI_WORKER,
             page=("worker",),
-            hides_others=True,
+            stands_for="queue ",
         )
         return
     for queue in sorted(set(registry.queues()) - consumed):
@@ -119,7 +119,7 @@ def check_schedules() -> Iterator[Finding]:
             "beat",
             subject="beat",
             page=("schedule",),
-            hides_others=True,
+            stands_for="entry ",
         )
         return
     for entry in late:

@@ -35,7 +35,7 @@ WHERE NOT old.told OR old.ended_at IS NOT NULL
 _END = """
 UPDATE operations_notice SET ended_at = statement_timestamp()
 WHERE deployment = %(deployment)s AND source = %(source)s AND ended_at IS NULL
-  AND subject <> ALL(%(subjects)s::text[])
+  AND subject <> ALL(%(subjects)s::text[]) AND NOT subject ^@ ANY(%(hidden)s::text[])
 """
 _IS_FREE = "(taken_until IS NULL OR taken_until < statement_timestamp())"
 _FORGET = f"""
@@ -81,7 +81,8 @@ def record(source: str, findings: Sequence[Finding], receivers: Sequence[Receive
         digests = [receiver.digest for receiver in receivers]
         execute(_BEGIN, check | {"found": json.dumps(found), "receivers": digests})
     if not any(finding.hides_others for finding in findings):
-        execute(_END, check | {"subjects": list(problems)})
+        hidden = [finding.stands_for for finding in findings if finding.stands_for]
+        execute(_END, check | {"subjects": list(problems), "hidden": hidden})
 
 
 def take(receiver: Receiver, patience: dict[str, float], calm: float) -> list[Row]:

@@ -5,12 +5,15 @@ import sys
 import threading
 from datetime import timedelta
 from io import StringIO
+from unittest import mock
 
 import pytest
 from django.core.mail.backends import locmem
 from django.core.management import CommandError, call_command
 from django.db.models.functions import Now
 
+from operations import operation
+from operations.controls import workers
 from operations.diagnostics.doctor import examination, examine
 from operations.diagnostics.notifications import rounds
 from operations.diagnostics.receivers import Receiver
@@ -122,6 +125,24 @@ def test_a_check_that_fails_ends_no_problem(mail_task, mailoutbox, monkeypatch):
     monkeypatch.setitem(examination.CHECKS, "causes", ("PostgreSQL", lambda: 1 / 0))
     notify()
     assert len(mailoutbox) == 1
+
+
+@pytest.mark.usefixtures("locks")
+def test_a_missing_sekali_worker_keeps_only_the_problems_of_its_queues_open():
+    @operation("count", queue="counting")
+    def count() -> None:
+        pass
+
+    def problems():
+        notify()
+        return set(Notice.objects.filter(source="workers").values_list("subject", flat=True))
+
+    Node.objects.update(stopped=True)
+    other = workers.Worker("other", Node.Role.SEKALI_WORKER, queues=("other",))
+    with mock.patch.object(workers, "running", return_value=[other]):
+        assert problems() == {"celery_worker", "queue counting"}
+    Node.objects.update(stopped=False)
+    assert problems() == {"sekali_worker", "queue counting"}
 
 
 def test_a_slow_receiver_holds_up_nothing_and_hears_once(
