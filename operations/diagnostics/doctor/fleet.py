@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 from django.template.defaultfilters import pluralize
 
 from operations.celery.beat import entries as beat
+from operations.celery.tasks import discovery, selection
 from operations.controls import hanging, queues, workers
 from operations.controls.workers import COMMANDS, Role
 from operations.diagnostics.doctor.finding import Finding
@@ -110,6 +111,7 @@ def check_schedules() -> Iterator[Finding]:
             page=("schedule",),
         )
     entries = beat.entries()
+    yield from _check_task_names(entries)
     late = [entry for entry in entries if entry.is_overdue]
     if beat.is_stopped(entries):
         names = ", ".join(entry.name for entry in late[:5]) + " and others" * (len(late) > 5)
@@ -130,6 +132,20 @@ def check_schedules() -> Iterator[Finding]:
             subject=f"entry {entry.name}",
             page=("schedule",),
         )
+
+
+def _check_task_names(entries: list[beat.Entry]) -> Iterator[Finding]:
+    """Only advice, since the workers of another service may have the task."""
+    apps = list(selection.applications)
+    for task, name in {entry.task: entry.name for entry in entries if entry.enabled}.items():
+        if not any(discovery.find(app, task) for app in apps):
+            yield Finding(
+                f"Beat's entry {name} calls {task}, which is not a task of this project.",
+                "Unless another service runs it, correct the name: manage.py sekali_tasks",
+                "beat",
+                advice=True,
+                page=("schedule",),
+            )
 
 
 def _why_overdue(entry: beat.Entry) -> str:

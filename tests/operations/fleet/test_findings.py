@@ -182,6 +182,15 @@ def test_beats_entries_are_listed_and_reported_when_they_miss_a_call(mail_task):
     assert not entries.entries()
 
 
+def test_an_entry_with_a_misspelt_task_is_pointed_out(mail_task):
+    add_node("beat", role="beat")
+    tasks = {"right": "shop.mail", "built in": "celery.backend_cleanup", "typo": "shop.mial"}
+    schedule = {name: {"task": task, "schedule": 60} for name, task in tasks.items()}
+    mail_task.app.conf.beat_schedule = schedule
+    (finding,) = found("schedules")
+    assert ("typo calls shop.mial" in finding.problem, finding.advice) == (True, True)
+
+
 def test_a_stored_schedule_is_overdue_unless_it_is_paused(mail_task):
     fields = {"priority": 0, "payload": {}, "payload_revision": 1, "next_at": Now() - 3 * HOUR}
     StoredSchedule.objects.create(name="digest", kind="gone", every=HOUR, **fields)
