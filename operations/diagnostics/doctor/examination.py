@@ -61,7 +61,7 @@ def examine(names: Iterable[str] = CHECKS) -> Iterator[tuple[str, list[Finding]]
         except Exception as error:  # noqa: BLE001  (the other checks must run all the same)
             if time.monotonic() - started > SLOW:
                 silent.add(server)
-            reason = str(error).strip() or type(error).__name__
+            reason = " ".join(str(error).split()) or type(error).__name__
             found = [
                 Finding(
                     f"Cannot check {name}: {reason}",

@@ -8,7 +8,6 @@ from operations.controls import kind_history
 from operations.database import Row, fetch_all
 from operations.diagnostics.doctor.finding import Finding
 from operations.kinds import registry
-from operations.observability.durations import duration
 from sekali.conf import conf
 
 _HOUR, _DAY = 3600, 86_400
@@ -61,9 +60,8 @@ def check_growth() -> Iterator[Finding]:
         else:
             for_ever += growth
     yield Finding(
-        f"The tables take {_size(sizes['bytes'] + sizes['letter_bytes'])}. At the rate of the last "
-        f"{duration(period)}, {ended / period * _DAY:,.0f} calls a day, they will level off at "
-        f"about {_size(final)}."
+        f"The tables take {_size(sizes['bytes'] + sizes['letter_bytes'])}. At the recent rate of "
+        f"{ended / period * _DAY:,.0f} calls a day, they will level off at about {_size(final)}."
         + (f" Open dead letters add {_size(for_ever * 30 * _DAY)} a month." if for_ever else ""),
         "To keep less, set retention= and dead_letter_retention= in make_durable(), retention= on "
         "a kind, or SEKALI_OPERATION_RETENTION.",

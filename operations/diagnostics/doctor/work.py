@@ -158,7 +158,7 @@ def check_causes() -> Iterator[Finding]:
         signature, count = cause["signature"], cause["open"]
         yield Finding(
             f"{cause['error']} in {where} has left {count:,} dead letter{pluralize(count)}"
-            + ("." if signature else " with further messages."),
+            + (f" (cause {signature[:8]})." if signature else " with further messages."),
             "Fix the cause, then replay or discard: manage.py dead_letters causes",
             "dead-letters",
             subject=signature or f"{cause['error']} {where}",

@@ -12,6 +12,7 @@ from django.db import DatabaseError
 from locks.management.base import ReportCommand
 from operations.controls import workers
 from operations.diagnostics.doctor import examine
+from operations.diagnostics.doctor.examination import CHECKS
 from operations.diagnostics.doctor.finding import RUNBOOK, Finding
 from operations.diagnostics.notifications.rounds import notify_now
 from sekali.conf import conf
@@ -33,24 +34,35 @@ class Command(ReportCommand):
     def handle(self, *_: Any, **options: Any) -> None:
         if options.get("notify") and not conf.SEKALI_NOTIFY:
             raise CommandError("--notify needs a mail address or a URL in SEKALI_NOTIFY.")
-        report = {}
-        for name, findings in examine():
-            report[name] = findings
-            if not options["json"]:
-                self._write_check(name, findings)
+        report = dict(examine()) if options["json"] else self._examine_and_write()
         problems = {
             name: [_as_json(finding) for finding in findings if not finding.advice]
             for name, findings in report.items()
         }
-        has_database = not any(finding.hides_others for finding in report["database"])
         if options["json"]:
             self.stdout.write(json.dumps(problems))
-        elif has_database:
-            self._list_workers()
         if options.get("notify"):
             _notify(report)
         if any(problems.values()):
             sys.exit(1)
+
+    def _examine_and_write(self) -> dict[str, list[Finding]]:
+        """A database that is down is one problem, however many checks need it."""
+        report, unchecked, has_database = {}, [], True
+        for name, findings in examine():
+            report[name] = findings
+            has_failed = any(finding.hides_others for finding in findings)
+            if has_failed and not has_database and CHECKS[name][0] == "PostgreSQL":
+                unchecked.append(name)
+            else:
+                self._write_check(name, findings)
+            if name == "database":
+                has_database = not has_failed
+        if has_database:
+            self._list_workers()
+        elif unchecked:
+            self.stdout.write(f"Not checked without PostgreSQL: {', '.join(unchecked)}.")
+        return report
 
     def _write_check(self, name: str, findings: list[Finding]) -> None:
         if not findings:

@@ -2,10 +2,14 @@
 
 import re
 from datetime import timedelta
+from io import StringIO
+from unittest import mock
 
 import pytest
 from celery import beat
 from celery.schedules import crontab
+from django.core.management import call_command
+from django.db import connection
 from django.db.models import F
 from django.db.models.functions import Now
 
@@ -55,6 +59,19 @@ def test_without_a_worker_the_advice_is_celerys_command(mail_task):
         assert "sekali_worker" not in finding.action
     add_node()
     assert found("workers") == found("unserved queues") == []
+
+
+@pytest.mark.usefixtures("locks", "cache_server")
+def test_doctor_reports_a_stopped_database_once(mail_task, lab):
+    connection.close()
+    stopped = {"HOST": "127.0.0.1", "PORT": lab.port()}
+    with mock.patch.dict(connection.settings_dict, stopped), pytest.raises(SystemExit):
+        call_command("doctor", stdout=(output := StringIO()))
+    lines = output.getvalue().splitlines()
+    (problem,) = (line for line in lines if f"port {stopped['PORT']}" in line)
+    assert ("Cannot check database" in problem, "\\" in problem) == (True, False)
+    assert lines[-1].startswith("Not checked without PostgreSQL: ")
+    assert "unserved queues" in lines[-1]
 
 
 def test_workers_may_be_scaled_to_zero_while_beat_dispatches_and_nothing_waits(mail_task):

@@ -57,7 +57,7 @@ def dispatchers_round():
 def fail(task, cause):
     task.delay("4111-1111")
     call = Operation.objects.latest("seq")
-    die(call.pk, call.kind, failure(f"{cause:064}", "No card 4111-1111"))
+    die(call.pk, call.kind, failure(f"{cause:0<64}", "No card 4111-1111"))
 
 
 def test_a_problem_is_told_once_when_it_has_lasted_and_once_when_it_is_over(mail_task, mailoutbox):
@@ -89,10 +89,10 @@ def test_2000_failures_of_three_causes_give_three_messages(mail_task, mailoutbox
     more = (letters[n % 3] | {"id": None, "operation_id": None} for n in range(1997))
     DeadLetter.objects.bulk_create(DeadLetter(**fields) for fields in more)
     notify()
-    assert len(mailoutbox) == 3
+    assert len(mailoutbox) == len({mail.subject for mail in mailoutbox}) == 3
     for cause, mail in enumerate(mailoutbox):
         assert "RuntimeError in shop.mail" in mail.subject
-        assert f"/lettergroup/{cause:064}/change/" in mail.body
+        assert f"/lettergroup/{cause:0<64}/change/" in mail.body
         assert "4111" not in mail.subject + mail.body
 
 
