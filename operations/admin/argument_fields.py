@@ -6,8 +6,9 @@ from typing import Any
 from django import forms
 
 from operations.admin.payload_field import PayloadField
-from operations.celery.calls import arguments, codec, hiding
-from operations.observability.redaction import HIDDEN
+from operations.celery.calls import arguments, codec
+from operations.celery.tasks.describing import without_secrets
+from operations.observability.redaction import HIDDEN, redact_value
 
 #: The field that adds keyword arguments to a task that takes any.
 _FURTHER = "**"
@@ -18,16 +19,15 @@ class ArgumentFields:
     def __init__(self, task: Any, payload: dict[str, Any]) -> None:
         self.task, self.payload = task, payload
         self.old = arguments.by_name(task, payload) or {}
+        self.shown = shown_arguments(task, payload)
         self.declared = {
             {one.VAR_POSITIONAL: f"*{name}", one.VAR_KEYWORD: _FURTHER}.get(one.kind, name): one  # type: ignore[call-overload]
             for name, one in arguments.parameters(task).parameters.items()
         }
         self.fields = {name: self._field(name) for name in {**self.declared, **self.old}}
-        # Whoever may edit may see personal data, but has no need for a password on the screen.
-        for name, shown in (arguments.by_name(task, hiding.shown(task, (), payload)) or {}).items():
-            if shown is HIDDEN:
-                self.fields[name].initial = HIDDEN
-                self.fields[name].help_text += " It keeps its value unless you replace it."
+        for name, shown in self.shown.items():
+            if HIDDEN in repr(shown):
+                self.fields[name].help_text += f" {HIDDEN} keeps its value unless you replace it."
 
     def new_payload(self, form: forms.Form) -> dict[str, Any]:
         """:raises TypeError: what was typed does not fit the task"""
@@ -41,6 +41,8 @@ class ArgumentFields:
                     named[name] = typed
             elif typed.strip():
                 named[name] = form.cleaned_data[name]
+            if name in self.old and named.get(name, self.old[name]) is not self.old[name]:
+                named[name] = _restored(named[name], self.shown[name], self.old[name])
         if not isinstance(further := named.pop(_FURTHER, {}), dict):
             raise TypeError("further keyword arguments must be a JSON object.")
         return arguments.replaced(self.task, self.payload, named | further)
@@ -57,14 +59,16 @@ class ArgumentFields:
             "required": False,
             "widget": forms.Textarea(attrs={"rows": 1, "class": "vLargeTextField"}),
         }
+        shown = self.shown.get(name, "")
         if is_text and isinstance(value, str) and codec.is_storable(value):
-            return forms.CharField(initial=value, strip=False, help_text="Text.", **options)
+            return forms.CharField(initial=shown, strip=False, help_text="Text.", **options)
         text = "JSON."
         if parameter is None and _FURTHER not in self.declared:
             text = "The task has no such parameter. Clear this field to remove the argument."
         elif parameter is None or parameter.default is not parameter.empty:
             text = "JSON. An empty field leaves the argument out."
-        shown = json.dumps(value, ensure_ascii=not codec.is_storable(value))
+        if shown != HIDDEN:
+            shown = json.dumps(shown, ensure_ascii=not codec.is_storable(shown))
         return _JsonField(initial=shown if name in self.old else "", help_text=text, **options)
 
 
@@ -79,6 +83,38 @@ class _JsonField(PayloadField):
     def to_python(self, value: Any) -> Any:
         # A call may hold values that nobody may type, such as NaN.
         return None if value == self.initial else super().to_python(value)
+
+
+def shown_arguments(task: Any, payload: dict[str, Any]) -> dict[str, Any]:
+    """Each argument by name, without its secrets."""
+    named = arguments.by_name(task, payload) or {}
+    # Those of Celery's own tasks are hidden as a whole, which would leave nothing to edit.
+    shown = arguments.by_name(task, without_secrets(task, payload)) or redact_value(named)
+    return {name: shown.get(name, HIDDEN) for name in named}
+
+
+def _restored(typed: Any, shown: Any, old: Any) -> Any:
+    """What was typed, with the old values in those places that are still hidden.
+
+    :raises TypeError: a placeholder has moved, or is part of a changed text
+    """
+    if repr(typed) == repr(shown):
+        return old
+    match typed, shown:
+        case dict(), dict() if HIDDEN not in repr(list(typed)):
+            return {
+                name: _restored(item, shown[name], old[name]) if name in shown else _whole(item)
+                for name, item in typed.items()
+            }
+        case list(), list() if len(typed) == len(shown):
+            return list(map(_restored, typed, shown, old))
+    return _whole(typed)
+
+
+def _whole(typed: Any) -> Any:
+    if HIDDEN in repr(typed):
+        raise TypeError(f"what surrounds {HIDDEN} has changed, so type the value itself there.")
+    return typed
 
 
 def _reads_as_json(value: Any) -> bool:

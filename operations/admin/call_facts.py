@@ -11,7 +11,6 @@ from operations.celery.calls.arguments import request_of
 from operations.celery.tasks.describing import HOW_TO_KEEP, Call, as_text
 from operations.choices import State
 from operations.controls import history, queues
-from operations.kinds.invocation import for_viewers
 from operations.models import Attempt, Operation
 from operations.observability.durations import duration
 from operations.observability.redaction import redact, redact_value
@@ -40,7 +39,7 @@ def queue_of(call: Call) -> str:
 def call_facts(call: Call, *, sensitive: bool) -> dict[str, Any]:
     """The values of ``operations/call.html``.
 
-    :param sensitive: show its result and the whole stored message
+    :param sensitive: show its result and its personal arguments
     """
     operation = call.operation
     last, request = operation.history.order_by("-epoch").first(), request_of(operation.payload)
@@ -60,7 +59,6 @@ def call_facts(call: Call, *, sensitive: bool) -> dict[str, Any]:
         "Resource": operation.resource,
         "Times requested": record and record.replays and record.replays + 1,
     }
-    payload = operation.payload if sensitive else for_viewers(operation.kind, operation.payload)
     with history.hiding_personal(operation):
         traceback = "" if operation.state == State.DONE else redact(_traceback(operation, last))
         result = as_text(redact_value(operation.result)) if sensitive else ""
@@ -70,7 +68,7 @@ def call_facts(call: Call, *, sensitive: bool) -> dict[str, Any]:
         "facts": [(name, value) for name, value in facts.items() if value],
         "traceback": traceback,
         "result": result,
-        "envelope": "" if call.is_erased else json.dumps(payload, indent=2),
+        "envelope": "" if call.is_erased else call.envelope(personal=sensitive),
         "how_to_keep": HOW_TO_KEEP,
     }
 

@@ -36,6 +36,7 @@ from operations.admin.signal_page import signal_page
 from operations.admin.situation import situation
 from operations.admin.terminate_page import terminate_page
 from operations.admin.timeline import timeline
+from operations.celery.calls.finding import in_canvas_with
 from operations.celery.tasks.describing import HOW_TO_KEEP, Call, erases_arguments
 from operations.choices import Outcome, State
 from operations.controls import kind_names
@@ -286,7 +287,7 @@ class OperationAdmin(ReadOnlyAdmin):
         """The page of one operation, with its timeline."""
         if not self.has_view_permission(request):
             raise PermissionDenied
-        operation = next(iter(find(object_id)), None)
+        operation = next(iter(find(object_id) or in_canvas_with(object_id)), None)
         if operation is None:
             raise Http404
         # Columns that may hold personal data need a permission.

@@ -76,6 +76,9 @@ class OperationSearchForm(SearchForm):
         if "state__exact" in data:
             data["state"] = data.pop("state__exact")
         data["kind"] = kind_names.resolved(data.get("kind", ""))
+        name = data.get("q", "").strip()
+        if not data["kind"] and registry.find(CELERY_PREFIX + name.removeprefix(CELERY_PREFIX)):
+            data |= {"kind": kind_names.resolved(name), "q": ""}
         super().__init__(data)
         del self.fields["state__exact"]
         choices = kind_names.choices({"", *(kind.name for kind in registry.kinds())}, data["kind"])
@@ -83,7 +86,7 @@ class OperationSearchForm(SearchForm):
 
 
 def by_argument(rows: QuerySet[Any], values: dict[str, Any]) -> finding.Found | None:
-    """The calls that have the form's text in an argument; None if it does not ask for calls."""
+    """The calls that have the form's text in an argument or link; None if it asks for none."""
     text, kind, period = values["q"], values["kind"], values["period"]
     kinds = [kind] if kind else [each.name for each in registry.kinds()]
     if not (text and any(map(kind_names.is_task, kinds))):
@@ -97,9 +100,11 @@ def by_argument(rows: QuerySet[Any], values: dict[str, Any]) -> finding.Found | 
     )
     end = _first_id(values["until"].timestamp()) if values["until"] else None
     among = matching(rows, **values | {"q": "", "kind": ""}).filter(Q(kind=kind) if kind else Q())
-    return finding.find(
+    found = finding.find(
         text, limit=MATCHES, among=among, before=values["before"] or end, since=_first_id(start)
     )
+    found.ids = found.ids or finding.senders_of(text, limit=MATCHES)
+    return found
 
 
 def matching(

@@ -22,7 +22,6 @@ from operations.kinds.invocation import for_viewers, personal_values
 from operations.kinds.on_failure import FAILURE
 from operations.models import Attempt, AuditEntry, DeadLetter, IdempotencyRecord, Operation, Step
 from operations.models.attempt_log import AttemptLog
-from operations.models.canvas_lookups import in_canvas, in_group
 from operations.observability.durations import duration, local
 from operations.observability.redaction import hiding, redact, redact_value
 from operations.observability.stored_text import MESSAGE_LIMIT, storable
@@ -102,11 +101,7 @@ def find(text: str) -> list[Operation]:
     except ValueError:
         found = []
     records = IdempotencyRecord.objects.filter(key=text).select_related("operation")
-    found = found or [record.operation for record in records] or list(_of_task(text))
-    if found:
-        return found
-    # The id of a root or a group leads to its first call, whose page shows the others.
-    return list(Operation.objects.filter(in_canvas(text) | in_group(text)).order_by("seq")[:1])
+    return found or [record.operation for record in records] or list(_of_task(text))
 
 
 def stored_logs(operation: Operation) -> list[AttemptLog]:

@@ -35,9 +35,7 @@ def containing(
     same = " || ".join(f"@ == {literal}" for literal in values)
     part = json.dumps(json.dumps(text)[1:-1])
     path = _IN_CALL.format(same=same, part=part) if of_tasks else f"strict $.** ? ({same})"
-    rows = rows.filter(
-        RawSQL("operations_operation.payload @? %s::jsonpath", (path,), BooleanField())
-    )
+    rows = rows.filter(at(path))
     candidates = sorted(rows.order_by().values_list("pk", flat=True), reverse=True)
     wanted, found = [json.loads(literal) for literal in values], []
     for start in range(0, len(candidates), 200):  # payloads may be large
@@ -50,6 +48,11 @@ def containing(
         if limit and len(found) >= limit:
             return found[:limit]
     return found
+
+
+def at(path: str) -> RawSQL:
+    """The condition that a payload has something at this JSON path."""
+    return RawSQL("operations_operation.payload @? %s::jsonpath", (path,), BooleanField())
 
 
 def _readings(text: str) -> list[str]:

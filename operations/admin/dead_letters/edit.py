@@ -14,7 +14,7 @@ from django.http import Http404, HttpRequest, HttpResponse
 from rest_framework import serializers
 from rest_framework.exceptions import ValidationError
 
-from operations.admin.argument_fields import ArgumentFields
+from operations.admin.argument_fields import ArgumentFields, shown_arguments
 from operations.admin.dead_letters import way_back
 from operations.admin.dead_letters.decide import one_letter, redirect_to_run
 from operations.admin.pages import show
@@ -101,12 +101,14 @@ def _obstacle(letter: DeadLetter) -> str:
 def _differences(letter: DeadLetter, old: Payload, new: Payload) -> list[tuple[str, Any, Any]]:
     if (task := declaration.tasks.get(letter.kind)) is None:
         return payload_edit.differences(old, new)
-    before, after = (
-        {name: describing.as_text(value) for name, value in (named or {}).items()}
-        for named in (arguments.by_name(task, old), arguments.by_name(task, new))
-    )
-    found = payload_edit.differences(before, after)
-    return [(name, was or "(left out)", now or "(left out)") for name, was, now in found]
+    found = payload_edit.differences(*(_texts(arguments.by_name(task, one)) for one in (old, new)))
+    before, after = (_texts(shown_arguments(task, one)) for one in (old, new))
+    absent = "(left out)"
+    return [(name, before.get(name, absent), after.get(name, absent)) for name, *_ in found]
+
+
+def _texts(named: Payload | None) -> Payload:
+    return {name: describing.as_text(value) for name, value in (named or {}).items()}
 
 
 def _form(letter: DeadLetter, request: HttpRequest) -> forms.Form:

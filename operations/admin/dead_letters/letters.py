@@ -129,6 +129,8 @@ class DeadLetterAdmin(ReadOnlyAdmin):
         for name in ("payload", "replaced_payload"):
             if details[name] is not None:
                 details[name] = json.dumps(details[name], indent=2, ensure_ascii=False)
+        if call := Call.of(letter.operation):
+            details["payload"] = call.envelope(personal=sensitive)
         return show(
             request,
             self.admin_site,
@@ -137,7 +139,7 @@ class DeadLetterAdmin(ReadOnlyAdmin):
             parents=[(way_back.address(request), "Dead letters")],
             list=way_back.kept(request),
             letter=details,
-            call=Call.of(letter.operation),
+            call=call,
             original=letter.replaced_payload
             and Call.of(Operation(kind=letter.kind, payload=letter.replaced_payload)),
             effects=effects.described(letter.operation) if letter.operation else "",

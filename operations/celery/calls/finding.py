@@ -1,10 +1,11 @@
-"""The search for calls by the value of an argument, over all tasks.
+"""The search for calls by the value of an argument, over all tasks, and by an id in their canvas.
 
 An index of values would slow down every call, and would hold secrets. So the search reads the calls
 that still have their arguments, newest first and a window at a time. When its time is up, it says
 where the next search continues.
 """
 
+import json
 import time
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -18,7 +19,8 @@ from psycopg.errors import QueryCanceled
 
 from operations.controls import bounded, value_search
 from operations.models import Operation
-from operations.models.operation import HAS_ENDED, IN_LINE
+from operations.models.canvas_lookups import in_canvas, in_group
+from operations.models.operation import HAS_ENDED, IN_LINE, NOT_DONE
 from sekali.celery_kinds import CELERY_PREFIX
 
 #: Seconds for one search. It begins no further window after four fifths of them.
@@ -27,6 +29,8 @@ TIME_LIMIT = 10.0
 WINDOWS = 500, 50_000
 #: Up to so many open operations are read at once, since no index has them in order.
 FEW_OPEN = 100_000
+#: Milliseconds for each of the two queries for a link that has not been sent.
+UNSENT_TIME = 2_000
 
 # Each repeats the predicate of a partial index.
 _KEPT = HAS_ENDED & Q(payload__celery__has_key="delivery_info")
@@ -98,6 +102,32 @@ def find(
     if len(ids) > limit:
         return Found(ids[:limit], ids[limit - 1])
     return Found(ids, top if top > since else None)
+
+
+def in_canvas_with(id: str) -> list[Operation]:
+    """A call whose canvas has this root, group or unsent link, if there is one."""
+    calls = Operation.objects.order_by("seq")
+    first = calls.filter(in_canvas(id) | in_group(id))[:1]
+    return list(first or calls.filter(pk__in=senders_of(id, limit=1)))
+
+
+def senders_of(id: str, *, limit: int) -> list[UUID]:
+    """The calls that have yet to send this task or group, or only the broken ones if any are.
+
+    The caller of a chain or chord holds the id of its end, which has no row until it is sent.
+    """
+    text = json.dumps(id)
+    path = f"strict $.celery.** ? (@.options.task_id == {text} || @.options.group_id == {text})"
+    calls = Operation.objects.filter(value_search.at(path), kind__startswith=CELERY_PREFIX)
+    for state in (NOT_DONE, _OPEN):
+        try:
+            with bounded.within(UNSENT_TIME):
+                ids = list(calls.filter(state).order_by().values_list("pk", flat=True)[:limit])
+            if ids:
+                return ids
+        except OperationalError as error:
+            _raise_unless_late(error)
+    return []
 
 
 def _raise_unless_late(error: OperationalError) -> None:

@@ -7,11 +7,12 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
-from operations.celery.calls import arguments, message
+from operations.celery.calls import arguments, hiding, message
 from operations.celery.tasks import declaration, selection
 from operations.choices import State
 from operations.controls import kind_names
 from operations.kinds import registry
+from operations.kinds.invocation import for_viewers
 from operations.models import Operation
 from operations.observability.redaction import HIDDEN, redact_value
 from operations.observability.stored_text import storable
@@ -65,6 +66,18 @@ class Call:
         if self.named is None:
             return "(erased)" if self.is_erased else HIDDEN
         return ", ".join(f"{name}={text}" for name, text in self.texts)
+
+    def envelope(self, *, personal: bool) -> str:
+        """Its stored message. Those who may see personal data have no need for its secrets."""
+        kind, payload = self.operation.kind, self.operation.payload
+        task = declaration.tasks.get(kind) if personal else None
+        shown = without_secrets(task, payload) if task else for_viewers(kind, payload)
+        return storable(json.dumps(shown, indent=2, ensure_ascii=False))
+
+
+def without_secrets(task: Any, payload: dict[str, Any]) -> Any:
+    """A payload as viewers see it, but with its personal arguments."""
+    return redact_value(hiding.shown(task, (), payload))
 
 
 def as_text(value: Any) -> str:

@@ -10,6 +10,7 @@ from rest_framework.exceptions import ParseError
 
 from locks.management.base import ReportCommand
 from operations.celery import terminating
+from operations.celery.calls.finding import in_canvas_with
 from operations.celery.canvas import prospects
 from operations.celery.tasks.describing import Call
 from operations.choices import State
@@ -44,13 +45,19 @@ class Command(ReportCommand):
         add_author_arguments(parser, reason_required=False)
 
     def handle(self, *_: Any, **options: Any) -> None:
-        found = find(options["operation"])
+        named = find(options["operation"])
+        found = named or in_canvas_with(options["operation"])
         if not found:
             raise CommandError("There is no operation with this id or idempotency key.")
         if options["value"] is not None and options["signal"] is None:
             raise CommandError("--value needs --signal.")
         action = next((name for name in _ACTIONS if options[name]), None)
         if action or options["signal"] is not None:
+            if not named:
+                raise CommandError(
+                    f"That id is not of a stored call, but of a part of the canvas of {found[0].pk}"
+                    ". Name one call, or act on the whole canvas in the admin."
+                )
             self._act(found, action or "signal", options)
         elif options["reason"]:
             raise CommandError(

@@ -7,7 +7,7 @@ import re
 import pytest
 from celery import chain, chord, group
 from django.contrib.auth.models import Permission, User
-from django.core.management import call_command
+from django.core.management import CommandError, call_command
 
 from operations import testing
 from operations.celery.canvas import outline
@@ -103,6 +103,22 @@ def test_the_bodies_of_many_chords_share_a_box(tasks, page):
         "shop.body: not sent",
         "shop.body: 8 not sent",
     ]
+
+
+@pytest.mark.parametrize("begin", [chain, group])
+def test_the_id_that_the_caller_holds_finds_an_unfinished_canvas(tasks, page, begin):
+    tasks.broken = {"a"}
+    id = (begin(tasks.parts("ab")) | tasks.body.s()).delay().id
+    address, output = f"{LIST}{first().pk}/change/", io.StringIO()
+    assert address in page(f"{LIST}?q={id}")
+    tasks.work()
+    assert address in page(f"{LIST}?q={id}")
+    assert address not in page(f"{LIST}?q={id[:-1]}")
+    assert "shop.body: not sent" in boxes(page(f"{LIST}{id}/change/"))
+    call_command("operation", id, stdout=output)
+    assert "shop.body" in output.getvalue()
+    with pytest.raises(CommandError, match="Name one call"):
+        call_command("operation", id, "--cancel", "--reason=test")
 
 
 def test_task_root_and_group_ids_find_the_calls(tasks, admin_client):

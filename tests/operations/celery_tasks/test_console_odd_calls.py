@@ -7,9 +7,9 @@ from rest_framework.renderers import JSONRenderer
 
 from operations import testing
 from operations.dead_letters.representation import LetterDetails
-from operations.models import Operation
+from operations.models import Operation, ReplayRun
 from tests.operations.admin.conftest import chief, staff
-from tests.operations.admin.test_operations import found
+from tests.operations.admin.test_operations import LIST, found
 from tests.operations.celery_tasks.test_console import SECRET, command, dead, mail, task
 from tests.operations.dead_letters.pages import LETTERS, read
 
@@ -51,3 +51,29 @@ def test_celerys_chores_are_listed_unless_they_have_succeeded(durable_app, task,
     testing.drain()
     assert found(chief) == found(chief, state="done") == {mapped}
     assert found(chief, q=result.id) == found(chief, kind="celery.accumulate") == {chore}
+
+
+def test_the_search_takes_the_name_of_a_task(mail, task, chief):
+    mail.delay(1, "ada")
+    task(name="shop.other")(lambda: None).delay()
+    assert found(chief, q="shop.mail") == {Operation.objects.earliest("seq").pk}
+
+
+def test_an_editor_sees_personal_data_and_keeps_secrets_unseen(task, chief):
+    send = task(sekali={"personal": ["name"]})(lambda name, login, token: 1 / 0)  # noqa: ARG005
+    send.delay("Lovelace", [{"user": "ada", "password": SECRET}], SECRET)
+    letter = dead()
+    url = f"{LETTERS}{letter.pk}/edit/"
+    for page in (f"{LIST}{letter.operation_id}/change/", f"{LETTERS}{letter.pk}/change/", url):
+        text = read(chief, page)
+        assert "Lovelace" in text
+        assert SECRET not in text
+    typed = {"name": "Lovelace", "token": "new", "decision-reason": "test"}
+    moved = chief.post(url, typed | {"login": '[{"pwd": "[hidden]"}]'})
+    assert "type the value itself" in moved.text
+    typed["login"] = '[{"user": "eve", "password": "[hidden]"}]'
+    preview = chief.post(url, typed)
+    assert SECRET not in preview.text
+    chief.post(url, typed | {"decision-shown": preview.context["shown"]})
+    login = [{"user": "eve", "password": SECRET}]
+    assert ReplayRun.objects.get().payload["args"] == ["Lovelace", login, "new"]
