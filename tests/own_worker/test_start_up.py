@@ -43,7 +43,7 @@ def findings(**options):
 def test_no_process_imports_the_other_wings(new_shop):
     shop = new_shop("durable")
     shop.project.append("shop/tasks.py", TASK)
-    shop.worker("-c 1")
+    assert "tasks_durable: count=" in shop.worker("-c 1").output()
     assert shop.evaluate("shop.tasks", "loaded_anywhere()") == {"web": [], "child": [], "main": []}
     # The negative control.
     assert shop.evaluate("shop.tasks", "__import__('httpx') and loaded(0)") == ["httpx"]
@@ -62,3 +62,4 @@ def test_checks_name_a_misspelt_pattern_and_a_database_that_stores_nothing(new_s
     shop.project.append("mysite/settings.py", sqlite)
     (finding,) = shop.evaluate("checking", "findings()")
     assert "no task is durable" in finding
+    assert 'tasks_not_durable: reason="the default database' in shop.worker("-P solo").output()
