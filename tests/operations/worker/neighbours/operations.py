@@ -81,7 +81,7 @@ class ProcessWide:
     def __init__(self, value):
         self.value = value
 
-    def get(self):
+    def get(self, _default=None):
         return self.value
 
     def set(self, value):
