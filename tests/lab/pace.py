@@ -11,6 +11,8 @@ from hypothesis.internal.conjecture import providers
 
 #: The files whose slow tests take longest, as the end of ``make test-slow`` lists them.
 LONGEST = (
+    "tests/own_worker/test_failures.py",
+    "tests/own_worker/test_add_ons.py",
     "tests/host/test_host_project.py",
     "tests/deploy/test_make_up.py",
     "tests/failover/test_rabbitmq_cluster.py",
@@ -18,6 +20,8 @@ LONGEST = (
     "tests/operations/broker/test_load.py",
     "tests/failure_lab/test_failure_lab.py",
     "tests/operations/broker/test_crash_points.py",
+    "tests/differential/test_set_ups.py",
+    "tests/incidents/test_incidents.py",
     "tests/host/test_kinds_of_project.py",
     "tests/upgrade/test_stored_data.py",
     "tests/failure_lab/test_every_call.py",
