@@ -130,7 +130,7 @@ class Plans:
 
     def _command(self, sql: str, parameters: Row) -> tuple[_Plan, Sequence[Any]]:
         if not parameters and (bare := self._plans.get((sql, ()))):
-            return bare, ()
+            return bare, []  # the C build of psycopg 3.2 refuses a tuple
         text, values = _specialized(sql, parameters)
         dumped = self._dumper.dump_sequence(values, [PyFormat.TEXT] * len(values))
         key = text, self._dumper.types or ()
