@@ -12,6 +12,7 @@ Other queries of the project have no deadline.
 """
 
 import math
+import selectors
 import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
@@ -29,6 +30,8 @@ from psycopg.pq import TransactionStatus
 USUAL, TO_RESPOND = 10.0, 3.0
 #: Psycopg wakes up ten times a second. A longer gap means that this process itself was held up.
 _LONGEST_GAP = 0.5
+#: A shorter wait was ended by the socket, and not by such a wake-up.
+_SOON = 0.05
 
 #: Behind a pooler the session is not known, so any statement that is old enough may be ours.
 _IS_BUSY = """
@@ -93,10 +96,13 @@ def _watched(raw: psycopg.Connection[Any], exchange: PQGen[Any], limits: _Limits
         while True:
             began = time.monotonic()
             ready = yield step
-            if ready or raw.pgconn.transaction_status != TransactionStatus.ACTIVE:
+            waited = time.monotonic() - began
+            if raw.pgconn.transaction_status != TransactionStatus.ACTIVE or (
+                ready and (waited < _SOON or _is_ready(raw, step))
+            ):
                 silence, give_up_at, ask_at = 0.0, *limits
             else:
-                silence += min(time.monotonic() - began, _LONGEST_GAP)
+                silence += min(waited, _LONGEST_GAP)
             if silence > give_up_at:
                 raise _abandon(raw, silence)
             if silence > ask_at:
@@ -106,6 +112,13 @@ def _watched(raw: psycopg.Connection[Any], exchange: PQGen[Any], limits: _Limits
             step = exchange.send(ready)
     except StopIteration as end:
         return end.value
+
+
+def _is_ready(raw: psycopg.Connection[Any], events: int) -> bool:
+    """Most releases of psycopg 3.2 call the socket ready whenever they wake up."""
+    with selectors.DefaultSelector() as selector:
+        selector.register(raw.pgconn.socket, events)
+        return bool(selector.select(0))
 
 
 def _is_busy(raw: psycopg.Connection[Any]) -> bool:
