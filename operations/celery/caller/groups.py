@@ -74,10 +74,9 @@ class Group:
         if stored:
             blocking.query(partial(outgoing.hand_over, stored, producer))
         if calls:
+            broker = calls[0].task.app.producer_pool.connections.connection
             # As ``send_task()`` does, which may have returned by now.
-            with calls[
-                0
-            ].task.app.producer_pool.connections.connection._reraise_as_library_errors():
+            with broker._reraise_as_library_errors():
                 blocking.query(partial(outgoing.store_or_send, calls, producer))
 
     def _leave_to_dispatcher(self) -> None:
