@@ -189,14 +189,15 @@ def test_results_need_a_permission_and_hide_secrets_and_personal_values(chief, s
         claim.call("connect", lambda _: Account(host="example.org", pin=SecretStr("opensesame")))
         claim.step("long", lambda: "x" * timeline.LONGEST_RESULT)
 
-    handle = greet.enqueue('Ada "Löwe"', 987_654_321)
+    handle = greet.enqueue('Adalbert "Löwe"', 987_654_321)
     testing.drain()
     shown = html.unescape(page_of(chief, handle))
     for text in ('"total": "9.50"', "Dear [hidden]", "example.org", "(4,002 characters)"):
         assert text in shown
-    for text in ("Ada", "987654321", "hunter2", "opensesame"):
+    for text in ("Adalbert", "987654321", "hunter2", "opensesame"):
         assert text not in shown
-    assert "9.50" not in page_of(staff("view_operation"), handle)
+    # With its quotes, since a time or the width of a bar may have the same digits.
+    assert '"9.50"' not in html.unescape(page_of(staff("view_operation"), handle))
 
 
 def test_children_are_counts_that_link_to_their_lists(chief):

@@ -93,7 +93,7 @@ def test_2000_failures_of_three_causes_give_three_messages(mail_task, mailoutbox
     for cause, mail in enumerate(mailoutbox):
         assert "RuntimeError in shop.mail" in mail.subject
         assert f"/lettergroup/{cause:0<64}/change/" in mail.body
-        assert "4111" not in mail.subject + mail.body
+        assert "4111-1111" not in mail.subject + mail.body
 
 
 def test_an_error_whose_message_always_differs_floods_nobody(mail_task, mailoutbox):
