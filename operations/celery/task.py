@@ -58,9 +58,7 @@ class DurableTask(DjangoTask):
             run = running.run_of(task_id)
             if run and options.get("retries", 0) > run.request.get("retries", 0):
                 return sending.send(self, run.claim.kind, own, options, call)
-            routed = routes.route(
-                self, self._get_exec_options() | options, args or (), kwargs or {}
-            )
+            routed = routes.of_call(self, options, args, kwargs)
             if not (why := left_out.why_not_on_sekali_worker(self, routed)):
                 kind = declaration.kind_of(self, routed["queue"])
                 assert kind is not None

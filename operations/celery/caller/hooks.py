@@ -77,7 +77,7 @@ def _is_stored_in_transaction(
     if is_patched or names_broker or selection.wrapper_of_calls(task):
         return False
     if not selection.is_relayed(task):
-        routed = routes.route(task, task._get_exec_options() | options, args or (), kwargs or {})
+        routed = routes.of_call(task, options, args, kwargs)
         if left_out.why_not_on_sekali_worker(task, routed):
             return False
     return not left_out.why_without_store(task.app) and borrowing.transaction_takes_calls()

@@ -29,6 +29,11 @@ def route(task: Any, options: Mapping[str, Any], args: Any, kwargs: Any) -> dict
     return routed | {"queue": getattr(queue, "name", queue)}
 
 
+def of_call(task: Any, options: Mapping[str, Any], args: Any, kwargs: Any) -> dict[str, Any]:
+    """Route a call as ``apply_async()`` does: its options replace those of the task."""
+    return route(task, {**task._get_exec_options(), **options}, args or (), kwargs or {})
+
+
 def own_queue(task: Any) -> str:
     """Where a call without arguments and options goes."""
     queue = None
