@@ -123,13 +123,13 @@ class Broker(DeprecatedMethods, ABC):
         outgoing, counts = [], Counter[tuple[str, ...]]()
         request_id = logs.current("request_id")
         for id, name, sent_at in envelopes:
-            if (kind := registry.find(name)) is None:
+            if kind := registry.find_pulled(name):
+                outgoing.append(Outgoing(kind.queue, str(id), name, sent_at, request_id))
+                counts[PUBLISHED.name, name] += 1
+            elif registry.find(name) is None:
                 log.warning(
                     "message_of_unknown_kind", extra={"operation_id": str(id), "kind": name}
                 )
-            elif not kind.relayed:
-                outgoing.append(Outgoing(kind.queue, str(id), name, sent_at, request_id))
-                counts[PUBLISHED.name, name] += 1
         if outgoing:
             self._send(outgoing)
             process_counts.add(counts)

@@ -34,8 +34,7 @@ class WakeUps:
         """Those of these wake-ups for which their queues have room."""
         queues: dict[str, list[Envelope]] = defaultdict(list)
         for envelope in envelopes:
-            kind = registry.find(envelope.kind)
-            if kind and not kind.relayed:
+            if kind := registry.find_pulled(envelope.kind):
                 queues[kind.queue].append(envelope)
         wanted = [each for queue, all in queues.items() for each in self._fitting(queue, all)]
         self._sent_at |= dict.fromkeys((each.kind for each in wanted), time.monotonic())

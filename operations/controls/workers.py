@@ -138,12 +138,12 @@ def running() -> list[Worker]:
 
 def place_of(kind: str, stored_queue: str | None = None) -> tuple[Node.Role, str]:
     """The sort of worker that runs a kind, and the queue; empty if only the broker knows that."""
+    if pulled := registry.find_pulled(kind):
+        return Role.SEKALI_WORKER, pulled.queue
     known = registry.find(kind)
     if known is None:
         is_task = kind.startswith(CELERY_PREFIX)
         return Role.CELERY_WORKER if is_task else Role.SEKALI_WORKER, stored_queue or ""
-    if not known.relayed:
-        return Role.SEKALI_WORKER, known.queue
     return Role.CELERY_WORKER, known.queue if stored_queue is None else stored_queue
 
 

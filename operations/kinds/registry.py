@@ -192,6 +192,12 @@ def pulled_kinds() -> list[Kind]:
     return [kind for kind in kinds() if not kind.relayed]
 
 
+def find_pulled(name: str) -> Kind | None:
+    """The kind of this name, if it is one of :func:`pulled_kinds`."""
+    kind = find(name)
+    return None if kind is None or kind.relayed else kind
+
+
 def fifo() -> list[str]:
     """The names of the kinds with ``order="fifo"``."""
     return [kind.name for kind in _kinds.values() if kind.fifo]

@@ -75,7 +75,7 @@ def _count(names: Iterable[str]) -> list[dict[str, Any]]:
     broker, backlogs = get_broker(), Counter[str]()
     try:
         for kind in list_kinds():
-            backlogs[kind.queue] += 0 if registry.get(kind.kind).relayed else kind.pending
+            backlogs[kind.queue] += kind.pending if registry.find_pulled(kind.kind) else 0
         counts = [(name, backlogs[name] or broker.count_ready(name)) for name in names]
     except Error as error:
         raise HTTPError(503, "The database does not respond.") from error

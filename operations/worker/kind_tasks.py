@@ -245,10 +245,9 @@ class KindTask(Task):
 def register(app: Celery) -> None:
     """Add a task for each kind."""
     tasks: dict[str, dict[str, Any]] = {DEFER_UNKNOWN_KIND: {}}
-    for kind in registry.kinds():
+    for kind in registry.pulled_kinds():
         limits = {"soft_time_limit": kind.soft_time_limit, "time_limit": kind.time_limit}
-        if not kind.relayed:
-            tasks[kind.name] = {"queue": name_prefix() + kind.queue, **limits}
+        tasks[kind.name] = {"queue": name_prefix() + kind.queue, **limits}
     for name, options in tasks.items():
         app.tasks.pop(name, None)  # a kind may be named like a task of the project
         app.register_task(type("KindTask", (KindTask,), {"name": name, **options}))
