@@ -6,12 +6,16 @@ import sys
 from typing import Any
 
 from django.core.management.base import BaseCommand
+from django.db import OperationalError
 
 from sekali import discovery
 
 
 class ReportCommand(BaseCommand):
-    """Exits quietly when the reader of its output does, as in ``manage.py ... | head``."""
+    """Exits quietly when the reader of its output does, as in ``manage.py ... | head``.
+
+    Operators run these commands during an outage, so that gets a message instead of a traceback.
+    """
 
     def execute(self, *args: Any, **options: Any) -> Any:
         discovery.finish_for_operators(is_command=True)
@@ -27,3 +31,10 @@ class ReportCommand(BaseCommand):
             # Python flushes once more when it exits.
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
             sys.exit(128 + signal.SIGPIPE)
+        except Exception as error:
+            is_outage = any(isinstance(each, OperationalError) for each in (error, error.__cause__))
+            if not is_outage or "--traceback" in argv:
+                raise
+            reason = str(error.__cause__ or error).partition("\n")[0]
+            self.stderr.write(f"CommandError: The database is not available: {reason}")
+            sys.exit(1)
