@@ -23,6 +23,8 @@ from sekali.database import sql_cursor
 BATCH = 5_000
 #: Dead letters of one group that :func:`blocked_operations` looks at, at most.
 SAMPLE = 100
+#: Digits of a signature that commands show. ``--group`` accepts as many, or more.
+SHORT_SIGNATURE = 12
 
 _COUNT_CHANGES = """
 WITH taken AS (

@@ -65,11 +65,15 @@ class KindHealth:
         """The symptoms that no other check reports."""
         name = self.status.kind.removeprefix(CELERY_PREFIX)
         waiting = f"Backlog: {self.status.pending:,}."
+        is_over = not (self.has_letters or self.status.pending or self.status.running)
         findings = {
             "failing": Finding(
                 f"{self.error_rate} of the recent attempts of {name} failed.",
-                "See the errors of its retrying and dead operations in the admin.",
+                "Nothing is left to repair. The admin has the errors of those attempts."
+                if is_over
+                else "See the errors of its retrying and dead operations in the admin.",
                 "retry-storm" if self.breakers else "bad-deploy",
+                advice=is_over,
             ),
             "overloaded": Finding(f"{name} is shedding load. {waiting}", "Add workers.", "backlog"),
             "delayed": Finding(

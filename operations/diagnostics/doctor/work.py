@@ -156,9 +156,10 @@ def check_causes() -> Iterator[Finding]:
         names = [kind.removeprefix(CELERY_PREFIX) for kind in cause["kinds"] if kind]
         where = (", ".join(names[:3]) or "a message") + " and others" * (len(names) > 3)
         signature, count = cause["signature"], cause["open"]
+        short = (signature or "")[: groups.SHORT_SIGNATURE]
         yield Finding(
             f"{cause['error']} in {where} has left {count:,} dead letter{pluralize(count)}"
-            + (f" (cause {signature[:8]})." if signature else " with further messages."),
+            + (f" (cause {short})." if signature else " with further messages."),
             "Fix the cause, then replay or discard: manage.py dead_letters causes",
             "dead-letters",
             subject=signature or f"{cause['error']} {where}",

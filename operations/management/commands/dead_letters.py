@@ -36,8 +36,6 @@ from operations.models import DeadLetter
 from sekali.one_line import one_line, quoted
 
 _PACE = Pace()
-#: Digits of a signature that ``causes`` shows. ``--group`` accepts as many, or more.
-_SHORT = 12
 
 
 class Command(ReportCommand):
@@ -143,7 +141,8 @@ class Command(ReportCommand):
         self._line("SIGNATURE", "OPEN", "KINDS", "ERROR", "MESSAGE")
         for row in rows:
             kinds, cause = ", ".join(row["kinds"]), row["error_type"] or row["category"]
-            self._line(row["signature"][:_SHORT], row["open"], kinds, cause, row["message"])
+            short = row["signature"][: groups.SHORT_SIGNATURE]
+            self._line(short, row["open"], kinds, cause, row["message"])
 
     def _list(self, options: dict[str, Any]) -> None:
         letters = LetterSummary.rows(_filter(options).letters()).order_by("-pk")
@@ -195,9 +194,12 @@ class Command(ReportCommand):
         letters = _filter(options)
         if (letters == LetterFilter()) != options["all"]:
             raise CommandError("Use either ids and filters, or --all.")
-        if not options["dry_run"]:
+        if options["dry_run"]:
+            self._preview(action, letters, options)
+        else:
             self._start(action, letters, options)
-            return
+
+    def _preview(self, action: RunAction, letters: LetterFilter, options: dict[str, Any]) -> None:
         found = preview(action, letters, force=options.get("force", False))
         if options["json"]:
             self.stdout.write(json.dumps(asdict(found)))
@@ -206,8 +208,10 @@ class Command(ReportCommand):
         kinds = ", ".join(f"{least}{count} {kind}" for kind, count in found.kinds.items())
         self.stdout.write(one_line(f"{found.total} match: {kinds or 'none'}"))
         owners = ", ".join(f"{name} ({count})" for name, count in found.largest_owners.items())
-        self.stdout.write(f"{found.examined} were sampled:")
-        self.stdout.write(one_line(f"{found.owners} users own them: {owners}"))
+        if found.examined < found.total:
+            self.stdout.write(f"{found.examined} were sampled:")
+        if found.owners:
+            self.stdout.write(one_line(f"{found.owners} users own them: {owners}"))
         if found.with_effects or not found.unknown_effects:
             self.stdout.write(f"{found.with_effects} have had effects")
         if found.unknown_effects:
@@ -286,7 +290,7 @@ def _check_column(column: str, name: str, declared: list[str], listed_by: str) -
 
 
 def _whole_signature(start: str) -> str:
-    if not re.fullmatch(f"[0-9a-f]{{{_SHORT},63}}", start):
+    if not re.fullmatch(f"[0-9a-f]{{{groups.SHORT_SIGNATURE},63}}", start):
         return start
     letters = DeadLetter.objects.filter(signature__startswith=start).order_by()
     found = list(letters.values_list("signature", flat=True).distinct()[:2])

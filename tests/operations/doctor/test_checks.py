@@ -7,6 +7,7 @@ from urllib.parse import urlsplit
 
 import pytest
 from django.conf import LazySettings
+from django.core.management import call_command
 from django.db import connection
 from django.db.migrations.recorder import MigrationRecorder
 from django.db.models.functions import Now
@@ -14,7 +15,7 @@ from redis import Redis
 
 from inventory.operations import SUPPLIER
 from locks import Lease
-from operations import DependencyError
+from operations import DependencyError, states
 from operations.dead_letters.replay_runs import pause
 from operations.dependencies import calling
 from operations.diagnostics.doctor import examine, servers, work
@@ -180,3 +181,24 @@ def test_it_works_where_redis_forbids_info_and_config(settings):
     assert "does not allow INFO" in report["broker"][0].problem
     problems = {name for name, found in report.items() if any(not one.advice for one in found)}
     assert problems == {"workers", "dispatcher"}, report
+
+
+def test_failures_that_are_repaired_are_only_advice():
+    letter = dead_letter()
+
+    def advice():
+        return [each.advice for kind in examine_kinds() for each in kind.findings()]
+
+    assert advice() == [False]
+    assert states.replay(letter.pk, by=None)
+    assert advice() == [False]
+    assert attempt(Handle(letter.operation_id)).state == "done"
+    assert advice() == [True]
+
+
+def test_the_id_of_a_cause_selects_its_letters(capsys):
+    letter = dead_letter()
+    (finding,) = work.check_causes()
+    cause = finding.problem.partition("(cause ")[2].rstrip(").")
+    call_command("dead_letters", "list", "--group", cause)
+    assert capsys.readouterr().out.startswith(f"{letter.pk}\t")
