@@ -10,6 +10,7 @@ import uuid
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
 from typing import Any, TypeVar
 from unittest import mock
 
@@ -24,6 +25,8 @@ from operations.attempts.executor import Executor
 from operations.attempts.paths import Paths
 from operations.attempts.session import Session, settling
 from operations.broker.interface import Broker
+from operations.celery.calls.message import Message
+from operations.celery.tasks import declaration
 from operations.database import execute, fetch_all
 from operations.dependencies import Dependency
 from operations.dependencies.circuit_breaker import Decision
@@ -42,7 +45,7 @@ T = TypeVar("T")
 def enqueued(operation: Any) -> list[dict[str, Any]]:
     """Return the arguments of the pending operations of a kind, oldest first.
 
-    :param operation: the decorated function, or the name of its kind. For a task of
+    :param operation: the decorated function, or the name of its kind. For a Celery task, or one of
         ``django.tasks``, each item has ``args`` and ``kwargs``
     """
     if path := getattr(operation, "module_path", None):
@@ -51,9 +54,9 @@ def enqueued(operation: Any) -> list[dict[str, Any]]:
         )
         results = (operation.get_result(row.pk) for row in rows.order_by("seq"))
         return [{"args": result.args, "kwargs": result.kwargs} for result in results]
-    kind = registry.get(operation) if isinstance(operation, str) else operation.kind
-    rows = Operation.objects.filter(kind__in=[kind.name, *kind.aliases], state="pending")
-    return [invocation.load(kind, row) for row in rows.order_by("seq")]
+    kinds, read = _kinds_and_reader(operation)
+    rows = Operation.objects.filter(kind__in=kinds, state="pending")
+    return [read(row) for row in rows.order_by("seq")]
 
 
 def scheduled(operation: Any) -> dict[str, dict[str, Any]]:
@@ -61,9 +64,25 @@ def scheduled(operation: Any) -> dict[str, dict[str, Any]]:
 
     :param operation: the decorated function, or the name of its kind
     """
+    kinds, read = _kinds_and_reader(operation)
+    rows = StoredSchedule.objects.filter(kind__in=kinds)
+    return {row.name: read(row) for row in rows.order_by("name")}
+
+
+def _kinds_and_reader(operation: Any) -> tuple[list[str], Callable[[Any], dict[str, Any]]]:
+    """The names under which its rows are stored, and a function that reads a row's arguments."""
+    if isinstance(operation, str) and registry.find(operation) is None:
+        operation = declaration.tasks.get(declaration.kind_name(operation), operation)
+    if hasattr(operation, "apply_async") and not hasattr(operation, "enqueue"):
+        kinds = [name for name, task in declaration.tasks.items() if task.name == operation.name]
+        return kinds, partial(_arguments_of_call, operation)
     kind = registry.get(operation) if isinstance(operation, str) else operation.kind
-    rows = StoredSchedule.objects.filter(kind__in=[kind.name, *kind.aliases])
-    return {row.name: invocation.load(kind, row) for row in rows.order_by("name")}
+    return [kind.name, *kind.aliases], partial(invocation.load, kind)
+
+
+def _arguments_of_call(task: Any, row: Any) -> dict[str, Any]:
+    args, kwargs, _ = Message.stored(task, row.payload).request(task.app)
+    return {"args": list(args), "kwargs": kwargs}
 
 
 def tick(name: str) -> Handle[Any] | None:
