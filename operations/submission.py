@@ -101,6 +101,8 @@ class Submission:
     traceparent: str = ""
     id: uuid.UUID = field(default_factory=uuid7)
     has_quota: bool = True
+    #: False for the rest of work that is already accepted, which nobody would send again.
+    can_be_refused: bool = True
     #: The caller publishes the message for ``queue`` now, unless the operation has to wait.
     send: bool = False
     #: The caller's context, as JSON text.
@@ -246,7 +248,8 @@ class Submission:
             quota = quotas.quota_of(self.owner, self.kind.name)
         for _ in range(TRIES):
             row, problem = None, None
-            if time.monotonic() >= _refused_until.get((self.owner, self.kind.name), 0):
+            refused_until = _refused_until.get((self.owner, self.kind.name), 0)
+            if not self.can_be_refused or time.monotonic() >= refused_until:
                 try:
                     row = self._insert_once(quota)
                 except (QuotaUsedUp, RowLocked) as error:
@@ -259,7 +262,8 @@ class Submission:
                 return found
             if problem is not None:
                 raise problem
-            self.raise_if_refused()
+            if self.can_be_refused:
+                self.raise_if_refused()
         raise DatabaseUnavailable("The record of the key was pruned at every try.")
 
     def raise_if_refused(self) -> None:
@@ -335,6 +339,7 @@ class Submission:
             queue=self.queue,
             canvas=json.dumps(self.canvas) if self.canvas else None,
             has_rate=bool(kind.rate),
+            can_be_refused=self.can_be_refused,
         )
 
     def _insert_within(self, quota: quotas.Quota) -> dict[str, Any] | None:

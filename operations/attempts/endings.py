@@ -49,6 +49,7 @@ class Decided(Exception):
     """A Celery task has raised ``error``, and its own rules have decided what follows.
 
     :param retry_in: seconds until the next attempt; None if there is none
+    :param gave_up: it has asked for a retry, but had none left
     :param is_expected: it is no bug, and so needs no dead letter
     :param payload: for an expected error, JSON text that replaces the stored input
     """
@@ -58,18 +59,20 @@ class Decided(Exception):
         error: BaseException,
         *,
         retry_in: float | None = None,
+        gave_up: bool = False,
         is_expected: bool = False,
         payload: str | None = None,
     ) -> None:
         super().__init__(error)
         self.error, self.retry_in, self.is_expected = error, retry_in, is_expected
-        self.payload = payload
+        self.gave_up, self.payload = gave_up, payload
 
     def ending(self) -> Ending:
         error = self.error
         if self.is_expected:
             return Refusal(type(error).__name__, _stored(error)[:MESSAGE_LIMIT], self.payload)
-        category = Category.BUG if self.retry_in is None else Category.DEPENDENCY
+        wanted_retry = self.gave_up or self.retry_in is not None
+        category = Category.DEPENDENCY if wanted_retry else Category.BUG
         is_late = isinstance(error, SoftTimeLimitExceeded)
         return self.after(_failure(error, Category.TIMEOUT if is_late else category))
 

@@ -23,6 +23,20 @@ def check_patterns(**_: Any) -> list[checks.CheckMessage]:
     ]
 
 
+def check_ignored_options(**_: Any) -> list[checks.CheckMessage]:
+    """An ``atomic`` task that is left to Celery would silently commit half of its changes."""
+    return [
+        checks.Warning(
+            f"make_durable() leaves {name} to Celery, so these options have no effect: {ignored}.",
+            hint="Select the task with only= or exclude=, or make it work without these options.",
+            id="operations.W034",
+        )
+        for app in list(selection.applications)
+        for name, task in sorted(discovery.tasks_to_choose_from(app).items())
+        if (ignored := selection.ignored_options(task))
+    ]
+
+
 def check_store(**_: Any) -> list[checks.CheckMessage]:
     """Only a warning, since the project may run its own tests on another engine."""
     if not (selection.applications and (why := left_out.why_no_database())):
@@ -34,5 +48,5 @@ def check_store(**_: Any) -> list[checks.CheckMessage]:
 
 def register() -> None:
     """For ``manage.py check``, and for the checks that a Celery worker runs when it starts."""
-    for check in (check_patterns, check_store):
+    for check in (check_patterns, check_ignored_options, check_store):
         checks.register(check, checks.Tags.compatibility)

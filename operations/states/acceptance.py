@@ -37,6 +37,7 @@ operations_kindcontrol WHERE kind = %(kind)s AND (NOT accepting OR (
     AND (shed_owners IS NULL OR array_position(shed_owners, %(owner)s::text) IS NOT NULL)
 ))
 """
+_IS_ADMITTED = f"(NOT %(can_be_refused)s OR NOT EXISTS (SELECT FROM {_REFUSING}))"
 
 #: The times of this call, by the clock of the database. Only ``start`` is never NULL.
 _TIMES = """(
@@ -70,7 +71,7 @@ _WOULD_OVERTAKE = f"""CASE WHEN %(has_rate)s OR EXISTS (
 
 _ADMITTED = f"""
     SELECT %(kind)s::text AS kind, %(resource)s::text AS resource, %(rate_key)s::text AS rate_key
-    WHERE NOT EXISTS (SELECT FROM {_REFUSING})
+    WHERE {_IS_ADMITTED}
 """
 #: The record of the key comes first. If the key is known, nothing is inserted there, and then
 #: there is no operation either.
@@ -139,7 +140,7 @@ _OPTIONS = ("at", "delay", "deadline", "lifetime", "debounce", "unique_key", "qu
 JOIN_UNIQUE = f"""
 SELECT {VISIBLE_COLUMNS}, o.sent_at IS NOT NULL AS sent, o.expires_at FROM operations_operation AS o
 WHERE kind = %(kind)s AND unique_key = %(unique_key)s AND {_IS_UNIQUE}
-  AND NOT EXISTS (SELECT FROM {_REFUSING})
+  AND {_IS_ADMITTED}
 FOR KEY SHARE OF o
 """
 
@@ -200,7 +201,7 @@ FROM (
     ) AS start
     FROM operations_operation AS waiting, {_TIMES}
     WHERE kind = %(kind)s AND unique_key = %(unique_key)s AND {_IS_UNIQUE}
-      AND state IS NOT DISTINCT FROM 'pending' AND NOT EXISTS (SELECT FROM {_REFUSING})
+      AND state IS NOT DISTINCT FROM 'pending' AND {_IS_ADMITTED}
     FOR NO KEY UPDATE OF waiting
 ) AS prior
 WHERE o.id = prior.id
@@ -242,6 +243,7 @@ def accept(
         "on_failure": None,
         "rate_key": None,
         "has_rate": False,
+        "can_be_refused": True,
         "canvas": None,
         **dict.fromkeys(("fingerprint", "fingerprint_version", "retention", "deployment", "queue")),
         **columns,

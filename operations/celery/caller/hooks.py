@@ -9,10 +9,11 @@ from typing import Any
 
 from celery import Task, group
 from celery.contrib.django.task import DjangoTask
+from celery.exceptions import TaskPredicate
 
 from operations.celery.caller import borrowing, groups, left_out, sending, storing
 from operations.celery.calls import routes
-from operations.celery.tasks import selection
+from operations.celery.tasks import running, selection
 
 
 @cache
@@ -41,11 +42,15 @@ def _apply_group(original: Callable[[], Any], members: Any, _args: Any, options:
         return original()
 
 
-def _retry(original: Callable[[], Any], _task: Any, args: Any, options: Any) -> Any:
+def _retry(original: Callable[[], Any], task: Any, args: Any, options: Any) -> Any:
     given = dict(zip(("args", "kwargs", "exc", "throw"), args, strict=False)) | options
     token = storing.task_goes_on.set(not given.get("throw", True))
     try:
         return original()
+    except Exception as error:
+        if (run := running.run_of(task.request.id)) and not isinstance(error, TaskPredicate):
+            run.gave_up_with = error
+        raise
     finally:
         storing.task_goes_on.reset(token)
 
@@ -72,12 +77,19 @@ def _is_stored_in_transaction(
     """Whether calling the task now does nothing that a rollback would leave behind."""
     if not selection.is_durable(task) or task.app.conf.task_always_eager:
         return False
-    is_patched = vars(task).keys() & {"delay", "apply_async"}  # as in a test
     names_broker = options.get("connection") or options.get("producer")
-    if is_patched or names_broker or selection.wrapper_of_calls(task):
+    if _is_patched(task) or names_broker or selection.wrapper_of_calls(task):
         return False
     if not selection.is_relayed(task):
         routed = routes.of_call(task, options, args, kwargs)
         if left_out.why_not_on_sekali_worker(task, routed):
             return False
     return not left_out.why_without_store(task.app) and borrowing.transaction_takes_calls()
+
+
+def _is_patched(task: Any) -> bool:
+    """A test that has replaced a way of sending expects it to be called only after the commit."""
+    app = selection.app_of(task)
+    ways = task.delay, task.apply_async, Task.apply_async, app.send_task, type(app).send_task
+    is_mocked = any(hasattr(way, "mock_calls") for way in ways)
+    return is_mocked or bool(vars(task).keys() & {"delay", "apply_async"})

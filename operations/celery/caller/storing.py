@@ -15,15 +15,11 @@ from operations.celery.calls.deadline import Deadline
 from operations.celery.calls.message import OWN, Message, request_id_of
 from operations.celery.calls.publishing import Ticket
 from operations.celery.tasks import declaration, places, running
-from operations.celery.tasks.selection import options_of
+from operations.celery.tasks.selection import options_needing_row
 from operations.kinds import Kind
 from operations.observability import logs, traces
 from operations.submission import Submission, check_key, check_scope, key_text, owner_id
 from sekali.task_ids import task_id_of
-
-#: A task with other options than these relies on its operation.
-_HARMLESS = {"keep_arguments", "personal", "queues", "critical"}
-_HARMLESS |= {"retention", "key_retention", "dead_letter_retention"}
 
 #: The task is calling ``retry(throw=False)``. Its next attempt would be stored when this one ends,
 #: but the task may go on until its hard time limit, which is final on the project's worker.
@@ -90,7 +86,7 @@ class Call:
             priority=self._rank(),
             canvas=places.place_of(self.message.headers, self.options),
         )
-        has_options = not self.kind.relayed or options_of(self.task).keys() - _HARMLESS
+        has_options = not self.kind.relayed or options_needing_row(self.task)
         has_own = any(value is not None for value in self.own.values())
         self.needs_row = bool(has_options or has_own or submission.captured or submission.scope)
 
@@ -111,6 +107,7 @@ class Call:
             fate = self._as_child(run)
         if self.kind.unique:
             submission.variant = self._variant()
+        submission.can_be_refused = not self._continues_earlier_call()
         return fate
 
     def can_be_held(self) -> bool:
@@ -162,6 +159,12 @@ class Call:
         if self.task_id != str(run.request["id"]):
             run.children.append(self.task_id)
         return Fate.NEW_OPERATION
+
+    def _continues_earlier_call(self) -> bool:
+        """Whether it is a link, a body, a replacement or a retry, also of a plain Celery call."""
+        headers = self.message.headers
+        is_link = self.is_follow_up or self._continues_run or self.options.get("parent_id")
+        return bool(is_link or headers.get("retries") or headers.get("replaced_task_nesting"))
 
     def _variant(self) -> str:
         """What the call would lose by joining another one."""

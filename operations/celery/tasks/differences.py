@@ -33,6 +33,8 @@ def _on_projects_worker(task: Any) -> Iterator[str]:
         yield "it stays with Celery, since it has its own strategy. Keep its base class."
     elif selection.is_durable(task):
         yield from _locks(task)
+    elif ignored := selection.ignored_options(task):
+        yield f"its calls are not stored, so these options have no effect: {ignored}."
 
 
 def _locks(task: Any) -> Iterator[str]:

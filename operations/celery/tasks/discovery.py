@@ -126,15 +126,21 @@ def _autodiscover(app: Any) -> None:
             receiver()
 
 
+def tasks_to_choose_from(app: Any) -> dict[str, Any]:
+    """What ``only=`` and ``exclude=`` apply to. Without them, checks need not import any task."""
+    chosen = selection.applications[app]
+    if chosen.only is None and not chosen.exclude:
+        return {}
+    _autodiscover(app)
+    return _create_tasks(app)
+
+
 def unmatched_patterns(app: Any) -> list[tuple[str, str, str]]:
     """The option, the pattern and the nearest task name, for each pattern that matches no task."""
     chosen = selection.applications[app]
     patterns = [("only", each) for each in chosen.only or ()]
     patterns += [("exclude", each) for each in chosen.exclude]
-    if not patterns:
-        return []
-    _autodiscover(app)
-    names = sorted(_create_tasks(app))
+    names = sorted(tasks_to_choose_from(app))
     return [
         (option, pattern, _nearest(pattern, names))
         for option, pattern in patterns

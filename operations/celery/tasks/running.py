@@ -90,6 +90,8 @@ class Run:
     #: Set by the first ``retry()``: the payload of the next attempt, and the seconds until then.
     next_call: dict[str, Any] | None = None
     delay: float = 0
+    #: What ``retry()`` has raised because no retry was left.
+    gave_up_with: BaseException | None = None
     #: Each stores a call that the task's own transaction must not roll back.
     postponed: list[Callable[[], object]] = field(default_factory=list)
     #: The ids of the tasks that it has called, and how often it has called each follow-up.
@@ -158,7 +160,8 @@ class Run:
         throws = self.task.throws or ()
         is_expected = isinstance(cause, tuple(throws) if isinstance(throws, list | set) else throws)
         payload = _erased(self) if is_expected else None
-        return Decided(cause, is_expected=is_expected, payload=payload)
+        gave_up = type(cause) is type(self.gave_up_with)  # Celery may have copied it
+        return Decided(cause, gave_up=gave_up, is_expected=is_expected, payload=payload)
 
     def _minimal_ending(self, problem: Exception) -> Done | Decided:
         """The task has returned or raised, so our own problem is no reason to run it again."""

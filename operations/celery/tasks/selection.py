@@ -12,6 +12,10 @@ from operations.celery.calls import codec
 from sekali.conf import conf
 from sekali.discovery import is_installed
 
+#: A task with other options than these relies on its operation.
+_HARMLESS = {"keep_arguments", "personal", "queues", "critical"}
+_HARMLESS |= {"retention", "key_retention", "dead_letter_retention"}
+
 
 @dataclass(frozen=True)
 class Selection:
@@ -123,6 +127,17 @@ def options_of(task: Any) -> Mapping[str, Any]:
         elif keys is None and options["retention"].total_seconds() < conf.SEKALI_KEY_RETENTION:
             options["key_retention"] = options["retention"]
     return options
+
+
+def options_needing_row(task: Any) -> set[str]:
+    """The task's options that change how it runs, and work only if its call is stored."""
+    return options_of(task).keys() - _HARMLESS
+
+
+def ignored_options(task: Any) -> str:
+    """Those of a task that ``only=`` or ``exclude=`` leaves to Celery, as a list for people."""
+    is_left_out = is_relayed(task) and not is_durable(task)
+    return ", ".join(sorted(options_needing_row(task))) if is_left_out else ""
 
 
 def problems_with_keeping(options: Mapping[str, Any]) -> Iterator[str]:

@@ -540,3 +540,23 @@ def test_a_failed_call_runs_again_with_its_retries_and_without_its_key(task):
     testing.drain(skip_waits=True)
     assert (failed.state, take.AsyncResult(str(new)).get()) == ("FAILURE", "book")
     assert Operation.objects.values_list("resource", "attempts").get(pk=new) == ("shelf:7", 2)
+
+
+@pytest.mark.parametrize(("last", "category"), [(OSError, "dependency"), (KeyError, "bug")])
+def test_a_task_that_runs_out_of_retries_is_no_bug(either_app, last, category):
+    def fetch(task):
+        raise last if task.request.retries else OSError
+
+    declare(either_app, fetch, bind=True, autoretry_for=[OSError], max_retries=1).delay()
+    testing.drain(skip_waits=True)
+    assert DeadLetter.objects.get().category == category
+
+
+def test_a_test_can_list_the_waiting_calls_of_a_task(either_app):
+    remind = declare(either_app, lambda who, at: f"{who} {at}")
+    assert testing.enqueued(remind) == []
+    remind.delay("ada", at=(noon := datetime(2026, 1, 1, 12, tzinfo=UTC)))
+    calls = [{"args": ["ada"], "kwargs": {"at": noon}}]
+    assert testing.enqueued(remind) == testing.enqueued(remind.name) == calls
+    testing.drain()
+    assert testing.enqueued(remind) == []

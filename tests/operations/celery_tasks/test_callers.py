@@ -11,6 +11,7 @@ from amqp.exceptions import PreconditionFailed
 from celery import group, signals
 from celery.contrib.django.task import DjangoTask
 from celery.exceptions import SoftTimeLimitExceeded
+from django.core.management import call_command
 from django.db import DataError, connection, connections, transaction
 from django.db.models.functions import Now
 from django.test.utils import CaptureQueriesContext
@@ -179,6 +180,27 @@ def test_a_call_on_commit_does_nothing_that_a_rollback_leaves_behind(app, echo):
             echo.apply_async_on_commit(queue="everyone")
             assert (locks, publish.call_count) == ([], 0)
         assert (locks, publish.call_count) == (["once"], 2)
+
+
+@pytest.mark.parametrize("way", ["Task.apply_async", "Task.delay", "Celery.send_task"])
+def test_a_mock_is_not_called_before_the_commit(either, way):
+    with mock.patch(f"celery.{way}", autospec=True) as send:
+        with transaction.atomic():
+            either.delay_on_commit(1)
+            send.assert_not_called()
+        send.assert_called_once()
+
+
+def test_options_that_need_a_stored_call_are_not_ignored_silently(app, capsys):
+    declare(app, "charge", sekali={"atomic": True, "keep_arguments": True})
+    declare(app, "mail", sekali={"keep_arguments": True})
+    for only, count in ((["*"], 0), ([], 1), (["mail"], 1)):
+        make_durable(app, only=only)
+        call_command("check", tag=["compatibility"])
+        call_command("sekali_tasks")
+        listed, warned = capsys.readouterr()
+        for text in (listed, warned):
+            assert text.count("have no effect") == text.count("have no effect: atomic.") == count
 
 
 def test_task_ids_are_random(either):
@@ -352,11 +374,17 @@ def test_a_generator_may_wait_for_its_first_members(app, echo, monkeypatch):
     assert (sorted(sent(app)), Operation.objects.count()) == ([1, 2, 3], 3)
 
 
-def test_a_group_that_follows_a_task_is_stored_whole_or_not_at_all(app, echo):
-    stopped = declare(app, "stopped")
-    stopped.apply_async(countdown=600)
-    kind_controls.change("celery:stopped", operator(), "a test", accepting=False)
-    (echo.s(1) | group(echo.s(), stopped.s())).delay()
+def test_a_group_that_follows_a_task_is_stored_whole_or_not_at_all(app, echo, monkeypatch):
+    last = declare(app, "last")
+    submit = inserting._submit
+
+    def fail_for_the_last(call):
+        if call.task.name == "last":
+            raise ValueError("It cannot be stored.")
+        submit(call)
+
+    monkeypatch.setattr(inserting, "_submit", fail_for_the_last)
+    (echo.s(1) | group(echo.s(), last.s())).delay()
     testing.drain()
     assert Operation.objects.filter(kind="celery:echo").count() == 1
 

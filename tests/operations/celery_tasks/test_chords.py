@@ -8,9 +8,11 @@ from celery.exceptions import ChordError
 from django.db.models.functions import Now
 from django.utils import translation
 
-from operations import DatabaseUnavailable, testing
+from operations import DatabaseUnavailable, NotAccepting, testing
 from operations.celery.canvas import overdue, tally
+from operations.controls import kind_controls
 from operations.models import Chord, ChordPart, Operation
+from tests.lab.accepting import operator
 from tests.operations.celery_tasks import declare
 from tests.operations.celery_tasks.canvas_app import tasks
 
@@ -102,6 +104,22 @@ def test_a_body_that_is_a_canvas_is_sent_once_although_its_sender_is_lost(tasks,
         overdue.finish()
     tasks.work()
     assert (tasks.bodies, tasks.runs["z"]) == ([["a", "b"]] * 2, type == "chord")
+
+
+@pytest.mark.parametrize("shape", ["chains", "nested", "ends_with_group", "replaced"])
+def test_an_operator_refuses_new_calls_but_not_the_rest_of_a_canvas(tasks, shape, monkeypatch):
+    monkeypatch.setattr("operations.submission._refused_until", {})
+    header, expected = SHAPES[shape]
+    tasks.body.apply_async([None], countdown=600)
+    tasks.part.delay("first")
+    chord(header(tasks), tasks.body.s()).delay()
+    for task in (tasks.part, tasks.body):
+        kind_controls.change(f"celery:{task.name}", operator(), "a backlog", accepting=False)
+        with pytest.raises(NotAccepting):
+            task.delay("new")
+    tasks.work()
+    assert tasks.bodies == [expected]
+    assert not Operation.objects.filter(state="dead").exists()
 
 
 def test_a_frozen_chord_can_be_called_twice(tasks):
