@@ -208,7 +208,7 @@ class Command(ReportCommand):
         kinds = ", ".join(f"{least}{count} {kind}" for kind, count in found.kinds.items())
         self.stdout.write(one_line(f"{found.total} match: {kinds or 'none'}"))
         owners = ", ".join(f"{name} ({count})" for name, count in found.largest_owners.items())
-        if found.examined < found.total:
+        if found.examined < found.count:
             self.stdout.write(f"{found.examined} were sampled:")
         if found.owners:
             self.stdout.write(one_line(f"{found.owners} users own them: {owners}"))
