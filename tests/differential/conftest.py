@@ -122,7 +122,7 @@ def new_service(lab, postgres, migrated_template, tmp_path, is_durable):
 def rabbit(rabbit_server):
     rabbit_server.recover()
     with rabbit_server.connect() as connection:
-        for queue in ("celery", "full"):
+        for queue in ("celery", "full", "replicated", "picky", "parking", "other"):
             connection.channel().queue_delete(queue)
     return rabbit_server
 
