@@ -37,6 +37,7 @@ def review():
     overdue.review()
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("day", ["good", "replayed", "wiped"])
 @pytest.mark.parametrize("shape", SHAPES)
 def test_the_body_runs_once_with_the_results_in_order(tasks, broker, shape, day):
@@ -106,6 +107,7 @@ def test_a_body_that_is_a_canvas_is_sent_once_although_its_sender_is_lost(tasks,
     assert (tasks.bodies, tasks.runs["z"]) == ([["a", "b"]] * 2, type == "chord")
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("shape", ["chains", "nested", "ends_with_group", "replaced"])
 def test_an_operator_refuses_new_calls_but_not_the_rest_of_a_canvas(tasks, shape, monkeypatch):
     monkeypatch.setattr("operations.submission._refused_until", {})
