@@ -19,7 +19,7 @@ from locks.models import InvalidationRecord
 from operations import schedules
 from operations.choices import OPEN
 from operations.dead_letters import review
-from operations.models import DeadLetter, Operation
+from operations.models import Attempt, DeadLetter, Operation
 from tests.failure_lab import background_work, checker
 from tests.failure_lab.bad_jobs import CONNECTIONS, CULPRIT, BadJobs
 from tests.failure_lab.clients import Habits
@@ -223,8 +223,9 @@ def _wait_for_work(load: Load, plan: Plan) -> None:
     wait_until(lambda: load.count() >= plan.clients, message="no work")
     if plan.mixed:  # a wipe could only give room to a rate that is used up
         most, _ = kinds.RATES[kinds.SCARCE]
-        scarce = Operation.objects.filter(kind=kinds.SCARCE, payload__on="a")
-        wait_until(lambda: scarce.exclude(started_at=None).count() >= most, message="no mixed work")
+        # Not the operations: on a busy machine one may lose its claim, and use two of the starts.
+        starts = Attempt.objects.filter(kind=kinds.SCARCE, operation__payload__on="a")
+        wait_until(lambda: starts.count() >= most, message="no mixed work")
         wait_until(Operation.objects.filter(kind=kinds.SCHEDULED).exists, message="no stored tick")
 
 
