@@ -11,6 +11,7 @@ COMMITS = {
     "0.3.0": "71df2b6",
     "0.4.0": "92d160e",
     "0.5.0": "19dd0b3",
+    "0.6.0": "e14e25d",
 }
 PREVIOUS = [*COMMITS.values()][-1]
 #: Apps that were written for them.
