@@ -6,6 +6,7 @@
 ``servers``       settings, connections, clocks, permissions, migrations
 ``kinds``         the health of each kind
 ``fleet``         workers, queues, hanging tasks, schedules, deployments
+``causes``        why there are dead letters
 ``growth``        how large the tables will get
 ``work``          dispatcher, operations, leases, cache, dependencies
 ================  ==================================================================

@@ -4,7 +4,7 @@ import time
 from collections.abc import Iterable, Iterator
 
 from operations.database import deadline
-from operations.diagnostics.doctor import fleet, growth, kinds, servers, work
+from operations.diagnostics.doctor import causes, fleet, growth, kinds, servers, work
 from operations.diagnostics.doctor.finding import Check, Finding
 
 #: By name: the server that a check asks first, and the check.
@@ -30,7 +30,7 @@ CHECKS: dict[str, tuple[str, Check]] = {
     "hanging tasks": ("PostgreSQL", fleet.check_hanging),
     "progress": ("PostgreSQL", work.check_progress),
     "dead letters": ("PostgreSQL", work.check_dead_letters),
-    "causes": ("PostgreSQL", work.check_causes),
+    "causes": ("PostgreSQL", causes.check_causes),
     "replay runs": ("PostgreSQL", work.check_runs),
     "transactions": ("PostgreSQL", work.check_old_transactions),
     "pruning": ("PostgreSQL", work.check_pruning),

@@ -12,7 +12,7 @@ from operations.choices import LetterState, RunState
 from operations.controls.needed_servers import needs_redis
 from operations.controls.workers import how_to_start
 from operations.database import fetch_all
-from operations.dead_letters import groups
+from operations.diagnostics.doctor.causes import check_causes as check_causes  # noqa: PLC0414
 from operations.diagnostics.doctor.finding import Finding
 from operations.diagnostics.doctor.fleet import check_workers as check_workers  # noqa: PLC0414
 from operations.diagnostics.doctor.kinds import examine_kinds
@@ -23,7 +23,6 @@ from operations.models import DeadLetter, ReplayRun
 from operations.observability.durations import duration
 from operations.states import deployments
 from operations.states.shared_sql import CLAIM_IS_ALIVE, RUNNING
-from sekali.celery_kinds import CELERY_PREFIX
 from sekali.conf import conf
 from sekali.database import sql_cursor
 
@@ -134,36 +133,6 @@ def check_dead_letters() -> Iterator[Finding]:
             f"{count:,} dead letter{pluralize(count, ' is,s are')} open, the oldest for {age}.",
             "Fix the cause, then replay or discard: manage.py dead_letters causes",
             "dead-letters",
-        )
-
-
-#: A message with an argument in it can make each failure a cause of its own. So beyond the first
-#: few, the causes with one exception in the same kinds count as one.
-_CAUSES = """
-SELECT kinds, error, CASE WHEN place <= 5 THEN signature END AS signature, sum(open)::bigint AS open
-FROM (
-    SELECT *, COALESCE(NULLIF(error_type, ''), category) AS error, row_number() OVER (
-        PARTITION BY kinds, error_type, category ORDER BY first_seen, signature) AS place
-    FROM operations_lettergroup WHERE open > 0
-) AS cause GROUP BY 1, 2, 3 ORDER BY 4 DESC, 1, 2, 3
-"""
-
-
-def check_causes() -> Iterator[Finding]:
-    """Each cause of open dead letters, without the error's message, which may quote arguments."""
-    groups.count_changes()
-    for cause in fetch_all(_CAUSES, {}):
-        names = [kind.removeprefix(CELERY_PREFIX) for kind in cause["kinds"] if kind]
-        where = (", ".join(names[:3]) or "a message") + " and others" * (len(names) > 3)
-        signature, count = cause["signature"], cause["open"]
-        short = (signature or "")[: groups.SHORT_SIGNATURE]
-        yield Finding(
-            f"{cause['error']} in {where} has left {count:,} dead letter{pluralize(count)}"
-            + (f" (cause {short})." if signature else " with further messages."),
-            "Fix the cause, then replay or discard: manage.py dead_letters causes",
-            "dead-letters",
-            subject=signature or f"{cause['error']} {where}",
-            page=("lettergroup", signature) if signature else ("lettergroup",),
         )
 
 
