@@ -1,12 +1,34 @@
-"""Cursors for Sekali's SQL, whatever the project has chosen for its own queries."""
+"""What all of Sekali's SQL shares: its cursors, and the test for an outage."""
 
 from typing import Any
 
 import psycopg
 from django.core.exceptions import ImproperlyConfigured
-from django.db import DEFAULT_DB_ALIAS, connections
+from django.db import DEFAULT_DB_ALIAS, InterfaceError, OperationalError, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.utils import CursorWrapper
+from psycopg.errors import ProgramLimitExceeded, ReadOnlySqlTransaction
+
+
+class DatabaseUnavailable(Exception):
+    """The database does not respond, or the statement failed at every try. Try again later."""
+
+
+def is_outage(error: BaseException) -> bool:
+    """Whether the database could not run a statement that may succeed later.
+
+    Unless the server itself has refused the statement, nobody knows whether it has committed.
+    """
+    if isinstance(error, DatabaseUnavailable):
+        return error.__cause__ is None or is_outage(error.__cause__)
+    if isinstance(error, OperationalError | InterfaceError):
+        return not isinstance(error.__cause__, ProgramLimitExceeded)
+    return is_read_only(error)
+
+
+def is_read_only(error: BaseException) -> bool:
+    """Whether the server refused a change because it is a standby, or under maintenance."""
+    return isinstance(error.__cause__, ReadOnlySqlTransaction)
 
 
 def is_postgres(alias: str = DEFAULT_DB_ALIAS) -> bool:

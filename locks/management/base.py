@@ -6,9 +6,9 @@ import sys
 from typing import Any
 
 from django.core.management.base import BaseCommand
-from django.db import OperationalError
 
 from sekali import discovery
+from sekali.database import is_outage
 
 
 class ReportCommand(BaseCommand):
@@ -32,8 +32,7 @@ class ReportCommand(BaseCommand):
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
             sys.exit(128 + signal.SIGPIPE)
         except Exception as error:
-            is_outage = any(isinstance(each, OperationalError) for each in (error, error.__cause__))
-            if not is_outage or "--traceback" in argv:
+            if not is_outage(error) or "--traceback" in argv:
                 raise
             reason = str(error.__cause__ or error).partition("\n")[0]
             self.stderr.write(f"CommandError: The database is not available: {reason}")

@@ -28,6 +28,9 @@ from operations.database import deadline
 from operations.database.prepared import COMMIT, LOADERS, Array, Plans, Result, Statement
 from operations.database.prepared import Row as Row
 from sekali.conf import conf
+from sekali.database import DatabaseUnavailable as DatabaseUnavailable
+from sekali.database import is_outage as is_outage
+from sekali.database import is_read_only as is_read_only
 from sekali.database import require_postgres
 
 T = TypeVar("T")
@@ -38,10 +41,6 @@ CONTENTION_TRIES = 12
 CONTENTION_PAUSE = 0.25
 #: The longest pause between two tries while the database does not answer, in seconds.
 UNAVAILABLE_PAUSE = 1.0
-
-
-class DatabaseUnavailable(Exception):
-    """The database does not respond, or the statement failed at every try. Try again later."""
 
 
 class RowLocked(DatabaseUnavailable):
@@ -306,11 +305,6 @@ def is_alive(raw: psycopg.Connection[Any]) -> bool:
     except psycopg.Error:
         return False
     return not raw.closed
-
-
-def is_read_only(error: BaseException) -> bool:
-    """Whether the server refused a change because it is a standby, or under maintenance."""
-    return isinstance(error.__cause__, pg.ReadOnlySqlTransaction)
 
 
 def was_idle_too_long(error: BaseException) -> bool:

@@ -19,12 +19,12 @@ from operations.broker import Broker, BrokerUnavailable
 from operations.controls import kind_history
 from operations.controls.load_shedding import LoadShedding
 from operations.controls.needed_servers import needs_redis
-from operations.database import Row, execute, is_read_only
+from operations.database import Row, execute, is_outage, is_read_only
 from operations.dead_letters import groups
 from operations.dead_letters.recorder import Recorder
 from operations.dead_letters.run_progress import advance_runs
 from operations.dispatch import duties
-from operations.dispatch.presence import Presence, is_outage
+from operations.dispatch.presence import Presence
 from operations.dispatch.wake_ups import Waker
 from operations.housekeeping.statistics import analyze_outgrown_tables
 from operations.kinds import registry

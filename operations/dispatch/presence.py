@@ -20,9 +20,9 @@ from contextlib import contextmanager, suppress
 from datetime import datetime
 from typing import NamedTuple
 
-from django.db import Error, InterfaceError, OperationalError, connection
+from django.db import Error, connection
 
-from operations.database import DatabaseUnavailable, Row, deadline, execute, fetch_all, is_read_only
+from operations.database import DatabaseUnavailable, Row, deadline, execute, fetch_all, is_outage
 from operations.database.dedicated import dedicated
 from operations.observability import logs, traces
 from operations.states import deployments
@@ -201,11 +201,6 @@ class Presence:
         else:
             # The role may lack a grant on this table. It is better that all dispatch than none.
             self.dispatches, self.is_steady, self.steady_until = True, True, None
-
-
-def is_outage(error: Exception) -> bool:
-    unavailable = OperationalError, InterfaceError, DatabaseUnavailable
-    return isinstance(error, unavailable) or is_read_only(error)
 
 
 def name_for(program: str) -> str:

@@ -12,11 +12,11 @@ from collections.abc import Callable, Sequence
 from datetime import timedelta
 from functools import partial
 
-from django.db import InterfaceError, OperationalError, transaction
+from django.db import OperationalError, transaction
 from psycopg.errors import LockNotAvailable
 
 from operations.controls import quotas
-from operations.database import fetch_all, read_committed
+from operations.database import fetch_all, is_outage, read_committed
 from operations.errors import NotAccepting, NotReady, QuotaUsedUp
 from operations.kinds.timetable import Timetable
 from operations.observability import logs
@@ -154,7 +154,7 @@ def _try_to_fire(rows: Sequence[Locked], deadline: float) -> list[Outcome]:
         with transaction.atomic():
             return fire(rows, deadline)
     except Exception as error:
-        if _is_outage(error):
+        if is_outage(error) and not isinstance(error.__cause__, LockNotAvailable):
             raise  # the whole batch stays due
         if len(rows) == 1:
             return [_outcome_of(error, rows[0])]
@@ -164,11 +164,6 @@ def _try_to_fire(rows: Sequence[Locked], deadline: float) -> list[Outcome]:
         if time.monotonic() >= deadline:
             break
     return outcomes
-
-
-def _is_outage(error: Exception) -> bool:
-    is_locked = isinstance(error.__cause__, LockNotAvailable)
-    return isinstance(error, OperationalError | InterfaceError) and not is_locked
 
 
 def _outcome_of(error: Exception, row: Locked) -> Outcome:

@@ -19,8 +19,9 @@ from operations.attempts.endings import DeliveryOutcome
 from operations.celery.calls.message import OWN
 from operations.celery.calls.publishing import Ticket
 from operations.celery.child.executor import ProjectExecutor
-from operations.celery.child.handing_over import Parcel, is_outage
+from operations.celery.child.handing_over import Parcel
 from operations.celery.tasks import declaration, running, selection
+from operations.database import is_outage
 from operations.observability import logs
 from operations.states import deployments
 

@@ -4,9 +4,6 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
 
-from django.db import InterfaceError, OperationalError
-from psycopg.errors import ProgramLimitExceeded
-
 from operations.attempts.claim import Claim
 from operations.attempts.endings import AnyEnding
 from operations.attempts.executor import Executor
@@ -14,7 +11,7 @@ from operations.attempts.release import publish_woken
 from operations.celery.child.session import ProjectSession
 from operations.celery.tasks import running
 from operations.choices import Category
-from operations.database import DatabaseUnavailable, is_read_only
+from operations.database import is_outage
 from operations.errors import ClaimLost
 from operations.kinds import registry
 from operations.observability import logs
@@ -67,15 +64,6 @@ def settle(claim: Claim, ending: AnyEnding) -> AnyEnding:
     elif isinstance(ending, Retry):
         running.move_to_queue_of_retry(claim)
     return Executor("", claim.session, claim.row.claimed_by).settle(claim, ending)
-
-
-def is_outage(error: BaseException) -> bool:
-    """Whether the same statement may succeed later."""
-    if isinstance(error, DatabaseUnavailable):
-        return error.__cause__ is None or is_outage(error.__cause__)
-    if isinstance(error, OperationalError | InterfaceError):
-        return not isinstance(error.__cause__, ProgramLimitExceeded)
-    return is_read_only(error)
 
 
 def _minimal(ending: AnyEnding, kind: str) -> AnyEnding:

@@ -10,9 +10,8 @@ from typing import NamedTuple, TypeVar
 
 from operations.attempts.release import complete_rescue, publish_woken
 from operations.celery.calls.publishing import Ticket
-from operations.celery.child.handing_over import is_outage
 from operations.celery.tasks.own_connection import Loan, briefly
-from operations.database import deadline, fetch_all
+from operations.database import deadline, fetch_all, is_outage
 from operations.observability import logs
 from operations.states import rescue
 
