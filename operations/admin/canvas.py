@@ -21,6 +21,7 @@ from operations.choices import OPEN, State
 from operations.dead_letters import access, interventions
 from operations.models import Operation
 from operations.models.canvas_lookups import children_of
+from operations.states.task_results import OF_TASK
 
 CANCEL = "operations.cancel_any_operation"
 #: Children that a page links to by name.
@@ -30,7 +31,7 @@ CANCEL_TIME = 15
 
 _CALLS_OF_TASK = f"""
 SELECT id, seq, payload #>> '{{celery,task}}' AS name FROM operations_operation
-WHERE {results.OF_TASK} ORDER BY seq DESC LIMIT 100
+WHERE {OF_TASK} ORDER BY seq DESC LIMIT 100
 """  # noqa: S608
 
 

@@ -1,4 +1,4 @@
-"""The count of Celery's chords. Only ``operations.celery.canvas.tally`` writes these rows."""
+"""The count of Celery's chords. Only ``operations.states.chords`` writes these rows."""
 
 from typing import ClassVar
 
@@ -8,7 +8,7 @@ from sekali.pinned_model import PinnedModel
 
 
 class Chord(PinnedModel):
-    """It exists from the end of its first part until none of its parts can run again."""
+    """The count of one chord, from the end of its first part until no part can run again."""
 
     id = models.UUIDField(primary_key=True)
     canvas = models.TextField()
@@ -45,9 +45,18 @@ class ChordPart(PinnedModel):
     succeeded = models.BooleanField()
     repaired = models.BooleanField(db_default=False, help_text="It had failed before.")
     result = models.BinaryField(null=True, help_text="As the result backend encodes it.")
+    result_until = models.DateTimeField(null=True, help_text="When a failed chord loses it.")
 
     class Meta(PinnedModel.Meta):
         default_permissions = ()
+        indexes: ClassVar = [
+            models.Index(fields=["task_id"], name="operations_parts_of_task"),
+            models.Index(
+                fields=["result_until"],
+                condition=models.Q(result_until__isnull=False),
+                name="operations_parts_to_erase",
+            ),
+        ]
         constraints: ClassVar = [
             models.UniqueConstraint(
                 fields=["chord", "position", "task_id"], name="operations_one_ending_per_part"

@@ -28,7 +28,15 @@ from operations.states.shared_sql import (
     for_a_batch,
     invalidation_parameters,
 )
+from sekali.celery_kinds import CELERY_PREFIX
 
+#: A Celery caller has read the result in its result backend, and has already called ``forget()``.
+_IS_FORGOTTEN = "result_until >= started_at"
+#: An atomic Celery task keeps its result in the payload until it is done.
+_KEPT_PAYLOAD = f"""CASE
+    WHEN %(state)s = 'done' AND starts_with(kind, '{CELERY_PREFIX}')
+     AND payload -> 'celery' ? 'sekali_returned'
+    THEN payload #- '{{celery,sekali_returned}}' ELSE payload END"""
 #: The subquery sees the operation as it was before this statement.
 _SETTLED = f"""
 WITH freed AS (
@@ -36,10 +44,11 @@ WITH freed AS (
     SET state = %(state)s,
         claimed_by = '',
         version = version + 1,
-        result = %(result)s::jsonb,
-        returned = %(returned)s,
-        result_until = statement_timestamp() + %(keep_result)s::float8 * interval '1 second',
-        payload = COALESCE(%(payload)s::jsonb, payload),
+        result = CASE WHEN {_IS_FORGOTTEN} THEN NULL ELSE %(result)s::jsonb END,
+        returned = CASE WHEN {_IS_FORGOTTEN} THEN NULL ELSE %(returned)s END,
+        result_until = CASE WHEN {_IS_FORGOTTEN} THEN result_until
+            ELSE statement_timestamp() + %(keep_result)s::float8 * interval '1 second' END,
+        payload = COALESCE(%(payload)s::jsonb, {_KEPT_PAYLOAD}),
         validated = CASE WHEN %(payload)s::jsonb IS NULL THEN validated ELSE '' END,
         error = %(error)s::jsonb,
         effects_began = effects_began OR %(effects)s,

@@ -15,43 +15,74 @@ from celery.result import AsyncResult
 from django.apps import apps
 from django.db import connection
 
-from operations.celery.caller import blocking
+from operations.celery.caller import blocking, borrowing, left_out
 from operations.celery.calls import codec
 from operations.celery.calls.message import request_id_of
 from operations.celery.tasks import running
 from operations.choices import OPEN, Category, State
-from operations.database import Row, fetch_all, persistently
+from operations.database import DatabaseUnavailable, Row, fetch_all, persistently
 from operations.errors import OperationFailed
 from operations.kinds import invocation
+from operations.observability import logs
 from operations.python_api.handles import Handle
-from sekali.celery_kinds import CELERY_PREFIX
+from operations.states import chords, task_results
+from operations.states.task_results import OF_TASK
 from sekali.task_ids import operation_id_of
 
-#: The calls with this task id. Operations that a task enqueues inherit its request id.
-OF_TASK = f"""
-starts_with(kind, '{CELERY_PREFIX}') AND (id = %(id)s OR (
-    request_id = %(request_id)s AND request_id <> '' AND payload #>> '{{celery,id}}' = %(task_id)s
-))
-"""
+log = logs.get_logger(__name__)
+
 _READ = f"""
 SELECT id, state, epoch, attempts, result, returned, error, progress, finished_at,
     result_until <= statement_timestamp() AS is_forgotten,
     payload #>> '{{celery,task}}' AS task, ({running.LAST_NOTE.format(id="o.id")}) AS note
 FROM operations_operation AS o WHERE {OF_TASK} ORDER BY seq DESC LIMIT 1
 """  # noqa: S608
-_FORGET = f"""
-UPDATE operations_operation SET result = NULL, returned = NULL, result_until = statement_timestamp()
-WHERE {OF_TASK} AND finished_at IS NOT NULL
-"""  # noqa: S608
+
+
+def ids_of(task_id: str) -> Row:
+    """Return the parameters of ``OF_TASK``."""
+    return {
+        "id": operation_id_of(task_id),
+        "request_id": request_id_of(task_id),
+        "task_id": task_id,
+    }
 
 
 def about_task(sql: str, task_id: Any) -> list[Row]:
-    """Run a statement that names ``OF_TASK``."""
-    text = str(task_id)
-    if "\0" in text or not apps.models_ready or connection.vendor != "postgresql":
+    """Run a query that contains ``OF_TASK``."""
+    if not _can_be_stored(task_id):
         return []
-    ids = {"id": operation_id_of(text), "request_id": request_id_of(text), "task_id": text}
-    return blocking.query(lambda: persistently(partial(fetch_all, sql, ids)))
+    return blocking.query(lambda: persistently(partial(fetch_all, sql, ids_of(str(task_id)))))
+
+
+def _can_be_stored(task_id: Any) -> bool:
+    return "\0" not in str(task_id) and apps.models_ready and connection.vendor == "postgresql"
+
+
+def follow_forget(backend: Any) -> None:
+    """Make ``forget()`` of the project's result backend erase Sekali's copies too."""
+    if not isinstance(backend, DisabledBackend):
+        backend.forget = partial(_forget_in_both, backend, backend.forget)
+
+
+def _forget_in_both(backend: Any, celerys: Callable[..., Any], task_id: Any) -> Any:
+    """Celery needs no database for this, so an outage is only logged."""
+    if _can_be_stored(task_id) and not left_out.why_without_store(backend.app):
+        try:
+            blocking.query(partial(_erase_copies, backend.app, str(task_id)))
+        except DatabaseUnavailable as error:
+            log.warning("result_not_forgotten", extra={"task_id": task_id, "reason": str(error)})
+    return celerys(task_id)
+
+
+def _erase_copies(app: Any, task_id: str) -> None:
+    def erase() -> None:
+        task_results.forget(ids_of(task_id), also_running=True)
+        chords.forget_result(task_id)
+
+    if borrowing.is_doomed():
+        raise DatabaseUnavailable("The caller's transaction has failed.")
+    borrowing.write(app, partial(persistently, erase))
 
 
 def _find(task_id: Any) -> Row | None:
@@ -119,7 +150,9 @@ class Operations(DisabledBackend):
             time.sleep(min(interval or 0.1, 0.1))
 
     def forget(self, task_id: str) -> None:
-        about_task(_FORGET, task_id)
+        if _can_be_stored(task_id):
+            erase = partial(task_results.forget, ids_of(str(task_id)), also_running=False)
+            blocking.query(partial(persistently, erase))
 
     def _meta(self, task_id: str, row: Row | None) -> dict[str, Any]:
         if row is None or row["is_forgotten"]:

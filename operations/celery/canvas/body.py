@@ -1,23 +1,24 @@
 """Sends a chord's body, or reports its failure. Each happens once, whoever asks for it."""
 
 import uuid
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from kombu.exceptions import OperationalError
 
 from operations.celery.calls import signatures
-from operations.celery.canvas import tally
+from operations.celery.canvas import recording
 from operations.celery.tasks.places import Origin
 from operations.database import DatabaseUnavailable
 from operations.observability import logs
+from operations.states import chords
 
 log = logs.get_logger(__name__)
 
 
 class Body:
-    """Celery's own counting gets its ``signature``, which leads back here.
+    """The body of one chord. Celery's own counting gets its ``signature``, which leads back here.
 
     :param is_complete: all results are stored, so the dispatcher can send it if this process can't
     """
@@ -26,15 +27,17 @@ class Body:
         mark = signatures.mark_of(marked)
         self._id, self._canvas = mark["id"], mark["canvas"]
         self._is_complete = is_complete
-        self._has_turn = False
+        self._is_reserved = False
         self.signature = app.signature(signatures.unmarked(marked))
         self.signature.delay, self.signature.sekali_body = self.send, self
 
     def send(self, results: list[Any], **options: Any) -> None:
-        if not self._take(tally.take_sending):
+        """Call the body, unless another process does."""
+        if not self._reserve(chords.begin_sending):
             return
+        sender = Origin(self._canvas, keys=self._id, chord=self._id, needs_row=self._is_complete)
         try:
-            with Origin(self._canvas, keys=self._id, chord=self._id).entered():
+            with sender.entered():
                 self.signature.apply_async((results,), **options)
         except Exception as error:
             if self._is_complete and isinstance(error, DatabaseUnavailable | OperationalError):
@@ -42,38 +45,37 @@ class Body:
                     "chord_body_delayed", extra={"task": self.signature.task, "reason": str(error)}
                 )
                 return
-            with outage_logged(self.signature.task):
-                tally.close(self._id, "refused")
+            self._record(partial(chords.close, self._id, "refused"))
             raise
-        with outage_logged(self.signature.task):
-            tally.close(self._id, "sent")
+        self._record(partial(chords.close, self._id, "sent"))
 
     def fail(self, report: Callable[[], object]) -> None:
-        """:param report: stores the failure as the body's result, and calls ``link_error``"""
-        if not self._take(tally.take_failing):
+        """Report the chord's failure, unless another process does.
+
+        :param report: stores the failure as the body's result, and calls ``link_error``
+        """
+        if not self._reserve(chords.begin_failing):
             return
         keys = str(uuid.uuid5(uuid.UUID(self._id), "failure"))
         with Origin(self._canvas, keys=keys, unsent=self._member_ids()).entered():
             report()
-        with outage_logged(self.signature.task):
-            tally.note_failed(self._id)
+        self._record(partial(chords.mark_failed, self._id))
 
-    def _take(self, take: Callable[[str], bool]) -> bool:
-        """Without the database, Celery goes on as it would alone, unless the dispatcher will."""
-        if not self._has_turn:
-            self._has_turn = not self._is_complete
-            with outage_logged(self.signature.task):
-                self._has_turn = take(self._id)
-        return self._has_turn
+    def _reserve(self, begin: Callable[[str], bool]) -> bool:
+        """Return whether this process may finish the chord.
+
+        Without the database, Celery goes on as it would alone, unless the dispatcher will.
+        """
+        if not self._is_reserved:
+            self._is_reserved = not self._is_complete
+            with recording.outage_logged(self.signature.task):
+                self._is_reserved = recording.now(partial(begin, self._id))
+        return self._is_reserved
+
+    def _record(self, write: Callable[[], None]) -> None:
+        with recording.outage_logged(self.signature.task):
+            recording.now_or_with_ending(write)
 
     def _member_ids(self) -> frozenset[str]:
         is_group = signatures.type_of(self.signature) == "group"
         return frozenset(each.id for each in (self.signature.freeze() if is_group else ()))
-
-
-@contextmanager
-def outage_logged(task: str) -> Iterator[None]:
-    try:
-        yield
-    except DatabaseUnavailable as error:
-        log.warning("chord_not_counted", extra={"task": task, "reason": str(error)})

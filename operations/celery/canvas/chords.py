@@ -8,6 +8,7 @@ import uuid
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from contextvars import ContextVar
+from datetime import timedelta
 from functools import partial
 from typing import Any
 
@@ -21,11 +22,14 @@ from kombu.exceptions import EncodeError
 from kombu.utils.encoding import ensure_bytes
 
 from operations.celery.caller import left_out
+from operations.celery.caller.results import follow_forget
 from operations.celery.calls import signatures
-from operations.celery.canvas import tally
-from operations.celery.canvas.body import Body, outage_logged
+from operations.celery.calls.addresses import deployment_of
+from operations.celery.canvas import recording
+from operations.celery.canvas.body import Body
 from operations.celery.tasks import places, running, selection
 from operations.dispatch import duties
+from operations.states import chords
 
 #: The chords whose headers this thread is sending, innermost last: each one's mark and results.
 _unsized: ContextVar[tuple[tuple[dict[str, Any], Any], ...]] = ContextVar("unsized", default=())
@@ -34,6 +38,7 @@ _DEEPEST = 100
 
 
 def install(app: Any) -> None:
+    """Wrap the methods of the application's result backends."""
     duties.add("operations.celery.canvas.overdue.finish", every=1)
     duties.add("operations.celery.canvas.overdue.review", every=10)
     # Celery makes a backend for each thread, when that first needs one.
@@ -44,6 +49,7 @@ def install(app: Any) -> None:
 
 
 def _listen_to(backend: Any) -> Any:
+    follow_forget(backend)
     # Other backends count nothing. They poll with the task ``celery.chord_unlock``.
     if getattr(backend.apply_chord, "__func__", None) is not Backend.apply_chord:
         for name, hook in _HOOKS.items():
@@ -74,7 +80,10 @@ def _begin(
 
 
 def _new_id(group: str) -> uuid.UUID:
-    """A frozen chord may be called twice. But what repeats a lost worker's call is the same one."""
+    """Return the id of a chord that is being sent.
+
+    Each call of a frozen chord gets a new one, unless it repeats the call of a lost worker.
+    """
     if sender := places.origin.get():
         return uuid.uuid5(uuid.UUID(sender.keys), group)
     if run := running.current.get():
@@ -85,7 +94,10 @@ def _new_id(group: str) -> uuid.UUID:
 
 
 def _set_size(_backend: Any, celerys: Callable[..., Any], group_id: Any, chord_size: int) -> Any:
-    """Celery sends the last part next. Only that one carries what grows with the header."""
+    """Add size and layout to the mark.
+
+    Celery sends the last part next, so only that one carries what grows with the header.
+    """
     unsized = _unsized.get()
     if unsized and unsized[-1][0]["group"] == str(group_id):
         mark, results = unsized[-1]
@@ -97,7 +109,7 @@ def _set_size(_backend: Any, celerys: Callable[..., Any], group_id: Any, chord_s
 
 
 def _layout(results: Any) -> list[Any]:
-    """A part that ends with a group gives the body a list of its own."""
+    """Return the task ids, nested as the body gets the results: a group gives a list."""
     return [_layout(each) if isinstance(each, ResultSet) else str(each.id) for each in results]
 
 
@@ -105,8 +117,8 @@ def _add_part(backend: Any, celerys: Callable[..., Any], *args: Any, **options: 
     celerys(*args, **options)
     task = backend.app.current_worker_task
     if task and (mark := _mark_of(backend, task.request)):
-        with outage_logged(task.name):
-            tally.add_part(mark, task)
+        with recording.outage_logged(task.name):
+            recording.now(partial(chords.add_part, _chord(mark, task)))
             return
         # With a size that is too small, the body would run early. Leave the chord to Celery.
         del task.request.chord["options"][signatures.MARK]
@@ -119,8 +131,11 @@ def _count(
         return celerys(request, state, result, **options)
     is_complete = False
     if task := _durable_task(backend.app, request):
-        with outage_logged(task.name), suppress(EncodeError):  # Celery has its own response to that
-            count = tally.report(mark, task, _ending(backend, task, request, state, result))
+        # Celery has its own response to a result that cannot be encoded.
+        with recording.outage_logged(task.name), suppress(EncodeError):
+            part = _part(backend, task, request, state, result)
+            write = partial(chords.count_part, _chord(mark, task), part)
+            count = recording.now_or_with_ending(write)
             if not (count and count["is_first"]):
                 return None
             is_complete = count["is_complete"]
@@ -136,26 +151,39 @@ def _mark_of(backend: Any, request: Any) -> dict[str, Any] | None:
 
 
 def _durable_task(app: Any, request: Any) -> Any:
-    """Nothing is stored about a task that the project has left to Celery."""
+    """Return the request's task, or None if the project has left it to Celery."""
     if run := running.run_of(request.id):
         return run.task
     task = app.tasks.get(getattr(request, "task_name", None) or getattr(request, "task", None))
     return task if task and selection.is_relayed(task) and selection.is_durable(task) else None
 
 
-def _ending(backend: Any, task: Any, request: Any, state: str, result: Any) -> tally.Ending:
+def _chord(mark: dict[str, Any], task: Any) -> chords.Chord:
+    deployment = deployment_of(selection.app_of(task))
+    return chords.Chord(mark["id"], mark["canvas"], task.name, deployment, mark.get("size"))
+
+
+def _part(backend: Any, task: Any, request: Any, state: str, result: Any) -> chords.Part:
     context = None
     if run := running.current.get():
         ids = {"parent_id": str(request.id), "root_id": str(request.root_id or request.id)}
         context = {"captured": run.claim.row.captured, "scope": run.claim.scope, "ids": ids}
     encoded = ensure_bytes(backend.encode([backend.encode_result(result, state)]))
     succeeded = state not in states.EXCEPTION_STATES
-    ending = tally.Ending(str(request.id), request.group_index or 0, succeeded, encoded, context)
+    part = chords.Part(
+        str(request.id), request.group_index or 0, succeeded, encoded, _lifetime(task), context
+    )
     if "size" in signatures.mark_of(request.chord):
         # No other serializer restores the class.
-        ending.serializer = "pickle" if isinstance(request.chord, Signature) else task.serializer
-        ending.body = ensure_bytes(serialization.dumps(request.chord, ending.serializer)[2])
-    return ending
+        part.serializer = "pickle" if isinstance(request.chord, Signature) else task.serializer
+        part.body = ensure_bytes(serialization.dumps(request.chord, part.serializer)[2])
+    return part
+
+
+def _lifetime(task: Any) -> float | None:
+    """Return ``result_expires`` in seconds, or None if results never expire."""
+    kept = task.app.conf.result_expires
+    return float(kept.total_seconds() if isinstance(kept, timedelta) else kept or 0) or None
 
 
 class _WithBody:

@@ -9,11 +9,12 @@ from typing import Any
 from operations.celery.caller import results
 from operations.celery.calls import signatures
 from operations.celery.calls.message import request_id_of
-from operations.celery.tasks.places import IN_CANVAS
 from operations.choices import State
 from operations.database import Row, fetch_all, fetch_one
 from operations.models import Operation
 from operations.observability.durations import duration
+from operations.states.chords import IN_CANVAS
+from operations.states.task_results import OF_TASK
 from sekali.celery_kinds import CELERY_PREFIX
 
 #: More calls than this after the same predecessor share one box.
@@ -36,7 +37,7 @@ _CALLS = (
 )
 #: It was a plain call, until it called others.
 _ROOT = f"""
-SELECT {_COLUMNS} FROM operations_operation WHERE {results.OF_TASK} AND canvas IS NULL
+SELECT {_COLUMNS} FROM operations_operation WHERE {OF_TASK} AND canvas IS NULL
 ORDER BY seq DESC LIMIT 1
 """  # noqa: S608
 _LINKS = """

@@ -10,7 +10,7 @@ from django.template.defaultfilters import pluralize
 
 from operations.celery.canvas.outline import Box, Call, Join, Outline
 from operations.choices import OPEN, LetterState, State
-from operations.models import Chord, DeadLetter, Operation
+from operations.models import Chord, ChordPart, DeadLetter, Operation
 
 #: A preview reads so many canvases, which it finds among so many dead letters.
 PREVIEWED, SEARCHED = 3, 1_000
@@ -20,12 +20,14 @@ LISTED = 20
 
 @dataclass(frozen=True)
 class Prospect:
+    """A sentence for operators about what will become of a chord."""
+
     text: str
     needs_attention: bool = True
 
 
 def of_chords(outline: Outline) -> list[Prospect]:
-    """One for each chord whose body has no call."""
+    """Return a prospect for each chord whose body has no call."""
     joins = () if outline.is_cut else outline.joins.values()
     return list(dict.fromkeys(_of_chord(outline, join) for join in joins))
 
@@ -42,6 +44,11 @@ def _of_chord(outline: Outline, join: Join, replayed: Collection[uuid.UUID] = ()
         return Prospect(
             f"{body} cannot run: {_calls(lost)} before it {pluralize(lost, 'was,were')} "
             "discarded or cancelled, or ended with an expected error."
+        )
+    if count and ChordPart.objects.filter(chord=count.pk, succeeded=True, result=None).exists():
+        return Prospect(
+            f"{body} cannot run, even after a replay: the result of a part was erased by "
+            "forget() or after result_expires."
         )
     if not _can_count(join, count):
         return _of_uncounted(outline, join, body)

@@ -8,6 +8,7 @@ from operations.attempts.claim import Claim
 from operations.attempts.endings import AnyEnding
 from operations.attempts.executor import Executor
 from operations.attempts.release import publish_woken
+from operations.celery.canvas import recording
 from operations.celery.child.session import ProjectSession
 from operations.celery.tasks import running
 from operations.choices import Category
@@ -59,6 +60,7 @@ class Parcel:
 
 
 def settle(claim: Claim, ending: AnyEnding) -> AnyEnding:
+    recording.store_deferred(claim.details)
     if isinstance(ending, Done | Refusal) and ending.payload:
         running.erase_retries(claim)
     elif isinstance(ending, Retry):

@@ -18,8 +18,6 @@ from operations.celery.tasks.own_connection import briefly
 from operations.database import DatabaseUnavailable, fetch_one, persistently
 from sekali.task_ids import operation_id_of
 
-#: Spelled as in the index.
-IN_CANVAS = "canvas IS NOT NULL AND canvas ->> 'id' = %(canvas)s"
 #: A replacement has the task id of its parent.
 _IS_STOPPED = """
 SELECT canvas ? 'stopped' AS is_stopped FROM operations_operation
@@ -40,6 +38,8 @@ class Origin:
     chord: str | None = None
     #: The ids of a body's tasks, while Celery reports the failure of their chord.
     unsent: frozenset[str] = frozenset()
+    #: During an outage its calls raise ``DatabaseUnavailable``, since they will be made again.
+    needs_row: bool = False
     calls: Counter[str] = field(default_factory=Counter)
 
     @contextmanager

@@ -77,6 +77,8 @@ class Delivery:
     outcome: Any = None
     #: How the task itself has ended. Nothing that fails afterwards changes that.
     ending: Done | Decided | None = None
+    #: The answer of :func:`replays`, once the database has given it.
+    replays: int | None = None
 
 
 @dataclass
@@ -233,11 +235,19 @@ def was_requeued(claim: Claim) -> bool:
 
 
 def replays(claim: Claim) -> int:
-    """How often operators have replayed the operation."""
+    """Return how often operators have replayed the operation.
+
+    The project's worker asks once, before the task starts, so a later outage does not matter.
+    """
     if claim.row.prior_epoch is None:
         return 0
+    if (delivery := delivered.get()) and delivery.replays is not None:
+        return delivery.replays
     with own_connection(), _deadline():
-        return persistently(lambda: execute(_REPLAYS.format(id="%(id)s"), {"id": claim.id}))
+        count = persistently(lambda: execute(_REPLAYS.format(id="%(id)s"), {"id": claim.id}))
+    if delivery:
+        delivery.replays = count
+    return count
 
 
 def _last_note(claim: Claim) -> str | None:

@@ -1,17 +1,20 @@
 """When every part of a chord has succeeded, its body runs once, with the results in order."""
 
+from datetime import timedelta
 from unittest import mock
 
 import pytest
 from celery import chain, chord, group
 from celery.exceptions import ChordError
+from django.db.models import F
 from django.db.models.functions import Now
 from django.utils import translation
 
 from operations import DatabaseUnavailable, NotAccepting, testing
-from operations.celery.canvas import overdue, tally
+from operations.celery.canvas import overdue, prospects, recording
 from operations.controls import kind_controls
-from operations.models import Chord, ChordPart, Operation
+from operations.models import Chord, ChordPart, DeadLetter, Operation
+from operations.states import chords, task_results
 from tests.lab.accepting import operator
 from tests.operations.celery_tasks import declare
 from tests.operations.celery_tasks.canvas_app import tasks
@@ -101,7 +104,7 @@ def test_a_body_that_is_a_canvas_is_sent_once_although_its_sender_is_lost(tasks,
     broadcast.assert_not_called()  # workers would discard a body that was revoked
     tasks.replay("a")
     testing.drain()
-    with mock.patch.object(tally, "close", side_effect=SystemExit), pytest.raises(SystemExit):
+    with mock.patch.object(chords, "close", side_effect=SystemExit), pytest.raises(SystemExit):
         overdue.finish()
     tasks.work()
     assert (tasks.bodies, tasks.runs["z"]) == ([["a", "b"]] * 2, type == "chord")
@@ -183,7 +186,7 @@ def test_a_body_that_cannot_be_called_fails_the_chord_once(tasks, broker, is_wip
 
 def test_without_the_database_celery_counts_alone(tasks):
     chord(tasks.parts("ab"), tasks.body.s()).delay()
-    with mock.patch.object(tally, "fetch_all", side_effect=DatabaseUnavailable):
+    with mock.patch.object(recording, "persistently", side_effect=DatabaseUnavailable):
         testing.drain()
     tasks.work()
     assert tasks.bodies == [["a", "b"]]
@@ -198,6 +201,73 @@ def test_results_stay_while_a_part_can_be_replayed(tasks):
     tasks.discard()
     review()
     assert (Chord.objects.count(), ChordPart.objects.count()) == (0, 0)
+
+
+def kept_results():
+    parts = ChordPart.objects.filter(result__isnull=False)
+    return parts.count(), Operation.objects.filter(returned__isnull=False).count()
+
+
+def test_forget_erases_the_copies_of_a_result(tasks):
+    tasks.broken = {"a"}
+    result = chord(tasks.parts("abc"), tasks.body.s()).delay()
+    tasks.work()
+    tasks.app.AsyncResult(result.parent[1].id).forget()
+    assert kept_results() == (2, 1)
+    result.forget()
+    assert kept_results() == (0, 0)
+    assert not Operation.objects.filter(result__isnull=False).exists()
+
+
+@pytest.mark.parametrize("options", [{}, {"atomic": True, "keep_arguments": True}])
+def test_forget_may_come_before_the_ending_is_stored(tasks, options):
+    """The backend has the result first, so this is the order of ``get()`` and ``forget()``."""
+
+    def forget(task, retval, task_id, *_):
+        task.app.AsyncResult(task_id).forget()
+
+    declare(tasks.app, lambda: "s3cret", on_success=forget, sekali=options).delay()
+    tasks.work()
+    (row,) = Operation.objects.values()
+    assert (row["state"], "s3cret" in str(row)) == ("done", False)
+
+
+def test_forget_works_without_the_database(tasks, caplog):
+    result = tasks.part.delay("a")
+    tasks.work()
+    with mock.patch.object(task_results, "execute", side_effect=DatabaseUnavailable):
+        result.forget()
+    assert (result.state, "result_not_forgotten" in caplog.text) == ("PENDING", True)
+
+
+def test_a_chord_that_is_under_way_keeps_a_forgotten_result_for_its_body(tasks, broker):
+    header = [tasks.part.si("a"), tasks.part.si("b").set(countdown=100)]
+    result = chord(header, tasks.body.s()).delay()
+    tasks.work()
+    result.parent[0].forget()
+    review()
+    broker.flush()
+    testing.drain(skip_waits=True)
+    review()
+    tasks.work()
+    assert (tasks.bodies, ChordPart.objects.count()) == ([["a", "b"]], 0)
+
+
+@pytest.mark.parametrize("shape", ["flat", "nested"])
+def test_a_failed_chord_loses_its_results_after_result_expires(tasks, shape):
+    tasks.broken = {"b"}
+    chord(SHAPES[shape][0](tasks), tasks.body.s()).delay()
+    tasks.work()
+    ChordPart.objects.update(result_until=F("result_until") - timedelta(hours=23))
+    review()
+    assert not ChordPart.objects.filter(result=None).exists()
+    ChordPart.objects.update(result_until=F("result_until") - timedelta(hours=1))
+    review()
+    assert kept_results()[0] == 0
+    assert "after result_expires" in str(prospects.after_replay(DeadLetter.objects.all()))
+    tasks.replay("b")
+    tasks.work()
+    assert (tasks.bodies, tasks.runs["['b']"]) == ([], 0)
 
 
 def test_the_body_of_another_deployment_is_left_alone(tasks, broker):

@@ -1,0 +1,27 @@
+"""Finds the calls that have a Celery task id, and erases their results."""
+
+from operations.database import Row, execute
+from sekali.celery_kinds import CELERY_PREFIX
+
+#: The calls with this task id. Operations that a task enqueues inherit its request id.
+OF_TASK = f"""
+starts_with(kind, '{CELERY_PREFIX}') AND (id = %(id)s OR (
+    request_id = %(request_id)s AND request_id <> '' AND payload #>> '{{celery,id}}' = %(task_id)s
+))
+"""
+#: The settlement of a running call sees ``result_until``, and stores no result.
+_FORGET = f"""
+UPDATE operations_operation
+SET result = NULL, returned = NULL, result_until = statement_timestamp(),
+    progress = progress - 'celery'
+WHERE {OF_TASK} AND (finished_at IS NOT NULL OR %(is_early)s AND state = 'running')
+"""
+
+
+def forget(task: Row, *, also_running: bool) -> None:
+    """Erase the result of a task.
+
+    :param task: the parameters of ``OF_TASK``
+    :param also_running: a result backend shows a result shortly before the call's row has it
+    """
+    execute(_FORGET, task | {"is_early": also_running})
