@@ -117,8 +117,9 @@ def _configured() -> Iterator[Entry]:
 
 def _periodic_tasks(recorded: dict[str, Entry]) -> Iterator[Entry]:
     """Their scheduler saves ``last_run_at`` only every few minutes, so our record is newer."""
-    model: Any = apps.get_app_config("django_celery_beat").get_model("PeriodicTask")
-    rows = model.objects.all()
+    config: Any = apps.get_app_config("django_celery_beat")
+    latest_edit = config.get_model("PeriodicTasks").last_change()
+    rows = config.get_model("PeriodicTask").objects.all()
     rows = rows.select_related("interval", "crontab", "solar", "clocked").defer("args", "kwargs")
     for row in rows.order_by("-enabled", "pk")[:MOST]:
         entry = recorded.get(row.name) or Entry(row.name, "", "")
@@ -128,21 +129,28 @@ def _periodic_tasks(recorded: dict[str, Entry]) -> Iterator[Entry]:
         except (AttributeError, ValueError) as error:  # beat passes over such a row too
             yield replace(entry, task=row.task, enabled=row.enabled, error=type(error).__name__)
             continue
+        # An edit of the crontab itself leaves its time only in a row that all entries share.
+        edited_at = latest_edit if describe(schedule) != entry.schedule else None
         yield replace(
             entry,
             task=row.task,
             schedule=describe(schedule),
             enabled=row.enabled,
             last_at=last_at,
-            due_at=_next_run_of(row, schedule, last_at),
+            due_at=_next_run_of(row, schedule, last_at, edited_at),
         )
 
 
-def _next_run_of(row: Any, schedule: Any, last_at: datetime | None) -> datetime | None:
+def _next_run_of(
+    row: Any, schedule: Any, last_at: datetime | None, edited_at: datetime | None
+) -> datetime | None:
     if not row.enabled or (row.one_off and last_at):
         return None
     # A row that has never run, or was switched off and on, counts from its latest change.
     changed_at = None if row.last_run_at else row.date_changed
+    if isinstance(schedule, schedules.crontab):
+        # If it is moved to an hour that is already past, beat waits for the next day.
+        changed_at = _latest(row.date_changed, edited_at)
     since = _latest(last_at, changed_at) or datetime.now(UTC)
     if row.start_time and not last_at:
         since = _latest(since, row.start_time) or since

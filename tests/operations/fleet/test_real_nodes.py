@@ -117,6 +117,41 @@ print(json.dumps([entries.is_stopped(), found]))
 """
 
 
+MOVED_ENTRIES = f"""
+import json, {SITE}.worker
+from datetime import timedelta
+from django.core.management import call_command
+from django.utils import timezone
+from django_celery_beat.models import CrontabSchedule, PeriodicTask, PeriodicTasks
+from operations.celery.beat import entries
+from operations.models.node import BeatEntry
+call_command("migrate", "django_celery_beat", verbosity=0)
+now = timezone.now()
+ran_at, past = now - timedelta(hours=21), (now - timedelta(hours=6)).hour
+for name in ("missed", "given another", "edited", "edited, unrecorded"):
+    hour = past if name == "missed" else ran_at.hour
+    daily = CrontabSchedule.objects.create(minute=0, hour=hour, timezone="UTC")
+    PeriodicTask.objects.create(name=name, task="echo", crontab=daily, last_run_at=ran_at)
+    if "unrecorded" not in name:
+        BeatEntry.objects.create(name=name, schedule=entries.describe(daily.schedule))
+PeriodicTask.objects.update(date_changed=ran_at)
+PeriodicTasks.objects.update(last_update=ran_at)
+rows = {{row.name: row for row in PeriodicTask.objects.all()}}
+rows["given another"].crontab = rows["missed"].crontab
+rows["given another"].save()
+for name in ("edited", "edited, unrecorded"):
+    rows[name].crontab.hour = past
+    rows[name].crontab.save()
+print(json.dumps([entry.name for entry in entries.entries() if entry.is_overdue]))
+"""
+
+
+def test_an_entry_that_is_moved_to_an_hour_already_past_is_not_overdue(site, app):
+    site.env["DJANGO_SETTINGS_MODULE"] = f"{__package__}.settings"
+    output = site.run("-m", "django", "shell", "-v0", "-c", MOVED_ENTRIES)
+    assert json.loads(output.splitlines()[-1]) == ["missed"]
+
+
 def test_without_workers_beat_dispatches_notifies_and_records_its_calls(site, app, broker):
     def shell(code):
         return json.loads(site.run("-m", "django", "shell", "-v0", "-c", code).splitlines()[-1])
