@@ -77,6 +77,8 @@ class DeadLetter(PinnedModel):
         indexes: ClassVar = [
             models.Index(fields=["state", "-id"], name="operations_letters_of_state"),
             models.Index(fields=["signature", "-id"], name="operations_letters_of_group"),
+            # For the check of causes, which tells the kinds of a group apart.
+            models.Index(fields=["signature", "kind", "state"], name="operations_letters_of_cause"),
         ]
 
     def __str__(self) -> str:
