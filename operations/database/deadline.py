@@ -17,7 +17,7 @@ import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
-from functools import wraps
+from functools import partial, wraps
 from typing import Any, NamedTuple
 
 import psycopg
@@ -28,13 +28,17 @@ from psycopg.pq import TransactionStatus
 
 #: Seconds of silence after which the server is asked, and for which it may then take to respond.
 USUAL, TO_RESPOND = 10.0, 3.0
+#: Seconds to connect to a server that is slow, but works. Logging in takes longer than a statement.
+TO_CONNECT = 6.0
 #: Psycopg wakes up ten times a second. A longer gap means that this process itself was held up.
 _LONGEST_GAP = 0.5
 #: A shorter wait was ended by the socket, and not by such a wake-up.
 _SOON = 0.05
 
 #: Behind a pooler the session is not known, so any statement that is old enough may be ours.
+#: Only the login's own role sees what its sessions do, and ``ALTER ROLE`` may have set another.
 _IS_BUSY = """
+SET LOCAL ROLE NONE;
 SELECT FROM pg_stat_activity
 WHERE state IN ('active', 'disabled') AND wait_event_type IS DISTINCT FROM 'Client'
   AND CASE WHEN pg_backend_pid() = %(asking)s THEN pid = %(silent)s
@@ -49,22 +53,29 @@ class NoResponse(psycopg.OperationalError):
 class _Limits(NamedTuple):
     strict: float = math.inf
     unless_busy: float = math.inf
+    #: The strict limit for a new connection.
+    to_connect: float = math.inf
 
 
 _NONE = _Limits()
 _limits: ContextVar[_Limits] = ContextVar("database_deadlines", default=_NONE)
 
 
-def within(seconds: float) -> AbstractContextManager[None]:
-    """In this block, wait no longer for any response. Of nested blocks the shortest counts."""
+def within(seconds: float, *, to_connect: float | None = None) -> AbstractContextManager[None]:
+    """In this block, wait no longer for any response. Of nested blocks the shortest counts.
+
+    :param to_connect: another limit for opening a connection, such as ``TO_CONNECT``
+    """
     outer = _limits.get()
-    return _limited(_Limits(min(seconds, outer.strict), outer.unless_busy))
+    to_connect = min(to_connect or seconds, outer.to_connect)
+    return _limited(_Limits(min(seconds, outer.strict), outer.unless_busy, to_connect))
 
 
 def unless_busy(seconds: float | None = None) -> AbstractContextManager[None]:
     """Like :func:`within`, but wait for as long as the server says that it is at work."""
     outer = _limits.get()
-    return _limited(_Limits(outer.strict, min(seconds or USUAL, outer.unless_busy)))
+    usual = min(seconds or USUAL, outer.unless_busy)
+    return _limited(_Limits(outer.strict, usual, outer.to_connect))
 
 
 def is_strict() -> bool:
@@ -90,7 +101,7 @@ def _limited(limits: _Limits) -> Iterator[None]:
 
 def _watched(raw: psycopg.Connection[Any], exchange: PQGen[Any], limits: _Limits) -> PQGen[Any]:
     """Pass on psycopg's steps, and add up the waits after which the socket was not ready."""
-    silence, give_up_at, ask_at = 0.0, *limits
+    silence, give_up_at, ask_at = 0.0, limits.strict, limits.unless_busy
     try:
         step = next(exchange)
         while True:
@@ -100,7 +111,7 @@ def _watched(raw: psycopg.Connection[Any], exchange: PQGen[Any], limits: _Limits
             if raw.pgconn.transaction_status != TransactionStatus.ACTIVE or (
                 ready and (waited < _SOON or _is_ready(raw, step))
             ):
-                silence, give_up_at, ask_at = 0.0, *limits
+                silence, give_up_at, ask_at = 0.0, limits.strict, limits.unless_busy
             else:
                 silence += min(waited, _LONGEST_GAP)
             if silence > give_up_at:
@@ -108,7 +119,7 @@ def _watched(raw: psycopg.Connection[Any], exchange: PQGen[Any], limits: _Limits
             if silence > ask_at:
                 ask_at += limits.unless_busy
                 if not _is_busy(raw):
-                    give_up_at = silence  # after one more look: it may have finished just now
+                    give_up_at = silence  # after one more wait: it may have finished just now
             step = exchange.send(ready)
     except StopIteration as end:
         return end.value
@@ -122,18 +133,22 @@ def _is_ready(raw: psycopg.Connection[Any], events: int) -> bool:
 
 
 def _is_busy(raw: psycopg.Connection[Any]) -> bool:
+    """Whether the server may be working on the statement. One that will not tell may be."""
     info = raw.info
     server: dict[str, Any] = {"host": info.host, "hostaddr": info.hostaddr, "port": info.port}
-    server |= {"password": info.password, "connect_timeout": math.ceil(TO_RESPOND)}
+    server |= {"password": info.password, "connect_timeout": math.ceil(TO_CONNECT)}
     try:
         with (
             _limited(_Limits(TO_RESPOND)),
             psycopg.connect(info.dsn, autocommit=True, **server) as other,
         ):
             sessions = {"asking": other.info.backend_pid, "silent": info.backend_pid}
-            return psycopg.ClientCursor(other).execute(_IS_BUSY, sessions).rowcount > 0
+            cursor = psycopg.ClientCursor(other).execute(_IS_BUSY, sessions)
+            cursor.nextset()
+            return cursor.rowcount > 0
     except psycopg.Error as error:
-        return "FATAL" in str(error)  # it is alive, and has no room for us, for example
+        # The server is alive, and has no room for us or hides its sessions, for example.
+        return error.sqlstate is not None or "FATAL" in str(error)
 
 
 def _abandon(raw: psycopg.Connection[Any], silence: float) -> NoResponse:
@@ -143,6 +158,12 @@ def _abandon(raw: psycopg.Connection[Any], silence: float) -> NoResponse:
             raw.cancel_safe(timeout=0.2)
     raw.pgconn.finish()
     return NoResponse(f"The database has not responded for {silence:.0f} s.")
+
+
+def _take_within(pool: Any, timeout: float | None = None) -> Any:
+    """Replaces ``getconn()`` of Django's pool, to which Django passes no time-out."""
+    timeout = min(pool.timeout if timeout is None else timeout, _limits.get().strict)
+    return type(pool).getconn(pool, timeout)
 
 
 def _install() -> None:
@@ -159,11 +180,11 @@ def _install() -> None:
     def connect_within(db: Any, conn_params: dict[str, Any]) -> Any:
         limits = _limits.get()
         own = float(conn_params.get("connect_timeout") or 0)
-        if (seconds := min(limits.strict, own or limits.unless_busy)) < math.inf:
+        usual = max(limits.unless_busy, TO_CONNECT) if limits.strict == math.inf else math.inf
+        if (seconds := min(limits.to_connect, own or usual)) < math.inf:
             conn_params = conn_params | {"connect_timeout": math.ceil(seconds)}
-        if limits.strict < math.inf and db.pool and not db.pool.get_stats()["pool_available"]:
-            db.pool.open()
-            db.pool.putconn(db.pool.getconn(limits.strict))  # Django cannot pass a time-out
+        if limits.strict < math.inf and db.pool and "getconn" not in vars(db.pool):
+            db.pool.getconn = partial(_take_within, db.pool)
         raw = connect(db, conn_params)
         if hasattr(db, "is_sekalis"):
             raw.is_sekalis = True

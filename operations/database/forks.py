@@ -9,9 +9,10 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 from django.conf import settings
-from django.db import DEFAULT_DB_ALIAS, connections
+from django.db import DEFAULT_DB_ALIAS, OperationalError, connections
 
-from locks.transactions import commit_hooks
+from locks.transactions import close_as_lost, commit_hooks
+from operations.database import deadline
 from operations.database.dedicated import new_connection
 
 #: What was open at the fork: the session, the pool, and the transaction's list of hooks.
@@ -21,6 +22,21 @@ _inherited: list[Any] = []
 def avoiding_inherited() -> AbstractContextManager[None]:
     """In this block, the default connection is none that this process shares with its parent."""
     return separate_connection() if is_inherited(connections[DEFAULT_DB_ALIAS]) else nullcontext()
+
+
+def avoiding_full_pool(seconds: float) -> AbstractContextManager[None]:
+    """Like :func:`avoiding_inherited`, and wait no longer for a connection of Django's pool."""
+    db = connections[DEFAULT_DB_ALIAS]
+    if is_inherited(db):
+        return separate_connection()
+    if db.connection is None and db.settings_dict["OPTIONS"].get("pool"):
+        try:
+            with deadline.within(seconds):
+                db.ensure_connection()
+        except OperationalError:
+            close_as_lost(db)
+            return separate_connection()
+    return nullcontext()
 
 
 @contextmanager

@@ -14,6 +14,8 @@ T = TypeVar("T")
 
 #: Seconds to wait for the thread of an attempt. It may itself be waiting for the blocked loop.
 PATIENCE = 10
+#: Seconds to wait for Django's pool. Its connections may belong to requests of the blocked loop.
+_FOR_POOL = 0.005
 
 
 def query(function: Callable[[], T]) -> T:
@@ -23,7 +25,15 @@ def query(function: Callable[[], T]) -> T:
             return function()
     if event_loop.is_current():
         return _on_own_thread(function)
-    return side_thread.start(function).result()
+    return _on_new_thread(function)
+
+
+def _on_new_thread(function: Callable[[], T]) -> T:
+    def run() -> T:
+        with forks.avoiding_full_pool(_FOR_POOL):
+            return function()
+
+    return side_thread.start(run).result()
 
 
 def _on_own_thread(function: Callable[[], T]) -> T:
@@ -34,7 +44,7 @@ def _on_own_thread(function: Callable[[], T]) -> T:
         if attempt and attempt.is_thread_taken and future.cancel():
             # That step waits for the loop, and its transaction is not this caller's.
             with chain.inheriting(attempt.row.captured, attempt.row.scope):
-                return side_thread.start(function).result()
+                return _on_new_thread(function)
         if time.monotonic() > until and future.cancel():
             raise RuntimeError(
                 "The thread of this attempt is busy. Use 'await sync_to_async(task.delay)(...)'."

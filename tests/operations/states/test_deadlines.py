@@ -81,3 +81,33 @@ def test_a_statement_that_the_server_works_on_is_waited_for(proxy):
 def test_it_is_also_waited_for_behind_a_pooler(pooler):
     with connected_with(HOST="127.0.0.1", PORT=pooler(2).port, OPTIONS={}), deadline.unless_busy(2):
         assert execute("SELECT pg_sleep(3)", {}) == 1
+
+
+@pytest.fixture
+def login(database, postgres):
+    """A login that becomes another role, as where the owner of the tables may not log in."""
+    owner = connection.settings_dict["USER"]
+    with postgres.connect() as admin:
+        admin.execute(f"CREATE ROLE deployer LOGIN PASSWORD 'p' IN ROLE {owner}")
+        admin.execute(f"ALTER ROLE deployer SET role = {owner}")
+        yield {"USER": "deployer", "PASSWORD": "p"}
+        admin.execute("DROP ROLE deployer")
+
+
+def test_it_is_also_waited_for_if_the_login_has_set_another_role(login, monkeypatch):
+    monkeypatch.setattr(deadline, "TO_RESPOND", 30)
+    with connected_with(**login):
+        connection.ensure_connection()
+        with deadline.unless_busy(0.3):
+            assert execute("SELECT pg_sleep(0.8)", {}) == 1
+            without_guard = deadline._IS_BUSY.replace("ROLE NONE", "jit = off")
+            monkeypatch.setattr(deadline, "_IS_BUSY", without_guard)
+            with pytest.raises(OperationalError, match="not responded"):
+                execute("SELECT pg_sleep(20)", {})
+
+
+def test_a_server_that_hides_its_sessions_is_waited_for(database, monkeypatch):
+    monkeypatch.setattr(deadline, "TO_RESPOND", 30)
+    monkeypatch.setattr(deadline, "_IS_BUSY", "SELECT FROM a_view_that_is_refused")
+    with deadline.unless_busy(0.1):
+        assert execute("SELECT pg_sleep(0.5)", {}) == 1
