@@ -26,8 +26,6 @@ from operations.admin.pages import badge, relative, show, two_lines
 from operations.admin.read_only import COUNTED, ReadOnlyAdmin, SearchForm
 from operations.admin.search import (
     CHORES,
-    STATES,
-    UNFINISHED,
     OperationSearchForm,
     by_argument,
     matching,
@@ -49,6 +47,7 @@ from operations.controls.history import (
     stored_logs,
     waiting_text,
 )
+from operations.controls.operation_conditions import STATES, UNFINISHED
 from operations.controls.waiting import blocked_by
 from operations.dead_letters import effects, interventions, run_again
 from operations.dead_letters.access import VIEW_SENSITIVE

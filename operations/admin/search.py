@@ -1,4 +1,4 @@
-"""Finding operations. Each condition repeats the predicate of the partial index that serves it."""
+"""The search in the list of operations."""
 
 import time
 import uuid
@@ -9,17 +9,19 @@ from typing import Any
 
 from django import forms
 from django.contrib.auth import get_user_model
-from django.db.models import DateTimeField, Func, Q, QuerySet
+from django.db.models import Q, QuerySet
 
 from operations.admin.read_only import SearchForm, bounded_count
 from operations.celery.calls import finding
 from operations.choices import OPEN
 from operations.controls import kind_names, value_search
+from operations.controls.operation_conditions import STATES as STATES  # noqa: PLC0414
+from operations.controls.operation_conditions import first_id, selecting
 from operations.dead_letters.letter_filter import Instant, InvalidFilter, KindName
 from operations.kinds import registry
 from operations.models import IdempotencyRecord
 from operations.models.canvas_lookups import in_canvas, in_group
-from operations.models.operation import HAS_ENDED, IN_LINE, NOT_DONE
+from operations.models.operation import HAS_ENDED
 from sekali.celery_kinds import CELERY_PREFIX
 
 #: Payloads have no index, so one search reads at most this many.
@@ -29,22 +31,6 @@ MATCHES = 1_000
 PERIODS = {"hour": 3_600, "day": 86_400, "week": 7 * 86_400, "month": 30 * 86_400}
 
 _FEW = 1_000
-_ACTIVE = ("backlog", "queued", "running", "retrying")
-_BACKLOG = IN_LINE & (Q(sent_at__isnull=True) | Q(sent_at__isnull=False))
-_ASLEEP = Q(asleep=True, finished_at__isnull=True)
-#: The states, with ``pending`` also divided into the things that it can mean.
-STATES = {
-    "pending": _BACKLOG | _ASLEEP,
-    "backlog": _BACKLOG,
-    "queued": _BACKLOG & Q(attempts=0),
-    "running": Q(state="running", due_at__isnull=False),
-    "retrying": _BACKLOG & Q(attempts__gt=0),
-    "scheduled": _ASLEEP & Q(waiting__isnull=True),
-    "waiting": _ASLEEP & Q(waiting__isnull=False),
-    **{state: HAS_ENDED & Q(state=state) for state in ("dead", "done", "failed", "cancelled")},
-}
-UNFINISHED = STATES["pending"] | STATES["running"]
-_ANY_STATE = UNFINISHED | STATES["done"] | NOT_DONE
 #: The successes of Celery's own tasks, except those that run the project's code, as ``map`` does.
 CHORES = Q(
     state="done",
@@ -94,14 +80,11 @@ def by_argument(rows: QuerySet[Any], values: dict[str, Any]) -> finding.Found | 
     with suppress(ValueError):
         if rows.filter(pk=uuid.UUID(text)).exists():
             return None
-    start = max(
-        time.time() - PERIODS[period] if period else 0,
-        values["since"].timestamp() if values["since"] else 0,
-    )
-    end = _first_id(values["until"].timestamp()) if values["until"] else None
+    start = _start(period, values["since"]) or 0
+    end = first_id(values["until"].timestamp()) if values["until"] else None
     among = matching(rows, **values | {"q": "", "kind": ""}).filter(Q(kind=kind) if kind else Q())
     found = finding.find(
-        text, limit=MATCHES, among=among, before=values["before"] or end, since=_first_id(start)
+        text, limit=MATCHES, among=among, before=values["before"] or end, since=first_id(start)
     )
     found.ids = found.ids or finding.senders_of(text, limit=MATCHES)
     return found
@@ -126,16 +109,10 @@ def matching(
     :param calls: those that :func:`by_argument` has found
     :raises InvalidFilter: a search would have to read too many payloads
     """
-    # The backlog is smaller than a range of the primary key, but the planner would take the range.
-    column, bound = ("created_at", _moment) if state in _ACTIVE else ("pk", _first_id)
+    start, end = _start(period, since), until.timestamp() if until else None
     narrowed = rows.filter(
-        STATES[state] if state else Q(),
-        Q(_ANY_STATE, kind=kind) if kind else Q(),
-        Q((f"{column}__gte", bound(time.time() - PERIODS[period]))) if period else Q(),
-        Q((f"{column}__gte", bound(since.timestamp()))) if since else Q(),
-        Q((f"{column}__lt", bound(until.timestamp()))) if until else Q(),
+        selecting(state, [kind] if kind else [], start, end, queue),
         Q() if parent_step is None else Q(parent_step=parent_step),
-        _in_queue(queue) if queue else Q(),
         Q(pk__lt=before) if before else Q(),
     )
     if not q:
@@ -153,13 +130,10 @@ def matching(
     return narrowed.filter(found)
 
 
-def _moment(seconds: float) -> Func:
-    return Func(seconds, function="to_timestamp", output_field=DateTimeField())
-
-
-def _first_id(moment: float) -> uuid.UUID:
-    """Ids are UUIDv7 and begin with milliseconds, so the primary key is an index of time."""
-    return uuid.UUID(int=max(0, int(moment * 1000)) << 80)
+def _start(period: str, since: datetime | None) -> float | None:
+    """The later of the two beginnings, as a timestamp."""
+    starts = [time.time() - PERIODS[period]] if period else []
+    return max([*starts, since.timestamp()] if since else starts, default=None)
 
 
 def _identified_by(text: str) -> Q:
@@ -182,10 +156,3 @@ def _identified_by(text: str) -> Q:
         | Q(HAS_ENDED, resource=text)
         | Q(state__in=OPEN, resource=text)
     )
-
-
-def _in_queue(name: str) -> Q:
-    """Release 0.5 kept a call's queue only in its payload. The default is that of the kind."""
-    kinds = [kind.name for kind in registry.kinds() if kind.queue == name]
-    of_kind = Q(kind__in=kinds, payload__celery__sekali__queue__isnull=True)
-    return Q(queue=name) | Q(Q(payload__celery__sekali__queue=name) | of_kind, queue=None)

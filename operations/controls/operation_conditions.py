@@ -1,0 +1,64 @@
+"""Conditions on operations, for lists and for bulk actions.
+
+Each condition repeats the predicate of the partial index that serves it.
+"""
+
+import uuid
+from collections.abc import Sequence
+
+from django.db.models import DateTimeField, Func, Q
+
+from operations.kinds import registry
+from operations.models.operation import HAS_ENDED, IN_LINE, NOT_DONE
+
+_ACTIVE = ("backlog", "queued", "running", "retrying")
+_BACKLOG = IN_LINE & (Q(sent_at__isnull=True) | Q(sent_at__isnull=False))
+_ASLEEP = Q(asleep=True, finished_at__isnull=True)
+#: The states, with ``pending`` also divided into the things that it can mean.
+STATES = {
+    "pending": _BACKLOG | _ASLEEP,
+    "backlog": _BACKLOG,
+    "queued": _BACKLOG & Q(attempts=0),
+    "running": Q(state="running", due_at__isnull=False),
+    "retrying": _BACKLOG & Q(attempts__gt=0),
+    "scheduled": _ASLEEP & Q(waiting__isnull=True),
+    "waiting": _ASLEEP & Q(waiting__isnull=False),
+    **{state: HAS_ENDED & Q(state=state) for state in ("dead", "done", "failed", "cancelled")},
+}
+UNFINISHED = STATES["pending"] | STATES["running"]
+_ANY_STATE = UNFINISHED | STATES["done"] | NOT_DONE
+
+
+def selecting(
+    state: str, kinds: Sequence[str], since: float | None, until: float | None, queue: str
+) -> Q:
+    """The operations that match each value that is given.
+
+    :param since: the earliest time of acceptance, as a timestamp
+    :param until: they were accepted before this time
+    """
+    # The backlog is smaller than a range of the primary key, but the planner would take the range.
+    column, bound = ("created_at", _moment) if state in _ACTIVE else ("pk", first_id)
+    return Q(
+        STATES[state] if state else Q(),
+        Q(_ANY_STATE, kind__in=kinds) if kinds else Q(),
+        Q() if since is None else Q((f"{column}__gte", bound(since))),
+        Q() if until is None else Q((f"{column}__lt", bound(until))),
+        _in_queue(queue) if queue else Q(),
+    )
+
+
+def _moment(seconds: float) -> Func:
+    return Func(seconds, function="to_timestamp", output_field=DateTimeField())
+
+
+def first_id(moment: float) -> uuid.UUID:
+    """Ids are UUIDv7 and begin with milliseconds, so the primary key is an index of time."""
+    return uuid.UUID(int=max(0, int(moment * 1000)) << 80)
+
+
+def _in_queue(name: str) -> Q:
+    """Release 0.5 kept a call's queue only in its payload. The default is that of the kind."""
+    kinds = [kind.name for kind in registry.kinds() if kind.queue == name]
+    of_kind = Q(kind__in=kinds, payload__celery__sekali__queue__isnull=True)
+    return Q(queue=name) | Q(Q(payload__celery__sekali__queue=name) | of_kind, queue=None)
