@@ -43,3 +43,7 @@ def as_new_task(payload: dict[str, Any], id: str) -> dict[str, Any]:
     if request.get("root_id") == request.get("id"):
         request["root_id"] = id
     return payload | {"celery": request | {"id": id, "correlation_id": id}}
+
+
+#: Matches the keys that Sekali itself gives to links, callbacks and the bodies of chords.
+FOLLOW_UP_KEY = "[0-9a-f-]{36}:[0-9a-f]{12}"

@@ -141,6 +141,9 @@ class Conf(Source):
     METRICS_TOKEN = Setting(
         secret, "", "The bearer token for metrics. Without it, only localhost can read them."
     )
+    SEKALI_CREATE_GROUPS = Setting(
+        flag, True, "The first migrate creates the groups viewer and operator."
+    )
     SEKALI_UNDO_TIME = Setting(seconds, 5, "How long a replay or discard can be undone.")
     SEKALI_OPERATION_RETENTION = Setting(
         seconds, 90 * _DAY, "How long ended operations and settled dead letters are kept."
@@ -275,9 +278,10 @@ class Conf(Source):
 
     def _as_assigned(self, variable: env.Variable) -> env.Variable:
         try:
-            return variable._replace(value=getattr(self.assigned, variable.name))
+            value = getattr(self.assigned, variable.name)
         except (AttributeError, ImproperlyConfigured):  # Django refuses an empty SECRET_KEY
             return variable
+        return variable._replace(value=value, is_given=variable.is_given or value != variable.value)
 
 
 def _local(database: int) -> str:

@@ -50,6 +50,8 @@ class Variable(NamedTuple):
     value: Any
     #: Converts its text form. The second argument names the source, for the error message.
     convert: Callable[[str, str], Any] = lambda raw, _: raw
+    #: The project has set it, even if only to its default.
+    is_given: bool = False
 
 
 #: All variables that were read, in the order of the settings.
@@ -83,7 +85,7 @@ class _Reader(Generic[T]):
         raw = _raw(name)
         value = self.convert(raw, f"Environment variable {name}") if raw else default
         VARIABLES[name] = Variable(
-            current_topic(), name, self.form, default, help, change, value, self.convert
+            current_topic(), name, self.form, default, help, change, value, self.convert, bool(raw)
         )
         return value
 

@@ -36,6 +36,13 @@ class Source:
         """
         return hasattr(self.assigned, "LOCKS_URL") or hasattr(self.assigned, "LOCKS_BACKEND")
 
+    def is_given(self, attribute: str) -> bool:
+        """Whether the project has set this setting, even if only to its default."""
+        key = f"{attribute} is given"
+        if key not in vars(self):
+            vars(self)[key] = vars(type(self))[attribute].read(self).is_given
+        return bool(vars(self)[key])
+
     def forget(self, **_: object) -> None:
         vars(self).clear()
 
@@ -82,10 +89,17 @@ class Setting(Generic[T]):
             value = getattr(source.assigned, name, None)
             if isinstance(value, str) and not isinstance(variable.value, str):
                 if value:  # an empty text counts as not set, as in the environment
-                    return variable._replace(value=variable.convert(value, f"The setting {name}"))
+                    converted = variable.convert(value, f"The setting {name}")
+                    return _assigned(variable, converted, source)
             elif value is not None:
-                return variable._replace(value=_checked(name, value, variable))
+                return _assigned(variable, _checked(name, value, variable), source)
         return variable
+
+
+def _assigned(variable: env.Variable, value: Any, source: Source) -> env.Variable:
+    """``short_names()`` assigns every setting, so there only a different value is the project's."""
+    is_copy = hasattr(source.assigned, "WORKER_BUILTIN_TASKS") and value == variable.value
+    return variable._replace(value=value, is_given=variable.is_given or not is_copy)
 
 
 def _checked(name: str, value: Any, variable: env.Variable) -> Any:

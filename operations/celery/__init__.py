@@ -19,9 +19,12 @@ The kinds of such tasks are called *relayed*. With :class:`DurableTask` alone, c
 the same way, and ``sekali_worker`` runs them.
 """
 
-from operations.celery import checks
-from operations.celery.application import make_durable
-from operations.celery.task import DurableTask
+from sekali import celery_hooks
+
+with celery_hooks.explaining(celery_hooks.CELERY_WORKER):
+    from operations.celery import checks
+    from operations.celery.application import make_durable
+    from operations.celery.task import DurableTask
 
 checks.register()
 

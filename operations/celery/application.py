@@ -8,13 +8,19 @@ from typing import Any
 
 from celery import Celery, signals
 
+from operations.celery import checks
 from operations.celery.beat import on_beat_init
 from operations.celery.caller import groups, hooks, left_out, revoking, sending
 from operations.celery.calls import addresses
 from operations.celery.canvas import chords
 from operations.celery.child import claiming
-from operations.celery.tasks import declaration, discovery, selection
+from operations.celery.tasks import declaration, discovery, other_applications, selection
 from operations.celery.tasks.selection import Selection
+from operations.observability import logs
+from sekali import celery_hooks
+from sekali.library_versions import check_versions
+
+log = logs.get_logger(__name__)
 
 #: The options that ``send_task()`` also takes by position.
 _POSITIONAL = list(inspect.signature(Celery.send_task).parameters)[4:]
@@ -43,7 +49,8 @@ def make_durable(
     :param exclude: patterns for the tasks that are left to Celery
     :param keep_arguments: how long a task that has succeeded keeps its arguments. With True it
         keeps them for as long as the call is kept
-    :param retention: how long ended calls are kept; by default ``SEKALI_OPERATION_RETENTION``
+    :param retention: how long ended calls are kept; by default ``SEKALI_OPERATION_RETENTION``.
+        A call with a ``key`` stays at least as long as its key
     :param dead_letter_retention: the age at which an open dead letter is discarded; by default
         it stays
     :raises TypeError, ValueError: an argument is wrong
@@ -59,9 +66,10 @@ def make_durable(
         None if only is None else _patterns("only", only), _patterns("exclude", exclude), defaults
     )
     install = partial(_install, chosen)
-    # A spawned child gets a new application, to which Celery applies only these.
-    app.fixups = [*app.fixups, install]
-    install(app)
+    with celery_hooks.explaining(celery_hooks.CELERY_WORKER, app=app):
+        # A spawned child gets a new application, to which Celery applies only these.
+        app.fixups = [*app.fixups, install]
+        install(app)
 
 
 def _patterns(option: str, given: Any) -> tuple[str, ...]:
@@ -97,12 +105,39 @@ def _install(chosen: Selection, app: Any) -> None:
     app.steps["worker"].add("operations.celery.main.upkeep:Upkeep")
     app.steps["worker"].add("operations.celery.main.membership:Membership")
     app.steps["consumer"].add("operations.celery.main.membership:SignOfLife")
+    signals.worker_init.connect(_on_worker_init)
     signals.beat_init.connect(on_beat_init)
     signals.worker_process_init.connect(claiming.prepare_child)
     hooks.install()
     chords.install(app)
     addresses.add(app)
     discovery.add(app)
+
+
+def _on_worker_init(sender: Any, **_: Any) -> None:
+    """Check a worker of any application, before Celery creates its steps."""
+    app = sender.app
+    if hasattr(app, "has_project_tasks") and app not in selection.applications:
+        return  # Sekali's own worker checks itself
+    is_durable = app in selection.applications
+    is_reached = not left_out.why_without_store(app) and other_applications.shares_broker(app)
+    if is_durable or is_reached:
+        celery_hooks.require(celery_hooks.CELERY_WORKER, app=app)
+    warnings = [*check_versions(), *checks.check_applications()]
+    if is_reached and not is_durable:
+        # It would run stored calls without recording that, and they would be sent again.
+        make_durable(app, only=[])
+
+    def after_setup(**_: Any) -> None:
+        """The worker now has its logging and its consumer, and has not taken a message yet."""
+        for each in warnings:
+            if not each.is_silenced():
+                about = {"check": each.id, "reason": each.msg, "hint": each.hint}
+                log.warning("system_check", extra=about)
+        if app in selection.applications:
+            celery_hooks.require(celery_hooks.CELERY_WORKER, consumer=sender.consumer)
+
+    signals.celeryd_after_setup.connect(after_setup, sender=sender.hostname, weak=False)
 
 
 def _send_task(

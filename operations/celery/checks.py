@@ -1,40 +1,67 @@
 """System checks of the applications that ``make_durable()`` was called for."""
 
+from collections.abc import Iterator
 from typing import Any
 
 from django.core import checks
 
 from operations.celery.caller import left_out
-from operations.celery.tasks import discovery, selection
+from operations.celery.tasks import discovery, other_applications, selection
 
 
-def check_patterns(**_: Any) -> list[checks.CheckMessage]:
+def check_selection(**_: Any) -> list[checks.CheckMessage]:
+    """Report what ``only=`` and ``exclude=`` do that the project probably did not mean."""
+    messages: list[checks.CheckMessage] = []
+    for app in list(selection.applications):
+        tasks = discovery.tasks_to_choose_from(app)
+        messages += [*_unmatched_patterns(app, tasks), *_ignored_options(tasks)]
+    return messages
+
+
+def _unmatched_patterns(app: Any, tasks: dict[str, Any]) -> Iterator[checks.CheckMessage]:
     """A misspelt pattern would silently store what was meant to be left out, or the reverse."""
-    return [
-        checks.Warning(
-            f"make_durable(): no task matches {pattern!r} in {option}=.",
-            hint=f"The nearest task is {nearest!r}."
-            if nearest
-            else "See 'manage.py sekali_tasks'.",
-            id="operations.W032",
-        )
-        for app in list(selection.applications)
-        for option, pattern, nearest in discovery.unmatched_patterns(app)
-    ]
+    for option, pattern, nearest in discovery.unmatched_patterns(app, tasks):
+        hint = f"The nearest task is {nearest!r}." if nearest else "See 'manage.py sekali_tasks'."
+        message = f"make_durable(): no task matches {pattern!r} in {option}=."
+        yield checks.Warning(message, hint=hint, id="operations.W032")
 
 
-def check_ignored_options(**_: Any) -> list[checks.CheckMessage]:
+def _ignored_options(tasks: dict[str, Any]) -> Iterator[checks.CheckMessage]:
     """An ``atomic`` task that is left to Celery would silently commit half of its changes."""
-    return [
-        checks.Warning(
-            f"make_durable() leaves {name} to Celery, so these options have no effect: {ignored}.",
-            hint="Select the task with only= or exclude=, or make it work without these options.",
-            id="operations.W034",
+    for name, task in sorted(tasks.items()):
+        if ignored := selection.ignored_options(task):
+            yield checks.Warning(
+                f"make_durable() leaves {name} to Celery, so these options have no effect: "
+                f"{ignored}.",
+                hint="Select the task with only= or exclude=, or make it work without these "
+                "options.",
+                id="operations.W034",
+            )
+
+
+def check_applications(**_: Any) -> list[checks.CheckMessage]:
+    """Name each further application that sends durable tasks, or whose worker could get them."""
+    if not (others := other_applications.without_make_durable()):
+        return []
+    durable = [task for app in list(selection.applications) for task in app._tasks.values()]
+    bypassed = {other_applications.bypassing(task): task.name for task in durable}
+    messages: list[checks.CheckMessage] = []
+    for app in others:
+        if app in bypassed:
+            effect = f"calls of its tasks, such as {bypassed[app]}, are not stored"
+        elif other_applications.shares_broker(app):
+            effect = "the calls that it sends are not stored, although it has the same broker"
+        else:
+            continue
+        name = other_applications.name_of(app)
+        messages.append(
+            checks.Warning(
+                f"The Celery application {name} lacks make_durable(), so {effect}.",
+                hint="Call make_durable() for it too. With only=[] it stores nothing.",
+                id="operations.W035",
+            )
         )
-        for app in list(selection.applications)
-        for name, task in sorted(discovery.tasks_to_choose_from(app).items())
-        if (ignored := selection.ignored_options(task))
-    ]
+    return messages
 
 
 def check_store(**_: Any) -> list[checks.CheckMessage]:
@@ -48,5 +75,5 @@ def check_store(**_: Any) -> list[checks.CheckMessage]:
 
 def register() -> None:
     """For ``manage.py check``, and for the checks that a Celery worker runs when it starts."""
-    for check in (check_patterns, check_ignored_options, check_store):
+    for check in (check_selection, check_applications, check_store):
         checks.register(check, checks.Tags.compatibility)

@@ -3,13 +3,15 @@
 With only ``make_durable()`` it needs its own broker, whichever that is, and no Redis.
 """
 
+import os
+
 from locks.cache.definition import definitions
 from operations.dependencies import dependency
 from operations.kinds import registry
 from operations.states import deployments
 from sekali.conf import conf
 
-#: Where the settings point that a project has not made.
+#: The server to which the settings point by default. A broker there proves that it exists.
 _DEFAULT = "redis://localhost:6379/"
 
 
@@ -22,7 +24,8 @@ def needs_redis() -> bool:
     """Whether the project has the lease server and the cache, or a feature that uses them."""
     return (
         needs_own_broker()
-        or not (conf.LOCKS_URL.startswith(_DEFAULT) and conf.CACHE_URL.startswith(_DEFAULT))
+        or any(map(conf.is_given, ("SEKALI_REDIS_URL", "LOCKS_URL", "CACHE_URL")))
+        or os.getenv("REDIS_URL") == conf.LOCKS_URL
         or any(address.startswith(_DEFAULT) for address in deployments.addresses())
         or (conf.LOCKS_BACKEND != "postgres" and any(kind.resource for kind in registry.kinds()))
         or bool(definitions or dependency.names())

@@ -23,6 +23,7 @@ from django.utils.module_loading import import_string
 from locks.leases.backends import postgres as leases
 from operations.housekeeping import ledger_totals
 from operations.kinds import registry
+from sekali.celery_kinds import CELERY_PREFIX, FOLLOW_UP_KEY
 from sekali.conf import conf
 from sekali.database import sql_cursor
 
@@ -103,6 +104,13 @@ SELECT id FROM operations_operation AS o WHERE {_HAS_EXPIRED} AND NOT EXISTS (
     SELECT FROM operations_idempotencyrecord WHERE operation_id = o.id
       AND expires_at > statement_timestamp() - %(seconds)s * interval '1 second'
 ) AND {{}} LIMIT 1
+"""
+# Only a key that the project has chosen keeps a Celery call beyond its retention.
+_FOLLOW_UP_KEYS = f"""
+DELETE FROM operations_idempotencyrecord
+WHERE operation_id = ANY(%(ids)s) AND starts_with(kind, '{CELERY_PREFIX}')
+  AND key ~ '^{FOLLOW_UP_KEY}$'
+RETURNING operation_id
 """
 # Their dead letters and attempts go first, but only rows that are in the totals. `+ 0` keeps
 # PostgreSQL from reading all rows up to that id.
@@ -277,7 +285,10 @@ def _delete_operations(rows: str, parameters: dict[str, Any]) -> int:
     total = 0
     while True:
         expired = _fetch(_EXPIRED.format(rows), parameters)
-        if ids := [id for id, has_key in expired if not has_key]:
+        ids = [id for id, has_key in expired if not has_key]
+        if with_keys := [id for id, has_key in expired if has_key]:
+            ids += [id for (id,) in _fetch(_FOLLOW_UP_KEYS, {"ids": with_keys})]
+        if ids:
             for children in (_LETTERS, _ATTEMPTS):
                 _delete(children, ids=ids)
             total += _delete(_OPERATIONS, ids=ids)

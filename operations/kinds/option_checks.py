@@ -10,7 +10,7 @@ from operations.kinds.kind import Kind, is_kind_name, names_in
 from operations.kinds.rate import MAX_COUNT
 from operations.kinds.serializer_fields import child_of, fields_of, shape_of
 from operations.kinds.timetable import timetable_problems
-from sekali.celery_kinds import NO_LIMIT
+from sekali.celery_kinds import CELERY_PREFIX, NO_LIMIT
 
 #: What a template may name besides the fields of the payload.
 _OWN_FIELDS = frozenset({"owner", "id"})
@@ -41,7 +41,8 @@ def _limits(kind: Kind) -> Iterator[str]:
     if kind.key_retention <= timedelta(0):
         yield "key_retention must be positive."
     if kind.retention is not None and not kind.is_follow_up:
-        if kind.retention < kind.key_retention:
+        # Few calls of a Celery task have a key, and pruning keeps those for as long as their keys.
+        if kind.retention < kind.key_retention and not kind.name.startswith(CELERY_PREFIX):
             yield (
                 f"retention cannot be shorter than key_retention ({kind.key_retention}), because "
                 "a repeated request is answered from the operation. Lower that too."

@@ -8,6 +8,7 @@ from typing import Any
 from django.apps import apps as installed
 from django.db import migrations
 
+from sekali.conf import conf
 from sekali.migration import PostgresMigration
 
 VIEW = {
@@ -39,6 +40,8 @@ OPERATE = {
 
 
 def create_groups(apps: Any, schema_editor: Any) -> None:
+    if not conf.SEKALI_CREATE_GROUPS:
+        return
     # A router could send reads to a replica, which can't see this transaction.
     alias = schema_editor.connection.alias
     viewing = _permissions(apps, alias, VIEW)

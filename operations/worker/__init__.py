@@ -12,3 +12,8 @@
 ``flower``          every hook into Flower
 ==================  ================================================================
 """
+
+from sekali import celery_hooks
+
+# Before any of these modules, which could not even be imported without some of the hooks.
+celery_hooks.require(celery_hooks.SEKALI_WORKER)

@@ -10,7 +10,6 @@ import psutil
 from celery import Celery, Task, _state, bootsteps, current_app, signals
 from celery.app.amqp import AMQP, Queues
 from celery.fixups.django import DjangoFixup
-from django.conf import settings
 from django.db import connections
 from kombu.entity import Queue
 
@@ -30,7 +29,7 @@ from operations.models import Node
 from operations.observability import logs, process_counts, traces
 from operations.observability.readiness import tell_ready
 from operations.worker import kind_tasks, logging_setup, prefork, remote_control
-from sekali import discovery, env
+from sekali import celery_hooks, discovery
 from sekali.conf import conf
 
 log = logs.get_logger(__name__)
@@ -58,6 +57,7 @@ class Amqp(AMQP):
 
 def prepare_program(app: Celery) -> None:
     """Called as a worker, beat or Flower starts, before Celery's Django fixup."""
+    celery_hooks.require(celery_hooks.SEKALI_WORKER, app=app)
     discovery.finish()
     _reuse_connections(app)
     checks.exit_on_error()
@@ -120,11 +120,9 @@ def _list_while_running(worker: Any) -> None:
 
 def _allow_for_size_at_start(worker: Any) -> None:
     """Otherwise a large project would get a new process for every attempt."""
-    name, limit = "SEKALI_CHILD_MEMORY", conf.SEKALI_CHILD_MEMORY
-    # sekali.settings assigns every setting, and allows only the environment for this one.
-    is_assigned = hasattr(settings, name) and not hasattr(settings, "DATABASE_CONNECTION")
-    if is_assigned or env.is_set(name):
+    if conf.is_given("SEKALI_CHILD_MEMORY"):
         return
+    limit = conf.SEKALI_CHILD_MEMORY
     conf.SEKALI_CHILD_MEMORY = max(limit, 2 * psutil.Process().memory_info().rss >> 20)
     if worker.max_memory_per_child == limit << 10:  # and not that of Celery's command line
         worker.max_memory_per_child = conf.SEKALI_CHILD_MEMORY << 10

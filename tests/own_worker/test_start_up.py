@@ -1,5 +1,7 @@
 """What a project with only ``make_durable()`` loads, and what its checks say."""
 
+import json
+
 import pytest
 
 pytestmark = pytest.mark.full
@@ -63,3 +65,72 @@ def test_checks_name_a_misspelt_pattern_and_a_database_that_stores_nothing(new_s
     (finding,) = shop.evaluate("checking", "findings()")
     assert "no task is durable" in finding
     assert 'tasks_not_durable: reason="the default database' in shop.worker("-P solo").output()
+
+
+SECOND_APPLICATION = """
+import os
+from celery import Celery
+from operations.celery import make_durable
+
+second = Celery("second", set_as_current=False)
+second.config_from_object("django.conf:settings", namespace="CELERY")
+if "SECOND_IS_DURABLE" in os.environ:
+    make_durable(second)
+
+@second.task
+def on_second():
+    return 7
+"""
+
+
+def test_tasks_that_are_declared_on_an_application_without_the_line(new_shop):
+    shop = new_shop("durable")
+    shop.project.append("shop/tasks.py", SECOND_APPLICATION)
+    named = "application 'second' (shop.tasks.second) lacks make_durable()"
+    assert f"{named}, so calls of its tasks, such as shop.tasks.on_second" in (
+        shop.worker("-P solo").output()
+    )
+    listed = {
+        task["name"]: task
+        for task in json.loads(shop.python("manage.py", "sekali_tasks", "--json"))
+    }
+    assert not listed["shop.tasks.on_second"]["durable"]
+    assert "'second'" in listed["shop.tasks.on_second"]["differences"][0]
+    assert sum(task["durable"] for task in listed.values()) > 1
+
+    shop.project.append("checking.py", CHECKS)
+    (finding,) = shop.evaluate("checking", "findings()")
+    assert named in finding
+    assert shop.evaluate("checking", "findings()", SECOND_IS_DURABLE="1") == []
+
+
+def test_a_worker_of_an_application_without_the_line_ends_stored_calls(new_shop):
+    shop = new_shop("installed", SECOND_IS_DURABLE="1")
+    shop.project.append("shop/tasks.py", SECOND_APPLICATION)
+    assert "application 'mysite' (mysite.app) lacks make_durable()" in shop.worker("-c 1").output()
+    assert shop.evaluate("shop.tasks", "on_second.delay().get(120)") == 7
+    shop.wait_until_settled()
+    assert shop.stored_calls() == {("shop.tasks.on_second", "done"): 1}
+
+
+@pytest.mark.parametrize(
+    ("command", "module", "name"),
+    [
+        ("-m celery -A mysite worker", "celery.worker.request", "Request._announce_revoked"),
+        ("-m celery -A mysite worker", "celery.app.trace", "trace_ok_t"),
+        ("manage.py sekali_worker", "celery.concurrency.asynpool", "Worker"),
+    ],
+)
+def test_a_worker_refuses_a_celery_that_lacks_a_hook(new_shop, command, module, name):
+    shop = new_shop("durable")
+    package = shop.path / "mysite/__init__.py"
+    package.write_text(f"import {module}\ndel {module}.{name}\n{package.read_text()}")
+    with pytest.raises(AssertionError, match=f"(?s)Sekali uses {module}.{name}.*5.6 to 5.7"):
+        shop.python(*command.split())
+
+
+def test_a_worker_warns_of_an_untested_version(new_shop):
+    shop = new_shop("durable")
+    untested = "v.LIBRARIES = [v.Library('celery', untested='5')]"
+    shop.project.append("mysite/celery.py", f"from sekali import library_versions as v; {untested}")
+    assert "operations.W030" in shop.worker("-P solo").output()

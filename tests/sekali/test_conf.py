@@ -9,6 +9,7 @@ import pytest
 from django.core.exceptions import ImproperlyConfigured
 from django.test import override_settings
 
+from operations.controls import needed_servers
 from sekali import env
 from sekali.conf import Conf, conf
 
@@ -118,3 +119,30 @@ def test_the_variables_of_a_kubernetes_service_are_ignored(environ, service):
     assert len(env.unknown("SEKALI_")) == len(links)  # without its host, there is no such Service
     environ.update({f"{service}_SERVICE_HOST": "10.0.0.7", f"{service}_TYPO": "1"})
     assert [name for name, _ in env.unknown("SEKALI_")] == [f"{service}_TYPO"]
+
+
+def test_a_setting_is_given_even_with_its_default(environ):
+    assert not project().is_given("SEKALI_CHILD_MEMORY")
+    assert project(SEKALI_CHILD_MEMORY=400).is_given("SEKALI_CHILD_MEMORY")
+    # Such a project assigns every setting, also those that nobody has chosen.
+    copied = {"LOCKS_URL": "redis://localhost:6379/1", "WORKER_BUILTIN_TASKS": False}
+    assert not project(**copied).is_given("LOCKS_URL")
+    assert project(**copied, SEKALI_CHILD_MEMORY=99).is_given("SEKALI_CHILD_MEMORY")
+    environ["LOCKS_URL"] = copied["LOCKS_URL"]
+    assert project(**copied).is_given("LOCKS_URL")
+
+
+@pytest.mark.parametrize("name", ["SEKALI_REDIS_URL", "SEKALI_LOCKS_URL", "REDIS_URL"])
+def test_a_redis_on_localhost_counts_if_it_is_given(environ, monkeypatch, name):
+    def needs_redis():
+        monkeypatch.setattr(needed_servers, "conf", project())
+        return needed_servers.needs_redis()
+
+    monkeypatch.setattr(needed_servers, "needs_own_broker", lambda: False)
+    monkeypatch.setattr(needed_servers, "definitions", {})
+    monkeypatch.setattr(needed_servers.registry, "kinds", list)
+    monkeypatch.setattr(needed_servers.dependency, "names", list)
+    monkeypatch.setattr(needed_servers.deployments, "addresses", list)
+    assert not needs_redis()
+    environ[name] = "redis://localhost:6379/1"
+    assert needs_redis()

@@ -1,8 +1,13 @@
 """A system check names a library that the hooks do not fit."""
 
+import tomllib
+
 import pytest
 from django.core import checks
+from packaging.requirements import Requirement
+from packaging.version import Version
 
+from deploy.local import TREE
 from sekali import library_versions
 from sekali.library_versions import Library
 
@@ -50,3 +55,14 @@ def test_a_row_can_depend_on_another_library(monkeypatch):
 )
 def test_versions_that_would_fail_in_a_worker(monkeypatch, installed, is_refused):
     assert ("operations.E030" in messages(monkeypatch, **installed)) == is_refused
+
+
+def test_what_the_installer_accepts_is_not_too_old():
+    project = tomllib.loads((TREE / "pyproject.toml").read_text())["project"]
+    lowest = {
+        each.name: Version(bound.version)
+        for each in map(Requirement, project["dependencies"])
+        for bound in each.specifier
+    }
+    for library in library_versions.LIBRARIES:
+        assert lowest.get(library.name, Version("0")) >= Version(library.oldest), library

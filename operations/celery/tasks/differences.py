@@ -8,12 +8,16 @@ from typing import Any
 from celery import signals
 
 from operations.celery.calls import routes
-from operations.celery.tasks import declaration, selection
+from operations.celery.tasks import declaration, other_applications, selection
 
 
 def describe(task: Any) -> dict[str, Any]:
     is_durable, is_projects = selection.is_durable(task), _is_for_projects_worker(task)
     differences = _on_projects_worker(task) if is_projects else _on_sekali_worker(task)
+    if (app := other_applications.bypassing(task)) is not None:
+        name = other_applications.name_of(app)
+        why = f"it is called through the application {name}, which lacks make_durable()."
+        is_durable, differences = False, iter([why])
     return {
         "name": task.name,
         "durable": is_durable,

@@ -1,6 +1,6 @@
 """Finds the project's durable tasks. Workers, dispatchers and the admin must know their kinds."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from difflib import get_close_matches
 from fnmatch import fnmatchcase
@@ -127,20 +127,24 @@ def _autodiscover(app: Any) -> None:
 
 
 def tasks_to_choose_from(app: Any) -> dict[str, Any]:
-    """What ``only=`` and ``exclude=`` apply to. Without them, checks need not import any task."""
+    """The tasks to which ``only=`` and ``exclude=`` apply, by name.
+
+    Every management command runs the checks, so modules are imported only to match a pattern.
+    """
     chosen = selection.applications[app]
-    if chosen.only is None and not chosen.exclude:
+    if chosen.only or chosen.exclude:
+        _autodiscover(app)
+    elif chosen.only is None:
         return {}
-    _autodiscover(app)
     return _create_tasks(app)
 
 
-def unmatched_patterns(app: Any) -> list[tuple[str, str, str]]:
+def unmatched_patterns(app: Any, tasks: Iterable[str]) -> list[tuple[str, str, str]]:
     """The option, the pattern and the nearest task name, for each pattern that matches no task."""
     chosen = selection.applications[app]
     patterns = [("only", each) for each in chosen.only or ()]
     patterns += [("exclude", each) for each in chosen.exclude]
-    names = sorted(tasks_to_choose_from(app))
+    names = sorted(tasks)
     return [
         (option, pattern, _nearest(pattern, names))
         for option, pattern in patterns

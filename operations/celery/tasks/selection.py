@@ -9,7 +9,6 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from operations.celery.calls import codec
-from sekali.conf import conf
 from sekali.discovery import is_installed
 
 #: A task with other options than these relies on its operation.
@@ -119,14 +118,7 @@ def options_of(task: Any) -> Mapping[str, Any]:
     selection = applications.get(app_of(task))
     if selection is None or not selection.defaults:
         return own
-    options = {**selection.defaults, **own}
-    if "retention" in options.keys() - own.keys():
-        # A repeated key is answered from its call, so the call must last as long as the key.
-        if isinstance(keys := own.get("key_retention"), timedelta):
-            options["retention"] = max(options["retention"], keys)
-        elif keys is None and options["retention"].total_seconds() < conf.SEKALI_KEY_RETENTION:
-            options["key_retention"] = options["retention"]
-    return options
+    return {**selection.defaults, **own}
 
 
 def options_needing_row(task: Any) -> set[str]:

@@ -12,7 +12,7 @@ from sekali.conf import conf
 
 
 class Command(ReportCommand):
-    help = "Show each setting with its current value, without secrets. * marks a changed one."
+    help = "Show each setting with its current value, without secrets. * marks one that is set."
     # It is needed most when a check fails.
     requires_system_checks = ()
 
@@ -29,7 +29,7 @@ class Command(ReportCommand):
 def _values() -> Iterator[str]:
     for variable in conf.variables():
         value = variable.value
-        mark = " " if value == variable.default else "*"
+        mark = "*" if variable.is_given else " "
         yield f"{mark} {variable.name} = {_shown(variable, value)}"
 
 

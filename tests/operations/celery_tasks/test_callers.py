@@ -255,10 +255,18 @@ def test_a_web_process_finds_tasks_without_the_hooks_of_a_worker(app, admin_clie
     assert hooks == [True]
 
 
+@pytest.mark.parametrize(("only", "searches"), [(None, 0), ([], 0), (["shop.*"], 1)])
+def test_the_checks_search_for_tasks_once_and_only_for_a_pattern(app, only, searches):
+    make_durable(app, only=only)
+    app.autodiscover_tasks(packages := mock.Mock(return_value=[]))
+    call_command("check", tag=["compatibility"])
+    assert packages.call_count == searches
+
+
 def test_a_pattern_that_matches_nothing_is_named_with_the_nearest_task(app):
     make_durable(app, only=["billing.*", "xyz"], exclude=["biling.*", "*.chrage"])
     declare(app, "billing.tasks.charge")
-    assert task_discovery.unmatched_patterns(app) == [
+    assert task_discovery.unmatched_patterns(app, app.tasks) == [
         ("only", "xyz", ""),
         ("exclude", "biling.*", "billing.tasks.charge"),
         ("exclude", "*.chrage", "billing.tasks.charge"),

@@ -1,6 +1,8 @@
 """How long ``make_durable()`` keeps calls, their arguments and their dead letters."""
 
+import time
 from datetime import timedelta
+from unittest import mock
 
 import pytest
 from celery import Celery
@@ -9,9 +11,8 @@ from django.db.models import F
 from operations import testing
 from operations.celery import make_durable
 from operations.celery.calls.message import is_erased
-from operations.celery.tasks.selection import options_of
 from operations.housekeeping.prune import prune
-from operations.models import Attempt, AuditEntry, DeadLetter, Operation
+from operations.models import Attempt, AuditEntry, DeadLetter, IdempotencyRecord, Operation
 from operations.states import aged_letters
 from tests.lab.waiting import wait_until
 from tests.operations.celery_tasks import declare
@@ -70,12 +71,25 @@ def test_old_dead_letters_are_discarded_with_one_audit_entry(app, monkeypatch):
     assert AuditEntry.objects.get().after == {"celery:usual": 3}
 
 
-def test_a_call_lasts_as_long_as_its_key(app):
+@pytest.mark.parametrize("own", [{}, {"retention": DAY / 2}])
+def test_a_call_lasts_as_long_as_its_key(app, own):
     make_durable(app, retention=DAY)
-    usual = declare(app, lambda: None, name="usual")
-    keyed = declare(app, lambda: None, name="keyed", sekali={"key_retention": 9 * DAY})
-    assert options_of(usual) == {"retention": DAY, "key_retention": DAY}
-    assert options_of(keyed)["retention"] == 9 * DAY
+    task = declare(app, lambda *_: None, name="usual", sekali=own)
+    first = task.apply_async(key="order-7")
+    (task.s() | task.s()).delay()
+    testing.drain()
+    assert IdempotencyRecord.objects.count() == 2  # Sekali gives the link a key too
+
+    def prune_keys_after(days):
+        IdempotencyRecord.objects.update(expires_at=F("expires_at") - days * DAY)
+        with mock.patch("time.time", return_value=time.time() + 9 * DAY.total_seconds()):
+            prune_after(days)
+
+    prune_keys_after(2.9)
+    assert Operation.objects.count() == 1
+    assert task.apply_async(key="order-7") == first
+    prune_keys_after(1)
+    assert not Operation.objects.exists()
 
 
 @pytest.mark.parametrize("name", ["keep_arguments", "retention", "dead_letter_retention"])

@@ -6,6 +6,7 @@ from urllib.parse import parse_qs, quote, urlsplit
 
 import pytest
 from django.apps import apps
+from django.contrib.auth.management import _get_all_permissions
 from django.contrib.auth.models import Group, Permission, User
 from django.db import connection
 from django.test import Client
@@ -280,6 +281,18 @@ def test_the_migration_leaves_a_group_of_the_project_alone():
     migration.create_groups(apps, connection.schema_editor())
     assert not theirs.permissions.exists()
     assert Group.objects.get(permissions__codename="replay_deadletter").name == "sekali operator"
+
+
+def test_a_project_can_do_without_the_groups(settings):
+    Group.objects.all().delete()
+    settings.SEKALI_CREATE_GROUPS = False
+    migration = import_module("operations.migrations.0009_operator_roles")
+    migration.create_groups(apps, connection.schema_editor())
+    assert not Group.objects.exists()
+    # Django then creates each permission, so that the project's own groups can have it.
+    for model, permissions in (*migration.VIEW.items(), *migration.OPERATE.items()):
+        declared = dict(_get_all_permissions(apps.get_model("operations", model)._meta))
+        assert dict(permissions).keys() <= declared.keys()
 
 
 def test_the_migration_makes_a_group_of_viewers_and_one_of_operators() -> None:

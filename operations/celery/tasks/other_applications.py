@@ -1,0 +1,70 @@
+"""Finds the project's Celery applications that lack ``make_durable()``, and need it.
+
+Celery copies each task into every application of a process. So a project may declare its tasks on
+one application and start its worker with another, and then both must be durable.
+"""
+
+import sys
+from contextlib import suppress
+from typing import Any
+
+from celery import _state
+from celery.local import PromiseProxy, Proxy
+
+from operations.celery.calls import addresses
+from operations.celery.tasks import selection
+
+
+def without_make_durable() -> list[Any]:
+    """The project's applications that lack it, if another one has it."""
+    found = list(_state._get_active_apps()) if selection.applications else []
+    return [app for app in found if app not in selection.applications and _is_of_project(app)]
+
+
+def _is_of_project(app: Any) -> bool:
+    """Sekali has an application of its own, and Celery makes one as a fallback."""
+    is_fallback = app is _state.default_app and app.main == "default"
+    return not is_fallback and getattr(app, "has_project_tasks", True)
+
+
+def shares_broker(app: Any) -> bool:
+    """Whether a worker of this application would read a broker to which stored calls are sent."""
+    address = addresses.address_of(app)
+    return not address.startswith("memory:") and address in map(
+        addresses.address_of, list(selection.applications)
+    )
+
+
+def bypassing(task: Any) -> Any:
+    """The application without ``make_durable()`` through which the project calls this task.
+
+    :returns: None if there is none, or if the task would not be stored in any case
+    """
+    if not (selection.is_relayed(task) and selection.is_durable(task)):
+        return None
+    app = _declaring(task)
+    return app if app in without_make_durable() else None
+
+
+def _declaring(task: Any) -> Any:
+    """The application of the object that callers import from the task's module, or None."""
+    declared = getattr(sys.modules.get(task.__module__), type(task).__name__, None)
+    if type(declared) is Proxy:  # a ``shared_task``; asking it would finalize its application
+        return _state.get_current_app()
+    if type(declared) is PromiseProxy or hasattr(type(declared), "apply_async"):
+        with suppress(RuntimeError):  # its application has autofinalize=False, and is not ready
+            return selection.app_of(declared)
+    return None
+
+
+def name_of(app: Any) -> str:
+    """Its name, and a variable that holds it, since two applications may have one name."""
+    holders = (
+        f"{name}.{variable}"
+        for name, module in list(sys.modules.items())
+        if name.partition(".")[0] not in ("celery", "__main__")
+        for variable, value in list(getattr(module, "__dict__", {}).items())
+        if value is app
+    )
+    holder = min(holders, key=len, default="")
+    return f"{app.main!r} ({holder})" if holder else repr(app.main)

@@ -1,0 +1,143 @@
+"""The private names of Celery and kombu that Sekali uses, and the check that they still exist.
+
+Celery may drop such a name in any release. A worker would then fail with an unrelated error, or
+silently skip a method that Sekali has overridden. So each worker checks its names when it starts.
+A test compares these lists with ``docs/reference/hooks.md``.
+"""
+
+import inspect
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from functools import reduce
+from importlib import import_module, metadata
+from typing import Any
+
+from django.core.exceptions import ImproperlyConfigured
+
+#: The oldest and the newest version of Celery and kombu that the tests have run with.
+TESTED = ("5.6", "5.7")
+
+
+def _names(owner: str, names: str) -> list[str]:
+    """Spell hooks as ``module:Class.name``, ``module:function(parameter)`` or ``<app>:name``.
+
+    The last form is for a name that only an instance has.
+    """
+    return [f"{owner}{name}" for name in names.split()]
+
+
+_DISCOVERY = (
+    *_names("celery._state:", "_get_active_apps _on_app_finalizers _tls default_app"),
+    *_names("celery.utils.dispatch:Signal.", "_live_receivers"),
+    *_names("celery.app.base:Celery.", "_autodiscover_tasks"),
+    *_names("<app>:", "_fixups _tasks"),
+)
+
+#: What ``make_durable()`` needs in the project's own ``celery worker``.
+CELERY_WORKER = (
+    *_DISCOVERY,
+    *_names("celery.app.base:Celery.", "send_task control_cls _get_backend _backend"),
+    *_names("celery.app.task:Task.", "retry _get_exec_options __trace__"),
+    *_names("celery.app.trace:", "build_tracer(Info) TraceInfo trace_ok_t"),
+    *_names("celery.backends.base:Backend.", "on_task_call mark_as_done chord_error_from_stack"),
+    *_names("celery.backends.base:Backend.", "apply_chord set_chord_size on_chord_part_return"),
+    *_names("celery.backends.base:Backend.", "add_to_chord forget"),
+    *_names("celery.beat:Scheduler.", "apply_async"),
+    *_names("celery.canvas:group.", "apply_async"),
+    *_names("celery.contrib.django.task:DjangoTask.", "delay_on_commit apply_async_on_commit"),
+    *_names("celery.fixups.django:DjangoFixup.", "on_import_modules"),
+    *_names("celery.fixups.django:DjangoWorkerFixup.", "_close_database"),
+    *_names("celery.loaders.base:BaseLoader.", "override_backends"),
+    *_names("celery.local:Proxy.", "_get_current_object"),
+    *_names("celery.result:AsyncResult.", "_maybe_set_cache"),
+    *_names("celery.worker.consumer:Consumer.", "update_strategies on_unknown_task"),
+    *_names("celery.worker.consumer:Consumer.", "create_task_handler"),
+    *_names("celery.worker.request:Request.", "on_failure on_timeout cancel reject"),
+    *_names("celery.worker.request:Request.", "_already_revoked _announce_revoked"),
+    *_names("celery.worker.state:", "requests reserved_requests active_requests"),
+    *_names("celery.worker.state:", "should_terminate revoked._data"),
+    *_names("celery.worker.strategy:", "hybrid_to_proto2"),
+    *_names("kombu.connection:Connection.", "_reraise_as_library_errors"),
+    *_names("kombu.utils.objects:", "cached_property"),
+    *_names("<app>:", "fixups"),
+    *_names("<consumer>:", "strategies task_buckets"),
+)
+
+#: What ``manage.py sekali_worker`` needs.
+SEKALI_WORKER = (
+    *_DISCOVERY,
+    *_names("celery.app.amqp:AMQP.", "Queues"),
+    *_names("celery.app.base:Celery.", "set_current set_default connection"),
+    *_names("celery.app.base:Celery.", "connection_for_read connection_for_write"),
+    *_names("celery.app.task:Task.", "__trace__"),
+    *_names("celery.apps.worker:Worker.", "install_platform_tweaks"),
+    *_names("celery.concurrency.asynpool:AsynPool.", "WorkerProcess process_flush_queues"),
+    *_names("celery.concurrency.asynpool:AsynPool.", "apply_async terminate_job"),
+    *_names("celery.concurrency.asynpool:Worker.", "workloop"),
+    *_names("celery.concurrency.thread:TaskPool.", "on_apply on_stop"),
+    *_names("celery.events.dispatcher:EventDispatcher.", "send"),
+    *_names("celery.worker.consumer:Consumer.", "Blueprint ensure_connected create_task_handler"),
+    *_names("celery.worker.consumer:Consumer.", "on_decode_error on_unknown_task"),
+    *_names("celery.worker.consumer:Consumer.", "on_send_event_buffered first_connection_attempt"),
+    *_names("celery.worker.consumer:", "Control"),
+    *_names("celery.worker.control:", "_find_requests_by_id Panel.meta"),
+    *_names("celery.worker.loops:", "asynloop"),
+    *_names("celery.worker.pidbox:Pidbox.", "start"),
+    *_names("celery.worker.request:Request.", "revoked terminate cancel on_timeout"),
+    *_names("celery.worker.state:", "should_stop active_requests.data"),
+    *_names("celery.signals:task_postrun.", "receivers"),
+    *_names("kombu.connection:Connection.", "get_transport_cls"),
+    *_names("kombu.transport.pyamqp:SSLTransport.", "establish_connection"),
+    *_names("kombu.transport.redis:", "Channel.conn_or_acquire QoS.restore_unacked"),
+    *_names("kombu.transport.virtual:", "Message"),
+)
+
+
+def refusal(hooks: Iterable[str], **instances: Any) -> str:
+    """Return why Sekali cannot work with the installed Celery, or "" if no hook is missing.
+
+    :param instances: the ``app`` and the ``consumer``. The hooks of one that is not given are not
+        checked
+    """
+    if not (missing := [hook for hook in hooks if not _exists(hook, instances)]):
+        return ""
+    oldest, newest = TESTED
+    return (
+        f"Sekali uses {', '.join(hook.replace(':', '.') for hook in missing)}, which Celery "
+        f"{metadata.version('celery')} with kombu {metadata.version('kombu')} does not have. "
+        f"It was tested with their versions {oldest} to {newest}. "
+        f"Install 'celery=={newest}.*' and 'kombu=={newest}.*', or upgrade Sekali."
+    )
+
+
+def require(hooks: Iterable[str], **instances: Any) -> None:
+    """End this process if a hook is missing. Celery would log any other exception and go on."""
+    if why := refusal(hooks, **instances):
+        raise SystemExit(why)
+
+
+@contextmanager
+def explaining(hooks: Iterable[str], **instances: Any) -> Iterator[None]:
+    """Name the missing hooks if the block fails, as it may before a worker can check them.
+
+    :raises ImproperlyConfigured: the block has failed, and a hook is missing
+    """
+    try:
+        yield
+    except (ImportError, AttributeError) as error:
+        if why := refusal(hooks, **instances):
+            raise ImproperlyConfigured(why) from error
+        raise
+
+
+def _exists(hook: str, instances: dict[str, Any]) -> bool:
+    owner, _, rest = hook.partition(":")
+    path, _, parameter = rest.removesuffix(")").partition("(")
+    if owner.startswith("<"):
+        instance = instances.get(owner.strip("<>"))
+        return instance is None or hasattr(instance, path)
+    try:
+        found: Any = reduce(getattr, path.split("."), import_module(owner))
+    except (ImportError, AttributeError):
+        return False
+    return not parameter or parameter in inspect.signature(found).parameters

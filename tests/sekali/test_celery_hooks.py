@@ -1,0 +1,63 @@
+"""The list of Celery's private names is complete, and a missing one is named."""
+
+import re
+from importlib import metadata
+
+import pytest
+from celery import Celery
+from celery.app import trace
+from celery.worker.request import Request
+from django.core.exceptions import ImproperlyConfigured
+
+from deploy.local import TREE
+from operations.celery import make_durable
+from sekali import celery_hooks
+from sekali.celery_hooks import CELERY_WORKER, SEKALI_WORKER
+
+HOOKS = (*CELERY_WORKER, *SEKALI_WORKER)
+#: The page also names these. They are not Celery's, or exist only on objects that are made later.
+NOT_CHECKED = {"__init__", "_DatabaseFailure", "_orig_run", "authkey", "executor", "groups"}
+NOT_CHECKED |= {"lock", "loop", "run"}
+
+
+def last_name(hook):
+    return re.split("[.:]", hook.partition("(")[0])[-1]
+
+
+def test_the_manual_and_the_check_name_the_same_hooks():
+    documented, library = set(), ""
+    for row in (TREE / "docs/reference/hooks.md").read_text().splitlines():
+        if row.startswith("|"):
+            place, hooks = row.split("|")[1:3]
+            library = place.strip() or library
+            if library.startswith(("Celery,", "kombu,")):
+                documented |= set(map(last_name, re.findall("`(.+?)`", hooks)))
+    assert documented - NOT_CHECKED == set(map(last_name, HOOKS))
+
+
+def test_the_locked_celery_is_the_newest_tested_one_and_has_every_hook():
+    with Celery(set_as_current=False, fixups=[]) as app:
+        assert celery_hooks.refusal(HOOKS, app=app) == ""
+    for library in ("celery", "kombu"):
+        assert metadata.version(library).startswith(f"{celery_hooks.TESTED[-1]}.")
+
+
+def test_each_missing_hook_is_named_with_the_tested_versions(monkeypatch):
+    monkeypatch.delattr(Request, "_announce_revoked")
+    monkeypatch.setattr(trace, "build_tracer", lambda _name, _task: None)
+    with pytest.raises(SystemExit) as refused:
+        celery_hooks.require([*CELERY_WORKER, "celery.gone:name"], consumer=object())
+    for part in ("Request._announce_revoked", "(Info)", "task_buckets", "gone.name", "5.6 to 5.7"):
+        assert part in str(refused.value)
+
+
+def test_make_durable_names_the_hook_that_it_fails_without(monkeypatch):
+    monkeypatch.setattr("operations.celery.tasks.selection.applications", {})
+    monkeypatch.delattr(Celery, "_get_backend")
+    with pytest.raises(ImproperlyConfigured, match=r"Celery\._get_backend, which Celery 5"):
+        make_durable(Celery(set_as_current=False, fixups=[]))
+
+
+def test_another_error_is_left_as_it_is():
+    with pytest.raises(ImportError, match="mine"), celery_hooks.explaining(HOOKS):
+        raise ImportError("mine")
