@@ -234,6 +234,7 @@ class Submission:
         if self.is_partial:
             return False  # a field that is left out does not stand for its default
         stored = persistently(lambda: acceptance.first_payload(found.operation["id"]))
+        stored = stored and payload.under_current_name(self.kind, stored)
         shape, represented = shape_of(self.kind.serializer), None
         if found.fingerprint_version == 1:
             represented = represent(shape, self.input.data) if self.input else drf.empty

@@ -60,12 +60,16 @@ class BatchClaim(Claim):
 
 
 def split_or(ending: AnyEnding, claim: Claim, error: BaseException) -> AnyEnding:
-    """Split a batch instead of ending it so, if the error may be the fault of a single item."""
-    applies_to_all = isinstance(ending, Defer) or isinstance(error, DependencyError)
-    if applies_to_all or not claim.row.others:
+    """Split a batch instead of ending it so, if the error may be the fault of a single item.
+
+    A batch is retried whole while a dependency fails, so that an outage causes no extra calls. But
+    one item may make a service fail too, and so an item becomes dead only after failing alone.
+    """
+    is_outage = isinstance(error, DependencyError)
+    if not claim.row.others or isinstance(ending, (Defer, Retry) if is_outage else Defer):
         return ending
     why = f"A batch of {len(claim.row.items)} has raised {type(error).__name__}, and is split."
     # Its items may all succeed alone, and then nothing else shows this error.
     unexpected = error if isinstance(ending, Retry | Dead) else None
     log.warning("batch_split", exc_info=unexpected, extra={"task": claim.kind.name, "reason": why})
-    return Split(0, why, began=True)
+    return Split(error.retry_after if isinstance(error, DependencyError) else 0, why, began=True)

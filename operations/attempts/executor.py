@@ -316,7 +316,7 @@ class Executor:
             case Done():
                 claim.complete(ending)
             case Split():
-                batches.split(claim.row)
+                batches.split(claim.row, ending.delay)
             case Defer():
                 claim.woken = deferral.defer(claim.row, ending)
             case Suspended():

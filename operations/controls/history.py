@@ -206,7 +206,7 @@ def redacted(operation: Operation | None, text: str) -> str:
 
 def _personal(operation: Operation) -> frozenset[str]:
     try:
-        return registry.get(operation.kind).personal
+        return registry.get(operation.kind).personal_in(operation.payload)
     except UnknownKind:
         return frozenset(operation.payload) - {"celery"}
 

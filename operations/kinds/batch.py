@@ -5,21 +5,19 @@ name of that parameter with the type of an item, and likewise for the result.
 """
 
 import typing
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import cached_property
-from types import NoneType, UnionType
 from typing import Any
 
 from typing_extensions import is_typeddict
 
 from operations.kinds import drf, records
 from operations.kinds.kind import Kind
-from operations.kinds.signature import Annotation, Signature
+from operations.kinds.signature import Annotation, Signature, alternatives, item_of
 from sekali.annotations import resolve, type_hints
 
 LONGEST_WAIT = 3_600
-_LISTS = (list, Sequence, Collection, Iterable)
 
 
 class ItemAnnotation(Annotation):
@@ -27,11 +25,11 @@ class ItemAnnotation(Annotation):
 
     @cached_property
     def hint(self) -> Any:
-        return _item_of(super().hint) or Any
+        return item_of(super().hint) or Any
 
     def is_list(self) -> bool:
         with suppress(NameError):  # the class of the items may be defined further down
-            return _item_of(resolve(self._written, self._globals)) is not None
+            return item_of(resolve(self._written, self._globals)) is not None
         return True
 
 
@@ -39,6 +37,8 @@ class BatchSignature(Signature):
     """
     :raises TypeError: the function cannot take a batch
     """
+
+    takes_items = True
 
     def __init__(self, function: Callable[..., Any]) -> None:
         super().__init__(function)
@@ -64,7 +64,7 @@ class BatchSignature(Signature):
     def item_fields(self) -> set[str] | None:
         """The known fields of an item. None if an item need not be a JSON object."""
         names: set[str] = set()
-        for hint in _alternatives(self.item.hint):
+        for hint in alternatives(self.item.hint):
             cls = typing.get_origin(hint) or hint
             if is_typeddict(cls):
                 names.update(type_hints(cls))
@@ -88,25 +88,6 @@ class BatchSignature(Signature):
             if str(item[name]) != str(url[name]):
                 raise drf.ValidationError({name: ["This differs from the value in the URL."]})
         return {self.name: item}
-
-
-def _alternatives(hint: Any) -> list[Any]:
-    origin, arguments = typing.get_origin(hint), typing.get_args(hint)
-    if origin is typing.Annotated:
-        return _alternatives(arguments[0])
-    if origin in (typing.Union, UnionType):
-        return [each for argument in arguments for each in _alternatives(argument)]
-    return _alternatives(hint.__value__) if hasattr(hint, "__value__") else [hint]  # a type alias
-
-
-def _item_of(hint: Any) -> Any:
-    """``T`` for ``list[T]`` or ``list[T] | None``. None if the hint is about something else."""
-    lists = [each for each in _alternatives(hint) if each is not NoneType]
-    if lists in ([], [Any]):
-        return Any
-    if len(lists) > 1 or (typing.get_origin(lists[0]) or lists[0]) not in _LISTS:
-        return None
-    return next(iter(typing.get_args(lists[0])), None) or Any
 
 
 def batch_problems(kind: Kind) -> Iterator[str]:

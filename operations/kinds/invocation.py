@@ -131,7 +131,7 @@ def load_result(kind: Kind | None, result: Any, returned: str | None) -> Any:
 
 def personal_values(kind: Kind, row: Any) -> list[Any]:
     """Return the values to hide in logs, as they were sent and as validation has left them."""
-    values = [row.payload.get(name) for name in kind.personal]
+    values = [row.payload.get(name) for name in kind.personal_in(row.payload)]
     values += hidden_in(row.payload, kind.shown(row.payload) if kind.shown else row.payload)
     if kind.personal and row.validated and kind.signature is None:
         data, fields = json.loads(row.validated).get("data"), shape_of(kind.serializer).fields
@@ -151,8 +151,9 @@ def for_viewers(kind_name: str, stored: dict[str, Any]) -> Any:
         return redact_value(dict.fromkeys(stored, HIDDEN))
     if kind.shown:
         return redact_value(kind.shown(stored))
+    personal = kind.personal_in(stored)
     return redact_value(
-        {name: HIDDEN if name in kind.personal else value for name, value in stored.items()}
+        {name: HIDDEN if name in personal else value for name, value in stored.items()}
     )
 
 

@@ -118,6 +118,11 @@ class Kind:
         shared: dict[str, Any] = {"queue": self.queue, "retention": self.retention}
         return Kind(name=self.name + suffix, is_follow_up=True, **shared, **options)
 
+    def personal_in(self, payload: Payload) -> frozenset[str]:
+        """The personal fields of a stored payload. An item may have an earlier name."""
+        is_item = self.personal and self.signature and self.signature.takes_items
+        return self.personal.union(payload) if is_item else self.personal
+
     def resource_of(self, *, id: object, owner: object, payload: Payload) -> str:
         """The name of the resource that one operation works on.
 

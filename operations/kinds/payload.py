@@ -8,7 +8,8 @@ A row stores it in two forms:
     What the handler receives, as JSON text with types (see ``encoding``): ``data``, the digest
     ``of`` its payload, the fields that were ``absent`` from that, and those that were ``given``
     (see ``unknown_fields``). Empty if the payload itself will do. NULL in rows of earlier releases,
-    whose payload represents the validated values.
+    whose payload represents the validated values. ``item`` says whether a single argument is an
+    item of a batch or a whole list (see ``argument_shape``).
 """
 
 import copy
@@ -27,7 +28,7 @@ from django.utils.crypto import salted_hmac
 from django.utils.functional import SimpleLazyObject
 
 from operations.errors import BadPayload
-from operations.kinds import drf, unknown_fields
+from operations.kinds import argument_shape, drf, unknown_fields
 from operations.kinds.encoding import (
     MASK,
     ROOM,
@@ -42,7 +43,7 @@ from operations.kinds.encoding import (
 )
 from operations.kinds.fingerprint import digest
 from operations.kinds.kind import Kind, Payload
-from operations.kinds.records import UnknownClass
+from operations.kinds.records import UnknownClass, UnknownField
 from operations.kinds.serializer_fields import (
     MISMATCH,
     child_of,
@@ -96,12 +97,22 @@ def from_arguments(kind: Kind, args: Sequence[Any], kwargs: Mapping[str, Any]) -
             raise cls(f"Invalid argument {name!r} for {kind.name}: {why}") from None
         is_plain = is_plain and type(value) in SCALARS
     text = _within_limit(kind, sent)
+    shape = _shape(kind, sent)
     if is_plain:
-        return Input(sent, text, "", arguments)
-    stored: dict[str, Any] = {"data": typed, "of": _mark(sent)}
+        return Input(sent, text, _to_json(shape) if shape else "", arguments)
+    stored: dict[str, Any] = {"data": typed, "of": _mark(sent), **shape}
     if paths := unknown_fields.given(kind, sent, arguments):
         stored["given"] = paths
     return Input(sent, text, _to_json(stored), arguments)
+
+
+def _shape(kind: Kind, sent: Payload) -> dict[str, bool]:
+    """Record what a single argument is, wherever an item and a list could be confused."""
+    if kind.signature is None or len(sent) != 1:
+        return {}
+    ((name, value),), is_item = sent.items(), kind.signature.takes_items
+    is_list = getattr(kind.signature.annotations.get(name), "of_items", None) is not None
+    return {"item": is_item} if is_item or is_list or isinstance(value, list) else {}
 
 
 def check_size(kind: Kind, arguments: Mapping[str, Any]) -> None:
@@ -150,7 +161,7 @@ def from_serializer(kind: Kind, serializer: Any, sent: Payload, url: Mapping[str
     if url and kind.signature is None and isinstance(data, Mapping):
         data = {**url, **data}
     sent = _normalized(serializer, sent) | plain(url)
-    stored: dict[str, Any] = {}
+    stored: dict[str, Any] = {**_shape(kind, sent)}
     try:
         stored["data"] = (writer := Writer(whole=True)).encode(data)
         payload = _without_secrets(serializer, sent, stored["data"])
@@ -249,15 +260,72 @@ def context_for(owner: Any, url: Mapping[str, Any] | None = None) -> dict[str, A
 def load(kind: Kind, row: Any) -> Any:
     """Return what the handler receives, from a claimed row or an ``Operation``.
 
-    :raises UnknownField: the caller has set a field that this process does not know
+    :raises UnknownField: the caller has set a field that this process does not know, or has stored
+        a shape that its handler does not take
     :raises BadPayload: it cannot be loaded, or has a newer revision than the kind
     """
     revision, known = row.payload_revision, kind.payload_revision
     if revision > known:
         raise BadPayload(f"The payload has revision {revision}; this worker knows {known}.")
-    if revision == known and row.validated == "" and kind.signature:
+    stored = json.loads(row.validated) if row.validated else {}
+    is_item, signature = stored.get("item"), kind.signature
+    if is_item and signature is None:
+        raise UnknownField("The stored argument is an item of a batch. Restore batch to run it.")
+    if signature is None or not isinstance(row.payload, dict) or len(row.payload) != 1:
+        return _load(kind, row, stored)
+    (old,), name = row.payload, _parameter_for(kind, row.payload, is_item=is_item)
+    if name != old:
+        row, stored = _renamed(row, stored, name)
+    data = _load(kind, row, stored)
+    if name in data and signature.takes_items:
+        is_renamed = name != old
+        data[name] = argument_shape.as_item(
+            signature, data[name], is_item=is_item, is_renamed=is_renamed
+        )
+    elif name in data and name in signature.annotations:
+        data[name] = argument_shape.as_argument(signature, name, data[name], is_item=is_item)
+    return data
+
+
+def _parameter_for(kind: Kind, payload: Payload, *, is_item: bool | None = None) -> str:
+    """The parameter for a single stored argument. The name of an item does not matter."""
+    (name,), signature = payload, kind.signature
+    if signature and (is_item or signature.takes_items) and name not in signature.annotations:
+        parameters = signature.required or signature.annotations
+        if len(parameters) == 1:
+            (name,) = parameters
+    return name
+
+
+def under_current_name(kind: Kind, payload: Payload) -> Payload:
+    """A stored item under the name that the handler's list has today; otherwise the payload."""
+    if len(payload) != 1:
+        return payload
+    return {_parameter_for(kind, payload): next(iter(payload.values()))}
+
+
+def _renamed(row: Any, stored: dict[str, Any], name: str) -> tuple[Any, dict[str, Any]]:
+    """A row and its ``validated``, as if its single argument had been stored under this name."""
+    ((old, value),), stored = row.payload.items(), dict(stored)
+    if stored.get("of") == _mark(row.payload):
+        stored["of"] = _mark({name: value})
+        stored["given"] = [name + path.removeprefix(old) for path in stored.get("given", ())]
+        if old in stored.get("data", ()):
+            stored["data"] = {name: stored["data"][old]}
+    renamed = SimpleNamespace(
+        payload={name: value},
+        validated=row.validated and _to_json(stored),
+        payload_revision=row.payload_revision,
+        owner_id=row.owner_id,
+    )
+    return renamed, stored
+
+
+def _load(kind: Kind, row: Any, stored: dict[str, Any]) -> Any:
+    revision, known = row.payload_revision, kind.payload_revision
+    is_plain = row.validated is not None and stored.keys() <= {"item"}
+    if revision == known and is_plain and kind.signature:
         return dict(row.payload)
-    stored = json.loads(row.validated or "{}")
     is_current = revision == known and "of" in stored and stored["of"] == _mark(row.payload)
     given = stored.get("given", ()) if is_current else ()
     try:

@@ -5,12 +5,12 @@ import inspect
 import json
 import sys
 import typing
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import date, datetime, timedelta
 from decimal import Decimal
 from functools import cached_property, lru_cache, partial
-from types import UnionType
+from types import NoneType, UnionType
 from typing import Any
 from uuid import UUID
 
@@ -31,6 +31,7 @@ log = logs.get_logger(__name__)
 #: A value of exactly the annotated one of these types needs no further check.
 _SIMPLE = encoding.SCALARS | {float, Decimal, UUID, date, datetime, timedelta}
 _EMPTY = inspect.Parameter.empty
+_LISTS = (list, Sequence, Collection, Iterable)
 
 
 class Annotation:
@@ -59,6 +60,18 @@ class Annotation:
         is_union = typing.get_origin(self.hint) in (typing.Union, UnionType)
         hints = typing.get_args(self.hint) if is_union else [self.hint]
         return next((h for h in hints if isinstance(h, type) and issubclass(h, Model)), None)
+
+    @cached_property
+    def of_items(self) -> "Annotation | None":
+        """The annotation ``T`` if this one is ``list[T]``."""
+        item = None if self.hint is Any else item_of(self.hint)
+        return None if item is None else Annotation(item, None)
+
+    @cached_property
+    def may_be_collection(self) -> bool:
+        """Whether it names a list, a tuple or a set."""
+        classes = (typing.get_origin(each) or each for each in alternatives(self.hint))
+        return any(each in (*_LISTS, tuple, set, frozenset) for each in classes)
 
     @cached_property
     def adapter(self) -> Any:
@@ -152,6 +165,26 @@ class Annotation:
             raise ValueError(f"There is no such {self.model._meta.verbose_name}.") from None
 
 
+def alternatives(hint: Any) -> list[Any]:
+    """The members of a union, without ``Annotated`` and type aliases."""
+    origin, arguments = typing.get_origin(hint), typing.get_args(hint)
+    if origin is typing.Annotated:
+        return alternatives(arguments[0])
+    if origin in (typing.Union, UnionType):
+        return [each for argument in arguments for each in alternatives(argument)]
+    return alternatives(hint.__value__) if hasattr(hint, "__value__") else [hint]  # a type alias
+
+
+def item_of(hint: Any) -> Any:
+    """``T`` for ``list[T]`` or ``list[T] | None``. None if the hint is about something else."""
+    lists = [each for each in alternatives(hint) if each is not NoneType]
+    if lists in ([], [Any]):
+        return Any
+    if len(lists) > 1 or (typing.get_origin(lists[0]) or lists[0]) not in _LISTS:
+        return None
+    return next(iter(typing.get_args(lists[0])), None) or Any
+
+
 def _check_fields(value: Any, named: tuple[type, ...]) -> None:
     cls: Any = type(value)
     if cls in _SIMPLE:
@@ -233,6 +266,9 @@ class Signature:
 
     :raises TypeError: a parameter cannot be passed by name
     """
+
+    #: The function takes a batch, and its one annotation is that of an item.
+    takes_items = False
 
     def __init__(self, function: Callable[..., Any]) -> None:
         whole = signature_of(function)

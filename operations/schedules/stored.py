@@ -127,7 +127,7 @@ def _input(kind: Kind, row: Any) -> payload.Input:
     with chain.around_stored(SimpleNamespace(**{"resource": "", **vars(row)})):
         if is_current:
             return stored._replace(data=invocation.load(kind, row))
-        return payload.revalidate(kind, row, row.payload)
+        return payload.revalidate(kind, row, payload.under_current_name(kind, row.payload))
 
 
 class Stored(Locked):

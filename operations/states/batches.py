@@ -19,7 +19,13 @@ from operations.states import claims, next_up
 from operations.states.claimed_row import ClaimedRow
 from operations.states.claims import ClaimRequest
 from operations.states.next_up import LANE, Look
-from operations.states.shared_sql import BATCH_IS_HELD, HALF_A_BATCH, IS_DUE, batch_parameters
+from operations.states.shared_sql import (
+    AFTER_DELAY,
+    BATCH_IS_HELD,
+    HALF_A_BATCH,
+    IS_DUE,
+    batch_parameters,
+)
 
 #: The size of the batch that ``o`` may join. One that has failed alone stays alone.
 _MOST = """CASE WHEN o.cancel_requested OR o.bugs > 0 OR o.losses > 0 THEN 1
@@ -227,15 +233,16 @@ def claim_now(request: ClaimRequest, kind: Kind, id: uuid.UUID) -> ClaimedRow | 
 SPLIT = f"""
 UPDATE operations_operation AS o
 SET state = 'pending', claimed_by = '', version = version + 1, sent_at = NULL,
-    attempts = attempts - 1, batch_limit = {HALF_A_BATCH}, due_at = statement_timestamp()
+    attempts = attempts - 1, batch_limit = {HALF_A_BATCH}, due_at = {AFTER_DELAY},
+    not_before = CASE WHEN %(delay)s > 0 THEN {AFTER_DELAY} ELSE not_before END
 WHERE {BATCH_IS_HELD}
 """
 
 
-def split(claim: ClaimedRow) -> None:
-    """Give the items back, to run in two batches. No attempt is counted.
+def split(claim: ClaimedRow, delay: float = 0) -> None:
+    """Give the items back, to run in two batches after ``delay`` seconds. No attempt is counted.
 
     :raises ClaimLost: the claim is lost
     """
-    if not execute(SPLIT, batch_parameters(claim), indexed=True):
+    if not execute(SPLIT, {**batch_parameters(claim), "delay": float(delay)}, indexed=True):
         raise ClaimLost(claim.id)

@@ -234,3 +234,24 @@ def test_a_handler_that_cannot_take_a_batch_is_refused():
     ):
         with pytest.raises(ImproperlyConfigured, match=why):
             operation(batch=2)(handler)
+
+
+def test_an_item_that_makes_a_service_fail_dies_alone():
+    store, calls = declared({7: DependencyError("mail")}, batch=20, max_retries=2)
+    store.enqueue_many(range(20))
+    drain(skip_waits=True)
+    assert calls[:3] == [list(range(20))] * 3
+    assert stored() == [number for number in range(20) if number != 7]
+    assert calls.count([7]) == 1
+    assert [(each.operation.payload, each.attempts) for each in DeadLetter.objects.all()] == [
+        ({"numbers": 7}, 3)
+    ]
+
+
+def test_the_halves_wait_for_as_long_as_the_service_has_asked():
+    store, calls = declared({0: DependencyError("mail", retry_after=600)}, max_retries=0)
+    store.enqueue_many(range(2))
+    drain()
+    assert (calls, column("state")) == ([[0, 1]], ["pending"] * 2)
+    drain(skip_waits=True)
+    assert column("state") == ["dead", "done"]
