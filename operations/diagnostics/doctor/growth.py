@@ -10,7 +10,7 @@ from operations.diagnostics.doctor.finding import Finding
 from operations.kinds import registry
 from sekali.conf import conf
 
-_HOUR, _DAY = 3600, 86_400
+_DAY = 86_400
 #: An operation's indexes and its other rows take about so many bytes.
 OVERHEAD = 700
 #: From so many operations on, the size of the tables says more than a sample of their rows.
@@ -42,12 +42,16 @@ SELECT kind, count(*) AS number, avg(size)::float8 AS size FROM (
 
 
 def check_growth() -> Iterator[Finding]:
-    """Only advice, since PostgreSQL does not tell how much room its disk has."""
+    """How large the tables get. It is only advice, since PostgreSQL cannot tell its free space."""
     seconds, activity = kind_history.last_day()
     if not activity:
         return
     (sizes,) = fetch_all(_SIZES, {})
-    period = max(_HOUR, min(seconds, sizes["age"] or 0))
+    taken = f"The tables take {_size(sizes['bytes'] + sizes['letter_bytes'])}."
+    if (sizes["age"] or 0) < _DAY:  # the first hours may hold one burst, or none of the daily ones
+        yield _advice(f"{taken} Their growth can be estimated after the first day of work.")
+        return
+    period = min(seconds, sizes["age"])
     each = _bytes_of_an_operation(sizes)
     final = sum(one.done / period * each * _retention(kind) for kind, one in activity.items())
     ended, for_ever = sum(one.done for one in activity.values()), 0.0
@@ -59,10 +63,16 @@ def check_growth() -> Iterator[Finding]:
             final += growth * (age.total_seconds() + _retention(letters["kind"]))
         else:
             for_ever += growth
-    yield Finding(
-        f"The tables take {_size(sizes['bytes'] + sizes['letter_bytes'])}. At the recent rate of "
-        f"{ended / period * _DAY:,.0f} calls a day, they will level off at about {_size(final)}."
-        + (f" Open dead letters add {_size(for_ever * 30 * _DAY)} a month." if for_ever else ""),
+    yield _advice(
+        f"{taken} At the recent rate of {ended / period * _DAY:,.0f} calls a day, they will level "
+        f"off at about {_size(final)}."
+        + (f" Open dead letters add {_size(for_ever * 30 * _DAY)} a month." if for_ever else "")
+    )
+
+
+def _advice(text: str) -> Finding:
+    return Finding(
+        text,
         "To keep less, set retention= and dead_letter_retention= in make_durable(), retention= on "
         "a kind, or SEKALI_OPERATION_RETENTION.",
         "table-size",

@@ -238,25 +238,39 @@ def test_a_call_that_lost_its_worker_with_its_deployment_is_reported(mail_task):
     assert found("deployments")[0].problem.startswith("1 call waits for the deployment blue")
 
 
+def worked_two_days_ago(task):
+    finished(task)
+    Attempt.objects.update(started_at=Now() - 49 * HOUR, finished_at=Now() - 48 * HOUR)
+
+
+def test_growth_is_not_estimated_from_the_first_burst(mail_task):
+    finished(mail_task)
+    (finding,) = found("table size")
+    assert ("calls a day" in finding.problem, finding.advice) == (False, True)
+
+
 def test_the_size_of_the_tables_follows_from_rate_and_retention(mail_task, settings):
     def megabytes():
         (finding,) = found("table size")
         assert finding.advice
-        assert "240 calls a day" in finding.problem
-        return float(re.search(r"about ([\d.]+) MB", finding.problem)[1])
+        assert "10 calls a day" in finding.problem
+        size, unit = re.search(r"about ([\d.]+) ([kM])B", finding.problem).groups()
+        return float(size) / (1000 if unit == "k" else 1)
 
     assert not found("table size")
+    worked_two_days_ago(mail_task)
     for _ in range(10):
         finished(mail_task)
     by_default = megabytes()
-    assert 20 < by_default < 60  # 21,600 calls of one to three kilobytes
-    settings.SEKALI_OPERATION_RETENTION = timedelta(days=9)
-    assert megabytes() == pytest.approx(by_default / 10, rel=0.1)
+    assert 0.8 < by_default < 3  # 900 calls of one to three kilobytes
+    settings.SEKALI_OPERATION_RETENTION = timedelta(days=900)
+    assert megabytes() == pytest.approx(by_default * 10, rel=0.1)
 
 
 def test_dead_letters_grow_without_end_unless_they_have_a_retention(mail_task):
+    worked_two_days_ago(mail_task)
     mail_task.delay()
-    die(Operation.objects.get().pk, "celery:shop.mail")
+    die(Operation.objects.latest("seq").pk, "celery:shop.mail")
     assert "Open dead letters add" in found("table size")[0].problem
     mail_task.sekali = {"dead_letter_retention": timedelta(days=1)}
     (finding,) = found("table size")
