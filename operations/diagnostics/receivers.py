@@ -4,7 +4,8 @@ import hashlib
 import re
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
+from urllib.parse import parse_qs, urlencode
 
 from django.conf import settings
 from django.core import mail
@@ -22,13 +23,35 @@ _MARKUP = str.maketrans("<>[]`*~|\\", "\u2039\u203a()'\u2217\u223c\u00a6\u2216")
 _JOINTS = re.compile(r"(?<=[@&#])|(?<=:)(?=//)")
 _EMPHASIS = re.compile(r"(?<![^\W_])_|_(?![^\W_])")
 
+#: The parameters by which Apprise's plug-ins for services with alerts name an alert.
+_KEY_PARAMETERS = ("alias", "dedup", "entity_id")
+
+#: What Apprise remembers of an alert that it has opened in Opsgenie or Jira.
+AlertIds = dict[str, Any]
+
 
 class NotDelivered(Exception):
-    """Its text never holds the receiver's URL."""
+    """A receiver has not taken a message. The text never holds the receiver's URL."""
+
+
+class Message(NamedTuple):
+    """The news that a problem has begun or ended.
+
+    :param key: the problem's identity, which is the same in both messages
+    :param alert_ids: what :meth:`Receiver.send` returned for the first of them
+    """
+
+    title: str
+    body: str
+    is_end: bool
+    key: str
+    alert_ids: AlertIds | None = None
 
 
 @dataclass(frozen=True)
 class Receiver:
+    """One entry of ``SEKALI_NOTIFY``."""
+
     #: Its place in the setting, from 1.
     number: int
     address: str = field(repr=False)
@@ -45,11 +68,16 @@ class Receiver:
     def is_url(self) -> bool:
         return "://" in self.address
 
+    @property
+    def keeps_alerts(self) -> bool:
+        """Whether it opens an alert for a problem and closes it later, as PagerDuty does."""
+        return self.is_url and not self.fault() and bool(_key_parameter(_plugin(self.address)))
+
     def fault(self) -> str:
         """Why nothing can be sent to it; empty if it looks right."""
         try:
             if self.is_url:
-                self._service()
+                _plugin(self.address)
             else:
                 validate_email(self.address)
         except NotDelivered as error:
@@ -64,37 +92,74 @@ class Receiver:
             return text.replace("=?", "= ?")  # in a header, that begins an encoded word
         return _EMPHASIS.sub("\u02cd", _JOINTS.sub("\u200b", text.translate(_MARKUP)))
 
-    def send(self, title: str, body: str) -> None:
-        """:raises NotDelivered: it may work later"""
+    def send(self, message: Message) -> AlertIds | None:
+        """Deliver a message, and return what is needed to close the alert that it has opened.
+
+        :raises NotDelivered: it may work later
+        """
         if fault := self.fault():
             raise NotDelivered(fault)
         try:
-            if self.is_url:
-                is_sent = self._service().notify(body, title, body_format="text")
-            else:
-                is_sent = self._mail(title, body)
+            is_sent, alert_ids = self._post(message) if self.is_url else (self._mail(message), None)
         except Exception as error:  # noqa: BLE001  (each backend has its own)
             reason = type(error).__name__ + ("" if self.is_url else f": {error}")
             raise NotDelivered(reason) from None
         if not is_sent:
             raise NotDelivered("it did not accept the message")
+        return alert_ids
 
-    def _mail(self, title: str, body: str) -> int:
-        message = mail.EmailMessage(title, body, settings.SERVER_EMAIL, [self.address])
-        if not getattr(settings, "MAILERS", None):  # which replaces these settings in Django 6.1
-            message.connection = mail.get_connection(timeout=settings.EMAIL_TIMEOUT or MAIL_TIMEOUT)
-        return message.send()
+    def _mail(self, message: Message) -> bool:
+        if getattr(settings, "MAILERS", None) and (mailers := getattr(mail, "mailers", None)):
+            backend = mailers.default  # Django 6.1 makes a new one each time
+            if getattr(backend, "timeout", MAIL_TIMEOUT) is None:
+                backend.timeout = MAIL_TIMEOUT
+        else:
+            backend = mail.get_connection(timeout=settings.EMAIL_TIMEOUT or MAIL_TIMEOUT)
+        sent = mail.EmailMessage(message.title, message.body, settings.SERVER_EMAIL, [self.address])
+        return bool(backend.send_messages([sent]))
 
-    def _service(self) -> Any:
-        try:
-            import apprise  # noqa: PLC0415  (an extra)
-        except ImportError:
-            raise NotDelivered("a URL needs pip install 'sekali[notify]'") from None
-        service = apprise.Apprise()
-        with suppress(ValueError):  # which may quote the URL
-            if service.add([self.address]):
-                return service
-        raise NotDelivered("Apprise does not accept this URL")
+    def _post(self, message: Message) -> tuple[bool, AlertIds | None]:
+        service = _service(self._url_for(message.key))
+        store = service[0].store
+        for name, ids in (message.alert_ids or {}).items():
+            store.set(name, ids)
+        type = "success" if message.is_end else "failure"
+        is_sent = service.notify(message.body, message.title, notify_type=type, body_format="text")
+        # Only Opsgenie and Jira need their store later. That of other plug-ins may hold tokens.
+        has_ids = _key_parameter(service[0]) == "alias"
+        return bool(is_sent), {name: store.get(name) for name in store.keys()} if has_ids else None  # noqa: SIM118
+
+    def _url_for(self, key: str) -> str:
+        """The URL with the parameters that give a problem its own alert, unless it sets them."""
+        plugin = _plugin(self.address)
+        if not (parameter := _key_parameter(plugin)):
+            return self.address
+        wanted = {parameter: key}
+        if "map" in plugin.template_args.get("action", {}).get("values", ()):
+            wanted["action"] = "map"  # by default, some open an alert for a success too
+        _, has_query, query = self.address.partition("?")
+        added = {name: value for name, value in wanted.items() if name not in parse_qs(query)}
+        return self.address + ("&" if has_query else "?") + urlencode(added)
+
+
+def _service(url: str) -> Any:
+    try:
+        import apprise  # noqa: PLC0415  (an extra)
+    except ImportError:
+        raise NotDelivered("a URL needs pip install 'sekali[notify]'") from None
+    service = apprise.Apprise()
+    with suppress(ValueError):  # which may quote the URL
+        if service.add([url]):
+            return service
+    raise NotDelivered("Apprise does not accept this URL")
+
+
+def _plugin(url: str) -> Any:
+    return _service(url)[0]
+
+
+def _key_parameter(plugin: Any) -> str:
+    return next((name for name in _KEY_PARAMETERS if name in plugin.template_args), "")
 
 
 def receivers() -> list[Receiver]:

@@ -1,39 +1,117 @@
-"""The check that reports why there are dead letters."""
+"""The check that reports why there are dead letters.
+
+A problem is one cause in one kind, since some causes, such as a time-out, look the same in all
+kinds. It lasts until its dead letters are decided and the replayed calls have ended.
+
+A message with an argument in it can make each failure a cause of its own. So beyond the first few,
+the causes with one exception in one kind are one problem. The stored notices keep this division
+stable: a cause keeps the subject that it has, and gets none while that shared problem lasts.
+"""
 
 from collections.abc import Iterator
 
 from django.template.defaultfilters import pluralize
 
-from operations.database import fetch_all
+from operations.database import Row, fetch_all
 from operations.dead_letters import groups
 from operations.diagnostics.doctor.finding import Finding
+from operations.states import deployments
 from sekali.celery_kinds import CELERY_PREFIX
 
-#: A message with an argument in it can make each failure a cause of its own. So beyond the first
-#: few, the causes with one exception in the same kinds count as one.
-_CAUSES = """
-SELECT kinds, error, CASE WHEN place <= 5 THEN signature END AS signature, sum(open)::bigint AS open
-FROM (
-    SELECT *, COALESCE(NULLIF(error_type, ''), category) AS error, row_number() OVER (
-        PARTITION BY kinds, error_type, category ORDER BY first_seen, signature) AS place
-    FROM operations_lettergroup WHERE open > 0
-) AS cause GROUP BY 1, 2, 3 ORDER BY 4 DESC, 1, 2, 3
+#: So many causes with one exception in one kind are problems of their own.
+SEPARATE = 5
+#: A group has one counter for all its kinds. With several, so many letters of each are counted.
+COUNTED = 1000
+
+_NOTICES = """
+SELECT subject, bool_or(ended_at IS NULL) AS lasts FROM operations_notice
+WHERE deployment = %(deployment)s AND source = 'causes' GROUP BY subject
 """
+#: Each cause in each of its kinds, with the two subjects that it can have. In a notice of
+#: release 0.6, the subject is the bare signature.
+_CAUSES = f"""
+SELECT signature, kind, name, error, open, first_seen, cardinality(kinds) > 1 AS has_several_kinds,
+    CASE WHEN signature = ANY(%(known)s::text[]) THEN signature ELSE signature || ' ' || name END
+        AS own_subject,
+    left(error || ' ' || name, 300) AS shared_subject
+FROM operations_lettergroup,
+    unnest(CASE WHEN cardinality(kinds) = 1 THEN kinds::text[] ELSE kinds::text[] || ''::text END)
+        AS kind,
+    COALESCE(NULLIF(regexp_replace(kind, '^{CELERY_PREFIX}', ''), ''), 'a message') AS name,
+    COALESCE(NULLIF(error_type, ''), category) AS error
+"""  # noqa: S608
+_OPEN = f"""
+WITH counted AS MATERIALIZED (
+    SELECT *, own_subject = ANY(%(known)s::text[]) AS is_known,
+        CASE WHEN NOT has_several_kinds THEN open ELSE (
+            SELECT count(*) FROM (
+                SELECT FROM operations_deadletter
+                WHERE signature = cause.signature AND kind = cause.kind AND state = 'open'
+                LIMIT {COUNTED}
+            ) AS letter
+        ) END AS letters
+    FROM ({_CAUSES}) AS cause WHERE open > 0
+), divided AS (
+    SELECT *, is_known OR shared_subject <> ALL(%(known)s::text[]) AND row_number() OVER (
+        PARTITION BY shared_subject ORDER BY is_known DESC, first_seen, signature
+    ) <= {SEPARATE} AS is_separate
+    FROM counted WHERE letters > 0
+)
+SELECT name, error, CASE WHEN is_separate THEN signature END AS signature,
+    CASE WHEN is_separate THEN own_subject ELSE shared_subject END AS subject,
+    sum(letters)::bigint AS letters, bool_or(has_several_kinds AND letters = {COUNTED}) AS has_more
+FROM divided GROUP BY 1, 2, 3, 4 ORDER BY letters DESC, 1, 2, 3
+"""  # noqa: S608
+#: It also finds an open letter, since a replay may have failed after the counters were read.
+_REPLAYING = f"""
+WITH wanted AS MATERIALIZED (
+    SELECT * FROM ({_CAUSES}) AS cause, LATERAL (
+        SELECT CASE WHEN own_subject = ANY(%(known)s::text[]) THEN own_subject
+            ELSE shared_subject END AS subject
+    ) AS chosen WHERE subject = ANY(%(subjects)s::text[])
+)
+SELECT DISTINCT subject, name, error FROM wanted, LATERAL (
+    SELECT FROM operations_deadletter AS letter
+    WHERE signature = wanted.signature AND kind = wanted.kind AND state IN ('open', 'replayed')
+      AND (state = 'open' OR (
+          SELECT o.state IN ('pending', 'running') FROM operations_operation AS o
+          WHERE o.id = letter.operation_id
+      ))
+    LIMIT 1
+) AS unfinished ORDER BY subject
+"""  # noqa: S608
 
 
 def check_causes() -> Iterator[Finding]:
     """Each cause of open dead letters, without the error's message, which may quote arguments."""
     groups.count_changes()
-    for cause in fetch_all(_CAUSES, {}):
-        names = [kind.removeprefix(CELERY_PREFIX) for kind in cause["kinds"] if kind]
-        where = (", ".join(names[:3]) or "a message") + " and others" * (len(names) > 3)
-        signature, count = cause["signature"], cause["open"]
-        short = (signature or "")[: groups.SHORT_SIGNATURE]
-        yield Finding(
-            f"{cause['error']} in {where} has left {count:,} dead letter{pluralize(count)}"
-            + (f" (cause {short})." if signature else " with further messages."),
-            "Fix the cause, then replay or discard: manage.py dead_letters causes",
-            "dead-letters",
-            subject=signature or f"{cause['error']} {where}",
-            page=("lettergroup", signature) if signature else ("lettergroup",),
-        )
+    notices = fetch_all(_NOTICES, {"deployment": deployments.common_name()})
+    known = {"known": [notice["subject"] for notice in notices]}
+    causes = fetch_all(_OPEN, known)
+    yield from map(_finding, causes)
+
+    lasting = {notice["subject"] for notice in notices if notice["lasts"]}
+    if without_letters := lasting - {cause["subject"] for cause in causes}:
+        for cause in fetch_all(_REPLAYING, known | {"subjects": list(without_letters)}):
+            yield Finding(
+                f"Calls of {cause['name']} that failed with {cause['error']} have been replayed, "
+                "and have not ended yet.",
+                "Watch for new dead letters: manage.py dead_letters causes",
+                "dead-letters",
+                advice=True,
+                stands_for=cause["subject"],
+            )
+
+
+def _finding(cause: Row) -> Finding:
+    signature, count = cause["signature"], cause["letters"]
+    short = (signature or "")[: groups.SHORT_SIGNATURE]
+    return Finding(
+        f"{cause['error']} in {cause['name']} has left {'at least ' * cause['has_more']}"
+        f"{count:,} dead letter{pluralize(count)}"
+        + (f" (cause {short})." if signature else " with further messages."),
+        "Fix the cause, then replay or discard: manage.py dead_letters causes",
+        "dead-letters",
+        subject=cause["subject"],
+        page=("lettergroup", signature) if signature else ("lettergroup",),
+    )

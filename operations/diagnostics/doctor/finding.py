@@ -18,7 +18,7 @@ class Finding:
         notified only of problems that have one, and these must quote no arguments
     :param page: the model whose list in the admin tells more, or that and a primary key
     :param hides_others: the check may not have seen its other problems, so none has ended
-    :param stands_for: the same, but only for the problems whose subjects begin with this
+    :param stands_for: the same, but only for the problems whose subjects begin with these words
     """
 
     problem: str

@@ -55,7 +55,7 @@ def _check_sekali_workers(running: list[workers.Worker]) -> Iterator[Finding]:
             "no-worker",
             subject=Role.SEKALI_WORKER,
             page=("worker",),
-            stands_for="queue ",
+            stands_for="queue",
         )
         return
     for queue in sorted(set(registry.queues()) - consumed):
@@ -121,7 +121,7 @@ def check_schedules() -> Iterator[Finding]:
             "beat",
             subject="beat",
             page=("schedule",),
-            stands_for="entry ",
+            stands_for="entry",
         )
         return
     for entry in late:

@@ -1,25 +1,29 @@
-"""One row for each problem and receiver, so that it is told once however many processes look.
+"""The stored notices: one row for each problem and receiver.
 
-A sender takes rows for a while, and notes afterwards what it has sent. If it dies in between, the
-message is sent again rather than lost.
+They let each receiver be told once, however many processes run the checks. A sender takes rows
+for a while, and notes afterwards what it has sent. If it dies in between, the message is sent
+again rather than lost.
 """
 
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from operations.database import Row, execute, fetch_all
 from operations.diagnostics.doctor import Finding
 from operations.diagnostics.notifications.wording import link_to
-from operations.diagnostics.receivers import Receiver
+from operations.diagnostics.receivers import AlertIds, Receiver
 from operations.states import deployments
 from sekali.one_line import one_line
 
 #: Seconds for which a sender has its rows, and after which a failed message is tried again.
 TAKEN_FOR, RETRY_AFTER = 300, 60
+#: The seconds for which a problem must have been gone before it has ended.
+CALM = 20
 
 _AGO = "statement_timestamp() - interval '1 second' *"
-#: A problem that returns before its end was told has never ended.
-_BEGIN = """
+#: A problem that returns before its end was told has never ended. One that nobody was told of,
+#: and that was gone for long enough, begins anew.
+_BEGIN = f"""
 INSERT INTO operations_notice AS old
     (deployment, receiver, source, subject, problem, action, link, began_at, told)
 SELECT %(deployment)s, receiver, %(source)s, subject, problem, action, link,
@@ -28,34 +32,44 @@ FROM unnest(%(receivers)s::text[]) AS receiver,
     json_to_recordset(%(found)s) AS found (subject text, problem text, action text, link text)
 ORDER BY receiver, subject
 ON CONFLICT (deployment, receiver, source, subject) DO UPDATE
-SET problem = excluded.problem, action = excluded.action, link = excluded.link, ended_at = NULL
+SET problem = excluded.problem, action = excluded.action, link = excluded.link, ended_at = NULL,
+    began_at = CASE WHEN NOT old.told AND old.ended_at <= {_AGO} {CALM}
+        THEN excluded.began_at ELSE old.began_at END
 WHERE NOT old.told OR old.ended_at IS NOT NULL
-"""
+"""  # noqa: S608
 #: Also for a receiver that was removed from the setting, whose rows would otherwise stay for ever.
 _END = """
 UPDATE operations_notice SET ended_at = statement_timestamp()
 WHERE deployment = %(deployment)s AND source = %(source)s AND ended_at IS NULL
-  AND subject <> ALL(%(subjects)s::text[]) AND NOT subject ^@ ANY(%(hidden)s::text[])
+  AND subject <> ALL(%(subjects)s::text[]) AND NOT (subject || ' ') ^@ ANY(%(hidden)s::text[])
 """
 _IS_FREE = "(taken_until IS NULL OR taken_until < statement_timestamp())"
 _FORGET = f"""
 DELETE FROM operations_notice
-WHERE ended_at <= {_AGO} CASE WHEN told THEN 86400 ELSE %(calm)s END AND {_IS_FREE}
+WHERE ended_at <= {_AGO} CASE WHEN told THEN 86400 ELSE {CALM} END AND {_IS_FREE}
 """  # noqa: S608
 _TAKE = f"""
 UPDATE operations_notice SET taken_until = statement_timestamp() + interval '{TAKEN_FOR} seconds'
 WHERE id IN (
     SELECT id FROM operations_notice
     WHERE deployment = %(deployment)s AND receiver = %(receiver)s AND {_IS_FREE} AND CASE
-        WHEN told THEN ended_at <= {_AGO} %(calm)s
+        WHEN told THEN ended_at <= {_AGO} {CALM}
         ELSE ended_at IS NULL AND began_at <= {_AGO} (%(patience)s::json ->> source)::float8 END
     FOR UPDATE SKIP LOCKED
 )
 RETURNING *
 """  # noqa: S608
+_UNDECIDED = f"""
+SELECT FROM operations_notice
+WHERE deployment = %(deployment)s AND receiver = ANY(%(receivers)s::text[]) AND CASE
+    WHEN told THEN ended_at > {_AGO} {CALM}
+    ELSE ended_at IS NULL AND began_at > {_AGO} (%(patience)s::json ->> source)::float8 END
+LIMIT 1
+"""
 _SENT = """
 WITH ended AS (DELETE FROM operations_notice WHERE id = ANY(%(ids)s) AND told AND %(is_end)s)
-UPDATE operations_notice SET told = true, taken_until = NULL WHERE id = ANY(%(ids)s) AND NOT told
+UPDATE operations_notice SET told = true, taken_until = NULL, alert_ids = %(alert_ids)s::jsonb
+WHERE id = ANY(%(ids)s) AND NOT told
 """
 _POSTPONE = """
 UPDATE operations_notice SET taken_until = statement_timestamp() + %(seconds)s * interval '1 second'
@@ -65,7 +79,7 @@ WHERE id = ANY(%(ids)s)
 
 def record(source: str, findings: Sequence[Finding], receivers: Sequence[Receiver]) -> None:
     """Note the problems that one check finds now. Its other problems have ended."""
-    problems = {one_line(each.subject)[:300]: each for each in findings if not each.advice}
+    problems = {_stored(each.subject): each for each in findings if not each.advice}
     problems.pop("", None)
     check = {"deployment": deployments.common_name(), "source": source}
     if problems:
@@ -81,25 +95,35 @@ def record(source: str, findings: Sequence[Finding], receivers: Sequence[Receive
         digests = [receiver.digest for receiver in receivers]
         execute(_BEGIN, check | {"found": json.dumps(found), "receivers": digests})
     if not any(finding.hides_others for finding in findings):
-        hidden = [finding.stands_for for finding in findings if finding.stands_for]
+        hidden = [_stored(each.stands_for) + " " for each in findings if each.stands_for]
         execute(_END, check | {"subjects": list(problems), "hidden": hidden})
 
 
-def take(receiver: Receiver, patience: dict[str, float], calm: float) -> list[Row]:
+def _stored(subject: str) -> str:
+    return one_line(subject)[:300]
+
+
+def take(receiver: Receiver, patience: Mapping[str, float]) -> list[Row]:
     """What this receiver is yet to hear. A row with ``told`` stands for the end of its problem.
 
     :param patience: by check, the seconds for which a problem must have lasted
-    :param calm: the seconds for which one must have been gone
     """
-    execute(_FORGET, {"calm": calm})
+    execute(_FORGET, {})
     whose = {"deployment": deployments.common_name(), "receiver": receiver.digest}
-    rows = fetch_all(_TAKE, whose | {"patience": json.dumps(patience), "calm": calm})
+    rows = fetch_all(_TAKE, whose | {"patience": json.dumps(patience)})
     return sorted(rows, key=lambda row: row["id"])
 
 
-def mark_sent(rows: Sequence[Row]) -> None:
+def any_undecided(receivers: Sequence[Receiver], patience: Mapping[str, float]) -> bool:
+    """Whether a problem has begun or ended too recently for :func:`take`."""
+    whose = {"deployment": deployments.common_name(), "receivers": [r.digest for r in receivers]}
+    return bool(fetch_all(_UNDECIDED, whose | {"patience": json.dumps(patience)}))
+
+
+def mark_sent(rows: Sequence[Row], alert_ids: AlertIds | None) -> None:
     """For the rows of one message, which are all beginnings or all ends."""
-    execute(_SENT, {"ids": [row["id"] for row in rows], "is_end": rows[0]["told"]})
+    message = {"ids": [row["id"] for row in rows], "is_end": rows[0]["told"]}
+    execute(_SENT, message | {"alert_ids": json.dumps(alert_ids) if alert_ids else None})
 
 
 def postpone(rows: Sequence[Row]) -> None:

@@ -1,8 +1,10 @@
 """Runs some checks of ``doctor``, and sends what has changed."""
 
+import math
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
+from time import sleep
 
 from operations.database import Row
 from operations.database.dedicated import dedicated
@@ -23,47 +25,65 @@ PATIENCE: dict[str, float] = {
     "schedules": 60,
     "deployments": 60,
 }
-#: The seconds for which a problem must have been gone. A replay that fails again ends none.
-CALM = 20.0
+#: The seconds between two runs of the checks while ``doctor --notify`` waits.
+PAUSE = 10
 
 _threads: dict[str, threading.Thread] = {}
 
 
 def start() -> None:
-    """The dispatcher's duty. It waits neither for the checks nor for a receiver."""
+    """Start a round for the dispatcher, which waits neither for the checks nor for a receiver."""
     if not _is_running("sekali-doctor"):
         _start("sekali-doctor", _examine_and_send)
 
 
 def notify_now(report: Mapping[str, Sequence[Finding]]) -> list[str]:
-    """For ``doctor --notify``, which cannot wait and look again. Returns what has failed."""
-    for source in PATIENCE:
-        notices.record(source, report[source], receivers())
-    at_once = dict.fromkeys(PATIENCE, 0.0)
-    failures = (_send(each, notices.take(each, at_once, calm=0)) for each in receivers())
-    return list(filter(None, failures))
+    """Notify for ``doctor --notify``, and return what has failed.
+
+    The next run from cron may be hours away. So if a problem has only just begun or ended, this
+    repeats the checks for as long as a dispatcher would before it tells of that.
+    """
+    failures = dict.fromkeys(receivers(), "")
+    for pauses_left in range(math.ceil(max(PATIENCE.values()) / PAUSE), -1, -1):
+        _record((source, report[source]) for source in PATIENCE)
+        # Asked first, or a notice could become ready between the two statements and stay unsent.
+        must_wait = pauses_left > 0 and notices.any_undecided(receivers(), PATIENCE)
+        for receiver in receivers():
+            if not failures[receiver]:
+                failures[receiver] = _send(receiver, notices.take(receiver, PATIENCE))
+        if not must_wait:
+            break
+        sleep(PAUSE)
+        report = dict(examine(PATIENCE))
+    return list(filter(None, failures.values()))
 
 
 def _examine_and_send() -> None:
-    for source, findings in examine(PATIENCE):
-        notices.record(source, findings, receivers())
+    _record(examine(PATIENCE))
     for receiver in receivers():
         name = f"sekali-receiver-{receiver.number}"
-        if not _is_running(name) and (taken := notices.take(receiver, PATIENCE, CALM)):
+        if not _is_running(name) and (taken := notices.take(receiver, PATIENCE)):
             _start(name, partial(_send, receiver, taken))
+
+
+def _record(report: Iterable[tuple[str, Sequence[Finding]]]) -> None:
+    for source, findings in report:
+        notices.record(source, findings, receivers())
 
 
 def _send(receiver: Receiver, taken: list[Row]) -> str:
     """Return why a message was not delivered, or nothing."""
-    unsent = list(wording.messages(taken, receiver.plain))
+    unsent = list(wording.messages(taken, receiver))
     while unsent:
+        message, rows = unsent[0]
         try:
-            receiver.send(unsent[0].title, unsent[0].body)
+            alert_ids = receiver.send(message)
         except NotDelivered as error:
             log.warning("not_notified", extra={"receiver": str(receiver), "reason": str(error)})
-            notices.postpone([row for message in unsent for row in message.notices])
+            notices.postpone([row for _, rows in unsent for row in rows])
             return f"Cannot notify {receiver}: {error}."
-        notices.mark_sent(unsent.pop(0).notices)
+        notices.mark_sent(rows, alert_ids)
+        del unsent[0]
     return ""
 
 

@@ -1,8 +1,8 @@
 """The words of a notification, and its link."""
 
+import hashlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from typing import NamedTuple
 from urllib.parse import urljoin
 
 from django.conf import settings
@@ -10,6 +10,7 @@ from django.urls import reverse
 from django.utils.text import Truncator
 
 from operations.database import Row
+from operations.diagnostics.receivers import Message, Receiver
 from operations.observability.durations import duration
 from sekali.conf import conf
 from sekali.one_line import one_line
@@ -19,25 +20,28 @@ SEPARATE = 5
 _LOCAL = ("localhost", ".localhost", "127.0.0.1", "[::1]")
 
 
-class Message(NamedTuple):
-    title: str
-    body: str
-    notices: list[Row]
-
-
-def messages(notices: Sequence[Row], plain: Callable[[str], str]) -> Iterator[Message]:
-    """:param plain: keeps the receiver from reading markup in a text"""
+def messages(notices: Sequence[Row], receiver: Receiver) -> Iterator[tuple[Message, list[Row]]]:
+    """Each message that the receiver is to get, with the notices that it covers."""
     sender = one_line(f"Sekali {conf.SEKALI_DEPLOYMENT}".strip())
     for has_ended in (False, True):
         rows = [row for row in notices if row["told"] == has_ended]
-        for together in [rows] if len(rows) > SEPARATE else [[row] for row in rows]:
-            first_sentence = together[0]["problem"].partition(". ")[0].removesuffix(".")
-            topic = f"{len(together):,} problems" if len(together) > 1 else first_sentence
-            title = f"{sender}: {'Resolved: ' if has_ended else ''}{topic}"
-            parts = [_paragraph(row, plain) for row in together[:SEPARATE]]
-            if len(together) > SEPARATE:
+        # An alert for several problems could not be closed when one of them ends.
+        are_joined = len(rows) > SEPARATE and not receiver.keeps_alerts
+        for together in [rows] if are_joined else [[row] for row in rows]:
+            first = together[0]
+            first_sentence = first["problem"].partition(". ")[0].removesuffix(".")
+            topic = f"{len(together):,} problems" if are_joined else first_sentence
+            title = Truncator(f"{sender}: {'Resolved: ' if has_ended else ''}{topic}").chars(150)
+            parts = [_paragraph(row, receiver.plain) for row in together[:SEPARATE]]
+            if are_joined:
                 parts.append(f"And {len(together) - SEPARATE:,} more.")
-            yield Message(plain(Truncator(title).chars(150)), "\n\n".join(parts), together)
+            title, body = receiver.plain(title), "\n\n".join(parts)
+            yield Message(title, body, has_ended, _key(first), first["alert_ids"]), together
+
+
+def _key(notice: Row) -> str:
+    identity = "\n".join(notice[name] for name in ("deployment", "source", "subject"))
+    return "sekali-" + hashlib.sha256(identity.encode()).hexdigest()[:32]
 
 
 def _paragraph(notice: Row, plain: Callable[[str], str]) -> str:

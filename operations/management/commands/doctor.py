@@ -28,7 +28,8 @@ class Command(ReportCommand):
         parser.add_argument(
             "--notify",
             action="store_true",
-            help="Tell SEKALI_NOTIFY of the problems that have begun or ended. For cron.",
+            help="Tell SEKALI_NOTIFY of the problems that have begun or ended. For cron. "
+            "It takes up to a minute to confirm a change.",
         )
 
     def handle(self, *_: Any, **options: Any) -> None:

@@ -1,19 +1,25 @@
 """``SEKALI_NOTIFY``: one message when a problem begins, and one when it ends."""
 
 import json
+import socket
 import sys
 import threading
 from datetime import timedelta
 from io import StringIO
+from types import SimpleNamespace
 from unittest import mock
 
 import pytest
-from django.core.mail.backends import locmem
+import requests
+from django.core import mail as django_mail
+from django.core.mail.backends import locmem, smtp
 from django.core.management import CommandError, call_command
+from django.db.models import F
 from django.db.models.functions import Now
 
-from operations import operation
+from operations import operation, states
 from operations.controls import workers
+from operations.diagnostics import receivers
 from operations.diagnostics.doctor import examination, examine
 from operations.diagnostics.notifications import rounds
 from operations.diagnostics.receivers import Receiver
@@ -25,17 +31,23 @@ from sekali import env
 from tests.lab.nodes import add_node
 from tests.lab.receiver import receiver
 from tests.lab.waiting import PATIENCE, wait_until
-from tests.operations.dead_letters.dead import die, failure
+from tests.operations.dead_letters.dead import die, failure, succeed
 
 EARLIER = Now() - timedelta(minutes=10)
 
 
 @pytest.fixture(autouse=True)
-def _healthy_project(settings, mail_task):
+def _healthy_project(settings, mail_task, monkeypatch):
+    monkeypatch.setattr(rounds, "sleep", let_time_pass)
     settings.SEKALI_NOTIFY = ["ops@example.com"]
     settings.CSRF_TRUSTED_ORIGINS = ["https://*.example.com", "https://shop.example.com"]
     add_node(seen_at=Now() + timedelta(hours=1))
     mail_task.delay()
+
+
+def let_time_pass(seconds):
+    passed = timedelta(seconds=seconds)
+    Notice.objects.update(began_at=F("began_at") - passed, ended_at=F("ended_at") - passed)
 
 
 def notify():
@@ -57,7 +69,16 @@ def dispatchers_round():
 def fail(task, cause):
     task.delay("4111-1111")
     call = Operation.objects.latest("seq")
-    die(call.pk, call.kind, failure(f"{cause:0<64}", "No card 4111-1111"))
+    return die(call.pk, call.kind, failure(f"{cause:0<64}", "No card 4111-1111"))
+
+
+def repair(letter):
+    assert states.replay(letter.pk, by=None)
+    succeed(letter.operation_id, letter.kind)
+
+
+def subjects(outbox):
+    return [mail.subject.removeprefix("Sekali: ") for mail in outbox]
 
 
 def test_a_problem_is_told_once_when_it_has_lasted_and_once_when_it_is_over(mail_task, mailoutbox):
@@ -103,6 +124,142 @@ def test_an_error_whose_message_always_differs_floods_nobody(mail_task, mailoutb
     fail(mail_task, 9)
     notify()
     assert [mail.subject for mail in mailoutbox] == ["Sekali: 6 problems"]
+
+
+def test_replaying_the_letters_of_one_bug_announces_no_new_problem(mail_task, mailoutbox):
+    letters = [fail(mail_task, f"{cause}x") for cause in range(12)]
+    notify()
+    for some in (letters[:3], letters[3:8], letters[8:11]):
+        for letter in some:
+            repair(letter)
+        notify()
+    began, *ended = subjects(mailoutbox)
+    assert began == "6 problems"
+    assert [each.startswith("Resolved") and "(cause " in each for each in ended] == [True] * 5
+    repair(letters[11])
+    notify()
+    assert "further messages" in mailoutbox[6].subject
+    repair(fail(mail_task, "new"))
+    fail(mail_task, "new")
+    notify()
+    assert "(cause new" in mailoutbox[7].subject
+
+
+@pytest.mark.parametrize("others", [0, 5])
+def test_a_cause_lasts_until_its_replayed_calls_have_ended(mail_task, mailoutbox, others):
+    for cause in range(others):
+        fail(mail_task, cause)
+    letter = fail(mail_task, 7)
+    notify()
+    assert states.replay(letter.pk, by=None)
+    notify()
+    letter = die(letter.operation_id, letter.kind, failure(letter.signature))
+    notify()
+    assert len(mailoutbox) == 1
+    repair(letter)
+    notify()
+    assert ["Resolved" in each for each in subjects(mailoutbox)] == [False, True]
+
+
+def test_one_cause_is_a_problem_of_its_own_in_each_task(mail_task, mailoutbox):
+    @mail_task.app.task(name="shop.mail2", shared=False)
+    def other(*_):
+        pass
+
+    first = fail(mail_task, 1)
+    notify()
+    fail(other, 1)
+    fail(other, 1)
+    notify()
+    repair(first)
+    notify()
+    assert [each.partition(" dead")[0] for each in subjects(mailoutbox)] == [
+        "RuntimeError in shop.mail has left 1",
+        "RuntimeError in shop.mail2 has left 2",
+        "Resolved: RuntimeError in shop.mail has left 1",
+    ]
+
+
+def test_a_cause_that_the_last_release_has_told_of_goes_on(mail_task, mailoutbox):
+    letter = fail(mail_task, 1)
+    notify()
+    Notice.objects.update(subject=letter.signature)
+    notify()
+    assert len(mailoutbox) == 1
+    repair(letter)
+    notify()
+    assert len(mailoutbox) == 2
+
+
+def test_cron_says_nothing_of_the_seconds_between_two_workers(mailoutbox, monkeypatch):
+    def start_a_worker(seconds):
+        let_time_pass(seconds)
+        Node.objects.update(stopped=False)
+
+    monkeypatch.setattr(rounds, "sleep", start_a_worker)
+    for _ in range(2):
+        Node.objects.update(stopped=True)
+        notify()
+        assert Notice.objects.exists()
+        let_time_pass(300)
+    assert not mailoutbox
+
+
+def test_a_silent_mail_server_gets_a_time_out_with_mailers(mail_task, settings, monkeypatch):
+    monkeypatch.setattr(receivers, "MAIL_TIMEOUT", 0.05)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        # What Django 6.1 makes of that setting.
+        backend = smtp.EmailBackend(*silent.getsockname(), timeout=None)
+        monkeypatch.setattr(django_mail, "mailers", SimpleNamespace(default=backend), raising=False)
+        settings.MAILERS = {"default": {}}
+        fail(mail_task, 1)
+        (failed,) = notify()
+    assert "timed out" in failed
+
+
+@pytest.fixture
+def posted(monkeypatch):
+    """The requests that Apprise would send. None of them leaves the process."""
+    sent = []
+
+    def accept(_, request, **__):
+        sent.append((request.url, json.loads(request.body)))
+        response = requests.Response()
+        response.status_code, response.request = 202 if "pagerduty" in request.url else 200, request
+        response._content = json.dumps({"requestId": f"id-{len(sent)}"}).encode()
+        return response
+
+    monkeypatch.setattr(requests.Session, "send", accept)
+    return sent
+
+
+@pytest.mark.full
+@pytest.mark.filterwarnings("ignore:.imghdr. is deprecated")
+@pytest.mark.parametrize(
+    ("url", "key", "field", "values"),
+    [
+        ("opsgenie://key/#team", "alias", None, None),
+        ("jira://key?priority=1", "alias", None, None),
+        ("splunk://route@key", "entity_id", "message_type", ["CRITICAL", "RECOVERY"]),
+        ("pagerduty://route@key", "dedup_key", "event_action", ["trigger", "resolve"]),
+    ],
+)
+def test_each_problem_opens_and_closes_its_own_alert(
+    mail_task, settings, posted, url, key, field, values
+):
+    settings.SEKALI_NOTIFY = [url]
+    letters = [fail(mail_task, cause) for cause in range(6)]
+    assert notify() == []
+    assert len({body[key] for _, body in posted}) == len(posted) == 6
+    repair(letters[1])
+    assert notify() == []
+    *opened, (closing_url, closing) = posted
+    (number,) = (n for n, (_, body) in enumerate(opened) if "(cause 1" in str(body))
+    if field:
+        opening = opened[number][1]
+        assert ([opening[field], closing[field]], opening[key]) == (values, closing[key])
+    else:
+        assert f"/id-{number + 1}/close" in closing_url
 
 
 def test_processes_that_spell_their_broker_differently_tell_once(
