@@ -15,7 +15,6 @@ from typing import Any, TypeVar
 from unittest import mock
 
 from django.db import transaction
-from django.db.models.functions import Now
 from django.test import TestCase
 
 from locks.transactions import commit_hooks, open_blocks
@@ -27,14 +26,13 @@ from operations.attempts.session import Session, settling
 from operations.broker.interface import Broker
 from operations.celery.calls.message import Message
 from operations.celery.tasks import declaration
-from operations.database import execute, fetch_all
 from operations.dependencies import Dependency
 from operations.dependencies.circuit_breaker import Decision
 from operations.errors import Cancelled
 from operations.kinds import invocation, registry
 from operations.models import Operation, StoredSchedule
 from operations.python_api.handles import Handle
-from operations.states import expiry, rescue, steps
+from operations.states import expiry, rescue, simulation, steps
 from operations.states.ending_types import Done
 
 __all__ = ["drain", "enqueued", "scheduled", "tick"]
@@ -136,7 +134,7 @@ def drain(
             if _run_due(crashed):
                 if once:
                     return
-            elif skip_waits and execute(_SKIP_AHEAD, {}):
+            elif skip_waits and simulation.skip_ahead():
                 continue
             elif skip_waits and _run_due(crashed):  # a wait has ended by itself meanwhile
                 if once:
@@ -161,19 +159,6 @@ def _waiting_for(type: str) -> list[uuid.UUID]:
     return list(Operation.objects.filter(waiting__type=type).values_list("id", flat=True))
 
 
-# Stands in for the dispatcher.
-_SEND_DUE = """
-WITH due AS (
-    UPDATE operations_operation
-    SET sent_at = CASE WHEN kind <> ALL(%(batch_kinds)s::text[]) THEN statement_timestamp() END,
-        asleep = false
-    WHERE state = 'pending' AND not_before <= statement_timestamp() AND kind = ANY(%(kinds)s)
-    RETURNING id, kind, priority, seq, version
-)
-SELECT id, kind, version FROM due ORDER BY priority DESC, seq
-"""
-
-
 def _run_due(crashed: _Crashes | None) -> bool:
     while expiry.expire() == expiry.BATCH:
         pass
@@ -183,7 +168,7 @@ def _run_due(crashed: _Crashes | None) -> bool:
     batch_kinds = [kind.name for kind in registry.kinds() if kind.batch]
     outcomes = {
         _attempt(row["id"], row["kind"], crashed)
-        for row in fetch_all(_SEND_DUE, {"kinds": names, "batch_kinds": batch_kinds})
+        for row in simulation.send_due(names, batch_kinds)
         # An item that has changed has had its turn in the batch of an earlier one.
         if row["kind"] not in batch_kinds or Operation.objects.filter(**row).exists()
     }
@@ -199,31 +184,7 @@ def _attempt(id: uuid.UUID, kind: str, crashed: _Crashes | None) -> DeliveryOutc
             )
         except _Crash:
             rescue.return_claims_of(process)
-            Operation.objects.filter(pk=id).update(sent_at=Now())
-
-
-# Moves the clock to the end of the next wait; with many waits, past the first twentieth.
-# Skipped time counts as deferred, so that ``SEKALI_DEFER_LIMIT`` is reached as in production.
-_SKIP_AHEAD = """
-WITH waiting AS (
-    SELECT id, not_before - statement_timestamp() AS rest FROM operations_operation
-    WHERE state = 'pending' AND not_before > statement_timestamp()
-      AND COALESCE(waiting ->> 'type', 'sleep') = 'sleep'
-), jump AS (
-    SELECT percentile_disc(0.05) WITHIN GROUP (ORDER BY rest) AS length FROM waiting
-), moved AS (
-    UPDATE operations_operation AS o
-    SET not_before = o.not_before - LEAST(rest, length), due_at = o.due_at - LEAST(rest, length),
-        deferred_since = o.deferred_since - LEAST(rest, length),
-        expires_at = o.expires_at - LEAST(rest, length)
-    FROM waiting, jump WHERE o.id = waiting.id
-    RETURNING o.id, o.not_before, o.waiting ->> 'name' AS step
-), sleeps AS (
-    UPDATE operations_step SET until = moved.not_before
-    FROM moved WHERE operation_id = moved.id AND name = moved.step
-)
-SELECT FROM moved
-"""
+            simulation.send_again(id)
 
 
 class _Crash(BaseException):

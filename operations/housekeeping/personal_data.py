@@ -3,6 +3,7 @@
 from typing import Any
 
 from operations.database import fetch_all
+from operations.states import removal
 from sekali.database import sql_cursor
 from sekali.routing import primary_users
 
@@ -31,7 +32,6 @@ SELECT count(*) FROM operations_operation
 WHERE id IN {_THEIRS} AND state IN ('pending', 'running', 'dead')
 """
 
-# Kind, state and times stay: statistics need them, and they tell nothing about a person.
 _ERASE = (
     *(
         f"DELETE FROM operations_{table} WHERE operation_id IN {_THEIRS}"
@@ -48,16 +48,6 @@ _ERASE = (
     UPDATE operations_deadletter
     SET message = '', traceback = '', idempotency_key = '', reason = '', replaced_payload = NULL
     WHERE operation_id IN {_THEIRS}
-    """,
-    f"""
-    UPDATE operations_operation
-    SET payload = CASE WHEN kind LIKE '%%.compensate' THEN payload - 'done_by_hand' ELSE '{{}}' END,
-        precondition = NULL, result = NULL, returned = NULL, request_id = '', traceparent = '',
-        error = CASE WHEN error IS NOT NULL THEN '{{}}'::jsonb END, deferred_why = '',
-        progress = NULL, waiting = NULL, validated = NULL, unique_key = NULL,
-        rate_key = NULL, captured = NULL,
-        resource = '', version = version + 1
-    WHERE id IN {_THEIRS}
     """,
     # A new payload for a dead letter, and the name that an operator looked for.
     f"""
@@ -114,6 +104,7 @@ def erase(owner: int) -> None:
     with sql_cursor() as cursor:
         for statement in _ERASE:
             cursor.execute(statement, parameters)
+    removal.erase_contents(_THEIRS, parameters)
 
 
 def export(owner: int) -> list[dict[str, Any]]:

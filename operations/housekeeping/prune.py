@@ -23,6 +23,7 @@ from django.utils.module_loading import import_string
 from locks.leases.backends import postgres as leases
 from operations.housekeeping import ledger_totals
 from operations.kinds import registry
+from operations.states import removal
 from sekali.celery_kinds import CELERY_PREFIX, FOLLOW_UP_KEY
 from sekali.conf import conf
 from sekali.database import sql_cursor
@@ -123,11 +124,6 @@ _ATTEMPTS = """
 DELETE FROM operations_attempt WHERE operation_id = ANY(%(ids)s) AND id + 0 <= (
     SELECT counted FROM operations_ledgerposition WHERE ledger = 'operations_attempt'
 )
-"""
-_OPERATIONS = """
-DELETE FROM operations_operation AS o WHERE id = ANY(%(ids)s)
-  AND NOT EXISTS (SELECT 1 FROM operations_attempt WHERE operation_id = o.id)
-  AND NOT EXISTS (SELECT 1 FROM operations_deadletter WHERE operation_id = o.id)
 """
 
 # Runs that ended long ago, their items first. The audit log keeps what was decided.
@@ -291,7 +287,7 @@ def _delete_operations(rows: str, parameters: dict[str, Any]) -> int:
         if ids:
             for children in (_LETTERS, _ATTEMPTS):
                 _delete(children, ids=ids)
-            total += _delete(_OPERATIONS, ids=ids)
+            total += removal.delete(ids)
         if len(expired) < BATCH:
             return total
         parameters["after"], _ = expired[-1]

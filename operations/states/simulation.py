@@ -1,0 +1,60 @@
+"""The statements with which ``operations.testing`` stands in for the dispatcher and the clock."""
+
+import uuid
+
+from operations.database import Row, execute, fetch_all
+
+_SEND_DUE = """
+WITH due AS (
+    UPDATE operations_operation
+    SET sent_at = CASE WHEN kind <> ALL(%(batch_kinds)s::text[]) THEN statement_timestamp() END,
+        asleep = false
+    WHERE state = 'pending' AND not_before <= statement_timestamp() AND kind = ANY(%(kinds)s)
+    RETURNING id, kind, priority, seq, version
+)
+SELECT id, kind, version FROM due ORDER BY priority DESC, seq
+"""
+
+
+def send_due(kinds: list[str], batch_kinds: list[str]) -> list[Row]:
+    """Mark the due operations of these kinds as sent, and return them in their order."""
+    return fetch_all(_SEND_DUE, {"kinds": kinds, "batch_kinds": batch_kinds})
+
+
+_SEND_AGAIN = "UPDATE operations_operation SET sent_at = statement_timestamp() WHERE id = %(id)s"
+
+
+def send_again(id: uuid.UUID) -> None:
+    """Mark an operation as sent after the simulated death of its worker."""
+    execute(_SEND_AGAIN, {"id": id})
+
+
+# Skipped time counts as deferred, so that ``SEKALI_DEFER_LIMIT`` is reached as in production.
+_SKIP_AHEAD = """
+WITH waiting AS (
+    SELECT id, not_before - statement_timestamp() AS rest FROM operations_operation
+    WHERE state = 'pending' AND not_before > statement_timestamp()
+      AND COALESCE(waiting ->> 'type', 'sleep') = 'sleep'
+), jump AS (
+    SELECT percentile_disc(0.05) WITHIN GROUP (ORDER BY rest) AS length FROM waiting
+), moved AS (
+    UPDATE operations_operation AS o
+    SET not_before = o.not_before - LEAST(rest, length), due_at = o.due_at - LEAST(rest, length),
+        deferred_since = o.deferred_since - LEAST(rest, length),
+        expires_at = o.expires_at - LEAST(rest, length)
+    FROM waiting, jump WHERE o.id = waiting.id
+    RETURNING o.id, o.not_before, o.waiting ->> 'name' AS step
+), sleeps AS (
+    UPDATE operations_step SET until = moved.not_before
+    FROM moved WHERE operation_id = moved.id AND name = moved.step
+)
+SELECT FROM moved
+"""
+
+
+def skip_ahead() -> bool:
+    """Move the clock to the end of the next wait, and return whether there was one.
+
+    With many waits, it moves past the first twentieth of them.
+    """
+    return bool(execute(_SKIP_AHEAD, {}))
