@@ -1,8 +1,9 @@
 """A backend for ``django.tasks``, and for its backport ``django-tasks`` on Django 5.2."""
 
 import uuid
+from contextlib import suppress
 from dataclasses import replace
-from functools import partial
+from functools import lru_cache, partial
 from importlib import import_module
 from importlib.util import find_spec
 from typing import Any
@@ -19,11 +20,14 @@ from operations.choices import Outcome, State
 from operations.database import persistently
 from operations.errors import BadPayload, ClaimLost, NotReady
 from operations.kinds import Kind, invocation, registry
+from operations.kinds.hidden_parameters import Parameters
 from operations.models import Attempt, Operation
 from operations.observability import tracebacks
+from operations.observability.redaction import HIDDEN
 from operations.observability.stored_text import TRACEBACK_LIMIT, storable
 from operations.python_api.enqueueing import Enqueuer
 from operations.states.ending_types import Dead, Refusal
+from sekali.annotations import signature_of
 from sekali.conf import conf
 
 _PACKAGE = "django.tasks" if find_spec("django.tasks") else "django_tasks"
@@ -74,7 +78,12 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[misc, name-defined]
         # Django makes an instance for each thread, and new ones when a test changes TASKS.
         self._kinds: dict[str, Kind] = {
             queue: registry.register(
-                self._prefix + queue, self._run, None, {"queue": queue} | options, again=True
+                self._prefix + queue,
+                self._run,
+                None,
+                {"queue": queue} | options,
+                again=True,
+                shown=partial(_shown, frozenset(options.get("personal", ()))),
             )
             for queue in sorted(self.queues) or ["default"]
         }
@@ -208,6 +217,25 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[misc, name-defined]
     def _finished(self, result: Any, status: Any, value: Any = None) -> None:
         ended = replace(result, status=status, finished_at=timezone.now())
         signals.task_finished.send_robust(type(self), task_result=_with_value(ended, value))
+
+
+def _shown(
+    personal: frozenset[str], call: dict[str, Any], *, with_personal: bool = False
+) -> dict[str, Any]:
+    """The payload without its hidden arguments, whose names only the function knows."""
+    seen = {"args": HIDDEN, "kwargs": HIDDEN}
+    with suppress(Exception):  # the module may be gone or broken, and the payload edited
+        found = import_string(call["task"])
+        parameters = _parameters(getattr(found, "func", found))
+        skipped = int(call["takes_context"])
+        seen = parameters.without_hidden((), [None] * skipped + call["args"], call["kwargs"])
+        seen["args"] = seen["args"][skipped:]
+    return call | seen | dict.fromkeys(() if with_personal else personal & call.keys(), HIDDEN)
+
+
+@lru_cache(maxsize=1000)
+def _parameters(function: Any) -> Parameters:
+    return Parameters(function, signature_of(function))
 
 
 def _is_declared(function: Any) -> bool:

@@ -7,11 +7,14 @@ from django import forms
 
 from operations.admin.payload_field import PayloadField
 from operations.celery.calls import arguments, codec
-from operations.celery.tasks.describing import without_secrets
-from operations.observability.redaction import HIDDEN, redact_value
+from operations.celery.tasks.declaration import kind_name
+from operations.kinds import registry
+from operations.kinds.hidden import Filter, restored
+from operations.observability.redaction import HIDDEN
 
 #: The field that adds keyword arguments to a task that takes any.
 _FURTHER = "**"
+KEEPS_HIDDEN = f"{HIDDEN} keeps its value unless you replace it."
 _NO_JSON = 'Enter JSON, such as 7, true, null, "text" or ["a", "b"].'
 
 
@@ -27,7 +30,7 @@ class ArgumentFields:
         self.fields = {name: self._field(name) for name in {**self.declared, **self.old}}
         for name, shown in self.shown.items():
             if HIDDEN in repr(shown):
-                self.fields[name].help_text += f" {HIDDEN} keeps its value unless you replace it."
+                self.fields[name].help_text += f" {KEEPS_HIDDEN}"
 
     def new_payload(self, form: forms.Form) -> dict[str, Any]:
         """:raises TypeError: what was typed does not fit the task"""
@@ -42,7 +45,7 @@ class ArgumentFields:
             elif typed.strip():
                 named[name] = form.cleaned_data[name]
             if name in self.old and named.get(name, self.old[name]) is not self.old[name]:
-                named[name] = _restored(named[name], self.shown[name], self.old[name])
+                named[name] = restored(named[name], self.shown[name], self.old[name])
         if not isinstance(further := named.pop(_FURTHER, {}), dict):
             raise TypeError("further keyword arguments must be a JSON object.")
         return arguments.replaced(self.task, self.payload, named | further)
@@ -88,33 +91,9 @@ class _JsonField(PayloadField):
 def shown_arguments(task: Any, payload: dict[str, Any]) -> dict[str, Any]:
     """Each argument by name, without its secrets."""
     named = arguments.by_name(task, payload) or {}
-    # Those of Celery's own tasks are hidden as a whole, which would leave nothing to edit.
-    shown = arguments.by_name(task, without_secrets(task, payload)) or redact_value(named)
+    hidden = Filter(registry.find(kind_name(task.name)), payload)
+    shown = arguments.by_name(task, hidden.payload(personal=True)) or {}
     return {name: shown.get(name, HIDDEN) for name in named}
-
-
-def _restored(typed: Any, shown: Any, old: Any) -> Any:
-    """What was typed, with the old values in those places that are still hidden.
-
-    :raises TypeError: a placeholder has moved, or is part of a changed text
-    """
-    if repr(typed) == repr(shown):
-        return old
-    match typed, shown:
-        case dict(), dict() if HIDDEN not in repr(list(typed)):
-            return {
-                name: _restored(item, shown[name], old[name]) if name in shown else _whole(item)
-                for name, item in typed.items()
-            }
-        case list(), list() if len(typed) == len(shown):
-            return list(map(_restored, typed, shown, old))
-    return _whole(typed)
-
-
-def _whole(typed: Any) -> Any:
-    if HIDDEN in repr(typed):
-        raise TypeError(f"what surrounds {HIDDEN} has changed, so type the value itself there.")
-    return typed
 
 
 def _reads_as_json(value: Any) -> bool:

@@ -6,14 +6,14 @@ from typing import Any
 from django.utils import timezone
 
 from operations.admin import canvas
-from operations.admin.pages import local_text
+from operations.admin.pages import local_text, payload_text
 from operations.celery.calls.arguments import request_of
 from operations.celery.tasks.describing import HOW_TO_KEEP, Call, as_text
 from operations.choices import State
 from operations.controls import history, queues
+from operations.kinds.hidden import Filter
 from operations.models import Attempt, Operation
 from operations.observability.durations import duration
-from operations.observability.redaction import redact, redact_value
 
 
 def worker_of(operation: Operation, last: Attempt | None) -> str:
@@ -59,16 +59,16 @@ def call_facts(call: Call, *, sensitive: bool) -> dict[str, Any]:
         "Resource": operation.resource,
         "Times requested": record and record.replays and record.replays + 1,
     }
-    with history.hiding_personal(operation):
-        traceback = "" if operation.state == State.DONE else redact(_traceback(operation, last))
-        result = as_text(redact_value(operation.result)) if sensitive else ""
+    hidden = Filter.of(operation)
+    traceback = "" if operation.state == State.DONE else hidden.text(_traceback(operation, last))
+    result = as_text(hidden.data(operation.result)) if sensitive else ""
     return {
         "call": call,
         "canvas": canvas.context(operation),
         "facts": [(name, value) for name, value in facts.items() if value],
         "traceback": traceback,
         "result": result,
-        "envelope": "" if call.is_erased else call.envelope(personal=sensitive),
+        "envelope": "" if call.is_erased else payload_text(operation, personal=sensitive),
         "how_to_keep": HOW_TO_KEEP,
     }
 

@@ -1,6 +1,5 @@
 """Operations with all that has happened to them, and their idempotency keys."""
 
-import json
 import time
 import uuid
 from collections import Counter
@@ -22,7 +21,7 @@ from django.utils.text import Truncator
 
 from operations.admin import call_facts, canvas
 from operations.admin.confirmation import author_of, confirm
-from operations.admin.pages import badge, relative, show, two_lines
+from operations.admin.pages import badge, json_text, relative, show, two_lines
 from operations.admin.read_only import COUNTED, ReadOnlyAdmin, SearchForm
 from operations.admin.search import (
     CHORES,
@@ -52,6 +51,7 @@ from operations.controls.waiting import blocked_by
 from operations.dead_letters import effects, interventions, run_again
 from operations.dead_letters.access import VIEW_SENSITIVE
 from operations.kinds import registry
+from operations.kinds.hidden import Filter
 from operations.models import Attempt, IdempotencyRecord, Operation
 from operations.models.operation import NOT_DONE
 
@@ -291,13 +291,14 @@ class OperationAdmin(ReadOnlyAdmin):
             raise Http404
         # Columns that may hold personal data need a permission.
         sensitive = request.user.has_perm(VIEW_SENSITIVE)
+        hidden = Filter.of(operation)
         values = {
-            name: json.dumps(value, indent=2, ensure_ascii=False)
+            name: json_text(value)
             for name, value in {
-                "Payload": operation.payload if sensitive else None,
-                "Precondition": operation.precondition if sensitive else None,
-                "Result": operation.result if sensitive else None,
-                "Error": operation.error,
+                "Payload": hidden.payload(personal=True) if sensitive else None,
+                "Precondition": hidden.data(operation.precondition) if sensitive else None,
+                "Result": hidden.data(operation.result) if sensitive else None,
+                "Error": hidden.data(operation.error),
             }.items()
             if value is not None
         }

@@ -1,5 +1,6 @@
 """What our admin pages have in common."""
 
+import json
 import re
 from contextlib import suppress
 from datetime import datetime
@@ -14,8 +15,10 @@ from django.urls import reverse
 from django.utils.html import format_html
 from django.utils.text import Truncator
 
-from operations.models import AuditEntry
+from operations.kinds.hidden import Filter
+from operations.models import AuditEntry, Operation
 from operations.observability.durations import local
+from operations.observability.stored_text import storable
 from operations.observability.visible_text import visible_page
 from operations.templatetags.sekali_admin import relative as relative  # noqa: PLC0414
 
@@ -115,6 +118,19 @@ def local_text(value: object) -> str:
         if (moment := datetime.fromisoformat(str(value))).tzinfo:
             return local(moment).isoformat(" ", "seconds")
     return str(value)
+
+
+def payload_text(operation: Operation | None, payload: Any = None, *, personal: bool) -> str:
+    """A payload as JSON, without its secrets.
+
+    :param payload: an earlier one, instead of the operation's own
+    :param personal: show its personal values
+    """
+    return json_text(Filter.of(operation, payload).payload(personal=personal))
+
+
+def json_text(value: Any) -> str:
+    return storable(json.dumps(value, indent=2, ensure_ascii=False))
 
 
 def decisions(subject: str) -> list[dict[str, Any]]:

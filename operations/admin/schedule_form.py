@@ -24,6 +24,7 @@ from operations.controls.users import find_user
 from operations.errors import BadPayload, NotReady
 from operations.kinds import Kind, payload, registry
 from operations.kinds.cron import ambiguity
+from operations.kinds.hidden import Filter, restored
 from operations.kinds.serializer_fields import MISMATCH, fields_of, shape_of
 from operations.kinds.timetable import Timetable, timetable_problems
 from operations.middleware import chain
@@ -39,14 +40,18 @@ PREVIEWED = 5
 def values_of(row: StoredSchedule) -> dict[str, Any]:
     """What the form shows of a schedule."""
     values = {name: getattr(row, name) for name in ("name", "kind", "cron", "every", "overlap")}
-    task = declaration.tasks.get(row.kind)
     return values | {
         "timezone": row.timezone if row.cron else "",
-        "arguments": task_arguments.by_name(task, row.payload) if task else row.payload,
+        "arguments": _named(row, Filter.of(row).payload(personal=True)),
         "owner": row.owner.get_username() if row.owner else "",
         "scope": row.scope,
         "priority": row.priority,
     }
+
+
+def _named(row: StoredSchedule, payload: dict[str, Any]) -> Any:
+    task = declaration.tasks.get(row.kind)
+    return task_arguments.by_name(task, payload) if task else payload
 
 
 class ScheduleForm(LateForm, forms.Form):
@@ -111,8 +116,10 @@ class ScheduleForm(LateForm, forms.Form):
             errors.append(("kind", "This version of the code does not define this kind."))
         if not errors:
             errors = self._read_arguments(values, owner.pk if owner else None)
+        hidden = Filter.of(self.row)
         for name, text in errors:
-            self.add_error(name, capfirst(text))
+            is_about_input = name == "arguments"
+            self.add_error(name, capfirst(hidden.text(text) if is_about_input else text))
         return values
 
     def _read_arguments(self, values: dict[str, Any], owner: Any) -> list[tuple[str, str]]:
@@ -127,6 +134,10 @@ class ScheduleForm(LateForm, forms.Form):
         arguments = {} if values["arguments"] is None else values["arguments"]
         if not isinstance(arguments, dict):
             return [("arguments", "Enter a JSON object.")]
+        try:
+            arguments = self._with_secrets(kind, arguments)
+        except TypeError as error:
+            return [("arguments", str(error))]
         if task := declaration.tasks.get(kind.name):
             try:
                 arguments = self._call_of(task, kind, arguments)
@@ -144,6 +155,12 @@ class ScheduleForm(LateForm, forms.Form):
         except (BadPayload, ValueError, *MISMATCH) as error:
             return [("arguments", f"The arguments cannot be validated: {error}")]
         return []
+
+    def _with_secrets(self, kind: Kind, typed: dict[str, Any]) -> Any:
+        """Put back what the form has hidden, but not for another kind, which might show it."""
+        if self.row and self.row.kind in (kind.name, *kind.aliases):
+            return restored(typed, self.initial["arguments"], _named(self.row, self.row.payload))
+        return restored(typed, None, None)
 
     def _call_of(self, task: Any, kind: Kind, named: dict[str, Any]) -> dict[str, Any]:
         """The payload of a Celery task. Release 0.5 took only a whole one, which still works."""

@@ -9,9 +9,9 @@ from operations.admin.pages import address, relative
 from operations.choices import UNSETTLED, State
 from operations.controls import hanging, history
 from operations.dead_letters import interventions, run_again
+from operations.kinds.hidden import Filter
 from operations.models import DeadLetter, Operation
 from operations.observability.durations import duration
-from operations.observability.redaction import redact
 
 
 def situation(operation: Operation) -> dict[str, Any]:
@@ -28,6 +28,7 @@ def situation(operation: Operation) -> dict[str, Any]:
         ],
         "hangs": _hangs(operation),
         "due": relative(operation.not_before),
+        "deferred_why": history.deferred_why(operation),
         "error": _error(operation, letter),
         "letter": letter,
         "signal": interventions.awaited_signal(operation),
@@ -55,5 +56,4 @@ def _error(operation: Operation, letter: DeadLetter | None) -> str:
     elif operation.state == State.PENDING and operation.attempts > operation.retry_base:
         last = operation.history.order_by("-epoch").values_list("error_type", "message").first()
         parts = ["Its last attempt failed", *last] if last and last[0] else []
-    with history.hiding_personal(operation):
-        return redact(": ".join(str(part) for part in parts if part))
+    return Filter.of(operation).text(": ".join(str(part) for part in parts if part))

@@ -19,6 +19,7 @@ from operations.admin.pages import address
 from operations.admin.time_axis import TimeAxis
 from operations.choices import Outcome, State
 from operations.controls import history, kind_names
+from operations.kinds.hidden import Filter
 from operations.models import Attempt, Operation, Step
 from operations.observability.durations import duration
 from operations.observability.redaction import redact, redact_value
@@ -87,7 +88,7 @@ def timeline(operation: Operation, *, sensitive: bool) -> dict[str, Any]:
     now = operation.finished_at or timezone.now()
     attempts, omitted_attempts = _ends(operation.history.order_by("epoch"))
     steps, omitted_steps = _ends(_steps(operation, sensitive=sensitive))
-    with history.hiding_personal(operation):
+    with Filter.of(operation).applied():
         runs = [*_attempts(attempts), *_running(operation, now)]
         children = _children(steps)
         done = [_step(step, operation, children[step.pk], now) for step in steps]
@@ -131,7 +132,7 @@ def _attempts(attempts: list[Attempt]) -> Iterator[Row]:
     invalidated: set[str] = set()
     for attempt, following in zip(attempts, [*attempts[1:], None], strict=False):
         start, end = attempt.started_at, attempt.finished_at
-        keys = [key for key in history.invalidated_by(attempt) if key not in invalidated]
+        keys = [key for key in history.shown_keys(attempt) if key not in invalidated]
         invalidated.update(keys)
         ready = min(attempt.ready_at or start, start)
         queued = min(max(attempt.queued_at or start, ready), start)
@@ -189,7 +190,7 @@ def _pending(operation: Operation, rows: list[Row], now: datetime) -> Iterator[R
     details = {
         "until": operation.not_before if is_delayed else None,
         "deferrals": operation.deferrals or None,
-        "why": operation.deferred_why if operation.deferred_since else None,
+        "why": history.deferred_why(operation),
     }
     label, tone = ("Delayed", "waiting") if is_delayed else ("Queued", "queued")
     yield Row(label, start, max(start, now), tone=tone, details=history.as_texts(details))
@@ -235,7 +236,7 @@ def _result(step: Any) -> str | None:
     if step.short_result is None:
         return f"({step.size:,} characters)"
     value = json.loads(step.short_result, object_hook=_without_tag)
-    # The second pass finds personal values that are numbers.
+    # The second pass finds card numbers that are no text.
     return storable(redact(json.dumps(redact_value(value), ensure_ascii=False)))
 
 

@@ -9,8 +9,12 @@ from rest_framework.response import Response
 
 from operations.api.waiting import wait_if_preferred
 from operations.choices import OPEN, State
+from operations.database import persistently
 from operations.http.addresses import operations_url
 from operations.http.etags import etag
+from operations.models import Operation
+from sekali.celery_kinds import CELERY_PREFIX
+from sekali.task_ids import task_id_of
 
 #: Bounds of ``Retry-After`` for a client that polls, in seconds.
 MIN_RETRY_AFTER, MAX_RETRY_AFTER = 1, 60
@@ -69,6 +73,7 @@ class OperationRepresentation(serializers.Serializer[Any]):
     )
 
     id = serializers.UUIDField()
+    task_id = serializers.CharField(required=False, help_text="Only for a Celery task: its id.")
     kind = serializers.CharField()
     state = serializers.ChoiceField(choices=State.choices)
     result = serializers.JSONField(allow_null=True, help_text="What the handler returned.")
@@ -96,7 +101,18 @@ class OperationPage(serializers.Serializer[Any]):
 
 def represent(row: dict[str, Any]) -> dict[str, Any]:
     """Return the members for the client from a row that ``operations.states`` returned."""
-    return {name: row[name] for name in OperationRepresentation.NAMES}
+    return represent_all([row])[0]
+
+
+def represent_all(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """:func:`represent` for a list. The id of a task is read here, since few clients have any."""
+    shown = [{name: row[name] for name in OperationRepresentation.NAMES} for row in rows]
+    if calls := {one["id"]: one for one in shown if one["kind"].startswith(CELERY_PREFIX)}:
+        stored = Operation.objects.filter(pk__in=calls).values_list("pk", "payload__celery__id")
+        chosen = persistently(lambda: dict(stored.all()))
+        for id, call in calls.items():
+            call["task_id"] = str(chosen.get(id) or task_id_of(id))
+    return shown
 
 
 def location(row: dict[str, Any], request: Request) -> str:

@@ -14,6 +14,7 @@ from operations.api.operation_representation import (
     OperationPage,
     OperationRepresentation,
     represent,
+    represent_all,
     retry_after,
 )
 from operations.api.preconditions import ExpectedVersion, Precondition, precondition_of
@@ -78,7 +79,7 @@ class OperationList(ApiView):
         page: list[dict[str, Any]] | None = persistently(
             lambda: pages.paginate_queryset(found, request, view=self)
         )
-        return pages.get_paginated_response([represent(row) for row in page or []])
+        return pages.get_paginated_response(represent_all(page or []))
 
     def _check(self, names: set[str], filters: dict[str, str]) -> None:
         errors: dict[str, list[ErrorDetail]] = {

@@ -1,6 +1,5 @@
 """The view that starts an operation. A domain app subclasses it."""
 
-from collections.abc import Sequence
 from typing import Any, ClassVar
 
 from rest_framework.exceptions import APIException, Throttled
@@ -22,8 +21,8 @@ from operations.http.request_ids import ids_of
 from operations.kinds import Kind, registry
 from operations.kinds.batch import BatchSignature
 from operations.kinds.encoding import plain
+from operations.kinds.hidden import Filter
 from operations.middleware import chain
-from operations.observability import redaction
 from operations.python_api.enqueueing import Enqueuer
 from operations.states.acceptance import Accepted
 from operations.submission import Submission, check_key, check_scope, owner_id
@@ -48,8 +47,8 @@ class SubmitView(ApiView):
 
     schema = SubmitSchema()
 
-    #: The personal values of this request.
-    _personal: Sequence[Any] = ()
+    #: Knows the hidden values of this request.
+    _hidden = Filter.of(None)
 
     def get_kind(self) -> Kind:
         """Return the kind that :attr:`kind` stands for."""
@@ -103,8 +102,8 @@ class SubmitView(ApiView):
         raise NotImplementedError
 
     def handle_exception(self, exc: Exception) -> Response:
-        """Answer an error, and log it without personal values."""
-        with redaction.hiding(self._personal):
+        """Answer an error, and log it without hidden values."""
+        with self._hidden.applied():
             return super().handle_exception(exc)
 
     def post(self, request: Request, *_args: Any, **_kwargs: Any) -> Response:
@@ -160,7 +159,7 @@ class SubmitView(ApiView):
         version = ExpectedVersion.taken_from(body) if self.has_version else None
         if isinstance(signature := submission.kind.signature, BatchSignature):
             body = signature.arguments_in(body, plain(self._url_parameters()))
-        self._personal = [body.get(name) for name in submission.kind.personal]
+        self._hidden = Filter(submission.kind, body)
         input = submission.validate(
             body,
             url=self._url_parameters(),

@@ -21,7 +21,7 @@ from operations.database import Rider
 from operations.errors import ClaimLost, Refused
 from operations.kinds import Kind, Payload, invocation
 from operations.middleware import chain
-from operations.observability.redaction import redact
+from operations.observability.redaction import redact, redact_key
 from operations.observability.stored_text import TEXT_LIMIT, storable
 from operations.states import claims, dead_letters, settlement
 from operations.states.claimed_row import ClaimedRow
@@ -254,7 +254,8 @@ class FencedClaim:
     ) -> list[Envelope]:
         if commit:
             deprecated.warn("Claim.settle(commit=True)", "transaction.atomic(), which commits")
-        keys = [*self._invalidated, *invalidated][:MOST_KEYS]
+        # They are filtered now, because the history outlasts the arguments of a task.
+        keys = [redact_key(key) for key in [*self._invalidated, *invalidated][:MOST_KEYS]]
         details = {**self.details, "calls": self.calls, "invalidated": keys}
         return settlement.settle(
             self.row,

@@ -4,7 +4,7 @@ import json
 import re
 import uuid
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, suppress
+from contextlib import suppress
 from datetime import UTC, datetime, time, timedelta
 from typing import Any, NamedTuple
 from urllib.parse import quote
@@ -16,14 +16,13 @@ from locks.leases.held_leases import held_leases
 from locks.models import InvalidationRecord
 from operations.choices import State
 from operations.controls import kind_names, waiting
-from operations.kinds import UnknownKind, registry
 from operations.kinds.compensation import COMPENSATION_SUFFIX
-from operations.kinds.invocation import for_viewers, personal_values
+from operations.kinds.hidden import Filter
 from operations.kinds.on_failure import FAILURE
 from operations.models import Attempt, AuditEntry, DeadLetter, IdempotencyRecord, Operation, Step
 from operations.models.attempt_log import AttemptLog
 from operations.observability.durations import duration, local
-from operations.observability.redaction import hiding, redact, redact_value
+from operations.observability.redaction import redact, redact_key
 from operations.observability.stored_text import MESSAGE_LIMIT, storable
 from operations.states import stored_errors
 from operations.states.steps import ERROR
@@ -80,15 +79,20 @@ def progress_text(operation: Operation) -> str:
     if not (progress := operation.progress):
         return ""
     total = "" if progress.get("total") is None else f" of {progress['total']}"
-    with hiding_personal(operation):
-        return f"{progress['done']}{total} {redact(progress.get('message') or '')}".strip()
+    return f"{progress['done']}{total} {redacted(operation, progress.get('message') or '')}".strip()
+
+
+def deferred_why(operation: Operation) -> str:
+    """Why its handler has put it off; empty if it is not deferred."""
+    is_deferred = operation.deferred_since and operation.is_open
+    return redacted(operation, operation.deferred_why) if is_deferred else ""
 
 
 def waiting_text(operation: Operation) -> str:
     """What it waits for, without the details that are meant for its owner."""
     if not (wait := operation.waiting):
-        return operation.deferred_why if operation.deferred_since and operation.is_open else ""
-    text = f"{wait['type']} {wait.get('name') or ''}".strip()
+        return deferred_why(operation)
+    text = f"{wait['type']} {redacted(operation, wait.get('name') or '')}".strip()
     if wait.get("until"):
         text += f" until {_shown('until', datetime.fromisoformat(wait['until']))}"
     return f"{text} ({wait['dead']} dead)" if wait.get("dead") else text
@@ -106,7 +110,10 @@ def find(text: str) -> list[Operation]:
 
 def stored_logs(operation: Operation) -> list[AttemptLog]:
     """What its handler logged in the last twenty runs that logged anything, oldest first."""
-    return list(operation.logs.order_by("-pk")[:20])[::-1]
+    logs, hidden = list(operation.logs.order_by("-pk")[:20])[::-1], Filter.of(operation)
+    for log in logs:
+        log.text = hidden.text(log.text)
+    return logs
 
 
 def local_log(log: AttemptLog) -> str:
@@ -133,12 +140,13 @@ def links(operation: Operation) -> dict[str, str]:
 def history(operation: Operation) -> list[Event]:
     """All events in their order, then what is so now. Personal values are left out."""
     attempts = list(operation.history.order_by("epoch"))
-    with hiding_personal(operation):
+    with Filter.of(operation).applied():
         past = [
             *(event for attempt in attempts for event in _attempt(attempt)),
             *_steps(operation),
         ]
-        accepted, *later = milestones(operation)
+        undeleted = list(_invalidations(attempts))
+    accepted, *later = milestones(operation)
     events = [accepted, *past, *later]
     # A replay is noted just after it has made the operation ready. So that event stays with the
     # next one, which is the beginning of its attempt.
@@ -152,21 +160,23 @@ def history(operation: Operation) -> list[Event]:
         _present(operation),
         *waits(operation),
         *leases(operation),
-        *_invalidations(attempts),
+        *undeleted,
     ]
 
 
 def milestones(operation: Operation) -> list[Event]:
     """The events outside of its attempts and steps, beginning with its acceptance."""
     letters = list(DeadLetter.objects.filter(operation=operation).order_by("pk"))
-    return [
-        *_acceptance(operation),
-        *(_dead_letter(letter) for letter in letters),
-        *_decisions(letters),
-        *_actions(operation),
-        *_parent_and_signals(operation),
-        *_same_task(operation),
-    ]
+    hidden = Filter.of(operation)
+    with hidden.applied():
+        return [
+            *_acceptance(operation, hidden),
+            *(_dead_letter(letter) for letter in letters),
+            *_decisions(letters),
+            *_actions(operation),
+            *_parent_and_signals(operation),
+            *_same_task(operation),
+        ]
 
 
 def _same_task(operation: Operation) -> Iterator[Event]:
@@ -190,29 +200,13 @@ def _of_task(task_id: str, request_id: str = "") -> QuerySet[Operation]:
     return calls.filter(payload__celery__id=task_id).order_by("seq")
 
 
-def hiding_personal(operation: Operation) -> AbstractContextManager[None]:
-    """Inside the block, ``redact`` hides the operation's personal values."""
-    try:
-        return hiding(personal_values(registry.get(operation.kind), operation))
-    except (UnknownKind, KeyError):  # the kind, or one of its fields, no longer exists
-        return hiding(operation.payload.get(name) for name in _personal(operation))
-
-
 def redacted(operation: Operation | None, text: str) -> str:
-    """A stored text about an operation. The release that stored it may have hidden less."""
-    with hiding_personal(operation) if operation else hiding(()):
-        return redact(text)
+    """A stored text about an operation, without its hidden values."""
+    return Filter.of(operation).text(text)
 
 
-def _personal(operation: Operation) -> frozenset[str]:
-    try:
-        return registry.get(operation.kind).personal_in(operation.payload)
-    except UnknownKind:
-        return frozenset(operation.payload) - {"celery"}
-
-
-def _acceptance(operation: Operation) -> Iterator[Event]:
-    payload = for_viewers(operation.kind, operation.payload)
+def _acceptance(operation: Operation, hidden: Filter) -> Iterator[Event]:
+    payload = hidden.payload()
     if (
         kind_names.is_task(operation.kind)
         and operation.finished_at
@@ -256,7 +250,7 @@ def _attempt(attempt: Attempt) -> Iterator[Event]:
         "epoch": attempt.epoch,
         "seconds": round((attempt.finished_at - attempt.started_at).total_seconds(), 3),
         **ending_of(attempt),
-        "invalidated": ", ".join(invalidated_by(attempt)),
+        "invalidated": ", ".join(shown_keys(attempt)),
     }
     traceback = redact((attempt.details or {}).get("traceback", ""))
     yield Event(attempt.finished_at, f"attempt ended: {attempt.outcome}", details, None, traceback)
@@ -286,16 +280,21 @@ def invalidated_by(attempt: Attempt) -> list[str]:
     return list(dict.fromkeys((attempt.details or {}).get("invalidated", [])))
 
 
+def shown_keys(attempt: Attempt) -> list[str]:
+    """The keys that it has invalidated, without the values of the surrounding filter."""
+    return [redact_key(key) for key in invalidated_by(attempt)]
+
+
 _RESULTS = {"ok": "success", "bad": "failure"}
 
 
 def _parent_and_signals(operation: Operation) -> Iterator[Event]:
     if operation.parent_step:
         for step in Step.objects.filter(pk=operation.parent_step):
-            details = {"id": step.operation_id, "step": step.name}
+            details = {"id": step.operation_id, "step": redacted(step.operation, step.name)}
             yield Event(operation.created_at, "created by its parent", details, step.operation)
     for signal in operation.signals.defer("value"):
-        yield Event(signal.created_at, f"signal {signal}: received", {})
+        yield Event(signal.created_at, f"signal {redact(str(signal))}: received", {})
 
 
 def steps_of(operation: Operation) -> QuerySet[Any]:
@@ -307,6 +306,7 @@ def steps_of(operation: Operation) -> QuerySet[Any]:
 def _steps(operation: Operation) -> Iterator[Event]:
     """Steps, waits and children. Their values may be personal, and are left out."""
     for step in steps_of(operation):
+        step.name = redact(step.name)
         if step.type in ("children", "compensation"):
             children = Operation.objects.filter(parent_step=step.pk).values_list("state")
             yield Event(step.started_at, f"{step}: started", dict(children.annotate(Count("pk"))))
@@ -369,7 +369,9 @@ def undeleted_keys(attempts: list[Attempt]) -> list[str]:
 
 def _invalidations(attempts: list[Attempt]) -> Iterator[Event]:
     if keys := undeleted_keys(attempts):
-        yield Event(None, "the cache still has to delete", {"keys": ", ".join(keys)})
+        yield Event(
+            None, "the cache still has to delete", {"keys": ", ".join(map(redact_key, keys))}
+        )
 
 
 def _present(operation: Operation) -> Event:
@@ -382,11 +384,10 @@ def _present(operation: Operation) -> Event:
     if operation.is_open:
         details |= {"message_sent": operation.sent_at, "not_before": operation.not_before}
         if operation.deferred_since:
-            details |= {"waits_since": operation.deferred_since, "why": operation.deferred_why}
+            details |= {"waits_since": operation.deferred_since, "why": deferred_why(operation)}
     else:
         # Not the result, which may be personal.
-        with hiding_personal(operation):
-            details |= {"error": redact_value(operation.error)}
+        details |= {"error": Filter.of(operation).data(operation.error)}
     return Event(None, f"now {operation.state}", details)
 
 

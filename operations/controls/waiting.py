@@ -11,6 +11,7 @@ from operations.choices import State
 from operations.controls import queues
 from operations.dependencies import registered
 from operations.kinds import Kind, UnknownKind, registry
+from operations.kinds.hidden import Filter
 from operations.models import KindControl, Operation
 from operations.states import deployments, rates
 
@@ -78,7 +79,8 @@ def _limited(operation: Operation, kind: Kind, control: KindControl) -> Iterator
         yield Reason(f"its kind is limited to {control.rate:g} attempts a second", control)
     elif kind.rate and (operation.throttled or _rate_holds(kind, operation.rate_key)):
         if kind.rate_key:
-            yield Reason(f"its key {operation.rate_key!r} has used up the rate {kind.rate}")
+            key = Filter.of(operation).key(operation.rate_key or "")
+            yield Reason(f"its key {key!r} has used up the rate {kind.rate}")
         else:
             yield Reason(f"its kind has the rate {kind.rate}")
 

@@ -10,13 +10,14 @@ from datetime import datetime, timedelta
 from typing import Any
 
 from django.db import transaction
-from django.db.models import QuerySet
+from django.db.models import OuterRef, Subquery
 from django.utils import timezone
 
 from operations.controls import audit
 from operations.controls.audit import Author
 from operations.kinds import registry
-from operations.models import LetterGroup, LetterGroupHour
+from operations.kinds.hidden import Filter
+from operations.models import DeadLetter, LetterGroup, LetterGroupHour, Operation
 from sekali.database import sql_cursor
 
 #: Changes that one statement adds.
@@ -73,11 +74,24 @@ def count_changes() -> None:
         cursor.execute(_COUNT_CHANGES, {"limit": BATCH})
 
 
-def largest(limit: int) -> QuerySet[LetterGroup]:
+def largest(limit: int) -> list[LetterGroup]:
     """The groups with the most open dead letters, counted up to now."""
     count_changes()
     found = LetterGroup.objects.filter(open__gt=0).order_by("-open", "signature")
-    return found.select_related("assignee")[:limit]
+    return filtered(list(found.select_related("assignee")[:limit]))
+
+
+def filtered(rows: list[LetterGroup]) -> list[LetterGroup]:
+    """Remove hidden values from the groups' messages. Each is that of its newest dead letter."""
+    newest = DeadLetter.objects.filter(signature=OuterRef("pk")).order_by("-pk")
+    stored = LetterGroup.objects.filter(pk__in=[row.pk for row in rows])
+    ids = dict(stored.values_list("pk", Subquery(newest.values("operation")[:1])))
+    operations = Operation.objects.only("kind", "payload", "validated").in_bulk(
+        [id for id in ids.values() if id]
+    )
+    for row in rows:
+        row.message = Filter.of(operations.get(ids.get(row.pk))).text(row.message)
+    return rows
 
 
 def trends(signatures: Iterable[str]) -> dict[str, list[int]]:

@@ -8,12 +8,11 @@ from drf_spectacular.utils import extend_schema_field
 from rest_framework import serializers
 
 from operations.choices import Category, LetterState, RunAction, RunState
-from operations.controls.history import redacted
 from operations.dead_letters import effects
 from operations.dead_letters.run_results import not_succeeded
-from operations.kinds.invocation import for_viewers
+from operations.kinds.hidden import Filter
 from operations.models import Attempt, DeadLetter, LetterGroup, ReplayRun
-from operations.observability.redaction import HIDDEN, redact
+from operations.observability.redaction import HIDDEN
 
 #: Bytes that are shown of a message that nobody can read.
 BODY_LIMIT = 4_000
@@ -42,6 +41,12 @@ class LetterSummary(serializers.Serializer[Any]):
     message = serializers.CharField()
     group = serializers.CharField(source="signature", help_text="The signature of its group.")
     operation = serializers.UUIDField(source="operation_id", allow_null=True)
+    task_id = serializers.CharField(
+        source="operation.task_id",
+        default=None,
+        allow_null=True,
+        help_text="Celery's id for the call of a task.",
+    )
     owner = serializers.CharField(
         source="operation.owner.get_username",
         default=None,
@@ -57,10 +62,10 @@ class LetterSummary(serializers.Serializer[Any]):
     reason = serializers.CharField()
 
     def to_representation(self, instance: DeadLetter) -> Any:
-        data = super().to_representation(instance)
+        data, hidden = super().to_representation(instance), Filter.of(instance.operation)
         for part in (data, *data.get("history", ())):
             for name in part.keys() & {"message", "traceback"}:
-                part[name] = redacted(instance.operation, part[name])
+                part[name] = hidden.text(part[name])
         return data
 
     @staticmethod
@@ -148,7 +153,8 @@ class LetterDetails(LetterSummary):
     def _shown(self, letter: DeadLetter, payload: Any) -> Any:
         if self.context.get("sensitive") or not isinstance(payload, dict):
             return payload
-        return {name: _writable(value) for name, value in for_viewers(letter.kind, payload).items()}
+        shown = Filter.of(letter.operation, payload).payload()
+        return {name: _writable(value) for name, value in shown.items()}
 
 
 def _writable(value: Any) -> Any:
@@ -164,9 +170,6 @@ class GroupRepresentation(serializers.ModelSerializer[LetterGroup]):
     """The dead letters of one cause."""
 
     assignee = serializers.CharField(source="assignee.get_username", default=None, allow_null=True)
-
-    def to_representation(self, instance: LetterGroup) -> Any:
-        return super().to_representation(instance) | {"message": redact(instance.message)}
 
     class Meta:
         model = LetterGroup

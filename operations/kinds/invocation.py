@@ -6,14 +6,14 @@ from typing import Any
 
 from django.db.models import Model
 
-from operations.errors import BadPayload, BadResult, NotReady, UnknownKind
+from operations.errors import BadPayload, BadResult, NotReady
 from operations.kinds import drf, encoding, payload, registry
+from operations.kinds.hidden import Filter
 from operations.kinds.kind import Kind
 from operations.kinds.records import UnknownField
 from operations.kinds.serializer_fields import shape_of, value_of
 from operations.kinds.signature import result_hint
 from operations.observability import logs
-from operations.observability.redaction import HIDDEN, hidden_in, redact_value
 from sekali.conf import conf
 
 __all__ = ["call", "encode_result", "invalidated_keys", "load", "personal_values"]
@@ -130,31 +130,13 @@ def load_result(kind: Kind | None, result: Any, returned: str | None) -> Any:
 
 
 def personal_values(kind: Kind, row: Any) -> list[Any]:
-    """Return the values to hide in logs, as they were sent and as validation has left them."""
-    values = [row.payload.get(name) for name in kind.personal_in(row.payload)]
-    values += hidden_in(row.payload, kind.shown(row.payload) if kind.shown else row.payload)
-    if kind.personal and row.validated and kind.signature is None:
-        data, fields = json.loads(row.validated).get("data"), shape_of(kind.serializer).fields
-        validated = (value_of(fields[name], data) for name in kind.personal)
-        values += [value for value in validated if value is not drf.empty]
-    return values
+    """Return the values to hide in the logs and errors of an attempt."""
+    return Filter(kind, row.payload, row.validated).values
 
 
 def for_viewers(kind_name: str, stored: dict[str, Any]) -> Any:
-    """Return a payload without its secrets and personal fields.
-
-    All fields are hidden if this version does not know which are personal.
-    """
-    try:
-        kind = registry.get(kind_name)
-    except UnknownKind:
-        return redact_value(dict.fromkeys(stored, HIDDEN))
-    if kind.shown:
-        return redact_value(kind.shown(stored))
-    personal = kind.personal_in(stored)
-    return redact_value(
-        {name: HIDDEN if name in personal else value for name, value in stored.items()}
-    )
+    """Return a payload without its hidden values, where the rest of its row is not at hand."""
+    return Filter(registry.find(kind_name), stored).payload()
 
 
 def invalidated_keys(kind: Kind, claim: Any) -> list[str]:

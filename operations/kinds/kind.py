@@ -105,8 +105,8 @@ class Kind:
     is_follow_up: bool = False
     #: Each call has its own message in the project's Celery queue, which only its worker runs.
     relayed: bool = False
-    #: What viewers see of a payload.
-    shown: Callable[[Payload], Payload] | None = None
+    #: Hides the arguments of a payload that does not have them by name; see ``hidden.Filter``.
+    shown: Callable[..., Payload] | None = None
     #: Completes a payload that an operator has edited. It raises TypeError if that does not fit.
     edited: Callable[[Payload], Payload] | None = None
 

@@ -63,6 +63,7 @@ def on_failure_of(kind: Kind, callback: Callable[..., Any], defaults: Mapping[st
         signature=signature,
         payload_revision=kind.payload_revision,
         personal=kind.personal,
+        shown=kind.shown,
         critical=True,  # the trigger cannot be refused
         **defaults,
     )

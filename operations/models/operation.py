@@ -10,7 +10,9 @@ from django.db.models.fields.json import KeyTextTransform
 from operations.choices import ONE_RUNNING_PER_RESOURCE, OPEN, State
 from operations.models.id_field import OperationIdField
 from operations.models.identity_field import IdentityField
+from sekali.celery_kinds import CELERY_PREFIX
 from sekali.pinned_model import PinnedModel
+from sekali.task_ids import task_id_of
 
 # Statements spell these two the same way, in ``states.shared_sql`` and ``states.next_up``.
 IN_LINE = Q(finished_at__isnull=True, asleep=False) & ~Q(state="running")
@@ -302,6 +304,14 @@ class Operation(PinnedModel):
     @property
     def is_open(self) -> bool:
         return self.state in OPEN
+
+    @property
+    def task_id(self) -> str | None:
+        """The id that Celery's ``AsyncResult`` has; None unless this is the call of a task."""
+        if not self.kind.startswith(CELERY_PREFIX):
+            return None
+        request = self.payload.get("celery")
+        return str((isinstance(request, dict) and request.get("id")) or task_id_of(self.pk))
 
 
 class Heartbeat(PinnedModel):

@@ -4,6 +4,7 @@ The message of an exception may contain a URL with its password, a header with i
 value that a library refused.
 """
 
+import dataclasses
 import json
 import re
 from collections.abc import Iterable, Iterator
@@ -11,7 +12,7 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import cache, lru_cache
 from typing import Any
-from urllib.parse import unquote, urlsplit
+from urllib.parse import quote, unquote, urlsplit
 from uuid import UUID
 
 from django.conf import settings
@@ -25,15 +26,18 @@ SHORTEST = 4
 
 # The first ones also end longer names, such as `userPassword`; the others end harmless words, too.
 _NAMES = (
-    r"password|passwd|passphrase|secret(?:[_-]?key)?|(?:access|refresh|auth|api|client|private)"
-    r"[_-]?(?:key|token|secret)|token|credentials?|authorization|cookies?|sessionid"
-    r"|(?:amz|goog)-signature|(?<=[?&])sig|(?<![a-z])(?:pass|pwd|cvc|cvv)"
+    r"(?:password|passwd|passphrase|secret|token)(?:_?\d{1,2}|[_-]?(?:confirm(?:ation)?|again"
+    r"|repeat|hash|new|old))?|secret[_-]?key|(?:access|refresh|auth|api|client|private)"
+    r"[_-]?(?:key|token|secret)|credentials?|authorization|cookies?|sessionid"
+    r"|(?:amz|goog)-signature|(?<=[?&])sig|(?<![a-z])(?:pass|pwd\d?|cvc|cvv)"
 )
+# It is also the name of Django's app, so it counts only as the name of an argument or a member.
+_AUTH = r"(?:(?<![a-z])|basic|http|proxy)auth"
 # Of a text in quotes, with quotes inside it.
 _IN_QUOTES = r"\"(?:[^\"\\\n]|\\.)*\"|'(?:[^'\\\n]|\\.)*'"
 _WORDS_OF_NAMES = (
     *("pass", "pwd", "secret", "key", "token", "credential", "authoriz", "cookie", "cvc", "cvv"),
-    *("sessionid", "signature", "sig="),
+    *("sessionid", "signature", "sig=", "auth=", "auth'", 'auth"', "auth\\"),
 )
 # Words, pattern, replacement. A pattern is tried only if the text contains one of its words, since
 # looking for a word is much cheaper. Messages come from outside, so no pattern may need more than
@@ -72,9 +76,10 @@ _PATTERNS = (
     (
         _WORDS_OF_NAMES,
         re.compile(
-            rf"(?i)((?:{_NAMES})(?:\\{{0,3}}['\"])?\s{{0,5}}(?:=>|[:=])\s{{0,5}}b?)"
+            rf"(?i)((?:{_NAMES}|{_AUTH}(?=[=\\'\"]))(?:\\{{0,3}}['\"])?\s{{0,5}}(?:=>|[:=])"
+            r"\s{0,5}b?)"
             rf"(?:\\{{1,3}}\"[^\"\\\n]*|{_IN_QUOTES}|\[[^\]\n]{{0,300}}\]"
-            r"|\{[^}\n]{0,300}\}|[^\s,;&}\)\]'\"\\]+)"
+            r"|\{[^}\n]{0,300}\}|\([^)\n]{0,300}\)|[^\s,;&}\)\]'\"\\]+)"
         ),
         rf"\1{HIDDEN}",
     ),
@@ -132,8 +137,20 @@ _PATTERNS = (
 #: Most texts contain none of the words, and one search for all of them costs least.
 _ANY_WORD = re.compile("|".join({re.escape(word) for words, *_ in _PATTERNS for word in words}))
 _SECRET_NAME = re.compile(rf"(?i)(?:{_NAMES})s?\Z")
+_AUTH_NAME = re.compile(rf"(?i){_AUTH}\Z")
 #: Not a part of a longer number, nor of one with a decimal point.
 _CARD = re.compile(r"(?<!\d)(?<!\d[.-])\d(?:[ \u00a0\u202f-]?\d){12,18}(?![.-]?\d)")
+#: The prefixes and lengths of Visa, Mastercard, Mir, American Express, Diners Club, JCB, Maestro,
+#: Discover, UnionPay, RuPay and Troy.
+_ISSUED = re.compile(
+    r"(?:4\d|35|22|5[06-8]|6\d)\d{14}(?:\d{3})?|(?:2[3-7]|5[1-5]|8[12])\d{14}|9792\d{12}"
+    r"|3[47]\d{13}|3[0689]\d{12}(?:\d\d)?"
+)
+#: The digits under such a name are not taken for a card number.
+_NAME_OF_ID = re.compile(
+    r"(?i)(?!.*(?:card|payment|\bcc))(?:.*_)?(?:id|pk|order|invoice|tracking|reference|ean|gtin|sku)"
+    r"(?:_?(?:id|number|no|nr))?s?"
+)
 #: A UUID or a digest. By chance a part of one may have only digits, and pass for a card number.
 _ID = re.compile(r"(?i)(?<![0-9a-f])([0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|[0-9a-f]{32,})")
 #: Characters before a cut that are dropped too: no pattern matches a secret that is cut in two.
@@ -141,7 +158,10 @@ _MARGIN = 1_000
 #: A longer name of a member may be a secret or a person's address.
 _LONGEST_PLAIN_NAME = 20
 
-#: A list, because a handler adds to it from its own copy of the context.
+#: Characters by which a long value is recognized in a key that has been cut.
+_START = 32
+
+#: The longest first. A list, because a handler adds to it from its own copy of the context.
 _personal: ContextVar[list[str]] = ContextVar("sekali_personal")
 
 
@@ -149,8 +169,7 @@ _personal: ContextVar[list[str]] = ContextVar("sekali_personal")
 def hiding(values: Iterable[Any]) -> Iterator[None]:
     """Inside the block :func:`redact` also hides these values.
 
-    :param values: payload fields that the kind declares as personal; lists and objects are
-        searched for texts
+    :param values: those of ``kinds.hidden.Filter``; lists and objects are searched for texts
     """
     token = _personal.set([])
     try:
@@ -162,10 +181,16 @@ def hiding(values: Iterable[Any]) -> Iterator[None]:
 
 def hide_too(values: Iterable[Any]) -> None:
     """Add values to those of the surrounding :func:`hiding`."""
-    if found := {text for value in values for text in _texts(value) if len(text) >= SHORTEST}:
+    if found := {form for value in values for text in _texts(value) for form in _forms(text)}:
         # The longest first, since one value may contain another.
         hidden = _personal.get([])
         hidden[:] = sorted(found.union(hidden), key=len, reverse=True)
+
+
+def quoted_in(data: Any, values: list[Any]) -> list[str]:
+    """The texts of those values that occur in the data. This spares a search for each in each."""
+    whole = "\0".join(_texts(data)) if values else ""
+    return [text for text in set(_texts(values)) if any(form in whole for form in _forms(text))]
 
 
 def is_secret(name: Any, value: Any) -> bool:
@@ -173,6 +198,19 @@ def is_secret(name: Any, value: Any) -> bool:
     if not _is_secret_name(_text(name)) or value is None or isinstance(value, bool):
         return False
     return bool(value) if isinstance(value, str | bytes | int | float | list | dict) else True
+
+
+class _Id(str):
+    """Digits that are no card number, whatever they look like."""
+
+
+def as_named(name: Any, value: Any) -> Any:
+    """Mark the digits of an order number or another id, so that they are shown and found."""
+    items = value if isinstance(value, list) else [value]
+    are_digits = all(isinstance(item, str) and item.isdigit() for item in items)
+    if not (are_digits and isinstance(name, str) and _NAME_OF_ID.fullmatch(name[-100:])):
+        return value
+    return [*map(_Id, value)] if isinstance(value, list) else _Id(value)
 
 
 def hidden_in(stored: Any, shown: Any) -> list[Any]:
@@ -184,9 +222,11 @@ def hidden_in(stored: Any, shown: Any) -> list[Any]:
     found, pairs, visited = [], [(stored, shown)], set()
     while pairs:
         stored, shown = pairs.pop()
-        if shown is HIDDEN:
+        if type(shown) in (int, float) or (type(shown) is str and shown is not HIDDEN):
+            continue
+        if shown is HIDDEN or _has_secret_type(shown):
             found.append(stored)
-        elif isinstance(shown, dict | list | tuple) and id(shown) not in visited:
+        elif shown is not None and id(shown) not in visited:
             visited.add(id(shown))  # an unpickled value may contain itself
             if isinstance(stored, str):  # what PostgreSQL would refuse is stored as text
                 with suppress(ValueError):
@@ -203,11 +243,26 @@ def _parts(stored: Any, shown: Any) -> Iterable[tuple[Any, Any]]:
                 (stored.get(name), HIDDEN if is_secret(name, item) else item)
                 for name, item in shown.items()
             ]
-        case [_, value], [str() as name, item] if is_secret(name, item):  # a header
+        case [_, value], [str() as name, item] if _is_header(name) and is_secret(name, item):
             return [(value, HIDDEN)]
         case [*_], [*_]:
             return zip(stored, shown, strict=False)
-    return ()
+    return _parts(fields, fields) if (fields := _fields_of(shown)) else ()
+
+
+def _has_secret_type(value: Any) -> bool:
+    """Whether it is a ``SecretStr`` or the like, or such a type as Celery's JSON stores it."""
+    if isinstance(value, dict):
+        return "__value__" in value and "secret" in str(value.get("__type__")).lower()
+    return hasattr(type(value), "get_secret_value")
+
+
+def _fields_of(value: Any) -> dict[str, Any]:
+    """The fields of a dataclass or a pydantic model, which only an unpickled call has."""
+    cls = type(value)
+    if dataclasses.is_dataclass(cls):
+        return {field.name: getattr(value, field.name, None) for field in dataclasses.fields(cls)}
+    return getattr(value, "__dict__", {}) if hasattr(cls, "model_dump") else {}
 
 
 def redact(text: str, limit: int | None = None) -> str:
@@ -216,13 +271,32 @@ def redact(text: str, limit: int | None = None) -> str:
     :param limit: of a much longer text, keep only about so many characters. The patterns need a
         second for every few megabytes
     """
-    # Before the cut, since a part of such a value would not be found.
-    for value in (*_own_secrets(), *_personal.get(())):
-        text = text.replace(value, HIDDEN)
+    text = _without_values(text)  # before the cut, since a part of a value would not be found
     if limit is None or len(text) <= limit + _MARGIN:
         return _without_patterns(text)
     start = _without_patterns(text[: limit + _MARGIN])[:-_MARGIN]
     return f"{start} [cut; {len(text):,} characters in all]"
+
+
+def redact_key(key: str) -> str:
+    """Replace the values of :func:`hiding` in a key that a template has made from arguments.
+
+    Unlike in a sentence, a short value is recognized there, and so is the start of a long one.
+    """
+    key = _without_values(key)
+    for value in _personal.get(()):
+        if len(value) < SHORTEST and value in key:
+            key = re.sub(rf"(?<![^\W_])(?<!@){re.escape(value)}(?![^\W_])", HIDDEN, key)
+        elif len(value) > _START and value[:_START] in key:
+            key = key.partition(value[:_START])[0] + HIDDEN
+    return key
+
+
+def _without_values(text: str) -> str:
+    for value in (*_own_secrets(), *_personal.get(())):
+        if len(value) >= SHORTEST:
+            text = text.replace(value, HIDDEN)
+    return text
 
 
 def _without_patterns(text: str) -> str:
@@ -241,18 +315,25 @@ def _without_patterns(text: str) -> str:
 def redact_value(value: Any, limit: int | None = None) -> Any:
     """Copy a value, with :func:`redact` applied to each text, also in lists and objects."""
     match value:
+        case _Id():
+            return _without_values(str(value))
         case str():
             return redact(value, limit)
+        case dict() if _has_secret_type(value):
+            return HIDDEN
         case dict():
             return {
                 _redact_name(name): _redact_member(name, item, limit)
                 for name, item in value.items()
             }
-        case [str() | bytes() as name, item] if _is_secret_name(_text(name)):
-            return [_text(name), _redact_member(name, item, limit)]  # a header
+        case [str() | bytes() as name, item] if _is_header(_text(name)):
+            return [_text(name), _redact_member(name, item, limit)]
         case list() | tuple() | set() | frozenset():
             return [redact_value(item, limit) for item in value]
-        case int() | float() | None:
+        case int() | float():
+            hidden = _personal.get(None)
+            return HIDDEN if hidden and _is_long(value) and str(value) in hidden else value
+        case None:
             return value
         case _:
             return redact(str(value), limit)
@@ -265,7 +346,12 @@ def _redact_name(name: Any) -> Any:
 
 
 def _redact_member(name: Any, value: Any, limit: int | None) -> Any:
-    return HIDDEN if is_secret(name, value) else redact_value(value, limit)
+    return HIDDEN if is_secret(name, value) else redact_value(as_named(name, value), limit)
+
+
+def _is_long(number: float) -> bool:
+    """Whether it has enough digits to be recognized, and not too many for ``str()``."""
+    return type(number) is not bool and abs(number) < 1e300 and len(str(number)) >= SHORTEST
 
 
 def _text(name: Any) -> str:
@@ -274,15 +360,29 @@ def _text(name: Any) -> str:
 
 @lru_cache(maxsize=1000)
 def _is_secret_name(name: str) -> bool:
+    return _is_header(name) or _AUTH_NAME.search(name) is not None
+
+
+@lru_cache(maxsize=1000)
+def _is_header(name: str) -> bool:
+    """Whether, in a pair, this makes the second item a secret."""
     return _SECRET_NAME.search(name) is not None
+
+
+def _forms(text: str) -> set[str]:
+    """The text as it is, and as a traceback, JSON, a URL or a cache key has it."""
+    if text.isascii() and text.isalnum():
+        return {text}
+    encoded = quote(text, safe="", errors="replace")
+    forms = {text, repr(text)[1:-1], json.dumps(text)[1:-1], encoded, encoded.replace("%20", "+")}
+    # A short text must not be hidden everywhere because one of its forms is longer.
+    return forms if len(text) >= SHORTEST else {text} - {""}
 
 
 def _texts(value: Any, around: tuple[int, ...] = ()) -> Iterator[str]:
     match value:
         case str():
             yield value
-            if repr(value)[1:-1] != value:
-                yield repr(value)[1:-1]  # the form in which a traceback shows it
         case bytes():
             yield repr(value)[2:-1]
             yield value.decode(errors="replace")
@@ -296,9 +396,14 @@ def _texts(value: Any, around: tuple[int, ...] = ()) -> Iterator[str]:
                 yield str(UUID(digits))
         case {"__type__": str(), "__value__": str() as text}:
             yield text
-        case list() | tuple() | dict() if id(value) not in around:
+        case _ if id(value) in around:
+            return
+        case list() | tuple() | dict():
             for item in value.values() if isinstance(value, dict) else value:
                 yield from _texts(item, (*around, id(value)))
+        case _:
+            inner = value.get_secret_value() if _has_secret_type(value) else _fields_of(value)
+            yield from _texts(inner, (*around, id(value)))
 
 
 @cache
@@ -320,7 +425,9 @@ def _own_secrets() -> tuple[str, ...]:
 
 
 def _hide_card(match: re.Match[str]) -> str:
-    """Luhn's check. One in ten other numbers passes it too."""
+    """Hide a number that a card network could have issued, and that passes Luhn's check."""
     digits = [int(c) for c in match[0] if c.isdigit()]
+    if not _ISSUED.fullmatch("".join(map(str, digits))):
+        return match[0]
     doubled = [d if n % 2 == 0 else sum(divmod(2 * d, 10)) for n, d in enumerate(reversed(digits))]
     return HIDDEN if sum(doubled) % 10 == 0 else match[0]

@@ -6,8 +6,8 @@ from django.utils.text import Truncator
 
 from operations.admin.pages import local_text
 from operations.controls import kind_names
+from operations.dead_letters import groups
 from operations.models import LetterGroup
-from operations.observability.redaction import redact
 
 #: Characters of a value that are shown. There may be a thousand ids.
 LONGEST = 100
@@ -24,8 +24,7 @@ def conditions(query: Mapping[str, str]) -> list[tuple[str, str]]:
     if "kind" in shown:
         shown["kind"] = kind_names.label(shown["kind"])
     if signature := shown.pop("group", ""):
-        group = LetterGroup.objects.filter(pk=signature).first()
-        shown["cause"] = (
-            f"{group.error_type or group.category}: {redact(group.message)}" if group else signature
-        )
+        shown["cause"] = signature
+        for group in groups.filtered(list(LetterGroup.objects.filter(pk=signature))):
+            shown["cause"] = f"{group.error_type or group.category}: {group.message}"
     return [(name, Truncator(value).chars(LONGEST)) for name, value in shown.items()]

@@ -14,7 +14,7 @@ from django.http import Http404, HttpRequest, HttpResponse
 from rest_framework import serializers
 from rest_framework.exceptions import ValidationError
 
-from operations.admin.argument_fields import ArgumentFields, shown_arguments
+from operations.admin.argument_fields import KEEPS_HIDDEN, ArgumentFields, shown_arguments
 from operations.admin.dead_letters import way_back
 from operations.admin.dead_letters.decide import one_letter, redirect_to_run
 from operations.admin.pages import show
@@ -27,8 +27,10 @@ from operations.dead_letters import access, effects, payload_edit, replay_runs
 from operations.dead_letters.obstacles import CannotReplay
 from operations.kinds import Payload, UnknownKind, registry
 from operations.kinds.compensation import COMPENSATION_SUFFIX
+from operations.kinds.hidden import Filter, restored
 from operations.kinds.serializer_fields import fields_of, shape_of
 from operations.models import DeadLetter
+from operations.observability.redaction import HIDDEN
 
 #: The names of the form's own fields. No field of a payload can have them: they hold a hyphen.
 REASON, SHOWN = "decision-reason", "decision-shown"
@@ -99,12 +101,19 @@ def _obstacle(letter: DeadLetter) -> str:
 
 
 def _differences(letter: DeadLetter, old: Payload, new: Payload) -> list[tuple[str, Any, Any]]:
-    if (task := declaration.tasks.get(letter.kind)) is None:
-        return payload_edit.differences(old, new)
-    found = payload_edit.differences(*(_texts(arguments.by_name(task, one)) for one in (old, new)))
-    before, after = (_texts(shown_arguments(task, one)) for one in (old, new))
-    absent = "(left out)"
+    if task := declaration.tasks.get(letter.kind):
+        both = (_texts(arguments.by_name(task, one)) for one in (old, new))
+        before, after = (_texts(shown_arguments(task, one)) for one in (old, new))
+    else:
+        both = (one for one in (old, new))
+        before, after = _shown(letter, old), _shown(letter, new)
+    absent, found = "(left out)", payload_edit.differences(*both)
     return [(name, before.get(name, absent), after.get(name, absent)) for name, *_ in found]
+
+
+def _shown(letter: DeadLetter, payload: Payload | None = None) -> Payload:
+    """A payload as its editor sees it: with its personal values, but without its secrets."""
+    return dict(Filter.of(letter.operation, payload).payload(personal=True))
 
 
 def _texts(named: Payload | None) -> Payload:
@@ -115,7 +124,7 @@ def _form(letter: DeadLetter, request: HttpRequest) -> forms.Form:
     """A form with a field for each argument or member of the payload, and one for the reason."""
     assert letter.operation is not None
     fields: dict[str, forms.Field] = {}
-    initial = letter.operation.payload
+    initial = _shown(letter)
     if letter.kind.endswith(COMPENSATION_SUFFIX):
         fields["done_by_hand"] = forms.CharField(
             label="Reference",
@@ -124,10 +133,12 @@ def _form(letter: DeadLetter, request: HttpRequest) -> forms.Form:
             "only what is in the database.",
         )
     elif task := declaration.tasks.get(letter.kind):
-        fields, initial = ArgumentFields(task, initial).fields, {}
+        fields, initial = ArgumentFields(task, letter.operation.payload).fields, {}
     else:
         for name, field in _serializer_fields(letter).items():
             fields[name] = _form_field(field)
+            if HIDDEN in repr(initial.get(name)):
+                fields[name].help_text = f"{fields[name].help_text} {KEEPS_HIDDEN}".strip()
     fields[REASON] = forms.CharField(
         label="Reason", max_length=1_000, help_text="Recorded in the audit log."
     )
@@ -161,16 +172,16 @@ def _new_payload(letter: DeadLetter, form: forms.Form) -> Payload | None:
     """The payload that was typed; None if it is not valid, which the form then says."""
     if not form.is_valid():
         return None
-    values = form.cleaned_data
+    values, hidden = form.cleaned_data, Filter.of(letter.operation)
     try:
         if letter.kind.endswith(COMPENSATION_SUFFIX):
             return payload_edit.settled_by_hand(letter, values["done_by_hand"])
         return payload_edit.edited(letter, _members(letter, form))
     except CannotReplay as refusal:
-        form.add_error(None, str(refusal))
+        form.add_error(None, hidden.text(str(refusal)))
     except ValidationError as error:
         for name, texts in dict(error.detail).items():  # type: ignore[arg-type]
-            form.add_error(name if name in form.fields else None, json.dumps(texts))
+            form.add_error(name if name in form.fields else None, json.dumps(hidden.data(texts)))
     return None
 
 
@@ -192,7 +203,10 @@ def _members(letter: DeadLetter, form: forms.Form) -> Payload:
             members[name] = None
         else:
             members[name] = value.replace("\r\n", "\n")  # browsers send these
-    return members
+    try:
+        return dict(restored(members, _shown(letter), letter.operation.payload))
+    except TypeError as error:
+        raise CannotReplay(f"The payload is not valid: {error}") from error
 
 
 def _digest(payload: Payload) -> str:

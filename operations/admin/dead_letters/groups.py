@@ -1,6 +1,5 @@
 """Groups of dead letters: the largest first, and a page for who looks after one."""
 
-import json
 from typing import Any
 
 from django import forms
@@ -14,7 +13,7 @@ from django.utils import timezone
 from django.utils.html import format_html
 
 from operations.admin.late_form import LateForm
-from operations.admin.pages import relative, show, two_lines
+from operations.admin.pages import payload_text, relative, show, two_lines
 from operations.admin.read_only import ReadOnlyAdmin, SearchForm
 from operations.admin.timeline import timeline
 from operations.celery.tasks.describing import Call
@@ -22,9 +21,8 @@ from operations.controls import kind_names
 from operations.controls.history import links, redacted
 from operations.dead_letters import access, groups
 from operations.dead_letters.letter_filter import KindName, LetterFilter
-from operations.dead_letters.representation import LetterDetails, LetterSummary
+from operations.dead_letters.representation import LetterSummary
 from operations.models import DeadLetter, LetterGroup
-from operations.observability.redaction import redact
 
 #: Dead letters that the page of a group shows.
 SAMPLES = 5
@@ -94,9 +92,10 @@ class LetterGroupAdmin(ReadOnlyAdmin):
     def annotate_page(self, rows: list[Any]) -> None:
         signatures = [group.signature for group in rows]
         trends, blocked = groups.trends(signatures), groups.blocked_operations(signatures)
+        groups.filtered(rows)
         for group in rows:
             group.today, group.trend = sum(trends[group.pk]), _bars(trends[group.pk])
-            group.blocked, group.message = blocked[group.pk], redact(group.message)
+            group.blocked = blocked[group.pk]
 
     def cause(self, group: LetterGroup) -> str:
         name = " · ".join(filter(None, (group.error_type, group.category, group.dependency)))
@@ -174,10 +173,9 @@ def _newest(letters: QuerySet[DeadLetter], *, sensitive: bool) -> dict[str, Any]
     letter = DeadLetter.objects.filter(pk__in=letters[:1]).select_related("operation").first()
     if letter is None:
         return {}
-    details = LetterDetails(letter, context={"sensitive": sensitive})
-    payload = details.get_payload(letter)
+    payload = letter.operation and letter.operation.payload
     return {
-        "payload": json.dumps(payload, indent=2, ensure_ascii=False) if payload else "",
+        "payload": payload_text(letter.operation, personal=sensitive) if payload else "",
         "call": Call.of(letter.operation),
         "traceback": redacted(letter.operation, letter.traceback),
         "timeline": timeline(letter.operation, sensitive=sensitive) if letter.operation else None,

@@ -1,6 +1,5 @@
 """Dead letters: the filtered list, one letter, and the address of every decision."""
 
-import json
 from typing import Any, ClassVar
 from urllib.parse import urlencode
 
@@ -15,7 +14,7 @@ from operations.admin.dead_letters import way_back
 from operations.admin.dead_letters.conditions import conditions
 from operations.admin.dead_letters.decide import decide_page
 from operations.admin.dead_letters.edit import edit_page
-from operations.admin.pages import badge, link, relative, show, two_lines
+from operations.admin.pages import badge, link, payload_text, relative, show, two_lines
 from operations.admin.read_only import ReadOnlyAdmin
 from operations.admin.timeline import timeline
 from operations.celery.tasks.describing import Call
@@ -126,11 +125,11 @@ class DeadLetterAdmin(ReadOnlyAdmin):
             raise Http404
         sensitive = request.user.has_perm(access.VIEW_SENSITIVE)
         details = LetterDetails(letter, context={"sensitive": sensitive}).data
-        for name in ("payload", "replaced_payload"):
-            if details[name] is not None:
-                details[name] = json.dumps(details[name], indent=2, ensure_ascii=False)
-        if call := Call.of(letter.operation):
-            details["payload"] = call.envelope(personal=sensitive)
+        call = Call.of(letter.operation)
+        stored = letter.operation.payload if letter.operation else None
+        for name, payload in (("payload", stored), ("replaced_payload", letter.replaced_payload)):
+            if payload is not None:
+                details[name] = payload_text(letter.operation, payload, personal=sensitive)
         return show(
             request,
             self.admin_site,

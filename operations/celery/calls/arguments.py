@@ -21,10 +21,10 @@ _FITTING: dict[Any, tuple[type, ...]] = {
 
 @cache
 def parameters(task: Any) -> inspect.Signature:
-    return signature_of(_function(task))
+    return signature_of(function_of(task))
 
 
-def _function(task: Any) -> Any:
+def function_of(task: Any) -> Any:
     return getattr(task, "_orig_run", task.run)  # ``autoretry_for`` replaces ``run``
 
 
@@ -34,7 +34,8 @@ def request_of(payload: dict[str, Any]) -> dict[str, Any]:
 
 
 def is_opaque(payload: dict[str, Any]) -> bool:
-    return bool(request_of(payload).get(OWN, {}).get("opaque"))
+    own = request_of(payload).get(OWN)
+    return isinstance(own, dict) and bool(own.get("opaque"))
 
 
 def read(payload: dict[str, Any]) -> tuple[list[Any], dict[str, Any]] | None:
@@ -103,7 +104,7 @@ def check(task: Any, payload: dict[str, Any]) -> None:
         raise TypeError("args must be a list, and kwargs must be an object.")
     if task.typing:
         # A decorator may supply arguments of the function that it wraps.
-        function, signature = _function(task), parameters(task)
+        function, signature = function_of(task), parameters(task)
         if hasattr(function, "__wrapped__"):
             signature = inspect.signature(function, follow_wrapped=False)
         signature.bind(*call[0], **call[1])

@@ -1,31 +1,38 @@
-"""Which arguments of a call are hidden. Pages, commands, the search and error texts all follow it.
+"""Which arguments of a Celery task's call are hidden. This is the ``shown`` of each task's kind.
 
-An argument is hidden if its parameter is named like a secret or is declared ``personal``, or if the
-caller has masked it with ``argsrepr`` or ``kwargsrepr``.
+In addition to what its parameters say, an argument is hidden if the caller has masked it with
+``argsrepr`` or ``kwargsrepr``. A call inside the arguments follows the rule of its own task.
 """
 
 import ast
 from collections.abc import Collection, Sequence
+from functools import cache
 from typing import Any
 
 from operations.celery.calls import arguments
 from operations.celery.calls.message import MEMBERS, OWN
+from operations.kinds import registry
+from operations.kinds.hidden_parameters import Parameters
 from operations.observability import redaction
 from operations.observability.redaction import HIDDEN
+from sekali.celery_kinds import CELERY_PREFIX
 
 #: Other headers may repeat the arguments, and the canvas has those of further calls.
 _SHOWN = ("id", "task", "retries", "eta", "expires", "group", "root_id", "parent_id", "origin")
+_MASKS = ("argsrepr", "kwargsrepr")
 #: Characters of a mask that are parsed. A longer one hides all that it stands for.
 _LONGEST_MASK = 10_000
 
 
-def shown(task: Any, personal: Collection[str], payload: dict[str, Any]) -> dict[str, Any]:
-    """The payload without its hidden arguments."""
+def shown(
+    task: Any, personal: Collection[str], payload: dict[str, Any], *, with_personal: bool = False
+) -> dict[str, Any]:
+    """Return the payload without its hidden arguments."""
     request, call = arguments.request_of(payload), arguments.read(payload)
+    personal = () if with_personal else personal
     seen: dict[str, Any] = {"args": HIDDEN, "kwargs": HIDDEN}
-    # Celery's own tasks, such as that of ``chunks()``, carry other calls in their arguments.
-    if call and not (task.name.startswith("celery.") and any(call)):
-        seen = _without_hidden(task, personal, request, *call)
+    if call:
+        seen = _without_hidden(task, personal, request, *call, with_personal=with_personal)
     for name in payload.keys() - MEMBERS:  # the copies for templates such as ``resource``
         named = arguments.by_name(task, seen)
         is_hidden = named is None or name in personal
@@ -44,41 +51,86 @@ def hide_in_texts(task: Any, claim: Any, args: Sequence[Any], kwargs: dict[str, 
         redaction.hide_too(redaction.hidden_in({"args": args, "kwargs": kwargs}, seen))
 
 
+@cache
+def _parameters(task: Any) -> Parameters:
+    return Parameters(arguments.function_of(task), arguments.parameters(task))
+
+
 def _without_hidden(
     task: Any,
     personal: Collection[str],
     request: dict[str, Any],
     args: Sequence[Any],
     kwargs: dict[str, Any],
+    *,
+    with_personal: bool = False,
 ) -> dict[str, Any]:
-    names, rest = arguments.positions(task)
-    declared = arguments.parameters(task).parameters
-    keywords = next((name for name, one in declared.items() if one.kind == one.VAR_KEYWORD), "")
+    if task.name.startswith("celery."):
+        seen = _of_celerys_own(task.name, args, kwargs, with_personal)
+    else:
+        seen = _parameters(task).without_hidden(personal, args, kwargs)
+    of_args, of_kwargs = (_mask(request, header) for header in _MASKS)
 
-    def seen(name: str, value: Any, mask: dict[Any, Any] | None, place: int | str) -> Any:
-        is_masked = mask is not None and not (place in mask and repr(mask[place]) == repr(value))
-        is_personal = name in personal if name in declared else keywords in personal
-        return HIDDEN if is_masked or is_personal or redaction.is_secret(name, value) else value
+    def unless_masked(part: str, place: Any, value: Any, mask: dict[Any, Any] | None) -> Any:
+        if mask is not None and not (place in mask and repr(mask[place]) == repr(value)):
+            return HIDDEN
+        return _without_inner_secrets(seen[part][place], with_personal)
 
-    # A required secret seems to be missing if a decorator supplies an argument before it, or if the
-    # task has gained a parameter. It may then be any of the positional arguments.
-    for name in names[len(args) :]:
-        is_missing = name not in kwargs and declared[name].default is declared[name].empty
-        if is_missing and (name in personal or redaction.is_secret(name, HIDDEN)):
-            names = ("secret",) * len(args)
-    # If the task has lost a parameter, nothing says whether its argument is a secret.
-    further = rest[1:] if rest[1:] in declared else "secret"
-    names += (further,) * (len(args) - len(names))
-    of_args, of_kwargs = _mask(request, "argsrepr"), _mask(request, "kwargsrepr")
     return {
-        "args": [seen(names[place], value, of_args, place) for place, value in enumerate(args)],
-        "kwargs": {name: seen(name, value, of_kwargs, name) for name, value in kwargs.items()},
+        "args": [unless_masked("args", *each, of_args) for each in enumerate(args)],
+        "kwargs": {each[0]: unless_masked("kwargs", *each, of_kwargs) for each in kwargs.items()},
     }
+
+
+def _of_celerys_own(
+    name: str, args: Sequence[Any], kwargs: dict[str, Any], with_personal: bool
+) -> dict[str, Any]:
+    """Celery's own tasks carry other calls. Those of ``map()`` and ``chunks()`` can be read."""
+    seen: dict[str, Any] = dict.fromkeys(kwargs, HIDDEN)
+    match name, kwargs:
+        case "celery.map" | "celery.starmap" | "celery.chunks", {
+            "task": {"task": str() as inner},
+            "it": list() | tuple() as items,
+        }:
+
+            def of_item(item: Any) -> Any:
+                if name != "celery.map" and not isinstance(item, list | tuple):
+                    return HIDDEN
+                given = [item] if name == "celery.map" else list(item)
+                found = _of_call(inner, {"args": given, "kwargs": {}}, with_personal)["args"]
+                return found[0] if name == "celery.map" and found is not HIDDEN else found
+
+            seen = kwargs | {"it": [of_item(item) for item in items]}
+    return {"args": [HIDDEN] * len(args), "kwargs": seen}
+
+
+def _without_inner_secrets(value: Any, with_personal: bool) -> Any:
+    """Hide the arguments of a signature, or of a list of signatures, that a task is given."""
+    match value:
+        case {"task": str() as name, "args": [*args], "kwargs": dict(), "options": dict() as given}:
+            call = {"args": args, "kwargs": value["kwargs"], "celery": given}
+            seen = _of_call(name, call, with_personal)
+            # Its options may hold links to further calls, and its masks.
+            options = {
+                option: HIDDEN if isinstance(item, dict | list) and item else item
+                for option, item in given.items()
+            }
+            return {**value, "args": seen["args"], "kwargs": seen["kwargs"], "options": options}
+        case [{"task": str(), "options": dict()}, *_]:
+            return [_without_inner_secrets(item, with_personal) for item in value]
+    return value
+
+
+def _of_call(name: str, call: dict[str, Any], with_personal: bool) -> dict[str, Any]:
+    if (kind := registry.find(CELERY_PREFIX + name)) and kind.shown:
+        return kind.shown(call, with_personal=with_personal)
+    return {part: HIDDEN if call[part] else call[part] for part in ("args", "kwargs")}
 
 
 def _mask(request: dict[str, Any], header: str) -> dict[Any, Any] | None:
     """The values that the caller's own repr shows, by position or name; None if there is none."""
-    if header in request.get(OWN, {}).get("packed", ()):
+    own = request.get(OWN)
+    if isinstance(own, dict) and header in own.get("packed", ()):
         return {}
     if (text := request.get(header)) is None:
         return None

@@ -7,14 +7,13 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
-from operations.celery.calls import arguments, hiding, message
+from operations.celery.calls import arguments, message
 from operations.celery.tasks import declaration, selection
 from operations.choices import State
 from operations.controls import kind_names
-from operations.kinds import registry
-from operations.kinds.invocation import for_viewers
+from operations.kinds.hidden import Filter
 from operations.models import Operation
-from operations.observability.redaction import HIDDEN, redact_value
+from operations.observability.redaction import HIDDEN
 from operations.observability.stored_text import storable
 
 HOW_TO_KEEP = "make_durable(app, keep_arguments=timedelta(days=7))"
@@ -37,10 +36,7 @@ class Call:
 
     @property
     def task_id(self) -> str:
-        return str(
-            arguments.request_of(self.operation.payload).get("id")
-            or message.task_id_of(self.operation.pk)
-        )
+        return str(self.operation.task_id)
 
     @property
     def is_erased(self) -> bool:
@@ -51,10 +47,9 @@ class Call:
     @cached_property
     def named(self) -> dict[str, Any] | None:
         """Its arguments by name; None if they are erased, or can only be hidden as a whole."""
-        kind, task = registry.find(self.operation.kind), declaration.tasks.get(self.operation.kind)
-        if self.is_erased or not (task and kind and kind.shown):
+        if self.is_erased or not (task := declaration.tasks.get(self.operation.kind)):
             return None
-        return arguments.by_name(task, redact_value(kind.shown(self.operation.payload), _LONGEST))
+        return arguments.by_name(task, Filter.of(self.operation).payload(limit=_LONGEST))
 
     @property
     def texts(self) -> list[tuple[str, str]]:
@@ -66,18 +61,6 @@ class Call:
         if self.named is None:
             return "(erased)" if self.is_erased else HIDDEN
         return ", ".join(f"{name}={text}" for name, text in self.texts)
-
-    def envelope(self, *, personal: bool) -> str:
-        """Its stored message. Those who may see personal data have no need for its secrets."""
-        kind, payload = self.operation.kind, self.operation.payload
-        task = declaration.tasks.get(kind) if personal else None
-        shown = without_secrets(task, payload) if task else for_viewers(kind, payload)
-        return storable(json.dumps(shown, indent=2, ensure_ascii=False))
-
-
-def without_secrets(task: Any, payload: dict[str, Any]) -> Any:
-    """A payload as viewers see it, but with its personal arguments."""
-    return redact_value(hiding.shown(task, (), payload))
 
 
 def as_text(value: Any) -> str:

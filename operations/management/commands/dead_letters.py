@@ -28,7 +28,7 @@ from operations.dead_letters.representation import (
 )
 from operations.dead_letters.run_preview import preview
 from operations.kinds import Payload, registry
-from operations.kinds.invocation import for_viewers
+from operations.kinds.hidden import Filter
 from operations.management.author import add_author_arguments, author_of
 from operations.management.names import check_name
 from operations.management.run_output import exit_unless_complete, wait_for_end, write_run
@@ -162,7 +162,7 @@ class Command(ReportCommand):
     def _show(self, letter: DeadLetter, options: dict[str, Any]) -> None:
         details = dict(LetterDetails(letter, context={"sensitive": options["sensitive"]}).data)
         if call := Call.of(letter.operation):
-            details |= {"task_id": call.task_id, "arguments": call.named}
+            details |= {"arguments": call.named}
             if call.is_erased:
                 details["payload"] = None
         if options["json"]:
@@ -361,5 +361,5 @@ def _differences(
     found = payload_edit.differences(*map(named, both))
     if options.get("sensitive"):
         return found
-    before, after = (named(for_viewers(letter.kind, payload)) for payload in both)
+    before, after = (named(Filter.of(letter.operation, one).payload()) for one in both)
     return [(name, before.get(name), after.get(name)) for name, *_ in found]

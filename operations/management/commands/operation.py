@@ -96,7 +96,10 @@ class Command(ReportCommand):
             "cancel": _after_cancel(operation),
             "terminate": f"{id} is terminated.",
         }
-        self.stdout.write(json.dumps({"id": str(id)}) if options["json"] else done[action])
+        report = {"id": str(id)}
+        if call := Call.of(Operation.objects.filter(pk=id).first()):
+            report["task_id"] = call.task_id
+        self.stdout.write(json.dumps(report) if options["json"] else done[action])
 
     def _show(self, operation: Operation) -> None:
         self.stdout.write(one_line(f"{operation.kind} {operation.pk}"))

@@ -56,6 +56,7 @@ export interface Action {
 
 export interface Operation<Result = unknown> {
   id: string;
+  task_id?: string;
   kind: string;
   state: "pending" | "running" | "done" | "failed" | "dead" | "cancelled";
   result: Result | null;

@@ -1,0 +1,144 @@
+"""The one filter for everything that is shown or logged about an operation or a task's call.
+
+It takes the hidden values from the stored arguments, and removes them from the arguments and from
+any other text. A value is hidden if it is named like a secret, has a secret type such as
+``SecretStr``, is declared ``personal``, or is hidden by :attr:`Kind.shown`.
+"""
+
+import json
+from contextlib import AbstractContextManager, suppress
+from functools import cached_property
+from typing import Any
+
+from operations.kinds import drf, encoding, records, registry
+from operations.kinds.kind import Kind
+from operations.kinds.serializer_fields import shape_of, value_of
+from operations.observability import redaction
+from operations.observability.redaction import HIDDEN
+
+
+class Filter:
+    """Removes the hidden values of one payload from whatever is shown.
+
+    :param kind: None if this version does not know it. All its fields then count as personal
+    :param validated: the column of that name, which holds the secrets that the payload masks
+    """
+
+    def __init__(self, kind: Kind | None, payload: Any, validated: str | None = None) -> None:
+        self._kind, self._payload, self._validated = kind, payload, validated
+
+    @classmethod
+    def of(cls, row: Any, payload: Any = None) -> "Filter":
+        """The filter of an operation or a stored schedule. Without one, it knows only patterns.
+
+        :param payload: an earlier or an edited payload, instead of the row's own
+        """
+        if row is None:
+            return cls(None, payload or {})
+        payload = row.payload if payload is None else payload
+        return cls(registry.find(row.kind), payload, row.validated)
+
+    @cached_property
+    def values(self) -> list[Any]:
+        """The hidden values, as they were sent and as validation has left them."""
+        return [*self._hidden_in(self._for_viewers), *self._secrets, *self._validated_personal()]
+
+    def payload(self, *, personal: bool = False, limit: int | None = None) -> Any:
+        """Return the payload without its hidden values, even where another argument repeats one.
+
+        :param personal: show the personal values. Nobody needs to see the secrets
+        :param limit: read only about so many characters of each text
+        """
+        shown = self._masked(personal=True) if personal else self._for_viewers
+        values = [*self._hidden_in(shown), *self._secrets] if personal else self.values
+        with redaction.hiding(redaction.quoted_in(shown, values)):
+            return redaction.redact_value(shown, limit)
+
+    def text(self, text: str) -> str:
+        """Filter a stored text. The release that stored it may have hidden less."""
+        with self.applied():
+            return redaction.redact(text)
+
+    def data(self, value: Any) -> Any:
+        """Filter JSON data, such as a result."""
+        with self.applied():
+            return redaction.redact_value(value)
+
+    def key(self, key: str) -> str:
+        """Filter a key that a template such as ``rate_key`` has made from the arguments."""
+        with self.applied():
+            return redaction.redact_key(key)
+
+    def applied(self) -> AbstractContextManager[None]:
+        """Inside the block, the functions of ``redaction`` and all logs use this filter."""
+        return redaction.hiding(self.values)
+
+    @cached_property
+    def _for_viewers(self) -> Any:
+        return self._masked(personal=False)
+
+    def _masked(self, *, personal: bool) -> Any:
+        kind, payload = self._kind, self._payload
+        if not isinstance(payload, dict):
+            return payload
+        if kind and kind.shown:
+            return kind.shown(payload, with_personal=personal)
+        if kind is None and "celery" in payload:  # only the task could name its arguments
+            return dict.fromkeys(payload, HIDDEN)
+        names = () if personal else kind.personal_in(payload) if kind else payload.keys()
+        return {name: HIDDEN if name in names else value for name, value in payload.items()}
+
+    def _hidden_in(self, shown: Any) -> list[Any]:
+        if self._kind is None and isinstance(shown, dict):  # a task's name and id are no secrets
+            shown = {name: value for name, value in shown.items() if name != "celery"}
+        found = redaction.hidden_in(self._payload, shown)
+        return [value for value in found if value != encoding.MASK]
+
+    @cached_property
+    def _secrets(self) -> list[Any]:
+        """The objects of a secret type. Nothing else is decoded, since that could run queries."""
+        found = []
+
+        def collect(data: dict[str, Any]) -> dict[str, Any]:
+            match data:
+                case {"$object": [str() as path, _]}:
+                    with suppress(Exception):  # loading the arguments reports a broken class
+                        if encoding.is_secret(records.class_at(path, object, None)):
+                            found.append(encoding.decode(data))
+            return data
+
+        if self._validated and '"$object"' in self._validated:
+            json.loads(self._validated, object_hook=collect)
+        return found
+
+    def _validated_personal(self) -> list[Any]:
+        kind = self._kind
+        if not (kind and kind.personal and self._validated) or kind.signature:
+            return []
+        data, fields = json.loads(self._validated).get("data"), shape_of(kind.serializer).fields
+        values = (value_of(fields[name], data) for name in kind.personal if name in fields)
+        return [value for value in values if value is not drf.empty]
+
+
+def restored(typed: Any, shown: Any, old: Any) -> Any:
+    """Return what was typed into a form, with the old values in the places that are still hidden.
+
+    :raises TypeError: a placeholder has moved, or is part of a changed text
+    """
+    if repr(typed) == repr(shown):
+        return old
+    match typed, shown:
+        case dict(), dict() if HIDDEN not in repr(list(typed)):
+            return {
+                name: restored(item, shown[name], old[name]) if name in shown else _whole(item)
+                for name, item in typed.items()
+            }
+        case list(), list() if len(typed) == len(shown):
+            return list(map(restored, typed, shown, old))
+    return _whole(typed)
+
+
+def _whole(typed: Any) -> Any:
+    if HIDDEN in repr(typed):
+        raise TypeError(f"what surrounds {HIDDEN} has changed, so type the value itself there.")
+    return typed
