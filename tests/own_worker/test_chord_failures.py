@@ -3,6 +3,7 @@
 import psycopg
 import pytest
 
+from tests.lab.proxy import Proxy
 from tests.lab.waiting import wait_until
 from tests.own_worker.test_failures import new_drill, rabbit_server
 
@@ -60,3 +61,32 @@ def test_each_body_runs_once_after_kills_replays_and_a_wipe(new_drill, backend, 
     assert {state for _, state in shop.stored_calls()} == {"done"}
     kept = {name: value for name, value in expected.items() if not name.startswith("dies")}
     assert shop.evaluate("shop.chords", f"results({list(kept)})") == kept
+
+
+@pytest.mark.full
+def test_parts_that_succeed_during_a_pause_of_the_database_are_counted(new_shop, broker):
+    """Celery finishes both chords meanwhile, and the dispatcher must not do so again."""
+    settings = {"DJANGO_SETTINGS_MODULE": "mysite.chord_settings", "RESULTS": broker.url}
+    shop = new_shop("durable", EARLY_RESEND="1", **settings)
+
+    def chord_states():
+        with psycopg.connect(shop.database) as session:
+            return sorted(session.execute("SELECT state FROM operations_chord"))
+
+    with Proxy(shop.database) as wire:
+        worker = shop.worker("-c 3", PGPORT=str(wire.port))
+        shop.evaluate("shop.chords", "send_beside_held('sound', 'broken')")
+        wait_until(lambda: len(shop.notes("held")) == 2)
+        wait_until(lambda: {"done", "dead"} <= {state for _, state in shop.stored_calls()})
+        wire.black_hole()
+        shop.open("wiped")
+        wait_until(lambda: worker.output().count("attempt_not_settled") >= 2)
+        wire.heal()
+        wait_until(lambda: chord_states() == [("failed",), ("sent",)])
+        shop.open("fixed")
+        shop.python(*_REPLAY.split())
+        wait_until(lambda: chord_states() == [("sent",)] * 2 and len(shop.notes("body")) >= 2)
+        shop.wait_until_settled()
+        worker.kill()
+    assert sorted(shop.notes("body")) == [[name, [name, "held"]] for name in ("broken", "sound")]
+    assert shop.notes("errback") == [["broken"]]

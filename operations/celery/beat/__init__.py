@@ -1,4 +1,8 @@
-"""The project's ``celery beat``. ``process`` runs in it, and ``entries`` reads what it records."""
+"""The project's ``celery beat``.
+
+``process`` runs in it and records its calls, to which ``ticks`` gives their keys. ``entries`` reads
+those records.
+"""
 
 from typing import Any
 

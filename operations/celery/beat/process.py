@@ -1,22 +1,26 @@
 """Lists beat among the nodes, records its calls, and lets it dispatch in its turn.
 
 So a call that becomes due reaches its queue also while the workers are scaled to zero. Beat's own
-thread only takes notes, and never waits for the database because of them.
+thread only takes notes, and never waits for the database because of them. It also gives each call
+the key of its tick, so that several beats can run.
 """
 
 import atexit
+import time
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any
 
 from celery import beat
-from django.db import connection
+from django.db import connections
 
+from operations.celery.beat import ticks
 from operations.celery.beat.entries import describe, next_run
 from operations.celery.tasks import declaration, selection
-from operations.database import Row, execute
+from operations.celery.tasks.places import Origin
+from operations.database import Row, execute, fetch_all
 from operations.dispatch.presence import Presence, in_background, name_for
 from operations.dispatch.turns import take_turns
 from operations.models import Node
@@ -25,8 +29,12 @@ from operations.states import deployments
 
 log = logs.get_logger(__name__)
 
-#: An entry that can vanish while beat runs is forgotten after this time without a call.
+#: If its scheduler cannot be asked, an entry is forgotten after this time without a call.
 REMEMBERED = timedelta(days=35)
+#: The seconds between two searches for entries that no longer exist.
+PRUNE_INTERVAL = 20.0
+#: How many rows one search compares with django-celery-beat's table.
+BATCH = 1000
 
 _RECORD = """
 INSERT INTO operations_beatentry AS old
@@ -38,14 +46,24 @@ SET task = excluded.task, schedule = excluded.schedule, due_at = excluded.due_at
     error = excluded.error, last_at = GREATEST(excluded.last_at, old.last_at),
     last_task_id = COALESCE(NULLIF(excluded.last_task_id, ''), old.last_task_id)
 """
-_FORGET = """
+_IS_OURS = "deployment = %(deployment)s AND app = %(app)s"
+#: During a deploy, the other beat may have an entry that this one lacks. So after the start, such
+#: a row is deleted only once no beat has made its call, which is before it counts as overdue.
+_PRUNE = f"""
 DELETE FROM operations_beatentry
-WHERE deployment = %(deployment)s AND app = %(app)s AND name <> ALL(%(names)s::text[])
-  AND (due_at IS NOT NULL OR last_at IS NULL OR last_at < statement_timestamp() - %(age)s)
-"""
+WHERE {_IS_OURS} AND name <> ALL(%(names)s::text[]) AND CASE
+    WHEN due_at IS NULL THEN COALESCE(last_at < statement_timestamp() - %(age)s, %(all)s)
+    ELSE due_at < statement_timestamp() - interval '20 seconds' OR %(all)s END
+"""  # noqa: S608
+_NAMES = f"""
+SELECT name FROM operations_beatentry WHERE {_IS_OURS} AND due_at IS NULL AND name > %(after)s
+ORDER BY name LIMIT {BATCH}
+"""  # noqa: S608
+_DELETE = f"DELETE FROM operations_beatentry WHERE {_IS_OURS} AND name = ANY(%(names)s::text[])"  # noqa: S608
 
 
 def start(scheduler: Any) -> None:
+    """Wrap the scheduler, and start the thread that records and dispatches."""
     for task in filter(selection.is_relayed, scheduler.app.tasks.values()):
         declaration.kind_of(task)
     diary, presence = Diary(scheduler), Presence(Node.Role.BEAT, name_for("beat"))
@@ -73,18 +91,22 @@ class Diary:
         self._is_fixed = type(scheduler) is beat.Scheduler or isinstance(
             scheduler, beat.PersistentScheduler
         )
+        self._periodic_tasks = getattr(scheduler, "Model", None)  # django-celery-beat's
         self._unwritten: dict[str, Row] = {}
+        self._fixed_names: set[str] = set()
+        self._next_pruning: float | None = None
+        self._last_compared = ""
+        #: The entry that has just become due, and the key of its tick.
+        self._due: tuple[Any, str | None] = None, None
         for entry in scheduler.schedule.values() if self._is_fixed else ():
             last_at = entry.last_run_at if entry.total_run_count else None
             self._note(entry, entry.last_run_at, last_at=last_at)
-        self._names_at_start: list[str] | None = list(self._unwritten)
+        scheduler.reserve = partial(self._reserve, scheduler.reserve)
         scheduler.apply_async = partial(self._apply, scheduler.apply_async)
 
     def write(self) -> None:
+        """Store the notes, and from time to time delete the rows of entries that are gone."""
         try:
-            if (names := self._names_at_start) is not None:
-                execute(_FORGET, self._owner | {"names": names, "age": REMEMBERED})
-                self._names_at_start = None
             for name in list(self._unwritten):
                 row = self._unwritten.pop(name)
                 try:
@@ -92,14 +114,41 @@ class Diary:
                 except Exception:
                     self._unwritten.setdefault(name, row)
                     raise
+            if self._next_pruning is None or time.monotonic() >= self._next_pruning:
+                self._prune(is_start=self._next_pruning is None)
+                self._next_pruning = time.monotonic() + PRUNE_INTERVAL
         except Exception as error:  # noqa: BLE001  (the next round tries again)
             log.warning("beat_not_recorded", extra={"reason": str(error)})
-            connection.close()
+            connections.close_all()
+
+    def _prune(self, *, is_start: bool) -> None:
+        names = list(self._fixed_names)
+        execute(_PRUNE, self._owner | {"names": names, "age": REMEMBERED, "all": is_start})
+        if self._periodic_tasks is None:
+            return
+        rows = fetch_all(_NAMES, self._owner | {"after": self._last_compared})
+        names = [row["name"] for row in rows]
+        existing = self._periodic_tasks.objects.filter(name__in=names)
+        if gone := set(names).difference(existing.values_list("name", flat=True)):
+            execute(_DELETE, self._owner | {"names": list(gone)})
+        self._last_compared = names[-1] if len(names) == BATCH else ""
+
+    def _reserve(self, reserve: Callable[[Any], Any], entry: Any) -> Any:
+        """The scheduler notes a new last run here, and then calls the entry."""
+        following = reserve(entry)
+        try:
+            self._due = entry, ticks.key_of(entry, following.last_run_at, self._owner["deployment"])
+        except Exception as error:  # a project's own class of entry must not end its beat
+            log.exception("beat_call_without_key", extra={"reason": str(error)})
+        return following
 
     def _apply(self, apply_async: Callable[..., Any], entry: Any, *args: Any, **kwargs: Any) -> Any:
         now = datetime.now(UTC)
+        (due, key), self._due = self._due, (None, None)
+        sender = Origin(None, keys=key, is_new_work=True) if key and due is entry else None
         try:
-            result = apply_async(entry, *args, **kwargs)
+            with sender.entered() if sender else nullcontext():
+                result = apply_async(entry, *args, **kwargs)
         except Exception as error:
             # Only its type, since the message may quote arguments.
             self._note(entry, now, error=type(error.__context__ or error).__name__)
@@ -108,6 +157,8 @@ class Diary:
         return result
 
     def _note(self, entry: Any, since: datetime, **call: Any) -> None:
+        if self._is_fixed:
+            self._fixed_names.add(str(entry.name))
         self._unwritten[entry.name] = {
             "name": str(entry.name),
             "task": str(entry.task),

@@ -14,7 +14,7 @@ from django.db import Error
 
 from operations.celery.tasks import running
 from operations.celery.tasks.own_connection import Loan, briefly
-from operations.database import DatabaseUnavailable, persistently
+from operations.database import DatabaseUnavailable, is_outage, persistently
 from operations.observability import logs
 
 log = logs.get_logger(__name__)
@@ -55,7 +55,10 @@ def store_deferred(details: dict[str, Any]) -> None:
     try:
         for write in details.get(_DEFERRED, ()):
             persistently(write)
-    except Error as error:  # it would never succeed, and the ending must be stored all the same
+    except (Error, DatabaseUnavailable) as error:
+        if is_outage(error):
+            raise
+        # It would never succeed, and the ending must be stored all the same.
         log.warning("chord_not_counted", extra={"reason": str(error)})
     details.pop(_DEFERRED, None)
 

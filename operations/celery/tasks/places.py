@@ -29,7 +29,7 @@ ORDER BY seq DESC LIMIT 1
 
 @dataclass
 class Origin:
-    """What sends calls in the place of a running task."""
+    """A sender of calls other than a running task: a chord, the dispatcher or beat."""
 
     canvas: str | None
     #: A UUID that begins their keys. Whoever takes over from a lost process has the same.
@@ -40,6 +40,8 @@ class Origin:
     unsent: frozenset[str] = frozenset()
     #: During an outage its calls raise ``DatabaseUnavailable``, since they will be made again.
     needs_row: bool = False
+    #: Its calls continue no earlier call, so an operator or load shedding may refuse them.
+    is_new_work: bool = False
     calls: Counter[str] = field(default_factory=Counter)
 
     @contextmanager
@@ -55,7 +57,7 @@ origin: ContextVar[Origin | None] = ContextVar("origin_of_calls", default=None)
 
 
 def place_of(headers: Mapping[str, Any], options: Mapping[str, Any]) -> dict[str, Any] | None:
-    """The value of ``Operation.canvas``. None for a call that is linked to no other.
+    """Return the value of ``Operation.canvas``, or None for a call that is linked to no other.
 
     :param options: those of ``send_task()``
     """
@@ -80,7 +82,7 @@ def place_of(headers: Mapping[str, Any], options: Mapping[str, Any]) -> dict[str
 
 
 def canvas_id(root: Any, options: Mapping[str, Any]) -> str | None:
-    """That of the sender's canvas, or else an id on which all first calls of a new one agree."""
+    """Return the id of the sender's canvas, or one on which all first calls of a new one agree."""
     if (sender := origin.get()) and sender.canvas:
         return sender.canvas
     if run := running.current.get():
@@ -91,7 +93,7 @@ def canvas_id(root: Any, options: Mapping[str, Any]) -> str | None:
 
 
 def key_of_body(kind: str) -> str | None:
-    """The key of the next call, if a chord or the report of an ending sends it."""
+    """Return the key of the next call if an :class:`Origin` sends it, and otherwise None."""
     if (sender := origin.get()) is None:
         return None
     sender.calls[kind] += 1
@@ -111,6 +113,9 @@ def follows_stopped(claim: Claim, request: Mapping[str, Any]) -> bool:
 
 
 def is_unsent_body(task_ids: Any) -> bool:
-    """Celery revokes a failed chord's body if it is a group. Workers would refuse its repair."""
+    """Return whether these ids are those of a body whose chord is failing.
+
+    Celery revokes such a body if it is a group, and workers would then refuse its repair.
+    """
     sender = origin.get()
     return bool(sender and sender.unsent and sender.unsent.issuperset(task_ids))

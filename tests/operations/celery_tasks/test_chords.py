@@ -2,9 +2,11 @@
 
 from datetime import timedelta
 from unittest import mock
+from uuid import uuid4
 
 import pytest
 from celery import chain, chord, group
+from celery.app.task import Context
 from celery.exceptions import ChordError
 from django.db.models import F
 from django.db.models.functions import Now
@@ -12,6 +14,7 @@ from django.utils import translation
 
 from operations import DatabaseUnavailable, NotAccepting, testing
 from operations.celery.canvas import overdue, prospects, recording
+from operations.celery.canvas.body import Body
 from operations.controls import kind_controls
 from operations.models import Chord, ChordPart, DeadLetter, Operation
 from operations.states import chords, task_results
@@ -201,6 +204,65 @@ def test_results_stay_while_a_part_can_be_replayed(tasks):
     tasks.discard()
     review()
     assert (Chord.objects.count(), ChordPart.objects.count()) == (0, 0)
+
+
+def counted(size):
+    """A chord of that size, and a function that counts the success of one of its parts."""
+    chord = chords.Chord(str(uuid4()), "canvas", "shop.part", size=size)
+    return chord.id, lambda n: chords.count_part(chord, chords.Part(str(n), n, True, b"[1]"))
+
+
+def test_a_chord_counts_a_part_once(db):
+    _, count = counted(2)
+    assert [count(0), count(0), count(0)] == [{"is_first": True, "is_complete": False}, None, None]
+    assert count(1) == {"is_first": True, "is_complete": True}
+
+
+@pytest.mark.parametrize("state", ["sent", "refused"])
+def test_a_closed_chord_counts_nothing(db, state):
+    id, count = counted(1)
+    count(0)
+    chords.close(id, state)
+    assert (count(0), ChordPart.objects.count(), Chord.objects.get().ended) == (None, 0, 1)
+
+
+def test_one_process_sends_the_body(tasks):
+    """The body is not durable, so that no key hides a second call."""
+    id, count = counted(1)
+    count(0)
+    body = declare(tasks.app, lambda _: None, name="plain", sekali=False)
+    marked = body.s().set(sekali_chord={"id": id, "canvas": "canvas"})
+    first, second = Body(tasks.app, marked), Body(tasks.app, marked)
+    with mock.patch.object(body, "apply_async") as call:
+        call.side_effect = lambda *_, **__: call.call_count == 1 and second.send([1])
+        first.send([1])
+        Body(tasks.app, marked).send([1])
+    assert call.call_count == 1
+
+
+def test_celery_hears_of_a_part_once(tasks):
+    chord(tasks.parts("ab"), tasks.body.s()).delay()
+    first = Operation.objects.order_by("seq").first().payload["celery"]
+    request, backend = Context(first), tasks.app.backend
+    celerys = mock.Mock()
+    for _ in range(2):
+        backend.on_chord_part_return.func(backend, celerys, request, "SUCCESS", "a")
+    assert celerys.call_count == 1
+
+
+def test_the_dispatcher_leaves_a_chord_to_the_worker_of_a_running_part(tasks, broker):
+    """That worker may have sent the body during an outage, and not have recorded that yet."""
+
+    def dispatch(*_):
+        Chord.objects.update(due_at=Now())
+        seen.append(chords.find_overdue([part.name], may_unpickle=False))
+
+    seen, part = [], declare(tasks.app, lambda: "a", on_success=dispatch)
+    chord([part.s(), part.s()], tasks.body.s()).delay()
+    broker.flush()
+    testing.drain()
+    dispatch()
+    assert list(map(len, seen)) == [0, 0, 1]
 
 
 def kept_results():

@@ -1,4 +1,4 @@
-"""``$RESULTS`` is the result backend."""
+"""``$RESULTS`` is the result backend, and ``$TASKS`` may name another module of tasks."""
 
 import os
 
@@ -7,4 +7,4 @@ from mysite.settings import INSTALLED_APPS
 
 INSTALLED_APPS += ["django_celery_results"]
 CELERY_RESULT_BACKEND = os.environ["RESULTS"]
-CELERY_IMPORTS = ["shop.chords"]
+CELERY_IMPORTS = [os.environ.get("TASKS", "shop.chords")]

@@ -76,6 +76,13 @@ def send(*faults, shapes=("flat", "chains", "nested", "replaced", "link")):
     return expected
 
 
+def send_beside_held(*values):
+    """For each value a chord of that name, whose other part is held."""
+    for name in values:
+        end = body.s(name).on_error(errback.s(name))
+        chord([part.si(name, name), part.si(name, "held")], end).delay()
+
+
 def results(names):
     return {name: current_app.AsyncResult(name).result for name in names}
 

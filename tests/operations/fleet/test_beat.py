@@ -1,0 +1,151 @@
+"""Each tick makes one call, however many beats run."""
+
+import json
+import random
+from datetime import UTC, datetime, timedelta
+from unittest import mock
+from zoneinfo import ZoneInfo
+
+import pytest
+from celery import beat
+from celery.schedules import crontab, schedule
+from django.db.models.functions import Now
+
+from operations import DatabaseUnavailable
+from operations.celery.beat import entries, process, ticks
+from operations.models import Operation
+from operations.models.node import BeatEntry
+from operations.submission import Submission
+from tests.operations.celery_tasks.conftest import SITE
+from tests.operations.celery_tasks.test_make_durable import take
+
+YEARLY = crontab(0, 0, day_of_month=1, month_of_year=1)
+YEAR = timedelta(days=366)
+
+
+@pytest.fixture
+def app(mail_task):
+    mail_task.app.conf.result_expires = None
+    return mail_task.app
+
+
+def start_beat(app, when, ago, names=("report",), *, is_wrapped=True):
+    """A beat that has made its calls, which it had last made some time ago."""
+    entry = {"task": "shop.mail", "schedule": when, "last_run_at": datetime.now(UTC) - ago}
+    app.conf.beat_schedule = dict.fromkeys(names, entry)
+    scheduler = beat.Scheduler(app)
+    diary = process.Diary(scheduler) if is_wrapped else None
+    for _ in names:
+        scheduler.tick()
+    scheduler.connection.release()
+    return diary
+
+
+@pytest.mark.parametrize(("is_wrapped", "calls"), [(True, 2), (False, 6)])
+@pytest.mark.parametrize("when", [YEARLY, YEAR], ids=["crontab", "interval"])
+def test_beats_with_different_last_runs_make_one_call_for_each_entry(app, when, is_wrapped, calls):
+    for years in (1, 1, 30):
+        start_beat(app, when, years * YEAR, ("first", "second"), is_wrapped=is_wrapped)
+    assert Operation.objects.count() == calls
+
+
+def test_another_deployment_makes_its_own_call(app, settings):
+    for settings.SEKALI_DEPLOYMENT in ("staging", "production"):
+        start_beat(app, YEARLY, YEAR)
+    assert Operation.objects.count() == 2
+
+
+def test_during_an_outage_each_beat_sends_its_call(app, broker):
+    broker.flush()
+    with mock.patch.object(Submission, "accept", side_effect=DatabaseUnavailable):
+        for _ in range(2):
+            start_beat(app, YEARLY, YEAR)
+    assert (len(take(app)), Operation.objects.count()) == (2, 0)
+
+
+@pytest.mark.parametrize("day", [(3, 29), (10, 25), (6, 1)], ids=["spring", "autumn", "summer"])
+@pytest.mark.parametrize("when", [{"minute": "*/20"}, {"minute": 30, "hour": 2}, 1700])
+def test_two_beats_agree_and_miss_no_call_also_when_the_clocks_change(app, when, day):
+    app.conf.timezone = zone = ZoneInfo("Europe/Berlin")
+    start, pauses = datetime(2026, *day, tzinfo=UTC) - timedelta(hours=1), random.Random(0)
+    clock = mock.Mock(wraps=datetime)
+    options = {"app": app, "nowfun": lambda: clock.now().astimezone(zone)}
+    when = schedule(when, **options) if isinstance(when, int) else crontab(**when, **options)
+
+    def keys_of_a_beat():
+        clock.now.return_value, keys = start, []
+        entry = beat.ScheduleEntry("report", schedule=when, app=app)
+        while clock.now() < start + timedelta(hours=5):
+            clock.now.return_value += timedelta(seconds=pauses.uniform(1, 120))
+            if entry.is_due()[0]:
+                due, entry = entry, next(entry)
+                keys.append(ticks.key_of(due, entry.last_run_at, ""))
+        return keys
+
+    with mock.patch.object(entries, "datetime", clock):
+        first, second = keys_of_a_beat(), keys_of_a_beat()
+    assert 0 < len(first) == len(set(first) - {None})
+    assert len({*first, *second}) <= max(len(first), len(second)) + isinstance(when, schedule)
+
+
+def test_an_entry_that_only_the_old_beat_had_is_pruned_once_nobody_calls_it(app, monkeypatch):
+    monkeypatch.setattr(process, "PRUNE_INTERVAL", 0)
+    new = start_beat(app, YEARLY, YEAR, ["kept"])
+    new.write()
+    start_beat(app, YEARLY, YEAR, ["kept", "removed"]).write()
+    new.write()
+    assert BeatEntry.objects.count() == 2
+    BeatEntry.objects.update(due_at=Now() - entries.GRACE / 2)
+    new.write()
+    assert BeatEntry.objects.get().name == "kept"
+
+
+TWO_BEATS = f"""
+import json, {SITE}.worker
+from celery import current_app
+from django.core.management import call_command
+from django_celery_beat.models import ClockedSchedule, CrontabSchedule, PeriodicTask
+from django_celery_beat.schedulers import DatabaseScheduler
+from operations.celery.beat import process
+from operations.models import Operation
+from operations.models.node import BeatEntry
+
+call_command("migrate", "django_celery_beat", verbosity=0)
+current_app.conf.result_expires = None
+process.PRUNE_INTERVAL = 0
+long_ago = "2020-01-01T00:00Z"
+clocked = ClockedSchedule.objects.create(clocked_time=long_ago)
+yearly = CrontabSchedule.objects.create(minute=0, hour="0,1", day_of_month=1, month_of_year=1)
+create = PeriodicTask.objects.create
+once = create(name="once", task="echo", queue="once", clocked=clocked, one_off=True)
+create(name="yearly", task="echo", queue="yearly", crontab=yearly, last_run_at=long_ago)
+
+def run_beat():
+    scheduler = DatabaseScheduler(current_app)
+    scheduler.sync = scheduler._dirty.clear  # it is killed before it has saved anything
+    diary = process.Diary(scheduler)
+    for _ in range(4):
+        scheduler.tick()
+    diary.write()
+    seen.append(sorted(Operation.objects.values_list("queue", flat=True)))
+    return diary
+
+seen = []
+run_beat()
+run_beat()
+once.save()
+diary = run_beat()
+once.delete()
+PeriodicTask.objects.update(enabled=False)
+diary.write()
+print(json.dumps([*seen, list(BeatEntry.objects.values_list("name", flat=True))]))
+"""
+
+
+@pytest.mark.full
+def test_django_celery_beat_repeats_no_call_after_a_kill_and_deleted_entries_are_pruned(site):
+    site.env["DJANGO_SETTINGS_MODULE"] = f"{__package__}.settings"
+    output = site.run("-m", "django", "shell", "-v0", "-c", TWO_BEATS)
+    first, second, saved_again, recorded = json.loads(output.splitlines()[-1])
+    assert first == second == ["once", "yearly"]
+    assert (saved_again, recorded) == (["once", "once", "yearly"], ["yearly"])
