@@ -17,6 +17,12 @@ def commit_hooks(connection: Any) -> list[Any]:
     return hooks
 
 
+def run_commit_hooks(connection: Any, hooks: list[Any]) -> None:
+    """Run the hooks of a transaction that has committed, although Django saw an error."""
+    connection.run_on_commit = hooks
+    connection.run_and_clear_commit_hooks()
+
+
 def run_last_hook_first(connection: Any) -> None:
     """Move what ``on_commit()`` has just registered before the transaction's other hooks."""
     blocks, hooks = open_blocks(connection), commit_hooks(connection)

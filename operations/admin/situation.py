@@ -6,6 +6,7 @@
 from typing import Any
 
 from operations.admin.pages import address, relative
+from operations.celery import terminating
 from operations.choices import UNSETTLED, State
 from operations.controls import hanging, history
 from operations.dead_letters import interventions, run_again
@@ -27,6 +28,7 @@ def situation(operation: Operation) -> dict[str, Any]:
             for event in history.waits(operation)
         ],
         "hangs": _hangs(operation),
+        "cannot_terminate": terminating.obstacle(operation),
         "due": relative(operation.not_before),
         "deferred_why": history.deferred_why(operation),
         "error": _error(operation, letter),

@@ -49,6 +49,6 @@ def terminate_page(request: HttpRequest, id: uuid.UUID) -> HttpResponse:
         parents=[(address(operation), label(operation.kind))],
         back=address(operation),
         worker=terminating.worker_of(operation),
-        obstacle=terminating.obstacle(operation),
+        obstacle=terminating.obstacle(operation, ask_worker=True),
         form=form,
     )

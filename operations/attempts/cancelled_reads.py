@@ -1,7 +1,8 @@
 """Keeps a transaction usable when the soft time limit cancels a SELECT in it.
 
 PostgreSQL can go on only from a savepoint, which must be set before anybody knows that the query is
-slow. So each read of a handler gets one, which travels in the query's round trip.
+slow. So each read of a handler gets one, which travels in the query's round trip. The
+handler and Django's query log see only the handler's own statement and its result.
 
 A write gets none. Each would take a transaction id of its own, and more than 64 of those in one
 transaction slow down the whole server. Django would refuse to go on after a failed write anyway.
@@ -20,9 +21,10 @@ from django.db import connections
 from django.db.backends.signals import connection_created
 from psycopg.pq import TransactionStatus
 
-from operations.attempts.session_changes import Reach, reach
+from operations.attempts.session_changes import LONGEST_REMEMBERED, Reach, reach
 
 _SAVEPOINT = "sekali_read"
+_BEFORE, _AFTER = f"SAVEPOINT {_SAVEPOINT}; ", f"\n; RELEASE {_SAVEPOINT}"
 _UNDO = f"ROLLBACK TO {_SAVEPOINT}; RELEASE {_SAVEPOINT}"
 _SELECT = re.compile(r"[\s(]*(?:select|with)\b", re.IGNORECASE)
 _MORE_THAN_A_READ = re.compile(
@@ -63,28 +65,37 @@ def _protecting(base: Any, is_in_handler: Callable[[], bool]) -> Any:
                 new_transaction(raw)
             if not (is_in_handler() and _gets_savepoint(query, raw)):
                 return super().execute(query, *args, **kwargs)
-            query = f"SAVEPOINT {_SAVEPOINT}; {query}\n; RELEASE {_SAVEPOINT}"
             try:
-                super().execute(query, *args, **kwargs)
+                super().execute(_BEFORE + query + _AFTER, *args, **kwargs)
             except SoftTimeLimitExceeded as error:
                 if isinstance(error.__context__, psycopg.errors.QueryCanceled):
                     with suppress(psycopg.Error):  # it was cancelled before its savepoint
                         raw.execute(_UNDO, prepare=False)
                 raise
+            finally:
+                if sent := self._query:  # Django logs this
+                    own = sent.query.removeprefix(_BEFORE.encode())
+                    sent.query = own.removesuffix(_AFTER.encode())
             self.nextset()
+            self._results, self._iresult = [self.pgresult], 0
             return self
 
     return Cursor
 
 
-def _reads_in_transaction(query: object, raw: psycopg.Connection[Any]) -> bool:
-    is_open = not raw.autocommit or raw.pgconn.transaction_status == TransactionStatus.INTRANS
-    is_select = is_open and isinstance(query, str) and _SELECT.match(query)
-    return bool(is_select) and not raw.pgconn.pipeline_status
+def _only_reads(query: str) -> bool:
+    return bool(_SELECT.match(query)) and not _MORE_THAN_A_READ.search(query)
+
+
+#: The ORM repeats its statements, so most were seen before.
+_remembered_only_reads = lru_cache(1000)(_only_reads)
 
 
 def _gets_savepoint(query: Any, raw: psycopg.Connection[Any]) -> bool:
-    if not _reads_in_transaction(query, raw) or _MORE_THAN_A_READ.search(query):
+    is_open = not raw.autocommit or raw.pgconn.transaction_status == TransactionStatus.INTRANS
+    if not (is_open and isinstance(query, str)) or raw.pgconn.pipeline_status:
+        return False
+    if not (_remembered_only_reads if len(query) < LONGEST_REMEMBERED else _only_reads)(query):
         return False
     if reach(query) is not Reach.SESSION:  # it calls only functions without side effects
         return True

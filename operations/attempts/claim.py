@@ -428,6 +428,14 @@ class Claim(FencedClaim):
             self._errors.disown(error)
             raise
 
+    def _has_committed(self, step: str) -> bool:
+        if not super()._has_committed(step):
+            return False
+        if step:  # the lost response had its row
+            with self.session.reconnecting():
+                self._remember(persistently(lambda: steps.load(self.id))[step])
+        return True
+
     @contextmanager
     def _noting_errors(self, name: str) -> Iterator[None]:
         self._began[name] = time.monotonic()

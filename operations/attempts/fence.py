@@ -5,33 +5,45 @@ import os
 import threading
 import uuid
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from functools import partial
 from typing import Any, Protocol
 
-from django.db import DEFAULT_DB_ALIAS, IntegrityError, transaction
+from django.db import (
+    DEFAULT_DB_ALIAS,
+    IntegrityError,
+    InterfaceError,
+    OperationalError,
+    transaction,
+)
 
 from locks import Lease
 from locks.cache import invalidation_records
 from locks.cache.invalidation import collecting, drop
 from locks.database import database_alias
+from locks.transactions import commit_hooks, run_commit_hooks
 from operations.attempts import soft_time_limit
 from operations.attempts.progress import Reporter
 from operations.attempts.session import Session
-from operations.database import Rider
+from operations.database import DatabaseUnavailable, Rider, persistently
+from operations.database.deadline import has_expired, unless_busy
 from operations.errors import ClaimLost, Refused
 from operations.kinds import Kind, Payload, invocation
 from operations.middleware import chain
 from operations.observability.redaction import redact, redact_key
 from operations.observability.stored_text import TEXT_LIMIT, storable
-from operations.states import claims, dead_letters, settlement
+from operations.states import claims, dead_letters, reading, settlement
 from operations.states.claimed_row import ClaimedRow
 from operations.states.ending_types import Dead, Done, Refusal, Retry
 from operations.states.messages import Envelope
 from sekali import deprecated
+from sekali.conf import conf
 from sekali.crashpoints import crash_point
 
 #: How many invalidated cache keys the history of one attempt keeps.
 MOST_KEYS = 50
+#: Seconds for which a COMMIT is awaited at most, if the kind has no time limit.
+LONGEST_WAIT = 3_600
 
 
 class Along(enum.Enum):
@@ -168,25 +180,71 @@ class FencedClaim:
         self.reporter.flush()
         self.requested_end = None
         keys: list[str] = []
-        with soft_time_limit.postponed() as interruptible, self.session.transaction(step):
-            # Registered first, so that the handler's hooks and follow-ups read no stale value.
-            transaction.on_commit(lambda: self._committed(self.requested_end, keys))
-            self._is_fenced = True
+        # What is to run after the commit, from the last statement until Django begins with it.
+        hooks: list[Any] = []
+        longer_wait = None
+
+        def committed() -> None:
+            hooks.clear()
+            if longer_wait:
+                longer_wait.close()
+            self._committed(self.requested_end, keys)
+
+        with soft_time_limit.postponed() as interruptible:
             try:
-                with collecting() as collected, interruptible():
-                    self.check_precondition()
-                    yield
+                with self.session.transaction(step):
+                    # First, so that the handler's hooks and follow-ups read no stale value.
+                    transaction.on_commit(committed)
+                    self._is_fenced = True
+                    try:
+                        with collecting() as collected, interruptible():
+                            self.check_precondition()
+                            yield
+                    finally:
+                        self._is_fenced = False
+                    # A step cannot be a dry run: ``before_fence`` refuses its rollback.
+                    if not self.session.rollback_requested or checkpoint:
+                        keys += {*invocation.invalidated_keys(self.kind, self), *collected.keys()}
+                        raw = self.session.db.connection
+                        hooks += commit_hooks(self.session.db)
+                        longer_wait = self._longer_wait(step) if len(hooks) > 1 else None
+                        self._fence(checkpoint, keys)
+                    elif isinstance(self.requested_end, Refusal):
+                        raise Refused(self.requested_end.code, self.requested_end.detail)
+            except (OperationalError, InterfaceError, DatabaseUnavailable) as error:
+                # Django takes a COMMIT without a response for a rollback, and drops its hooks.
+                is_in_doubt = hooks and raw and raw.closed
+                matters = len(hooks) > 1 or has_expired(error)
+                if not (is_in_doubt and matters and self._has_committed(step)):
+                    raise
+                run_commit_hooks(self.session.db, hooks.copy())
             finally:
-                self._is_fenced = False
-            # A step cannot be a dry run: ``before_fence`` refuses its rollback.
-            is_dry_run = self.session.rollback_requested and checkpoint is None
-            if not is_dry_run:
-                keys += {*invocation.invalidated_keys(self.kind, self), *collected.keys()}
-                self._fence(checkpoint, keys)
-            elif isinstance(self.requested_end, Refusal):
-                raise Refused(self.requested_end.code, self.requested_end.detail)
+                if longer_wait:
+                    longer_wait.close()
         if self.ended is None:
             soft_time_limit.raise_if_expired()
+
+    def _longer_wait(self, step: str) -> ExitStack:
+        """Leave a COMMIT only the time limit, if giving up its connection would lose its hooks.
+
+        They may need the state of the session, and a plain ``fenced()`` block stores nothing that
+        would show whether it has committed.
+        """
+        stack = ExitStack()
+        if not (self.session.is_replaceable and (step or self.requested_end)):
+            stack.enter_context(unless_busy(min(self.kind.time_limit, LONGEST_WAIT)))
+        return stack
+
+    def _has_committed(self, step: str) -> bool:
+        """Ask the database about a COMMIT whose response is lost. False if it cannot tell."""
+        if not (step or self.requested_end):
+            return False
+        ask = partial(reading.has_committed, self.row, "" if self.requested_end else step)
+        try:
+            with self.session.reconnecting():
+                return persistently(ask, patience=conf.SEKALI_CLAIM_TTL)
+        except DatabaseUnavailable:
+            return False
 
     def _fence(self, checkpoint: StoreStep | None, keys: list[str]) -> None:
         """Write the last statements of a transaction. Each of them fails if the claim is lost."""

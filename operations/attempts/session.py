@@ -300,6 +300,11 @@ class Session:
         is_plain = not (session_changes.of(self._raw()).is_changed or tenants.has_tenant(self.db))
         return is_plain and len(commit_hooks(self.db)) == 1
 
+    @property
+    def is_replaceable(self) -> bool:
+        """Whether the attempt could go on with another connection."""
+        return not self._has_state()
+
     @contextmanager
     def resetting_behind_commit(self) -> Iterator[None]:
         """If a statement of this block takes the COMMIT along, the reset shares its round trip."""

@@ -75,10 +75,11 @@ def reach_of(sql: str) -> Reach:
 
 #: The ORM repeats its statements, so most were seen before.
 _remembered_reach = lru_cache(1000)(reach_of)
+LONGEST_REMEMBERED = 4000
 
 
 def reach(sql: str) -> Reach:
-    return (_remembered_reach if len(sql) < 4000 else reach_of)(sql)
+    return (_remembered_reach if len(sql) < LONGEST_REMEMBERED else reach_of)(sql)
 
 
 @dataclass

@@ -17,6 +17,7 @@ from operations.dead_letters import interventions
 from operations.kinds import registry
 from operations.models import Node, Operation
 from operations.observability.redaction import redact
+from sekali.conf import conf
 
 #: Seconds to wait for the worker's reply.
 REPLY_TIME = 5
@@ -31,8 +32,11 @@ def worker_of(operation: Operation) -> str:
     return operation.claimed_by.partition("/")[0]
 
 
-def obstacle(operation: Operation) -> str:
-    """Why it cannot be terminated; empty if it can."""
+def obstacle(operation: Operation, *, ask_worker: bool = False) -> str:
+    """Why it cannot be terminated, and what would stop it; empty if it can.
+
+    :param ask_worker: if this process has remote control switched off, the worker may still have it
+    """
     if operation.state != State.RUNNING:
         return "It is not running."
     if (kind := registry.find(operation.kind)) is None:
@@ -40,6 +44,12 @@ def obstacle(operation: Operation) -> str:
     if kind.compensates:
         return "A compensation must run to its end."
     name = worker_of(operation)
+    # The worker knows a batch, even of one item, by a message that may name any other item.
+    if kind.batch:
+        return (
+            "Its handler takes batches, so that would stop other items too. Cancel it, so that it "
+            f"is not retried, and wait for the time limit or restart {name}."
+        )
     for worker in workers.running():
         is_celerys = worker.name == name and worker.role == Node.Role.CELERY_WORKER
         if is_celerys and worker.pool in _UNSTOPPABLE:
@@ -49,7 +59,29 @@ def obstacle(operation: Operation) -> str:
         has_control = broker.transport.driver_type not in _WITHOUT_CONTROL
     if not (has_control and app.conf.worker_enable_remote_control):
         return f"Its worker has no remote control. Cancel it, and restart {name}."
+    if not (kind.relayed or conf.WORKER_REMOTE_CONTROL or (ask_worker and _obeys(app, name))):
+        return (
+            "That needs SEKALI_WORKER_REMOTE_CONTROL, which is off. "
+            f"Cancel it, and wait for the time limit or restart {name}."
+        )
     return ""
+
+
+def _obeys(app: Any, name: str) -> bool:
+    """Whether the worker accepts an order to revoke nothing."""
+    try:
+        return "ok" in _revoke(app, name, {"task_id": []})
+    except Exception:  # noqa: BLE001  (each transport has its own)
+        return False
+
+
+def _revoke(app: Any, name: str, order: dict[str, Any]) -> dict[str, Any]:
+    """Return the worker's reply, which is empty if none came in time."""
+    with connections.new_producer(app) as producer:
+        replies = app.control.broadcast(
+            "revoke", order, [name], producer.connection, reply=True, timeout=REPLY_TIME
+        )
+    return next((reply[name] for reply in replies if name in reply), {})
 
 
 def terminate(
@@ -61,7 +93,7 @@ def terminate(
         called after the commit, because the worker must be able to change the row
     :raises interventions.NotPossible: the text says why
     """
-    if why := obstacle(operation):
+    if why := obstacle(operation, ask_worker=True):
         raise interventions.NotPossible(why)
     if not interventions.apply("terminate", [operation.pk], author, reason):
         raise interventions.NotPossible("It has just ended.")
@@ -74,14 +106,11 @@ def _ask_worker(operation: Operation, tell: Callable[[bool, str], object]) -> No
     # A task can catch any other signal, and a blocked C call does not notice one.
     order = {"task_id": id, "terminate": True, "signal": "SIGKILL"}
     try:
-        with connections.new_producer(app) as producer:
-            replies = app.control.broadcast(
-                "revoke", order, [name], producer.connection, reply=True, timeout=REPLY_TIME
-            )
+        reply = _revoke(app, name, order)
     except Exception as error:  # noqa: BLE001  (each transport has its own)
         tell(False, f"The broker is not available ({redact(str(error))}). {unsure}")
         return
-    if any(id in str(reply[name].get("ok")) for reply in replies if name in reply):
+    if id in str(reply.get("ok")):
         tell(True, f"{name} has terminated it.")
     else:
         tell(False, f"{name} has not confirmed the termination. {unsure}")

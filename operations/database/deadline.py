@@ -72,9 +72,13 @@ def within(seconds: float, *, to_connect: float | None = None) -> AbstractContex
 
 
 def unless_busy(seconds: float | None = None) -> AbstractContextManager[None]:
-    """Like :func:`within`, but wait for as long as the server says that it is at work."""
+    """Like :func:`within`, but wait for as long as the server says that it is at work.
+
+    :param seconds: by default those of the enclosing block, or else ``USUAL``
+    """
     outer = _limits.get()
-    usual = min(seconds or USUAL, outer.unless_busy)
+    default = outer.unless_busy if outer.unless_busy < math.inf else USUAL
+    usual = min(seconds or default, outer.unless_busy)
     return _limited(_Limits(outer.strict, usual, outer.to_connect))
 
 

@@ -3,9 +3,10 @@
 import uuid
 from typing import Any
 
-from operations.database import fetch_one
+from operations.database import execute, fetch_one
+from operations.states.claimed_row import ClaimedRow
 from operations.states.next_up import LANE
-from operations.states.shared_sql import IS_OWNED, VISIBLE_COLUMNS
+from operations.states.shared_sql import CLAIM_IS_HELD, IS_OWNED, VISIBLE_COLUMNS, claim_parameters
 
 FIND = f"""
 SELECT {VISIBLE_COLUMNS}, o.epoch FROM operations_operation AS o
@@ -34,3 +35,23 @@ def named(id: uuid.UUID, kind: str) -> dict[str, Any] | None:
 def exists(id: uuid.UUID, kind: str) -> bool:
     """Whether there is an operation with this id and kind, in any state."""
     return named(id, kind) is not None
+
+
+#: A transaction that has sent its last statement holds this row until it has ended.
+_AWAIT_TRANSACTION = "SELECT FROM operations_operation WHERE id = %(id)s FOR SHARE"
+_HAS_ENDED = """
+SELECT FROM operations_attempt
+WHERE operation_id = %(id)s AND epoch = %(epoch)s AND worker = %(claimed_by)s
+  AND outcome IN ('done', 'refused')
+"""
+_HAS_STORED_STEP = f"""
+SELECT FROM operations_step
+WHERE operation_id = (SELECT id FROM operations_operation WHERE {CLAIM_IS_HELD}) AND name = %(step)s
+"""
+
+
+def has_committed(claim: ClaimedRow, step: str = "") -> bool:
+    """Whether a COMMIT without a response has ended this attempt, or else has stored this step."""
+    parameters = {**claim_parameters(claim), "step": step}
+    execute(_AWAIT_TRANSACTION, parameters)
+    return bool(execute(_HAS_STORED_STEP if step else _HAS_ENDED, parameters))

@@ -128,7 +128,9 @@ def _fail_unless_stopped(has_stopped: bool, text: str) -> None:
 
 def _after_cancel(operation: Operation) -> str:
     if Call.of(operation) and operation.state == State.RUNNING:
-        return f"{operation.pk} keeps running, but will not be retried. --terminate stops it."
+        why = terminating.obstacle(operation)
+        advice = f"It cannot be terminated. {why}" if why else "--terminate stops it."
+        return f"{operation.pk} keeps running, but will not be retried. {advice}"
     return f"{operation.pk} is cancelled, or will stop at its next step."
 
 

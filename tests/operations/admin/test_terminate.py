@@ -1,8 +1,10 @@
 """Terminating an operation on Sekali's own worker. ``tests/incidents`` has that of a task."""
 
 import pytest
-from django.core.management import call_command
+from django.core.management import CommandError, call_command
+from django.db.models.functions import Now
 
+from operations import operation
 from operations.celery import terminating
 from operations.models import Operation
 from sekali.celery import app
@@ -24,3 +26,27 @@ def test_it_stops_and_is_not_tried_again(stack, own_kinds, monkeypatch):
     call_command("operation", str(id), "--terminate", "--reason=It hangs")
     row = wait_until(Operation.objects.filter(pk=id, state="cancelled").first)
     assert [attempt.outcome for attempt in row.history.all()] == ["revoked"]
+
+
+@pytest.mark.parametrize(
+    ("options", "has_control", "why"),
+    [({"batch": 2}, True, "takes batches"), ({}, False, "REMOTE_CONTROL"), ({}, True, "")],
+)
+def test_it_is_offered_only_where_it_works(
+    db, chief, broker, own_kinds, settings, monkeypatch, options, has_control, why
+):
+    @operation(**options)
+    def store(numbers: list[int]) -> None: ...
+
+    monkeypatch.setattr(terminating, "REPLY_TIME", 0.01)
+    monkeypatch.setitem(app.conf, "worker_enable_remote_control", True)
+    settings.SEKALI_WORKER_REMOTE_CONTROL = has_control
+    id = store.enqueue(1 if options else [1]).id
+    Operation.objects.update(state="running", epoch=1, claimed_by="sekali@a/1#2", started_at=Now())
+    page = chief.get(f"/admin/operations/operation/{id}/change/").text
+    assert (f"{id}/terminate/" in page) == (not why)
+    if why:
+        assert why in page
+        with pytest.raises(CommandError, match=f"{why}.*restart sekali@a"):
+            call_command("operation", str(id), "--terminate", "--reason=It hangs")
+        assert not Operation.objects.get().cancel_requested
