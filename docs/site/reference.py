@@ -83,7 +83,7 @@ def signature(name: str, value: Any) -> str:
         return ""
     parameters = inspect.signature(function).parameters.values()
     bare = [each.replace(annotation=each.empty) for each in parameters if each.name != "self"]
-    text = f"`{name}{inspect.Signature(bare)}`"
+    text = f"`{name}{inspect.Signature(bare)}`" if bare else ""
     for field in dataclasses.fields(value) if dataclasses.is_dataclass(value) else ():
         if inspect.isfunction(field.default_factory):  # it reads a setting when it is called
             (setting,) = re.findall(r"SEKALI_\w+", inspect.getsource(field.default_factory))
@@ -124,7 +124,7 @@ def python() -> Iterator[str]:
                 yield from list(prose(inspect.getdoc(value.__base__) or ""))[1:]
             if name == "Schedule":
                 yield f"Its attributes are `{'`, `'.join(value.__annotations__)}`."
-            if inspect.isclass(value) and name != "Target":  # users only pass it on
+            if inspect.isclass(value) and name not in ("Locale", "Target"):  # users only name them
                 yield from members(value)
 
 
@@ -243,11 +243,7 @@ def main() -> None:
         "reference/commands.md": commands("operations", "locks"),
         "reference/settings.md": [own_settings],
         "reference/metrics.md": [output("exporter", "--list")],
-        "example/reference.md": [
-            output("caches", "--markdown"),
-            shop_settings,
-            *commands("config", "purchases"),
-        ],
+        "example/reference.md": [shop_settings, *commands("config", "purchases")],
     }
     for name, parts in pages.items():
         before, start, _, end, after = re.split("(<!-- /?generated -->)", (DOCS / name).read_text())
