@@ -50,6 +50,35 @@ for each in operations:
     Handle(each.pk).wait(60)
 assert View.objects.count() == 1001
 """
+#: The service that "Call another service" calls. It fails the first request with each key.
+COURIER = """
+```python
+# mysite/urls.py
+from django.contrib import admin
+from django.http import JsonResponse
+from django.urls import path
+from django.views.decorators.csrf import csrf_exempt
+
+LABELS = {}
+
+
+@csrf_exempt
+def labels(request):
+    key = request.headers["Idempotency-Key"]
+    if key not in LABELS:
+        LABELS[key] = f"label-{len(LABELS) + 1}"
+        return JsonResponse({}, status=503)
+    return JsonResponse({"label": LABELS[key]})
+
+
+urlpatterns = [path("admin/", admin.site.urls), path("courier/labels", labels)]
+```
+```python
+from shop.operations import order_label
+
+print(order_label.enqueue(7).wait(timeout=60))  # label-1
+```
+"""
 #: Each page, and what must hold after its examples beyond what they state themselves.
 PAGES = {
     "background-jobs": "assert handles[1].wait(60) == Decimal('1.11')",
@@ -83,7 +112,8 @@ def app_of(page):
 
 
 def examples(page, project):
-    text = re.sub(r"\bshop(?=[./])|mysite(?=/urls)", app_of(page), read(f"how-to/{page}"))
+    text = read(f"how-to/{page}") + (COURIER if page == "call-a-service" else "")
+    text = re.sub(r"\bshop(?=[./])|mysite(?=/urls)", app_of(page), text)
     return blocks(text.replace("localhost:8000", project.host))
 
 
