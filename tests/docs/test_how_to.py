@@ -15,6 +15,8 @@ from django.db import transaction
 from rest_framework.test import APIRequestFactory, force_authenticate
 from shop_recipes.views import EditView
 
+Article.objects.bulk_create(Article(slug=f"article-0-{n}") for n in (1, 2))
+
 def edit(key):
     data = {"slug": "article-0-1", "text": key}
     headers = {"Idempotency-Key": key, "If-Match": '"1"'}
