@@ -21,8 +21,6 @@ def test_the_page_of_checks_lists_exactly_the_ids_in_the_code():
         for path in (TREE / package).rglob("*.py"):
             ids.update(re.findall(r"\"(\w+\.[CEWI]\d{3})\"", path.read_text()))
     ids = {each for each in ids if each.startswith(PACKAGES)}  # Django's own are mentioned too
-    deploy_checks = (TREE / "config" / "deploy_checks.py").read_text()
-    ids.update(f"config.E{int(n):03}" for n in re.findall(r"\b_error\(\s*(\d+)", deploy_checks))
     assert set(re.findall(r"(?m)^\| `(\S+)` \|", read("reference/checks"))) == ids
 
 
