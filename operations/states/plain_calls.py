@@ -1,12 +1,13 @@
-"""Acceptance of calls that have no key, owner or option: (nothing) → pending.
+"""What the caller of a Celery task writes: (nothing) → pending, and changes before it publishes.
 
-A web process often makes one call on a new connection, where PostgreSQL would take longer to plan
-the statement of ``acceptance`` than to run the whole view.
+Calls without a key, owner or option have an INSERT of their own. A web process often makes one call
+on a new connection, where PostgreSQL would take longer to plan the statement of ``acceptance`` than
+to run the whole view.
 """
 
 import json
 import uuid
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from datetime import datetime, timedelta
 
 from operations.database import Row, array, execute, fetch_all
@@ -91,7 +92,44 @@ def times(run_after: timedelta | None, expires: timedelta | None, *, can_send: b
     }
 
 
-_OWE = """
+#: A call must not be joined for arguments that it no longer has.
+_CORRECT = """
+WITH corrected AS (
+    UPDATE operations_operation
+    SET payload = %(payload)s::jsonb, resource = %(resource)s, rate_key = %(rate_key)s::text,
+        unique_key = CASE WHEN unique_key <> %(unique_key)s::text THEN id::text ELSE unique_key END
+    WHERE id = %(id)s AND (state = 'pending' AND epoch IS NULL) IS TRUE
+    RETURNING id
+)
+UPDATE operations_idempotencyrecord SET fingerprint = %(fingerprint)s
+WHERE operation_id IN (SELECT id FROM corrected)
+"""
+
+
+def correct(columns: Row) -> None:
+    """Replace the arguments of a call that has not begun, and the values that follow from them."""
+    execute(_CORRECT, columns)
+
+
+#: A dispatcher that sends a call moves its ``sent_at``.
+_EXTEND = """
+UPDATE operations_operation
+SET due_at = statement_timestamp() + %(seconds)s * interval '1 second'
+WHERE id = ANY(ARRAY(
+    SELECT id FROM operations_operation
+    WHERE id = ANY(%(ids)s::uuid[]) AND (state = 'pending' AND sent_at <= created_at) IS TRUE
+    FOR NO KEY UPDATE SKIP LOCKED
+))
+RETURNING id
+"""
+
+
+def extend(ids: Iterable[uuid.UUID], seconds: float) -> set[uuid.UUID]:
+    """Give a caller more time to publish. Return the calls that no dispatcher has taken over."""
+    return {row["id"] for row in fetch_all(_EXTEND, {"ids": array(ids), "seconds": seconds})}
+
+
+_LEAVE = """
 UPDATE operations_operation SET sent_at = NULL, due_at = statement_timestamp()
 WHERE id = ANY(ARRAY(
     SELECT id FROM operations_operation
@@ -101,9 +139,9 @@ WHERE id = ANY(ARRAY(
 """
 
 
-def owe(ids: Sequence[uuid.UUID]) -> None:
+def leave_to_dispatcher(ids: Sequence[uuid.UUID]) -> None:
     """Leave calls to the dispatcher, because their caller could not publish them."""
-    execute(_OWE, {"ids": array(ids)})
+    execute(_LEAVE, {"ids": array(ids)})
 
 
 _WITHDRAW = """

@@ -9,11 +9,10 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from functools import partial
 from typing import Any, TypeVar
 
-from operations.celery.caller import blocking, borrowing, inserting, outgoing
-from operations.celery.caller.storing import Call
+from operations.celery.caller import database, inserting
+from operations.celery.caller.call import OutgoingCall
 from operations.database.dedicated import dedicated
 from operations.observability import logs
 
@@ -30,11 +29,12 @@ LONGEST_HOLD = 2.0
 
 class Group:
     def __init__(self, *, is_lazy: bool) -> None:
-        self.place: object = borrowing.place()
+        #: Calls in another transaction do not belong to it. None once it has ended.
+        self.transaction: object = database.transaction_key()
         self._is_lazy, self._added_at = is_lazy, time.monotonic()
-        self._held: list[Call] = []
+        self._held: list[OutgoingCall] = []
         #: The members that are stored when the running task has left its transaction.
-        self.postponed: list[Call] = []
+        self.postponed: list[OutgoingCall] = []
         self._bytes = 0
         self._timer: threading.Timer | None = None
         self._is_overdue = self._has_begun = False
@@ -42,28 +42,36 @@ class Group:
         self._stored = 0
         self.answers: dict[tuple[Any, ...], Any] = {}
 
-    def add(self, call: Call, producer: Any) -> None:
-        if not call.can_be_held():
-            self.flush(producer)
-            outgoing.store_or_send([call], producer)
-            return
+    @contextmanager
+    def entered(self) -> Iterator[None]:
+        token = _current.set(self)
+        try:
+            yield
+        finally:
+            _current.reset(token)
+            self.transaction = None  # a copy of the context may outlive this block
+
+    def hold(self, call: OutgoingCall) -> bool:
+        """Add the call, and return whether it is time to store what is held."""
         self._held.append(call)
         self._bytes += len(call.message.body)
-        if call.is_follow_up:
-            return  # all or none: after a lost worker, the rest would get another group id
+        if call.cause.is_follow_up:
+            return False  # all or none: after a lost worker, the rest would get another group id
         # A chord has read the start of its header before this group began, at an unknown pace.
         may_begin_chord = not self._has_begun and any(map(call.options.get, ("chord", "chain")))
-        self._has_begun = True
         is_slow = self._is_lazy and (may_begin_chord or time.monotonic() - self._added_at > SLOW)
+        self._has_begun, self._added_at = True, time.monotonic()
         is_full = len(self._held) >= MOST_CALLS or self._bytes >= MOST_BYTES
         if is_slow or is_full or self._is_overdue:
-            self.flush(producer)
-        elif self._is_lazy and self._timer is None and borrowing.commits_at_once():
+            return True
+        if self._is_lazy and self._timer is None and database.commits_at_once():
             self._timer = threading.Timer(LONGEST_HOLD, self._leave_to_dispatcher)
             self._timer.start()
-        self._added_at = time.monotonic()
+        return False
 
-    def flush(self, producer: Any) -> None:
+    @contextmanager
+    def releasing(self) -> Iterator[tuple[list[OutgoingCall], list[OutgoingCall]]]:
+        """Give up the held calls: those that the timer has stored, and the others."""
         if timer := self._timer:
             self._timer = None
             timer.cancel()
@@ -71,26 +79,27 @@ class Group:
             self._is_overdue = False
         stored, calls = self._held[: self._stored], self._held[self._stored :]
         self._held, self._stored, self._bytes = [], 0, 0
-        if stored:
-            blocking.query(partial(outgoing.hand_over, stored, producer))
-        if calls:
-            broker = calls[0].task.app.producer_pool.connections.connection
-            # As ``send_task()`` does, which may have returned by now.
-            with broker._reraise_as_library_errors():
-                blocking.query(partial(outgoing.store_or_send, calls, producer))
+        yield stored, calls
+        self._added_at = time.monotonic()  # the time to store them is not the generator's
 
     def _leave_to_dispatcher(self) -> None:
         """On the timer's thread, which must not use the caller's connections to the broker."""
         self._is_overdue = True
         calls = self._held.copy()
+
+        def insert() -> None:
+            inserting.insert(calls, can_send=False)
+            self._stored = len(calls)
+
+        def warn(error: Exception) -> None:
+            about = {"task": calls[0].task.name, "reason": str(error)}
+            log.warning("group_not_stored", extra=about)
+
         try:
             with dedicated():
-                borrowing.write(calls[0].task.app, partial(inserting.insert, calls, can_send=False))
-            self._stored = len(calls)
+                database.write(calls[0].task.app, insert, in_outage=warn)
         except Exception as error:  # noqa: BLE001  (the caller tries again, and gets the error)
-            log.warning(
-                "group_not_stored", extra={"task": calls[0].task.name, "reason": str(error)}
-            )
+            warn(error)
 
 
 _current: ContextVar[Group | None] = ContextVar("group_of_calls", default=None)
@@ -99,28 +108,13 @@ _current: ContextVar[Group | None] = ContextVar("group_of_calls", default=None)
 def current() -> Group | None:
     """None also on another thread, and in a transaction that the group's generator has begun."""
     group = _current.get()
-    return group if group and group.place == borrowing.place() else None
+    return group if group and group.transaction == database.transaction_key() else None
 
 
 def once(question: Callable[..., T], *about: Any) -> T:
     """Ask about the configuration only once for a whole group. Celery is slow to read it."""
     group, key = _current.get(), (question, *about)
-    answers: dict[Any, T] = group.answers if group and group.place else {}
+    answers: dict[Any, T] = group.answers if group and group.transaction else {}
     if key not in answers:
         answers[key] = question(*about)
     return answers[key]
-
-
-@contextmanager
-def collecting(producer: Any, *, is_lazy: bool) -> Iterator[None]:
-    """After an error the earlier members are stored too, since Celery would have sent them."""
-    if current():
-        yield
-        return
-    token = _current.set(group := Group(is_lazy=is_lazy))
-    try:
-        yield
-    finally:
-        _current.reset(token)
-        group.place = None  # a copy of the context may outlive this block
-        group.flush(producer)

@@ -4,16 +4,20 @@ Each wrapper of a public method calls the original, and leaves other application
 """
 
 from collections.abc import Callable
+from contextlib import suppress
 from functools import cache, partial, wraps
 from typing import Any
 
 from celery import Task, group
 from celery.contrib.django.task import DjangoTask
 from celery.exceptions import TaskPredicate
+from django.db.backends.postgresql.base import DatabaseWrapper
+from kombu.exceptions import EncodeError
 
-from operations.celery.caller import borrowing, groups, left_out, sending, storing
+from operations.celery.caller import database, left_out, sending
 from operations.celery.calls import routes
 from operations.celery.tasks import running, selection
+from operations.errors import KeyReused
 
 
 @cache
@@ -22,6 +26,7 @@ def install() -> None:
     _wrap(Task, "retry", _retry)
     _wrap(DjangoTask, "delay_on_commit", _delay_on_commit)
     _wrap(DjangoTask, "apply_async_on_commit", _apply_async_on_commit)
+    _wrap(DatabaseWrapper, "commit", _commit)  # Django has no hook before a commit
 
 
 def _wrap(cls: type, name: str, wrapper: Callable[..., Any]) -> None:
@@ -38,37 +43,46 @@ def _apply_group(original: Callable[[], Any], members: Any, _args: Any, options:
     if left_out.why_no_database():
         return original()
     is_lazy = not isinstance(members.tasks, tuple) and type(members.tasks) is not list
-    with groups.collecting(options.get("producer"), is_lazy=is_lazy):
+    with sending.as_group(options.get("producer"), is_lazy=is_lazy):
         return original()
 
 
 def _retry(original: Callable[[], Any], task: Any, args: Any, options: Any) -> Any:
+    if (run := running.run_of(task.request.id)) is None:
+        return original()
     given = dict(zip(("args", "kwargs", "exc", "throw"), args, strict=False)) | options
-    token = storing.task_goes_on.set(not given.get("throw", True))
+    run.goes_on_after_retry = not given.get("throw", True)
     try:
         return original()
     except Exception as error:
-        if (run := running.run_of(task.request.id)) and not isinstance(error, TaskPredicate):
+        if not isinstance(error, TaskPredicate):
             run.gave_up_with = error
         raise
     finally:
-        storing.task_goes_on.reset(token)
+        run.goes_on_after_retry = False
 
 
 def _delay_on_commit(original: Callable[[], Any], task: Any, args: Any, kwargs: Any) -> None:
-    if _is_stored_in_transaction(task, args, kwargs):
-        with sending.not_before_commit():
-            task.delay(*args, **kwargs)
-    else:
-        original()
+    _apply_async_on_commit(original, task, (args, kwargs), {})
 
 
-def _apply_async_on_commit(original: Callable[[], Any], task: Any, args: Any, options: Any) -> None:
-    if _is_stored_in_transaction(task, *args[:2], **options):
-        with sending.not_before_commit():
-            task.apply_async(*args, **options)
-    else:
-        original()
+def _apply_async_on_commit(
+    original: Callable[[], Any], task: Any, given: Any, options: Any
+) -> None:
+    """Store the call now if that is possible. Otherwise Celery makes it after the commit."""
+    named = dict(zip(("args", "kwargs"), given, strict=False)) | options
+    if _is_stored_in_transaction(task, **named):
+        arguments = named.get("args"), named.get("kwargs")
+        # Arguments that are wrong now may be right at the commit, where Celery would judge them.
+        with suppress(EncodeError, TypeError, KeyReused):
+            task.apply_async(*given, **options | {sending.ON_COMMIT: arguments})
+            return
+    original()
+
+
+def _commit(original: Callable[[], Any], db: Any, _args: Any, _kwargs: Any) -> None:
+    sending.before_commit(db)
+    original()
 
 
 def _is_stored_in_transaction(
@@ -80,11 +94,18 @@ def _is_stored_in_transaction(
     names_broker = options.get("connection") or options.get("producer")
     if _is_patched(task) or names_broker or selection.wrapper_of_calls(task):
         return False
+    if selection.options_of(task).get("unique") and _has_container(args, kwargs):
+        return False  # which call it joins may depend on what is added before the commit
     if not selection.is_relayed(task):
         routed = routes.of_call(task, options, args, kwargs)
         if left_out.why_not_on_sekali_worker(task, routed):
             return False
-    return not left_out.why_without_store(task.app) and borrowing.transaction_takes_calls()
+    return not left_out.why_without_store(task.app) and database.transaction_takes_calls()
+
+
+def _has_container(args: Any, kwargs: Any) -> bool:
+    values = *(args or ()), *(kwargs or {}).values()
+    return any(isinstance(value, list | dict | set) for value in values)
 
 
 def _is_patched(task: Any) -> bool:

@@ -4,17 +4,18 @@ import json
 from collections.abc import Sequence
 from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta
-from functools import partial
 
-from django.db import IntegrityError, ProgrammingError, transaction
+from django.db import IntegrityError, transaction
 
-from operations.celery.caller.storing import Call
+from operations.celery.caller.call import OutgoingCall
 from operations.celery.calls import publishing
 from operations.celery.calls.deadline import Deadline
-from operations.database import Row, fetch_one, persistently
+from operations.database import DatabaseUnavailable, Row, fetch_one, is_outage, is_read_only
 from operations.errors import KeyReused
+from operations.kinds.fingerprint import digest, essential
 from operations.kinds.payload import Input
 from operations.states import acceptance, plain_calls
+from operations.submission import Submission
 from sekali.crashpoints import crash_point
 
 _TASK_ID = "SELECT payload #>> '{celery,id}' AS id FROM operations_operation WHERE id = %(id)s"
@@ -22,20 +23,22 @@ _TASK_ID = "SELECT payload #>> '{celery,id}' AS id FROM operations_operation WHE
 _LATEST = datetime(9999, 1, 1, tzinfo=UTC)
 
 
-def insert(calls: Sequence[Call], *, can_send: bool) -> None:
+def insert(calls: Sequence[OutgoingCall], *, can_send: bool) -> None:
     """Set the ``task_id`` of each call, and the ``ticket`` of those that are to be published.
+
+    It can be repeated after any error.
 
     :param can_send: otherwise all are left to the dispatcher
     """
     try:
-        persistently(partial(_insert, calls, can_send))
-    except ProgrammingError:  # the server has refused them, so there is no doubt about their fate
-        for call in calls:
-            call.has_reached_database = False
-        raise
+        _insert_missing(calls, can_send)
+    except IntegrityError as error:
+        if "operations_operation_pkey" not in str(error):
+            raise
+        _insert_missing(calls, can_send)  # an earlier try has committed only now
 
 
-def _insert(calls: Sequence[Call], can_send: bool) -> None:
+def _insert_missing(calls: Sequence[OutgoingCall], can_send: bool) -> None:
     if not (calls := [call for call in calls if not _was_stored(call)]):
         return
     paused = {app: publishing.paused_queues(app) for app in {call.task.app for call in calls}}
@@ -43,27 +46,40 @@ def _insert(calls: Sequence[Call], can_send: bool) -> None:
     for call in calls:
         app, queue = call.task.app, call.submission.queue
         call.submission.send = queue is not None and app in reachable and queue not in paused[app]
-        call.deadline, call.has_reached_database = Deadline(call.id), True
-    if not (all(map(_is_plain, calls)) and _insert_plain(calls)):
-        with transaction.atomic() if len(calls) > 1 else nullcontext():
+        call.deadline, call.may_be_stored = Deadline(call.id), True
+    try:
+        if not (all(map(_is_plain, calls)) and _insert_plain(calls)):
+            with transaction.atomic() if len(calls) > 1 else nullcontext():
+                for call in calls:
+                    _submit(call)
+    except Exception as error:
+        if _is_refusal(error):
             for call in calls:
-                _submit(call)
+                call.may_be_stored = False
+        raise
 
 
-def _was_stored(call: Call) -> bool:
+def _is_refusal(error: BaseException) -> bool:
+    """Whether the server has said that it stores nothing, which leaves no doubt about a call."""
+    if isinstance(error, DatabaseUnavailable) and error.__cause__:
+        error = error.__cause__
+    return is_read_only(error) or not (is_outage(error) or isinstance(error, IntegrityError))
+
+
+def _was_stored(call: OutgoingCall) -> bool:
     """An earlier try may have committed, with only its response lost."""
-    if row := call.has_reached_database and acceptance.find_new(call.id):
+    if row := call.may_be_stored and acceptance.find_new(call.id):
         call.note_stored(row["created_at"], is_due=call.submission.send and row["sent"])
     return bool(row)
 
 
-def _is_plain(call: Call) -> bool:
+def _is_plain(call: OutgoingCall) -> bool:
     kind, submission = call.kind, call.submission
     has_rule = kind.resource or kind.unique or kind.rate or kind.rate_key or kind.expires
     return kind.relayed and not has_rule and submission.key is None and submission.owner is None
 
 
-def _insert_plain(calls: Sequence[Call]) -> bool:
+def _insert_plain(calls: Sequence[OutgoingCall]) -> bool:
     rows = [_row_of(call) for call in calls]
     if (created_at := plain_calls.accept(rows)) is None:
         return False
@@ -73,7 +89,7 @@ def _insert_plain(calls: Sequence[Call]) -> bool:
     return True
 
 
-def _row_of(call: Call) -> Row:
+def _row_of(call: OutgoingCall) -> Row:
     submission = call.submission
     return {
         "id": str(call.id),
@@ -84,7 +100,7 @@ def _row_of(call: Call) -> Row:
     }
 
 
-def _durations(call: Call) -> tuple[timedelta | None, timedelta | None]:
+def _durations(call: OutgoingCall) -> tuple[timedelta | None, timedelta | None]:
     """From now until ``eta`` and ``expires``. The database may have another clock."""
     now = datetime.now(UTC)
     eta, expires = (call.message.time(name, call.task.app) for name in ("eta", "expires"))
@@ -94,19 +110,18 @@ def _durations(call: Call) -> tuple[timedelta | None, timedelta | None]:
     )
 
 
-def _submit(call: Call) -> None:
-    submission, data = call.submission, call.submission.sent or {}
+def _submit(call: OutgoingCall) -> None:
+    submission = call.submission
     submission.run_after, submission.expires = delay, expires = _durations(call)
     if delay and expires:  # here it counts from the start
         submission.expires = (expires - max(delay, timedelta(0))) or timedelta.resolution
-    # No limit applies, since the broker would have taken the message.
-    submission.input = Input(data, json.dumps(data), "", data)
+    _set_input(submission)
     try:
         row = submission.accept(lambda: None).operation
-    except KeyReused:
-        if not call.is_follow_up:
+    except KeyReused as error:
+        if call.has_own_key:
             raise
-        return  # an earlier attempt has sent it, with the result that it had
+        row = error.operation  # an earlier attempt has sent it, with the result that it had
     except IntegrityError as error:
         if "(owner_id)=" not in str(error):
             raise
@@ -116,3 +131,18 @@ def _submit(call: Call) -> None:
     else:
         earlier = fetch_one(_TASK_ID, {"id": row["id"]}) or {}
         call.task_id = str(earlier.get("id") or row["id"])
+
+
+def update(call: OutgoingCall) -> None:
+    """Replace the arguments in the row of a call, and what follows from them."""
+    submission = call.submission
+    submission.sent = call.payload()
+    _set_input(submission)
+    fingerprint = digest(essential(submission.kind, submission.sent))
+    plain_calls.correct(submission.input_columns() | {"fingerprint": fingerprint})
+
+
+def _set_input(submission: Submission) -> None:
+    """No limit applies to its size, since the broker would have taken the message."""
+    data = submission.sent or {}
+    submission.input = Input(data, json.dumps(data), "", data)

@@ -10,6 +10,7 @@ from django.apps import apps
 from django.db import DEFAULT_DB_ALIAS, connection, connections, router
 
 from operations.celery.calls import addresses
+from operations.celery.calls.message import arguments_in
 from operations.celery.tasks import declaration, selection
 from operations.database import DatabaseUnavailable, execute, persistently
 from operations.observability import logs
@@ -138,7 +139,6 @@ def _on_publish(sender: str, body: Any, **_: Any) -> None:
         return
     name, through = sender, LOOPS.get(sender, "send_task()")
     if sender in LOOPS:
-        kwargs = body["kwargs"] if isinstance(body, dict) else body[1]  # protocol 1 or 2
-        name = kwargs["task"]["task"]
+        name = arguments_in(body)[1]["task"]["task"]
     if name in _durable_names:
         report(name, f"it is called through {through}")

@@ -15,7 +15,7 @@ from celery.result import AsyncResult
 from django.apps import apps
 from django.db import connection
 
-from operations.celery.caller import blocking, borrowing, left_out
+from operations.celery.caller import blocking, database, left_out
 from operations.celery.calls import codec
 from operations.celery.calls.message import request_id_of
 from operations.celery.tasks import running
@@ -66,23 +66,22 @@ def follow_forget(backend: Any) -> None:
 
 
 def _forget_in_both(backend: Any, celerys: Callable[..., Any], task_id: Any) -> Any:
-    """Celery needs no database for this, so an outage is only logged."""
     if _can_be_stored(task_id) and not left_out.why_without_store(backend.app):
-        try:
-            blocking.query(partial(_erase_copies, backend.app, str(task_id)))
-        except DatabaseUnavailable as error:
-            log.warning("result_not_forgotten", extra={"task_id": task_id, "reason": str(error)})
+        blocking.query(partial(_erase_copies, backend.app, str(task_id)))
     return celerys(task_id)
 
 
 def _erase_copies(app: Any, task_id: str) -> None:
+    """Celery needs no database for this, so an outage is only logged."""
+
     def erase() -> None:
         task_results.forget(ids_of(task_id), also_running=True)
         chords.forget_result(task_id)
 
-    if borrowing.is_doomed():
-        raise DatabaseUnavailable("The caller's transaction has failed.")
-    borrowing.write(app, partial(persistently, erase))
+    def warn(error: DatabaseUnavailable) -> None:
+        log.warning("result_not_forgotten", extra={"task_id": task_id, "reason": str(error)})
+
+    database.write(app, erase, in_outage=warn)
 
 
 def _find(task_id: Any) -> Row | None:

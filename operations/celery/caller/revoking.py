@@ -5,7 +5,7 @@ from typing import Any
 
 from celery.utils.imports import symbol_by_name
 
-from operations.celery.caller import blocking, borrowing, left_out, results
+from operations.celery.caller import blocking, database, left_out, results
 from operations.celery.tasks import places, running, selection
 from operations.database import DatabaseUnavailable
 from operations.observability import logs
@@ -29,9 +29,16 @@ def cancel(task_id: Any, *, spare_replays: bool = False) -> bool:
 
 
 def _cancel_all(app: Any, task_ids: Any) -> None:
-    """Like a call, a revocation must not hide the error of a transaction that has failed."""
-    if not borrowing.is_doomed():
-        borrowing.write(app, lambda: [cancel(id) for id in task_ids], needs_row=True)
+    """During an outage, only the workers learn of the revocation, as with plain Celery."""
+
+    def cancel_each() -> None:
+        for id in task_ids:
+            cancel(id)
+
+    def warn(error: DatabaseUnavailable) -> None:
+        log.warning("database_unavailable", extra={"reason": str(error)})
+
+    database.write(app, cancel_each, in_outage=warn, needs_row=True)
 
 
 class Cancelling:
@@ -46,11 +53,8 @@ class Cancelling:
             return None
         if self.app in selection.applications:
             # The project's workers may hold the task, or have to terminate it.
-            try:
-                if not left_out.why_without_store(self.app):
-                    blocking.query(partial(_cancel_all, self.app, ids))
-            except DatabaseUnavailable as error:
-                log.warning("database_unavailable", extra={"reason": str(error)})
+            if not left_out.why_without_store(self.app):
+                blocking.query(partial(_cancel_all, self.app, ids))
             # A stored call has its id as text, also if its caller has given a UUID.
             if texts := [str(id) for id in ids if not isinstance(id, str | None)]:
                 task_id = [*ids, *texts]

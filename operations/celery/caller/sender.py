@@ -2,63 +2,87 @@
 
 import weakref
 from collections.abc import Callable
-from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
+from celery.backends.base import Backend
 from celery.backends.rpc import RPCBackend
+from celery.result import task_join_will_block
 from django.db import transaction
+
+from operations.celery.calls import publishing, refusals
 
 #: The body and the other arguments of ``Producer.publish()``.
 Publication = tuple[Any, dict[str, Any]]
 
 
-class Subscription(NamedTuple):
-    """To the result of the call."""
-
-    backend: Any
-    #: Takes a producer.
-    begin: Callable[[Any], object]
-
-
-@dataclass
 class Sender:
-    app: Any
-    #: ``testing.drain()`` is running the caller, and will run this call too.
-    is_drained: bool
-    #: The call is that of ``delay_on_commit()``, so it waits even if it is not stored.
-    awaits_commit: bool
-    subscription: Subscription | None = None
-    message: Publication | None = None
-    #: What is added to the headers if it is sent as before.
-    headers: dict[str, Any] = field(default_factory=dict)
-    events: list[Publication] = field(default_factory=list)
-    #: What the call has returned, once it has.
-    result: weakref.ref[Any] | None = None
-    is_committed: bool = False
-    #: The call is left to Celery.
-    is_left: bool = False
+    """The subscription to a call's result, its message, and its events.
 
-    def take_subscription(self) -> Subscription | None:
+    :param is_drained: ``testing.drain()`` is running the caller, and will run this call too
+    :param on_commit: the ``args`` and ``kwargs`` of ``delay_on_commit()``, if that makes the call
+    """
+
+    def __init__(self, app: Any, is_drained: bool, on_commit: tuple[Any, Any] | None) -> None:
+        self.app, self.is_drained, self.on_commit = app, is_drained, on_commit
+        self.backend = app.backend
+        #: Subscribes to the result. It takes a producer.
+        self.subscription: Callable[[Any], object] | None = None
+        self.message: Publication | None = None
+        self.events: list[Publication] = []
+        #: What the call has returned, once it has.
+        self.result: weakref.ref[Any] | None = None
+        self.is_committed = False
+        #: The call is left to Celery.
+        self.is_left = False
+        _postpone_subscriptions(self.backend)
+
+    def must_subscribe(self) -> bool:
         """Celery unsubscribes when the result is freed, which may have happened by now."""
-        subscription, self.subscription = self.subscription, None
         is_freed = self.result is not None and self.result() is None
-        if subscription and is_freed and not isinstance(subscription.backend, RPCBackend):
-            return None
-        return subscription
+        return bool(self.subscription) and (not is_freed or isinstance(self.backend, RPCBackend))
 
-    def as_before(self, producer: Any) -> None:
-        """Publish as Celery does, with its retries and its errors."""
-        if self.awaits_commit:
-            self.awaits_commit = False
-            transaction.on_commit(partial(self.as_before, None))
+    def subscribe(self, producer: Any) -> None:
+        if self.subscription and self.must_subscribe():
+            self.subscription(producer)
+        self.subscription = None
+
+    def announce(self, event: Any, options: dict[str, Any], producer: Any) -> None:
+        """An event waits for the commit, or Flower would show a call that was rolled back."""
+        if not (self.is_left or self.is_committed):
+            self.events.append((event, options))
+        elif self.is_left or not publishing.breaker_of(self.app).is_open:
+            with self.app.producer_or_acquire(producer) as acquired:
+                acquired.publish(event, **options)  # after an error, Celery keeps the event
+
+    def as_before(self, producer: Any, headers: dict[str, Any] | None = None) -> None:
+        """Publish as Celery does, with its retries and its errors, and with these headers too."""
+        if self.on_commit:
+            self.on_commit = None
+            transaction.on_commit(partial(self.as_before, None, headers))
             return
         self.is_left = True
         assert self.message is not None
         body, options = self.message
+        options = options | {"headers": options["headers"] | (headers or {})}
         with self.app.producer_or_acquire(producer) as acquired:
-            if subscription := self.take_subscription():
-                subscription.begin(acquired)
-            acquired.publish(body, **options | {"headers": options["headers"] | self.headers})
+            refusals.despite_earlier(partial(self.subscribe, acquired))
+            refusals.despite_earlier(partial(acquired.publish, body, **options))
             for event, event_options in self.events:
                 acquired.publish(event, **event_options)
+
+
+def _postpone_subscriptions(backend: Any) -> None:
+    """Celery subscribes to the result first. If that fails, the call must still be stored."""
+    subscribes = type(backend).on_task_call is not Backend.on_task_call
+    if subscribes and "on_task_call" not in vars(backend):
+
+        def on_task_call(producer: Any, task_id: str) -> Any:
+            subscribe = partial(type(backend).on_task_call, backend, task_id=task_id)
+            if not isinstance(producer, Sender):
+                return subscribe(producer)
+            if not task_join_will_block():
+                producer.subscription = subscribe
+            return None
+
+        backend.on_task_call = on_task_call

@@ -1,38 +1,46 @@
-"""Takes a message where Celery publishes it. All of Celery's code before that runs."""
+"""The path of a call in its caller. It reads from top to bottom:
+
+1. :func:`send` runs all of Celery's own code, with a producer that keeps the finished message.
+2. :func:`_take` decides when the call is stored: now, with its group, or when its task ends.
+3. :func:`_store` inserts it, in the caller's transaction if there is one.
+4. After the commit it is published. If the database is away, it is sent as Celery would send it.
+"""
 
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from contextvars import ContextVar
+from datetime import UTC, datetime
 from functools import partial
 from typing import Any
 
-from celery.backends.base import Backend
-from celery.result import task_join_will_block
+from django.db import connection, transaction
 
-from operations.celery.caller import blocking, groups, left_out, outgoing, storing
-from operations.celery.caller.sender import Sender, Subscription
-from operations.celery.caller.storing import Call, Fate
+from locks.transactions import commit_hooks
+from operations.celery.caller import (
+    blocking,
+    corrections,
+    database,
+    groups,
+    inserting,
+    left_out,
+    publisher,
+)
+from operations.celery.caller.call import OutgoingCall
+from operations.celery.caller.causes import Cause
+from operations.celery.caller.sender import Sender
 from operations.celery.calls import addresses, publishing, routes
-from operations.celery.calls.message import OWN, Message
-from operations.celery.tasks import running
+from operations.celery.calls.message import MEMBERS, OWN, Message, arguments_in
+from operations.celery.tasks import declaration, running
 from operations.database import DatabaseUnavailable
 from operations.kinds import Kind
+from operations.observability import logs
 from sekali import task_ids
 
-_OWN_OPTIONS = ("key", "scope", "owner")
+log = logs.get_logger(__name__)
 
-_awaits_commit: ContextVar[bool] = ContextVar("awaits_commit", default=False)
-
-
-@contextmanager
-def not_before_commit() -> Iterator[None]:
-    """A call in this block waits for the commit even if it turns out to be left to Celery."""
-    token = _awaits_commit.set(True)
-    try:
-        yield
-    finally:
-        _awaits_commit.reset(token)
+#: The option by which ``delay_on_commit()`` passes on its ``args`` and ``kwargs``.
+ON_COMMIT = "sekali_on_commit"
+_OWN_OPTIONS = ("key", "scope", "owner", ON_COMMIT)
 
 
 def take_own_options(options: dict[str, Any]) -> dict[str, Any]:
@@ -59,11 +67,10 @@ def send(
     """
     producer = StandIn(task, kind, own, options)
     task_id = str(options.get("task_id") or task_ids.task_id_of(producer.id))
-    _postpone_subscriptions(task.app.backend)
     with left_out.accounted_for():
         result = call(**options | {"producer": producer, "task_id": task_id})
     with suppress(TypeError):  # a test's ``send_task()`` may return None
-        producer.sender.result = weakref.ref(result)
+        producer.result = weakref.ref(result)
     if producer.task_id in (None, task_id):
         return result
     earlier = task.AsyncResult(producer.task_id)  # a key or ``unique`` has led to it
@@ -71,91 +78,177 @@ def send(
     return earlier
 
 
-def _postpone_subscriptions(backend: Any) -> None:
-    """Celery subscribes to the result first. If that fails, the call must still be stored."""
-    subscribes = type(backend).on_task_call is not Backend.on_task_call
-    if subscribes and "on_task_call" not in vars(backend):
-
-        def on_task_call(producer: Any, task_id: str) -> Any:
-            subscribe = partial(type(backend).on_task_call, backend, task_id=task_id)
-            if not isinstance(producer, StandIn):
-                return subscribe(producer)
-            if not task_join_will_block():
-                producer.sender.subscription = Subscription(backend, subscribe)
-            return None
-
-        backend.on_task_call = on_task_call
-
-
-class StandIn:
-    """The producer of one call."""
+class StandIn(Sender):
+    """The producer that Celery gets for one call."""
 
     def __init__(self, task: Any, kind: Kind, own: dict[str, Any], options: dict[str, Any]) -> None:
-        self.task, self.kind, self.own, self.id = task, kind, own, task_ids.new_operation_id()
-        self.app, self._options = task.app, options
-        #: That of a group or of beat.
-        self.given = options.get("producer") or options.get("publisher")
-        self.task_id: str | None = None
         is_drained = running.current.get() is not None and not running.is_in_worker()
-        self.sender = Sender(self.app, is_drained, _awaits_commit.get())
+        super().__init__(task.app, is_drained, on_commit=own.pop(ON_COMMIT, None))
+        self.task, self.kind, self.id = task, kind, task_ids.new_operation_id()
+        self._own, self._options = own, options
+        #: That of a group or of beat. It may be the only one that the pool allows.
+        self._given = options.get("producer") or options.get("publisher")
+        self.task_id: str | None = None
 
     @property
     def connection(self) -> Any:
         """Celery only asks it which errors are worth a retry."""
         return self.app.producer_pool.connections.connection
 
-    def publish(self, body: Any, **options: Any) -> None:
-        if "correlation_id" not in options:
-            self._announce(body, options)
-            return
-        self.sender.message = body, options
-        queue = routes.destination(self.app, options) if self.kind.relayed else self.kind.queue
-        if queue is None:
-            left_out.refuse_key(self.task.name, self.own, "it goes to several queues")
-        if queue is None or self.sender.is_left:  # Celery repeats a callback after an error
-            self.sender.as_before(self.given)
-            return
-        message = Message.of(self.app, body, options, queue)
-        named = storing.named_arguments(self.task, body)
-        self.task_id = blocking.query(partial(self._take, message, named, groups.current())).task_id
-
     def revive(self, _connection: Any) -> None:
         """Celery calls this before it publishes a callback again."""
-        if self.given:
-            self.given.revive(self.given.connection)
+        if self._given:
+            self._given.revive(self._given.connection)
 
-    def _take(self, message: Message, named: dict[str, Any], group: groups.Group | None) -> Call:
-        call = Call(
-            self.task, self.kind, message, named, self.own, self.id, self._options, self.sender
-        )
-        if self.kind.relayed:
-            call.submission.deployment = groups.once(addresses.deployment_of, self.app)
-            call.submission.queue = message.queue
-        try:
-            fate = call.prepare()
-        except DatabaseUnavailable as error:
-            outgoing.send_unstored(call, error, self.given)
-            return call
-        if fate is Fate.NEXT_ATTEMPT:
-            outgoing.hand_over([call], self.given)
-        elif fate is Fate.LATER_OPERATION and (run := running.current.get()):
+    def publish(self, body: Any, **options: Any) -> None:
+        if "correlation_id" not in options:  # it is the event ``task-sent``
+            if self.is_left or (self.kind.relayed and not self.is_drained):
+                self.announce(body, options, self._given)
+            return
+        self.message = body, options
+        queue = routes.destination(self.app, options) if self.kind.relayed else self.kind.queue
+        if queue is None:
+            left_out.refuse_key(self.task.name, self._own, "it goes to several queues")
+        if queue is None or self.is_left:  # Celery repeats a callback after an error
+            self.as_before(self._given)
+            return
+        message = Message.of(self.app, body, options, queue)
+        named = declaration.named_arguments(self.task, *arguments_in(body))
+        group = groups.current()
+
+        def take() -> str:
+            call = OutgoingCall(
+                self.task, self.kind, self.id, message, named, self._own, self._options, self
+            )
+            if self.kind.relayed:
+                call.submission.deployment = groups.once(addresses.deployment_of, self.app)
+            _take(call, group, self._given)
+            return call.task_id
+
+        self.task_id = blocking.query(take)
+
+
+def _take(call: OutgoingCall, group: groups.Group | None, producer: Any) -> None:
+    if run := running.current.get():
+        if call.cause is Cause.RETRY and _becomes_next_attempt(call, run):
+            publisher.publish([call], producer)
+            return
+        if call.cause in (Cause.RETRY, Cause.REPLACEMENT) and run.claim.session.in_transaction:
+            # Celery raises next, which would roll the call back.
             together = group.postponed if group else []
             if not together:
-                run.postponed.append(partial(outgoing.store, together))
+                run.postponed.append(partial(_store, together, None, has_returned=True))
             together.append(call)
-        elif group:
-            group.add(call, self.given)
-        else:
-            outgoing.store_or_send([call], self.given)
-        return call
-
-    def _announce(self, event: Any, options: dict[str, Any]) -> None:
-        """Flower must not show a call that was rolled back, or that its workers will not report."""
-        sender = self.sender
-        if not sender.is_left and (not self.kind.relayed or sender.is_drained):
             return
-        if not (sender.is_left or sender.is_committed):
-            sender.events.append((event, options))
-        elif sender.is_left or not publishing.breaker_of(self.app).is_open:
-            with self.app.producer_or_acquire(self.given) as producer:
-                producer.publish(event, **options)  # after an error, Celery keeps the event
+        if call.task_id != str(run.request["id"]):
+            run.children.append(call.task_id)
+    if group and call.can_be_held():
+        if group.hold(call):
+            _store_group(group, producer)
+        return
+    if group:
+        _store_group(group, producer)  # the calls keep their order
+    _store([call], producer)
+
+
+def _becomes_next_attempt(call: OutgoingCall, run: running.Run) -> bool:
+    """Give a retry to the running attempt, which stores it when it ends.
+
+    A second retry of one attempt becomes an operation of its own. So does one whose task goes on,
+    possibly until its hard time limit, which is final on the project's worker.
+    """
+    submission, first = call.submission, run.claim.payload["celery"]
+    assert submission.sent is not None
+    for mask in first.keys() & {"argsrepr", "kwargsrepr"}:  # Celery drops them
+        submission.sent["celery"].setdefault(mask, first[mask])
+    if run.next_call is None and not (call.kind.relayed and run.goes_on_after_retry):
+        eta = call.message.time("eta", call.task.app)
+        run.next_call = {name: submission.sent[name] for name in MEMBERS}
+        run.delay = max((eta - datetime.now(UTC)).total_seconds(), 0) if eta else 0
+        return True
+    if "scope" not in call.own:
+        submission.scope = run.claim.scope
+    if "owner" not in call.own:
+        submission.owner = run.claim.owner_id
+    return False
+
+
+@contextmanager
+def as_group(producer: Any, *, is_lazy: bool) -> Iterator[None]:
+    """Store the calls of this block together, also after an error: Celery would have sent them."""
+    if groups.current():
+        yield
+        return
+    group = groups.Group(is_lazy=is_lazy)
+    try:
+        with group.entered():
+            yield
+    finally:
+        _store_group(group, producer)
+
+
+def _store_group(group: groups.Group, producer: Any) -> None:
+    with group.releasing() as (stored, calls):
+        if stored:
+            blocking.query(partial(publisher.publish, stored, producer))
+        if calls:
+            broker = calls[0].task.app.producer_pool.connections.connection
+            # As ``send_task()`` does, which may have returned by now.
+            with broker._reraise_as_library_errors():
+                blocking.query(partial(_store, calls, producer))
+
+
+def _store(calls: Sequence[OutgoingCall], producer: Any, *, has_returned: bool = False) -> None:
+    """:param has_returned: the code that has made the calls can no longer get an error"""
+    if database.is_doomed():
+        for call in calls:  # an error here would hide the one that has broken the transaction
+            reason = "its transaction has failed"
+            log.warning("task_rolled_back", extra={"task": call.task.name, "reason": reason})
+        return
+
+    def insert() -> list[OutgoingCall]:
+        """Return the calls that are committed by now."""
+        # Django has no hook for a commit that the project makes by hand.
+        is_atomic, is_committed = connection.in_atomic_block, database.commits_at_once()
+        inserting.insert(calls, can_send=is_atomic or is_committed)
+        new = [call for call in calls if call.is_new and _has_work_after_commit(call)]
+        if new and is_atomic:
+            transaction.on_commit(partial(_after_commit, new))
+        return new if is_committed else []
+
+    def send_unstored(error: DatabaseUnavailable) -> list[OutgoingCall]:
+        for call in calls:
+            if call.needs_row or has_returned:
+                raise error
+            left_out.report(call.task.name, f"the database is unavailable: {error}")
+            headers = publishing.unconfirmed(call.id) if call.may_be_stored else {}
+            call.sender.as_before(producer, headers)
+        return []
+
+    committed = database.write(
+        calls[0].task.app,
+        insert,
+        in_outage=send_unstored,
+        needs_row=any(call.needs_row for call in calls),
+        is_checked=all(call.sender.on_commit for call in calls),
+    )
+    publisher.publish(committed, producer, can_raise=not has_returned)
+
+
+def _has_work_after_commit(call: OutgoingCall) -> bool:
+    return bool(call.kind.relayed or call.sender.on_commit or running.has_backend(call.task))
+
+
+def before_commit(db: Any) -> None:
+    """Correct the calls of a transaction as a part of it, before any worker can see them."""
+    for _, hook, _ in commit_hooks(db):
+        if isinstance(hook, partial) and hook.func is _after_commit:
+            for call in hook.args[0]:
+                with suppress(*corrections.BAD_ARGUMENTS):  # Celery raises after the commit
+                    corrections.correct(call)
+
+
+def _after_commit(calls: Sequence[OutgoingCall]) -> None:
+    for call in calls:
+        corrections.correct(call)  # an earlier hook may have changed its arguments
+    publisher.publish(calls, None)  # by now, the producer of the call may be released

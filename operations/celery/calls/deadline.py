@@ -9,23 +9,11 @@ import time
 import uuid
 from weakref import WeakValueDictionary
 
-from operations.database import array, fetch_all
+from operations.states import plain_calls
 from sekali.conf import conf
 
 #: The seconds that each further message of a transaction gets.
 _EACH = 0.01
-
-#: A dispatcher that sends a call moves its ``sent_at``.
-_EXTEND = """
-UPDATE operations_operation
-SET due_at = statement_timestamp() + %(seconds)s * interval '1 second'
-WHERE id = ANY(ARRAY(
-    SELECT id FROM operations_operation
-    WHERE id = ANY(%(ids)s::uuid[]) AND (state = 'pending' AND sent_at <= created_at) IS TRUE
-    FOR NO KEY UPDATE SKIP LOCKED
-))
-RETURNING id
-"""
 
 
 class _Unpublished(threading.local):
@@ -46,18 +34,20 @@ class Deadline:
         self._waiting = _unpublished.deadlines
         self._waiting[id] = self
 
-    def may_publish(self) -> bool:
-        """Ask after the commit. Only a late call makes a query."""
-        if time.monotonic() >= self._extend_at:
-            self._extend_all()
-        self._waiting.pop(self._id, None)
-        return self._is_ours
+    @property
+    def is_near(self) -> bool:
+        return time.monotonic() >= self._extend_at
 
-    def _extend_all(self) -> None:
+    def extend(self) -> None:
+        """Move the deadlines of all unpublished calls of this thread."""
         deadlines = dict(self._waiting)
         seconds = conf.SEKALI_LOST_MESSAGE_AGE + _EACH * len(deadlines)
         for deadline in deadlines.values():  # also if the statement fails
             deadline._extend_at = time.monotonic() + seconds / 2
-        rows = fetch_all(_EXTEND, {"ids": array(deadlines), "seconds": seconds})
-        for id in deadlines.keys() - {row["id"] for row in rows}:
+        for id in deadlines.keys() - plain_calls.extend(deadlines, seconds):
             deadlines[id]._is_ours = False
+
+    def take(self) -> bool:
+        """Return whether the caller may publish the call, which it does next."""
+        self._waiting.pop(self._id, None)
+        return self._is_ours

@@ -84,6 +84,12 @@ class Message:
         message.default_reprs = tuple(name for name in reprs if headers.get(name) == reprs[name])
         return message
 
+    def with_body(self, app: Any, body: Any, published: dict[str, Any]) -> "Message":
+        """The same message with other arguments. The parameters are those of :meth:`of`."""
+        reprs = _reprs(app, *arguments_in(body))
+        headers = published["headers"] | {name: reprs[name] for name in self.default_reprs}
+        return self.of(app, body, published | {"headers": headers}, self.queue)
+
     @classmethod
     def stored(cls, task: Any, payload: dict[str, Any]) -> "Message":
         """From a payload of this release, or of an earlier one."""
@@ -183,6 +189,11 @@ class Message:
         """``eta`` or ``expires``."""
         moment = maybe_iso8601(self.headers.get(header))
         return maybe_make_aware(moment, app.timezone) if moment else None
+
+
+def arguments_in(body: Any) -> tuple[Any, Any]:
+    """The ``args`` and ``kwargs`` of a body that is not serialized yet, in either protocol."""
+    return (body["args"], body["kwargs"]) if isinstance(body, dict) else (body[0], body[1])
 
 
 def _reprs(app: Any, args: Any, kwargs: Any) -> dict[str, str]:

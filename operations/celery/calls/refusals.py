@@ -4,9 +4,10 @@ A full queue is no outage, and must not hold up the others. A message that the b
 take must not wait for ever.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from amqp import exceptions as amqp
+from amqp import spec
 
 #: kombu's errors for SQS and botocore's. They go by name, since boto3 may not be installed.
 _PERMANENT_TYPES = {"UndefinedQueueException", "ParamValidationError"}
@@ -22,6 +23,21 @@ _PERMANENT_CODES = {
 }
 #: The class of AMQP's methods that log in. An error there is about no queue and no message.
 _CONNECTION_CLASS = 10
+
+
+def despite_earlier(publish: Callable[[], object]) -> None:
+    """Call the function, and once more if its error may be that of an earlier message.
+
+    Unless it confirms each message, RabbitMQ refuses one by closing the channel, and the client
+    notices that only at its next use. It then has a new channel, which has no earlier message.
+    """
+    try:
+        publish()
+    except Exception as error:
+        methods = [getattr(each, "method_sig", None) for each in _causes(error)]
+        if spec.Basic.Publish not in methods:
+            raise
+        publish()
 
 
 def is_permanent(error: BaseException) -> bool:

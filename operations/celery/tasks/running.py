@@ -92,6 +92,8 @@ class Run:
     #: Set by the first ``retry()``: the payload of the next attempt, and the seconds until then.
     next_call: dict[str, Any] | None = None
     delay: float = 0
+    #: It is inside ``retry(throw=False)``.
+    goes_on_after_retry: bool = False
     #: What ``retry()`` has raised because no retry was left.
     gave_up_with: BaseException | None = None
     #: Each stores a call that the task's own transaction must not roll back.

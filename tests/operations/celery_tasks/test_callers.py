@@ -23,7 +23,8 @@ from rest_framework.test import APIClient
 from locks.leases import side_thread
 from operations import DatabaseUnavailable, Handle, NotAccepting, operation, testing
 from operations.celery import make_durable
-from operations.celery.caller import borrowing, groups, inserting, left_out
+from operations.celery.caller import database as caller_database
+from operations.celery.caller import groups, inserting, left_out
 from operations.celery.dispatcher import dispatching
 from operations.celery.tasks import discovery as task_discovery
 from operations.controls import kind_controls
@@ -413,8 +414,9 @@ def test_a_group_whose_response_is_lost_is_stored_once(app, echo, proxy):
 def test_callers_stop_trying_a_database_that_hangs(either, proxy, monkeypatch, is_connected):
     if is_connected:
         sql("SELECT 1")
-    monkeypatch.setattr(borrowing, "PATIENCE", 0.1)
-    monkeypatch.setattr(borrowing, "PAUSE", PATIENCE)
+    monkeypatch.setattr(caller_database, "PATIENCE", 0.1)
+    monkeypatch.setattr(caller_database, "PAUSE", PATIENCE)
+    monkeypatch.setattr(deadline, "TO_CONNECT", 1)
     proxy.black_hole()
     first = either.delay(1)
     with mock.patch("psycopg.connect", side_effect=AssertionError("it tries again")):
@@ -423,11 +425,12 @@ def test_callers_stop_trying_a_database_that_hangs(either, proxy, monkeypatch, i
             first.revoke()
             with pytest.raises(DatabaseUnavailable):
                 either.apply_async([4], key="k")
-    assert ["sekali" in each.headers for each in take(either.app)] == [False] * 3
+    is_in_doubt = is_connected and either.sekali  # its INSERT has gone into the open connection
+    assert ["sekali" in each.headers for each in take(either.app)] == [is_in_doubt, False, False]
 
 
 def test_a_call_that_may_have_been_stored_says_so(app, echo, proxy, monkeypatch):
-    monkeypatch.setattr(borrowing, "PAUSE", 0)
+    monkeypatch.setattr(caller_database, "PAUSE", 0)
     insert = inserting.insert
 
     def without_response(*args, **options):
@@ -450,7 +453,7 @@ def test_a_key_waits_for_the_transaction_that_holds_it(echo):
     with transaction.atomic():
         first = echo.apply_async([1], key="k")
         second = side_thread.start(repeat)
-        sql(f"SELECT pg_sleep({borrowing.PATIENCE + 1})")
+        sql(f"SELECT pg_sleep({caller_database.PATIENCE + 1})")
     assert second.result(PATIENCE).id == first.id
 
 

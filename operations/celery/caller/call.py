@@ -1,0 +1,164 @@
+"""A call on its way from Celery to its row, and how its message becomes that row's values."""
+
+import json
+import uuid
+from dataclasses import dataclass, field
+from datetime import datetime
+from typing import Any
+
+from operations.celery.caller import causes
+from operations.celery.caller.causes import Cause
+from operations.celery.caller.sender import Sender
+from operations.celery.calls import addresses, publishing
+from operations.celery.calls.deadline import Deadline
+from operations.celery.calls.message import OWN, Message, request_id_of
+from operations.celery.calls.publishing import Ticket
+from operations.celery.tasks import places, running
+from operations.celery.tasks.selection import options_needing_row
+from operations.kinds import Kind
+from operations.observability import logs, traces
+from operations.submission import Submission, check_key, check_scope, key_text, owner_id
+from sekali.task_ids import task_id_of
+
+
+@dataclass
+class OutgoingCall:
+    """A message, with what its caller has asked of Sekali.
+
+    Making one reads the caller's context, although the call may be stored later.
+    """
+
+    task: Any
+    kind: Kind
+    #: The id of its operation.
+    id: uuid.UUID
+    message: Message
+    #: The copies of arguments that templates name.
+    named: dict[str, Any]
+    #: ``key``, ``scope`` and ``owner``.
+    own: dict[str, Any]
+    #: What the caller has passed to Celery.
+    options: dict[str, Any]
+    sender: Sender
+
+    cause: Cause = field(init=False)
+    submission: Submission = field(init=False)
+    #: During an outage it raises, because it must not be sent without its operation.
+    needs_row: bool = field(init=False)
+    #: That of an earlier call, if it has joined one.
+    task_id: str = field(init=False)
+    #: Its INSERT was sent. After an error, only the response may have been lost.
+    may_be_stored: bool = False
+    #: It has a row of its own, and has not joined another call.
+    is_new: bool = False
+    #: Its caller publishes it with this ticket, before the deadline.
+    ticket: Ticket | None = None
+    deadline: Deadline | None = None
+    #: Its caller publishes an introduction instead; see ``receipts``.
+    introduces: bool = False
+
+    def __post_init__(self) -> None:
+        headers = self.message.headers
+        self.task_id, self.cause = str(headers["id"]), causes.cause_of(headers, self.options)
+        key, scope = key_text(self.own.get("key")), self.own.get("scope") or ""
+        check_key(key)
+        check_scope(scope)
+        is_chosen = self.task_id != task_id_of(self.id)
+        request_id = request_id_of(self.task_id) if is_chosen else logs.current("request_id")
+        automatic_key = self._automatic_key()
+        self.submission = submission = Submission(
+            self.kind,
+            id=self.id,
+            request_id=request_id or "",
+            traceparent=traces.current_traceparent() or "",
+            key=key or automatic_key,
+            scope=scope,
+            owner=owner_id(self.own.get("owner")),
+            priority=self._rank(),
+            canvas=places.place_of(headers, self.options),
+            queue=self.message.queue if self.kind.relayed else None,
+            variant=self._variant() if self.kind.unique else "",
+            can_be_refused=self._begins_new_work(),
+        )
+        submission.sent = self.payload()
+        self.needs_row = self._needs_row()
+
+    def payload(self) -> dict[str, Any]:
+        payload = self.message.payload()
+        if canvas := self.submission.canvas:
+            payload["celery"][OWN]["canvas"] = canvas["id"]
+        return self.named | payload
+
+    @property
+    def has_own_key(self) -> bool:
+        return self.own.get("key") is not None
+
+    def can_be_held(self) -> bool:
+        """Whether its caller can go on before it is stored, since it gets no other call's id."""
+        may_join = self.has_own_key or (self.kind.unique and not self._is_awaited())
+        return self.kind.relayed and not may_join
+
+    def note_stored(self, created_at: datetime, *, is_due: bool) -> None:
+        self.is_new, self.ticket = True, None
+        if is_due:
+            line = publishing.line_of(self.message.queue, self.message.options.get("priority"))
+            is_alias = self.message.headers["task"] != self.task.name
+            self.ticket = Ticket(
+                self.id,
+                created_at.timestamp(),
+                0,
+                line,
+                kind=self.kind.name if is_alias else "",
+                deployment=self.submission.deployment or "",
+            )
+
+    def _automatic_key(self) -> str | None:
+        """A follow-up gets a key, so that it is stored once even if a lost worker has sent it."""
+        if key := places.key_of_body(self.kind.name):
+            return key
+        run = running.current.get()
+        if run and self.cause.is_follow_up and not (self.kind.unique or self.has_own_key):
+            return causes.key_of_follow_up(run, self.kind.name)
+        return None
+
+    def _needs_row(self) -> bool:
+        return bool(
+            not self.kind.relayed
+            or options_needing_row(self.task)
+            or any(value is not None for value in self.own.values())
+            or self.submission.captured
+            or self.submission.scope
+            or ((origin := places.origin.get()) and origin.needs_row)
+        )
+
+    def _begins_new_work(self) -> bool:
+        """A task that is not durable has no run, so only the message shows what it continues."""
+        if origin := places.origin.get():
+            return origin.is_new_work
+        counters = map(self.message.headers.get, ("retries", "replaced_task_nesting"))
+        return self.cause is Cause.CODE and not (self.options.get("parent_id") or any(counters))
+
+    def _variant(self) -> str:
+        """What the call would lose by joining another one."""
+        if self._is_awaited():
+            return self.task_id
+        canvas = self.message.canvas()
+        links = [canvas.get("callbacks"), canvas.get("errbacks")]
+        return json.dumps(links, default=repr, skipkeys=True) if any(links) else ""
+
+    def _is_awaited(self) -> bool:
+        """Whoever has started a canvas holds the id of each part, and may wait for its result."""
+        canvas, is_in_group = self.message.canvas(), bool(self.message.headers.get("group"))
+        if canvas.get("chain") is not None or canvas.get("chord"):
+            return True
+        if self.cause is Cause.LINK:  # Celery sends links in a group, or with an id given earlier
+            return not is_in_group and self.task_id != task_id_of(self.id)
+        return is_in_group or self.cause.is_follow_up
+
+    def _rank(self) -> int:
+        """The priority as Sekali counts it. On Redis, Celery starts the lowest number first."""
+        if not (priority := self.message.options.get("priority")):
+            return 0
+        url = addresses.urls_of(self.task.app)[0]
+        rank = int(priority) * (-1 if url.startswith(("redis", "sentinel")) else 1)
+        return max(-(2**15), min(rank, 2**15 - 1))

@@ -1,0 +1,73 @@
+"""Why a call is made. Celery does not say so, but its options and the running task show it."""
+
+import hashlib
+from collections.abc import Mapping
+from enum import Enum, auto
+from typing import Any
+
+from operations.celery.tasks import places, running
+
+
+class Cause(Enum):
+    #: The project's code has called the task.
+    CODE = auto()
+    #: The running task has called ``retry()``.
+    RETRY = auto()
+    #: Celery calls it because another task has ended: a link, an errback, or the rest of a chain.
+    LINK = auto()
+    #: It is the body of a chord.
+    BODY = auto()
+    #: It takes the place of the running task.
+    REPLACEMENT = auto()
+
+    @property
+    def is_follow_up(self) -> bool:
+        """Whether it follows a task that has ended, so that nobody could handle its error."""
+        return self not in (Cause.CODE, Cause.RETRY)
+
+
+def cause_of(headers: Mapping[str, Any], options: Mapping[str, Any]) -> Cause:
+    """:param options: those of ``send_task()``"""
+    run, origin = running.current.get(), places.origin.get()
+    if run and _is_retry(run, headers):
+        return Cause.RETRY
+    if origin:
+        return Cause.BODY if origin.chord else Cause.LINK
+    if run is None:
+        return Cause.CODE
+    if _has_grown("replaced_task_nesting", run, headers):
+        return Cause.REPLACEMENT
+    if _is_chord_body(run, options):
+        return Cause.BODY
+    return Cause.LINK if options.get("parent_id") == run.request["id"] else Cause.CODE
+
+
+def key_of_follow_up(run: running.Run, kind: str) -> str:
+    """The same on the attempt after a lost worker, and another one after a retry or a replay."""
+    claim = run.claim
+    run.follow_ups[kind] += 1
+    place = running.replays(claim), run.request.get("retries"), run.follow_ups[kind]
+    return f"{claim.id}:{hashlib.sha256(repr(place).encode()).hexdigest()[:12]}"
+
+
+def _is_retry(run: running.Run, headers: Mapping[str, Any]) -> bool:
+    is_same = (headers["id"], headers["task"]) == (run.request["id"], run.task.name)
+    return is_same and _has_grown("retries", run, headers)
+
+
+def _has_grown(counter: str, run: running.Run, headers: Mapping[str, Any]) -> bool:
+    return (headers.get(counter) or 0) > (run.request.get(counter) or 0)
+
+
+def _is_chord_body(run: running.Run, options: Mapping[str, Any]) -> bool:
+    body = run.args if run.task.name == "celery.chord_unlock" else run.request.get("chord")
+    return bool(body and options.get("task_id")) and repr(options["task_id"]) in _as_text(body)
+
+
+def _as_text(signature: Any) -> str:
+    """The ``repr()`` of a signature leaves out its options."""
+    if isinstance(signature, dict):
+        signature = list(signature.values())
+    if isinstance(signature, list | tuple):
+        return " ".join(map(_as_text, signature))
+    return repr(signature)

@@ -1,0 +1,189 @@
+"""The one way in which a caller writes to the database: its connection, and its deadline.
+
+The connection is the caller's wherever that can take a call, so that the call commits with the
+caller's changes. Celery uses no database, so its callers may have left it in any state.
+"""
+
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from typing import Any, TypeVar
+from weakref import WeakKeyDictionary
+
+from django.db import DEFAULT_DB_ALIAS, ProgrammingError, connections
+from psycopg.pq import TransactionStatus
+
+from locks.cache.breaker import Breaker
+from locks.transactions import close_as_lost
+from operations.celery.caller import left_out
+from operations.celery.tasks import own_connection, running
+from operations.database import DatabaseUnavailable, deadline, forks, is_alive, persistently
+from sekali.conf import conf
+
+T = TypeVar("T")
+
+#: The seconds for which a caller waits for a response, and for which callers then don't ask.
+PATIENCE, PAUSE = 3.0, 10.0
+
+_breakers: WeakKeyDictionary[Any, Breaker] = WeakKeyDictionary()
+
+#: The caller may have made its transaction read-only, or changed its role or its search path.
+_MAY_INSERT = """
+SELECT current_setting('transaction_read_only'),
+    has_table_privilege(to_regclass('operations_operation'), 'INSERT')
+"""
+
+
+def write(
+    app: Any,
+    statements: Callable[[], T],
+    *,
+    in_outage: Callable[[DatabaseUnavailable], T],
+    needs_row: bool = False,
+    is_checked: bool = False,
+) -> T:
+    """Run the statements in the caller's transaction if it can take them, and otherwise at once.
+
+    An error that ends the caller's transaction is raised as it is, since more than a call is lost.
+
+    :param statements: must be safe to run twice
+    :param in_outage: is called instead of raising. The statements may have committed all the same
+    :param needs_row: wait longer, because the caller has no other way. Another transaction may
+        hold its key, for example
+    :param is_checked: :func:`transaction_takes_calls` has just said yes
+    """
+    if is_doomed():
+        return in_outage(DatabaseUnavailable("The caller's transaction has failed."))
+    try:
+        if is_checked or (_is_in_transaction() and _may_insert()):
+            with deadline.unless_busy(PATIENCE):  # giving up would end the transaction
+                return statements()
+        with _bounded(app, needs_row=needs_row), _workers_own():
+            return _outside_transaction(statements)
+    except DatabaseUnavailable as error:
+        return in_outage(error)
+
+
+def _outside_transaction(statements: Callable[[], T]) -> T:
+    """An error does no harm here, so the statements are tried without a question before them."""
+    if not (_is_in_transaction() or _is_unusable(_default())):
+        with forks.avoiding_full_pool(PATIENCE):
+            try:
+                if persistently(_connect_to_write):
+                    return persistently(statements)
+            except ProgrammingError:  # the session has another role or search path, for example
+                left_out.require_tables()
+    with forks.separate_connection():
+        if not persistently(_connect_to_write):
+            raise DatabaseUnavailable("It is read-only.")
+        try:
+            return persistently(statements)
+        except ProgrammingError as error:
+            raise DatabaseUnavailable(f"Sekali's tables are out of reach: {error}") from error
+
+
+def _connect_to_write() -> bool:
+    """Connect unless the connection is alive, and return False if its session is read-only.
+
+    So a server that is down fails before anything is sent, and leaves no doubt about a call.
+    """
+    db = _default()
+    if db.connection is not None and not is_alive(db.connection):
+        close_as_lost(db)
+    db.close_if_health_check_failed()
+    db.ensure_connection()
+    reported = db.connection.pgconn.parameter_status
+    return b"on" not in (reported(b"default_transaction_read_only"), reported(b"in_hot_standby"))
+
+
+@contextmanager
+def _bounded(app: Any, *, needs_row: bool) -> Iterator[None]:
+    """Don't wait for a database that hangs, and don't try one that has just done so."""
+    breaker = _breakers.get(app) or _breakers.setdefault(app, Breaker(lambda: PAUSE))
+    if not breaker.may_ask():
+        raise DatabaseUnavailable("It did not respond a moment ago.")
+    longest = conf.DATABASE_STATEMENT_TIMEOUT if needs_row else PATIENCE
+    to_connect = deadline.USUAL if needs_row else deadline.TO_CONNECT
+    try:
+        with deadline.within(longest, to_connect=to_connect), deadline.unless_busy(PATIENCE):
+            yield
+    except Exception as error:
+        (breaker.failed if deadline.has_expired(error) else breaker.succeeded)()
+        raise
+    breaker.succeeded()
+
+
+def _workers_own() -> AbstractContextManager[object]:
+    """Celery closes the project's connection after each task, and a new one is expensive.
+
+    But where connections are scarce, a task that has one must not need a second.
+    """
+    has_its_share = own_connection.server.is_nearly_full and _default().connection is not None
+    return nullcontext() if has_its_share else running.own_connection()
+
+
+def transaction_takes_calls() -> bool:
+    """Whether the caller is in an ``atomic()`` block with which a call would commit."""
+    with suppress(DatabaseUnavailable):
+        return _default().in_atomic_block and not is_doomed() and _may_insert()
+    return False
+
+
+def _may_insert() -> bool:
+    """Ask the server, because a failed INSERT would end the caller's transaction."""
+    if _is_unusable(db := _default()):
+        return False
+    if hasattr(db, "is_sekalis"):
+        return True
+
+    def ask() -> bool:
+        # Past Django's log of queries, which the project's tests may count.
+        with db.wrap_database_errors, db.cursor() as cursor:
+            cursor.cursor.execute(_MAY_INSERT)
+            return tuple(cursor.fetchone()) == ("off", True)
+
+    with deadline.unless_busy(PATIENCE):
+        if running.current.get() is None:
+            left_out.require_tables()
+        return persistently(ask)
+
+
+def is_doomed() -> bool:
+    """Whether the caller is in a transaction, or a savepoint, that can only be rolled back."""
+    db = _default()
+    if db.connection is None:
+        return False
+    if db.in_atomic_block and (db.needs_rollback or db.connection.closed):
+        return True
+    return bool(db.connection.pgconn.transaction_status == TransactionStatus.INERROR)
+
+
+def commits_at_once() -> bool:
+    db = _default()
+    return bool(db.settings_dict["AUTOCOMMIT"] if db.connection is None else db.autocommit)
+
+
+def transaction_key() -> object:
+    """A value that is equal for calls that commit or roll back together."""
+    db = _default()
+    return threading.get_ident(), db.in_atomic_block, *db.savepoint_ids
+
+
+def _is_in_transaction() -> bool:
+    """Also true of one that the project has begun in SQL, of which Django knows nothing."""
+    raw = _default().connection
+    has_begun = raw is not None and raw.pgconn.transaction_status == TransactionStatus.INTRANS
+    return has_begun or not commits_at_once()
+
+
+def _is_unusable(db: Any) -> bool:
+    """It belongs to the parent of this fork, or is in the middle of a COPY or a stream."""
+    if db.connection is None:
+        return bool(db.in_atomic_block and db.needs_rollback) or forks.is_inherited(db)
+    session = db.connection.pgconn
+    is_busy = session.transaction_status == TransactionStatus.ACTIVE and not session.pipeline_status
+    return is_busy or forks.is_inherited(db)
+
+
+def _default() -> Any:
+    return connections[DEFAULT_DB_ALIAS]

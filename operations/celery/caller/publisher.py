@@ -1,0 +1,130 @@
+"""Publishes the calls that a caller has committed, and leaves the rest to the dispatcher."""
+
+from collections import deque
+from collections.abc import Sequence
+from contextlib import nullcontext, suppress
+from dataclasses import replace
+from functools import partial
+from itertools import groupby
+from typing import Any
+
+from celery.backends.rpc import RPCBackend
+from celery.exceptions import SoftTimeLimitExceeded
+from kombu.exceptions import KombuError
+
+from operations.celery.caller import database
+from operations.celery.caller.call import OutgoingCall
+from operations.celery.calls import publishing, receipts, refusals
+from operations.celery.calls.message import Message
+from operations.celery.calls.publishing import Ticket
+from operations.observability import logs
+from operations.states import plain_calls
+
+log = logs.get_logger(__name__)
+
+
+def publish(calls: Sequence[OutgoingCall], producer: Any, *, can_raise: bool = False) -> None:
+    """The calls are safe, so their caller must not notice a failure of the broker.
+
+    :param can_raise: it learns of a message that the broker will never take, as from Celery
+    """
+    for call in calls:
+        call.sender.is_committed = True
+    for app, same in groupby(calls, lambda call: call.task.app):
+        if waiting := deque(call for call in same if _needs_broker(call)):
+            _publish_by_queue(app, waiting, producer, can_raise)
+
+
+def _needs_broker(call: OutgoingCall) -> bool:
+    sender, app = call.sender, call.task.app
+    if sender.is_drained:
+        return False
+    if call.is_new and call.submission.queue and not call.ticket:
+        ask = partial(receipts.needs_introduction, app)
+        call.introduces = database.write(app, ask, in_outage=lambda _: False)
+    return bool(call.ticket or call.introduces or sender.subscription or sender.events)
+
+
+def _publish_by_queue(app: Any, waiting: deque[OutgoingCall], given: Any, can_raise: bool) -> None:
+    """After an error, go on with the calls for other queues."""
+    breaker, refused = publishing.breaker_of(app), []
+    try:
+        while waiting and breaker.may_ask():
+            try:
+                with app.producer_or_acquire(given) as producer:
+                    _publish_all(app, producer, waiting)
+                breaker.succeeded()
+            except SoftTimeLimitExceeded:  # that of the calling task, and no fault of the broker
+                raise
+            except Exception as error:  # each transport has its own
+                call = waiting[0]
+                queue = call.message.queue
+                publishing.note_failure(app, queue, error)
+                if can_raise and refusals.is_permanent(error) and _withdraw(app, waiting):
+                    raise
+                extra = {"task": call.task.name, "reason": refusals.reason(error)}
+                log.warning("publishing_paused", extra=extra)
+                refused += [each for each in waiting if each.message.queue == queue]
+                waiting = deque(each for each in waiting if each.message.queue != queue)
+    finally:
+        if ids := [call.id for call in (*refused, *waiting) if call.ticket]:
+            # After an outage, they are found as lost messages.
+            leave = partial(plain_calls.leave_to_dispatcher, ids)
+            database.write(app, leave, in_outage=lambda _: None)
+
+
+def _withdraw(app: Any, calls: deque[OutgoingCall]) -> bool:
+    """Delete their rows. If the first one stays, the dispatcher makes it a dead letter."""
+    if calls[0].cause.is_follow_up:
+        return False
+    ids = [call.id for call in calls]
+    withdraw = partial(plain_calls.withdraw, ids)
+    return ids[0] in database.write(app, withdraw, in_outage=lambda _: set())
+
+
+def _publish_all(app: Any, producer: Any, waiting: deque[OutgoingCall]) -> None:
+    """Remove each call from ``waiting`` once the broker has its message."""
+    # kombu 5.6 has no batches.
+    is_batch = len(waiting) > 1 and getattr(producer, "supports_batch_publish", False)
+    if is_batch:
+        publishing.connect(producer)
+    declared: set[str] = set()
+    with producer.batch() if is_batch else nullcontext():
+        for call in waiting.copy():
+            message = call.message
+            if is_batch and message.queue in declared:  # it would copy the queue each time
+                message = replace(message, declare=[], queue="")
+            refusals.despite_earlier(partial(_publish, app, producer, call, message))
+            if call.ticket and message.queue:
+                declared.add(message.queue)
+            if not is_batch:
+                waiting.popleft()
+    waiting.clear()
+
+
+def _publish(app: Any, producer: Any, call: OutgoingCall, message: Message) -> None:
+    sender = call.sender
+    if sender.must_subscribe():
+        if isinstance(sender.backend, RPCBackend):  # it uses the broker
+            publishing.connect(producer)
+        publishing.check_backend(sender.backend)
+        sender.subscribe(producer)
+    if ticket := _valid_ticket(app, call):
+        publishing.publish(app, producer, message, ticket)
+    elif call.introduces:
+        receipts.introduce(app, producer, call.message, call.id)
+    while sender.events:
+        event, options = sender.events.pop(0)
+        with suppress(KombuError):
+            publishing.send(producer, event, **options)
+
+
+def _valid_ticket(app: Any, call: OutgoingCall) -> Ticket | None:
+    """After a long transaction, the dispatcher may have taken the call over."""
+    if not (call.ticket and call.deadline):
+        return None
+    if call.deadline.is_near:
+        outage = database.write(app, call.deadline.extend, in_outage=lambda error: error)
+        if outage:  # nobody knows whether it has
+            return replace(call.ticket, is_resent=True)
+    return call.ticket if call.deadline.take() else None
