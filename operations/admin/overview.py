@@ -17,7 +17,7 @@ from operations.admin.pages import capped, refuse, show, with_context
 from operations.admin.read_only import bounded_count, bounded_queries
 from operations.admin.search import STATES, matching
 from operations.choices import State
-from operations.controls import hanging, queues, workers
+from operations.controls import backlog, hanging, queues, workers
 from operations.diagnostics.doctor import examine
 from operations.diagnostics.doctor.finding import RUNBOOK, Finding
 from operations.diagnostics.doctor.kinds import examine_kinds
@@ -71,15 +71,19 @@ class OverviewAdmin(PageAdmin):
         period = request.GET.get("period", "hour")
         if period not in PERIODS:
             return refuse(request, "period: Choose hour, day or week.")
-        kinds = examine_kinds()
-        findings = [(one, _page_of(one, name)) for name, found in examine(_CHECKS) for one in found]
+        with backlog.Snapshot().shared():
+            kinds, report, groups = examine_kinds(), dict(examine(_CHECKS)), backlog.count()
+        findings = [(one, _page_of(one, name)) for name, found in report.items() for one in found]
         findings += [
             (one, f"kindcontrol/{quote(kind.status.kind)}/change")
             for kind in kinds
             for one in kind.findings()
         ]
+        retried = sum(group.retried for group in groups)
+        known = {"queued": sum(group.number for group in groups) - retried, "retrying": retried}
         with bounded_queries():
-            counts = [_count(one, period) for one in STATES if one not in ("pending", "backlog")]
+            states = (state for state in STATES if state not in ("pending", "backlog"))
+            counts = [_count(state, period, known.get(state)) for state in states]
         return show(
             request,
             self.admin_site,
@@ -114,12 +118,13 @@ def _page_of(finding: Finding, check: str) -> str:
     return _CHECKS[check]
 
 
-def _count(state: str, period: str) -> dict[str, str]:
+def _count(state: str, period: str, count: int | None) -> dict[str, str]:
     if state not in (State.DONE, State.FAILED, State.CANCELLED):
         period = ""  # what is unfinished counts however old it is
     # Sleeping operations are scattered over the table, so each costs a page read.
     limit = COUNTED // 10 if state in ("scheduled", "waiting") else COUNTED
-    count = bounded_count(matching(Operation.objects.all(), state=state, period=period), limit)
+    if count is None:
+        count = bounded_count(matching(Operation.objects.all(), state=state, period=period), limit)
     return {"state": state, "period": period, "number": capped(count, limit)}
 
 

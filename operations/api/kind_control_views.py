@@ -46,15 +46,18 @@ class KindRepresentation(serializers.Serializer[Any]):
     rate = serializers.FloatField(allow_null=True, help_text="Maximum attempts started per second.")
     max_running = serializers.IntegerField(allow_null=True, help_text="Maximum running at once.")
     pending = serializers.IntegerField(help_text="Excludes scheduled and waiting operations.")
-    ready = serializers.IntegerField(help_text="Pending operations that are due now.")
+    ready = serializers.IntegerField(help_text="Pending operations that more workers would start.")
+    held = serializers.DictField(
+        child=serializers.IntegerField(),
+        help_text="The other pending operations, counted by what they wait for.",
+    )
     behind_dead = serializers.IntegerField(help_text="Deprecated name of `blocked`.")
     blocked = serializers.IntegerField(
         help_text="Pending operations that wait for a decision about a dead one before them."
     )
     running = serializers.IntegerField()
     oldest = serializers.FloatField(
-        help_text="Seconds for which the oldest has waited for its first attempt. "
-        "Blocked operations do not count."
+        help_text="The longest time for which an operation has been ready, in seconds."
     )
     shedding = serializers.BooleanField(
         help_text="New operations are refused, because too many are waiting. Refused first are "

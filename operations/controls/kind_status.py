@@ -1,10 +1,12 @@
 """Status of every kind: its control, its backlog, and whether new operations are refused."""
 
-from dataclasses import dataclass
+from collections import defaultdict
+from dataclasses import dataclass, field
 
-from operations.database import fetch_all
-from operations.kinds import registry
-from operations.states.shared_sql import BACKLOG, BLOCKED_BY_DEAD, RUNNING
+from operations.controls import backlog
+from operations.database import Row, fetch_all
+from operations.kinds import Kind, registry
+from operations.states.shared_sql import RUNNING
 
 
 @dataclass(frozen=True)
@@ -12,11 +14,11 @@ class KindStatus:
     """A kind, its control, and its operations that have not ended.
 
     :param pending: without those that are scheduled for later, or suspended
-    :param ready: pending operations that wait for no retry, deferral or decision
+    :param ready: pending operations that more workers would start
+    :param held: how many of the others wait for each of ``backlog.REASONS``
     :param behind_dead: the deprecated name of ``blocked``
     :param blocked: pending operations that wait behind a dead one until a person decides
-    :param oldest: seconds since the oldest operation became due that never started; blocked
-        ones do not count
+    :param oldest: the longest time for which an operation has been ready, in seconds
     :param shedding: new operations are refused, since too many wait; at least those of the
         owners who have the most waiting
     """
@@ -35,25 +37,17 @@ class KindStatus:
     running: int = 0
     oldest: float = 0.0
     shedding: bool = False
+    held: dict[str, int] = field(default_factory=dict, hash=False)
+
+    @property
+    def why_held(self) -> str:
+        return backlog.describe(self.held)
 
 
-_BACKLOG = f"""
+_STORED = f"""
 SELECT * FROM (
-    SELECT kind, count(*) AS pending,
-        count(*) FILTER (WHERE is_due AND NOT blocked) AS ready,
-        count(*) FILTER (WHERE blocked) AS blocked,
-        count(*) FILTER (WHERE blocked) AS behind_dead,
-        round(extract(epoch FROM statement_timestamp() - min(ready_at) FILTER (
-            WHERE epoch IS NULL AND NOT blocked)), 3)::float8 AS oldest
-    FROM (
-        SELECT kind, ready_at, epoch, {BLOCKED_BY_DEAD} AS blocked,
-            not_before <= statement_timestamp() AND deferred_since IS NULL AS is_due
-        FROM {BACKLOG} AS o OFFSET 0
-    ) AS o GROUP BY kind
-) AS pending FULL JOIN (
-    SELECT kind, count(*) AS running FROM operations_operation
-    WHERE {RUNNING} GROUP BY kind
-) AS running USING (kind) FULL JOIN (
+    SELECT kind, count(*) AS running FROM operations_operation WHERE {RUNNING} GROUP BY kind
+) AS running FULL JOIN (
     SELECT kind, accepting, paused, rate, max_running,
         shed_until > statement_timestamp() AS shedding
     FROM operations_kindcontrol
@@ -65,9 +59,27 @@ def list_kinds() -> list[KindStatus]:
     """The status of every registered kind, in the order of their registration."""
     stored = {
         row["kind"]: {name: row[name] for name in row.keys() - {"kind"} if row[name] is not None}
-        for row in fetch_all(_BACKLOG, {"blockable_kinds": registry.blockable()}, indexed=True)
+        for row in fetch_all(_STORED, {}, indexed=True)
     }
+    groups = defaultdict(list)
+    for group in backlog.count():
+        groups[group.kind].append(group)
     return [
-        KindStatus(kind.name, kind.queue, kind.critical, **stored.get(kind.name, {}))
-        for kind in registry.kinds()
+        _status(kind, groups[kind.name], stored.get(kind.name, {})) for kind in registry.kinds()
     ]
+
+
+def _status(kind: Kind, groups: list[backlog.Group], stored: Row) -> KindStatus:
+    held = backlog.held(groups)
+    return KindStatus(
+        kind.name,
+        kind.queue,
+        kind.critical,
+        pending=sum(group.number for group in groups),
+        ready=sum(group.ready for group in groups),
+        held=held,
+        blocked=held.get("blocked", 0),
+        behind_dead=held.get("blocked", 0),
+        oldest=round(max((group.waited for group in groups), default=0.0), 3),
+        **stored,
+    )

@@ -4,22 +4,23 @@ Those who have the most waiting are refused first, so one owner cannot use up th
 An owner counts for a tenth of the limits at most. Only when ten owners or more have reached them
 together, everybody is refused.
 
-Every second a dispatcher looks at the backlog and stores the result beside the kind's control.
+Every second a dispatcher counts the backlog and stores the result beside the kind's control.
 The statement that accepts an operation reads it there. The result expires after three seconds, so
 without a dispatcher every operation is accepted. A long backlog that hardly changes is counted less
 often, and the last result is renewed meanwhile.
 
-Operations that wait behind a dead one wait until a person decides. Their age says nothing about
-the load, so it does not count.
+Only operations that more workers would start are counted (see ``backlog``). Celery tasks are never
+refused, so their calls are not even read.
 """
 
 import time
 
-from operations.database import execute, fetch_all
+from operations.controls import backlog
+from operations.database import array, execute, fetch_all
 from operations.kinds import Kind, registry
 from operations.observability import logs
 from operations.states.horizon import FUTILE_VISITS
-from operations.states.shared_sql import BACKLOG, BLOCKED_BY_DEAD
+from operations.states.shared_sql import BACKLOG
 from sekali.celery_kinds import CELERY_PREFIX
 from sekali.conf import conf
 
@@ -45,22 +46,22 @@ SET shed_until = statement_timestamp() + %(valid)s * interval '1 second'
 WHERE kind = ANY(%(kinds)s::text[]) AND shed_until IS NOT NULL
 """
 
+_COUNTED = f"(SELECT * FROM {BACKLOG} AS o WHERE kind = ANY(%(counted)s::text[]) AND NOT parked)"
+
 #: Does any kind refuse operations, or might it have to? This is far cheaper than ``_UPDATE``.
 _MAY_CHANGE = f"""
 WITH before AS MATERIALIZED (SELECT {FUTILE_VISITS} AS visits)
 SELECT count(*) AS depth, {FUTILE_VISITS} - (SELECT visits FROM before) AS futile_visits,
-    count(*) > %(depth)s OR extract(epoch FROM statement_timestamp() - min(ready_at)) > %(age)s
+    count(*) > %(depth)s OR extract(epoch FROM statement_timestamp() - min(not_before)) > %(age)s
     OR EXISTS (SELECT FROM operations_kindcontrol WHERE shed_until IS NOT NULL OR NOT accepting)
     AS may_change
-FROM {BACKLOG} AS o WHERE (SELECT visits FROM before) IS NOT NULL
+FROM {_COUNTED} AS o WHERE (SELECT visits FROM before) IS NOT NULL
 """
 
 _UPDATE = f"""
 WITH of_owner AS (
-    SELECT kind, owner_id, count(*) AS depth,
-        coalesce(extract(epoch FROM statement_timestamp() - min(ready_at) FILTER (
-            WHERE epoch IS NULL AND NOT {BLOCKED_BY_DEAD})), 0)::float8 AS oldest
-    FROM {BACKLOG} AS o WHERE kind = ANY(%(kinds)s::text[]) GROUP BY kind, owner_id
+    SELECT kind, owner_id, sum(ready)::bigint AS depth, max(waited) AS oldest
+    FROM {backlog.classified(_COUNTED)} AS part GROUP BY kind, owner_id
     UNION ALL  -- a kind of which nothing waits
     SELECT kind, NULL, 0, 0 FROM unnest(%(kinds)s::text[]) AS kind
 ), shares AS (
@@ -120,7 +121,7 @@ class LoadShedding:
         kinds = list(registry.kinds())
         parameters = {
             "kinds": [kind.name for kind in kinds],
-            "blockable_kinds": registry.blockable(),
+            "counted": array(kind.name for kind in kinds if not _is_task(kind)),
             # Clients never submit a compensation, so there is nobody to refuse.
             "critical": [kind.name for kind in kinds if _is_never_shed(kind)],
             "depth": conf.SEKALI_SHED_DEPTH,
@@ -131,7 +132,9 @@ class LoadShedding:
             "valid": 3 * self._interval,
         }
         (found,) = fetch_all(_MAY_CHANGE, parameters, indexed=True)
-        rows = fetch_all(_UPDATE, parameters, indexed=True) if found["may_change"] else []
+        rows = []
+        if found["may_change"]:
+            rows = fetch_all(_UPDATE, parameters | backlog.parameters(), indexed=True)
         # Beside a long transaction, counting also reads the rows that have left the backlog.
         self._depth = max(found["depth"], found["futile_visits"] - ROWS_PER_SECOND)
         shedding = {row["kind"] for row in rows if row["sheds"]}
@@ -141,5 +144,9 @@ class LoadShedding:
 
 
 def _is_never_shed(kind: Kind) -> bool:
-    """A Celery task's caller expects no refusal."""
-    return kind.critical or bool(kind.compensates) or kind.name.startswith(CELERY_PREFIX)
+    return kind.critical or bool(kind.compensates) or _is_task(kind)
+
+
+def _is_task(kind: Kind) -> bool:
+    """Whether it is a Celery task, whose caller expects no refusal."""
+    return kind.name.startswith(CELERY_PREFIX)

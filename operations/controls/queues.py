@@ -2,25 +2,21 @@
 
 from collections import defaultdict
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import cache
 
-from operations.controls import workers
-from operations.controls.workers import QUEUE, Role, Worker, place_of
+from operations.controls import backlog, workers
+from operations.controls.workers import Role, Worker, place_of
 from operations.database import Row, fetch_all
 from operations.kinds import registry
 from operations.models import Node, Operation
 from operations.states import deployments
 from operations.states.deployments import IS_OURS
-from operations.states.shared_sql import BACKLOG, RUNNING
+from operations.states.shared_sql import QUEUE, RUNNING
 
 #: The rate comes from the attempts of so many seconds, or from so many attempts if that is less.
 RATE_PERIOD, RATE_ATTEMPTS = 300, 2000
 
-_WAITING = f"""
-SELECT kind, {QUEUE} AS queue, count(*) AS number,
-    extract(epoch FROM statement_timestamp() - min(not_before))::float8 AS oldest
-FROM {BACKLOG} AS o WHERE not_before <= statement_timestamp() AND {IS_OURS} GROUP BY 1, 2
-"""
 _RUNNING = f"""
 SELECT kind, {QUEUE} AS queue, count(*) AS number FROM operations_operation AS o
 WHERE {RUNNING} AND {IS_OURS} GROUP BY 1, 2
@@ -54,10 +50,12 @@ class Queue:
     """
     :param role: the sort of worker that it needs. The two sorts share no queue, whatever its name
     :param waiting: the calls or operations that are due and have not started
-    :param oldest: the seconds for which the first of them has been due
+    :param ready: those of them that more workers would start
+    :param held: how many of the others wait for each of ``backlog.REASONS``
+    :param oldest: the longest time for which one has been ready, in seconds
     :param rate: the attempts that end in a minute
     :param capacity: how many tasks its workers can run at once, from this queue or others
-    :param kinds: those that depend on it: operations always, and tasks while their calls wait there
+    :param kinds: those that depend on it: operations always, and tasks while they have ready calls
     """
 
     name: str
@@ -69,11 +67,17 @@ class Queue:
     workers: tuple[str, ...]
     capacity: int
     kinds: frozenset[str] = frozenset()
+    ready: int = 0
+    held: dict[str, int] = field(default_factory=dict, hash=False)
+
+    @property
+    def why_held(self) -> str:
+        return backlog.describe(self.held)
 
     @property
     def is_unserved(self) -> bool:
-        """A Celery queue may well have no worker while it is empty, as with an autoscaler."""
-        return not self.workers and (self.waiting > 0 or self.role == Role.SEKALI_WORKER)
+        """A Celery queue may well have no worker while nothing is ready, as with an autoscaler."""
+        return not self.workers and (self.ready > 0 or self.role == Role.SEKALI_WORKER)
 
     @property
     def start_command(self) -> str:
@@ -86,7 +90,7 @@ def statuses(running: list[Worker] | None = None) -> list[Queue]:
     :param running: the result of ``workers.running()``, if the caller has it
     """
     running = workers.running() if running is None else running
-    waiting, busy, ended = map(_by_queue, (_WAITING, _RUNNING, _ENDED))
+    waiting, busy, ended = _due(backlog.count()), _by_queue(_RUNNING), _by_queue(_ENDED)
     places = {*waiting, *busy, *ended, *(place_of(kind.name) for kind in registry.kinds())}
     for worker in running:
         if worker.role == Role.CELERY_WORKER and not worker.is_foreign:
@@ -96,14 +100,16 @@ def statuses(running: list[Worker] | None = None) -> list[Queue]:
         role, name = place
         serving = [worker for worker in running if worker.serves(role, name)]
         names = {worker.name for worker in serving} | _unlisted(role, ended[place])
-        kinds = {row["kind"] for row in waiting[place]}
+        kinds = {group.kind for group in waiting[place] if group.ready}
         if role == Role.SEKALI_WORKER:
             kinds |= {kind.name for kind in registry.pulled_kinds() if kind.queue == name}
         queue = Queue(
             name,
             role,
-            waiting=sum(row["number"] for row in waiting[place]),
-            oldest=max((row["oldest"] for row in waiting[place]), default=0.0),
+            waiting=sum(group.number for group in waiting[place]),
+            ready=sum(group.ready for group in waiting[place]),
+            held=backlog.held(waiting[place]),
+            oldest=max((group.waited for group in waiting[place]), default=0.0),
             running=sum(row["number"] for row in busy[place]),
             rate=sum(row["rate"] for row in ended[place]),
             workers=tuple(sorted(names)),
@@ -113,6 +119,45 @@ def statuses(running: list[Worker] | None = None) -> list[Queue]:
         if name:
             found.append(queue)
     return sorted(found, key=lambda each: (not each.is_unserved, each.name, each.role))
+
+
+@dataclass(frozen=True)
+class Delay:
+    """A queue with work that more workers would start.
+
+    :param seconds: the longest time for which a call or operation has been ready there
+    """
+
+    name: str
+    role: Node.Role
+    seconds: float
+    workers: tuple[str, ...]
+
+    @property
+    def start_command(self) -> str:
+        return workers.command_for(self.role, self.name)
+
+
+def delays(running: list[Worker] | None = None) -> list[Delay]:
+    """The queues with ready work, the longest wait first. No backlog makes this more costly.
+
+    :param running: the result of ``workers.running()``, if the caller has it
+    """
+    running = workers.running() if running is None else running
+    ended = cache(lambda: _by_queue(_ENDED))
+    found = []
+    for (role, name), groups in _due(backlog.sample()).items():
+        if name and any(group.ready for group in groups):
+            names = {worker.name for worker in running if worker.serves(role, name)}
+            names = names or _unlisted(role, ended()[role, name])
+            seconds = max(group.waited for group in groups)
+            found.append(Delay(name, role, seconds, tuple(sorted(names))))
+    return sorted(found, key=lambda each: -each.seconds)
+
+
+def unlisted_workers() -> set[str]:
+    """The Celery workers of release 0.5 that have just ended an attempt. They keep no row."""
+    return {name for (role, _), rows in _by_queue(_ENDED).items() for name in _unlisted(role, rows)}
 
 
 def of(operation: Operation) -> str:
@@ -139,6 +184,16 @@ def _place_of(operation: Operation) -> tuple[Node.Role, str]:
 def _unlisted(role: Node.Role, ended: Iterable[Row]) -> set[str]:
     is_celery = role == Role.CELERY_WORKER
     return {name for row in ended if is_celery for name in row["unlisted"] or ()}
+
+
+def _due(
+    groups: Iterable[backlog.Group],
+) -> defaultdict[tuple[Node.Role, str], list[backlog.Group]]:
+    found = defaultdict(list)
+    for group in groups:
+        if group.reason not in ("deployment", "retry"):
+            found[place_of(group.kind, group.queue)].append(group)
+    return found
 
 
 def _by_queue(sql: str) -> defaultdict[tuple[Node.Role, str], list[Row]]:

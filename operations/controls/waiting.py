@@ -8,11 +8,12 @@ from django.db.models import Model, QuerySet
 from django.utils import timezone
 
 from operations.choices import State
-from operations.controls import queues
+from operations.controls import backlog, queues
 from operations.dependencies import registered
 from operations.kinds import Kind, UnknownKind, registry
 from operations.kinds.hidden import Filter
 from operations.models import KindControl, Operation
+from operations.observability.durations import duration
 from operations.states import deployments, rates
 
 
@@ -48,6 +49,8 @@ def reasons(operation: Operation) -> list[Reason]:
         found.append(Reason("its next attempt is not due yet"))
     if operation.parked and not found:
         found.append(Reason("it is in line for its resource"))
+    if not found and backlog.waits_for_batch(operation.pk, kind):
+        found.append(Reason(f"its batch may take {duration(kind.batch_wait)} to fill"))
     # A limit holds back only an operation that could start otherwise.
     return found or [*_limited(operation, kind, control)] or [_no_worker(operation)]
 

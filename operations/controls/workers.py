@@ -17,7 +17,7 @@ from operations.kinds import registry
 from operations.models import Node
 from operations.observability import running_workers
 from operations.states import deployments
-from operations.states.shared_sql import CLAIM_IS_ALIVE, RUNNING
+from operations.states.shared_sql import CLAIM_IS_ALIVE, QUEUE, RUNNING
 from sekali.celery_kinds import CELERY_PREFIX
 
 Role = Node.Role
@@ -30,10 +30,6 @@ COMMANDS = {
     Role.SEKALI_WORKER: "manage.py sekali_worker",
 }
 _UNITS = {"prefork": "process", "solo": "process", "gevent": "greenlet", "eventlet": "greenlet"}
-
-#: The queue of a Celery call ``o``. Release 0.5 has it only in the payload.
-QUEUE = f"""CASE WHEN starts_with(o.kind, '{CELERY_PREFIX}')
-    THEN COALESCE(o.queue, o.payload #>> '{{celery,sekali,queue}}') END"""
 
 #: A node that was killed is gone at once if another one has started under its name.
 _NODES = f"""

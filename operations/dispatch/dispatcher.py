@@ -16,7 +16,7 @@ from django.db import connection
 from locks.cache import invalidation_records
 from operations.attempts import complete_rescue
 from operations.broker import Broker, BrokerUnavailable
-from operations.controls import kind_history
+from operations.controls import backlog, kind_history
 from operations.controls.load_shedding import LoadShedding
 from operations.controls.needed_servers import needs_redis
 from operations.database import Row, execute, is_outage, is_read_only
@@ -87,6 +87,7 @@ class Dispatcher:
             self._every(0, analyze_outgrown_tables)
             self._every(EXPIRY_INTERVAL, self._expire)
             self._every(TIDY_INTERVAL, rates.tidy)
+            self._every(backlog.INTERVAL, backlog.record_held_kinds)
             if self._presence:
                 self._every(TIDY_INTERVAL, self._presence.forget_others)
             with self._errors_logged():
@@ -132,8 +133,7 @@ class Dispatcher:
         wake_parents()
         deliver_signals()
         self._load_shedding.update()
-        batch = conf.SEKALI_DISPATCH_BATCH
-        self._has_more_sleepers = outbox.wake_sleepers(batch) >= batch
+        self._end_delays()
         self._sweep()
         self._unthrottle()
         self._every(conf.SEKALI_LOST_MESSAGE_INTERVAL, self._unmark_overdue)
@@ -158,6 +158,12 @@ class Dispatcher:
             return
         until = self._presence.steady_until if self._presence else None
         complete_rescue(*rescue.rescue_expired(until), lambda _: None)  # this round wakes workers
+
+    def _end_delays(self) -> None:
+        rows = outbox.end_delays(conf.SEKALI_DISPATCH_BATCH)
+        self._has_more_sleepers = len(rows) >= conf.SEKALI_DISPATCH_BATCH
+        if self._waker:
+            self._waker.expect(rows)
 
     def _expire(self) -> None:
         if expiry.expire() == expiry.BATCH:

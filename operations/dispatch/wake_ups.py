@@ -8,13 +8,14 @@ wake-up was lost.
 import math
 import random
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from datetime import datetime
 
 from operations.broker import Broker, lost_messages, wake_ups
 from operations.controls import kind_controls
+from operations.database import Row
 from operations.dispatch.dependency_pacing import DependencyPacing
 from operations.kinds import Kind, registry
 from operations.states import batches, next_up, rates
@@ -54,6 +55,11 @@ class Waker:
         self._moved_at: dict[str, float] = {}
         #: When a limited kind may have room again, on the monotonic clock.
         self.again_at = math.inf
+
+    def expect(self, operations: Iterable[Row]) -> None:
+        """Let the next search find these operations, however long ago their ``due_at`` is."""
+        for row in operations:
+            self._fronts.horizons[row["kind"]].include(row["due_at"])
 
     def wake(self, *, only_limited: bool = False) -> int:
         """Send the wake-ups that are missing. Returns how many."""

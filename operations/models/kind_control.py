@@ -50,6 +50,11 @@ class KindControl(PinnedModel):
     unknown_since = models.DateTimeField(
         null=True, editable=False, help_text="Since when no dispatcher has known the kind."
     )
+    held_at = models.DateTimeField(
+        null=True,
+        editable=False,
+        help_text="When a pause, a limit or a dependency last held the kind back.",
+    )
     retention = models.DurationField(
         null=True, editable=False, help_text="The kind's own retention, as it was last declared."
     )

@@ -182,6 +182,26 @@ class Operation(PinnedModel):
                 condition=Q(asleep=True, finished_at__isnull=True),
                 name="operations_sleepers",
             ),
+            # The same by deployment and kind, and the Celery calls that are not published.
+            # Only a statement with ``shared_sql.HAS_NO_MESSAGE`` can use this index.
+            models.Index(
+                Func(template="COALESCE(deployment, '')", output_field=models.TextField()),
+                Func(
+                    template="CASE WHEN asleep THEN 'asleep' WHEN parked THEN 'parked' ELSE '' END",
+                    output_field=models.TextField(),
+                ),
+                F("kind"),
+                F("due_at"),
+                condition=Q(
+                    Func(
+                        template="(asleep OR starts_with(kind, 'celery:')) IS TRUE",
+                        output_field=models.BooleanField(),
+                    ),
+                    finished_at__isnull=True,
+                    sent_at__isnull=True,
+                ),
+                name="operations_without_message",
+            ),
             # What waits for the rate of its key, in the order in which it gets room.
             models.Index(
                 F("kind"),

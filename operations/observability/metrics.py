@@ -38,15 +38,20 @@ PENDING = _metric(
     "The backlog, without scheduled and sleeping operations.",
     "kind",
 )
-READY = _metric("sekali_operations_ready", "gauge", "Of these, those that are due now.", "kind")
+READY = _metric(
+    "sekali_operations_ready", "gauge", "Of these, those that more workers would start.", "kind"
+)
+HELD = _metric(
+    "sekali_operations_held", "gauge", "The others, by what they wait for.", "kind", "reason"
+)
 BLOCKED = _metric(
-    "sekali_operations_blocked", "gauge", "Of these, those that wait behind a dead one.", "kind"
+    "sekali_operations_blocked", "gauge", "Pending operations that wait behind a dead one.", "kind"
 )
 RUNNING = _metric("sekali_operations_running", "gauge", "Operations that run.", "kind")
 OLDEST = _metric(
     "sekali_operations_oldest_seconds",
     "gauge",
-    "Age of the oldest operation that never started, without blocked ones.",
+    "The longest time for which an operation has lacked only a worker.",
     "kind",
 )
 ACCEPTING = _metric(
@@ -117,7 +122,11 @@ QUEUE_WAITING = _metric(
     *("queue", "role"),
 )
 QUEUE_OLDEST = _metric(
-    "sekali_queue_oldest_seconds", "gauge", "The longest wait among them.", "queue", "role"
+    "sekali_queue_oldest_seconds",
+    "gauge",
+    "The longest time for which one of them has lacked only a worker.",
+    "queue",
+    "role",
 )
 HANGING = _metric(
     "sekali_attempts_hanging", "gauge", "Attempts that run far longer than usual.", "kind"

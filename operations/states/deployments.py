@@ -12,7 +12,14 @@ from weakref import WeakKeyDictionary
 from django.db import connection
 
 from operations.database import array, execute, fetch_all
-from operations.states.shared_sql import BACKLOG, CLAIM_IS_ALIVE, RUNNING
+from operations.database.index_order import fetch_in_index_order
+from operations.states.shared_sql import (
+    CLAIM_IS_ALIVE,
+    DEPLOYMENT,
+    HAS_NO_MESSAGE,
+    IS_IN_QUEUE,
+    RUNNING,
+)
 from sekali.conf import conf
 
 #: May this process send, expire or end the operation? It takes :func:`parameters`.
@@ -95,25 +102,42 @@ class Foreign(NamedTuple):
     waiting: int
 
 
+def _counted(condition: str) -> str:
+    """Jump through an index from deployment to deployment, and count only the rows of others."""
+    return f"""(
+    WITH RECURSIVE names (name) AS (
+        SELECT ''::text
+        UNION ALL
+        SELECT next.* FROM names, LATERAL (
+            SELECT {DEPLOYMENT} FROM operations_operation
+            WHERE {condition} AND {DEPLOYMENT} > name ORDER BY 1 LIMIT 1
+        ) AS next
+    )
+    SELECT name, (SELECT count(*) FROM (
+        SELECT FROM operations_operation WHERE {condition} AND {DEPLOYMENT} = name LIMIT %(most)s
+    ) AS call) AS waiting
+    FROM names WHERE name <> '' AND name <> ALL(%(deployments)s::text[])
+)"""
+
+
 #: A call whose worker is lost waits too, since only its own deployment rescues it.
 _FOREIGN = f"""
-SELECT deployment, count(*) AS waiting FROM (
-    SELECT deployment FROM {BACKLOG} AS o
-    UNION ALL SELECT deployment FROM operations_operation WHERE asleep AND finished_at IS NULL
-    UNION ALL SELECT deployment FROM operations_operation AS o
-    WHERE {RUNNING} AND NOT {CLAIM_IS_ALIVE}
-) AS o
-WHERE NOT {IS_OURS} GROUP BY deployment ORDER BY deployment
+SELECT name, LEAST(sum(waiting), %(most)s)::bigint AS waiting FROM (
+    {_counted(HAS_NO_MESSAGE)} UNION ALL {_counted(IS_IN_QUEUE)}
+    UNION ALL SELECT deployment, 1 FROM operations_operation AS o
+    WHERE {RUNNING} AND NOT {CLAIM_IS_ALIVE} AND NOT {IS_OURS}
+) AS part GROUP BY name ORDER BY name
 """
 
 
-def foreign() -> list[Foreign]:
-    """The other deployments whose calls wait in this database."""
+def foreign(most: int | None = None) -> list[Foreign]:
+    """The other deployments whose calls wait in this database. It reads none of our own calls.
+
+    :param most: stop counting the calls of a deployment at this number
+    """
     refresh()
-    return [
-        Foreign(row["deployment"], row["waiting"])
-        for row in fetch_all(_FOREIGN, parameters(), indexed=True)
-    ]
+    rows = fetch_in_index_order(_FOREIGN, {**parameters(), "most": most})
+    return [Foreign(**row) for row in rows]
 
 
 #: A dead call can be replayed, and the result backend has yet to hear of an unannounced one.

@@ -11,38 +11,88 @@ from datetime import datetime
 from functools import partial
 from typing import NamedTuple
 
-from operations.database import execute, fetch_all
+from operations.database import Row, array, execute, fetch_all
 from operations.kinds import Kind, registry
 from operations.states import claims, deployments, next_up
 from operations.states.deployments import IS_OURS
 from operations.states.messages import Envelope, messages
 from operations.states.next_up import LANE
-from operations.states.shared_sql import IN_LINE, IS_DUE
+from operations.states.shared_sql import DEPLOYMENT, HAS_NO_MESSAGE, IN_LINE, IS_DUE, SET_ASIDE_AS
 from sekali.conf import conf
+
+
+def _due_kinds(set_aside_as: str) -> tuple[str, str]:
+    """Return a subquery for the kinds that have such rows due, and a condition for those rows.
+
+    The subquery must be called ``due``. It jumps through ``operations_without_message`` from kind
+    to kind, and so reads one entry of each.
+    """
+    is_wanted = f"{HAS_NO_MESSAGE} AND {SET_ASIDE_AS} = '{set_aside_as}' AND {DEPLOYMENT} = whose"
+    kinds = f"""(
+        WITH RECURSIVE first (whose, name, since) AS (
+            SELECT whose, ''::text, NULL::timestamptz
+            FROM unnest(array_append(%(deployments)s::text[], '')) AS whose
+            UNION ALL
+            SELECT whose, next.* FROM first, LATERAL (
+                SELECT kind::text, due_at FROM operations_operation
+                WHERE {is_wanted} AND kind > name ORDER BY kind, due_at LIMIT 1
+            ) AS next
+        )
+        SELECT whose, name FROM first WHERE since <= statement_timestamp()
+    )"""
+    return kinds, f"{is_wanted} AND kind = due.name AND due_at <= statement_timestamp()"
+
+
+_DUE_SLEEPERS, _IS_DUE_SLEEPER_OF = _due_kinds("asleep")
+DUE_TASKS, IS_DUE_CALL_OF = _due_kinds("")
 
 WAKE_SLEEPERS = f"""
 UPDATE operations_operation SET asleep = false WHERE id = ANY(ARRAY(
     SELECT id FROM operations_operation
-    WHERE asleep AND finished_at IS NULL AND due_at <= statement_timestamp()
-      AND kind <> ALL(%(served)s::text[]) AND {IS_OURS}
+    WHERE asleep AND finished_at IS NULL AND due_at <= statement_timestamp() AND {IS_OURS}
     ORDER BY due_at LIMIT %(limit)s FOR NO KEY UPDATE SKIP LOCKED
 ))
-RETURNING kind
+RETURNING kind, due_at
+"""
+#: The kinds that the statement above has not reached share the limit.
+_WAKE_OTHER_KINDS = f"""
+WITH due AS MATERIALIZED (
+    SELECT * FROM {_DUE_SLEEPERS} AS due WHERE name <> ALL(%(served)s::text[])
+)
+UPDATE operations_operation SET asleep = false WHERE id = ANY(ARRAY(
+    SELECT id FROM due, LATERAL (
+        SELECT id FROM operations_operation WHERE {_IS_DUE_SLEEPER_OF} ORDER BY due_at
+        LIMIT (SELECT ceil(%(limit)s::float8 / count(*)) FROM due) FOR NO KEY UPDATE SKIP LOCKED
+    ) AS oldest
+))
+RETURNING kind, due_at
 """
 
 
-def wake_sleepers(limit: int) -> int:
-    """Put scheduled and suspended operations in line whose time has come. Returns how many.
+def end_delays(limit: int) -> list[Row]:
+    """Add scheduled and suspended operations whose time has come to the backlog.
 
-    :param limit: how many of one kind at most. Those of other kinds do not wait behind the rest
+    :param limit: how many of the oldest. As many again are taken from the kinds that are not among
+        these, so that a burst of one kind delays no other
+    :returns: the ``kind`` and ``due_at`` of each
     """
-    woken: list[str] = []
-    while True:
-        parameters = {"limit": limit, "served": list(set(woken)), **deployments.parameters()}
-        rows = fetch_all(WAKE_SLEEPERS, parameters, indexed=True)
-        woken += (row["kind"] for row in rows)
-        if not rows or len(rows) < limit:
-            return len(woken)
+    parameters = {"limit": limit, **deployments.parameters()}
+    rows = fetch_all(WAKE_SLEEPERS, parameters, indexed=True)
+    if rows and len(rows) == limit:
+        served = array({row["kind"] for row in rows})
+        rows += fetch_all(_WAKE_OTHER_KINDS, {**parameters, "served": served}, indexed=True)
+    return rows
+
+
+def wake_sleepers(limit: int) -> int:
+    """Call :func:`end_delays`, and return how many operations it has found."""
+    return len(end_delays(limit))
+
+
+def due_tasks() -> set[str]:
+    """The kinds of the Celery tasks that have calls to publish. Later retries cost it nothing."""
+    rows = fetch_all(f"SELECT name FROM {DUE_TASKS} AS due", deployments.parameters(), indexed=True)
+    return {row["name"] for row in rows}
 
 
 RUN_NOW = """

@@ -95,16 +95,27 @@ LINE_ORDER = "priority * -1, seq"
 IS_DUE = """finished_at IS NULL AND state <> 'running' AND NOT asleep AND sent_at IS NULL
     AND due_at <= statement_timestamp() AND not_before <= statement_timestamp()"""
 
+#: A Celery call that is published, spelled as in the index ``operations_in_queue``.
+IS_IN_QUEUE = f"{IN_LINE} AND sent_at IS NOT NULL AND kind LIKE 'celery:%%'"
+#: Scheduled or suspended, or a Celery call that is not published. This is the condition of the
+#: index ``operations_without_message``, and the next two are its first columns.
+HAS_NO_MESSAGE = """finished_at IS NULL AND sent_at IS NULL
+    AND (asleep OR starts_with(kind, 'celery:')) IS TRUE"""
+DEPLOYMENT = "COALESCE(deployment, '')"
+SET_ASIDE_AS = "CASE WHEN asleep THEN 'asleep' WHEN parked THEN 'parked' ELSE '' END"
+
+#: The queue of a Celery call ``o``. Release 0.5 has it only in the payload.
+QUEUE = """CASE WHEN starts_with(o.kind, 'celery:')
+    THEN COALESCE(o.queue, o.payload #>> '{celery,sekali,queue}') END"""
+
 #: Has ``o`` missed the deadline for its first start? NULL if it has none.
 IS_EXPIRED = "(o.expires_at <= statement_timestamp() AND o.epoch IS NULL)"
 
-#: All operations in line, read from their two indexes. Their age counts from ``ready_at``.
-BACKLOG = """(
-    SELECT *, GREATEST(created_at, run_after) AS ready_at FROM operations_operation
-    WHERE finished_at IS NULL AND state <> 'running' AND NOT asleep AND sent_at IS NULL
+#: All pending operations that are not asleep, read from their two indexes.
+BACKLOG = f"""(
+    SELECT * FROM operations_operation WHERE {IN_LINE} AND sent_at IS NULL
     UNION ALL
-    SELECT *, GREATEST(created_at, run_after) AS ready_at FROM operations_operation
-    WHERE finished_at IS NULL AND state <> 'running' AND NOT asleep AND sent_at IS NOT NULL
+    SELECT * FROM operations_operation WHERE {IN_LINE} AND sent_at IS NOT NULL
 )"""
 
 #: What a worker does not know already of the ``o`` that it has claimed.

@@ -87,7 +87,7 @@ CASES = {
     "SekaliOldestOperation": Case(
         {OLDEST: "0+30x60", PAUSED: "0x60"}, {OLDEST: "0+30x60", PAUSED: "1x60"}
     ),
-    "SekaliBacklogGrowing": Case({PENDING: "900+50x60"}, {PENDING: "9000-50x60"}),
+    "SekaliBacklogGrowing": Case({READY: "900+50x60"}, {READY: "9000-50x60", PENDING: "900+50x60"}),
     "SekaliQueueWait": Case(
         _histogram("sekali_queue_wait_seconds_bucket", slow="0+20x1500"),
         _histogram("sekali_queue_wait_seconds_bucket", slow="0+10x1500"),

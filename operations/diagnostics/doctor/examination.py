@@ -3,6 +3,7 @@
 import time
 from collections.abc import Iterable, Iterator
 
+from operations.controls.backlog import Snapshot
 from operations.database import deadline
 from operations.diagnostics.doctor import causes, fleet, growth, kinds, servers, work
 from operations.diagnostics.doctor.finding import Check, Finding
@@ -48,6 +49,7 @@ SLOW = 1.0
 def examine(names: Iterable[str] = CHECKS) -> Iterator[tuple[str, list[Finding]]]:
     """The name of each check, and what it finds. A check that fails is a finding itself."""
     silent: set[str] = set()
+    snapshot = Snapshot()
     for name in names:
         server, check = CHECKS[name]
         if server in silent:
@@ -56,7 +58,7 @@ def examine(names: Iterable[str] = CHECKS) -> Iterator[tuple[str, list[Finding]]
             continue
         started = time.monotonic()
         try:
-            with deadline.unless_busy():
+            with deadline.unless_busy(), snapshot.shared():
                 found = list(check())
         except Exception as error:  # noqa: BLE001  (the other checks must run all the same)
             if time.monotonic() - started > SLOW:

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from operations.controls import kind_history, kind_status, queues
+from operations.controls import backlog, kind_history, kind_status, queues
 from operations.dead_letters import groups
 from operations.dependencies import registered
 from operations.diagnostics.doctor.finding import Finding
@@ -13,7 +13,7 @@ from operations.observability.durations import duration
 from operations.states import unknown_kinds
 from sekali.celery_kinds import CELERY_PREFIX
 
-#: Seconds within which a due operation should start.
+#: Seconds within which an operation should start that lacks only a worker.
 START_TIME = 300
 #: A kind is failing when more than this fraction of its recent attempts raised an error.
 FAILING = 0.1
@@ -45,17 +45,16 @@ class KindHealth:
     def symptoms(self) -> list[str]:
         """What is wrong, the worst first."""
         status = self.status
-        allowed = START_TIME + registry.get(status.kind).batch_wait
         found = {
             "no worker": not self.has_worker,
             "dependency down": {"open", "half-open"} & set(self.breakers.values()),
             "failing": self.recent.errors > FAILING * self.recent.attempts,
             "overloaded": status.shedding,
-            "delayed": status.oldest > allowed and not status.paused,
+            "delayed": status.oldest > START_TIME,
             "paused": status.paused,
             "not accepting": not status.accepting,
             "recovering": "recovering" in self.breakers.values(),
-            "retrying": self.recent.errors and status.pending > status.ready + status.blocked,
+            "retrying": self.recent.errors and "retry" in status.held,
             "dead letters": self.has_letters,
             "unknown": "unknown" in self.breakers.values(),
         }
@@ -78,7 +77,7 @@ class KindHealth:
             "overloaded": Finding(f"{name} is shedding load. {waiting}", "Add workers.", "backlog"),
             "delayed": Finding(
                 f"An operation of {name} has waited for {self.oldest}. {waiting}",
-                "Check its workers and limits: manage.py kinds list",
+                "Nothing holds it back but the lack of a free worker. Add workers for its queue.",
                 "backlog",
             ),
             "paused": Finding(
@@ -97,7 +96,9 @@ class KindHealth:
 
 def examine_kinds() -> list[KindHealth]:
     """Every registered kind: those with symptoms first, then the busiest."""
-    unserved = {kind for each in queues.statuses() if each.is_unserved for kind in each.kinds}
+    with backlog.Snapshot().shared():
+        unserved = {kind for each in queues.statuses() if each.is_unserved for kind in each.kinds}
+        statuses = kind_status.list_kinds()
     breakers = {}
     for dependency in registered({name for one in registry.kinds() for name in one.dependencies}):
         breaker = dependency.breaker_state()
@@ -114,7 +115,7 @@ def examine_kinds() -> list[KindHealth]:
             status.kind not in unserved,
             status.kind in with_letters,
         )
-        for status in kind_status.list_kinds()
+        for status in statuses
     ]
     return sorted(found, key=lambda k: (-len(k.symptoms), -k.status.pending, -k.recent.attempts))
 

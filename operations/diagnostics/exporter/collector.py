@@ -20,6 +20,7 @@ from prometheus_client.core import (
 from prometheus_client.registry import Collector
 
 from operations.celery.calls import connections as project_brokers
+from operations.controls.backlog import Snapshot
 from operations.controls.needed_servers import needs_own_broker, needs_redis
 from operations.diagnostics.exporter import (
     cache_metrics,
@@ -69,7 +70,7 @@ class SekaliCollector(Collector):
         self._one_at_a_time = threading.Lock()
 
     def collect(self) -> Iterator[Family]:
-        with self._one_at_a_time:
+        with self._one_at_a_time, Snapshot().shared():
             samples: defaultdict[str, list[Sample]] = defaultdict(list)
             silent: set[str] = set()
             for name, (server, read) in SOURCES.items():

@@ -34,11 +34,11 @@ groups:
           summary: "An operation of {{ $labels.kind }} has waited for {{ $value | humanizeDuration }}."
           runbook_url: "{{ $externalLabels.runbook }}/backlog.md"
       - alert: SekaliBacklogGrowing
-        expr: sekali_operations_pending > 1000 and deriv(sekali_operations_pending[15m]) > 0
+        expr: sekali_operations_ready > 1000 and deriv(sekali_operations_ready[15m]) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} operations of {{ $labels.kind }} wait, and their number grows."
+          summary: "{{ $value }} operations of {{ $labels.kind }} wait for a worker, and their number grows."
           runbook_url: "{{ $externalLabels.runbook }}/backlog.md"
       - alert: SekaliQueueWait
         expr: |

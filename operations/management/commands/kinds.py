@@ -99,9 +99,9 @@ class Command(ReportCommand):
             words += [f"at most {kind.rate:g}/s"] if kind.rate is not None else []
             words += [f"at most {kind.max_running} at once"] if kind.max_running else []
             words += ["critical"] if kind.critical else []
-            behind = f" ({kind.blocked} blocked by dead ones)" if kind.blocked else ""
+            held = f" ({kind.why_held})" if kind.held else ""
             self.stdout.write(
-                f"{kind.kind}\t{kind.pending} pending{behind}, {kind.running} running, "
+                f"{kind.kind}\t{kind.pending} pending{held}, {kind.running} running, "
                 f"oldest {duration(kind.oldest)}\t{', '.join(words)}"
             )
 

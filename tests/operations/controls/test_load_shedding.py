@@ -66,7 +66,7 @@ def test_a_long_backlog_refuses_and_the_wait_grows_with_it(
 
 
 @pytest.mark.usefixtures("lasting_refusals")
-def test_an_old_backlog_refuses_unless_its_operations_started_before(
+def test_an_old_backlog_refuses_unless_its_operations_have_just_become_due(
     broker: ValkeyServer, settings: Settings
 ) -> None:
     """An old operation that is replayed does not count."""
@@ -75,7 +75,7 @@ def test_an_old_backlog_refuses_unless_its_operations_started_before(
     Operation.objects.filter(pk=id).update(created_at="2020-01-01T00:00:00Z", epoch=5)
     LoadShedding().update()
     assert states.refusal(KIND, owner()) is None
-    Operation.objects.filter(pk=id).update(epoch=None)
+    Operation.objects.filter(pk=id).update(not_before="2020-01-01T00:00:00Z")
     LoadShedding().update()
     assert states.refusal(KIND, owner()) is not None
 
@@ -110,7 +110,7 @@ def test_an_owner_whose_operations_wait_for_long_is_refused_before_the_others(
 ) -> None:
     settings.SEKALI_SHED_AGE = 60
     backlog(1, KIND, user=owner("slow"))
-    Operation.objects.update(created_at="2020-01-01T00:00:00Z")
+    Operation.objects.update(not_before="2020-01-01T00:00:00Z")
     LoadShedding().update()
     assert states.refusal(KIND, owner("slow")) is not None
     assert states.refusal(KIND, owner("another")) is None

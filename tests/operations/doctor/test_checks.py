@@ -150,7 +150,7 @@ def test_a_process_that_finishes_nothing_is_found_unless_its_kinds_are_that_slow
 
 def test_scheduled_operations_are_no_backlog():
     accept(publish=False)
-    Operation.objects.update(created_at=Now() - timedelta(days=1))
+    Operation.objects.update(not_before=Now() - timedelta(days=1))
     assert list(work.check_operations())
     later = Now() + timedelta(days=1)
     Operation.objects.update(asleep=True, run_after=later, not_before=later, due_at=later)

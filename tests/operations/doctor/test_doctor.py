@@ -49,7 +49,7 @@ def test_each_problem_is_found_with_what_to_do(stack: Stack) -> None:
     """Nothing runs, and much has been left behind."""
     backlog(3)
     earlier = Now() - timedelta(hours=1)
-    Operation.objects.update(due_at=earlier, created_at=earlier)
+    Operation.objects.update(due_at=earlier, not_before=earlier)
     kind_controls.change("scripted.split", Author("test"), "for this test", paused=True)
     InvalidationRecord.objects.create(key="k", recorded_at=earlier, due_at=Now())
     status, found = doctor(

@@ -74,7 +74,11 @@ def test_every_metric_tells_what_happened(stack: Stack) -> None:
     assert scrape.sum("sekali_source_up") == len(SOURCES)
     missing = {name for name in METRICS if not any(has.startswith(name) for has in scrape.names)}
     # These have no series before something happens.
-    assert missing <= {"sekali_messages_without_attempt_total", "sekali_dependency_failure_ratio"}
+    assert missing <= {
+        "sekali_operations_held",
+        "sekali_messages_without_attempt_total",
+        "sekali_dependency_failure_ratio",
+    }
     assert stack.exporter is not None
     stack.exporter.kill()
     stack.exporter.start()

@@ -288,9 +288,9 @@ def test_an_item_that_waits_for_its_batch_is_not_late(mail_task):
         return bool(found("operations")), any(ages)
 
     count.enqueue(1)
-    Operation.objects.update(created_at=Now() - HOUR / 2)
+    Operation.objects.update(not_before=Now() - HOUR / 2)
     assert is_late() == (False, False)
-    Operation.objects.update(created_at=Now() - 3 * HOUR)
+    Operation.objects.update(not_before=Now() - 3 * HOUR)
     assert is_late() == (True, True)
 
 

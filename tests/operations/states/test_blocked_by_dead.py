@@ -29,6 +29,8 @@ from tests.operations.states.strict_kind import (
 
 pytestmark = pytest.mark.usefixtures("own_kinds", "database")
 
+LONG_AGO = dict.fromkeys(("created_at", "not_before", "due_at"), Now() - timedelta(days=2))
+
 
 def test_it_is_not_woken_sent_or_claimed() -> None:
     """By the settlement, by the dispatcher, or by a stray message."""
@@ -131,7 +133,7 @@ def test_operators_see_what_waits_for_their_decision() -> None:
     accept_one(on="elsewhere")
     kill(first)
     letter = letter_of(first)
-    Operation.objects.filter(pk=second).update(created_at=Now() - timedelta(days=2))
+    Operation.objects.filter(pk=second).update(**LONG_AGO)
     admin = Client()
     admin.force_login(User.objects.create_superuser("root"))
     for page in (
@@ -160,7 +162,7 @@ def test_blocked_operations_do_not_start_load_shedding(monkeypatch: pytest.Monke
     monkeypatch.setattr("operations.controls.load_shedding.INTERVAL", 600)  # a refusal lasts
     kill(accept_one())
     for id in (accept_one(), accept_one("scripted.fifo", on="x")):
-        Operation.objects.filter(pk=id).update(created_at=Now() - timedelta(days=2))
+        Operation.objects.filter(pk=id).update(**LONG_AGO)
     LoadShedding().update()
     assert states.refusal(KIND, owner()) is None
     assert states.refusal("scripted.fifo", owner()) is not None

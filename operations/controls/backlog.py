@@ -1,0 +1,344 @@
+"""The rule that tells work which more workers would start from work that waits by design.
+
+The backlog is every pending operation that is not scheduled or suspended. One of them is *ready* if
+it lacks only a free worker. Any other is *held*, for one of the :data:`REASONS`. Alerts,
+``doctor``, notifications and load shedding count only what is ready, and only since it has been.
+"""
+
+import json
+import uuid
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from operations.database import array, execute, fetch_all
+from operations.database.index_order import fetch_in_index_order
+from operations.dependencies import registered
+from operations.kinds import Kind, registry
+from operations.states import deployments, outbox, rates
+from operations.states.deployments import IS_OURS
+from operations.states.next_up import LANE
+from operations.states.shared_sql import (
+    BACKLOG,
+    BLOCKED_BY_DEAD,
+    DEPLOYMENT,
+    IN_LINE,
+    IS_DUE,
+    IS_IN_QUEUE,
+    QUEUE,
+    RUNNING,
+)
+
+#: Why an operation is held, each with the words that follow a number of them.
+REASONS = {
+    "deployment": "of another deployment",
+    "blocked": "blocked by dead ones",
+    "retry": "waiting for a retry",
+    "paused": "paused",
+    "dependency": "waiting for a dependency",
+    "limit": "waiting for a rate or limit",
+    "resource": "waiting for a resource",
+    "batch": "waiting for a batch to fill",
+}
+#: Seconds between two calls of :func:`record_held_kinds` in a dispatcher.
+INTERVAL = 2.0
+#: A limit that was reached within so many seconds still holds its kind. It has room for a moment
+#: before each start, and that must not make the whole backlog ready.
+LIMIT_LASTS = 15
+
+# --- The rule -------------------------------------------------------------------------
+
+_BATCH_WAIT = "(%(batch_waits)s::jsonb ->> kind)::float8 * interval '1 second'"
+
+#: The reason that the row ``o`` shows by itself, if any.
+_OWN_REASON = f"""CASE
+    WHEN NOT {IS_OURS} THEN 'deployment'
+    WHEN {BLOCKED_BY_DEAD} THEN 'blocked'
+    WHEN not_before > statement_timestamp() THEN 'retry'
+    WHEN throttled THEN 'limit'
+    WHEN parked THEN 'resource'
+    WHEN epoch IS NULL AND not_before + {_BATCH_WAIT} > statement_timestamp() THEN 'batch'
+END"""
+
+#: When its own wait ended. Whoever gives it a resource or room in its rate sets ``due_at``.
+_READY_SINCE = f"""GREATEST(
+    not_before,
+    CASE WHEN resource <> '' OR rate_key IS NOT NULL THEN COALESCE(sent_at, due_at) END,
+    CASE WHEN epoch IS NULL AND not_before + {_BATCH_WAIT} <= statement_timestamp()
+        THEN not_before + {_BATCH_WAIT} END
+)"""
+
+#: How many places are taken on each resource. A kind without ``concurrency`` takes them all. As a
+#: JSON object this needs no join, which outdated statistics could turn into a nested loop.
+_PLACES_TAKEN = f"""(
+    SELECT jsonb_object_agg(resource, places) FROM (
+        SELECT resource, sum(CASE WHEN %(concurrencies)s::jsonb ? kind THEN 1 ELSE 1e6 END)
+            AS places
+        FROM operations_operation WHERE {RUNNING} AND (resource <> '') IS TRUE GROUP BY resource
+    ) AS running
+)"""
+
+
+def classified(source: str) -> str:
+    """Return a query that applies the rule to the operations in ``source``, reading each once.
+
+    It takes :func:`parameters`. Each of its rows stands for a ``number`` of similar operations. Of
+    these, ``ready`` ones have ``waited`` for up to so many seconds, and the rest has a ``reason``.
+    """
+    return f"""(
+WITH item AS (
+    SELECT kind, {QUEUE} AS queue, owner_id, resource, attempts, priority, seq,
+        CASE WHEN %(batch_waits)s::jsonb ? kind THEN scope END AS scope, {_OWN_REASON} AS reason,
+        date_part('epoch', statement_timestamp() - {_READY_SINCE}) AS waited
+    FROM {source} AS o OFFSET 0
+), alike AS (
+    SELECT kind, queue, owner_id, resource,
+        CASE WHEN reason IN ('deployment', 'blocked', 'retry') THEN reason
+            ELSE COALESCE(%(held_kinds)s::jsonb ->> kind, reason) END AS reason,
+        count(*) AS number, count(*) FILTER (WHERE attempts > 0) AS retried,
+        max(waited) AS longest, min(waited) AS shortest,
+        min(ARRAY[priority * -1, seq, waited]) FILTER (WHERE resource <> '') AS first
+    FROM item GROUP BY kind, queue, owner_id, scope, resource, item.reason
+), placed AS (
+    SELECT *, CASE
+        WHEN reason = 'batch' THEN number - number %% (%(batch_sizes)s::jsonb ->> kind)::int
+        WHEN reason IS NOT NULL THEN 0
+        WHEN resource = '' THEN number
+        WHEN kind = ANY(%(fifo_kinds)s::text[])
+            AND count(*) FILTER (WHERE reason IS DISTINCT FROM 'blocked') OVER ahead > 0 THEN 0
+        ELSE LEAST(number, GREATEST(0,
+            COALESCE((%(concurrencies)s::jsonb ->> kind)::int, 1)
+            - COALESCE(({_PLACES_TAKEN} ->> resource)::numeric, 0)
+            - COALESCE(sum(number) FILTER (WHERE reason IS NULL) OVER ahead, 0)))
+    END::bigint AS ready
+    FROM alike WINDOW ahead AS (
+        PARTITION BY resource ORDER BY first ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING
+    )
+)
+SELECT kind, queue, owner_id, number, retried, ready,
+    CASE WHEN ready < number THEN COALESCE(reason, 'resource') END AS reason,
+    CASE WHEN ready = 0 THEN 0 ELSE GREATEST(0, LEAST(
+        CASE WHEN reason = 'batch' THEN shortest ELSE COALESCE(first[3], longest) END,
+        (%(held_ago)s::jsonb ->> kind)::float8
+    )) END AS waited
+FROM placed
+)"""
+
+
+_CONTROLS = """
+SELECT kind, paused, rate IS NOT NULL OR max_running IS NOT NULL AS is_limited,
+    date_part('epoch', statement_timestamp() - held_at) AS held_ago
+FROM operations_kindcontrol WHERE paused OR held_at IS NOT NULL
+"""
+
+
+def parameters() -> dict[str, Any]:
+    """The parameters of :func:`classified`: what kinds declare, and which of them are held now."""
+    kinds = list(registry.kinds())
+    controls = fetch_all(_CONTROLS, {})
+    held_ago = {row["kind"]: row["held_ago"] for row in controls if row["held_ago"] is not None}
+    limited = {row["kind"] for row in controls if row["is_limited"]}
+    limited |= {kind.name for kind in kinds if kind.rate and not kind.rate_key}
+    at_limit = {name for name, seconds in held_ago.items() if seconds < LIMIT_LASTS} & limited
+    held_kinds = {
+        **dict.fromkeys([*at_limit, *rates.held(kinds)], "limit"),
+        **dict.fromkeys(_held_by_dependencies(kinds), "dependency"),
+        **{row["kind"]: "paused" for row in controls if row["paused"]},
+    }
+    by_kind = {
+        "held_kinds": held_kinds,
+        "held_ago": held_ago,
+        "concurrencies": {kind.name: kind.concurrency for kind in kinds if kind.concurrency > 1},
+        "batch_waits": {kind.name: kind.batch_wait for kind in kinds if kind.batch_wait},
+        "batch_sizes": {kind.name: kind.batch for kind in kinds if kind.batch_wait},
+    }
+    return {
+        **{name: json.dumps(values) for name, values in by_kind.items()},
+        "blockable_kinds": array(registry.blockable()),
+        "fifo_kinds": array(registry.fifo()),
+        **deployments.parameters(),
+    }
+
+
+def _held_by_dependencies(kinds: list[Kind]) -> list[str]:
+    needed = registered({name for kind in kinds for name in kind.dependencies})
+    down = {each.name for each in needed if each.breaker_state().state != "closed"}
+    return [kind.name for kind in kinds if down.intersection(kind.dependencies)]
+
+
+#: It passes over a locked row, since the next call will do as well.
+_RECORD_HELD = f"""
+WITH held_now AS MATERIALIZED (
+    SELECT kind FROM {rates.HELD} UNION SELECT unnest(%(also)s::text[])
+), known AS (
+    UPDATE operations_kindcontrol SET held_at = statement_timestamp() WHERE id = ANY(ARRAY(
+        SELECT id FROM operations_kindcontrol WHERE kind IN (SELECT kind FROM held_now)
+        FOR NO KEY UPDATE SKIP LOCKED
+    ))
+)
+INSERT INTO operations_kindcontrol (kind, accepting, paused, held_at)
+SELECT kind, true, false, statement_timestamp() FROM held_now
+WHERE kind NOT IN (SELECT kind FROM operations_kindcontrol) ORDER BY kind
+ON CONFLICT (kind) DO NOTHING
+"""
+
+
+def record_held_kinds() -> None:
+    """Store the time for each kind that is held now. Its wait for a worker begins after that."""
+    kinds = list(registry.kinds())
+    also = array(_held_by_dependencies(kinds))
+    execute(_RECORD_HELD, {**rates.held_parameters(kinds), "also": also}, indexed=True)
+
+
+# --- Applying it ----------------------------------------------------------------------
+
+
+class Group(NamedTuple):
+    """Operations of one kind in one queue, of which all that are held have the same reason.
+
+    :param queue: the one that is stored with a Celery call
+    :param retried: how many have had an attempt
+    :param waited: the longest time for which one has been ready, in seconds
+    """
+
+    kind: str
+    queue: str | None
+    reason: str | None
+    number: int
+    retried: int
+    ready: int
+    waited: float
+
+
+def held(groups: Iterable[Group]) -> dict[str, int]:
+    """How many operations of these groups are held, by reason."""
+    counts = Counter[str | None]()
+    for group in groups:
+        counts[group.reason] += group.number - group.ready
+    return {reason: counts[reason] for reason in REASONS if counts[reason]}
+
+
+def describe(counts: dict[str, int]) -> str:
+    """Put the result of :func:`held` into words, such as ``59 waiting for a resource``."""
+    return ", ".join(f"{number:,} {REASONS[reason]}" for reason, number in counts.items())
+
+
+def _grouped(source: str) -> str:
+    """Return a query for the :class:`Group` objects of the operations in ``source``."""
+    return f"""
+    SELECT kind, queue, reason, sum(number)::bigint AS number, sum(retried)::bigint AS retried,
+        sum(ready)::bigint AS ready, max(waited) AS waited
+    FROM {classified(source)} AS part GROUP BY kind, queue, reason
+    """
+
+
+@dataclass
+class Snapshot:
+    """Keeps one count of the backlog, for a page or report that needs it in several places."""
+
+    groups: list[Group] | None = None
+
+    @contextmanager
+    def shared(self) -> Iterator[None]:
+        """Let all calls of :func:`count` in the block share a result, or an outer block's."""
+        token = _snapshot.set(_snapshot.get() or self)
+        try:
+            yield
+        finally:
+            _snapshot.reset(token)
+
+
+_snapshot: ContextVar[Snapshot | None] = ContextVar("backlog_snapshot", default=None)
+
+
+def count() -> list[Group]:
+    """The whole backlog. This reads each of its rows, unless a :class:`Snapshot` has the result."""
+    snapshot = _snapshot.get() or Snapshot()
+    if snapshot.groups is None:
+        rows = fetch_all(_grouped(BACKLOG), parameters(), indexed=True)
+        snapshot.groups = [Group(**row) for row in rows]
+    return snapshot.groups
+
+
+#: A sample has so many operations from each place, and so many owners and scopes of a kind.
+SAMPLED, SAMPLED_TENANTS = 3, 100
+_QUEUE_KEY = f"{DEPLOYMENT}, COALESCE(queue, ''), priority"
+#: Each part jumps through an index to the oldest operations: the published calls of each queue, the
+#: published ones of each kind, the unpublished calls of each task, and what workers pull.
+_OLDEST = f"""(
+(WITH RECURSIVE queues (whose, name, rank) AS (
+    (SELECT {_QUEUE_KEY} FROM operations_operation WHERE {IS_IN_QUEUE} ORDER BY 1, 2, 3 LIMIT 1)
+    UNION ALL
+    SELECT next.* FROM queues, LATERAL (
+        SELECT {_QUEUE_KEY} FROM operations_operation
+        WHERE {IS_IN_QUEUE} AND ({_QUEUE_KEY}) > (whose, name, rank) ORDER BY 1, 2, 3 LIMIT 1
+    ) AS next
+)
+SELECT oldest.* FROM queues, LATERAL (
+    SELECT * FROM operations_operation WHERE {IS_IN_QUEUE} AND ({_QUEUE_KEY}) = (whose, name, rank)
+    ORDER BY due_at LIMIT {SAMPLED}
+) AS oldest)
+UNION ALL
+SELECT oldest.* FROM unnest(%(kinds)s::text[]) AS name, LATERAL (
+    SELECT * FROM operations_operation WHERE kind = name AND {IN_LINE} AND sent_at IS NOT NULL
+    ORDER BY sent_at LIMIT 1
+) AS oldest
+UNION ALL
+SELECT oldest.* FROM {outbox.DUE_TASKS} AS due, LATERAL (
+    SELECT * FROM operations_operation WHERE {outbox.IS_DUE_CALL_OF} ORDER BY due_at LIMIT {SAMPLED}
+) AS oldest
+UNION ALL
+SELECT oldest.* FROM unnest(%(pulled)s::text[]) AS name, LATERAL (
+    WITH RECURSIVE tenants (rank, tenant) AS (
+        SELECT -32768, ''::text
+        UNION ALL
+        SELECT next.* FROM tenants, LATERAL (
+            SELECT priority * -1, {LANE} FROM operations_operation
+            WHERE kind = name AND NOT parked AND {IS_DUE}
+              AND (priority * -1, {LANE}, seq) > (rank, tenant, 9223372036854775807)
+            ORDER BY priority * -1, {LANE}, seq LIMIT 1
+        ) AS next
+    )
+    SELECT * FROM tenants WHERE tenant <> '' LIMIT {SAMPLED_TENANTS}
+) AS tenants, LATERAL (
+    SELECT * FROM operations_operation
+    WHERE kind = name AND NOT parked AND {IS_DUE} AND priority * -1 = rank AND {LANE} = tenant
+    ORDER BY seq LIMIT {SAMPLED}
+) AS oldest
+)"""
+
+
+def sample() -> list[Group]:
+    """The oldest few operations of each queue and kind, at a cost that no backlog raises.
+
+    The result tells where work is ready and for how long, but not how much.
+    """
+    names = {
+        "kinds": array(kind.name for kind in registry.kinds()),
+        "pulled": array(kind.name for kind in registry.pulled_kinds()),
+    }
+    return [Group(**row) for row in fetch_in_index_order(_grouped(_OLDEST), parameters() | names)]
+
+
+_ITEMS_BESIDE = f"""(
+    SELECT beside.* FROM (
+        SELECT priority * -1 AS rank, {LANE} AS tenant FROM operations_operation WHERE id = %(id)s
+    ) AS item, LATERAL (
+        SELECT * FROM operations_operation
+        WHERE kind = %(kind)s AND NOT parked AND {IS_DUE}
+          AND priority * -1 = rank AND {LANE} = tenant
+        ORDER BY seq LIMIT %(size)s
+    ) AS beside
+)"""
+
+
+def waits_for_batch(item: uuid.UUID, kind: Kind) -> bool:
+    """Whether the batch that this item will join is neither full nor due."""
+    if not kind.batch_wait:
+        return False
+    own = {"id": item, "kind": kind.name, "size": kind.batch}
+    rows = fetch_in_index_order(_grouped(_ITEMS_BESIDE), parameters() | own)
+    return bool(rows) and all(row["reason"] == "batch" and not row["ready"] for row in rows)
