@@ -87,7 +87,7 @@ def check_causes() -> Iterator[Finding]:
     groups.count_changes()
     notices = fetch_all(_NOTICES, {"deployment": deployments.common_name()})
     known = {"known": [notice["subject"] for notice in notices]}
-    causes = fetch_all(_OPEN, known)
+    causes = fetch_all(_OPEN, known, indexed=True)
     yield from map(_finding, causes)
 
     lasting = {notice["subject"] for notice in notices if notice["lasts"]}

@@ -1,4 +1,7 @@
-"""Checks of who does the work: workers and their queues, beat, and other deployments."""
+"""Checks of who does the work: workers and their queues, beat, and other deployments.
+
+With ``SEKALI_NOTIFY`` a dispatcher runs them every ten seconds, so none may count the backlog.
+"""
 
 from collections import defaultdict
 from collections.abc import Iterator
@@ -11,11 +14,18 @@ from operations.celery.tasks import discovery, selection
 from operations.controls import hanging, queues, workers
 from operations.controls.workers import COMMANDS, Role
 from operations.diagnostics.doctor.finding import Finding
+from operations.diagnostics.doctor.kinds import START_TIME
 from operations.kinds import registry
 from operations.observability.durations import duration
 from operations.schedules.overdue import overdue
 from operations.states import deployments
 from sekali.celery_kinds import CELERY_PREFIX
+
+#: A queue with workers is a problem once a call has waited for so many seconds, and until none has
+#: waited for ``START_TIME``. With one limit, a steady backlog could begin and end all the time.
+LONGEST_WAIT = 900
+#: So many calls of another deployment are counted.
+COUNTED = 1000
 
 
 def check_workers() -> Iterator[Finding]:
@@ -31,16 +41,16 @@ def check_workers() -> Iterator[Finding]:
 def _check_celery_workers(running: list[workers.Worker]) -> Iterator[Finding]:
     if any(each.role == Role.CELERY_WORKER and each.queues for each in running):
         return
-    own = [each for each in queues.statuses(running) if each.role == Role.CELERY_WORKER]
-    if any(queue.workers for queue in own) or workers.only_earlier_release_runs():
+    if queues.unlisted_workers() or workers.only_earlier_release_runs():
         return
     # While beat dispatches, an autoscaler may stop all workers until the next call.
     is_scaled_down = any(each.dispatches and not each.is_worker for each in running)
+    has_work = any(queue.role == Role.CELERY_WORKER for queue in queues.delays(running))
     yield Finding(
         "No Celery worker is running, or none has reached the broker.",
         f"Start one: {COMMANDS[Role.CELERY_WORKER]}",
         "no-worker",
-        advice=is_scaled_down and not any(queue.waiting for queue in own),
+        advice=is_scaled_down and not has_work,
         subject=Role.CELERY_WORKER,
         page=("worker",),
     )
@@ -69,16 +79,28 @@ def _check_sekali_workers(running: list[workers.Worker]) -> Iterator[Finding]:
 
 
 def check_unserved_queues() -> Iterator[Finding]:
-    """Each queue in which Celery calls wait has a worker. Any call can name a new queue."""
-    for queue in queues.statuses():
-        if queue.is_unserved and queue.role == Role.CELERY_WORKER:
+    """Each queue with work that could start has enough workers. Any call can name a new queue."""
+    for queue in queues.delays():
+        waited, falls_behind = duration(queue.seconds), f"behind {queue.role} {queue.name}"
+        if not queue.workers and queue.role == Role.CELERY_WORKER:
             yield Finding(
-                f"No worker consumes the queue {queue.name}. {_calls_wait(queue.waiting)} there, "
-                f"the oldest for {duration(queue.oldest)}.",
+                f"No worker consumes the queue {queue.name}. A call has waited there for {waited}.",
                 f"Start one: {queue.start_command}",
                 "no-worker",
                 subject=queue.name,
                 page=("queue",),
+                stands_for=falls_behind,
+            )
+        elif queue.seconds > START_TIME:
+            yield Finding(
+                f"The queue {queue.name} has fallen behind. A call has waited there for {waited}.",
+                f"See what its workers are doing, or start another: {queue.start_command}",
+                "backlog",
+                # check_workers() reports a missing sekali_worker.
+                advice=queue.seconds < LONGEST_WAIT or not queue.workers,
+                subject=falls_behind,
+                page=("queue",),
+                stands_for=falls_behind,
             )
 
 
@@ -156,18 +178,16 @@ def _why_overdue(entry: beat.Entry) -> str:
 
 def check_deployments() -> Iterator[Finding]:
     """No call waits for a deployment that has no process left to send it."""
-    others, running = deployments.foreign(), workers.running_deployments()
+    others, running = deployments.foreign(COUNTED), workers.running_deployments()
     for name, number in others:
         yield Finding(
-            f"{_calls_wait(number)} for the deployment {name}, which is "
-            + ("running." if name in running else "not running."),
+            "At least "
+            * (number == COUNTED)
+            + f"{number:,} call{pluralize(number, ' waits,s wait')} for the deployment {name}, "
+            "which is " + ("running." if name in running else "not running."),
             "If this deployment replaces that one, take them over: manage.py sekali_tasks adopt "
             "--reason '...'. Don't do so on a copy of its database.",
             "deployments",
             advice=name in running,
             subject=name,
         )
-
-
-def _calls_wait(number: int) -> str:
-    return f"{number:,} call{pluralize(number, ' waits,s wait')}"

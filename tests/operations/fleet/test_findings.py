@@ -92,7 +92,7 @@ def test_a_queue_without_a_worker_is_named(mail_task, other):
     mail_task.apply_async(queue="the reports")
     Operation.objects.update(not_before=Now() - HOUR)
     (finding,) = found("unserved queues")
-    assert "the reports. 2 calls wait there, the oldest for 6" in finding.problem
+    assert "the reports. A call has waited there for 6" in finding.problem
     assert finding.action.endswith("--queues 'the reports'")
     assert metric("sekali_consumers") == {("celery",): 1, ("the reports",): 0}
     assert not any(map(queues.has_worker, Operation.objects.all()))

@@ -12,6 +12,7 @@ from operations.controls import backlog, queues
 from operations.controls.load_shedding import LoadShedding
 from operations.diagnostics.doctor import examine
 from operations.diagnostics.exporter.collector import SekaliCollector
+from operations.diagnostics.notifications import rounds
 from operations.models import Operation
 from operations.states import deployments, outbox
 from tests.lab.many_calls import ORIGINAL_QUEUE, multiply_call, read_so_far
@@ -59,7 +60,7 @@ def be_idle():
     LoadShedding().update()
     backlog.record_held_kinds()
     assert (outbox.end_delays(100), outbox.due_tasks(), deployments.foreign()) == ([], set(), [])
-    queues.delays()
+    assert not [one for _, found in examine(rounds.PATIENCE) for one in found if one.hides_others]
 
 
 @pytest.mark.matrix

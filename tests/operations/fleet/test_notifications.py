@@ -23,7 +23,7 @@ from operations.diagnostics import receivers
 from operations.diagnostics.doctor import examination, examine
 from operations.diagnostics.notifications import rounds
 from operations.diagnostics.receivers import Receiver
-from operations.models import DeadLetter, Node, Operation
+from operations.models import DeadLetter, KindControl, Node, Operation
 from operations.models.node import Notice
 from operations.models.receipt import Receipt
 from operations.states import deployments
@@ -32,6 +32,7 @@ from tests.lab.nodes import add_node
 from tests.lab.receiver import receiver
 from tests.lab.waiting import PATIENCE, wait_until
 from tests.operations.dead_letters.dead import die, failure, succeed
+from tests.operations.states.steps import claim
 
 EARLIER = Now() - timedelta(minutes=10)
 
@@ -189,6 +190,42 @@ def test_a_cause_that_the_last_release_has_told_of_goes_on(mail_task, mailoutbox
     repair(letter)
     notify()
     assert len(mailoutbox) == 2
+
+
+def waited(minutes):
+    Operation.objects.update(not_before=Now() - timedelta(minutes=minutes))
+    assert notify() == []
+
+
+def test_a_queue_that_falls_behind_is_one_problem_until_it_has_caught_up(mailoutbox):
+    waited(10)
+    assert not mailoutbox
+    for minutes in (60, 10, 60):
+        waited(minutes)
+    assert subjects(mailoutbox) == ["The queue celery has fallen behind"]
+    for queue in ("other", "celery"):
+        Node.objects.update(queues=[queue])
+        notify()
+    waited(1)
+    assert subjects(mailoutbox)[1:] == [
+        "No worker consumes the queue celery",
+        "Resolved: No worker consumes the queue celery",
+        "Resolved: The queue celery has fallen behind",
+    ]
+
+
+@pytest.mark.parametrize("reason", ["pause", "resource", None])
+def test_calls_that_wait_by_design_notify_nobody(mail_task, mailoutbox, reason):
+    mail_task.delay()
+    first = Operation.objects.earliest("seq")
+    claim(first.pk, first.kind)
+    if reason == "pause":
+        KindControl.objects.create(kind=first.kind, paused=True)
+    if reason == "resource":
+        Operation.objects.update(resource="tenant")
+    Operation.objects.exclude(state="running").update(sent_at=Now() - timedelta(hours=1))
+    waited(60)
+    assert len(mailoutbox) == (reason is None)
 
 
 def test_cron_says_nothing_of_the_seconds_between_two_workers(mailoutbox, monkeypatch):
