@@ -5,6 +5,7 @@ pytest-django's ``db`` fixture.
 """
 
 import asyncio
+import sys
 import traceback
 import uuid
 from collections import Counter
@@ -24,8 +25,6 @@ from operations.attempts.executor import Executor
 from operations.attempts.paths import Paths
 from operations.attempts.session import Session, settling
 from operations.broker.interface import Broker
-from operations.celery.calls.message import Message
-from operations.celery.tasks import declaration
 from operations.dependencies import Dependency
 from operations.dependencies.circuit_breaker import Decision
 from operations.errors import Cancelled
@@ -69,18 +68,29 @@ def scheduled(operation: Any) -> dict[str, dict[str, Any]]:
 
 def _kinds_and_reader(operation: Any) -> tuple[list[str], Callable[[Any], dict[str, Any]]]:
     """The names under which its rows are stored, and a function that reads a row's arguments."""
-    if isinstance(operation, str) and registry.find(operation) is None:
-        operation = declaration.tasks.get(declaration.kind_name(operation), operation)
-    if hasattr(operation, "apply_async") and not hasattr(operation, "enqueue"):
-        kinds = [name for name, task in declaration.tasks.items() if task.name == operation.name]
-        return kinds, partial(_arguments_of_call, operation)
+    if isinstance(operation, str):
+        may_be_task = registry.find(operation) is None and "operations.celery" in sys.modules
+    else:
+        may_be_task = hasattr(operation, "apply_async") and not hasattr(operation, "enqueue")
+    if may_be_task and (found := _of_task(operation)):
+        return found
     kind = registry.get(operation) if isinstance(operation, str) else operation.kind
     return [kind.name, *kind.aliases], partial(invocation.load, kind)
 
 
-def _arguments_of_call(task: Any, row: Any) -> dict[str, Any]:
-    args, kwargs, _ = Message.stored(task, row.payload).request(task.app)
-    return {"args": list(args), "kwargs": kwargs}
+def _of_task(task: Any) -> tuple[list[str], Callable[[Any], dict[str, Any]]] | None:
+    """The same for a Celery task or its name. A project without tasks never imports this code."""
+    from operations.celery.calls.message import Message  # noqa: PLC0415
+    from operations.celery.tasks import declaration  # noqa: PLC0415
+
+    if isinstance(task, str) and not (task := declaration.tasks.get(declaration.kind_name(task))):
+        return None
+
+    def read(row: Any) -> dict[str, Any]:
+        args, kwargs, _ = Message.stored(task, row.payload).request(task.app)
+        return {"args": list(args), "kwargs": kwargs}
+
+    return [name for name, one in declaration.tasks.items() if one.name == task.name], read
 
 
 def tick(name: str) -> Handle[Any] | None:

@@ -200,6 +200,13 @@ django.setup()
 from operations.kinds import registry
 registry.get("shop.tasks.job"), registry.get("tasks.default.default")
 assert "pydantic" not in sys.modules
+from operations import UnknownKind, testing
+try:
+    testing.enqueued("shop.unknown")
+except UnknownKind:
+    assert "operations.celery" not in sys.modules
+else:
+    raise AssertionError
 """
     subprocess.run([sys.executable, "-c", script], check=True)
 
