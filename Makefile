@@ -23,7 +23,7 @@ PARALLEL ?= --numprocesses $(PROCESSES) --dist loadfile --no-loadscope-reorder
 PYTEST = -m pytest $(PARALLEL) $(TESTS)
 
 .PHONY: help up down logs demo test test-slow test-full test-release test-celery coverage chaos \
-	soak bench docs format lint system-tools lock clean
+	soak bench docs schema format lint system-tools lock clean
 .DEFAULT_GOAL := up
 
 help: ## list the targets
@@ -80,6 +80,9 @@ soak: $(INSTALLED_DEV) ## a long run that looks for leaks; OPERATIONS=100000 SEE
 
 bench: $(INSTALLED_DEV) $(INSTALLED_PEERS) ## compare with other tools; BENCH="--rounds 1" is quicker
 	$(BIN)/python -m tests.bench $(BENCH)
+
+schema: $(INSTALLED_DEV) ## after a migration: write docs/schema.sql
+	WRITE_SCHEMA=1 $(BIN)/python -m pytest tests/docs/test_schema.py
 
 docs: $(INSTALLED_DOCS) ## refresh the reference, and build the manual into .local/site
 	$(BIN)/python -m docs.site.reference

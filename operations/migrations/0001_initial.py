@@ -71,7 +71,7 @@ class Migration(PostgresMigration):
                 (
                     "id",
                     models.UUIDField(
-                        help_text="UUIDv7; also the Celery task id.",
+                        help_text="UUIDv7. A Celery task has its own id.",
                         primary_key=True,
                         serialize=False,
                     ),

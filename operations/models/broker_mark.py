@@ -8,7 +8,7 @@ from sekali.pinned_model import PinnedModel
 
 
 class BrokerMark(PinnedModel):
-    """The only row has that time in ``confirmed_at``.
+    """When a dispatcher last reached the broker. The only row has it in ``confirmed_at``.
 
     Dispatchers of earlier releases use the other columns, to notice that the broker lost its data.
     """

@@ -35,7 +35,7 @@ _FITS_ENDED = Q(due_at__isnull=True, finished_at__isnull=False) & (
 class Operation(PinnedModel):
     """One accepted request. Only ``operations.states`` writes these rows."""
 
-    id = OperationIdField(primary_key=True, help_text="UUIDv7; also the Celery task id.")
+    id = OperationIdField(primary_key=True, help_text="UUIDv7. A Celery task has its own id.")
     seq = IdentityField(help_text="Order of acceptance.")
     owner = models.ForeignKey(
         settings.AUTH_USER_MODEL,

@@ -1,0 +1,37 @@
+"""``docs/schema.sql`` shows today's schema, with a purpose for each index and trigger."""
+
+import os
+import tomllib
+
+from django.db import connection
+
+from deploy.local import TREE
+from tests.lab.schema import MISSING, Schema
+
+FILE, PURPOSES = "docs/schema.sql", "docs/site/schema_purposes.toml"
+
+
+def purposes():
+    return tomllib.loads((TREE / PURPOSES).read_text())
+
+
+def test_the_file_is_current(db):
+    """``make schema`` runs this test, and has it write the file first."""
+    given = purposes()
+    schema = Schema(given)
+    if os.environ.get("WRITE_SCHEMA"):
+        (TREE / FILE).write_text(schema.text)
+    missing = "".join(f'\n{name} = "…"' for name in sorted(schema.names - given.keys()))
+    assert not missing, f"Add these lines to {PURPOSES}, then run `make schema`:{missing}"
+    unused = sorted(given.keys() - schema.names)
+    assert not unused, f"Remove these from {PURPOSES}: {unused}"
+    is_current = (TREE / FILE).read_text() == schema.text
+    assert is_current, f"The schema or a model's text has changed. Run `make schema` for {FILE}."
+
+
+def test_a_new_index_shows_up_and_asks_for_its_purpose(db):
+    with connection.cursor() as cursor:
+        cursor.execute("CREATE INDEX operations_new ON operations_attempt (worker)")
+    schema = Schema(purposes())
+    assert "operations_new" in schema.names
+    assert f"-- {MISSING}\nCREATE INDEX operations_new" in schema.text
