@@ -42,7 +42,7 @@ CELERY_WORKER = (
     *_names("celery.backends.base:Backend.", "on_task_call mark_as_done chord_error_from_stack"),
     *_names("celery.backends.base:Backend.", "apply_chord set_chord_size on_chord_part_return"),
     *_names("celery.backends.base:Backend.", "add_to_chord forget"),
-    *_names("celery.beat:Scheduler.", "apply_async"),
+    *_names("celery.beat:Scheduler.", "reserve apply_async"),
     *_names("celery.canvas:group.", "apply_async"),
     *_names("celery.contrib.django.task:DjangoTask.", "delay_on_commit apply_async_on_commit"),
     *_names("celery.fixups.django:DjangoFixup.", "on_import_modules"),
