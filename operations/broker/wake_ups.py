@@ -2,7 +2,8 @@
 
 A wake-up is a message that names an operation without reserving it. The worker that receives it
 pulls whatever is next of that kind. While wake-ups wait in a queue no worker is idle, so further
-ones would wake nobody. A queue therefore holds only a few, however long the backlog is.
+ones would wake nobody. A queue therefore holds only a few, however long the backlog is. They may
+all be of one kind, so each further kind that has due work adds one place.
 """
 
 import math
@@ -10,7 +11,10 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
 
+from django.db import Error
+
 from operations.kinds import registry
+from operations.states.fronts import Fronts
 from operations.states.messages import Envelope
 from sekali.conf import conf
 
@@ -29,6 +33,7 @@ class WakeUps:
         #: By queue: the places that were free at the last count, and are not used yet.
         self._room = Counter[str]()
         self._sent_at: dict[str, float] = {}
+        self._fronts = Fronts()
 
     def wanted(self, envelopes: Iterable[Envelope]) -> list[Envelope]:
         """Those of these wake-ups for which their queues have room."""
@@ -51,12 +56,23 @@ class WakeUps:
         self._room[queue] = room - len(envelopes)
         if room > 0:
             return envelopes[:room]
-        # The messages may all be of other kinds, so each further kind has a place of its own.
-        first = envelopes[0]
-        if time.monotonic() < self._sent_at.get(first.kind, -math.inf) + SHARED_INTERVAL:
+        first, now = envelopes[0], time.monotonic()
+        if now < self._sent_at.get(first.kind, -math.inf) + SHARED_INTERVAL:
             return []
-        others = sum(kind.queue == queue and not kind.is_follow_up for kind in registry.kinds()) - 1
-        return [first] if room + others > 0 else []
+        self._sent_at[first.kind] = now  # so that a refusal is not asked for again at once
+        return [first] if self._others_explain(1 - room, first.kind, queue) else []
+
+    def _others_explain(self, places: int, name: str, queue: str) -> bool:
+        """Whether so many other kinds of the queue have due work, and thus a place of their own.
+
+        Idle kinds don't count, or a busy one would fill their places and make them wait behind it.
+        """
+        sharing = (kind for kind in registry.pulled_kinds() if kind.queue == queue)
+        others = [kind.name for kind in sharing if kind.name != name and not kind.is_follow_up]
+        try:
+            return len(others) >= places and len(self._fronts.due(others)) >= places
+        except Error:
+            return False  # the dispatcher wakes a worker
 
 
 def most() -> int:

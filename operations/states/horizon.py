@@ -35,6 +35,11 @@ class Horizon:
         self._time: datetime | None = None
         self._futile_visits, self._next_full_search = 0, -math.inf
 
+    @property
+    def is_needed(self) -> bool:
+        """Whether the last full search has visited many rows that no longer wait."""
+        return self._futile_visits >= COSTLY
+
     def for_a_search(self) -> datetime | None:
         """None: make a full one."""
         return self._time if time.monotonic() < self._next_full_search else None

@@ -19,6 +19,7 @@ from operations.dispatch.dispatcher import Dispatcher
 from operations.kinds import registry
 from operations.models import BrokerMark, Operation, RateStart
 from operations.states.ending_types import Done
+from operations.states.messages import Envelope
 from tests.lab.accepting import accept, backlog
 from tests.lab.processes import Stack
 from tests.lab.scripted.models import Effect
@@ -94,6 +95,27 @@ def test_a_full_queue_has_a_place_for_each_further_kind(client, monkeypatch):
             job.enqueue()
     kinds = [json.loads(item)["headers"]["task"] for item in client.lrange("shared", 0, -1)]
     assert kinds[::-1] == [*["t.a"] * FEW, "t.b", "t.c"]
+
+
+@database_only
+def test_a_busy_kind_does_not_fill_the_places_of_idle_ones(client, monkeypatch):
+    """A job of another kind would wait for a job of the busy one for each message before it."""
+    monkeypatch.setattr("operations.broker.wake_ups.SHARED_INTERVAL", 0)
+    busy, other, *_ = [operation(f"t.{n}", queue="shared")(lambda: None) for n in range(13)]
+    for _ in range(20):
+        busy.enqueue()
+    assert messages(client, "shared") == FEW
+    dispatcher = Dispatcher(get_broker())
+    for _ in range(10):  # a worker takes a message, runs a long job, and sends the message on
+        client.rpop("shared")
+        row = pull("t.0")
+        get_broker().wake([Envelope(row.id, "t.0")] * FEW)
+        rounds(dispatcher)
+        get_broker().wake([Envelope(row.id, "t.0")])
+    assert messages(client, "shared") <= FEW + 1
+    other.enqueue()
+    rounds(dispatcher)
+    assert any(b"t.1" in item for item in client.lrange("shared", -FEW - 2, -1))
 
 
 @database_only

@@ -13,7 +13,8 @@ from operations.models import Operation
 from operations.states import horizon, line, reading
 from operations.states.fronts import Fronts
 from tests.lab.accepting import accept, backlog
-from tests.operations.attempts.running import sql
+from tests.lab.scripted.operations import local
+from tests.operations.attempts.running import elsewhere, sql
 from tests.operations.states.steps import pull
 
 pytestmark = pytest.mark.usefixtures("database")
@@ -71,6 +72,27 @@ def test_searches_do_not_visit_again_what_vacuum_cannot_remove(unvacuumed):
     assert futile_visits(lambda: Fronts().due([KIND])) >= 500
     new = accept(publish=False)
     assert (list(fronts.due([KIND])), pull(KIND, known).id) == ([KIND], new)
+
+
+@pytest.mark.parametrize("is_guarded", [True, False])
+def test_what_enqueue_many_commits_late_is_found_by_the_next_search(
+    unvacuumed, monkeypatch, is_guarded
+):
+    """It sends no wake-up. The search still passes over what had left before."""
+    _, fronts = unvacuumed
+    monkeypatch.setattr(fronts.horizons[KIND], "_margin", timedelta(0))
+    if not is_guarded:
+        monkeypatch.setattr(Fronts, "_include_late_commits", lambda _: None)
+
+    def search():
+        return elsewhere(lambda: list(fronts.due([KIND])))
+
+    assert search() == []
+    with transaction.atomic():
+        local.enqueue_many([{}] * 3)
+        assert search() == search() == []
+    assert search() == [KIND] * is_guarded
+    assert futile_visits(lambda: fronts.due([KIND])) == 0
 
 
 def test_a_late_commit_is_found_by_its_wake_up_and_by_the_next_full_search(unvacuumed):
