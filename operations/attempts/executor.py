@@ -40,10 +40,10 @@ from operations.states import (
     steps,
     unknown_kinds,
 )
+from operations.states.candidates import Candidates, Early
 from operations.states.claimed_row import ClaimedRow
 from operations.states.claims import ClaimRequest
 from operations.states.ending_types import Dead, Defer, Done, Failure, Retry, Split
-from operations.states.line import Early, Line
 from operations.states.steps import Suspended
 from sekali.conf import conf
 from sekali.crashpoints import crash_point
@@ -77,7 +77,7 @@ class Executor:
         self.claimed_by = claimed_by or f"{process}#{secrets.token_hex(4)}"
         self.session = session
         #: Where the claim came from, if this process has chosen the operation.
-        self.line: Line | None = None
+        self.line: Candidates | None = None
         self._early: Early | None = None
 
     def execute(self, id: uuid.UUID, kind: Kind, sent_at: datetime | None) -> DeliveryOutcome:
@@ -132,14 +132,16 @@ class Executor:
             process_counts.add({(UNCLAIMED.name, kind.name, outcome.value): 1})
         return outcome
 
-    def claim(self, which: uuid.UUID | Line, kind: Kind, sent_at: datetime | None) -> Claim | None:
+    def claim(
+        self, which: uuid.UUID | Candidates, kind: Kind, sent_at: datetime | None
+    ) -> Claim | None:
         """Claim one operation, or the next of a line. Return None if none can start."""
         soft_time_limit.reset()
         request = self._request(kind, sent_at)
-        id, self.line = (None, which) if isinstance(which, Line) else (which, None)
+        id, self.line = (None, which) if isinstance(which, Candidates) else (which, None)
 
         def claim() -> ClaimedRow | None:
-            if isinstance(which, Line):
+            if isinstance(which, Candidates):
                 early, self._early = self._early, None
                 return which.claim(request, early)
             if kind.batch:
@@ -158,7 +160,7 @@ class Executor:
             return None
         return None if row is None else claim_for(row, kind, self.session)
 
-    def claim_early(self, line: Line) -> Rider | None:
+    def claim_early(self, line: Candidates) -> Rider | None:
         """Return a claim to send behind another attempt's commit. :meth:`claim` must follow."""
         self._early = line.claim_early(self._request(line.kind, line.held_at))
         return self._early.rider if self._early else None

@@ -20,7 +20,7 @@ from operations.dependencies import registered
 from operations.kinds import Kind, registry
 from operations.states import deployments, outbox, rates
 from operations.states.deployments import IS_OURS
-from operations.states.next_up import LANE
+from operations.states.next_up import TENANT
 from operations.states.shared_sql import (
     BACKLOG,
     BLOCKED_BY_DEAD,
@@ -296,16 +296,16 @@ SELECT oldest.* FROM unnest(%(pulled)s::text[]) AS name, LATERAL (
         SELECT -32768, ''::text
         UNION ALL
         SELECT next.* FROM tenants, LATERAL (
-            SELECT priority * -1, {LANE} FROM operations_operation
+            SELECT priority * -1, {TENANT} FROM operations_operation
             WHERE kind = name AND NOT parked AND {IS_DUE}
-              AND (priority * -1, {LANE}, seq) > (rank, tenant, 9223372036854775807)
-            ORDER BY priority * -1, {LANE}, seq LIMIT 1
+              AND (priority * -1, {TENANT}, seq) > (rank, tenant, 9223372036854775807)
+            ORDER BY priority * -1, {TENANT}, seq LIMIT 1
         ) AS next
     )
     SELECT * FROM tenants WHERE tenant <> '' LIMIT {SAMPLED_TENANTS}
 ) AS tenants, LATERAL (
     SELECT * FROM operations_operation
-    WHERE kind = name AND NOT parked AND {IS_DUE} AND priority * -1 = rank AND {LANE} = tenant
+    WHERE kind = name AND NOT parked AND {IS_DUE} AND priority * -1 = rank AND {TENANT} = tenant
     ORDER BY seq LIMIT {SAMPLED}
 ) AS oldest
 )"""
@@ -325,11 +325,11 @@ def sample() -> list[Group]:
 
 _ITEMS_BESIDE = f"""(
     SELECT beside.* FROM (
-        SELECT priority * -1 AS rank, {LANE} AS tenant FROM operations_operation WHERE id = %(id)s
+        SELECT priority * -1 AS rank, {TENANT} AS tenant FROM operations_operation WHERE id = %(id)s
     ) AS item, LATERAL (
         SELECT * FROM operations_operation
         WHERE kind = %(kind)s AND NOT parked AND {IS_DUE}
-          AND priority * -1 = rank AND {LANE} = tenant
+          AND priority * -1 = rank AND {TENANT} = tenant
         ORDER BY seq LIMIT %(size)s
     ) AS beside
 )"""

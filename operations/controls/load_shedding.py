@@ -19,7 +19,7 @@ from operations.controls import backlog
 from operations.database import array, execute, fetch_all
 from operations.kinds import Kind, registry
 from operations.observability import logs
-from operations.states.horizon import FUTILE_VISITS
+from operations.states.cutoff import FUTILE_VISITS
 from operations.states.shared_sql import BACKLOG
 from sekali.celery_kinds import CELERY_PREFIX
 from sekali.conf import conf

@@ -120,7 +120,7 @@ class Dispatcher:
         1. repeat cache invalidations that are due;
         2. rescue operations whose worker was lost, and wake those whose wait is over;
         3. decide which kinds refuse new operations because too many wait;
-        4. put operations in line: scheduled ones that are due, parked ones that nobody has woken,
+        4. release operations: scheduled ones that are due, parked ones that nobody has woken,
            throttled ones whose key has room, and those whose own message has not come;
         5. do the duties of higher layers, such as publishing the due calls of Celery tasks;
         6. wake workers for due operations that have no taker.

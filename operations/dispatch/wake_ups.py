@@ -24,7 +24,7 @@ from operations.states.messages import Envelope
 from sekali.conf import conf
 from sekali.crashpoints import crash_point
 
-#: The shortest pause before the next look at a limited kind, in seconds.
+#: The shortest pause before a limited kind is checked again, in seconds.
 SHORTEST_PAUSE = 0.03
 
 
@@ -59,7 +59,7 @@ class Waker:
     def expect(self, operations: Iterable[Row]) -> None:
         """Let the next search find these operations, however long ago their ``due_at`` is."""
         for row in operations:
-            self._fronts.horizons[row["kind"]].include(row["due_at"])
+            self._fronts.cutoffs[row["kind"]].include(row["due_at"])
 
     def wake(self, *, only_limited: bool = False) -> int:
         """Send the wake-ups that are missing. Returns how many."""
@@ -94,7 +94,7 @@ class Waker:
         return sent
 
     def _has_moved(self, kind: Kind, front: tuple[int, str, int]) -> bool:
-        """Note where the kind's line begins. Return whether workers have taken from it."""
+        """Note the kind's first operation. Return whether workers have taken the previous one."""
         backlog = self._backlogs.setdefault(kind.name, _Backlog(front))
         has_moved, backlog.front = front > backlog.front, front
         if has_moved:
@@ -127,7 +127,7 @@ class Waker:
         if kind.batch:
             rows = batches.ready(kind, count).look.rows[:count]
         else:
-            rows = next_up.choose(kind, count, horizon=self._fronts.horizons[kind.name]).rows
+            rows = next_up.choose(kind, count, cutoff=self._fronts.cutoffs[kind.name]).rows
         if envelopes := [Envelope(row["id"], kind.name, backlog.held_at) for row in rows]:
             self._pacing.record_sent(envelopes)
             crash_point("dispatch.taken")

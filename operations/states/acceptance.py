@@ -10,7 +10,7 @@ from typing import Any
 from django.db import connection
 
 from operations.database import Row, execute, fetch_all, fetch_one
-from operations.states.next_up import LANE, wake_on_commit
+from operations.states.next_up import TENANT, wake_on_commit
 from operations.states.shared_sql import EXTRA_RETENTION, IS_DUE, VISIBLE_COLUMNS
 from sekali.celery_kinds import CELERY_PREFIX, IDENTITY
 from sekali.conf import conf
@@ -66,7 +66,7 @@ _WOULD_OVERTAKE = f"""CASE WHEN %(has_rate)s OR EXISTS (
     SELECT FROM operations_throttledkey WHERE kind = %(kind)s AND key = %(rate_key)s::text
 ) OR (
     SELECT seq FROM operations_operation WHERE kind = %(kind)s AND NOT parked AND {IS_DUE}
-    ORDER BY priority * -1, {LANE}, seq LIMIT 1
+    ORDER BY priority * -1, {TENANT}, seq LIMIT 1
 ) IS NOT NULL ELSE false END"""
 
 _ADMITTED = f"""

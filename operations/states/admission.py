@@ -1,6 +1,6 @@
 """The part of ``next_up`` for resources: which operations may start now on the resource of ``o``.
 
-Operations stand in a *line* for their resource. Those that want to start now are its *contenders*.
+Operations wait for their resource in order. Those that want to start now are its contenders.
 The first of them are admitted, as many as fit beside what is running. Kinds with ``concurrency``
 run beside each other; any other kind runs alone.
 
@@ -8,7 +8,7 @@ run beside each other; any other kind runs alone.
 
 Two things here serve only the planner. Each ``ORDER BY`` keeps it on an index, also in a plan made
 while the table is empty. ``COALESCE`` hides conditions from it: if it expected no row to pass, it
-would sort the whole line.
+would sort all that wait.
 """
 
 from operations.states.bookmarks import FIRST_SEQ, FIRST_SLOT
@@ -17,7 +17,7 @@ from operations.states.shared_sql import IN_LINE, LINE_ORDER
 
 #: All that wait, except those that a dead operation blocks. One that is to be cancelled does no
 #: more work, so nothing blocks it, and no order holds it.
-_LINE = f"""
+_WAITING = f"""
 SELECT * FROM operations_operation
 WHERE resource = o.resource AND resource <> '' AND {IN_LINE} AND seq >= {FIRST_SEQ}
   AND COALESCE(kind <> ALL(%(blockable_kinds)s::text[]) OR cancel_requested OR (
@@ -34,15 +34,15 @@ _IS_PRESENT = """(id = ANY(%(asking)s::uuid[]) OR (
     AND throttled IS NULL AND kind <> ALL(ARRAY(SELECT kind FROM held_kinds))
 ))"""
 
-#: One of a fifo kind must be the first of the whole line.
+#: One of a fifo kind must be the first of all that wait.
 _KEEPS_ORDER = f"""(kind <> ALL(%(fifo_kinds)s::text[]) OR cancel_requested
-    OR id = (SELECT id FROM line ORDER BY {LINE_ORDER} LIMIT 1))"""
+    OR id = (SELECT id FROM waiting ORDER BY {LINE_ORDER} LIMIT 1))"""
 
 _CONTENDERS = f"""
 SELECT id, priority, seq, COALESCE(
     (%(concurrencies)s::int[])[array_position(%(sharing_kinds)s::text[], kind::text)], 1
 ) AS concurrency
-FROM line
+FROM waiting
 WHERE COALESCE(not_before <= statement_timestamp() AND {_IS_PRESENT} AND {_KEEPS_ORDER}, false)
 """
 
@@ -66,7 +66,7 @@ SELECT count(*) AS taken, bool_and(kind = ANY(%(sharing_kinds)s::text[])) AS sha
 #: ``held_kinds`` stands apart, or its volatile function would make PostgreSQL read all contenders.
 ADMITTED = f"""
 WITH held_kinds AS MATERIALIZED (SELECT kind FROM {HELD}),
-    line AS NOT MATERIALIZED ({_LINE}),
+    waiting AS NOT MATERIALIZED ({_WAITING}),
     contender AS NOT MATERIALIZED ({_CONTENDERS}),
     head AS ({_HEAD}),
     running AS ({_RUNNING})

@@ -18,7 +18,7 @@ from operations.states import claim_parts as part
 from operations.states import claims, next_up
 from operations.states.claimed_row import ClaimedRow
 from operations.states.claims import ClaimRequest
-from operations.states.next_up import LANE, Look
+from operations.states.next_up import TENANT, SearchResult
 from operations.states.shared_sql import (
     AFTER_DELAY,
     BATCH_IS_HELD,
@@ -33,7 +33,7 @@ _MOST = """CASE WHEN o.cancel_requested OR o.bugs > 0 OR o.losses > 0 THEN 1
 
 _EARLIER_TRIES = "o.attempts - o.retry_base - (o.state <> 'pending')::int"
 
-#: What the items of a batch have in common besides their lane. With the same revision and number
+#: What the items of a batch have in common besides their tenant. With the same revision and number
 #: of tries, what is decided for the first of them is right for all.
 _ALIKE = f"o.captured, o.payload_revision, {_EARLIER_TRIES}, {_MOST}"
 
@@ -45,7 +45,7 @@ _DUE = f"operations_operation WHERE kind = %(kind)s AND NOT parked AND {IS_DUE}"
 
 
 def _parameters(kind: Kind) -> dict[str, Any]:
-    # Items with many different contexts must not make each claim read the whole of their lane.
+    # Items with many different contexts must not make each claim read all items of their tenant.
     window = next_up.PAGE + 10 * kind.batch
     return {"kind": kind.name, "batch": kind.batch, "batch_wait": kind.batch_wait, "window": window}
 
@@ -58,34 +58,34 @@ WHERE id = ANY(%(ids)s::uuid[]) AND {_WAITS_UNTIL} <= statement_timestamp()
 """
 
 #: The first item of each batch that is forming, and the seconds that it must still ``wait``.
-#: ``heads`` jumps through the index to each lane of each priority.
+#: ``heads`` jumps through the index to each tenant of each priority.
 _FORMING = f"""
-WITH RECURSIVE heads(rank, lane) AS (
+WITH RECURSIVE heads(rank, tenant) AS (
     SELECT -32768, ''::text
     UNION ALL
     SELECT next.* FROM heads, LATERAL (
-        SELECT priority * -1, {LANE} FROM {_DUE}
-          AND (priority * -1, {LANE}, seq) > (heads.rank, heads.lane, 9223372036854775807)
-        ORDER BY priority * -1, {LANE}, seq LIMIT 1
+        SELECT priority * -1, {TENANT} FROM {_DUE}
+          AND (priority * -1, {TENANT}, seq) > (heads.rank, heads.tenant, 9223372036854775807)
+        ORDER BY priority * -1, {TENANT}, seq LIMIT 1
     ) AS next
 )
-SELECT (array_agg(id ORDER BY rank, seq))[1] AS id, lane, count(*) AS items,
+SELECT (array_agg(id ORDER BY rank, seq))[1] AS id, tenant, count(*) AS items,
     CASE WHEN count(*) >= {_MOST} THEN 0
         ELSE extract(epoch FROM min({_WAITS_UNTIL}) - statement_timestamp())::float8 END AS wait
 FROM heads, LATERAL (
-    SELECT * FROM {_DUE} AND priority * -1 = heads.rank AND {LANE} = heads.lane
+    SELECT * FROM {_DUE} AND priority * -1 = heads.rank AND {TENANT} = heads.tenant
     ORDER BY seq LIMIT (SELECT %(window)s::int)
 ) AS o
-GROUP BY lane, {_ALIKE}
-ORDER BY min(rank), lane <= %(served)s::text, lane, min(seq)
+GROUP BY tenant, {_ALIKE}
+ORDER BY min(rank), tenant <= %(served)s::text, tenant, min(seq)
 """
-#: To state the cost of that statement as a look does.
+#: To state the cost of that statement as a search does.
 _ITEMS_PER_PAGE = 50
 
 
 class Ready(NamedTuple):
     #: Items whose batches may start, in the order of ``next_up``.
-    look: Look
+    search: SearchResult
     #: The first item of the next batch to stop waiting, and in how many seconds it does.
     next_item: uuid.UUID | None = None
     next_in: float = math.inf
@@ -93,21 +93,21 @@ class Ready(NamedTuple):
 
 def ready(kind: Kind, size: int) -> Ready:
     """Find batches that are full, or have waited for long enough. It locks nothing."""
-    look = next_up.look(kind, size)
-    if not (kind.batch_wait and look.rows):
-        return Ready(look)
-    parameters = {**_parameters(kind), "ids": [row["id"] for row in look.rows]}
+    search = next_up.search(kind, size)
+    if not (kind.batch_wait and search.rows):
+        return Ready(search)
+    parameters = {**_parameters(kind), "ids": [row["id"] for row in search.rows]}
     waited = {row["id"] for row in fetch_all(_HAVE_WAITED, parameters, indexed=True)}
-    if look.rows[0]["id"] in waited:  # as in any backlog, which thus need not be counted
-        rows = [row for row in look.rows if row["id"] in waited]
-        return Ready(Look(rows, look.is_complete and rows == look.rows, look.pages))
+    if search.rows[0]["id"] in waited:  # as in any backlog, which thus need not be counted
+        rows = [row for row in search.rows if row["id"] in waited]
+        return Ready(SearchResult(rows, search.is_complete and rows == search.rows, search.pages))
     parameters["served"] = next_up.served.get(kind.name, "")
     forming = fetch_all(_FORMING, parameters, indexed=True)
-    pages = look.pages + sum(row["items"] for row in forming) // _ITEMS_PER_PAGE
-    look = Look([row for row in forming if row["wait"] <= 0], True, pages)
+    pages = search.pages + sum(row["items"] for row in forming) // _ITEMS_PER_PAGE
+    search = SearchResult([row for row in forming if row["wait"] <= 0], True, pages)
     waiting = ((row["wait"], row["id"]) for row in forming if row["wait"] > 0)
     next_in, next_item = min(waiting, default=(math.inf, None))
-    return Ready(look, next_item, next_in)
+    return Ready(search, next_item, next_in)
 
 
 _FREE = f"""
@@ -125,14 +125,14 @@ def free(ids: list[uuid.UUID]) -> set[uuid.UUID]:
 # --- The claim ------------------------------------------------------------------------
 
 #: ``first`` need not be pending any more: it only says where to begin, and what the items are like.
-#: ``behind`` is its lane from there on, through each lower priority. ``items`` locks what fits.
+#: ``behind`` has the later items of its tenant, down to any priority. ``items`` locks what fits.
 #: Another worker may have taken some meanwhile, so ``allowed`` asks again whether they must wait.
 #:
 #: An item has a resource only if its kind has declared one before it took batches. ``FULL JOIN``
 #: keeps the planner, which expects one row, from comparing all with all.
 CLAIM = f"""
 WITH RECURSIVE first AS MATERIALIZED (
-    SELECT priority * -1 AS rank, {LANE} AS lane, seq, {_MOST} AS most, ROW({_ALIKE}) AS alike
+    SELECT priority * -1 AS rank, {TENANT} AS tenant, seq, {_MOST} AS most, ROW({_ALIKE}) AS alike
     FROM operations_operation AS o WHERE id = %(first)s
 ), ranks(rank, seq) AS (
     SELECT rank, seq FROM first
@@ -144,7 +144,7 @@ WITH RECURSIVE first AS MATERIALIZED (
 ), behind AS (
     SELECT due.id FROM ranks, LATERAL (
         SELECT id FROM {_DUE} AND priority * -1 = ranks.rank
-          AND {LANE} = (SELECT lane FROM first) AND seq >= ranks.seq
+          AND {TENANT} = (SELECT tenant FROM first) AND seq >= ranks.seq
         ORDER BY seq LIMIT (SELECT %(window)s::int)
     ) AS due
 ), items AS MATERIALIZED (

@@ -1,4 +1,4 @@
-"""Which kinds have due work, and where their lines begin. The dispatcher asks in each round."""
+"""Finds the first due operation of each kind. The dispatcher asks for these in each round."""
 
 import json
 from collections import defaultdict
@@ -6,8 +6,8 @@ from collections.abc import Iterable
 from datetime import UTC, datetime
 
 from operations.database import array, fetch_all
-from operations.states.horizon import FUTILE_VISITS, Horizon
-from operations.states.next_up import LANE
+from operations.states.cutoff import FUTILE_VISITS, Cutoff
+from operations.states.next_up import TENANT
 from operations.states.outbox import Due
 from operations.states.shared_sql import IS_DUE
 from sekali.conf import conf
@@ -17,10 +17,10 @@ _FRONTS = f"""
 SELECT name, first.*, statement_timestamp() AS seen_at, {FUTILE_VISITS} - before AS futile_visits
 FROM (SELECT {FUTILE_VISITS} AS before) AS counted CROSS JOIN unnest(%(kinds)s::text[]) AS name
 LEFT JOIN LATERAL (
-    SELECT priority * -1 AS rank, {LANE} AS lane, seq, due_at FROM operations_operation
+    SELECT priority * -1 AS rank, {TENANT} AS tenant, seq, due_at FROM operations_operation
     WHERE kind = name AND NOT parked AND {IS_DUE}
-      AND due_at >= COALESCE(%(horizons)s::jsonb ->> name, '-infinity')::timestamptz
-    ORDER BY rank, lane, seq LIMIT 1
+      AND due_at >= COALESCE(%(cutoffs)s::jsonb ->> name, '-infinity')::timestamptz
+    ORDER BY rank, tenant, seq LIMIT 1
 ) AS first ON before IS NOT NULL
 """
 #: The open transactions that have written operations. Any role may read this view.
@@ -35,35 +35,35 @@ _LONG_AGO = datetime.min.replace(tzinfo=UTC)
 
 
 class Fronts:
-    """Finds the first due operation of each kind, and remembers where the next search may begin."""
+    """The searches of one process, which remember the cutoff of each kind."""
 
     def __init__(self) -> None:
         #: For each open transaction that has written operations, a time before its first write.
         self._writers: dict[str, datetime] = {}
         self._writers_seen_at = _LONG_AGO
         # A scheduled operation is due for up to a round before it is put in line.
-        self.horizons: dict[str, Horizon] = defaultdict(
-            lambda: Horizon(margin=2 * conf.SEKALI_DISPATCH_INTERVAL)
+        self.cutoffs: dict[str, Cutoff] = defaultdict(
+            lambda: Cutoff(margin=2 * conf.SEKALI_DISPATCH_INTERVAL)
         )
 
     def due(self, kinds: Iterable[str]) -> dict[str, Due]:
-        """Those with operations that are due, and neither parked nor left to a message."""
+        """The kinds with operations that are due, and neither parked nor left to a message."""
         names = list(kinds)
-        if any(self.horizons[name].is_needed for name in names):
+        if any(self.cutoffs[name].is_needed for name in names):
             self._include_late_commits()
-        times = {name: self.horizons[name].for_a_search() for name in names}
-        parameters = {"kinds": array(times), "horizons": json.dumps(times, default=str)}
+        times = {name: self.cutoffs[name].for_a_search() for name in names}
+        parameters = {"kinds": array(times), "cutoffs": json.dumps(times, default=str)}
         found, visits = {}, 0
         for row in fetch_all(_FRONTS, parameters, indexed=True):
-            name, horizon = row["name"], self.horizons[row["name"]]
+            name, cutoff = row["name"], self.cutoffs[row["name"]]
             if times[name] is None:
-                horizon.note_full_search(row["futile_visits"] - visits)
+                cutoff.note_full_search(row["futile_visits"] - visits)
             visits = row["futile_visits"]
             if row["seq"] is None:
-                horizon.move_to(row["seen_at"])
+                cutoff.move_to(row["seen_at"])
             else:
-                horizon.include(row["due_at"])
-                found[name] = Due((row["rank"], row["lane"], row["seq"]), row["seen_at"])
+                cutoff.include(row["due_at"])
+                found[name] = Due((row["rank"], row["tenant"], row["seq"]), row["seen_at"])
         return found
 
     def _include_late_commits(self) -> None:
@@ -76,5 +76,5 @@ class Fronts:
         self._writers = {id: before.get(id, self._writers_seen_at) for id in row["writers"]}
         self._writers_seen_at = row["seen_at"]
         if ended := [since for id, since in before.items() if id not in self._writers]:
-            for horizon in list(self.horizons.values()):
-                horizon.include(min(ended))
+            for cutoff in list(self.cutoffs.values()):
+                cutoff.include(min(ended))

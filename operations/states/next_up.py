@@ -1,12 +1,12 @@
 """The rule that decides what starts next.
 
-Among the operations that can start, the highest priority goes first. Then *lanes* take turns: a
-lane is one owner and scope. Then the oldest goes first. An operation can start when its time has
+Among the operations that can start, the highest priority goes first. Then tenants take turns: a
+tenant is one owner and scope. Then the oldest goes first. An operation can start when its time has
 come, it has not expired, its kind and its rates have room, and its resource admits it
 (see ``admission``).
 
-A free worker asks :func:`look` for the next operations in that order. ``CLAIM`` takes the first of
-them that nobody else has taken, and only the claim decides whether it may start.
+A free worker asks :func:`search` for the next operations in that order. ``CLAIM`` takes the first
+of them that nobody else has taken, and only the claim decides whether it may start.
 
 An operation that its resource does not admit is *parked*, and workers no longer see it. Whoever
 parks one or frees a resource commits first, and calls :func:`wake` afterwards. So at least one of
@@ -28,7 +28,7 @@ from operations.states import bookmarks, rates
 from operations.states import claim_parts as part
 from operations.states.admission import ADMITTED
 from operations.states.bookmarks import FIRST_SEQ
-from operations.states.horizon import FUTILE_VISITS, IS_WITHIN, Horizon
+from operations.states.cutoff import FUTILE_VISITS, IS_WITHIN, Cutoff
 from operations.states.messages import Envelope
 from operations.states.rates import HELD
 from operations.states.shared_sql import (
@@ -40,7 +40,7 @@ from operations.states.shared_sql import (
 
 #: The most operations that one statement reads or parks.
 PAGE = 2_000
-#: The lines that one sweep looks at, each of one kind on one resource.
+#: How many pairs of a resource and a kind one sweep checks.
 SWEEP = 200
 #: Seconds for which an operation keeps its place on a resource while nobody comes to claim it. So a
 #: kind that has no worker, or whose dependency is down, does not stop the others.
@@ -166,9 +166,9 @@ def wake_on_commit(resources: Iterable[str]) -> list[Envelope]:
     return envelopes
 
 
-#: Jumps through the index to the first parked operation of each kind on each resource, so a long
-#: line costs no more than a short one. ``ADMITTED`` would read all of a line that is blocked, or
-#: that keeps its order behind one that is not parked. Neither ``may_start``.
+#: Jumps through the index to the first parked operation of each kind on each resource, so many
+#: cost no more than a few. ``ADMITTED`` would read them all if they are blocked, or keep their
+#: order behind one that is not parked. In both cases ``may_start`` is false.
 _WAITED_FOR = f"""
 WITH RECURSIVE walk(resource, kind, cancel_requested, seq) AS (
     SELECT %(resource)s::text, %(kind)s::text, false, NULL::bigint
@@ -204,7 +204,7 @@ def sweep(after: Row | None = None) -> Row | None:
     return rows[-1] if len(rows) == SWEEP else None
 
 
-LANE = "COALESCE(owner_id::text, '') || ':' || scope"
+TENANT = "COALESCE(owner_id::text, '') || ':' || scope"
 _IS_WANTED = f"""{IS_WITHIN}
     AND (%(besides)s::text[] IS NULL OR resource <> ALL(%(besides)s::text[]))
     AND (%(deployments)s::text[] IS NULL OR deployment IS NULL
@@ -219,49 +219,49 @@ _FIRST = f"""
 SELECT first.*, {_PAGES_READ} - before.pages AS pages,
     {FUTILE_VISITS} - before.visits AS futile_visits, statement_timestamp() AS seen_at
 FROM (SELECT {_PAGES_READ} AS pages, {FUTILE_VISITS} AS visits) AS before LEFT JOIN (
-    SELECT id, resource, seq, due_at, priority * -1 AS rank, {LANE} AS lane,
-        {LANE} <= %(served)s::text AS has_had_turn
+    SELECT id, resource, seq, due_at, priority * -1 AS rank, {TENANT} AS tenant,
+        {TENANT} <= %(served)s::text AS has_had_turn
     FROM operations_operation
     WHERE kind = %(kind)s AND NOT parked AND {IS_DUE} AND {_IS_WANTED}
-    ORDER BY rank, lane, seq LIMIT (SELECT %(size)s::int)
+    ORDER BY rank, tenant, seq LIMIT (SELECT %(size)s::int)
 ) AS first ON true
 """
 
-#: An equal share from each of the next lanes. The walk finds the first operation of each, and
+#: An equal share from each of the next tenants. The walk finds the first operation of each, and
 #: ``UNION`` ends it when it has come full circle.
 _IN_TURN = f"""
 WITH RECURSIVE due AS NOT MATERIALIZED (
-    SELECT id, resource, seq, priority * -1 AS rank, {LANE} AS lane FROM operations_operation
+    SELECT id, resource, seq, priority * -1 AS rank, {TENANT} AS tenant FROM operations_operation
     WHERE kind = %(kind)s AND NOT parked AND {IS_DUE} AND {_IS_WANTED}
       AND priority * -1 = %(rank)s::int
-), circle(id, resource, seq, rank, lane) AS (
+), circle(id, resource, seq, rank, tenant) AS (
     SELECT NULL::uuid, NULL::text, NULL::bigint, NULL::int, %(served)s::text
     UNION
-    SELECT id, resource::text, seq, rank, lane FROM (SELECT lane AS last FROM circle) AS walk,
+    SELECT id, resource::text, seq, rank, tenant FROM (SELECT tenant AS last FROM circle) AS walk,
     LATERAL (
-        (SELECT * FROM due WHERE lane > last ORDER BY lane, seq LIMIT 1)
-        UNION ALL (SELECT * FROM due ORDER BY lane, seq LIMIT 1)
+        (SELECT * FROM due WHERE tenant > last ORDER BY tenant, seq LIMIT 1)
+        UNION ALL (SELECT * FROM due ORDER BY tenant, seq LIMIT 1)
         LIMIT 1
     ) AS next
 ), first AS MATERIALIZED (
     SELECT * FROM circle WHERE id IS NOT NULL LIMIT (SELECT %(size)s::int)
 )
-SELECT *, lane <= %(served)s::text AS has_had_turn FROM (
+SELECT *, tenant <= %(served)s::text AS has_had_turn FROM (
     SELECT * FROM first
     UNION ALL
     SELECT behind.* FROM first CROSS JOIN LATERAL (
-        SELECT * FROM due WHERE lane = first.lane AND seq > first.seq
+        SELECT * FROM due WHERE tenant = first.tenant AND seq > first.seq
         ORDER BY seq LIMIT (SELECT ceil(%(size)s::int::float8 / count(*)) - 1 FROM first)
     ) AS behind
 ) AS share
 """
 
-#: The lane that this process served last, by kind.
+#: The tenant that this process served last, by kind.
 served: dict[str, str] = {}
 
 
-class Look(NamedTuple):
-    """The next operations of a kind, each with its ``id``, ``resource`` and ``lane``."""
+class SearchResult(NamedTuple):
+    """The next operations of a kind, each with its ``id``, ``resource`` and ``tenant``."""
 
     rows: list[Row]
     #: No other operation of the kind is due.
@@ -270,21 +270,21 @@ class Look(NamedTuple):
     pages: int = 0
 
 
-def look(
+def search(
     kind: Kind,
     size: int,
     besides: Collection[str] = (),
     *,
     is_deep: bool = False,
-    horizon: Horizon | None = None,
+    cutoff: Cutoff | None = None,
     deployments: Collection[str] | None = None,
     paused_queues: Collection[str] = (),
-) -> Look:
+) -> SearchResult:
     """The next due operations in the order of the rule. It changes and locks nothing.
 
     :param besides: resources to leave out
     :param is_deep: far more are likely to be due, so the highest priority alone may be enough
-    :param horizon: leave out what is behind it, and keep it up to date
+    :param cutoff: leave out what is behind it, and keep it up to date
     :param deployments: leave out the calls of any other deployment
     :param paused_queues: leave out the calls for these queues
     """
@@ -292,52 +292,52 @@ def look(
     parameters["besides"] = array(besides) if besides else None
     parameters["deployments"] = None if deployments is None else array(deployments)
     parameters["paused_queues"] = array(paused_queues) if paused_queues else None
-    parameters["horizon"] = horizon and horizon.for_a_search()
+    parameters["cutoff"] = cutoff and cutoff.for_a_search()
     wanted = 1 if is_deep else size
     first = fetch_all(_FIRST, {**parameters, "size": wanted}, prepared=True)
     rows = [row for row in first if row["id"]]
-    is_cut_off = len(rows) == wanted
-    if horizon and not besides:
+    is_truncated = len(rows) == wanted
+    if cutoff and not besides:
         oldest = min(row["due_at"] or row["seen_at"] for row in first)
-        if is_cut_off:
-            horizon.include(oldest)
+        if is_truncated:
+            cutoff.include(oldest)
         else:
-            horizon.move_to(oldest)
-        if parameters["horizon"] is None:
-            horizon.note_full_search(first[-1]["futile_visits"])
-    if is_cut_off:  # so the last priority may have further lanes
+            cutoff.move_to(oldest)
+        if parameters["cutoff"] is None:
+            cutoff.note_full_search(first[-1]["futile_visits"])
+    if is_truncated:  # so the last priority may have further tenants
         shares = fetch_all(_IN_TURN, {**parameters, "rank": rows[-1]["rank"]}, prepared=True)
         rows = list({row["seq"]: row for row in (*shares, *rows)}.values())
         if is_deep and len(rows) < size:
-            return look(
+            return search(
                 kind,
                 size,
                 besides,
-                horizon=horizon,
+                cutoff=cutoff,
                 deployments=deployments,
                 paused_queues=paused_queues,
             )
     turns = Counter[tuple[int, str]]()
     for row in rows:
-        row["turn"] = turns[row["rank"], row["lane"]]
-        turns[row["rank"], row["lane"]] += 1
+        row["turn"] = turns[row["rank"], row["tenant"]]
+        turns[row["rank"], row["tenant"]] += 1
     rows.sort(key=lambda row: (row["rank"], row["turn"], row["has_had_turn"]))
-    return Look(rows[:size], not is_cut_off, first[-1]["pages"])
+    return SearchResult(rows[:size], not is_truncated, first[-1]["pages"])
 
 
 _BEHIND = f"""
-SELECT id, resource, seq, priority * -1 AS rank, {LANE} AS lane FROM operations_operation
+SELECT id, resource, seq, priority * -1 AS rank, {TENANT} AS tenant FROM operations_operation
 WHERE kind = %(kind)s AND NOT parked AND {IS_DUE}
-  AND priority * -1 = %(rank)s::int AND {LANE} = %(lane)s AND seq > %(seq)s::bigint
+  AND priority * -1 = %(rank)s::int AND {TENANT} = %(tenant)s AND seq > %(seq)s::bigint
   AND {IS_WITHIN}
 ORDER BY seq LIMIT (SELECT %(size)s::int)
 """
 
 
-def look_behind(kind: Kind, last: Row, size: int, horizon: Horizon) -> list[Row]:
-    """The operations that follow one in its lane. This passes no entry of an earlier operation."""
-    place = {name: last[name] for name in ("rank", "lane", "seq")}
-    parameters = {**place, "kind": kind.name, "size": size, "horizon": horizon.for_a_search()}
+def search_behind(kind: Kind, last: Row, size: int, cutoff: Cutoff) -> list[Row]:
+    """The later operations of the same tenant. This passes no entry of an earlier one."""
+    place = {name: last[name] for name in ("rank", "tenant", "seq")}
+    parameters = {**place, "kind": kind.name, "size": size, "cutoff": cutoff.for_a_search()}
     return fetch_all(_BEHIND, parameters, prepared=True)
 
 
@@ -345,23 +345,23 @@ def choose(
     kind: Kind,
     size: int,
     *,
-    horizon: Horizon | None = None,
+    cutoff: Cutoff | None = None,
     deployments: Collection[str] | None = None,
     paused_queues: Collection[str] = (),
-) -> Look:
-    """:func:`look` for operations that can start. It parks or throttles those that cannot.
+) -> SearchResult:
+    """Search for operations that can start, and park or throttle those that cannot.
 
     It takes several statements, so that PostgreSQL knows how many rows each one gets. It expects
     one row if its statistics are older than the backlog, and would then compare all with all.
     """
     if rates.held([kind]):
-        return Look([], True)
+        return SearchResult([], True)
     page, before = size, None
     ready: dict[uuid.UUID, Row] = {}
     seen: set[str] = set()
     while True:
-        found = look(
-            kind, page, seen, horizon=horizon, deployments=deployments, paused_queues=paused_queues
+        found = search(
+            kind, page, seen, cutoff=cutoff, deployments=deployments, paused_queues=paused_queues
         )
         admitted = {row["id"]: row for row in _admitted(found.rows, kind)}
         throttled, left = rates.throttle(kind, admitted)
@@ -370,8 +370,8 @@ def choose(
         ids = [row["id"] for row in found.rows]  # the same again if they are locked
         if len(ready) >= size or (found.is_complete and not has_woken) or ids == before:
             rows = sorted(ready.values(), key=lambda row: row["rank"])
-            return Look(rows[:size], found.is_complete and len(rows) <= size, found.pages)
-        if page >= PAGE:  # the rest of a very long line is parked by later calls
+            return SearchResult(rows[:size], found.is_complete and len(rows) <= size, found.pages)
+        if page >= PAGE:  # later calls park the rest of these resources' operations
             seen |= {row["resource"] for row in found.rows} - {""}
         page, before = max(page, min(4 * page, PAGE)), ids
 

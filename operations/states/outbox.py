@@ -16,7 +16,7 @@ from operations.kinds import Kind, registry
 from operations.states import claims, deployments, next_up
 from operations.states.deployments import IS_OURS
 from operations.states.messages import Envelope, messages
-from operations.states.next_up import LANE
+from operations.states.next_up import TENANT
 from operations.states.shared_sql import DEPLOYMENT, HAS_NO_MESSAGE, IN_LINE, IS_DUE, SET_ASIDE_AS
 from sekali.conf import conf
 
@@ -124,8 +124,8 @@ WITH RECURSIVE unsent(name) AS (
     FROM unsent WHERE name IS NOT NULL
 )
 SELECT name, first.*, statement_timestamp() AS seen_at FROM unsent CROSS JOIN LATERAL (
-    SELECT priority * -1 AS rank, {LANE} AS lane, seq FROM operations_operation
-    WHERE kind = name AND NOT parked AND {IS_DUE} ORDER BY rank, lane, seq LIMIT 1
+    SELECT priority * -1 AS rank, {TENANT} AS tenant, seq FROM operations_operation
+    WHERE kind = name AND NOT parked AND {IS_DUE} ORDER BY rank, tenant, seq LIMIT 1
 ) AS first
 """
 
@@ -144,7 +144,7 @@ class Due(NamedTuple):
 def due() -> dict[str, Due]:
     """The kinds with operations that are due, and neither parked nor left to a message."""
     return {
-        row["name"]: Due((row["rank"], row["lane"], row["seq"]), row["seen_at"])
+        row["name"]: Due((row["rank"], row["tenant"], row["seq"]), row["seen_at"])
         for row in fetch_all(DUE_KINDS, {}, indexed=True)
     }
 
@@ -185,16 +185,16 @@ def enqueue_due(
         most = min(limit, len(marked) + _most_messages(kind, limit))
         wanted = most - len(marked)
         while len(marked) < most and (rows := choose(kind, wanted).rows):
-            lanes = {row["id"]: row["lane"] for row in rows}
+            tenants = {row["id"]: row["tenant"] for row in rows}
             age = conf.SEKALI_LOST_MESSAGE_AGE
-            parameters = {"ids": list(lanes), "limit": most - len(marked), "lost_after": age}
+            parameters = {"ids": list(tenants), "limit": most - len(marked), "lost_after": age}
             parameters |= deployments.parameters()
             sent = {row["id"]: row for row in fetch_all(_MARK_SENT, parameters, indexed=True)}
-            marked += messages(sent[id] for id in lanes if id in sent)
-            if kind.unique and len(sent) < len(lanes):
-                claims.knock([id for id in lanes if id not in sent])
+            marked += messages(sent[id] for id in tenants if id in sent)
+            if kind.unique and len(sent) < len(tenants):
+                claims.knock([id for id in tenants if id not in sent])
             if sent:
-                next_up.served[name] = lanes[marked[-1].id]
+                next_up.served[name] = tenants[marked[-1].id]
             if len(rows) < wanted or wanted >= next_up.PAGE:
                 break
             wanted *= 4  # look past those that a user's transaction has locked
@@ -251,7 +251,7 @@ FROM held WHERE o.id = held.id
 
 
 def requeue(kind: str, limit: int) -> int:
-    """Put the operations of a kind back in line, under its new controls.
+    """Make the operations of a kind due again, under its new controls.
 
     The time under the old ones does not count as deferral. Otherwise an operation that was deferred
     before a long pause would be a dead letter as soon as it is deferred again.

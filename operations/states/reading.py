@@ -5,7 +5,7 @@ from typing import Any
 
 from operations.database import execute, fetch_one
 from operations.states.claimed_row import ClaimedRow
-from operations.states.next_up import LANE
+from operations.states.next_up import TENANT
 from operations.states.shared_sql import CLAIM_IS_HELD, IS_OWNED, VISIBLE_COLUMNS, claim_parameters
 
 FIND = f"""
@@ -20,7 +20,7 @@ def find(id: uuid.UUID, *, owner: int) -> dict[str, Any] | None:
 
 
 NAMED = f"""
-SELECT id, resource, seq, due_at, priority * -1 AS rank, {LANE} AS lane,
+SELECT id, resource, seq, due_at, priority * -1 AS rank, {TENANT} AS tenant,
     state = 'pending' AND sent_at IS NOT NULL AS is_marked,
     state = 'pending' AND NOT parked AND due_at <= statement_timestamp() AS is_due
 FROM operations_operation WHERE id = %(id)s AND kind IS NOT DISTINCT FROM %(kind)s

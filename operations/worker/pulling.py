@@ -21,8 +21,8 @@ from operations.controls import kind_controls
 from operations.database import Rider
 from operations.kinds import Kind
 from operations.states import next_up, outbox, rates, reading
-from operations.states.batch_line import BatchLine
-from operations.states.line import Line
+from operations.states.batch_candidates import BatchCandidates
+from operations.states.candidates import Candidates
 from operations.states.messages import Envelope
 from operations.worker.batch_alarm import Alarm
 
@@ -34,7 +34,7 @@ LONGEST_TURN = 2.0
 
 #: No operation could be claimed.
 _NOTHING = DeliveryOutcome.BUSY
-_lines: dict[str, Line] = {}
+_known: dict[str, Candidates] = {}
 
 
 def length_of_turn(kind: Kind, threads_per_connection: float) -> float:
@@ -44,8 +44,8 @@ def length_of_turn(kind: Kind, threads_per_connection: float) -> float:
     return min(TURN, kind.soft_time_limit / 200, kind.time_limit / 200)
 
 
-def _new_line(kind: Kind) -> Line:
-    return BatchLine(kind, Alarm(kind).set) if kind.batch else Line(kind)
+def _new_candidates(kind: Kind) -> Candidates:
+    return BatchCandidates(kind, Alarm(kind).set) if kind.batch else Candidates(kind)
 
 
 class Turn:
@@ -61,7 +61,9 @@ class Turn:
         attempt: Callable[[Executor, Claim], DeliveryOutcome | None],
     ) -> None:
         self._kind, self._new_executor, self._attempt = kind, new_executor, attempt
-        self._line = _lines.get(kind.name) or _lines.setdefault(kind.name, _new_line(kind))
+        self._candidates = _known.get(kind.name) or _known.setdefault(
+            kind.name, _new_candidates(kind)
+        )
         #: When the turn ends, on the monotonic clock.
         self._until = 0.0
         #: The executor of the next attempt, once the current one has begun to settle.
@@ -74,18 +76,18 @@ class Turn:
 
         :returns: the outcome of the last attempt, or why there was none
         """
-        self._until, kind, line = time.monotonic() + seconds, self._kind, self._line
+        self._until, kind, candidates = time.monotonic() + seconds, self._kind, self._candidates
         named = patiently(lambda: reading.named(id, kind.name))
         if named is None:
             return without_attempt(id, kind.name, DeliveryOutcome.UNKNOWN)
-        line.has_news = True
+        candidates.has_news = True
         if named["is_marked"]:
             outcome = self.only(id, sent_at)
         else:
             if sent_at:
-                line.held_at = max(sent_at, line.held_at or sent_at)
+                candidates.held_at = max(sent_at, candidates.held_at or sent_at)
             if named["is_due"]:
-                line.add(named)
+                candidates.add(named)
             outcome = _NOTHING if self._breaker() == "open" else self._next()
             if outcome is _NOTHING:
                 why = DeliveryOutcome.BUSY if named["is_due"] else DeliveryOutcome.DUPLICATE
@@ -100,7 +102,7 @@ class Turn:
             elif self._has_time():
                 outcome = self._next()
             else:
-                self._wake(1 if patiently(line.has_more) else 0)
+                self._wake(1 if patiently(candidates.has_more) else 0)
                 return outcome
 
     def _has_time(self) -> bool:
@@ -111,20 +113,20 @@ class Turn:
         if not self._has_time() or self._kind.dependencies:
             return None
         self._following = self._new_executor()
-        return self._following.claim_early(self._line)
+        return self._following.claim_early(self._candidates)
 
     def _next(self) -> DeliveryOutcome | None:
-        executor, line = self._following or self._new_executor(), self._line
+        executor, candidates = self._following or self._new_executor(), self._candidates
         self._following = None
-        if (claim := executor.claim(line, self._kind, line.held_at)) is None:
+        if (claim := executor.claim(candidates, self._kind, candidates.held_at)) is None:
             return _NOTHING
-        if line.has_news and self._breaker() == "closed":
-            line.has_news = False
+        if candidates.has_news and self._breaker() == "closed":
+            candidates.has_news = False
             self._wake(wake_ups.most())
         claim.next_claim = self._claim_early
         outcome = self._attempt(executor, claim)
         if claim.row.is_limited:  # the next one has waited for this one's place
-            line.held_at = claim.row.created_at.astimezone(UTC) + claim.row.age
+            candidates.held_at = claim.row.created_at.astimezone(UTC) + claim.row.age
         return outcome
 
     def only(
@@ -166,8 +168,13 @@ class Turn:
         return "open" if "open" in found else next(iter(found), "closed")
 
     def _wake(self, count: int) -> None:
-        line = self._line
-        get_broker().wake([Envelope(id, line.kind.name, line.held_at) for id in line.peek(count)])
+        candidates = self._candidates
+        get_broker().wake(
+            [
+                Envelope(id, candidates.kind.name, candidates.held_at)
+                for id in candidates.peek(count)
+            ]
+        )
 
     def _name_next(self, at_least: int = 0) -> None:
         broker = get_broker()

@@ -20,8 +20,8 @@ from operations.kinds.timetable import Timetable
 from operations.models import Operation, StoredSchedule
 from operations.schedules import stored, ticks
 from operations.states import acceptance, claims, expiry, next_up
+from operations.states.candidates import Candidates
 from operations.states.ending_types import Done
-from operations.states.line import Line
 from operations.states.shared_sql import IS_EXPIRED
 from operations.testing import drain
 from tests.failure_lab import checker
@@ -70,7 +70,7 @@ def claim_all(**options):
 def pull(name):
     """Run the next operation of a kind, as a worker does after a wake-up."""
     executor, kind = Executor("w", Session()), registry.get(name)
-    if claimed := executor.claim(Line(kind), kind, None):
+    if claimed := executor.claim(Candidates(kind), kind, None):
         executor.attempt(claimed)
 
 

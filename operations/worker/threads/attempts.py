@@ -19,8 +19,8 @@ from operations.database import Rider, persistently
 from operations.errors import ClaimLost
 from operations.kinds import Kind
 from operations.states import rescue
+from operations.states.candidates import Candidates
 from operations.states.claimed_row import ClaimedRow
-from operations.states.line import Line
 from operations.worker.threads.channel import Channel
 from operations.worker.threads.connection_pool import NotAdmitted
 from operations.worker.threads.pooled_session import PooledSession
@@ -41,7 +41,7 @@ class AmongOthers(Executor):
         with ExitStack() as held:
             if _is_atomic(kind):
                 reserve = partial(
-                    self.session.db.reserve, which if isinstance(which, Line) else None
+                    self.session.db.reserve, which if isinstance(which, Candidates) else None
                 )
                 try:
                     persistently(reserve, patience=conf.SEKALI_CLAIM_TTL)
@@ -57,7 +57,7 @@ class AmongOthers(Executor):
                 self._held = held.pop_all()
         return claim
 
-    def claim_early(self, line: Line) -> Rider | None:
+    def claim_early(self, line: Candidates) -> Rider | None:
         return None if _is_atomic(line.kind) else super().claim_early(line)
 
     def attempt(self, claim: Claim) -> DeliveryOutcome:

@@ -15,7 +15,7 @@ from operations.attempts.session import Session
 from operations.database.prepared import Plans
 from operations.kinds import registry
 from operations.models import Attempt, KindControl, Operation
-from operations.states import line, next_up
+from operations.states import candidates, next_up
 from operations.worker import pulling
 from tests.operations.attempts.running import elsewhere, failures, row, sql, write, written
 
@@ -24,9 +24,9 @@ pytestmark = pytest.mark.usefixtures("own_kinds", "locks")
 
 @pytest.fixture(autouse=True)
 def worker(as_worker, monkeypatch):
-    monkeypatch.setattr(line, "FRESH", math.inf)
-    monkeypatch.setattr(line, "LONGEST", math.inf)
-    monkeypatch.setattr(pulling, "_lines", {})
+    monkeypatch.setattr(candidates, "FRESH", math.inf)
+    monkeypatch.setattr(candidates, "LONGEST", math.inf)
+    monkeypatch.setattr(pulling, "_known", {})
     as_worker()
 
 

@@ -11,8 +11,8 @@ from operations import operation
 from operations.controls import kind_controls
 from operations.errors import ClaimLost
 from operations.models import Operation
-from operations.states import batches, claims, line, rates, rescue, settlement
-from operations.states.batch_line import BatchLine
+from operations.states import batches, candidates, claims, rates, rescue, settlement
+from operations.states.batch_candidates import BatchCandidates
 from operations.states.ending_types import Done
 from tests.lab.accepting import backlog, operator
 from tests.lab.query_plans import explained
@@ -26,7 +26,7 @@ def declared(**options):
 
 
 def claim(job):
-    return pull(job.kind.name, BatchLine(job.kind))
+    return pull(job.kind.name, BatchCandidates(job.kind))
 
 
 def taken(job):
@@ -52,11 +52,11 @@ def test_a_batch_that_does_not_start_gives_all_its_room_back():
 
 @pytest.mark.parametrize("control", [{"paused": True}, {"max_running": 1}, {}])
 def test_a_kind_that_is_held_does_not_try_the_batch_of_each_tenant(monkeypatch, control):
-    monkeypatch.setattr(line.LastLook, "is_too_costly_to_repeat", True)
+    monkeypatch.setattr(candidates.LastSearch, "is_too_costly_to_repeat", True)
     job = declared(rate="" if control else "1/h")
     for scope in "abcde":
         job.using(scope=scope).enqueue_many([scope])
-    assert pull("t.batch", known := BatchLine(job.kind))
+    assert pull("t.batch", known := BatchCandidates(job.kind))
     if control:
         kind_controls.change("t.batch", operator(), "a test", **control)
     monkeypatch.setattr(batches, "claim", tries := Mock(wraps=batches.claim))

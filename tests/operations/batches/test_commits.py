@@ -10,7 +10,7 @@ from operations import operation
 from operations.attempts.executor import Executor
 from operations.attempts.session import Session
 from operations.models import Operation
-from operations.states.batch_line import BatchLine
+from operations.states.batch_candidates import BatchCandidates
 from tests.lab.scripted.caches import COUNTER
 from tests.lab.scripted.models import Counter
 
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.usefixtures("own_kinds", "database", "broker")
 
 def work_off(job):
     while claim := (executor := Executor("w", Session())).claim(
-        BatchLine(job.kind), job.kind, None
+        BatchCandidates(job.kind), job.kind, None
     ):
         executor.attempt(claim)
     return list(Operation.objects.order_by("seq").values_list("state", flat=True))

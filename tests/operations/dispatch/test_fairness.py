@@ -12,9 +12,9 @@ from operations import states
 from operations.broker import get_broker
 from operations.kinds import registry
 from operations.models import Operation
-from operations.states import line
+from operations.states import candidates
+from operations.states.candidates import FEW
 from operations.states.ending_types import Done
-from operations.states.line import FEW
 from tests.lab.accepting import accept, backlog, owner
 from tests.lab.query_plans import explained
 from tests.lab.waiting import wait_until
@@ -89,34 +89,34 @@ def pulled(count, line=None):
 @pytest.mark.parametrize("lanes", [2, 3, 3 * FEW])
 @pytest.mark.parametrize("keeps_its_look", [True, False], ids=["short jobs", "long jobs"])
 def test_a_worker_serves_lanes_in_turn(db, monkeypatch, lanes, keeps_its_look):
-    monkeypatch.setattr(line, "FRESH", 3600)
-    monkeypatch.setattr(line, "LONGEST", 3600)
+    monkeypatch.setattr(candidates, "FRESH", 3600)
+    monkeypatch.setattr(candidates, "LONGEST", 3600)
     backlog(lanes * 20, analyze=False)
     Operation.objects.update(scope=Mod("seq", lanes))
-    rows = pulled(3 * lanes, line.Line(registry.get(KIND)) if keeps_its_look else None)
+    rows = pulled(3 * lanes, candidates.Candidates(registry.get(KIND)) if keeps_its_look else None)
     assert list(Counter(row.scope for row in rows).values()) == [3] * lanes
     assert len({row.scope for row in rows[:lanes]}) == lanes
 
 
 def test_a_new_priority_is_next_once_the_look_is_old(db, monkeypatch):
-    monkeypatch.setattr(line, "FRESH", 3600)
-    monkeypatch.setattr(line, "LONGEST", 3600)
+    monkeypatch.setattr(candidates, "FRESH", 3600)
+    monkeypatch.setattr(candidates, "LONGEST", 3600)
     backlog(50, analyze=False)
-    known = line.Line(registry.get(KIND))
+    known = candidates.Candidates(registry.get(KIND))
     assert pull(KIND, known)
     urgent = one(priority=1)
     assert pull(KIND, known).id != urgent
-    monkeypatch.setattr(line, "LONGEST", 0)
+    monkeypatch.setattr(candidates, "LONGEST", 0)
     assert pull(KIND, known).id == urgent
 
 
 @pytest.mark.new_database
 def test_a_backlog_costs_a_look_for_many_claims(database, monkeypatch):
-    monkeypatch.setattr(line, "FRESH", 3600)
-    monkeypatch.setattr(line, "LONGEST", 3600)
+    monkeypatch.setattr(candidates, "FRESH", 3600)
+    monkeypatch.setattr(candidates, "LONGEST", 3600)
     backlog(300)
     with CaptureQueriesContext(connection) as statements:
-        assert all(pulled(200, line.Line(registry.get(KIND))))
+        assert all(pulled(200, candidates.Candidates(registry.get(KIND))))
     assert len(statements) < 220
 
 
@@ -124,12 +124,12 @@ def test_a_backlog_costs_a_look_for_many_claims(database, monkeypatch):
 @pytest.mark.parametrize("is_guarded", [True, False])
 def test_entries_that_await_a_vacuum_are_not_read_for_each_job(database, monkeypatch, is_guarded):
     """Also what came without a wake-up is found, behind the last operation."""
-    monkeypatch.setattr(line, "PER_PAGE", 10 if is_guarded else 0)
-    monkeypatch.setattr(line, "LONGEST", 3600)
+    monkeypatch.setattr(candidates, "PER_PAGE", 10 if is_guarded else 0)
+    monkeypatch.setattr(candidates, "LONGEST", 3600)
     sql("ALTER TABLE operations_operation SET (autovacuum_enabled = off)")
     backlog(10_000, user=owner())
     Operation.objects.update(state="cancelled", finished_at=Now(), due_at=None)
-    known = line.Line(registry.get(KIND))
+    known = candidates.Candidates(registry.get(KIND))
 
     def pages_of_a_job():
         id = one()

@@ -13,10 +13,10 @@ from operations.attempts.claim import Claim
 from operations.choices import Category
 from operations.kinds import registry
 from operations.models import Operation
+from operations.states.candidates import Candidates
 from operations.states.claimed_row import ClaimedRow
 from operations.states.claims import ClaimRequest
 from operations.states.ending_types import Failure
-from operations.states.line import Line
 
 FAILURE = Failure(Category.BUG, "RuntimeError", "boom", signature="0" * 64)
 RETENTION = timedelta(hours=1)
@@ -28,10 +28,12 @@ def claim(id: uuid.UUID, kind: str = "scripted.local", by: str = "node/1.1#a") -
     return Claim(row, registry.get(kind))
 
 
-def pull(kind: str = "scripted.local", line: Line | None = None) -> ClaimedRow | None:
+def pull(kind: str = "scripted.local", line: Candidates | None = None) -> ClaimedRow | None:
     """Claim the next operation as a worker does; without a line, as one that has just started."""
     known = registry.get(kind)
-    return (line or Line(known)).claim(ClaimRequest(kind, f"n/1.1#{uuid.uuid4()}", known.fifo))
+    return (line or Candidates(known)).claim(
+        ClaimRequest(kind, f"n/1.1#{uuid.uuid4()}", known.fifo)
+    )
 
 
 def expire(id: uuid.UUID) -> None:

@@ -10,7 +10,7 @@ from django.test.utils import CaptureQueriesContext
 
 from operations.kinds import registry
 from operations.models import Operation
-from operations.states import horizon, line, reading
+from operations.states import candidates, cutoff, reading
 from operations.states.fronts import Fronts
 from tests.lab.accepting import accept, backlog
 from tests.lab.scripted.operations import local
@@ -27,12 +27,12 @@ LONG_AGO = Now() - timedelta(hours=1)
 @pytest.mark.parametrize("is_guarded", [True, False])
 def test_32_processes_need_little_more_than_one_statement_for_a_claim(monkeypatch, is_guarded):
     """This is the worst order: all the others claim between two claims of each."""
-    monkeypatch.setattr(line, "FRESH", 3600)
-    monkeypatch.setattr(line, "LONGEST", 3600)
+    monkeypatch.setattr(candidates, "FRESH", 3600)
+    monkeypatch.setattr(candidates, "LONGEST", 3600)
     if not is_guarded:
-        monkeypatch.setattr(line.Demand, "for_a_claim", lambda _: line.FEW)
+        monkeypatch.setattr(candidates.Demand, "for_a_claim", lambda _: candidates.FEW)
     backlog(1_000)
-    lines = [line.Line(registry.get(KIND)) for _ in range(32)]
+    lines = [candidates.Candidates(registry.get(KIND)) for _ in range(32)]
     assert all(pull(KIND, each) for each in lines * 4)
     with CaptureQueriesContext(connection) as statements:
         assert all(pull(KIND, each) for each in lines * 5)
@@ -43,12 +43,12 @@ def test_32_processes_need_little_more_than_one_statement_for_a_claim(monkeypatc
 @pytest.fixture
 def unvacuumed(database, monkeypatch):
     """Operations have left the line, and a transaction can still see them there."""
-    monkeypatch.setattr(horizon, "PER_ENTRY", 3600)
-    monkeypatch.setattr(horizon, "LONGEST", 3600)
-    monkeypatch.setattr(line, "LONGEST", 0)
+    monkeypatch.setattr(cutoff, "PER_ENTRY", 3600)
+    monkeypatch.setattr(cutoff, "LONGEST", 3600)
+    monkeypatch.setattr(candidates, "LONGEST", 0)
     backlog(500)
     Operation.objects.update(due_at=LONG_AGO)
-    known, fronts = line.Line(registry.get(KIND)), Fronts()
+    known, fronts = candidates.Candidates(registry.get(KIND)), Fronts()
     sql("REINDEX INDEX operations_unsent")
     with psycopg.connect(database) as long:
         long.execute("SELECT pg_current_xact_id()")
@@ -61,9 +61,9 @@ def unvacuumed(database, monkeypatch):
 def futile_visits(search):
     with transaction.atomic():
         sql("SET LOCAL enable_seqscan = off; SET LOCAL plan_cache_mode = force_generic_plan")
-        before = sql(f"SELECT {horizon.FUTILE_VISITS}")
+        before = sql(f"SELECT {cutoff.FUTILE_VISITS}")
         search()
-        return sql(f"SELECT {horizon.FUTILE_VISITS}") - before
+        return sql(f"SELECT {cutoff.FUTILE_VISITS}") - before
 
 
 def test_searches_do_not_visit_again_what_vacuum_cannot_remove(unvacuumed):
@@ -80,7 +80,7 @@ def test_what_enqueue_many_commits_late_is_found_by_the_next_search(
 ):
     """It sends no wake-up. The search still passes over what had left before."""
     _, fronts = unvacuumed
-    monkeypatch.setattr(fronts.horizons[KIND], "_margin", timedelta(0))
+    monkeypatch.setattr(fronts.cutoffs[KIND], "_margin", timedelta(0))
     if not is_guarded:
         monkeypatch.setattr(Fronts, "_include_late_commits", lambda _: None)
 
@@ -100,7 +100,7 @@ def test_a_late_commit_is_found_by_its_wake_up_and_by_the_next_full_search(unvac
     late = accept(publish=False)
     Operation.objects.filter(pk=late).update(due_at=LONG_AGO)
     assert (known.has_more(), fronts.due([KIND])) == (False, {})
-    fronts.horizons[KIND]._next_full_search = 0
+    fronts.cutoffs[KIND]._next_full_search = 0
     assert fronts.due([KIND]).keys() == fronts.due([KIND]).keys() == {KIND}
     known.add(reading.named(late, KIND))
     assert pull(KIND, known).id == late

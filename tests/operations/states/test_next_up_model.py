@@ -28,7 +28,7 @@ from operations.controls import kind_controls
 from operations.kinds import registry
 from operations.models import Operation, RateStart, ThrottledKey
 from operations.states import acceptance, claims, deferral, expiry, next_up, rates, rescue
-from operations.states.batch_line import BatchLine
+from operations.states.batch_candidates import BatchCandidates
 from operations.states.cancellation import request_cancel
 from operations.states.ending_types import Defer, Done, Retry
 from tests.lab.accepting import operator
@@ -402,7 +402,7 @@ class Batches(RuleBasedStateMachine):
 
     def claim(self):
         executor, startable = Executor("w/1", Session()), self.startable()
-        claim = executor.claim(BatchLine(self.job.kind), self.job.kind, None)
+        claim = executor.claim(BatchCandidates(self.job.kind), self.job.kind, None)
         assert bool(claim) == bool(startable), "the claim disagrees"
         if claim:
             batch = [self.items[row.id] for row in claim.row.items]

@@ -17,7 +17,7 @@ from operations.dispatch.dispatcher import Dispatcher
 from operations.models import Operation, Schedule, Step
 from operations.schedules import Scheduler
 from operations.states import outbox, steps
-from operations.states.line import Line
+from operations.states.candidates import Candidates
 from tests.lab.waiting import wait_until
 from tests.operations.attempts.running import attempt, elsewhere, row, sql
 from tests.operations.states.steps import in_thread
@@ -85,7 +85,7 @@ def test_callers_that_overlap_do_not_keep_a_merged_operation_from_starting(optio
         if way != "pulled":
             for id in [first.id] if way == "woken" else sent():
                 executor.execute(id, job.kind, None)
-        elif claim := executor.claim(Line(job.kind), job.kind, None):
+        elif claim := executor.claim(Candidates(job.kind), job.kind, None):
             executor.attempt(claim)
         return row(first).state == "done"
 

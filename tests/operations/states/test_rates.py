@@ -23,7 +23,7 @@ from operations.housekeeping.statistics import analyze_outgrown_tables
 from operations.kinds import registry
 from operations.kinds.rate import parse_rate
 from operations.models import Operation, RateStart, ThrottledKey
-from operations.states import deferral, line, next_up, rates, reading
+from operations.states import candidates, deferral, next_up, rates, reading
 from operations.states.ending_types import Done, Retry
 from operations.testing import drain
 from tests.lab.accepting import operator
@@ -223,10 +223,10 @@ def test_a_caller_takes_no_room_from_the_backlog(rate_key):
 @pytest.mark.parametrize("rate_key", ["", "{account}"])
 def test_the_message_of_a_new_call_starts_the_backlog(rate_key, monkeypatch):
     """It reaches a worker that has just found no room, and comes before the dispatcher."""
-    monkeypatch.setattr(line, "FRESH", 600)
-    monkeypatch.setattr(line, "LONGEST", 600)
+    monkeypatch.setattr(candidates, "FRESH", 600)
+    monkeypatch.setattr(candidates, "LONGEST", 600)
     job = declare(rate="2/h", rate_key=rate_key)
-    ids, known = many(job, "aaaa"), line.Line(job.kind)
+    ids, known = many(job, "aaaa"), candidates.Candidates(job.kind)
     assert [pull(KIND, known).id for _ in range(2)] == ids[:2]
     assert pull(KIND, known) is None
     an_hour_passes()

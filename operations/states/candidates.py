@@ -1,8 +1,8 @@
-"""What a worker process knows about the operations of a kind that start next.
+"""The candidates of a kind: the operations that a worker process will try to claim next.
 
-Finding them costs more than claiming one. So a process *looks* once, keeps the result for a moment,
-and gives each claim the next few as its *candidates*. Its threads share that list. This reserves
-nothing: another worker may take any of them, and the claim checks every condition again.
+Finding them costs more than claiming one. So a process searches once, keeps the result for a
+moment, and gives each claim the next few. Its threads share that list. This reserves nothing:
+another worker may take any of them, and the claim checks every condition again.
 """
 
 import math
@@ -21,9 +21,9 @@ from operations.kinds import Kind
 from operations.states import claims, next_up, rates
 from operations.states.claimed_row import ClaimedRow
 from operations.states.claims import ClaimRequest
-from operations.states.horizon import Horizon
+from operations.states.cutoff import Cutoff
 
-#: Seconds for which a look is used, and so for which a new operation can be overtaken.
+#: Seconds for which a search is used, and so for which a new operation can be overtaken.
 FRESH = 0.05
 #: Seconds that it is used for each page that it has read, and at most.
 PER_PAGE, LONGEST = 0.002, 1.0
@@ -39,10 +39,10 @@ class Early(NamedTuple):
 
 
 @dataclass
-class LastLook:
-    """How long the result of a look is good.
+class LastSearch:
+    """How long the result of a search is good.
 
-    A look starts at the head of an index, which keeps the entries of past operations until a
+    A search starts at the head of an index, which keeps the entries of past operations until a
     vacuum. The more of those it has passed, the longer its result is used.
     """
 
@@ -77,38 +77,40 @@ class Demand:
     def __init__(self) -> None:
         #: The most candidates that a recent claim has found taken.
         self.taken_by_others = 0.0
-        self._used_since_look = 0
+        self._used_since_search = 0
 
     def note_claim(self, *, skipped: int, used: int) -> None:
         self.taken_by_others = max(skipped, 0.9 * self.taken_by_others)
-        self._used_since_look += used
+        self._used_since_search += used
 
     def for_a_claim(self) -> int:
         return min(FEW + int(3 * self.taken_by_others), MANY)
 
-    def for_a_look(self) -> int:
-        """A little more than was used of the last one."""
-        used, self._used_since_look = self._used_since_look, 0
+    def for_a_search(self) -> int:
+        """Return how many rows to search for: a little more than was used of the last result."""
+        used, self._used_since_search = self._used_since_search, 0
         return min(self.for_a_claim() + used * 5 // 4, next_up.PAGE)
 
 
-class Line:
+class Candidates:
+    """The result of the last search for one kind, and the claims that use it up."""
+
     def __init__(self, kind: Kind) -> None:
         self.kind = kind
         #: The last time at which a limit or a dependency held the kind, as wake-ups have told.
         self.held_at: datetime | None = None
-        #: A look has found operations of which other workers may not know.
+        #: A search has found operations of which other workers may not know.
         self.has_news = False
         self._rows: deque[Row] = deque()
-        self._last_look, self._demand = LastLook(), Demand()
-        self._horizon = Horizon(margin=0.1)
+        self._last_search, self._demand = LastSearch(), Demand()
+        self._cutoff = Cutoff(margin=0.1)
         self._last_claimed: Row | None = None
         #: The first guards the rows. The second lets only one thread look at a time.
-        self._lock, self._looking = threading.Lock(), threading.Lock()
+        self._lock, self._searching = threading.Lock(), threading.Lock()
 
     @property
     def is_fresh(self) -> bool:
-        return self._last_look.is_fresh
+        return self._last_search.is_fresh
 
     def peek(self, count: int) -> list[uuid.UUID]:
         with self._lock:
@@ -116,14 +118,14 @@ class Line:
 
     def has_more(self) -> bool:
         """Whether an operation may be able to start."""
-        return bool(self.is_fresh and self._rows) or self._look()
+        return bool(self.is_fresh and self._rows) or self._search()
 
     def add(self, row: Row) -> None:
-        """Note a new operation. It is next if the last look has left nothing else."""
-        self._horizon.include(row["due_at"])
+        """Note a new operation. It is next if the last search has left nothing else."""
+        self._cutoff.include(row["due_at"])
         with self._lock:
-            # A look does not see throttled operations, which have waited for the same room.
-            if self._last_look.is_complete and not self._rows and not self.kind.rate_key:
+            # A search does not see throttled operations, which have waited for the same room.
+            if self._last_search.is_complete and not self._rows and not self.kind.rate_key:
                 self._rows.append(row)
 
     def continue_with(self, id: uuid.UUID, resource: str) -> None:
@@ -143,8 +145,8 @@ class Line:
         """Claim the next operation that can start, if there is one.
 
         A try fails because others have taken all its candidates, or because the first free one must
-        wait. Those behind that one may have to wait too, so the next looks are *thorough*: they set
-        all of them aside together.
+        wait. Those behind that one may have to wait too, so the next searches are *thorough*: they
+        set all of them aside together.
         """
         passed: set[uuid.UUID] = set()
         thorough = False
@@ -158,7 +160,7 @@ class Line:
                 return claimed
             if tried and not thorough:
                 thorough = True
-                self._last_look.expire()
+                self._last_search.expire()
             else:
                 passed.update(_ids(used))
             rows, rider = self._candidates(passed, thorough), None
@@ -166,7 +168,7 @@ class Line:
 
     def _candidates(self, passed: Set[uuid.UUID], thorough: bool) -> list[Row]:
         rows = self._remembered()
-        while not rows and self._look(passed, thorough):  # other threads may use up a look
+        while not rows and self._search(passed, thorough):  # other threads may use up a search
             rows = self._take()
         return rows
 
@@ -174,8 +176,8 @@ class Line:
         return self._take() if self._has_enough() else []
 
     def _has_enough(self) -> bool:
-        """The last few rows of a look are probably taken. They are of use only if none follow."""
-        taken = 0 if self._last_look.is_complete else self._demand.taken_by_others
+        """Whether to go on with this result. Others have probably taken its last few rows."""
+        taken = 0 if self._last_search.is_complete else self._demand.taken_by_others
         return self.is_fresh and len(self._rows) > taken
 
     def _take(self) -> list[Row]:
@@ -199,21 +201,21 @@ class Line:
         return rows[: skipped + 1]
 
     def _note_turn(self, row: Row) -> None:
-        if "lane" in row:  # which one from ``continue_with`` lacks
-            self._last_claimed, next_up.served[self.kind.name] = row, row["lane"]
+        if "tenant" in row:  # which one from ``continue_with`` lacks
+            self._last_claimed, next_up.served[self.kind.name] = row, row["tenant"]
 
-    # --- Looking ----------------------------------------------------------------------
+    # --- Searching --------------------------------------------------------------------
 
-    def _look(self, passed: Set[uuid.UUID] = frozenset(), thorough: bool = False) -> bool:
+    def _search(self, passed: Set[uuid.UUID] = frozenset(), thorough: bool = False) -> bool:
         """Replace the rows. Return whether there are any besides ``passed``."""
-        with self._looking:
+        with self._searching:
             if self._has_enough() and not passed:
                 return True  # another thread has just looked
             if self.kind.rate_key:  # or new operations would get the room before the dispatcher
                 rates.unthrottle([self.kind])
-            # After a look that was cut off, the workers that it has woken wake the next ones.
-            is_news = self._last_look.is_complete
-            size = self._demand.for_a_look() + len(passed)
+            # After an incomplete search, the workers that it has woken wake the next ones.
+            is_news = self._last_search.is_complete
+            size = self._demand.for_a_search() + len(passed)
             found = self._find_startable(size) if thorough else self._find_due(size)
             rows = [row for row in found if row["id"] not in passed]
             with self._lock:
@@ -222,20 +224,20 @@ class Line:
             return bool(rows)
 
     def _find_due(self, size: int) -> list[Row]:
-        last = self._last_look
+        last = self._last_search
         if last.is_too_costly_to_repeat and last.is_complete and self._last_claimed:
-            return next_up.look_behind(self.kind, self._last_claimed, size, self._horizon)
-        look = next_up.look(self.kind, size, is_deep=not last.is_complete, horizon=self._horizon)
-        return self._note_look(look)
+            return next_up.search_behind(self.kind, self._last_claimed, size, self._cutoff)
+        search = next_up.search(self.kind, size, is_deep=not last.is_complete, cutoff=self._cutoff)
+        return self._note_search(search)
 
     def _find_startable(self, size: int) -> list[Row]:
-        if not (rows := self._note_look(next_up.choose(self.kind, size, horizon=self._horizon))):
-            self._last_look.expire()  # a limit may hide a backlog, which must start first
+        if not (rows := self._note_search(next_up.choose(self.kind, size, cutoff=self._cutoff))):
+            self._last_search.expire()  # a limit may hide a backlog, which must start first
         return rows
 
-    def _note_look(self, look: next_up.Look) -> list[Row]:
-        self._last_look = LastLook(time.monotonic(), look.pages, look.is_complete)
-        return look.rows
+    def _note_search(self, search: next_up.SearchResult) -> list[Row]:
+        self._last_search = LastSearch(time.monotonic(), search.pages, search.is_complete)
+        return search.rows
 
 
 def _ids(rows: list[Row]) -> list[uuid.UUID]:

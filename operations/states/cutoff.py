@@ -1,11 +1,11 @@
-"""Keeps the search for due work cheap while a long transaction holds back vacuum.
+"""The cutoff: a time before which a search for due operations ignores the entries of its index.
 
-The index of waiting operations then keeps an entry for each one that has left, and every search
-would visit all their rows again. But the index has ``due_at``. A process that knows that nothing
-has been due for longer than some time, its *horizon*, passes older entries without a visit.
+While a long transaction holds back vacuum, the index of waiting operations keeps an entry for each
+one that has left, and every search would visit all their rows again. But the index contains
+``due_at``. A process that knows that no older operation waits can skip those entries unvisited.
 
-An operation can appear behind the horizon, if its transaction commits late. Its wake-up moves the
-horizon back, and a full search every few seconds finds any other.
+An operation can still appear before the cutoff, if its transaction commits late. Its wake-up or the
+dispatcher then moves the cutoff back, and a full search every few seconds finds any other.
 """
 
 import math
@@ -17,15 +17,15 @@ COSTLY = 100
 #: Seconds until the next full search, for each such entry and at most.
 PER_ENTRY, LONGEST = 0.005, 10.0
 
-#: With ``OR``, a prepared plan would not check this in the index.
-IS_WITHIN = "due_at >= COALESCE(%(horizon)s::timestamptz, '-infinity')"
+#: Is the operation after the cutoff? With ``OR``, a prepared plan would not check it in the index.
+IS_WITHIN = "due_at >= COALESCE(%(cutoff)s::timestamptz, '-infinity')"
 #: Counts the visits of this session that have found no row.
 FUTILE_VISITS = """(pg_stat_get_xact_tuples_returned('operations_unsent'::regclass)
     - pg_stat_get_xact_tuples_fetched('operations_unsent'::regclass))"""
 
 
-class Horizon:
-    """That of one kind.
+class Cutoff:
+    """The cutoff of one kind in one process. It is used only while full searches are costly.
 
     :param margin: the seconds for which an operation is usually due before others can see it
     """
@@ -41,18 +41,23 @@ class Horizon:
         return self._futile_visits >= COSTLY
 
     def for_a_search(self) -> datetime | None:
-        """None: make a full one."""
+        """Return the time at which the next search begins, or None if it must be a full one."""
         return self._time if time.monotonic() < self._next_full_search else None
 
     def note_full_search(self, futile_visits: int) -> None:
-        """Normally a visit marks its entry as dead. Only what the next search repeats counts."""
+        """Decide when the next full search is due, from the visits that have found no row.
+
+        PostgreSQL normally marks an entry as dead at its first visit, and later searches skip it.
+        So only visits that two searches in a row have made show that vacuum is held back.
+        """
         repeated, self._futile_visits = min(futile_visits, self._futile_visits), futile_visits
         pause = min(repeated * PER_ENTRY, LONGEST) if repeated >= COSTLY else 0
         self._next_full_search = time.monotonic() + pause
 
     def move_to(self, oldest: datetime) -> None:
-        """Nothing has been due since before this time."""
+        """Set the cutoff, after a search has found that no operation is older than this."""
         self._time = oldest - self._margin
 
     def include(self, due_at: datetime) -> None:
+        """Move the cutoff back, if that is needed to find an operation with this time."""
         self._time = self._time and min(self._time, due_at)
