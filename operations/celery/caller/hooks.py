@@ -1,4 +1,4 @@
-"""What Celery does above ``send_task()`` without a hook: groups, retries and ``delay_on_commit()``.
+"""What Celery does without a hook: groups, retries, ``delay_on_commit()`` and ``forget()``.
 
 Each wrapper of a public method calls the original, and leaves other applications as they are.
 """
@@ -11,10 +11,11 @@ from typing import Any
 from celery import Task, group
 from celery.contrib.django.task import DjangoTask
 from celery.exceptions import TaskPredicate
+from celery.result import AsyncResult
 from django.db.backends.postgresql.base import DatabaseWrapper
 from kombu.exceptions import EncodeError
 
-from operations.celery.caller import database, left_out, sending
+from operations.celery.caller import database, left_out, results, sending
 from operations.celery.calls import routes
 from operations.celery.tasks import running, selection
 from operations.errors import KeyReused
@@ -24,6 +25,7 @@ from operations.errors import KeyReused
 def install() -> None:
     _wrap(group, "apply_async", _apply_group)
     _wrap(Task, "retry", _retry)
+    _wrap(AsyncResult, "forget", _forget)
     _wrap(DjangoTask, "delay_on_commit", _delay_on_commit)
     _wrap(DjangoTask, "apply_async_on_commit", _apply_async_on_commit)
     _wrap(DatabaseWrapper, "commit", _commit)  # Django has no hook before a commit
@@ -45,6 +47,11 @@ def _apply_group(original: Callable[[], Any], members: Any, _args: Any, options:
     is_lazy = not isinstance(members.tasks, tuple) and type(members.tasks) is not list
     with sending.as_group(options.get("producer"), is_lazy=is_lazy):
         return original()
+
+
+def _forget(original: Callable[[], Any], result: Any, _args: Any, _options: Any) -> Any:
+    results.erase_copies(result)
+    return original()
 
 
 def _retry(original: Callable[[], Any], task: Any, args: Any, options: Any) -> Any:

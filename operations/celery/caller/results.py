@@ -18,7 +18,7 @@ from django.db import connection
 from operations.celery.caller import blocking, database, left_out
 from operations.celery.calls import codec
 from operations.celery.calls.message import request_id_of
-from operations.celery.tasks import running
+from operations.celery.tasks import running, selection
 from operations.choices import OPEN, Category, State
 from operations.database import DatabaseUnavailable, Row, fetch_all, persistently
 from operations.errors import OperationFailed
@@ -59,16 +59,16 @@ def _can_be_stored(task_id: Any) -> bool:
     return "\0" not in str(task_id) and apps.models_ready and connection.vendor == "postgresql"
 
 
-def follow_forget(backend: Any) -> None:
-    """Make ``forget()`` of the project's result backend erase Sekali's copies too."""
-    if not isinstance(backend, DisabledBackend):
-        backend.forget = partial(_forget_in_both, backend, backend.forget)
-
-
-def _forget_in_both(backend: Any, celerys: Callable[..., Any], task_id: Any) -> Any:
-    if _can_be_stored(task_id) and not left_out.why_without_store(backend.app):
-        blocking.query(partial(_erase_copies, backend.app, str(task_id)))
-    return celerys(task_id)
+def erase_copies(result: Any) -> None:
+    """Erase Sekali's copies of a result that the project's result backend is about to forget."""
+    app = result.app
+    if isinstance(result.backend, DisabledBackend) and not isinstance(
+        result.backend, _BeforeBackend
+    ):
+        return  # ``Operations`` erases the only copy itself
+    is_ours = app in selection.applications or any(map(selection.is_durable, app._tasks.values()))
+    if is_ours and _can_be_stored(result.id) and not left_out.why_without_store(app):
+        blocking.query(partial(_erase_copies, app, str(result.id)))
 
 
 def _erase_copies(app: Any, task_id: str) -> None:

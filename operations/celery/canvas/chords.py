@@ -22,7 +22,6 @@ from kombu.exceptions import EncodeError
 from kombu.utils.encoding import ensure_bytes
 
 from operations.celery.caller import left_out
-from operations.celery.caller.results import follow_forget
 from operations.celery.calls import signatures
 from operations.celery.calls.addresses import deployment_of
 from operations.celery.canvas import recording
@@ -49,7 +48,6 @@ def install(app: Any) -> None:
 
 
 def _listen_to(backend: Any) -> Any:
-    follow_forget(backend)
     # Other backends count nothing. They poll with the task ``celery.chord_unlock``.
     if getattr(backend.apply_chord, "__func__", None) is not Backend.apply_chord:
         for name, hook in _HOOKS.items():

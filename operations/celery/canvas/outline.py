@@ -48,7 +48,9 @@ FROM operations_operation WHERE id = %(id)s
 
 
 @dataclass(eq=False)
-class Call:
+class CallRow:
+    """What an outline reads of one stored call."""
+
     id: uuid.UUID
     seq: int
     state: str
@@ -60,9 +62,11 @@ class Call:
 
 @dataclass(eq=False)
 class Box:
+    """One or more calls that are shown together, and the boxes that they follow."""
+
     name: str
     after: list["Box"]
-    calls: list[Call] = field(default_factory=list)
+    calls: list[CallRow] = field(default_factory=list)
     unsent: int = 0
 
     @property
@@ -96,11 +100,15 @@ class Join:
 
 
 class Outline:
+    """The boxes of the canvas with this id."""
+
     def __init__(self, canvas: str) -> None:
         self.id = canvas
         rows = fetch_all(_CALLS, {"canvas": canvas, "most": MOST_CALLS + 1})
         self.is_cut = len(rows) > MOST_CALLS
-        self.calls = [Call(**row) for row in results.about_task(_ROOT, canvas) + rows[:MOST_CALLS]]
+        self.calls = [
+            CallRow(**row) for row in results.about_task(_ROOT, canvas) + rows[:MOST_CALLS]
+        ]
         self.boxes: list[Box] = []
         self.joins: dict[str, Join] = {}
         self._sent_bodies = {call.place.get("body_of") for call in self.calls}
@@ -110,15 +118,15 @@ class Outline:
 
     @classmethod
     def of(cls, operation: Operation) -> "Outline | None":
-        """None unless it is a call that is linked to another."""
+        """Return the outline of a call's canvas, or None if it is linked to no other call."""
         canvas = canvas_of(operation)
         outline = cls(canvas) if canvas else None
         return outline if outline and sum(box.size for box in outline.boxes) > 1 else None
 
     def _add_calls(self) -> None:
-        box_of: dict[Call, Box] = {}
+        box_of: dict[CallRow, Box] = {}
         for stage in _stages(self.calls):
-            siblings: dict[tuple[Box, ...], list[Call]] = defaultdict(list)
+            siblings: dict[tuple[Box, ...], list[CallRow]] = defaultdict(list)
             for before, calls in stage:
                 siblings[tuple(dict.fromkeys(box_of[call] for call in before))] += calls
             for after, calls in siblings.items():
@@ -133,7 +141,7 @@ class Outline:
         return is_full
 
     def _add_unsent(self) -> None:
-        """The first unfinished call in a box stands for the others."""
+        """Add the links that are not sent yet, as the first unfinished call of a box has them."""
         stored = self.boxes.copy()
         for box in stored:
             if unfinished := [call for call in box.calls if call.state != State.DONE]:
@@ -143,7 +151,7 @@ class Outline:
             self._add_named_bodies(box)
 
     def _add_named_bodies(self, box: Box) -> None:
-        """A part that is pickled, or has succeeded, has only the name of its body."""
+        """Add the bodies that are known only by name, since their parts are pickled or erased."""
         bodies = {call.place.get("part_of"): call.place.get("body", "") for call in box.calls}
         bodies = {id: name for id, name in bodies.items() if id and id not in self._sent_bodies}
         if len(new := [id for id in bodies if id not in self.joins]) > SIDE_BY_SIDE:
@@ -218,17 +226,17 @@ def canvas_of(operation: Operation) -> str | None:
 
 
 def task_id_of(operation: Operation) -> str | None:
-    """As the places of other calls have it."""
+    """Return a call's task id in the form in which the places of other calls have it."""
     request = operation.kind.startswith(CELERY_PREFIX) and operation.payload.get("celery")
     return request_id_of(str(request.get("id"))) if isinstance(request, dict) else None
 
 
-def _stages(calls: list[Call]) -> list[list[tuple[list[Call], list[Call]]]]:
-    """By their distance from the start: some calls, and those that they have led to."""
-    latest: dict[str, Call] = {}  # a replacement has the id of the task that it replaces
-    parts: dict[Any, dict[str, Call]] = defaultdict(dict)
-    depth: dict[Call, int] = {}
-    families: dict[Any, tuple[int, list[Call], list[Call]]] = {}
+def _stages(calls: list[CallRow]) -> list[list[tuple[list[CallRow], list[CallRow]]]]:
+    """Group calls by their distance from the start, and then by the calls that led to them."""
+    latest: dict[str, CallRow] = {}  # a replacement has the id of the task that it replaces
+    parts: dict[Any, dict[str, CallRow]] = defaultdict(dict)
+    depth: dict[CallRow, int] = {}
+    families: dict[Any, tuple[int, list[CallRow], list[CallRow]]] = {}
     for call in calls:
         chord, parent = call.place.get("body_of", ""), latest.get(call.place.get("parent", ""))
         key = chord if chord in parts else parent

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from django.db.models import QuerySet
 from django.template.defaultfilters import pluralize
 
-from operations.celery.canvas.outline import Box, Call, Join, Outline
+from operations.celery.canvas.outline import Box, CallRow, Join, Outline
 from operations.choices import OPEN, LetterState, State
 from operations.models import Chord, ChordPart, DeadLetter, Operation
 
@@ -78,7 +78,7 @@ def _of_uncounted(outline: Outline, join: Join, body: str) -> Prospect:
     return Prospect(text, needs_attention=False)
 
 
-def _awaited(join: Join) -> list[Call]:
+def _awaited(join: Join) -> list[CallRow]:
     """The stored parts, and the calls that have yet to send the others."""
     calls, seen = [], set()
     stack = [(box, True) for box in join.parts]
@@ -138,7 +138,7 @@ def _consequences(outline: Outline, replayed: set[uuid.UUID]) -> Iterator[str]:
             yield _of_chord(outline, join, replayed).text
 
 
-def failed_in(box: Box) -> list[Call]:
+def failed_in(box: Box) -> list[CallRow]:
     failed = [call for call in box.calls if call.state in (State.DEAD, State.FAILED)]
     return failed[:LISTED]
 

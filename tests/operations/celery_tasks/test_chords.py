@@ -18,9 +18,11 @@ from operations.celery.canvas.body import Body
 from operations.controls import kind_controls
 from operations.models import Chord, ChordPart, DeadLetter, Operation
 from operations.states import chords, task_results
+from operations.submission import Submission
 from tests.lab.accepting import operator
 from tests.operations.celery_tasks import declare
 from tests.operations.celery_tasks.canvas_app import tasks
+from tests.operations.celery_tasks.test_make_durable import take
 
 __all__ = ["tasks"]
 
@@ -265,6 +267,19 @@ def test_the_dispatcher_leaves_a_chord_to_the_worker_of_a_running_part(tasks, br
     assert list(map(len, seen)) == [0, 0, 1]
 
 
+def test_the_dispatcher_sends_no_body_that_it_cannot_store(tasks, broker):
+    """It could not record that either, and would send the body again."""
+    chord(tasks.parts("ab"), tasks.body.s()).delay()
+    broker.flush()
+    testing.drain()
+    Chord.objects.update(due_at=Now())
+    with mock.patch.object(Submission, "accept", side_effect=DatabaseUnavailable):
+        overdue.finish()
+    assert (take(tasks.app), Chord.objects.get().state) == ([], "sending")
+    tasks.work()
+    assert tasks.bodies == [["a", "b"]]
+
+
 def kept_results():
     parts = ChordPart.objects.filter(result__isnull=False)
     return parts.count(), Operation.objects.filter(returned__isnull=False).count()
@@ -292,6 +307,15 @@ def test_forget_may_come_before_the_ending_is_stored(tasks, options):
     tasks.work()
     (row,) = Operation.objects.values()
     assert (row["state"], "s3cret" in str(row)) == ("done", False)
+
+
+def test_forget_by_id_erases_the_copy_with_either_sort_of_worker(either_app, broker):
+    either_app.conf.result_backend = broker.url
+    id = declare(either_app, lambda: "s3cret").delay().id
+    testing.drain()
+    assert kept_results() == (0, 1)
+    either_app.AsyncResult(id).forget()
+    assert kept_results() == (0, 0)
 
 
 def test_forget_works_without_the_database(tasks, caplog):

@@ -13,9 +13,11 @@ from django.db.models.functions import Now
 
 from operations import DatabaseUnavailable
 from operations.celery.beat import entries, process, ticks
+from operations.controls import kind_controls
 from operations.models import Operation
 from operations.models.node import BeatEntry
 from operations.submission import Submission
+from tests.lab.accepting import operator
 from tests.operations.celery_tasks.conftest import SITE
 from tests.operations.celery_tasks.test_make_durable import take
 
@@ -47,6 +49,19 @@ def test_beats_with_different_last_runs_make_one_call_for_each_entry(app, when, 
     for years in (1, 1, 30):
         start_beat(app, when, years * YEAR, ("first", "second"), is_wrapped=is_wrapped)
     assert Operation.objects.count() == calls
+
+
+def test_the_second_beat_records_the_call_of_the_first(app):
+    start_beat(app, YEARLY, YEAR)
+    start_beat(app, YEARLY, YEAR).write()
+    assert BeatEntry.objects.get().last_task_id == Operation.objects.get().payload["celery"]["id"]
+
+
+def test_an_operator_can_refuse_the_calls_of_beat(app, monkeypatch):
+    monkeypatch.setattr("operations.submission._refused_until", {})
+    kind_controls.change("celery:shop.mail", operator(), "a backlog", accepting=False)
+    start_beat(app, YEARLY, YEAR).write()
+    assert (Operation.objects.count(), BeatEntry.objects.get().error) == (0, "NotAccepting")
 
 
 def test_another_deployment_makes_its_own_call(app, settings):
@@ -107,6 +122,7 @@ from django.core.management import call_command
 from django_celery_beat.models import ClockedSchedule, CrontabSchedule, PeriodicTask
 from django_celery_beat.schedulers import DatabaseScheduler
 from operations.celery.beat import process
+from operations.controls import kind_controls
 from operations.models import Operation
 from operations.models.node import BeatEntry
 
