@@ -1,11 +1,13 @@
 """Ratios between measurements of the same round, their targets, and Markdown tables of both."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from statistics import median
 
 RATE = "per second"
 #: For each job or request: that of the tool's processes, of PostgreSQL and of the broker.
 CPU = "CPU ms"
+#: What PostgreSQL has read of the operation table and its indexes.
+BUFFERS, ROWS = "buffers", "rows read"
 CLAIMS = "claim statements per job"
 #: More is better of these. The targets of other units are upper bounds.
 _HIGHER_IS_BETTER = (RATE, "calls at once")
@@ -34,6 +36,8 @@ class Result:
     values: list[float]
     #: Of the measured case and of its base, in those rounds.
     medians: list[float]
+    #: For a rate, the same comparison of the CPU time. A rate flatters whoever leaves no core idle.
+    cpu: "Result | None" = None
 
     @property
     def median(self):
@@ -72,13 +76,18 @@ def results(comparisons, figures):
     """
     found = []
     for one in comparisons:
-        names = [name for name in (one.measured, one.base) if name]
-        if all(name in figures for name in names):
-            columns = ([each[one.unit] for each in figures[name]] for name in names)
-            rounds = list(zip(*columns, strict=False))
-            values = [each[0] / each[1] if one.base else each[0] for each in rounds]
-            found.append(Result(one, values, [median(each) for each in zip(*rounds, strict=True)]))
+        cases = [figures.get(name) for name in (one.measured, one.base) if name]
+        if None not in cases:
+            has_cpu = one.unit == RATE and all(CPU in each for case in cases for each in case)
+            cpu = _result(replace(one, unit=CPU), cases) if has_cpu else None
+            found.append(replace(_result(one, cases), cpu=cpu))
     return found
+
+
+def _result(one, cases):
+    rounds = list(zip(*([each[one.unit] for each in case] for case in cases), strict=False))
+    values = [each[0] / each[1] if one.base else each[0] for each in rounds]
+    return Result(one, values, [median(each) for each in zip(*rounds, strict=True)])
 
 
 def number(value):
@@ -95,6 +104,10 @@ def target_table(found):
             ratio = f"{one.median:.2f}"
             if len(one.values) > 1:
                 ratio += f" ({min(one.values):.2f}-{max(one.values):.2f})"
+        if one.values and one.cpu:
+            figures += f"; {' / '.join(map(number, one.cpu.medians))} {CPU}"
+            if asked.base:  # as jobs for each second of CPU, so that more is better in both
+                ratio += f"; {1 / median(one.cpu.values):.2f} by CPU"
         sign = "≥" if asked.unit in _HIGHER_IS_BETTER else "≤"
         targets = ("" if each is None else f"{sign}{each:,g}" for each in (asked.must, asked.aim))
         rows.append((asked.measured, asked.base or "", figures, ratio, *targets, one.verdict))

@@ -16,7 +16,7 @@ from urllib.parse import urlsplit
 
 from tests.bench import large_tables
 from tests.bench.load import Request, send, send_orders
-from tests.bench.report import CLAIMS, CPU, RATE, Comparison
+from tests.bench.report import BUFFERS, CLAIMS, CPU, RATE, ROWS, Comparison
 from tests.bench.rounds import Case
 from tests.bench.shop import BATCH, BUSY_KINDS, GROUP, STARTS_PER_SECOND
 from tests.bench.side import CELERY, EVERY_CALL_WAKES, ORDERS, WORKERS
@@ -219,7 +219,7 @@ def durable(side, options):
 
     def calls(side):
         figures = yield from side.enqueue(options.seconds)
-        return {per_call: 1000 / figures[RATE]}
+        return figures | {per_call: 1000 / figures[RATE]}
 
     cases = {
         "Durable purchases": Case(ours(), stored_purchases),
@@ -233,6 +233,7 @@ def durable(side, options):
         _main("Durable purchases", "Tuned Celery's purchases"),
         Comparison("Empty durable tasks", "Tuned Celery's empty tasks"),
         Comparison("Durable `delay()`", "Celery's `delay()`", unit=per_call),
+        Comparison("Durable `delay()`", "Celery's `delay()`", unit=CPU),
         Comparison("Durable purchases", None, unit=disk),
     ]
 
@@ -337,7 +338,7 @@ def latency(side, options):
 
     return {name: Case(one, measure, 2) for name, one in sides.items()}, [
         _main(*sides, 1.2, 1.0, unit="ms p50"),
-        Comparison(*sides, unit="ms p99"),
+        _main(*sides, 1.5, 1.0, unit="ms p99"),
     ]
 
 
@@ -349,9 +350,11 @@ def enqueue(side, options):
         return Case(one, methodcaller("enqueue", options.seconds, backlog=backlog), rounds)
 
     def bulk(side):
+        before = side.cpu()
         figures = side.call("enqueue_many", "noop", many)
+        seconds = figures["CPU seconds"] + (side.cpu() - before).total()
         side.db.execute("TRUNCATE operations_operation CASCADE")  # leaves autovacuum nothing to do
-        return {unit: figures[unit] for unit in (RATE, "MiB")}
+        return {unit: figures[unit] for unit in (RATE, "MiB")} | {CPU: 1000 * seconds / many}
 
     cases = {
         "`enqueue`, no backlog": loop("sekali", backlog=False),
@@ -449,6 +452,43 @@ def scale(side, options):
     return cases, [Comparison(name, base, must) for name, must in musts.items()]
 
 
+def backlog(side, options):
+    """Calls of 500 tasks wait in 20 queues, and ``SEKALI_NOTIFY`` is set."""
+    sizes = _size(options, 1_000_000), 10_000
+    per_call = "reads of each call"
+
+    def fill(count, way, side):
+        side.call("migrate")
+        side.call("beside_backlog", "fill", count, way)
+
+    @cache
+    def filled(count, way):
+        env = {"BENCH_TASKS": "500", "BENCH_CONSOLE": "1"}
+        return _durable(partial(side, prepare=partial(fill, count, way)), **env)
+
+    def case(work, count, way):
+        def measure(side):
+            side.empty_broker()
+            figures = side.call("beside_backlog", work, side.postgres_pid)
+            is_report = work not in ("idle", "send")
+            return figures | ({per_call: figures[ROWS] / count} if is_report else {})
+
+        return Case(filled(count, way), measure, 1)
+
+    cases, comparisons = {}, []
+    reports = {"overview": "The overview", "doctor": "`doctor`", "scrape": "A scrape"}
+    for way in ("published", "delayed"):
+        idle = {f"A second idle, {n:,} {way}": case("idle", n, way) for n in sizes}
+        cases |= idle
+        comparisons += [Comparison(*idle, 2, unit=unit) for unit in (BUFFERS, CPU)]
+        for work, title in reports.items():
+            cases[name := f"{title}, {sizes[0]:,} {way}"] = case(work, sizes[0], way)
+            comparisons.append(Comparison(name, None, 1.05, unit=per_call))
+    sending = {f"Sending one of {n:,}": case("send", n, "due together") for n in sizes}
+    comparisons += [Comparison(*sending, 2, unit=unit) for unit in (ROWS, BUFFERS, CPU)]
+    return cases | sending, comparisons
+
+
 class Section(NamedTuple):
     title: str
     define: Callable[..., Any]
@@ -475,4 +515,5 @@ SECTIONS = {
     "durable": Section("Celery's tasks with `make_durable`", durable, 90),
     "rabbitmq": Section("Short purchases on RabbitMQ", on_rabbitmq, 90, is_on_rabbitmq=True),
     "scale": Section("Purchases in a large installation", scale, 180),
+    "backlog": Section("A million waiting calls, beside 10,000", backlog, 330),
 }

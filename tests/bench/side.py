@@ -144,7 +144,7 @@ class Side(ExitStack):
         """Run a function of ``shop/__main__.py`` in a new process, and return its result."""
         argv = [sys.executable, "-m", "tests.bench.shop", function, *map(json.dumps, arguments)]
         done = subprocess.run(
-            argv, env=self.env, cwd=TREE, capture_output=True, text=True, timeout=180, check=False
+            argv, env=self.env, cwd=TREE, capture_output=True, text=True, timeout=600, check=False
         )
         if done.returncode:
             raise RuntimeError(f"{function} failed on {self.tool}:\n{done.stderr[-4000:]}")
@@ -361,13 +361,16 @@ class Side(ExitStack):
                 stop.set()
             sampling.result()
 
+    @property
+    def postgres_pid(self):
+        return int((self.lab.postgres.cluster / "postmaster.pid").read_text().split()[0])
+
     def cpu(self):
         """The CPU seconds used so far, by the tool's processes and by the servers."""
-        postgres = int((self.lab.postgres.cluster / "postmaster.pid").read_text().split()[0])
         own = [one.pid for one in self.processes if _SERVICE not in one.command.argv]
         brokers = {self.lab.broker.pid, self.broker.pid}
         used = Counter()
-        for name, pids in zip(_PARTS, (own, [postgres], brokers), strict=True):
+        for name, pids in zip(_PARTS, (own, [self.postgres_pid], brokers), strict=True):
             for process in (process for pid in pids for process in _family(pid)):
                 with suppress(psutil.NoSuchProcess):
                     used[name] += sum(process.cpu_times()[:4])

@@ -7,6 +7,7 @@ import pytest
 
 from tests.bench import rounds
 from tests.bench.report import (
+    CPU,
     RATE,
     Comparison,
     figure_table,
@@ -49,6 +50,12 @@ def test_a_ratio_is_judged_by_its_targets(unit, targets, said):
     measured = figures(unit, ours=[90, 95, 99], theirs=[100, 100, 100])
     found = results([Comparison("ours", "theirs", *targets, unit=unit)], measured)
     assert target_table(found).endswith(f"| 95 / 100 {unit} | 0.95 (0.90-0.99) | {said}")
+
+
+def test_each_rate_is_shown_with_its_cpu_time():
+    measured = {"ours": [{RATE: 98, CPU: 2.5}], "theirs": [{RATE: 100, CPU: 1.6}]}
+    table = target_table(results([Comparison("ours", "theirs")], measured))
+    assert "| 98 / 100 per second; 2.5 / 1.6 CPU ms | 0.98; 0.64 by CPU |" in table
 
 
 @pytest.mark.parametrize(("lost", "verdict"), [(0, "reached"), (1, "**missed**")])

@@ -90,9 +90,9 @@ def send_all(job, count):
 
 
 def enqueue_many(job, count):
-    started = time.monotonic()
+    started, cpu = time.monotonic(), time.process_time()
     tool().JOBS[job].enqueue_many({"number": number} for number in range(count))
-    return _figures(count, started)
+    return _figures(count, started) | {"CPU seconds": time.process_time() - cpu}
 
 
 def enqueue_one(job, number, days=0):
@@ -104,6 +104,12 @@ def enqueue_one(job, number, days=0):
 def schedule(job):
     """Store a schedule whose first run is a month away."""
     tool().JOBS[job].schedule("original", every=timedelta(days=30), arguments={"number": 0})
+
+
+def beside_backlog(function, *arguments):
+    from tests.bench.shop import backlog
+
+    return getattr(backlog, function)(*arguments)
 
 
 def work():

@@ -44,6 +44,28 @@ if "BENCH_AS_INSTALLED" in os.environ:
     del DATABASES["default"]["CONN_MAX_AGE"]
 if "BENCH_RESULTS" in os.environ:
     INSTALLED_APPS.append("django_celery_results")
+if "BENCH_CONSOLE" in os.environ:
+    INSTALLED_APPS += [f"django.contrib.{name}" for name in ("admin", "sessions", "messages")]
+    MIDDLEWARE = [
+        "django.contrib.sessions.middleware.SessionMiddleware",
+        "django.contrib.auth.middleware.AuthenticationMiddleware",
+        "django.contrib.messages.middleware.MessageMiddleware",
+    ]
+    _processors = [
+        "django.template.context_processors.request",
+        "django.contrib.auth.context_processors.auth",
+        "django.contrib.messages.context_processors.messages",
+    ]
+    TEMPLATES = [
+        {
+            "BACKEND": "django.template.backends.django.DjangoTemplates",
+            "APP_DIRS": True,
+            "OPTIONS": {"context_processors": _processors},
+        }
+    ]
+    STATIC_URL = "/static/"
+    SEKALI_NOTIFY = ["operator@example.com"]
+    EMAIL_BACKEND = "django.core.mail.backends.locmem.EmailBackend"
 if pool_size := os.environ.get("BENCH_POOL"):
     _pool = {"min_size": 2, "max_size": int(pool_size)}
     DATABASES["default"] |= {"CONN_MAX_AGE": 0, "OPTIONS": {"pool": _pool}}

@@ -51,6 +51,10 @@ def record_all(requests):
 
 _FUNCTIONS = (work.purchase, work.noop, work.waiting, work.record, locked)
 JOBS = {job.__name__: app.task(job) for job in _FUNCTIONS}
+MORE_TASKS = [
+    app.task(work.noop, name=f"more_{number}")
+    for number in range(int(os.environ.get("BENCH_TASKS", "0")))
+]
 if "BENCH_BATCHES" in os.environ:
     from celery_batches import Batches
 
