@@ -128,9 +128,9 @@ class Conf(Source):
     SEKALI_OWNER_OPEN = Setting(whole, 0, "Open operations per owner and kind. 0: no limit.")
     SEKALI_OWNER_DAILY = Setting(whole, 0, "Operations per owner, kind and day. 0: no limit.")
     SEKALI_SHED_DEPTH = Setting(
-        whole, 100_000, "A non-critical kind is refused while its backlog is larger.", least=1
+        whole, 100_000, "A non-critical kind is refused while more lack a worker.", least=1
     )
-    SEKALI_SHED_AGE = Setting(seconds, 3600, "It is also refused while its backlog is older.")
+    SEKALI_SHED_AGE = Setting(seconds, 3600, "Or while one has lacked a worker for longer.")
 
     topic("Operators and retention")
     SEKALI_LOGS_URL = Setting(
