@@ -16,7 +16,7 @@ from sekali.celery_hooks import CELERY_WORKER, SEKALI_WORKER
 
 HOOKS = (*CELERY_WORKER, *SEKALI_WORKER)
 #: The page also names these. They are not Celery's, or exist only on objects that are made later.
-NOT_CHECKED = {"__init__", "_DatabaseFailure", "_orig_run", "authkey", "executor", "groups"}
+NOT_CHECKED = {"__init__", "_orig_run", "authkey", "executor", "groups"}
 NOT_CHECKED |= {"lock", "loop", "run"}
 
 
@@ -31,7 +31,9 @@ def test_the_manual_and_the_check_name_the_same_hooks():
             place, hooks = row.split("|")[1:3]
             library = place.strip() or library
             if library.startswith(("Celery,", "kombu,")):
-                documented |= set(map(last_name, re.findall("`(.+?)`", hooks)))
+                documented |= set(
+                    map(last_name, re.findall("`(.+?)`", re.sub("Django's `.+?`", "", hooks)))
+                )
     assert documented - NOT_CHECKED == set(map(last_name, HOOKS))
 
 
