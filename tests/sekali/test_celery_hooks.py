@@ -31,9 +31,8 @@ def test_the_manual_and_the_check_name_the_same_hooks():
             place, hooks = row.split("|")[1:3]
             library = place.strip() or library
             if library.startswith(("Celery,", "kombu,")):
-                documented |= set(
-                    map(last_name, re.findall("`(.+?)`", re.sub("Django's `.+?`", "", hooks)))
-                )
+                celerys = re.sub("Django's `.+?`", "", hooks)
+                documented |= set(map(last_name, re.findall("`(.+?)`", celerys)))
     assert documented - NOT_CHECKED == set(map(last_name, HOOKS))
 
 
