@@ -125,7 +125,7 @@ class Waker:
                 return 0
             count = 1
         if kind.batch:
-            rows = batches.ready(kind, count).look.rows[:count]
+            rows = batches.ready(kind, count).search.rows[:count]
         else:
             rows = next_up.choose(kind, count, cutoff=self._fronts.cutoffs[kind.name]).rows
         if envelopes := [Envelope(row["id"], kind.name, backlog.held_at) for row in rows]:

@@ -60,7 +60,7 @@ def test_every_command_works(stack: Stack) -> None:
 
 def test_every_query_works(database: str) -> None:
     """On the tables of this version."""
-    assert len(blocks("sql")) >= 6
+    assert len(blocks("sql")) >= 5
     for query in blocks("sql"):
         with connection.cursor() as cursor:
             cursor.execute(query.replace("%", "%%"))

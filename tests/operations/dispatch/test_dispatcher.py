@@ -277,3 +277,13 @@ def test_many_operations_on_one_resource_cost_about_two_deliveries_each(stack: S
         all_done(ids, timeout=40)
         pushes = client.info("commandstats")["cmdstat_lpush"]["calls"]
     assert pushes <= 2.2 * len(ids)
+
+
+@database_only
+def test_a_worker_is_woken_for_a_batch_that_has_no_taker(client):
+    @operation("t.batch", batch=3)
+    def count(numbers: list[int]) -> None:
+        pass
+
+    count.enqueue_many([1, 2, 3])
+    assert Dispatcher(get_broker()).round() == messages(client, "t.batch") > 0
