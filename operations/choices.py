@@ -52,6 +52,13 @@ class RunAction(models.TextChoices):
     DISCARD = "discard"
 
 
+class BulkAction(models.TextChoices):
+    """What a bulk run does. That is a replay run over operations, and not over dead letters."""
+
+    CANCEL = "cancel", "Cancel"
+    RUN_AGAIN = "run_again", "Run again"
+
+
 class RunState(models.TextChoices):
     """The states of a replay run."""
 

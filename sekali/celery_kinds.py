@@ -1,5 +1,8 @@
 """What the rest of Sekali must know about the kinds of ``operations.celery``."""
 
+import json
+import uuid
+from contextlib import suppress
 from typing import Any
 
 #: Begins their names, which therefore never replace the task itself in a worker's registry.
@@ -34,6 +37,45 @@ def is_erased(payload: dict[str, Any]) -> bool:
     request = payload.get("celery")
     is_left_over = isinstance(request, dict) and "delivery_info" not in request
     return is_left_over and not (payload.get("args") or payload.get("kwargs"))
+
+
+def is_opaque(payload: dict[str, Any]) -> bool:
+    """Whether the body of a call's message is not JSON. Only a worker reads such a body."""
+    request = payload.get("celery")
+    own = request.get("sekali") if isinstance(request, dict) else None
+    return isinstance(own, dict) and bool(own.get("opaque"))
+
+
+def without_types(data: Any) -> Any:
+    """JSON data in which a date, a decimal or a UUID is its text, and not Celery's object for it.
+
+    Decoding Celery's JSON could run the project's code, and the stored text is readable.
+    """
+    return json.loads(json.dumps(data), object_hook=_without_type)
+
+
+def _without_type(value: dict[str, Any]) -> Any:
+    match value:
+        case {"__type__": "uuid", "__value__": {"hex": str() as digits}}:
+            with suppress(ValueError):
+                return str(uuid.UUID(digits))
+        case {"__type__": str(), "__value__": str() as text}:
+            return text
+    return value
+
+
+def on_its_own(payload: dict[str, Any]) -> dict[str, Any]:
+    """The same call outside its canvas: it has no parent, and no other call follows it."""
+    links = ("callbacks", "errbacks", "chain", "chord", "parent_id")
+
+    def unlinked(members: dict[str, Any]) -> dict[str, Any]:
+        return {name: value for name, value in members.items() if name not in (*links, "canvas")}
+
+    request = unlinked(payload["celery"]) | {"root_id": payload["celery"].get("id")}
+    if own := request.get("sekali"):
+        packed = {"packed": unlinked(own["packed"])} if "packed" in own else {}
+        request["sekali"] = unlinked(own) | packed
+    return payload | {"celery": request}
 
 
 def as_new_task(payload: dict[str, Any], id: str) -> dict[str, Any]:

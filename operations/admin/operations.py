@@ -8,6 +8,7 @@ from datetime import datetime
 from functools import partial
 from typing import Any, ClassVar
 
+from django import forms
 from django.contrib import admin, messages
 from django.core.exceptions import PermissionDenied
 from django.db.models import Prefetch, Q, QuerySet, prefetch_related_objects
@@ -19,7 +20,8 @@ from django.urls import URLPattern, path, reverse
 from django.utils.html import format_html
 from django.utils.text import Truncator
 
-from operations.admin import call_facts, canvas
+from operations.admin import bulk_pages, call_facts, canvas
+from operations.admin.by_hand_page import by_hand_page
 from operations.admin.confirmation import author_of, confirm
 from operations.admin.pages import badge, json_text, relative, show, two_lines
 from operations.admin.read_only import COUNTED, ReadOnlyAdmin, SearchForm
@@ -35,7 +37,7 @@ from operations.admin.terminate_page import terminate_page
 from operations.admin.timeline import timeline
 from operations.celery.calls.finding import in_canvas_with
 from operations.celery.tasks.describing import HOW_TO_KEEP, Call, erases_arguments
-from operations.choices import Outcome, State
+from operations.choices import BulkAction, Outcome, State
 from operations.controls import kind_names
 from operations.controls.history import (
     find,
@@ -48,19 +50,19 @@ from operations.controls.history import (
 )
 from operations.controls.operation_conditions import STATES, UNFINISHED
 from operations.controls.waiting import blocked_by
-from operations.dead_letters import effects, interventions, run_again
-from operations.dead_letters.access import VIEW_SENSITIVE
+from operations.dead_letters import bulk_runs, call_filter, effects, interventions, run_again
+from operations.dead_letters.access import CANCEL, RUN_AGAIN, VIEW_SENSITIVE
 from operations.kinds import registry
 from operations.kinds.hidden import Filter
 from operations.models import Attempt, IdempotencyRecord, Operation
 from operations.models.operation import NOT_DONE
 
-RUN_AGAIN = "operations.rerun_operation"
 RUN_NOW = "operations.run_operation"
 VIEW_LOGS = "operations.view_attemptlog"
-CANCEL = "operations.cancel_any_operation"
 #: Operations that an action changes in one transaction.
 BATCH = 500
+#: An action on more rows of a filter than these becomes a run in the background.
+FEW = 500
 #: Seconds after which an action stops and says so, before the web server would kill it.
 ACTION_TIME = 15
 
@@ -69,6 +71,8 @@ _DELAYED = Q(
 )
 _COUNT = "sekali.matching_operations"
 _BY_ARGUMENT = "sekali.calls_by_argument"
+_BULK_QUERY = "sekali.filter_for_bulk_pages"
+_IS_PARTIAL = "sekali.some_arguments_were_not_read"
 _COLUMNS = {
     "running": ("attempts", "claimed_by", "started", "how_far"),
     "retrying": ("attempts", "next_attempt", "last_error"),
@@ -83,9 +87,14 @@ _CALL_COLUMNS: dict[str, tuple[str, ...]] = {
 }
 
 
+class OperationFilterForm(OperationSearchForm):
+    where = call_filter.ArgumentField(label="Argument", required=False)
+    field_order = ("q", "kind", "where")
+
+
 @admin.register(Operation)
 class OperationAdmin(ReadOnlyAdmin):
-    filter_form = OperationSearchForm
+    filter_form = OperationFilterForm
     change_list_template = "operations/operations.html"
     actions = ("run_now", "run_again", "cancel")
     action_permissions: ClassVar = {"run_now": RUN_NOW, "run_again": RUN_AGAIN, "cancel": CANCEL}
@@ -93,6 +102,9 @@ class OperationAdmin(ReadOnlyAdmin):
     def get_page_urls(self) -> list[URLPattern]:
         view = self.admin_site.admin_view
         return [
+            path("values/", view(bulk_pages.values_page), name="operations_operation_values"),
+            path("bulk/", view(bulk_pages.bulk_page), name="operations_operation_bulk"),
+            path("by-hand/", view(by_hand_page), name="operations_operation_by_hand"),
             path("<uuid:id>/signal/", view(signal_page), name="operations_operation_signal"),
             path(
                 "<uuid:id>/cancel-canvas/",
@@ -131,16 +143,31 @@ class OperationAdmin(ReadOnlyAdmin):
     def get_changelist_instance(self, request: HttpRequest) -> Any:
         changelist: Any = super().get_changelist_instance(request)
         changelist.by_argument = request.META.get(_BY_ARGUMENT)
+        changelist.is_partial = request.META.get(_IS_PARTIAL)
+        values = changelist.form.cleaned_data
+        changelist.bulk_query = request.META[_BULK_QUERY] = bulk_pages.query_of(values)
+        changelist.bulk_actions = [
+            action
+            for action, states in bulk_runs.ALLOWED_STATES.items()
+            if values["state"] in states
+        ]
         return changelist
 
     def filter_rows(self, request: HttpRequest, rows: Any, values: dict[str, Any]) -> Any:
         """Finding the matches is the expensive part, so one query counts and identifies them."""
-        rows = rows.defer("result", "returned")
+        rows, values = rows.defer("result", "returned"), dict(values)
+        where = values.pop("where")
         calls = request.META[_BY_ARGUMENT] = by_argument(rows, values)
         found = matching(rows, **values, calls=calls.ids if calls else ())
         is_general = not (values["q"] or values["kind"] or values["parent_step"])
         if is_general and values["state"] in ("", "done") and "task" in _sorts():
             found = found.exclude(CHORES)
+        if where:
+            kinds = [values["kind"]] if values["kind"] else []
+            found = found.filter(kind__in=call_filter.with_argument(kinds, where[0], field="where"))
+            some, is_all = call_filter.find(found, (where,), bulk_pages.LIMITS, COUNTED + 1)
+            request.META[_IS_PARTIAL] = not is_all and len(some) <= COUNTED
+            found = rows.filter(pk__in=some)
         if values["state"] == "scheduled":  # walk the index to the first match only once
             start = found.order_by("due_at").values_list("due_at", flat=True).first()
             found = found.filter(due_at__gte=start) if start else found.none()
@@ -257,16 +284,26 @@ class OperationAdmin(ReadOnlyAdmin):
 
     @admin.action(description="Run selected operations again", permissions=["rerun"])
     def run_again(self, request: HttpRequest, rows: QuerySet[Any]) -> HttpResponse | None:
-        rows = rows.filter(NOT_DONE, run_again.CANDIDATES)
+        if page := _for_all(request, BulkAction.RUN_AGAIN):
+            return page
+        # Successes run again only from their own list, so that nobody repeats them by accident.
+        if successes := request.GET.get("state") == State.DONE:
+            rows, which = rows.exclude(run_again.IS_REPEATED), "one has succeeded, and"
+        else:
+            rows = rows.filter(NOT_DONE, run_again.CANDIDATES)
+            which = "failed, cancelled or expired operation"
         text = (
-            "Each failed, cancelled or expired operation is enqueued as a new one, with the same "
+            f"Each {which} is enqueued as a new one, with the same "
             "arguments and owner. It starts from the beginning, and repeats any steps that the old "
             "one had finished. A client or parent of the old one does not learn the new result."
         )
-        return confirm(request, [rows], "Run again", text, partial(_run_again, request, rows))
+        act = partial(_run_again, request, rows, successes)
+        return confirm(request, [rows], "Run again", text, act)
 
     @admin.action(description="Cancel selected operations", permissions=["cancel"])
     def cancel(self, request: HttpRequest, rows: QuerySet[Any]) -> HttpResponse | None:
+        if page := _for_all(request, BulkAction.CANCEL):
+            return page
         rows = rows.filter(UNFINISHED, cancel_requested=False)
         of_operations = (
             "Operations that have not started are cancelled immediately. Others, and their "
@@ -339,6 +376,16 @@ def _latest(row: Operation) -> Attempt | None:
     return next(iter(getattr(row, "latest", ())), None)
 
 
+def _for_all(request: HttpRequest, action: BulkAction) -> HttpResponse | None:
+    """An action on more than a few rows of a filter leads to the page of a bulk run."""
+    across = request.POST.get("select_across")
+    query, is_all = request.META[_BULK_QUERY], forms.BooleanField().to_python(across)
+    is_many = request.META[_COUNT] > FEW or request.META.get(_IS_PARTIAL)
+    if query is None or not (is_all and is_many) or "reason" in request.POST:
+        return None
+    return redirect(f"{reverse('admin:operations_operation_bulk')}?action={action}&{query}")
+
+
 def _batches(
     request: HttpRequest, rows: QuerySet[Any], shown_at: datetime, size: int
 ) -> Iterator[list[uuid.UUID]]:
@@ -363,12 +410,12 @@ def _apply(
 
 
 def _run_again(
-    request: HttpRequest, rows: QuerySet[Any], reason: str, shown_at: datetime
+    request: HttpRequest, rows: QuerySet[Any], successes: bool, reason: str, shown_at: datetime
 ) -> HttpResponse | None:
     new, obstacles = [], Counter[str]()
     for (id,) in _batches(request, rows, shown_at, 1):
         try:
-            new.append(run_again.run_again(id, author_of(request), reason))
+            new.append(run_again.run_again(id, author_of(request), reason, successes=successes))
         except interventions.NotPossible as error:
             obstacles[str(error)] += 1
     for why, count in obstacles.most_common(10):

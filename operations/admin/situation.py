@@ -36,7 +36,7 @@ def situation(operation: Operation) -> dict[str, Any]:
         "signal": interventions.awaited_signal(operation),
         "can_run_again": has_ended_badly and not obstacle,
         "obstacle": obstacle,
-        "successor": obstacle and run_again.successor(operation),
+        "successor": not operation.is_open and run_again.successor(operation),
         "predecessor": run_again.predecessor(operation),
     }
 

@@ -4,6 +4,7 @@ from dataclasses import asdict
 from typing import Any
 from urllib.parse import urlencode
 
+from django.db.models import QuerySet
 from drf_spectacular.utils import OpenApiParameter, extend_schema
 from rest_framework import serializers
 from rest_framework.exceptions import ErrorDetail, ValidationError
@@ -125,7 +126,7 @@ class RunList(ApiView):
     )
     def get(self, request: Request) -> Response:
         refuse_query(request)
-        return Response(RunRepresentation(ReplayRun.objects.order_by("-pk")[:100], many=True).data)
+        return Response(RunRepresentation(_runs().order_by("-pk")[:100], many=True).data)
 
     @extend_schema(
         operation_id="replay_runs_start",
@@ -304,11 +305,16 @@ def _payload(letters: LetterFilter, values: dict[str, Any]) -> Payload | None:
     return payload_edit.edited(letter, data or {})
 
 
+def _runs() -> QuerySet[ReplayRun]:
+    """The runs over dead letters. Clients know no other actions than theirs."""
+    return ReplayRun.objects.filter(action__in=RunAction.values)
+
+
 def _find(id: int) -> ReplayRun:
     """
     :raises ApiProblem: 404
     """
-    run = ReplayRun.objects.filter(pk=id).first()
+    run = _runs().filter(pk=id).first()
     if run is None:
         raise ApiProblem(404, "not_found", f"There is no run {id}.")
     return run

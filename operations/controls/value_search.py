@@ -31,13 +31,9 @@ def containing(
 
     :param limit: stop after so many; 0: find all
     """
-    values = _readings(text)
-    same = " || ".join(f"@ == {literal}" for literal in values)
-    part = json.dumps(json.dumps(text)[1:-1])
-    path = _IN_CALL.format(same=same, part=part) if of_tasks else f"strict $.** ? ({same})"
-    rows = rows.filter(at(path))
+    rows = rows.filter(holding(text, of_tasks=of_tasks))
     candidates = sorted(rows.order_by().values_list("pk", flat=True), reverse=True)
-    wanted, found = [json.loads(literal) for literal in values], []
+    wanted, found = [json.loads(literal) for literal in _readings(text)], []
     for start in range(0, len(candidates), 200):  # payloads may be large
         some = rows.model.objects.filter(pk__in=candidates[start : start + 200]).order_by("-pk")
         found += [
@@ -48,6 +44,13 @@ def containing(
         if limit and len(found) >= limit:
             return found[:limit]
     return found
+
+
+def holding(text: str, *, of_tasks: bool) -> RawSQL:
+    """The condition that a payload may have this value, whether it is hidden or not."""
+    same = " || ".join(f"@ == {literal}" for literal in _readings(text))
+    part = json.dumps(json.dumps(text)[1:-1])
+    return at(_IN_CALL.format(same=same, part=part) if of_tasks else f"strict $.** ? ({same})")
 
 
 def at(path: str) -> RawSQL:

@@ -13,7 +13,10 @@
 ``payload_edit``        makes the new payload of a dead operation
 ``review``              decides about one dead letter
 ``replay_runs``         starts and controls a decision about many
-``run_preview``         shows what such a run would do
+``call_filter``         tells which calls or operations a person means
+``bulk_runs``           previews and starts a run that cancels those, or runs them again
+``bulk_steps``          does the work of such a run
+``run_preview``         shows what a run over dead letters would do
 ``run_progress``        carries the runs out, step by step
 ``followed_operations`` tells what becomes of the operations that a run has started
 ``run_results``         tells why letters of a run have not succeeded

@@ -4,7 +4,7 @@ from typing import Any
 
 from django.core.exceptions import PermissionDenied
 
-from operations.choices import RunAction
+from operations.choices import BulkAction, RunAction
 from operations.controls import audit
 from operations.controls.audit import Author
 
@@ -16,8 +16,17 @@ REPLAY = "operations.replay_deadletter"
 DISCARD = "operations.discard_deadletter"
 LOOK_AFTER = "operations.change_lettergroup"
 CONTROL = "operations.change_kindcontrol"
+CANCEL = "operations.cancel_any_operation"
+RUN_AGAIN = "operations.rerun_operation"
+#: Making a new call by hand, with any arguments. No group has it by default.
+START = "operations.start_operation"
 
-_NEEDED = {RunAction.REPLAY.value: REPLAY, RunAction.DISCARD.value: DISCARD}
+_NEEDED = {
+    RunAction.REPLAY.value: REPLAY,
+    RunAction.DISCARD.value: DISCARD,
+    BulkAction.CANCEL.value: CANCEL,
+    BulkAction.RUN_AGAIN.value: RUN_AGAIN,
+}
 
 
 def needed_for(action: str) -> str:

@@ -26,6 +26,7 @@ class Progress:
 
 
 #: An operation that has a later dead letter is dead again, whatever was decided about that since.
+#: Ending as ``failed`` settles a dead letter, but is no success for what has been run again.
 _FOLLOW = f"""
 WITH seen AS (
     SELECT item.id, o.asleep,
@@ -42,6 +43,7 @@ WITH seen AS (
             WHEN EXISTS (SELECT 1 FROM operations_deadletter AS later
                          WHERE later.operation_id = item.operation AND later.id > item.letter)
                 THEN 'failed'
+            WHEN o.state = 'failed' AND %(is_bulk)s THEN 'failed'
             WHEN o.id IS NULL OR o.state IN ('done', 'failed', 'cancelled') THEN 'succeeded'
             WHEN o.state = 'pending' AND {BLOCKED_BY_DEAD} THEN 'skipped'
             WHEN o.asleep AND o.not_before > statement_timestamp() + interval '10 minutes'
@@ -67,6 +69,7 @@ def follow(run: ReplayRun) -> Progress:
         return Progress()
     parameters: dict[str, Any] = {
         "run": run.pk,
+        "is_bulk": run.is_bulk,
         "last_step": run.advanced_at,
         "blockable_kinds": registry.blockable(),
     }

@@ -4,7 +4,7 @@ Both will be over. So the run pauses itself and keeps these dead letters, while 
 obstacle (``obstacles``) are skipped.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import cache
 
 from django.db.models import Q
@@ -15,7 +15,7 @@ from operations.dead_letters import drift
 from operations.dependencies import registered
 from operations.kinds import UnknownKind, registry
 from operations.kinds.compensation import COMPENSATION_SUFFIX
-from operations.models import DeadLetter, ReplayRun
+from operations.models import DeadLetter, Operation, ReplayRun
 
 
 def hold_of(run: ReplayRun, upcoming: int, *, is_full: bool) -> str:
@@ -25,9 +25,14 @@ def hold_of(run: ReplayRun, upcoming: int, *, is_full: bool) -> str:
         now
     :param is_full: the run waits for what is in progress, such as its canary. Then that counts too
     """
-    items = run.items.order_by("seq", "letter").values_list("letter", flat=True)
+    items = run.items.order_by("seq", "letter")
+    items = items.values_list("operation" if run.is_bulk else "letter", flat=True)
     waiting = items.filter(state=ItemState.WAITING)[: max(1, upcoming)]
     current = items.filter(state=ItemState.IN_PROGRESS) if is_full else items.none()
+    if run.is_bulk:
+        operations = Operation.objects.filter(pk__in=[*waiting, *current])
+        kinds = operations.values_list("kind", flat=True)
+        return next(filter(None, map(_hold_by_kind(), kinds)), "")
     # Somebody may have decided about one that waits. The run skips it.
     matters = Q(pk__in=list(waiting), state=LetterState.OPEN) | Q(pk__in=list(current))
     letters = DeadLetter.objects.filter(matters).select_related("operation")
@@ -43,6 +48,13 @@ def find_holds(letters: Iterable[DeadLetter], action: str) -> dict[int, str]:
     :param action: a :class:`RunAction`
     :returns: a sentence for each of them, by primary key
     """
+    hold = _hold_by_kind()
+    found = {letter.pk: hold(_started_kind(letter, action)) for letter in letters}
+    return {letter: reason for letter, reason in found.items() if reason}
+
+
+def _hold_by_kind() -> Callable[[str], str]:
+    """A function that tells why operations of a kind cannot run now."""
     controls = kind_controls.held_kinds()
 
     @cache
@@ -51,8 +63,7 @@ def find_holds(letters: Iterable[DeadLetter], action: str) -> dict[int, str]:
             return f"The kind {kind} is paused. Resume it first."
         return _open_breaker(kind)
 
-    found = {letter.pk: hold(_started_kind(letter, action)) for letter in letters}
-    return {letter: reason for letter, reason in found.items() if reason}
+    return hold
 
 
 def _started_kind(letter: DeadLetter, action: str) -> str:

@@ -19,7 +19,14 @@ from operations.states.cancellation import request_cancel
 
 
 class NotPossible(Exception):
-    """The action does not apply to this operation. The text tells the operator why."""
+    """The action does not apply to this operation. The text tells the operator why.
+
+    :param in_general: the same without naming an operation, so that a run can count such cases
+    """
+
+    def __init__(self, why: str = "", in_general: str = "") -> None:
+        super().__init__(why)
+        self.in_general = in_general or why
 
 
 def _run_now(ids: list[uuid.UUID]) -> Collection[uuid.UUID]:
@@ -41,12 +48,20 @@ _CHANGES: dict[str, Callable[[list[uuid.UUID]], Collection[uuid.UUID]]] = {
 }
 
 
-@transaction.atomic
 def apply(action: str, ids: list[uuid.UUID], author: Author, reason: str) -> int:
     """Apply an action, and return the number of operations that it has changed."""
-    subjects = [f"operation:{id}" for id in _CHANGES[action](ids)]
+    return len(apply_to(action, ids, author, reason))
+
+
+@transaction.atomic
+def apply_to(
+    action: str, ids: list[uuid.UUID], author: Author, reason: str
+) -> Collection[uuid.UUID]:
+    """Apply an action, and return the ids of the operations that it has changed."""
+    changed = _CHANGES[action](ids)
+    subjects = (f"operation:{id}" for id in changed)
     audit.record_each(author, f"operation.{action}", subjects, reason=reason)
-    return len(subjects)
+    return changed
 
 
 def awaited_signal(operation: Operation) -> str:

@@ -1,8 +1,8 @@
 """Replay runs: people start, pause, resume and cancel them. The dispatcher carries them out.
 
-A run is one decision about all dead letters that match a filter, also if that is only one. It
-takes effect after ``SEKALI_UNDO_TIME`` seconds; a cancel before that undoes it. Each call here is
-in the audit log.
+A run is one decision about all dead letters that match a filter, also if that is only one, or about
+all operations that do (see ``bulk_runs``). It takes effect after ``SEKALI_UNDO_TIME`` seconds; a
+cancel before that undoes it. Each call here is in the audit log.
 """
 
 import hashlib
@@ -22,6 +22,7 @@ from operations.controls.users import find_user
 from operations.dead_letters.letter_filter import LetterFilter
 from operations.kinds import Payload
 from operations.models import DeadLetter, ReplayRun, ReplayRunKey
+from operations.models.run_state_field import stored_state
 from sekali.conf import conf
 
 #: Bounds of the rate, in dead letters a second.
@@ -102,6 +103,27 @@ def start(
         "payload": payload,
         "force": force,
     }
+    return start_once(decision, author, reason, pace, idempotency_key=idempotency_key)
+
+
+def start_once(
+    decision: dict[str, Any],
+    author: Author,
+    reason: str,
+    pace: Pace | None,
+    *,
+    idempotency_key: str = "",
+    columns: dict[str, Any] | None = None,
+    at_once: bool = False,
+) -> tuple[ReplayRun, bool]:
+    """Store a run unless an equal one goes on. Return the run, and whether it is new.
+
+    :param decision: the columns in which equal runs agree
+    :param columns: further ones, for a bulk run
+    :param at_once: leave no time to undo it
+    """
+    delay = timedelta(seconds=0 if at_once else conf.SEKALI_UNDO_TIME)
+    own = asdict(pace or Pace()) | {"starts_at": Now() + delay} | (columns or {})
     digest = hashlib.sha256(json.dumps(decision, sort_keys=True).encode()).hexdigest()
     for _ in range(TRIES):
         try:
@@ -111,7 +133,7 @@ def start(
                 run = _equal_run(digest)
                 is_new = run is None
                 if run is None:
-                    run = _insert(decision, digest, author, reason, pace or Pace())
+                    run = _insert(decision, digest, author, reason, own)
                 if idempotency_key and author.user is not None:
                     ReplayRunKey.objects.create(author_id=author.user, key=idempotency_key, run=run)
                 return run, is_new
@@ -141,23 +163,20 @@ def _equal_run(digest: str) -> ReplayRun | None:
 
 
 def _insert(
-    decision: dict[str, Any], digest: str, author: Author, reason: str, pace: Pace
+    decision: dict[str, Any], digest: str, author: Author, reason: str, columns: dict[str, Any]
 ) -> ReplayRun:
     newest = DeadLetter.objects.aggregate(newest=Max("pk"))["newest"]
     run = ReplayRun(
-        **decision,
-        **asdict(pace),
+        **{"last_letter": newest or 0, **decision, **columns},
         digest=digest,
         author_id=author.user,
         author_name=author.name[:200],
         reason=reason.strip(),
         state=RunState.RUNNING,
         tokens=1,
-        last_letter=newest or 0,
-        starts_at=Now() + timedelta(seconds=conf.SEKALI_UNDO_TIME),
     )
     run.save(force_insert=True)
-    _record(run, author, "run.start", reason, _logged(decision))
+    _record(run, author, "run.start", reason, decision if run.is_bulk else _logged(decision))
     run.refresh_from_db()
     return run
 
@@ -244,6 +263,8 @@ def _change(id: int, author: Author, action: str, reason: str, **values: Any) ->
         if run.state not in (RunState.RUNNING, RunState.PAUSED):
             raise WrongState(f"Run {id} is {run.state}, and can no longer be changed.")
         before = {"state": run.state, "rate": run.rate}
+        if "state" in values:
+            values["state"] = stored_state(run.action, values["state"])
         ReplayRun.objects.filter(pk=id).update(**values)
         run.refresh_from_db()
         _record(run, author, action, reason, {"state": run.state, "rate": run.rate}, before)

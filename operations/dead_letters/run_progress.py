@@ -15,15 +15,16 @@ from django.db.models import Q, QuerySet
 from django.db.models.functions import Now
 from uuid_utils.compat import uuid7
 
-from operations.choices import ItemState, LetterState, RunAction, RunState
+from operations.choices import BulkAction, ItemState, LetterState, RunAction, RunState
 from operations.controls.audit import Author
-from operations.dead_letters import letter_filter, review
+from operations.dead_letters import bulk_steps, letter_filter, review
 from operations.dead_letters.followed_operations import follow
 from operations.dead_letters.holds import hold_of
 from operations.dead_letters.obstacles import CannotReplay, find_obstacles
-from operations.kinds import UnknownKind, registry
+from operations.kinds import registry
 from operations.kinds.rate import refilled
-from operations.models import DeadLetter, ReplayItem, ReplayRun
+from operations.models import DeadLetter, Operation, ReplayItem, ReplayRun
+from operations.models.run_state_field import stored_state
 from operations.observability import logs
 from sekali.crashpoints import crash_point
 from sekali.database import sql_cursor
@@ -53,6 +54,7 @@ _skipped_at: dict[int, datetime] = {}
 _FAILED = {
     RunAction.REPLAY.value: "operations are dead again",
     RunAction.DISCARD.value: "discards have failed: the compensations are dead",
+    BulkAction.RUN_AGAIN.value: "have failed when they ran again",
 }
 #: The share of failures means nothing before so many operations have ended.
 SMALLEST_SAMPLE = 10
@@ -71,23 +73,28 @@ def advance_runs() -> None:
     has_left = Q(in_progress__gt=0, advanced_at__lt=Now() - timedelta(seconds=REST))
     active = ReplayRun.objects.filter(Q(state=RunState.RUNNING) | has_left)
     deadline = time.monotonic() + SECONDS
-    for id in active.order_by("advanced_at").values_list("pk", flat=True)[:100]:
+    for id, action in active.order_by("advanced_at").values_list("pk", "action")[:100]:
         if time.monotonic() > deadline:
             return
-        try:
-            with transaction.atomic():
-                _make_step(id)
-                crash_point("run.decided")
-        except _NeedsNewerVersion as error:
-            log.info("replay_run_needs_newer_version", extra={"run": id, "reason": str(error)})
-        except (OperationalError, InterfaceError) as error:
-            log.warning("replay_run_not_advanced", extra={"run": id, "reason": str(error)})
-        except Exception as error:
-            log.exception("replay_run_failed", extra={"run": id})
-            reason = f"Unexpected error (see the log): {type(error).__name__}"
-            running = ReplayRun.objects.filter(pk=id, state=RunState.RUNNING)
-            running.update(state=RunState.PAUSED, pause_reason=reason)
-        crash_point("run.committed")
+        advance_run(id, action)
+
+
+def advance_run(id: int, action: str) -> None:
+    """Make one step of one run, unless another process is making one."""
+    try:
+        with transaction.atomic():
+            _make_step(id)
+            crash_point("run.decided")
+    except _NeedsNewerVersion as error:
+        log.info("replay_run_needs_newer_version", extra={"run": id, "reason": str(error)})
+    except (OperationalError, InterfaceError) as error:
+        log.warning("replay_run_not_advanced", extra={"run": id, "reason": str(error)})
+    except Exception as error:
+        log.exception("replay_run_failed", extra={"run": id})
+        reason = f"Unexpected error (see the log): {type(error).__name__}"
+        running = ReplayRun.objects.filter(pk=id, state=RunState.RUNNING)
+        running.update(state=stored_state(action, RunState.PAUSED), pause_reason=reason)
+    crash_point("run.committed")
 
 
 def _make_step(id: int) -> None:
@@ -108,10 +115,14 @@ def _advance(run: ReplayRun, now: datetime) -> None:
     run.skipped += progress.ended[ItemState.SKIPPED]
     if run.state != RunState.RUNNING:
         return
-    if not run.collected:
+    if run.is_bulk and not run.collected:
+        _collect_operations(run)  # it acts on them while it looks for more
+    if not run.collected and not run.is_bulk:
         _collect(run)
-    elif run.waiting == run.in_progress == 0:
+    elif run.collected and run.waiting == run.in_progress == 0:
         run.state, run.finished_at = RunState.DONE, now
+    elif run.starts_at <= now and run.action == BulkAction.CANCEL:
+        bulk_steps.cancel_next(run, time.monotonic() + SECONDS / 2)
     elif run.starts_at <= now:
         seconds = (now - max(run.advanced_at, run.starts_at)).total_seconds()
         run.tokens = refilled(run.tokens, run.rate, seconds)
@@ -149,6 +160,14 @@ def _collect(run: ReplayRun) -> None:
     run.collected = len(page) < COLLECTED_AT_ONCE
 
 
+def _collect_operations(run: ReplayRun) -> None:
+    """Only a process that knows a kind can name its arguments, and tell which are hidden."""
+    for kind in run.selection["kinds"] if "where" in run.selection else ():
+        if registry.find(kind) is None:
+            raise _NeedsNewerVersion(kind)
+    bulk_steps.collect(run, time.monotonic() + SECONDS / 2)
+
+
 def _recent(run: ReplayRun) -> tuple[int, int]:
     """How many have succeeded and failed since the start or the last resume."""
     return run.succeeded - run.succeeded_before, run.failed - run.failed_before
@@ -175,7 +194,7 @@ def _room(run: ReplayRun, queue: int) -> int:
 
 def _started(run: ReplayRun) -> int:
     """How many operations the run has started. A discard starts one only to undo effects."""
-    return run.in_progress + (run.succeeded if run.action == RunAction.REPLAY else 0)
+    return run.in_progress + (run.succeeded if run.action != RunAction.DISCARD else 0)
 
 
 def _decide_next(run: ReplayRun, queue: int, is_fresh: bool) -> bool:
@@ -187,7 +206,7 @@ def _decide_next(run: ReplayRun, queue: int, is_fresh: bool) -> bool:
     deadline = time.monotonic() + SECONDS / 2
     waiting, most = run.waiting, _started(run) + queue
     newer = False
-    while run.waiting and time.monotonic() < deadline:
+    while run.waiting and run.state == RunState.RUNNING and time.monotonic() < deadline:
         room = _room(run, most - _started(run))
         limit = min(int(run.tokens), DECIDED_AT_ONCE, room)
         if reason := hold_of(run, limit, is_full=room == 0):
@@ -214,11 +233,29 @@ def _decide(run: ReplayRun, limit: int, is_fresh: bool) -> bool:
     if not items:
         run.waiting = 0  # They have been pruned.
         return False
+    newer = (_repeat if run.is_bulk else _decide_letters)(run, items, is_fresh)
+    ReplayItem.objects.bulk_update(items, ["state", "note", "operation"])
+    states = Counter(item.state for item in items)
+    run.tokens -= states[ItemState.IN_PROGRESS] + states[ItemState.SUCCEEDED]
+    run.waiting -= len(items) - states[ItemState.WAITING]
+    run.in_progress += states[ItemState.IN_PROGRESS]
+    run.succeeded += states[ItemState.SUCCEEDED]
+    run.skipped += states[ItemState.SKIPPED]
+    return newer
+
+
+def _repeat(run: ReplayRun, items: list[ReplayItem], is_fresh: bool) -> bool:
+    operations = Operation.objects.filter(pk__in=[item.operation for item in items])
+    newer = _has_newer(operations.only("kind", "payload_revision"), is_fresh)
+    if reason := bulk_steps.repeat(run, items):
+        _pause(run, reason)
+    return newer
+
+
+def _decide_letters(run: ReplayRun, items: list[ReplayItem], is_fresh: bool) -> bool:
     known = DeadLetter.objects.select_related("operation__record")
     letters = known.in_bulk([item.letter for item in items])
-    newer = _newer(letters.values())
-    if newer and is_fresh:
-        raise _NeedsNewerVersion(newer)
+    newer = _has_newer((each.operation for each in letters.values() if each.operation), is_fresh)
     is_open = [letter for letter in letters.values() if letter.state == LetterState.OPEN]
     obstacles = {}
     if run.payload is None:
@@ -236,14 +273,7 @@ def _decide(run: ReplayRun, limit: int, is_fresh: bool) -> bool:
             item.state, item.note = ItemState.SKIPPED, obstacles[letter.pk]
         else:
             _carry_out(run, letter, item)
-    ReplayItem.objects.bulk_update(items, ["state", "note", "operation"])
-    states = Counter(item.state for item in items)
-    run.tokens -= len(items) - states[ItemState.SKIPPED]
-    run.waiting -= len(items)
-    run.in_progress += states[ItemState.IN_PROGRESS]
-    run.succeeded += states[ItemState.SUCCEEDED]
-    run.skipped += states[ItemState.SKIPPED]
-    return bool(newer)
+    return newer
 
 
 def _carry_out(run: ReplayRun, letter: DeadLetter, item: ReplayItem) -> None:
@@ -281,16 +311,18 @@ def _carry_out(run: ReplayRun, letter: DeadLetter, item: ReplayItem) -> None:
             item.state = ItemState.IN_PROGRESS if follows else ItemState.SUCCEEDED
 
 
-def _newer(letters: Iterable[DeadLetter]) -> str:
-    """A kind that this version does not know, or whose payloads are newer; empty: there is none."""
-    for operation in (letter.operation for letter in letters if letter.operation):
-        try:
-            known = registry.get(operation.kind).payload_revision
-        except UnknownKind:
-            return operation.kind
-        if operation.payload_revision > known:
-            return operation.kind
-    return ""
+def _has_newer(operations: Iterable[Operation], is_fresh: bool) -> bool:
+    """Whether one has a kind that this version does not know, or a payload that is newer.
+
+    :raises _NeedsNewerVersion: one has, and the run is fresh
+    """
+    for operation in operations:
+        kind = registry.find(operation.kind)
+        if kind is None or operation.payload_revision > kind.payload_revision:
+            if is_fresh:
+                raise _NeedsNewerVersion(operation.kind)
+            return True
+    return False
 
 
 def _pause(run: ReplayRun, reason: str) -> None:

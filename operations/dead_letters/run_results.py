@@ -14,14 +14,14 @@ class Result(NamedTuple):
 
     :param state: ``failed`` or ``skipped``
     :param why: the error of the new dead letters, or why the old ones were skipped
-    :param example: one of these dead letters
+    :param example: one of these dead letters; in a bulk run, the id of one of the operations
     :param group: the signature of the new dead letters; empty: there are none
     """
 
     state: str
     why: str
     number: int
-    example: int
+    example: int | str
     group: str
 
 
@@ -29,9 +29,10 @@ class Result(NamedTuple):
 _RESULTS = """
 SELECT item.state, CASE WHEN item.state = 'skipped' THEN item.note
         ELSE concat_ws(': ', nullif(letter.error_type, ''), letter.message) END,
-    item.count, item.example, coalesce(letter.signature, '')
+    item.count, item.example, coalesce(letter.signature, ''), item.operation
 FROM (
-    SELECT item.state, item.note, count(*) AS count, max(coalesce(later.id, item.letter)) AS example
+    SELECT item.state, item.note, count(*) AS count,
+        max(coalesce(later.id, item.letter)) AS example, max(item.operation::text) AS operation
     FROM operations_replayitem AS item
     LEFT JOIN LATERAL (
         SELECT id, signature FROM operations_deadletter
@@ -50,6 +51,10 @@ def not_succeeded(run: ReplayRun) -> list[Result]:
     """The most frequent causes. One statement."""
     if not (run.failed or run.skipped):
         return []
+    default = "It has ended as failed, without a dead letter." if run.is_bulk else ""
     with sql_cursor() as cursor:
         cursor.execute(_RESULTS, {"run": run.pk, "shown": SHOWN})
-        return [Result(*row) for row in cursor.fetchall()]
+        return [
+            Result(state, why or default, number, operation if run.is_bulk else letter, group)
+            for state, why, number, letter, group, operation in cursor.fetchall()
+        ]

@@ -18,5 +18,6 @@ def count_runs() -> dict[tuple[str, str], int]:
 
 def count_letters() -> dict[str, int]:
     """The dead letters of these runs, by how far they are."""
-    counts = ReplayRun.objects.filter(state__in=OPEN).aggregate(**_LETTERS)
+    runs = ReplayRun.objects.filter(state__in=OPEN, action__in=RunAction.values)
+    counts = runs.aggregate(**_LETTERS)
     return {state: count or 0 for state, count in counts.items()}

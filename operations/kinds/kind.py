@@ -1,6 +1,7 @@
 """What a kind of operation is."""
 
 import hashlib
+import inspect
 import string
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -107,6 +108,9 @@ class Kind:
     relayed: bool = False
     #: Hides the arguments of a payload that does not have them by name; see ``hidden.Filter``.
     shown: Callable[..., Payload] | None = None
+    #: For a Celery task: its parameters, and the arguments in a payload by their names.
+    parameters: Callable[[], inspect.Signature] | None = None
+    by_name: Callable[[Payload], dict[str, Any] | None] | None = None
     #: Completes a payload that an operator has edited. It raises TypeError if that does not fit.
     edited: Callable[[Payload], Payload] | None = None
 

@@ -3,13 +3,14 @@
 import json
 import sys
 import time
+from typing import Any
 
 from django.core.management.base import OutputWrapper
 from tqdm import tqdm
 
 from operations.choices import RunState
 from operations.dead_letters.representation import RunDetails, RunRepresentation
-from operations.dead_letters.run_progress import uncollected
+from operations.dead_letters.run_progress import advance_run, uncollected
 from operations.dead_letters.run_results import not_succeeded
 from operations.models import ReplayRun
 from sekali.one_line import one_line
@@ -18,6 +19,8 @@ from sekali.one_line import one_line
 INCOMPLETE = 3
 #: Seconds between two looks at a run.
 INTERVAL = 0.5
+#: Seconds between two steps of a command that helps. Others can change the run only between them.
+HELPING_INTERVAL = 0.02
 #: Seconds without a step after which the command says that no dispatcher works on the run.
 STALLED = 15
 
@@ -25,28 +28,34 @@ STALLED = 15
 def write_runs(out: OutputWrapper, runs: list[ReplayRun], *, as_json: bool) -> None:
     """Write runs, each in one line, or all as a JSON array."""
     if as_json:
-        out.write(json.dumps(RunRepresentation(runs, many=True).data))
+        out.write(json.dumps([_as_json(RunRepresentation, run) for run in runs]))
         return
     for run in runs:
         why = f" ({run.pause_reason})" if run.pause_reason else ""
         found = _uncollected(run)
+        what, failed = ("calls", "failed") if run.is_bulk else ("letters", "dead again")
+        what += " so far" * (run.is_bulk and not run.collected)
         out.write(
-            f"{run.pk}\t{run.action}\t{run.state}{one_line(why)}\t{run.total + found} letters: "
+            f"{run.pk}\t{run.action}\t{run.state}{one_line(why)}\t{run.total + found} {what}: "
             f"{run.waiting + found} waiting, {run.in_progress} in progress, "
-            f"{run.succeeded} succeeded, {run.failed} dead again, "
+            f"{run.succeeded} succeeded, {run.failed} {failed}, "
             f"{run.skipped} skipped\t{one_line(run.author_name)}"
         )
 
 
+def _as_json(representation: type[RunRepresentation], run: ReplayRun) -> dict[str, Any]:
+    return {**representation(run).data, "filter": run.selection or run.filter}
+
+
 def _uncollected(run: ReplayRun) -> int:
     """A new run's counters are zero until a dispatcher has collected its letters."""
-    return 0 if run.collected or run.finished_at else uncollected(run).count()
+    return 0 if run.collected or run.finished_at or run.is_bulk else uncollected(run).count()
 
 
 def write_run(out: OutputWrapper, run: ReplayRun, *, as_json: bool) -> None:
     """Write one run, and below it why dead letters have not succeeded; or all as a JSON array."""
     if as_json:
-        out.write(json.dumps([RunDetails(run).data]))
+        out.write(json.dumps([_as_json(RunDetails, run)]))
         return
     write_runs(out, [run], as_json=False)
     for result in not_succeeded(run):
@@ -54,15 +63,21 @@ def write_run(out: OutputWrapper, run: ReplayRun, *, as_json: bool) -> None:
         out.write(f"\t{result.number} {result.state}, e.g. {result.example}: {why}")
 
 
-def wait_for_end(run: ReplayRun) -> ReplayRun:
-    """Wait until a run is done, cancelled or paused. Say so if nobody carries it out."""
+def wait_for_end(run: ReplayRun, *, helping: bool = False) -> ReplayRun:
+    """Wait until a run is done, cancelled or paused. Say so if nobody carries it out.
+
+    :param helping: make steps of the run in this process too
+    """
     step, since = run.advanced_at, time.monotonic()
     total = run.total + _uncollected(run)
-    with tqdm(desc=str(run), total=total, unit="letter", disable=None) as bar:  # terminals only
+    unit = "call" if run.is_bulk else "letter"
+    with tqdm(desc=str(run), total=total, unit=unit, disable=None) as bar:  # terminals only
         while run.state == RunState.RUNNING:
-            time.sleep(INTERVAL)
+            if helping:
+                advance_run(run.pk, run.action)
+            time.sleep(HELPING_INTERVAL if helping else INTERVAL)
             run.refresh_from_db()
-            bar.total = run.total if run.collected else total
+            bar.total = max(run.total, 0 if run.collected else total)
             bar.n = run.succeeded + run.failed + run.skipped
             bar.set_postfix(failed=run.failed, skipped=run.skipped)
             if run.advanced_at != step:

@@ -115,6 +115,7 @@ class Operation(PinnedModel):
             ("run_operation", "Can run operations now"),
             ("signal_operation", "Can send signals to operations"),
             ("rerun_operation", "Can run ended operations again"),
+            ("start_operation", "Can call any task or operation by hand"),
         ]
         constraints: ClassVar = [
             # One constraint, since PostgreSQL reads each anew in every statement that writes a row.

@@ -1,4 +1,4 @@
-"""Replay runs: one decision about many dead letters, which the dispatcher carries out."""
+"""Replay runs: one decision about many dead letters or operations, for the dispatcher."""
 
 from typing import ClassVar
 
@@ -7,15 +7,17 @@ from django.db import models
 from django.db.models import Q
 from django.db.models.functions import Now
 
-from operations.choices import ItemState, RunAction, RunState
+from operations.choices import BulkAction, ItemState, RunAction, RunState
+from operations.models.run_state_field import SUFFIX, RunStateField
 from sekali.pinned_model import PinnedModel
 
 
 class ReplayRun(PinnedModel):
     """A run. ``operations.dead_letters`` writes these rows."""
 
-    action = models.CharField(max_length=10, choices=RunAction.choices)
+    action = models.CharField(max_length=10, choices=[*RunAction.choices, *BulkAction.choices])
     filter = models.JSONField(help_text="Which dead letters, as in the URL of their list.")
+    selection = models.JSONField(null=True, help_text="Which operations, for a bulk run.")
     digest = models.CharField(max_length=64, help_text="The same for two equal runs.")
     payload = models.JSONField(null=True, help_text="Replaces the payload of the one dead letter.")
     author = models.ForeignKey(
@@ -34,12 +36,14 @@ class ReplayRun(PinnedModel):
         help_text="The run pauses when a larger share of its operations is dead again."
     )
 
-    state = models.CharField(max_length=10, choices=RunState.choices)
+    state = RunStateField(max_length=10, choices=RunState.choices)
     pause_reason = models.TextField(blank=True, db_default="")
     last_letter = models.BigIntegerField(help_text="Later dead letters do not belong to the run.")
     collected_to = models.BigIntegerField(
         db_default=0, help_text="Up to this dead letter the run has its items."
     )
+    next_operation = models.UUIDField(null=True, help_text="A bulk run collects from this id on.")
+    last_operation = models.UUIDField(null=True, help_text="A bulk run collects up to this id.")
     collected = models.BooleanField(db_default=False, help_text="The run has all its items.")
     waiting = models.PositiveIntegerField(db_default=0)
     in_progress = models.PositiveIntegerField(db_default=0)
@@ -61,22 +65,31 @@ class ReplayRun(PinnedModel):
             models.CheckConstraint(
                 condition=Q(state__in=RunState.values), name="operations_run_state_is_known"
             ),
+            models.CheckConstraint(
+                condition=Q(action__in=RunAction.values) | Q(state__endswith=SUFFIX),
+                name="operations_bulk_run_has_suffix",
+            ),
             models.UniqueConstraint(
                 fields=["digest"],
                 condition=Q(state__in=(RunState.RUNNING, RunState.PAUSED)),
-                name="operations_no_equal_runs",
+                name="operations_one_equal_run",
             ),
         ]
         indexes: ClassVar = [
             models.Index(
                 fields=["advanced_at"],
                 condition=Q(state=RunState.RUNNING) | Q(in_progress__gt=0),
-                name="operations_active_runs",
+                name="operations_runs_to_advance",
             )
         ]
 
     def __str__(self) -> str:
-        return f"{self.action} run {self.pk}"
+        return f"{self.action.replace('_', '-')} run {self.pk}"
+
+    @property
+    def is_bulk(self) -> bool:
+        """Whether it acts on operations, and not on dead letters."""
+        return self.action in BulkAction.values
 
     @property
     def total(self) -> int:
@@ -103,7 +116,10 @@ class ReplayRunKey(PinnedModel):
 
 
 class ReplayItem(PinnedModel):
-    """One dead letter of a run.
+    """One dead letter of a run, or one operation of a bulk run.
+
+    In a bulk run, ``letter`` is the negative ``seq`` of the operation, which is unique and names no
+    dead letter. Once the operation has been run again, ``operation`` is the new one.
 
     There are no foreign keys to letter and operation, which may be pruned before the run.
     """

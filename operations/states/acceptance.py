@@ -10,8 +10,15 @@ from typing import Any
 from django.db import connection
 
 from operations.database import Row, execute, fetch_all, fetch_one
+from operations.states.bookmarks import FIRST_SEQ
 from operations.states.next_up import TENANT, wake_on_commit
-from operations.states.shared_sql import EXTRA_RETENTION, IS_DUE, VISIBLE_COLUMNS
+from operations.states.shared_sql import (
+    EXTRA_RETENTION,
+    IN_LINE,
+    IS_DUE,
+    LINE_ORDER,
+    VISIBLE_COLUMNS,
+)
 from sekali.celery_kinds import CELERY_PREFIX, IDENTITY
 from sekali.conf import conf
 
@@ -69,6 +76,15 @@ _WOULD_OVERTAKE = f"""CASE WHEN %(has_rate)s OR EXISTS (
     ORDER BY priority * -1, {TENANT}, seq LIMIT 1
 ) IS NOT NULL ELSE false END"""
 
+#: So many may wait for a resource before a further call gets no message of its own. Workers would
+#: only set it aside, and the calls on other resources would queue behind all such messages.
+CROWD = 20
+_IS_CROWDED = f"""CASE WHEN o.resource = '' THEN false ELSE (
+    SELECT seq FROM operations_operation
+    WHERE resource = o.resource AND resource <> '' AND {IN_LINE} AND seq >= {FIRST_SEQ}
+    ORDER BY {LINE_ORDER} OFFSET {CROWD - 1} LIMIT 1
+) IS NOT NULL END"""
+
 _ADMITTED = f"""
     SELECT %(kind)s::text AS kind, %(resource)s::text AS resource, %(rate_key)s::text AS rate_key
     WHERE {_IS_ADMITTED}
@@ -92,7 +108,8 @@ WITH admitted AS (
 ), record AS (
     {_RECORD}
 ), new AS MATERIALIZED (
-    SELECT *, %(can_send)s AND start = statement_timestamp() AND NOT {_WOULD_OVERTAKE} AS send
+    SELECT *, %(can_send)s AND start = statement_timestamp() AND NOT {_WOULD_OVERTAKE}
+        AND NOT {_IS_CROWDED} AS send
     FROM admitted AS o, {_TIMES}
     WHERE NOT %(has_key)s OR EXISTS (SELECT FROM record)
 )

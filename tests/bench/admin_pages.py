@@ -148,7 +148,7 @@ def pages(rows):
 def visit(client, page):
     url, _, action = f"/admin/operations/{page}".partition("#")
     form = {"action": action, "index": 0, "select_across": 1, "_selected_action": uuid.uuid4()}
-    response = client.post(url, form) if action else client.get(url)
+    response = client.post(url, form, follow=True) if action else client.get(url)
     assert response.status_code == 200, page
 
 

@@ -51,7 +51,8 @@ def test_every_command_finds_an_author(stack: Stack) -> None:
     assert "Released forgotten" in output
     entries = AuditEntry.objects.exclude(pk__in=already)
     assert {entry.author_name for entry in entries} == {"command line: uid 10001"}
-    assert entries.count() == len(commands) - 1  # the release of a lease is only logged
+    # The release of a lease is only logged. Cancelling calls has one entry for its run too.
+    assert entries.count() == len(commands)
 
 
 def _commands_with_an_author() -> set[str]:

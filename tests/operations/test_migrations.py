@@ -31,7 +31,7 @@ BEFORE_USE = [
     "0009_operator_roles",
 ]
 #: These have their own test.
-UNIQUE_INDEXES = ["0020_scheduling_indexes", "0030_parking_indexes"]
+UNIQUE_INDEXES = ["0020_scheduling_indexes", "0030_parking_indexes", "0071_bulk_run_indexes"]
 
 
 @pytest.fixture

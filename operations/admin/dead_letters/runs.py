@@ -15,11 +15,13 @@ from django.utils import timezone
 
 from operations.admin.dead_letters import way_back
 from operations.admin.dead_letters.conditions import conditions
+from operations.admin.filter_texts import call_conditions, list_address
 from operations.admin.pages import badge, decisions, show, two_lines
 from operations.admin.read_only import ReadOnlyAdmin
 from operations.admin.reason_field import ReasonField
-from operations.choices import RunAction, RunState
+from operations.choices import BulkAction, RunState
 from operations.dead_letters import access, replay_runs
+from operations.dead_letters.call_filter import CallFilter
 from operations.dead_letters.replay_runs import WrongState
 from operations.dead_letters.representation import RunDetails
 from operations.models import AuditEntry, ReplayRun
@@ -64,15 +66,19 @@ class ReplayRunAdmin(ReadOnlyAdmin):
             return HttpResponseRedirect(request.get_full_path())
         now = timezone.now()
         is_active = found.state == RunState.RUNNING
+        calls = CallFilter.from_json(found.selection) if found.is_bulk else None
         return show(
             request,
             self.admin_site,
             "run",
-            f"{RunAction(found.action).label} run {run}",
+            str(found).capitalize(),
             parents=[(reverse("admin:operations_replayrun_changelist"), "Replay runs")],
             list=way_back.address(request) if "list" in request.GET else "",
             run=RunDetails(found).data,
-            conditions=conditions(found.filter),
+            conditions=call_conditions(calls) if calls else conditions(found.filter),
+            is_bulk=found.is_bulk,
+            is_paced=found.action != BulkAction.CANCEL,
+            calls=list_address(calls) if calls else "",
             query=urlencode(found.filter),
             started=found.starts_at <= now,
             ended=found.total - found.waiting - found.in_progress,
@@ -134,7 +140,8 @@ def _time_left(run: ReplayRun, now: datetime) -> str:
     ).aggregate(latest=Max("at"))["latest"]
     ended = run.succeeded + run.failed - run.succeeded_before - run.failed_before
     passed = (now - max(run.starts_at, resumed or run.starts_at)).total_seconds()
-    if run.state != RunState.RUNNING or not ended or passed <= 0:
+    if run.state != RunState.RUNNING or not (ended and run.collected) or passed <= 0:
         return ""
     left = (run.waiting + run.in_progress) * passed / ended
-    return duration(ceil(max(left, run.waiting / run.rate)))
+    at_its_rate = 0 if run.action == BulkAction.CANCEL else run.waiting / run.rate
+    return duration(ceil(max(left, at_its_rate)))

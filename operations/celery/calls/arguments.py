@@ -9,8 +9,8 @@ from itertools import takewhile
 from typing import Any, get_origin
 
 from operations.celery.calls import codec
-from operations.celery.calls.message import OWN
 from sekali.annotations import signature_of
+from sekali.celery_kinds import is_opaque as is_opaque  # noqa: PLC0414
 
 #: The annotations that a JSON value can be checked against, with the types that fit each.
 _FITTING: dict[Any, tuple[type, ...]] = {
@@ -31,11 +31,6 @@ def function_of(task: Any) -> Any:
 def request_of(payload: dict[str, Any]) -> dict[str, Any]:
     request = payload.get("celery")
     return request if isinstance(request, dict) else {}
-
-
-def is_opaque(payload: dict[str, Any]) -> bool:
-    own = request_of(payload).get(OWN)
-    return isinstance(own, dict) and bool(own.get("opaque"))
 
 
 def read(payload: dict[str, Any]) -> tuple[list[Any], dict[str, Any]] | None:
@@ -120,6 +115,11 @@ def type_of(task: Any, name: str) -> Any:
     return next((each for each in _FITTING if each is (get_origin(annotation) or annotation)), None)
 
 
+def fits(expected: Any, value: Any) -> bool:
+    """Whether a JSON value has a type that :func:`type_of` has returned."""
+    return type(value) in _FITTING[expected]
+
+
 def _check_type(task: Any, name: str, value: Any) -> None:
     declared = parameters(task).parameters
     if name not in declared:
@@ -128,5 +128,5 @@ def _check_type(task: Any, name: str, value: Any) -> None:
             raise TypeError(f"there is no parameter {name!r}. It has: {', '.join(declared)}.")
         return
     expected = type_of(task, name)
-    if expected and value is not declared[name].default and type(value) not in _FITTING[expected]:
+    if expected and value is not declared[name].default and not fits(expected, value):
         raise TypeError(f"{name} must be {expected.__name__}, not {type(value).__name__}.")

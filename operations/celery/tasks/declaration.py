@@ -108,6 +108,8 @@ def declare(task: Any, old_names: Sequence[str] = ()) -> Kind:
         "shown": partial(hiding.shown, task, frozenset(options_of(task).get("personal", ()))),
     }
     fields["edited"] = partial(_with_copies, task)
+    fields["parameters"] = partial(arguments.parameters, task)
+    fields["by_name"] = partial(arguments.by_name, task)
 
     def register(queue: str | None) -> Kind:
         name, *aliases = (kind_name(each, queue) for each in (task.name, *old_names))

@@ -1,8 +1,6 @@
 """A stored call in Celery's words, for pages and commands. Hidden arguments stay hidden."""
 
 import json
-import uuid
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
@@ -15,6 +13,7 @@ from operations.kinds.hidden import Filter
 from operations.models import Operation
 from operations.observability.redaction import HIDDEN
 from operations.observability.stored_text import storable
+from sekali.celery_kinds import without_types
 
 HOW_TO_KEEP = "make_durable(app, keep_arguments=timedelta(days=7))"
 #: Characters that are read of one text. A list would otherwise search megabytes for secrets.
@@ -66,19 +65,7 @@ class Call:
 def as_text(value: Any) -> str:
     if value == HIDDEN:
         return HIDDEN
-    plain = json.loads(json.dumps(value), object_hook=_without_type)
-    return storable(json.dumps(plain, ensure_ascii=False))
-
-
-def _without_type(value: dict[str, Any]) -> Any:
-    """Decoding Celery's JSON could run the project's code, and the stored text is readable."""
-    match value:
-        case {"__type__": "uuid", "__value__": {"hex": str() as digits}}:
-            with suppress(ValueError):
-                return str(uuid.UUID(digits))
-        case {"__type__": str(), "__value__": str() as text}:
-            return text
-    return value
+    return storable(json.dumps(without_types(value), ensure_ascii=False))
 
 
 def erases_arguments() -> bool:

@@ -26,7 +26,7 @@ _HELP = {
 
 
 class Command(ReportCommand):
-    help = "Show replay runs, and control them. 'manage.py dead_letters' starts them."
+    help = "Show replay runs, and control them. dead_letters and sekali_tasks start them."
 
     def add_arguments(self, parser: argparse.ArgumentParser) -> None:
         actions = parser.add_subparsers(dest="action", required=True)
@@ -46,7 +46,7 @@ class Command(ReportCommand):
                     "--rate",
                     type=float,
                     required=action == "rate",
-                    help="Maximum dead letters per second.",
+                    help="Maximum dead letters or calls per second.",
                 )
             add_author_arguments(control, reason_required=False)
             control.add_argument("--json", action="store_true", help="Write JSON.")

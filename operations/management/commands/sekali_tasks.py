@@ -1,54 +1,62 @@
-"""``manage.py sekali_tasks [waiting|cancel|find|adopt] [PATTERN] [--id TASK_ID] [--json]``."""
+"""``manage.py sekali_tasks [waiting|cancel|run-again|run|find|adopt] [PATTERN] [--json]``."""
 
 import argparse
 import json
-from fnmatch import fnmatchcase
+import uuid
 from typing import Any
 
 from django.core.management.base import CommandError
 from django.db import transaction
-from django.db.models import Q, QuerySet
 
 from locks.management.base import ReportCommand
-from locks.management.table import aligned
+from operations.celery import by_hand
 from operations.celery.caller import left_out
-from operations.celery.calls.message import operation_id_of, request_id_of
 from operations.celery.tasks import differences, discovery, selection
-from operations.choices import State
-from operations.controls import audit, workers
-from operations.dead_letters import interventions
-from operations.management import finding
+from operations.controls import audit, kind_names, workers
+from operations.dead_letters.letter_filter import InvalidFilter
+from operations.kinds import Kind
+from operations.management import bulk_actions, finding
 from operations.management.author import add_author_arguments, author_of
-from operations.models import Operation
-from operations.observability.durations import local
 from operations.states import deployments
-from sekali.celery_kinds import CELERY_PREFIX
+from sekali.task_ids import task_id_of
 
-#: How many calls one transaction cancels.
-BATCH = 1000
+_BULK = ("waiting", "cancel", "run-again")
+#: The actions that take each option. Ignoring a filter could act on the wrong calls.
+_ONLY_FOR = {
+    **dict.fromkeys(("where", "state", "since", "until", "queue", "operations"), _BULK),
+    **dict.fromkeys(("rate", "canary", "failure_limit"), ("run-again",)),
+    **dict.fromkeys(("set", "owner"), ("run",)),
+    "id": ("waiting", "cancel"),
+    "group_by": ("waiting",),
+    "wait": ("cancel", "run-again"),
+}
 
 
 class Command(ReportCommand):
     help = (
         "List the project's Celery tasks, which of them are durable, and what differs for each. "
-        "Or list, cancel, find or adopt their calls."
+        "Or act on their calls. Without --reason, cancel and run-again only count them."
     )
 
     def add_arguments(self, parser: argparse.ArgumentParser) -> None:
         parser.add_argument(
             "action",
             nargs="?",
-            choices=["waiting", "cancel", "find", "adopt"],
-            help="List or cancel waiting calls, find calls by an argument, or take over those of "
-            "another deployment.",
+            choices=[*_BULK, "run", "find", "adopt"],
+            help="List or cancel waiting calls, run ended ones again, make a call, find calls by "
+            "an argument, or take over those of another deployment.",
         )
         parser.add_argument(
             "pattern",
             nargs="?",
-            help="For the task's name, such as 'billing.*'. With find: the value. With adopt: the "
-            "deployment's name.",
+            help="For the task's name, such as 'billing.*'. One that fits no task is for "
+            "operations. With find: the value. With adopt: the deployment's name.",
         )
-        parser.add_argument("--id", metavar="TASK_ID", help="Only the calls with this task id.")
+        bulk_actions.add_arguments(parser)
+        parser.add_argument(
+            "--set", action="append", metavar="NAME=VALUE", help="With run: an argument."
+        )
+        parser.add_argument("--owner", help="With run: the username of an operation's owner.")
         finding.add_arguments(parser)
         parser.set_defaults(limit=100)
         parser.add_argument("--json", action="store_true", help="Write JSON.")
@@ -56,20 +64,35 @@ class Command(ReportCommand):
 
     def handle(self, *_: Any, **options: Any) -> None:
         action = options["action"]
-        if options["id"] and action not in ("waiting", "cancel"):
-            raise CommandError("--id needs 'waiting' or 'cancel'.")
+        for name, actions in _ONLY_FOR.items():
+            is_given = options[name] is not None and (options[name] is not False or name == "wait")
+            if is_given and action not in actions:
+                names = " or ".join(map(repr, actions))
+                raise CommandError(f"--{name.replace('_', '-')} needs {names}.")
         if action and (why := left_out.why_no_database()):
             raise CommandError(f"No calls are stored, since {why}.")
-        if action == "cancel":
-            self._cancel(options)
-        elif action == "waiting":
-            self._list_calls(options)
+        if action in _BULK:
+            self._in_bulk(options)
+        elif action == "run":
+            self._run(options)
         elif action == "find":
             finding.write(self, options["pattern"], options)
         elif action == "adopt":
             self._adopt(options)
         else:
             self._list_tasks(as_json=options["json"])
+
+    def _in_bulk(self, options: dict[str, Any]) -> None:
+        try:
+            actions = bulk_actions.BulkActions(self, options)
+            if options["action"] == "waiting":
+                actions.waiting()
+            else:
+                actions.act()
+        except InvalidFilter as error:
+            errors = error.errors.items()
+            texts = (f"--{name.replace('_', '-')}: {' '.join(each)}" for name, each in errors)
+            raise CommandError(" ".join(texts)) from error
 
     def _list_tasks(self, *, as_json: bool) -> None:
         apps = list(selection.applications) or [None]
@@ -91,43 +114,23 @@ class Command(ReportCommand):
             for line in differences.lost_on_sekali_worker(own[0].app):
                 self.stdout.write(f"  - {line}")
 
-    def _list_calls(self, options: dict[str, Any]) -> None:
-        if options["limit"] < 1:
-            raise CommandError("--limit must be at least 1.")
-        waiting = _waiting(options["pattern"], options["id"])
-        rows = waiting.order_by("not_before", "seq").values_list(
-            "kind", "payload__celery__id", "not_before", "attempts", "pk"
-        )
-        names = "task", "id", "due", "attempts", "operation"
-        calls = [
-            (kind.removeprefix(CELERY_PREFIX), str(id or pk), due, attempts, str(pk))
-            for kind, id, due, attempts, pk in rows[: options["limit"]]
-        ]
-        if options["json"]:
-            shown = [dict(zip(names, call, strict=True)) for call in calls]
-            self.stdout.write(json.dumps(shown, default=str))
-            return
-        cells = [
-            (task, id, f"{local(due):%Y-%m-%d %H:%M:%S}", str(attempts), pk)
-            for task, id, due, attempts, pk in calls
-        ]
-        for line in aligned([[name.upper() for name in names], *cells]) if calls else ():
-            self.stdout.write(line)
-        self.stdout.write(f"Waiting calls: {waiting.count()}.")
-
-    def _cancel(self, options: dict[str, Any]) -> None:
-        if not (options["pattern"] or options["id"]):
-            raise CommandError("Name the calls by a pattern or by --id. '*' stands for all.")
-        author = _author(options)
-        ids = list(_waiting(options["pattern"], options["id"]).values_list("pk", flat=True))
-        count = sum(
-            interventions.apply("cancel", ids[start : start + BATCH], author, options["reason"])
-            for start in range(0, len(ids), BATCH)
-        )
-        if not count:
-            raise CommandError("No such call is waiting.")
-        text = json.dumps({"cancelled": count}) if options["json"] else f"Cancelled calls: {count}."
-        self.stdout.write(text)
+    def _run(self, options: dict[str, Any]) -> None:
+        kinds = {kind.name: kind for kind in by_hand.runnable_kinds()}
+        if (kind := kinds.get(kind_names.resolved(options["pattern"] or ""))) is None:
+            raise CommandError("Give the whole name of a durable task, or of an operation.")
+        form = by_hand.CallForm(kind, _typed_for(kind, options))
+        id = None
+        if form.is_valid():
+            id = form.start(_author(options), options["reason"], uuid.uuid4())
+        if id is None:
+            labels = {name: f"{form[name].label}: " for name in form.fields} | {
+                "owner": "--owner: "
+            }
+            errors = (labels.get(name, "") + " ".join(texts) for name, texts in form.errors.items())
+            raise CommandError(" ".join(errors))
+        task_id = task_id_of(id) if kind_names.is_task(kind.name) else None
+        report = json.dumps({"id": str(id), "task_id": task_id})
+        self.stdout.write(report if options["json"] else f"It runs as {task_id or id}.")
 
     def _adopt(self, options: dict[str, Any]) -> None:
         author, name = _author(options), _deployment_to_adopt(options["pattern"])
@@ -176,15 +179,20 @@ def _deployment_to_adopt(given: str | None) -> str:
     raise CommandError(f"Name the deployment to adopt. Choose from: {', '.join(choices)}.")
 
 
-def _waiting(pattern: str | None, task_id: str | None) -> QuerySet[Operation]:
-    rows = Operation.objects.filter(state=State.PENDING, kind__startswith=CELERY_PREFIX)
-    if pattern:
-        kinds = rows.values_list("kind", flat=True).distinct()
-        # A ``DurableTask`` has a kind for each further queue.
-        patterns = CELERY_PREFIX + pattern, f"{CELERY_PREFIX}{pattern}@*"
-        named = [kind for kind in kinds if any(fnmatchcase(kind, each) for each in patterns)]
-        rows = rows.filter(kind__in=named)
-    if task_id:
-        chosen = Q(request_id=request_id_of(task_id), payload__celery__id=task_id)
-        rows = rows.filter(Q(pk=operation_id_of(task_id)) | chosen)
-    return rows
+def _typed_for(kind: Kind, options: dict[str, Any]) -> dict[str, str]:
+    """The options of ``run`` as the data of its form."""
+    fields, data = by_hand.CallForm(kind).fields, {}
+    for text in options["set"] or ():
+        name, equals, value = text.partition("=")
+        if not (name and equals and value):
+            raise CommandError(f"--set {name}: Enter a name and a value, such as customer_id=4711.")
+        if (field := by_hand.PREFIX + name) not in fields:
+            raise CommandError(f"--set: {kind_names.label(kind.name)} has no argument {name!r}.")
+        if field in data:
+            raise CommandError(f"--set: {name} is given twice.")
+        data[field] = value
+    if options["owner"] is not None:
+        if "owner" not in fields:
+            raise CommandError("--owner: Only an operation takes an owner.")
+        data["owner"] = options["owner"]
+    return data

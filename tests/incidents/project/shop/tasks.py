@@ -38,3 +38,15 @@ def build_report(month: str):
 @shared_task
 def sync_stock(seconds: float):
     time.sleep(seconds)
+
+
+@shared_task
+def export(customer_id, part=0):
+    while str(customer_id) == "4711" and Path("large-customer").exists():
+        time.sleep(0.1)
+    return customer_id
+
+
+@shared_task(sekali={"resource": "customer:{customer_id}"})
+def fair_export(customer_id, part=0):
+    return export.run(customer_id, part)

@@ -1,0 +1,167 @@
+"""The pages about everything that a list of operations matches.
+
+One shows which values of the arguments are the most frequent. The other shows what a bulk action
+would do, and starts it. Their addresses hold the filter.
+"""
+
+import time
+from collections.abc import Callable
+from datetime import UTC, datetime
+from functools import wraps
+from typing import Any
+from urllib.parse import urlencode
+
+from django.contrib import admin, messages
+from django.core.exceptions import PermissionDenied
+from django.db import OperationalError
+from django.http import Http404, HttpRequest, HttpResponse
+from django.shortcuts import redirect
+from django.urls import reverse
+from psycopg.errors import QueryCanceled
+
+from operations.admin.dead_letters.decide import DecisionForm, redirect_to_run
+from operations.admin.filter_texts import call_conditions
+from operations.admin.pages import refuse, show
+from operations.admin.read_only import bounded_queries
+from operations.admin.search import PAYLOADS, PERIODS
+from operations.celery.tasks.describing import HOW_TO_KEEP
+from operations.choices import BulkAction, State
+from operations.controls import argument_values, kind_names
+from operations.dead_letters import access, bulk_runs, call_filter
+from operations.dead_letters.call_filter import CallFilter, Limits
+from operations.dead_letters.letter_filter import InvalidFilter, single_values
+from operations.observability.redaction import HIDDEN
+
+VIEW = "operations.view_operation"
+#: What one page reads of the arguments of operations.
+LIMITS = Limits(rows=PAYLOADS, seconds=8)
+#: Values that are shown of each argument.
+SHOWN_VALUES = 5
+
+_FILTERS = ("kind", "state", "since", "until", "queue", "where")
+
+
+def query_of(values: dict[str, Any]) -> str | None:
+    """The filter of a list, for the address of one of these pages. None if it is a search.
+
+    :param values: the cleaned data of the list's form
+    """
+    if values["q"] or values["before"] or values["parent_step"] is not None:
+        return None
+    texts = {name: values[name] for name in _FILTERS}
+    if values["period"]:  # it must not move between the count and the action
+        start = datetime.fromtimestamp(int(time.time()) - PERIODS[values["period"]], UTC)
+        texts["since"] = max(start, values["since"] or start)
+    texts["where"] = "=".join(values["where"] or ())
+    return urlencode({name: text for name, text in texts.items() if text})
+
+
+def _filter_of(request: HttpRequest) -> CallFilter:
+    """:raises InvalidFilter: the address has no valid filter"""
+    values = single_values(request.GET, besides={"action"})
+    kinds, where = ([values.pop(name)] if name in values else [] for name in ("kind", "where"))
+    if kinds and not (kinds[0] and kinds[0].isprintable()):
+        raise InvalidFilter({"kind": ["Enter the name of a kind, or leave it out."]})
+    return call_filter.parse([kind_names.resolved(kind) for kind in kinds], values, where)
+
+
+def _refusing(page: Callable[[HttpRequest], HttpResponse]) -> Callable[..., HttpResponse]:
+    @wraps(page)
+    def view(request: HttpRequest) -> HttpResponse:
+        try:
+            return page(request)
+        except InvalidFilter as error:
+            return refuse(request, error)
+        except OperationalError as error:
+            if not isinstance(error.__cause__, QueryCanceled):
+                raise
+            return refuse(request, "This query took too long. Narrow the filters.")
+
+    return view
+
+
+def _show(request: HttpRequest, template: str, title: str, calls: CallFilter, **more: Any) -> Any:
+    query = urlencode(single_values(request.GET, besides={"action"}))
+    back = f"{reverse('admin:operations_operation_changelist')}?{query}"
+    more |= {"parents": [(back, "Operations")], "back": back, "conditions": call_conditions(calls)}
+    return show(request, admin.site, template, title, **more)
+
+
+@_refusing
+def values_page(request: HttpRequest) -> HttpResponse:
+    """The most frequent values of each argument, each with a link to its calls."""
+    if not request.user.has_perm(VIEW):
+        raise PermissionDenied
+    calls = _filter_of(request)
+    if calls.where:
+        raise InvalidFilter({"where": ["Leave it out to see the values of all calls."]})
+    with bounded_queries():
+        counts = argument_values.count_values(calls.rows(), seconds=LIMITS.seconds)
+
+    def row(name: str, text: str, number: int) -> dict[str, Any]:
+        is_value = text not in (HIDDEN, argument_values.NOT_PASSED) and len(text) < 1_000
+        where = urlencode({**request.GET.dict(), "where": f"{name}={text}"})
+        return {"text": text, "number": number, "query": where if is_value else ""}
+
+    tables = [
+        (name, [row(name, *each) for each in counts.most_common(name, SHOWN_VALUES)])
+        for name in list(counts.by_argument)[:30]
+    ]
+    return _show(request, "values", "Most frequent arguments", calls, counts=counts, tables=tables)
+
+
+@_refusing
+def bulk_page(request: HttpRequest) -> HttpResponse:
+    """GET shows what the action would do, and POST starts its run."""
+    if request.method != "POST" and not request.user.has_perm(VIEW):
+        raise PermissionDenied
+    if (action := request.GET.get("action", "")) not in BulkAction.values:
+        raise Http404
+    form = _form(action, request.POST if request.method == "POST" else None)
+    if request.method == "POST":
+        access.require(request.user, VIEW, "run.start", "operation:matching")
+        needed = access.needed_for(action)
+        author = access.require(request.user, needed, "run.start", "operation:matching")
+    calls = _filter_of(request)
+    bulk_runs.check(action, calls)
+    if form.is_valid():
+        try:
+            pace = form.pace() if action == BulkAction.RUN_AGAIN else None
+            reason = form.cleaned_data["reason"]
+            run, is_new = bulk_runs.start(action, calls, author, reason, pace=pace)
+        except ValueError as error:
+            form.add_error(None, str(error))
+        else:
+            if request.user.has_perm(access.VIEW_RUNS):
+                return redirect_to_run(request, run, is_new=is_new)
+            messages.success(request, f"Run {run.pk} carries this out in the background.")
+            return redirect("admin:operations_operation_changelist")
+    with bounded_queries():
+        found = bulk_runs.preview(action, calls, LIMITS)
+    return _show(
+        request,
+        "bulk",
+        "Cancel all" if action == BulkAction.CANCEL else "Run all again",
+        calls,
+        action=action,
+        form=form,
+        preview=found,
+        kinds=found.kinds.items(),
+        skipped=found.skipped.items(),
+        examples=[(row, argument_values.summary(row)) for row in found.examples],
+        of_successes=calls.state == State.DONE,
+        by_argument=bool(calls.where),
+        how_to_keep=HOW_TO_KEEP,
+        may_decide=request.user.has_perm(access.needed_for(action)),
+    )
+
+
+def _form(action: str, data: Any) -> DecisionForm:
+    """The form of a replay run. Cancelling starts nothing, so it needs no pace."""
+    form = DecisionForm(action, data)
+    form.fields["reason"].required = True
+    form.fields["rate"].help_text = "Maximum new calls per second."
+    unused = form.fields.keys() - {"reason"} if action == BulkAction.CANCEL else {"force"}
+    for name in unused:
+        del form.fields[name]
+    return form

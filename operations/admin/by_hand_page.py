@@ -1,0 +1,55 @@
+"""The page on which an operator chooses a task or operation, types its arguments and runs it."""
+
+import uuid
+
+from django import forms
+from django.contrib import admin, messages
+from django.core.exceptions import PermissionDenied
+from django.http import HttpRequest, HttpResponse
+from django.shortcuts import redirect
+from django.urls import reverse
+
+from operations.admin.pages import show
+from operations.admin.reason_field import ReasonField
+from operations.celery import by_hand
+from operations.controls import kind_names
+from operations.dead_letters import access
+
+
+class DecisionForm(forms.Form):
+    reason = ReasonField()
+    #: The same for each submission of one page, so that a double click makes one call.
+    token = forms.UUIDField(widget=forms.HiddenInput, initial=uuid.uuid4)
+
+
+def by_hand_page(request: HttpRequest) -> HttpResponse:
+    """GET shows the form of the chosen kind, and POST makes the call."""
+    kinds = {kind.name: kind for kind in by_hand.runnable_kinds()}
+    chosen = request.GET.get("kind", "")
+    kind, author = kinds.get(kind_names.resolved(chosen)), None
+    if request.method == "POST":
+        subject = kind.name if kind else "operation:new"
+        author = access.require(request.user, access.START, by_hand.ACTION, subject)
+    elif not request.user.has_perm(access.START):
+        raise PermissionDenied
+    data = request.POST if author else None
+    call, decision = kind and by_hand.CallForm(kind, data), DecisionForm(data)
+    if call and author and call.is_valid() and decision.is_valid():
+        values = decision.cleaned_data
+        if id := call.start(author, values["reason"], values["token"]):
+            if request.user.has_perm("operations.view_operation"):
+                return redirect("admin:operations_operation_change", id)
+            messages.success(request, f"It runs as {id}.")
+            return redirect(request.get_full_path())
+    return show(
+        request,
+        admin.site,
+        "by_hand",
+        f"Run {kind_names.label(kind.name)}" if kind else "Run a task",
+        parents=[(reverse("admin:operations_operation_changelist"), "Operations")],
+        kinds=kind_names.choices({"", *kinds}, ""),
+        kind=kind,
+        is_unknown=chosen and not kind,
+        call=call,
+        decision=decision,
+    )

@@ -1,0 +1,32 @@
+"""A filter of calls in words for people, and as the address of its list."""
+
+from urllib.parse import urlencode
+
+from django.urls import reverse
+
+from operations.admin.pages import local_text
+from operations.controls import kind_names
+from operations.dead_letters.call_filter import CallFilter
+
+
+def list_address(calls: CallFilter) -> str:
+    """The list of what a filter matches; empty if no list has such a filter."""
+    if len(calls.kinds) > 1 or len(calls.where) > 1:
+        return ""
+    texts = calls.as_json()
+    texts["kind"] = "".join(texts.pop("kinds", ()))
+    texts["where"] = "".join(map("=".join, calls.where))
+    query = urlencode({name: text for name, text in texts.items() if text})
+    return f"{reverse('admin:operations_operation_changelist')}?{query}"
+
+
+def call_conditions(calls: CallFilter) -> list[tuple[str, str]]:
+    """Each value of a filter, with its name."""
+    times = {"accepted since": calls.since, "accepted before": calls.until}
+    named = [
+        ("kind", ", ".join(map(kind_names.label, calls.kinds))),
+        ("state", calls.state),
+        *((name, local_text(at)) for name, at in times.items() if at),
+        ("queue", calls.queue),
+    ]
+    return [*((name, text) for name, text in named if text), *calls.where]

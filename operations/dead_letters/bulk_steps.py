@@ -1,0 +1,132 @@
+"""The parts of a step that differ for a bulk run. ``run_progress`` calls them in its transaction.
+
+No index has the operations of every filter in order. So a run walks the primary key from its first
+operation to its last, a window at a time, and no statement takes long however many there are.
+"""
+
+import time
+from uuid import UUID
+
+from django.db import InterfaceError, OperationalError
+from django.db.models import Q
+
+from operations.choices import BulkAction, ItemState
+from operations.controls import argument_values
+from operations.controls.audit import Author
+from operations.controls.operation_conditions import STATES, UNFINISHED
+from operations.dead_letters import bulk_runs, interventions, run_again
+from operations.dead_letters.call_filter import CallFilter
+from operations.errors import NotAccepting
+from operations.models import Operation, ReplayItem, ReplayRun
+from operations.observability import logs
+from sekali.database import sql_cursor
+
+log = logs.get_logger(__name__)
+
+#: Consecutive operations that one statement searches.
+WINDOW = 10_000
+#: The most matches that are taken from a window before the clock is read.
+COLLECTED_AT_ONCE = 1_000
+#: Operations that one statement cancels.
+CANCELLED_AT_ONCE = 500
+
+_ADD = """
+INSERT INTO operations_replayitem (run_id, letter, operation, seq, state, note)
+SELECT %(run)s, -seq, id, seq, %(state)s, %(note)s FROM operations_operation
+WHERE id = ANY(%(ids)s::uuid[])
+"""
+
+
+def collect(run: ReplayRun, deadline: float) -> None:
+    """Add the next operations that match, and that existed when the run was confirmed.
+
+    A call that has ended since then has run the present code, and is not run again.
+    """
+    calls, is_again = CallFilter.from_json(run.selection), run.action == BulkAction.RUN_AGAIN
+    existed = Q(finished_at__lte=run.created_at) if is_again else Q(created_at__lte=run.created_at)
+    candidates = bulk_runs.candidates(run.action, calls).filter(existed)
+    assert run.next_operation is not None
+    while not run.collected:
+        ahead = Operation.objects.filter(pk__range=(run.next_operation, run.last_operation))
+        in_order = ahead.order_by("pk").values_list("pk", flat=True)
+        end = next(iter(in_order[WINDOW - 1 : WINDOW]), run.last_operation)
+        window = candidates.filter(pk__range=(run.next_operation, end)).order_by("pk")
+        ids = list(window.values_list("pk", flat=True)[:COLLECTED_AT_ONCE])
+        if len(ids) == COLLECTED_AT_ONCE:
+            end = ids[-1]
+        if calls.where:
+            ids = argument_values.matching(ids, calls.where)
+        elif is_again:
+            erased = Operation.objects.filter(run_again.IS_ERASED, pk__in=ids)
+            gone = list(erased.values_list("pk", flat=True))
+            run.skipped += _add(run, gone, ItemState.SKIPPED, run_again.ERASED)
+            ids = list(set(ids) - set(gone))
+        run.waiting += _add(run, ids, ItemState.WAITING)
+        assert end is not None
+        run.collected = end == run.last_operation
+        run.next_operation = end if run.collected else UUID(int=end.int + 1)
+        if time.monotonic() > deadline:
+            return
+
+
+def _add(run: ReplayRun, ids: list[UUID], state: ItemState, note: str = "") -> int:
+    with sql_cursor() as cursor:
+        cursor.execute(_ADD, {"run": run.pk, "ids": ids, "state": state.value, "note": note})
+        return int(cursor.rowcount)
+
+
+def cancel_next(run: ReplayRun, deadline: float) -> None:
+    """Cancel the next operations. One that a transaction has locked waits for a later step."""
+    state = run.selection.get("state", "")
+    # It may have gone from one sort of waiting to another.
+    applies = UNFINISHED if state in ("", "running") else STATES["pending"]
+    waiting, after = run.items.filter(state=ItemState.WAITING), 0
+    while page := list(
+        waiting.filter(seq__gt=after)
+        .order_by("seq")
+        .values_list("operation", "pk", "seq")[:CANCELLED_AT_ONCE]
+    ):
+        items, after = {id: item for id, item, _ in page}, page[-1][2]
+        rows = Operation.objects.filter(pk__in=items).order_by()
+        free = list(rows.select_for_update(skip_locked=True, no_key=True).values_list("pk"))
+        still = rows.annotate(applies=applies).values_list("pk", "applies", "cancel_requested")
+        due = {id for id, is_waiting, is_asked in still if is_waiting and not is_asked}
+        locked = due - {id for (id,) in free}
+        author = Author(run.author_name, run.author_id)
+        cancelled = set(interventions.apply_to("cancel", list(due - locked), author, run.reason))
+        done = ReplayItem.objects.filter(pk__in=[items[id] for id in cancelled])
+        run.succeeded += done.update(state=ItemState.SUCCEEDED)
+        for ids, why in (
+            (items.keys() - due, "It has started or ended in the meantime."),
+            (due - locked - cancelled, "A compensation cannot be cancelled."),
+        ):
+            left = ReplayItem.objects.filter(pk__in=[items[id] for id in ids])
+            run.skipped += left.update(state=ItemState.SKIPPED, note=why)
+        run.waiting -= len(items) - len(locked)
+        if time.monotonic() > deadline:
+            return
+
+
+def repeat(run: ReplayRun, items: list[ReplayItem]) -> str:
+    """Run the operations of these items again, and note in each item what has become of it.
+
+    :returns: why the run must pause, with the remaining items still waiting; or nothing
+    :raises OperationalError: the database does not answer, or a row is locked
+    """
+    author = Author(run.author_name, run.author_id)
+    for item in items:
+        assert item.operation is not None
+        try:
+            item.operation = run_again.run_again(item.operation, author, run.reason, successes=True)
+            item.state = ItemState.IN_PROGRESS
+        except interventions.NotPossible as refusal:
+            if isinstance(refusal.__cause__, NotAccepting):
+                return str(refusal)
+            item.state, item.note = ItemState.SKIPPED, refusal.in_general
+        except (OperationalError, InterfaceError):
+            raise
+        except Exception as error:  # one that always fails must not stop the others
+            log.exception("not_run_again", extra={"operation_id": item.operation, "run": run.pk})
+            item.state = ItemState.SKIPPED
+            item.note = f"Unexpected error (see the log): {type(error).__name__}"
+    return ""

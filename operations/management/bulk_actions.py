@@ -1,0 +1,274 @@
+"""``manage.py sekali_tasks waiting``, ``cancel`` and ``run-again``: many calls, by a filter."""
+
+import argparse
+import json
+from dataclasses import replace
+from fnmatch import fnmatchcase
+from typing import Any
+
+from django.core.management.base import BaseCommand, CommandError
+from django.db.models import Q, QuerySet
+
+from locks.management.table import aligned
+from operations.celery.calls.message import operation_id_of, request_id_of
+from operations.celery.tasks.describing import HOW_TO_KEEP
+from operations.choices import BulkAction, RunState
+from operations.controls import argument_values, kind_names
+from operations.controls.operation_conditions import STATES
+from operations.dead_letters import bulk_runs, call_filter, interventions
+from operations.dead_letters.call_filter import Limits
+from operations.dead_letters.replay_runs import Pace
+from operations.kinds import registry
+from operations.management import run_output
+from operations.management.author import author_of
+from operations.models import Operation, ReplayRun
+from operations.observability.durations import local
+from sekali.celery_kinds import CELERY_PREFIX
+from sekali.one_line import one_line
+
+#: What a command reads of the arguments of calls before it answers.
+LIMITS = Limits(seconds=60)
+_NOT_WAITING = "No such call is waiting."
+_PACE = Pace()
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument
+    add("--id", metavar="TASK_ID", help="Only the calls with this task id.")
+    add("--where", action="append", metavar="NAME=VALUE", help="Only calls with this argument.")
+    add("--state", help="Only this state of the admin's list, such as done or retrying.")
+    add("--since", help="Accepted at this time or later, e.g. 2026-01-31.")
+    add("--until", help="Accepted before this time.")
+    add("--queue", help="Only the calls in this queue.")
+    add("--operations", action="store_true", help="The pattern is for operations, not tasks.")
+    add("--group-by", metavar="NAME", help="With waiting: count the values of this argument.")
+    add("--rate", type=float, help=f"With run-again: calls per second (default {_PACE.rate:g}).")
+    add("--canary", type=int, help=f"Try this many before the rest (default {_PACE.canary}).")
+    add("--failure-limit", type=float, help="Pause when more than this fraction fails.")
+    add(
+        "--wait",
+        action=argparse.BooleanOptionalAction,
+        help="Wait for the end of the run. By default only cancel does.",
+    )
+
+
+class BulkActions:
+    """The three actions, for the options of one command.
+
+    :raises InvalidFilter: an option is invalid
+    """
+
+    def __init__(self, command: BaseCommand, options: dict[str, Any]) -> None:
+        self.out, self.err, self.options = command.stdout, command.stderr, options
+        self.is_again = options["action"] == "run-again"
+        self.action = BulkAction.RUN_AGAIN if self.is_again else BulkAction.CANCEL
+        values = {name: options[name] for name in ("state", "since", "until", "queue")}
+        if values["state"] is None and not self.is_again:
+            values["state"] = "pending"
+        if options["id"] == "":
+            raise CommandError("--id: Enter a value, or leave it out.")
+        self.kinds = self._named_kinds()
+        where = (options["where"] or ()) if self.kinds else ()
+        self.calls = call_filter.parse(self.kinds, values, where)
+        bulk_runs.check(self.action, self.calls)
+
+    def _named_kinds(self) -> list[str]:
+        """A pattern means tasks, unless it fits none or ``--operations`` is given."""
+        names = {kind.name for kind in registry.kinds()}
+        if not self.is_again:  # calls may have outlived the code of their task
+            waiting = Operation.objects.filter(STATES["pending"]).order_by()
+            names.update(waiting.values_list("kind", flat=True).distinct())
+        pattern = self.options["pattern"] or "*"
+        # A ``DurableTask`` has a kind for each further queue.
+        patterns = CELERY_PREFIX + pattern, f"{CELERY_PREFIX}{pattern}@*"
+        tasks = [name for name in names if any(fnmatchcase(name, each) for each in patterns)]
+        if not self.options["operations"] and (tasks or not self.options["pattern"]):
+            return tasks
+        return [
+            name for name in names if not kind_names.is_task(name) and fnmatchcase(name, pattern)
+        ]
+
+    def _rows(self) -> QuerySet[Operation]:
+        rows = self.calls.rows() if self.kinds else Operation.objects.none()
+        if task_id := self.options["id"]:
+            chosen = Q(request_id=request_id_of(task_id), payload__celery__id=task_id)
+            rows = rows.filter(Q(pk=operation_id_of(task_id)) | chosen)
+        if self.calls.where:
+            ids, _ = call_filter.find(rows, self.calls.where, Limits())
+            return Operation.objects.filter(pk__in=ids)
+        return rows
+
+    def waiting(self) -> None:
+        if self.options["limit"] < 1:
+            raise CommandError("--limit must be at least 1.")
+        if self.options["group_by"] is not None:
+            self._write_values(self.options["group_by"])
+            return
+        waiting = self._rows()
+        calls = [
+            {
+                "task": row.kind.removeprefix(CELERY_PREFIX),
+                "id": row.task_id or str(row.pk),
+                "due": row.not_before,
+                "attempts": row.attempts,
+                "operation": str(row.pk),
+                "task_id": row.task_id,
+            }
+            for row in waiting.order_by("not_before", "seq")[: self.options["limit"]].iterator(100)
+        ]
+        if self.options["json"]:
+            self.out.write(json.dumps(calls, default=str))
+            return
+        names = "task", "id", "due", "attempts", "operation"
+        shown = (call | {"due": f"{local(call['due']):%Y-%m-%d %H:%M:%S}"} for call in calls)
+        self._write_table(names, [[str(call[name]) for name in names] for call in shown])
+        self.out.write(f"Waiting calls: {waiting.count()}.")
+
+    def _write_values(self, name: str) -> None:
+        if not self.kinds:
+            raise CommandError(self._no_such_kind())
+        kinds = call_filter.with_argument(self.calls.kinds, name, field="group_by")
+        self.calls = replace(self.calls, kinds=kinds)
+        counts = argument_values.count_values(self._rows(), seconds=LIMITS.seconds, only=name)
+        values = counts.most_common(name, self.options["limit"])
+        if self.options["json"]:
+            self.out.write(json.dumps([{"value": text, "count": n} for text, n in values]))
+        else:
+            cells = [[text[:200], str(n), f"{n / counts.total:.0%}"] for text, n in values]
+            self._write_table(("value", "calls", "share"), cells)
+            self.out.write(f"Waiting calls: {counts.total}.")
+        if counts.is_estimate:
+            self.err.write(f"These numbers are estimates from {counts.read:,} calls.", str)
+
+    def _write_table(self, names: tuple[str, ...], cells: list[list[str]]) -> None:
+        rows = [[name.upper() for name in names], *([*map(one_line, row)] for row in cells)]
+        for text in aligned(rows) if cells else ():
+            self.out.write(text)
+
+    def act(self) -> None:
+        """Cancel or run again. Without a reason, only show what that would do."""
+        options = self.options
+        if not (options["pattern"] or options["id"]):
+            by_id = "" if self.is_again else " or by --id"
+            raise CommandError(f"Name the calls by a pattern{by_id}. '*' stands for all.")
+        if not self.kinds:
+            first = "" if self.is_again else f"{_NOT_WAITING} "
+            raise CommandError(first + self._no_such_kind())
+        pace = self._pace()
+        if options["id"]:
+            self._cancel_by_id()
+        elif not options["reason"].strip():
+            self._write_preview(bulk_runs.preview(self.action, self.calls, LIMITS))
+        elif self.is_again:
+            self._run_again(pace)
+        else:
+            self._cancel()
+
+    def _no_such_kind(self) -> str:
+        return f"No task or operation has a name like {self.options['pattern'] or '*'!r}."
+
+    def _pace(self) -> Pace:
+        pace = _PACE
+        for name in ("rate", "canary", "failure_limit"):
+            try:
+                if self.options[name] is not None:
+                    pace = replace(pace, **{name: self.options[name]})
+            except ValueError as error:
+                raise CommandError(f"--{name.replace('_', '-')}: {error}") from error
+        return pace
+
+    def _write_preview(self, found: bulk_runs.Preview) -> None:
+        examples = [
+            {
+                "task": kind_names.label(row.kind),
+                "operation": str(row.pk),
+                "task_id": row.task_id,
+                "arguments": argument_values.summary(row),
+            }
+            for row in found.examples
+        ]
+        if self.options["json"]:
+            self.out.write(json.dumps(vars(found) | {"count": found.count, "examples": examples}))
+            return
+        self.out.write(f"Calls to {'run again' if self.is_again else 'cancel'}: {found.total}.")
+        for each in examples:
+            id = each["task_id"] or each["operation"]
+            self.out.write(one_line(f"  {id}  {each['task']}({each['arguments']})"[:300]))
+        for note in self._notes(found):
+            self.out.write(note)
+        self.out.write("Nothing was changed. To go ahead, add a --reason for the audit log.")
+
+    def _notes(self, found: bulk_runs.Preview) -> list[str]:
+        notes = [f"{count:,} would be skipped: {why}" for why, count in found.skipped.items()]
+        if found.erased:
+            unknown = " The filter by an argument could not be applied there." * bool(
+                self.calls.where
+            )
+            notes.append(
+                f"{found.erased:,} cannot run again, because the arguments were erased.{unknown} "
+                f"To keep arguments: {HOW_TO_KEEP}"
+            )
+        if self.is_again and not self.calls.state:
+            notes.append("Calls that have succeeded are left out. For those, add: --state done")
+        return notes
+
+    def _start(self, pace: Pace | None) -> tuple[ReplayRun, bool]:
+        author, reason = author_of(self.options["by"]), self.options["reason"]
+        try:
+            return bulk_runs.start(
+                self.action, self.calls, author, reason, pace=pace, at_once=not self.is_again
+            )
+        except ValueError as error:
+            raise CommandError(str(error)) from error
+
+    def _run_again(self, pace: Pace) -> None:
+        found = bulk_runs.preview(self.action, self.calls, Limits(rows=200_000, seconds=5))
+        if found.is_complete and not found.count:
+            raise CommandError(" ".join(["No such call can run again.", *self._notes(found)]))
+        run, is_new = self._start(pace)
+        for note in (
+            self._notes(found) if is_new else ["An identical run has already been started."]
+        ):
+            self.err.write(note, str)
+        if self.options["wait"]:
+            run_output.wait_for_end(run)
+        run_output.write_run(self.out, run, as_json=self.options["json"])
+        if self.options["wait"]:
+            run_output.exit_unless_complete(run)
+
+    def _cancel(self) -> None:
+        """This process helps to carry the run out, so that it ends even if no worker is running."""
+        run, is_new = self._start(None)
+        if self.options["wait"] is False:
+            run_output.write_run(self.out, run, as_json=self.options["json"])
+            return
+        self.err.write(f"This is run {run.pk}. It goes on if you interrupt this command.", str)
+        count = self._cancelled_by(run)
+        if not is_new and self._rows().filter(cancel_requested=False).exists():
+            count += self._cancelled_by(self._start(None)[0])  # they came after the earlier run
+        self._write_cancelled(count)
+
+    def _cancelled_by(self, run: ReplayRun) -> int:
+        run_output.wait_for_end(run, helping=True)
+        if run.state != RunState.DONE:
+            raise CommandError(
+                f"Run {run.pk} is {run.state}, after it has cancelled {run.succeeded} calls. "
+                f"{run.pause_reason}".strip()
+            )
+        return run.succeeded
+
+    def _cancel_by_id(self) -> None:
+        ids, reason = list(self._rows().values_list("pk", flat=True)), self.options["reason"]
+        if not reason.strip():
+            raise CommandError("Give a --reason for the audit log.")
+        self._write_cancelled(
+            interventions.apply("cancel", ids, author_of(self.options["by"]), reason)
+        )
+
+    def _write_cancelled(self, count: int) -> None:
+        if not count:
+            raise CommandError(_NOT_WAITING)
+        as_json = self.options["json"]
+        self.out.write(
+            json.dumps({"cancelled": count}) if as_json else f"Cancelled calls: {count}."
+        )

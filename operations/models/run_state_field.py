@@ -1,0 +1,52 @@
+"""The state of a replay run, stored so that release 0.6 leaves bulk runs alone.
+
+Its dispatchers take every run whose state is ``running`` for one over dead letters. So the state
+of a bulk run is stored with a suffix, which reading and the lookups ``exact`` and ``in`` remove.
+"""
+
+from typing import TYPE_CHECKING, Any
+
+from django.db import models
+from django.db.models import lookups
+
+from operations.choices import BulkAction
+
+if TYPE_CHECKING:
+    _Text = models.CharField[str, str]
+else:
+    _Text = models.CharField
+
+SUFFIX = "+"
+
+
+def stored_state(action: str, state: str) -> str:
+    """The value of the column. ``save()`` uses it by itself, but ``update()`` does not."""
+    return str(state) + SUFFIX * (action in BulkAction.values)
+
+
+class RunStateField(_Text):
+    def from_db_value(self, value: str | None, *_: Any) -> str | None:
+        return value and value.removesuffix(SUFFIX)
+
+    def pre_save(self, model_instance: Any, add: bool) -> str:  # noqa: ARG002
+        return stored_state(model_instance.action, model_instance.state)
+
+    def value_to_string(self, obj: Any) -> str:
+        """``loaddata`` stores a value as it was dumped."""
+        return self.pre_save(obj, add=False)
+
+
+class _WithoutSuffix(lookups.BuiltinLookup):  # type: ignore[type-arg]
+    def process_lhs(self, compiler: Any, connection: Any, lhs: Any = None) -> Any:
+        column, parameters = super().process_lhs(compiler, connection, lhs)
+        return f"rtrim({column}, '{SUFFIX}')", parameters
+
+
+@RunStateField.register_lookup
+class _Exact(_WithoutSuffix, lookups.Exact):  # type: ignore[type-arg]
+    pass
+
+
+@RunStateField.register_lookup
+class _In(_WithoutSuffix, lookups.In):
+    pass

@@ -1,0 +1,404 @@
+"""Grouping, cancelling and running again by a filter, and making a call by hand."""
+
+import io
+import json
+import re
+import uuid
+from datetime import UTC, date, datetime, timedelta
+from decimal import Decimal
+from functools import partial
+
+import psycopg
+import pytest
+from celery import chord
+from django.contrib.auth.models import Group
+from django.core import serializers
+from django.core.management import CommandError, call_command
+from django.db import IntegrityError, connection, transaction
+
+from operations import Refused, operation, submission, testing
+from operations.admin import bulk_pages
+from operations.admin import operations as pages
+from operations.controls import argument_values, kind_controls
+from operations.controls.audit import Author
+from operations.dead_letters import bulk_runs, bulk_steps, call_filter, replay_runs, run_again
+from operations.kinds import registry
+from operations.models import AuditEntry, Operation, ReplayRun
+from operations.states import acceptance
+from tests.operations.admin.conftest import chief, staff
+from tests.operations.admin.test_operations import LIST, confirmation, found
+from tests.operations.celery_tasks import declare
+from tests.operations.dead_letters.dead import advance
+from tests.operations.dead_letters.pages import CARE, RUNS, read
+
+__all__ = ["chief", "staff"]
+
+pytestmark = pytest.mark.usefixtures("database", "locks")
+ADA = Author("ada")
+FAST = "--rate=1000", "--reason=Wrong prices"
+
+
+@pytest.fixture
+def task(durable_app):
+    durable_app.conf.accept_content = ["json", "pickle"]
+
+    def task(name, sekali=(), **options):
+        own = {"keep_arguments": True, **dict(sekali)}
+        return partial(declare, durable_app, name=f"shop.{name}", sekali=own, **options)
+
+    return task
+
+
+@pytest.fixture
+def ran():
+    return []
+
+
+@pytest.fixture
+def export(task, ran):
+    @task("export", {"personal": ["email"]})
+    def export(customer_id, page=0, token="", email=""):
+        ran.append(customer_id)
+
+    return export
+
+
+@pytest.fixture
+def ship(ran):
+    @operation("depot.ship")
+    def ship(order: int, note: str = "", price: Decimal = Decimal(0)) -> None:
+        ran.append((order, note, price))
+        if note == "refuse":
+            raise Refused("no")
+
+    return ship
+
+
+def command(*arguments, name="sekali_tasks"):
+    call_command(name, *map(str, arguments), stdout=(out := io.StringIO()), stderr=io.StringIO())
+    return out.getvalue()
+
+
+def states():
+    return list(Operation.objects.order_by("seq").values_list("state", flat=True))
+
+
+def finish():
+    run = ReplayRun.objects.latest("pk")
+    for _ in range(50):
+        if advance(run).state != "running":
+            return run
+        if run.in_progress:
+            testing.drain()
+    raise AssertionError(vars(run))
+
+
+def grouped(*arguments):
+    rows = json.loads(command("waiting", *arguments, "--json"))
+    return {row["value"]: row["count"] for row in rows}
+
+
+def test_one_customers_calls_are_counted_and_exactly_those_cancelled(export):
+    export.delay(4711), export.delay(customer_id="4711"), export.apply_async([4711], countdown=60)
+    export.delay(47110), export.delay(1, page=4711), export.delay([4711])
+    by_customer = grouped("shop.export", "--group-by=customer_id")
+    assert by_customer == {"4711": 3, "47110": 1, "1": 1, "[4711]": 1}
+    assert grouped("shop.*", "--group-by=page") == {"(not passed)": 5, "4711": 1}
+    assert re.search(r"4711 +3 +50%", command("waiting", "shop.*", "--group-by=customer_id"))
+    cancel = "cancel", "shop.*", "--where=customer_id=4711"
+    assert command(*cancel).count("shop.export(customer_id=4711)") == 3
+    assert set(states()) == {"pending"}
+    assert not AuditEntry.objects.exists()
+    assert command(*cancel, "--reason=Sent by mistake") == "Cancelled calls: 3.\n"
+    assert states() == ["cancelled"] * 3 + ["pending"] * 3
+    entries = AuditEntry.objects.filter(reason="Sent by mistake").values_list("action", flat=True)
+    assert sorted(entries) == [*["operation.cancel"] * 3, "run.start"]
+    assert command("cancel", "*", "--where=customer_id=1", "--where=page=7").startswith(
+        "Calls to cancel: 0."
+    )
+
+
+def test_each_value_that_grouping_shows_selects_its_calls(export):
+    values = [uuid.uuid4(), Decimal("1.10"), date(2026, 1, 2), None, True, 1e-7, 2.5, "", 'é "x"']
+    for value in [*values, {"a": [1]}, "a\\b", float("nan")]:
+        export.delay(value)
+    texts = grouped("shop.export", "--group-by=customer_id")
+    assert len(texts) == 12
+    for text in texts:
+        assert command("waiting", f"--where=customer_id={text}").endswith("calls: 1.\n"), text
+
+
+def test_no_hidden_value_is_shown_or_matched(export, chief):
+    export.delay(1, 2, "open-sesame", "ada@example.org")
+    export.apply_async([4711], argsrepr="(***,)")
+    export.apply_async([4711], serializer="pickle")
+    export.delay({"password": "open-sesame"})
+    assert grouped("shop.export", "--group-by=customer_id") == {"1": 1, "[hidden]": 3}
+    for value in (4711, "[hidden]", '{"password": "open-sesame"}'):
+        assert "cancel: 0." in command("cancel", "shop.*", f"--where=customer_id={value}")
+        assert not found(chief, where=f"customer_id={value}")
+    for option in ("--group-by=token", "--group-by=email", "--where=token=open-sesame"):
+        with pytest.raises(CommandError, match="is hidden"):
+            command("waiting", "shop.export", option)
+    shown = command("cancel", "shop.*") + read(chief, f"{LIST}values/?kind=shop.export")
+    shown += read(chief, f"{LIST}bulk/?action=cancel")
+    assert not re.search(r"open-sesame|ada@|\b4711\b", shown)
+
+
+def test_bad_input_names_its_field_and_changes_nothing(export, ship):
+    export.delay(1)
+    for arguments, problem in {
+        "cancel shop.* --where=custmer_id=1": "--where: .* no argument 'custmer_id'",
+        "cancel shop.* --where=customer_id": "--where: Enter a name and a value",
+        "cancel shop.* --since=": "--since: Enter a value",
+        "cancel shop.* --until=yesterday": "--until: Enter a valid",
+        "cancel shop.* --since=2026-02-01 --until=2026-01-01": "--until: .* later",
+        "cancel shop.* --state=done": "--state: Choose from: pending",
+        "cancel shop.* --rate=1": "--rate needs 'run-again'",
+        "cancel shop.* --id=": "--id: Enter",
+        "cancel --where=customer_id=1": "Name the calls",
+        "run-again shop.* --state=dead": "--state: .* dead letters",
+        "run-again shop.* --rate=nan": "--rate: ",
+        "run-again shop.* --canary=-1": "--canary: ",
+        "run-again shop.* --state=done": "No such call can run again",
+        "run-again shp.*": "No task or operation has a name like",
+        "waiting shop.* --group-by=x": "--group-by: .* no argument 'x'",
+        "run shop.export": "customer_id: This field is required",
+        "run shop.export --set=customer=1": "--set: .* no argument 'customer'",
+        "run shop.export --set=page=1 --set=page=2": "page is given twice",
+        "run shop.export --where=page=1": "--where needs",
+        "run shop.* --set=customer_id=1": "whole name",
+        "run depot.ship --set=order=x": "order: ",
+        "run depot.ship --set=order=1 --owner=nobody": "--owner: There is no such user",
+    }.items():
+        with pytest.raises(CommandError, match=problem):
+            command(*arguments.split(), "--reason=r")
+    with pytest.raises(CommandError, match="--reason"):
+        command("run", "shop.export", "--set=customer_id=1")
+    assert states() == ["pending"]
+    assert AuditEntry.objects.count() == ReplayRun.objects.count() == 0
+
+
+def test_a_pattern_that_fits_tasks_spares_operations(export, ship):
+    export.delay(1), ship.enqueue(1), ship.enqueue(2), ship.enqueue(3)
+    assert command("cancel", "*", "--reason=r") == "Cancelled calls: 1.\n"
+    assert grouped("depot.*", "--group-by=order") == dict.fromkeys("123", 1)
+    command("cancel", "depot.ship", "--where=order=2", "--reason=r")
+    assert states() == ["cancelled", "pending", "cancelled", "pending"]
+    assert command("cancel", "*", "--operations", "--reason=r") == "Cancelled calls: 2.\n"
+
+
+def test_a_run_walks_in_windows_and_spares_what_arrives_later(export, monkeypatch):
+    monkeypatch.setattr(bulk_steps, "WINDOW", 4)
+    monkeypatch.setattr(bulk_steps, "COLLECTED_AT_ONCE", 3)
+    monkeypatch.setattr(bulk_steps, "CANCELLED_AT_ONCE", 2)
+    for number in range(14):
+        export.delay(number % 2)
+    command("cancel", "shop.*", "--where=customer_id=1", "--no-wait", "--reason=r")
+    export.delay(1)
+    ReplayRun.objects.update(last_operation=uuid.UUID(int=2**128 - 1))  # as after a time-out
+    assert (finish().succeeded, states()) == (7, [*["pending", "cancelled"] * 7, "pending"])
+
+
+def test_a_locked_call_holds_up_no_other(export):
+    export.delay(1), export.delay(2), export.delay(3)
+    command("cancel", "shop.*", "--no-wait", "--reason=r")
+    parameters = connection.get_connection_params()
+    with psycopg.connect(**parameters) as other:
+        other.execute("SELECT FROM operations_operation ORDER BY seq LIMIT 2 FOR UPDATE")
+        run = advance(ReplayRun.objects.get(), 2)
+        assert (run.state, states()) == ("running", ["pending", "pending", "cancelled"])
+    testing.drain()
+    assert (finish().skipped, states()) == (2, ["done", "done", "cancelled"])
+    assert "2 skipped, e.g." in command("show", run.pk, name="replay_runs")
+
+
+def test_only_a_process_that_knows_the_task_compares_its_arguments(export, monkeypatch):
+    export.delay(1)
+    command("cancel", "shop.*", "--where=customer_id=1", "--no-wait", "--reason=r")
+    with monkeypatch.context() as patch:
+        patch.delitem(registry._kinds, "celery:shop.export")
+        assert not advance(ReplayRun.objects.get(), 2).collected
+    assert finish().succeeded == 1
+
+
+def test_release_0_6_finds_no_bulk_run_to_advance_or_resume(export):
+    export.delay(1)
+    run, _ = bulk_runs.start("cancel", call_filter.CallFilter(), ADA, "r")
+    assert bulk_runs.start("cancel", call_filter.CallFilter(), ADA, "r") == (run, False)
+    as_it_asks = "SELECT id FROM operations_replayrun WHERE state IN ('running', 'paused')"
+    for change, state in (replay_runs.pause, "paused"), (replay_runs.resume, "running"):
+        assert change(run.pk, ADA).state == ReplayRun.objects.get(state=state).state == state
+        assert not list(ReplayRun.objects.raw(as_it_asks))
+    with pytest.raises(IntegrityError), transaction.atomic():
+        ReplayRun.objects.update(state="running")
+    for dumped in serializers.deserialize("json", serializers.serialize("json", [run])):
+        dumped.save()
+    assert finish().succeeded == 1
+
+
+def test_successes_run_again_carefully_and_once(export, ran, chief):
+    for customer in (4711, 4711, 1, 4711, 4711):
+        export.delay(customer)
+    testing.drain()
+    old = list(Operation.objects.order_by("seq"))
+    tomorrow = (datetime.now(UTC) + timedelta(days=2)).date()
+    again = "run-again", "shop.export", "--state=done", "--where=customer_id=4711"
+    assert "again: 4." in command(*again, f"--until={tomorrow}")
+    assert "again: 0." in command(*again, f"--since={tomorrow}")
+    assert "--state done" in command("run-again", "shop.export")
+    late = export.delay(4711)
+    command(*again, *FAST, "--canary=2")
+    run = advance(ReplayRun.objects.get(), 3)
+    assert (run.in_progress, run.waiting) == (2, 2)
+    command("pause", run.pk, name="replay_runs")
+    testing.drain()
+    assert advance(run, 2).waiting == 2
+    command("resume", run.pk, name="replay_runs")
+    assert (finish().succeeded, len(ran)) == (4, 10)
+    assert not run_again.successor(Operation.objects.get(payload__celery__id=late.id))
+    new = Operation.objects.get(pk=run_again.successor(old[0]))
+    assert (run_again.predecessor(new), new.task_id != old[0].task_id) == (str(old[0].pk), True)
+    assert str(new.pk) in read(chief, f"{LIST}{old[0].pk}/change/")
+    assert "4 would be skipped: It has been run again already." in command(*again)
+
+
+def test_erased_calls_are_counted_and_explained(task, chief):
+    forgetful = task("forget", {"keep_arguments": False})(lambda customer_id: customer_id)
+    kept = task("keep")(lambda customer_id=0: customer_id)
+    forgetful.delay(1), forgetful.delay(2), kept.delay()
+    testing.drain()
+    again = "run-again", "shop.*", "--state=done"
+    erased = "2 cannot run again, because the arguments were erased."
+    assert erased in command(*again)
+    assert erased in read(chief, f"{LIST}bulk/?action=run_again&state=done")
+    with pytest.raises(CommandError, match=f"{erased} The filter.* keep_arguments"):
+        command(*again, "--where=customer_id=1", *FAST)
+    command(*again, *FAST)
+    run = finish()
+    assert (run.succeeded, run.skipped) == (1, 2)
+    assert "no longer stored" in read(chief, f"{RUNS}{run.pk}/change/")
+
+
+def test_what_has_followed_a_success_is_not_repeated(durable_app, broker, task, export, ran):
+    durable_app.conf.result_backend = broker.url
+    after = task("after")(lambda *_: ran.append("after"))
+    (export.s(1) | after.s()).delay()
+    export.apply_async([2], link=after.s(float("nan")))
+    chord([export.s(3), export.s(4)])(after.s())
+    export.apply_async([5], link=after.s(), serializer="pickle")
+    testing.drain(skip_waits=True)
+    assert ran.count("after") == 4
+    ran.clear()
+    command("run-again", "shop.export", "--state=done", *FAST)
+    assert (finish().skipped, sorted(ran)) == (1, [1, 2, 3, 4])
+
+
+def test_a_run_of_operations_pauses_for_failures_and_for_a_refusing_kind(ship, ran):
+    for order in range(4):
+        ship.enqueue(order, "refuse")
+    testing.drain()
+    kind_controls.change("depot.ship", ADA, "r", accepting=False)
+    command("run-again", "depot.ship", "--canary=2", *FAST)
+    run = finish()
+    assert (run.state, run.waiting, run.skipped) == ("paused", 4, 0)
+    kind_controls.change("depot.ship", ADA, "r", accepting=True, paused=True)
+    replay_runs.resume(run.pk, ADA)
+    assert "is paused" in finish().pause_reason
+    kind_controls.change("depot.ship", ADA, "r", paused=False)
+    submission._refused_until.clear()
+    replay_runs.resume(run.pk, ADA)
+    assert (finish().pause_reason, len(ran)) == ("2 of 2 have failed when they ran again.", 6)
+
+
+def test_the_admin_acts_on_its_filtered_list(export, chief, staff, monkeypatch):
+    for customer in (4711, 4711, 1):
+        export.delay(customer)
+    query = "kind=shop.export&state=backlog&where=customer_id%3D4711"
+    assert len(found(chief, kind="shop.export", where="customer_id=4711")) == 2
+    assert "customer_id%3D4711" in read(chief, f"{LIST}values/?kind=shop.export&state=backlog")
+    monkeypatch.setattr(pages, "FEW", 1)
+    selection = {"action": "cancel", "_selected_action": uuid.uuid4(), "select_across": 1}
+    url = chief.post(f"{LIST}?{query}&period=day", selection | {"index": 0}).url
+    assert url.startswith(f"{LIST}bulk/?action=cancel&kind=")
+    viewer = staff("view_operation")
+    assert "but not cancel them" in read(viewer, url)
+    assert viewer.post(url, CARE).status_code == 403
+    assert AuditEntry.objects.get().reason.startswith("Refused")
+    assert "required" in chief.post(url, {}).text
+    page = chief.post(url, CARE).url
+    assert chief.post(url, CARE).url == page, "a double click starts one run"
+    assert staff("view_replayrun").post(page, {"action": "pause"}).status_code == 403
+    assert "customer_id" in read(chief, page)
+    assert (finish().succeeded, states()) == (2, ["cancelled", "cancelled", "pending"])
+    for bad in ("where=x", "where=x=1", "since=x", "state=done", "q=1", "kind=", "kind=%01"):
+        refusal = chief.post(f"{LIST}bulk/?action=cancel&{bad}", CARE)
+        assert (refusal.status_code, f"{bad.split('=')[0]}: " in refusal.text) == (400, True)
+    assert chief.get(f"{LIST}?where=typo=1").status_code == 400
+
+
+def test_a_ticked_success_runs_again_only_from_the_list_of_successes(export, chief):
+    export.delay(1)
+    testing.drain()
+    id = Operation.objects.get().pk
+    assert "Enqueued 0 new" in confirmation(chief, "run_again", id)()
+    assert "It repeats" in confirmation(chief, "run_again", id, url=f"{LIST}?state=done")()
+
+
+def test_pages_say_when_they_have_not_read_everything(export, chief, monkeypatch):
+    for _ in range(4):
+        export.delay(7)
+    monkeypatch.setattr(bulk_pages, "LIMITS", call_filter.Limits(rows=2, seconds=600))
+    monkeypatch.setattr(argument_values, "SAMPLE", 2)
+    assert "estimates from 2" in read(chief, f"{LIST}values/?kind=shop.export")
+    assert grouped("shop.export", "--group-by=customer_id") == {"7": 4}
+    assert "Only the newest" in read(chief, f"{LIST}?where=customer_id=7")
+    for where in ("", "&where=customer_id=7"):
+        assert "at least 2" in read(chief, f"{LIST}bulk/?action=cancel{where}")
+
+
+def test_a_call_by_hand_gets_the_types_of_its_parameters(task, ship, ran):
+    @task("typed")
+    def function(a: str, b: int, c, d: Decimal, /, day: date = date.min, *more, flag=False, **rest):
+        ran.append((a, b, c, d, day, more, flag, rest))
+
+    typed = "run", "shop.typed", "--reason=r", "--set=a=7", "--set=c=7", "--set=d=1.10"
+    with pytest.raises(CommandError, match="b: Enter a whole number"):
+        command(*typed, "--set=b=x")
+    command(*typed, "--set=b=7", "--set=more=[1]", "--set=flag=true", '--set=rest={"x": "y"}')
+    testing.drain()
+    command("run", "depot.ship", "--set=order=7", "--set=note=7", "--set=price=1.10", "--reason=r")
+    testing.drain()
+    price = Decimal("1.10")
+    assert ran == [("7", 7, 7, price, date.min, (1,), True, {"x": "y"}), (7, "7", price)]
+    assert AuditEntry.objects.filter(action="operation.start", reason="r").count() == 2
+
+
+@pytest.mark.usefixtures("export", "ship")
+@pytest.mark.parametrize(
+    ("kind", "name"), [("shop.export", "customer_id"), ("depot.ship", "order")]
+)
+def test_a_call_by_hand_needs_its_own_permission_and_is_made_once(staff, kind, name):
+    assert not Group.objects.filter(permissions__codename="start_operation").exists()
+    url = f"{LIST}by-hand/?kind={kind}"
+    form = {f"argument-{name}": "7", "reason": "Asked by support", "token": uuid.uuid4()}
+    operator = staff("view_operation", "run_operation", "rerun_operation")
+    assert (operator.get(url).status_code, operator.post(url, form).status_code) == (403, 403)
+    allowed = staff("view_operation", "start_operation")
+    assert f'name="argument-{name}"' in read(allowed, url)
+    assert "required" in allowed.post(url, form | {"reason": ""}).text
+    assert allowed.post(url, form).url == allowed.post(url, form).url
+    assert states() == ["pending"]
+    assert AuditEntry.objects.filter(reason="Asked by support").count() == 1
+    allowed.post(url, form | {"token": uuid.uuid4()})
+    assert states() == ["pending"] * 2
+
+
+def test_a_crowded_resource_puts_no_more_messages_before_those_of_others(task):
+    export = task("export", {"resource": "customer:{customer_id}"})(lambda customer_id: customer_id)
+    for customer in [4711] * (acceptance.CROWD + 5) + [1]:
+        export.delay(customer)
+    sent = Operation.objects.filter(sent_at__isnull=False).values_list("resource", flat=True)
+    assert sorted(sent) == ["customer:1", *["customer:4711"] * acceptance.CROWD]
+    testing.drain()
+    assert set(states()) == {"done"}
