@@ -19,8 +19,9 @@ from operations.database import Row
 from operations.dispatch.dependency_pacing import DependencyPacing
 from operations.kinds import Kind, registry
 from operations.states import batches, next_up, rates
-from operations.states.fronts import Fronts
+from operations.states.fronts import Fronts, last_starts
 from operations.states.messages import Envelope
+from operations.states.outbox import Due
 from sekali.conf import conf
 from sekali.crashpoints import crash_point
 
@@ -33,6 +34,8 @@ class _Backlog:
     """What this dispatcher has seen of a kind that has due work. Times are monotonic."""
 
     front: tuple[int, str, int]
+    #: When it was first seen, or its last known attempt began, by the clock of the database.
+    started_at: datetime
     #: When workers last took something, or a rate lets them.
     moved_at: float = field(default_factory=time.monotonic)
     #: The last wake-up since then, and the seconds after which it may be lost.
@@ -69,10 +72,12 @@ class Waker:
         kinds = [kind for kind in pulled if kind.name in due]
         if not kinds:
             return 0
+        # Only kinds that compete for a queue can lose their places in it while they have work.
+        starts = last_starts() if len({kind.queue for kind in kinds}) < len(kinds) else {}
         held, controls = rates.held(kinds), kind_controls.held_kinds()
         limited = {kind.name for kind in kinds if kind.rate or kind.name in controls}
         kinds = [kind for kind in kinds if kind.name in limited or not only_limited]
-        moving = {kind.name for kind in kinds if self._has_moved(kind, due[kind.name].front)}
+        moving = {k.name for k in kinds if self._has_moved(k, due[k.name], starts.get(k.name))}
         sent = 0
         for names, allowed in self._pacing.allowances(kinds):
             left = conf.SEKALI_DISPATCH_BATCH if allowed is None else allowed
@@ -93,10 +98,15 @@ class Waker:
                     sent, left = sent + count, left - count
         return sent
 
-    def _has_moved(self, kind: Kind, front: tuple[int, str, int]) -> bool:
-        """Note the kind's first operation. Return whether workers have taken the previous one."""
-        backlog = self._backlogs.setdefault(kind.name, _Backlog(front))
-        has_moved, backlog.front = front > backlog.front, front
+    def _has_moved(self, kind: Kind, due: Due, started_at: datetime | None) -> bool:
+        """Return whether workers have taken an operation of the kind since the last call.
+
+        Its first operation alone does not always tell, because tenants take turns.
+        """
+        backlog = self._backlogs.setdefault(kind.name, _Backlog(due.front, due.seen_at))
+        has_moved, backlog.front = due.front > backlog.front, due.front
+        if started_at and started_at > backlog.started_at:
+            has_moved, backlog.started_at = True, started_at
         if has_moved:
             backlog.moved_at = self._moved_at[kind.queue] = time.monotonic()
             backlog.sent_at, backlog.delay = -math.inf, 0

@@ -9,7 +9,7 @@ from operations.database import array, fetch_all
 from operations.states.cutoff import FUTILE_VISITS, Cutoff
 from operations.states.next_up import TENANT
 from operations.states.outbox import Due
-from operations.states.shared_sql import IS_DUE
+from operations.states.shared_sql import IS_DUE, RUNNING
 from sekali.conf import conf
 
 #: ``futile_visits`` is a running total. The condition of the join has ``before`` read first.
@@ -31,7 +31,18 @@ SELECT statement_timestamp() AS seen_at, ARRAY(
       AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
 ) AS writers
 """
+_LAST_STARTS = f"""
+SELECT kind, max(started_at) AS started_at FROM (
+    SELECT kind, started_at FROM operations_operation WHERE {RUNNING}
+    UNION ALL (SELECT kind, started_at FROM operations_attempt ORDER BY finished_at DESC LIMIT 200)
+) AS recent GROUP BY kind
+"""
 _LONG_AGO = datetime.min.replace(tzinfo=UTC)
+
+
+def last_starts() -> dict[str, datetime]:
+    """When the latest attempt began, for each kind that runs or has just run."""
+    return {row["kind"]: row["started_at"] for row in fetch_all(_LAST_STARTS, {}, indexed=True)}
 
 
 class Fronts:

@@ -119,6 +119,23 @@ def test_a_busy_kind_does_not_fill_the_places_of_idle_ones(client, monkeypatch):
 
 
 @database_only
+@pytest.mark.parametrize("is_guarded", [True, False])
+def test_a_kind_that_loses_its_place_gets_another_whichever_tenant_was_served(
+    client, monkeypatch, is_guarded
+):
+    if not is_guarded:
+        monkeypatch.setattr(wake_ups, "last_starts", dict)
+    busy, job = (operation(name, queue="shared")(lambda: None) for name in ("t.busy", "t.job"))
+    busy.enqueue_many([{}] * 10)
+    _, (second,) = (job.using(scope=scope).enqueue_many([{}]) for scope in "ab")
+    client.lpush("shared", "of another sender")
+    dispatcher = Dispatcher(get_broker())
+    assert rounds(dispatcher) == 2
+    assert states.claim(second.id, "t.job", claimed_by="w", fifo=False)
+    assert rounds(dispatcher) == is_guarded
+
+
+@database_only
 def test_operations_with_their_own_messages_are_left_to_them(client: redis.Redis) -> None:
     """Until those are overdue. Earlier releases send such messages."""
     ids = [accept(publish=True) for _ in range(3)]
