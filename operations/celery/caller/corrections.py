@@ -4,6 +4,7 @@ Celery reads the arguments only after the commit, so a list may still be filled.
 the call by then.
 """
 
+from collections.abc import Callable
 from functools import partial
 
 from kombu import serialization
@@ -31,7 +32,9 @@ def correct(call: OutgoingCall) -> None:
     def warn(error: DatabaseUnavailable) -> None:
         log.warning("task_not_corrected", extra={"task": call.task.name, "reason": str(error)})
 
-    write = partial(database.write, call.task.app, in_outage=warn)
+    def write(statement: Callable[[], object]) -> None:
+        database.write(call.task.app, statement, in_outage=warn)
+
     try:
         if _read_again(call):
             write(partial(inserting.update, call))

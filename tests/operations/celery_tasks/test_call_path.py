@@ -93,6 +93,16 @@ def test_the_commit_itself_has_the_full_list(echo):
     assert (payload["args"], payload["kwargs"], take(echo.app)) == ([[1]], {"page": 2}, [])
 
 
+def test_a_projects_test_sees_the_full_list(either_app, django_capture_on_commit_callbacks):
+    """Its transaction never commits."""
+    options = {} if issubclass(either_app.Task, DjangoTask) else {"base": DjangoTask}
+    with django_capture_on_commit_callbacks(execute=True):
+        declare(either_app, **options).delay_on_commit(ids := [])
+        assert stored() == [[]]
+        ids.append(1)
+    assert stored() == [[1]]
+
+
 def test_delay_sends_the_list_as_it_was(either):
     with transaction.atomic():
         either.delay(ids := [])
