@@ -34,7 +34,8 @@ DATABASE_CONNECTION: dict[str, Any] = {
     "OPTIONS": {
         "application_name": f"sekali-{environment.SEKALI_ROLE}",
         **({} if environment.DATABASE_POOLED else {"options": _startup_options}),
-        "connect_timeout": 3,
+        # A request must fail soon, while a worker must also reach a server that is slow.
+        "connect_timeout": 10 if environment.SEKALI_ROLE in ("worker", "dispatcher") else 3,
         "keepalives_idle": 10,
         "keepalives_interval": 5,
         "keepalives_count": 3,

@@ -73,6 +73,7 @@ nav:
           - runbook/retry-storm.md
           - runbook/stale-cache.md
           - runbook/table-size.md
+          - runbook/unclaimed-calls.md
   - Reference:
       - Interfaces:
           - Python: reference/python.md

@@ -5,12 +5,17 @@ This is the life of one call under :func:`make_durable`. Each package is named f
 1. In the ``caller``, ``delay()`` goes through all of Celery's own code. Where Celery would publish
    the message, it is stored as a row, in the caller's transaction. After the commit it goes to the
    project's queue, with a *ticket* that names the row.
-2. The ``main`` process of the project's worker receives it. It drops a duplicate, and lets Celery
-   pass any other message to the pool. It renews the claim for as long as the task runs.
+2. The ``main`` process of the project's worker receives it. It drops a duplicate, stores a call
+   that has no row, and lets Celery pass the message to the pool. It renews the claim for as long
+   as the task runs.
 3. The ``child`` claims the row, runs Celery's tracer, and stores how the task has ended. If the
    child dies or the database is away, the main process stores the ending instead.
 4. The ``dispatcher`` publishes what the caller could not: a delayed call, a retry, a replay, or a
    call whose message or worker was lost. It also tells Celery of endings that no worker has seen.
+
+``states.delivery`` names the states between these steps. Each role reaches the database in one way,
+whose users say what happens in an outage: ``caller.database.write``, ``main.writes``, and
+``tasks.own_connection.query`` in the child. In the dispatcher, an outage ends the step.
 
 All four share ``calls``, which is what a message and its payload are, and ``tasks``, which is how a
 task becomes a kind. ``canvas`` adds chains, groups and chords, and ``beat`` records beat's entries.

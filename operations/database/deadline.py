@@ -87,6 +87,11 @@ def is_strict() -> bool:
     return _limits.get().strict < math.inf
 
 
+def time_to_connect() -> float:
+    """The seconds that a new connection may take here. Outside :func:`within` they are infinite."""
+    return _limits.get().to_connect
+
+
 def has_expired(error: BaseException | None) -> bool:
     """Whether a deadline is the cause of this error."""
     while error is not None and not isinstance(error, NoResponse | ConnectionTimeout):

@@ -4,13 +4,13 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
-from django.db import DEFAULT_DB_ALIAS, connections
+from django.db import DEFAULT_DB_ALIAS, OperationalError, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.utils import load_backend
 
 # Without these, a connection to a host that has vanished blocks for many minutes.
 _KEEP_ALIVE = {
-    "connect_timeout": 3,
+    "connect_timeout": 10,
     "keepalives_idle": 10,
     "keepalives_interval": 5,
     "keepalives_count": 3,
@@ -34,6 +34,17 @@ def new_connection() -> Any:
     db.inc_thread_sharing()
     db.is_sekalis = True
     return db
+
+
+def accepts_connections() -> bool:
+    """False at ``max_connections`` or after a change of password, while open ones still work."""
+    db = new_connection()
+    try:
+        db.ensure_connection()
+    except OperationalError:
+        return False
+    db.close()
+    return True
 
 
 @contextmanager

@@ -20,6 +20,7 @@ from operations.controls import backlog, kind_history
 from operations.controls.load_shedding import LoadShedding
 from operations.controls.needed_servers import needs_redis
 from operations.database import Row, execute, is_outage, is_read_only
+from operations.database.dedicated import accepts_connections
 from operations.dead_letters import groups
 from operations.dead_letters.recorder import Recorder
 from operations.dead_letters.run_progress import advance_runs
@@ -154,7 +155,11 @@ class Dispatcher:
 
     def _rescue(self) -> None:
         """After an outage, the workers that are alive get a claim's length to renew theirs."""
-        if self._presence and not self._presence.is_steady:
+        if (self._presence and not self._presence.is_steady) or not rescue.any_expired():
+            return
+        if self._presence and not accepts_connections():
+            # The heartbeat of ``sekali_worker`` connects when it is first needed.
+            self._presence.note_outage()
             return
         until = self._presence.steady_until if self._presence else None
         complete_rescue(*rescue.rescue_expired(until), lambda _: None)  # this round wakes workers

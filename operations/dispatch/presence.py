@@ -1,11 +1,14 @@
 """A process's row in the record of nodes. The one statement that renews it answers two questions.
 
-**Who dispatches?** The nodes stand in a line, and one dispatches unless a live node ahead of it has
-all of its abilities. A node that falls silent, hangs or cannot reach its broker goes to the back.
+**Who dispatches?** The nodes are ordered by how long they have been in good health. A node
+dispatches unless a live one ahead of it can do all that it can. A node that falls silent, hangs or
+cannot reach its broker goes to the back.
 No lock is held, so this works behind a pooler. For a moment two nodes may dispatch, which is safe.
 
 **May it rescue?** A claim that has expired during an outage of the database says nothing about its
 worker. So a node rescues only when the database has been steady for a claim's length.
+
+A thread with its own connection renews the row, so nothing else that the process does holds it up.
 """
 
 import json
@@ -22,7 +25,15 @@ from typing import NamedTuple
 
 from django.db import Error, connection
 
-from operations.database import DatabaseUnavailable, Row, deadline, execute, fetch_all, is_outage
+from operations.database import (
+    DatabaseUnavailable,
+    Row,
+    deadline,
+    execute,
+    fetch_all,
+    is_outage,
+    is_read_only,
+)
 from operations.database.dedicated import dedicated
 from operations.observability import logs, traces
 from operations.states import deployments
@@ -30,16 +41,22 @@ from sekali.conf import conf
 
 log = logs.get_logger(__name__)
 
-#: So many nodes at the front of a line renew their rows often, to be ready to take over. The others
+#: So many nodes at the front renew their rows often, to be ready to take over. The others
 #: leave fewer old row versions behind, which all must read while a long transaction is open.
 FRONT = 3
 #: Seconds between two renewals at the front, and further back.
 OFTEN, SELDOM = 1.25, 5.0
 #: Seconds without a renewal after which the next node takes over, and that count as an outage.
 SILENCE, GAP = 4.0, 9.0
+#: Seconds after which a dispatcher that has not finished its round lets the next node try.
+LONGEST_ROUND = 3.75
+#: Seconds between two checks whether a thread is to stop.
+_TICK = 0.1
 
 _AGO = "statement_timestamp() - interval '1 second' *"
-#: One with more abilities is ahead wherever it stands, unless it has just gone to the back.
+#: Renews the row, and counts the nodes ahead of this one. A newer node that can do more also counts
+#: as ahead, so that the two don't both dispatch. It does not just after it has gone to the back,
+#: since its own dispatcher may be failing.
 #:
 #: A new node learns from the live ones since when the database is steady. If there are only workers
 #: that have fallen silent, they may be about to reconnect.
@@ -84,13 +101,6 @@ SET queues = excluded.queues, capacity = excluded.capacity,
 RETURNING dispatches, (SELECT ahead FROM line), steady_since <= {_AGO} %(ttl)s AS is_steady,
     seen_at + interval '1 second' * %(gap)s AS steady_until
 """  # noqa: S608
-_STEP_BACK = f"""
-UPDATE operations_node
-SET seen_at = statement_timestamp(), in_line_since = statement_timestamp(), dispatches = false,
-    steady_since = CASE WHEN seen_at < {_AGO} %(gap)s THEN statement_timestamp()
-        ELSE steady_since END
-WHERE id = %(id)s
-"""  # noqa: S608
 _SIGN_OFF = """
 UPDATE operations_node SET stopped = true, dispatches = false, seen_at = statement_timestamp()
 WHERE id = %(id)s
@@ -110,61 +120,91 @@ class Presence:
     """Keeps one row. No failure of the database is raised.
 
     :param offer: is asked at each renewal, since remote control and autoscaling change it
+    :param renew_claims: runs first in each renewal, on the same connection. So the row never says
+        that a worker is alive while its claims expire
     """
 
-    def __init__(self, role: str, name: str, offer: Callable[[], Offer] = Offer) -> None:
-        self.id, self.role, self.name, self._offer = uuid.uuid4(), role, name, offer
-        self.dispatches = self.is_steady = False
+    def __init__(
+        self,
+        role: str,
+        name: str,
+        offer: Callable[[], Offer] = Offer,
+        renew_claims: Callable[[], None] = lambda: None,
+    ) -> None:
+        self.id, self.role, self.name = uuid.uuid4(), role, name
+        self._offer, self._renew_claims = offer, renew_claims
+        self.dispatches = self.is_listed = False
         #: How long ``is_steady`` holds without another renewal, by the clock of the database.
         self.steady_until: datetime | None = None
-        self._was_cut_off = self._steps_back = False
+        self._abilities: Callable[[], Sequence[str]] = tuple
+        self._is_steady = self._steps_back = False
+        #: How many outages this process has noticed, and how many of them the row knows.
+        self._outages = self._recorded_outages = 0
         self._renew_at, self._last_failure = -math.inf, ""
+        self._dispatcher_seen_at = math.inf
         # With short claims, everything here must be quicker too.
         self._scale = min(1, conf.SEKALI_CLAIM_TTL / 15)
-        self._gap = GAP * self._scale
 
     @property
-    def due_in(self) -> float:
-        """The seconds until the next renewal; negative if that is late."""
-        return self._renew_at - time.monotonic()
+    def is_steady(self) -> bool:
+        """Whether a claim that has expired says that its worker is gone."""
+        return self._is_steady and self._outages == self._recorded_outages
 
     @property
     def is_recorded(self) -> bool:
         """Whether the latest renewal has succeeded."""
         return self.steady_until is not None and not self._last_failure
 
-    def renew(self, abilities: Sequence[str] = ()) -> None:
-        """Write the row, and learn whether to dispatch. A node without abilities never does."""
-        interval = OFTEN
+    @contextmanager
+    def able_to_dispatch(self, abilities: Callable[[], Sequence[str]]) -> Iterator[None]:
+        """In this block the node waits for its turn. Call :meth:`note_dispatcher` often."""
+        self._abilities, self._renew_at = abilities, -math.inf
+        self.note_dispatcher()
         try:
-            (row,) = fetch_all(_RENEW, self._parameters(abilities))
+            yield
+        finally:
+            self._abilities, self._renew_at = tuple, -math.inf
+
+    def note_dispatcher(self) -> None:
+        """The thread that would dispatch is not held up."""
+        self._dispatcher_seen_at = time.monotonic()
+
+    def renew_if_due(self) -> None:
+        if time.monotonic() >= self._renew_at:
+            self.renew()
+
+    def renew(self, abilities: Sequence[str] | None = None) -> None:
+        """Write the row, and learn whether to dispatch. A node without abilities never does."""
+        interval, outages, source = OFTEN, self._outages, self._abilities
+        try:
+            abilities = source() if abilities is None else abilities
+            # A connection that has silently died must be replaced well before the claims expire.
+            with deadline.unless_busy(max(conf.SEKALI_CLAIM_TTL / 6, 2)):
+                self._renew_claims()
+                (row,) = fetch_all(_RENEW, self._parameters(abilities))
         except Exception as error:  # noqa: BLE001  (the process must go on)
             self._renewal_failed(error)
         else:
             if row["dispatches"] != self.dispatches:
                 event = "dispatching_started" if row["dispatches"] else "dispatching_handed_over"
                 log.info(event, extra={"node": self.name})
-            self.dispatches, self.is_steady = row["dispatches"], row["is_steady"]
             self.steady_until, self._last_failure = row["steady_until"], ""
-            self._was_cut_off = self._steps_back = False
+            self._is_steady, self._recorded_outages = row["is_steady"], outages
+            self.dispatches, self._steps_back = row["dispatches"], False
             if row["ahead"] >= FRONT or not abilities:
                 interval = SELDOM
-        self._renew_at = time.monotonic() + interval * self._scale
+        if source is self._abilities:  # otherwise the new ones are due at once
+            self._renew_at = time.monotonic() + interval * self._scale
 
     def step_back(self) -> None:
-        """Let the next node in line try, from the next renewal on."""
+        """Let the next node try, from the next renewal on."""
         self._steps_back = True
 
-    def step_back_now(self) -> None:
-        """For another thread, while the one that renews the row is held up."""
-        with suppress(Error, DatabaseUnavailable):
-            execute(_STEP_BACK, {"id": self.id, "gap": self._gap})
-
     def note_outage(self) -> None:
-        self._was_cut_off, self.is_steady = True, False
+        self._outages += 1
 
     def sign_off(self) -> None:
-        """The next node in line then takes over without waiting."""
+        """The next node then takes over without waiting."""
         with suppress(Error, DatabaseUnavailable), deadline.within(1):
             execute(_SIGN_OFF, {"id": self.id})
 
@@ -175,6 +215,7 @@ class Presence:
 
     def _parameters(self, abilities: Sequence[str]) -> Row:
         offer = self._offer()
+        is_held_up = time.monotonic() > self._dispatcher_seen_at + LONGEST_ROUND
         return {
             "id": self.id,
             "name": self.name,
@@ -184,10 +225,10 @@ class Presence:
             "pool": offer.pool,
             "capacity": offer.capacity,
             "abilities": json.dumps(sorted(abilities)),
-            "was_cut_off": self._was_cut_off,
-            "steps_back": self._steps_back,
+            "was_cut_off": self._outages != self._recorded_outages,
+            "steps_back": self._steps_back or is_held_up,
             "silence": SILENCE * self._scale,
-            "gap": self._gap,
+            "gap": GAP * self._scale,
             "ttl": conf.SEKALI_CLAIM_TTL,
         }
 
@@ -195,12 +236,15 @@ class Presence:
         if str(error) != self._last_failure:
             self._last_failure = str(error)
             log.warning("node_not_recorded", extra={"node": self.name, "reason": str(error)})
-        connection.close()
+        # A connection that still works is kept, since a new one may be refused.
+        if is_read_only(error) or connection.connection is None or connection.connection.closed:
+            connection.close()
         if is_outage(error):
             self.note_outage()
         else:
             # The role may lack a grant on this table. It is better that all dispatch than none.
-            self.dispatches, self.is_steady, self.steady_until = True, True, None
+            self.dispatches, self._is_steady, self.steady_until = True, True, None
+            self._recorded_outages = self._outages
 
 
 def name_for(program: str) -> str:
@@ -229,14 +273,39 @@ def in_background(name: str, run: Callable[[Callable[[float], bool]], None]) -> 
         thread.join(2)
 
 
+def start_thread(target: Callable[[], None]) -> None:
+    threading.Thread(target=target, name="sekali-node", daemon=True).start()
+
+
 @contextmanager
-def listed(presence: Presence) -> Iterator[None]:
-    """Keep the row of a worker that has no dispatcher."""
+def listed(
+    presence: Presence, start: Callable[[Callable[[], None]], None] = start_thread
+) -> Iterator[None]:
+    """Keep the node's row during the block, unless an outer block does.
 
-    def keep(stopping: Callable[[float], bool]) -> None:
-        while not stopping(max(0, presence.due_in)):
-            presence.renew()
-        presence.sign_off()
-
-    with in_background("sekali-node", keep):
+    :param start: runs a function in a new thread. That may be a real thread among greenlets, so
+        the two sides share only flags
+    """
+    if presence.is_listed:
         yield
+        return
+    presence.is_listed, has_ended = True, False
+
+    def keep() -> None:
+        nonlocal has_ended
+        try:
+            with dedicated(), traces.unrecorded():
+                while presence.is_listed:
+                    presence.renew_if_due()
+                    time.sleep(_TICK)
+                presence.sign_off()
+        finally:
+            has_ended = True
+
+    start(keep)
+    try:
+        yield
+    finally:
+        presence.is_listed, until = False, time.monotonic() + 2
+        while not has_ended and time.monotonic() < until:
+            time.sleep(_TICK / 10)

@@ -160,7 +160,7 @@ class Operation(PinnedModel):
                 condition=IN_LINE & Q(sent_at__isnull=False),
                 name="operations_in_broker",
             ),
-            # The same for Celery tasks, by queue; see ``celery.dispatcher.lost_calls``.
+            # The same for Celery tasks, by queue; see ``states.delivery``.
             models.Index(
                 Func(template="COALESCE(deployment, '')", output_field=models.TextField()),
                 Func(template="COALESCE(queue, '')", output_field=models.TextField()),
@@ -168,6 +168,12 @@ class Operation(PinnedModel):
                 F("due_at"),
                 condition=IN_LINE & Q(kind__startswith="celery:", sent_at__isnull=False),
                 name="operations_in_queue",
+            ),
+            # Celery calls that are sent again and again; see ``states.delivery``.
+            models.Index(
+                fields=["kind"],
+                condition=Q(finished_at__isnull=True, unclaimed__gte=3),
+                name="operations_unclaimed",
             ),
             # The next operation on a resource.
             models.Index(
@@ -274,7 +280,7 @@ class Operation(PinnedModel):
                 condition=Q(asleep=True, waiting__isnull=False),
                 name="operations_suspended",
             ),
-            # What is left to do after the end of a Celery task; see ``celery.dispatcher.endings``.
+            # What is left to do after the end of a Celery task; see ``states.announcements``.
             models.Index(
                 fields=["finished_at"],
                 condition=Q(
@@ -289,7 +295,7 @@ class Operation(PinnedModel):
                 condition=Q(result_until__isnull=False, returned__isnull=False),
                 name="operations_kept_results",
             ),
-            # Ended tasks that still have their arguments; see ``celery.dispatcher.retention``.
+            # Ended tasks that still have their arguments; see ``states.task_payloads``.
             models.Index(
                 fields=["kind", "finished_at"],
                 condition=Q(

@@ -91,7 +91,7 @@ AS_RUNNING = f"""
     sent_at = {_QUEUED_AT},
     deferred_since = {_DEFERRED_SINCE},
     slot = {_SLOT},
-    asleep = false, parked = false, waiting = NULL, throttled = NULL,
+    asleep = false, parked = false, waiting = NULL, throttled = NULL, unclaimed = NULL,
     unique_key = CASE WHEN NOT %(debounced)s THEN o.unique_key END,
     on_failure = CASE WHEN NOT o.on_failure THEN false ELSE %(on_failure)s::boolean END
 """

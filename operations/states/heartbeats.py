@@ -1,8 +1,9 @@
 """Heartbeats: a worker keeps its claims, without touching the rows of their operations."""
 
-from collections.abc import Sequence
+import uuid
+from collections.abc import Mapping, Sequence
 
-from operations.database import fetch_all
+from operations.database import array, execute, fetch_all
 from operations.states.claimed_row import ClaimedRow
 from operations.states.shared_sql import CLAIM_IS_HELD
 from sekali.conf import conf
@@ -31,6 +32,25 @@ def renew_all(claims: Sequence[ClaimedRow]) -> set[str]:
         "ttl": conf.SEKALI_CLAIM_TTL,
     }
     return {row["claimed_by"] for row in fetch_all(RENEW, parameters, indexed=True)}
+
+
+_RENEW_BY_HOLDER = """
+INSERT INTO operations_heartbeat (operation, claimed_by, expires_at)
+SELECT id, claimed_by, statement_timestamp() + %(ttl)s * interval '1 second'
+FROM operations_operation
+WHERE id = ANY(%(ids)s::uuid[]) AND (claimed_by = ANY(%(holders)s::text[])) IS TRUE
+ON CONFLICT (operation) DO UPDATE
+SET claimed_by = excluded.claimed_by, expires_at = excluded.expires_at
+"""
+
+
+def renew_by_holder(holders: Mapping[str, uuid.UUID]) -> None:
+    """Keep the claims that a worker's children may have made. Their epochs are not known there.
+
+    :param holders: each ``claimed_by``, with the operation that it is for
+    """
+    claims = {"ids": array(holders.values()), "holders": array(holders)}
+    execute(_RENEW_BY_HOLDER, claims | {"ttl": conf.SEKALI_CLAIM_TTL})
 
 
 def renew(claim: ClaimedRow) -> bool:

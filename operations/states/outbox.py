@@ -153,7 +153,7 @@ def due() -> dict[str, Due]:
 #: ``IS TRUE`` keeps the planner on the primary key.
 _MARK_SENT = f"""
 UPDATE operations_operation
-SET sent_at = statement_timestamp(), parked = false, unclaimed = NULL,
+SET sent_at = statement_timestamp(), parked = false,
     due_at = statement_timestamp() + %(lost_after)s * interval '1 second'
 WHERE id = ANY(ARRAY(
     SELECT id FROM operations_operation AS o

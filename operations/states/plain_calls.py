@@ -129,21 +129,6 @@ def extend(ids: Iterable[uuid.UUID], seconds: float) -> set[uuid.UUID]:
     return {row["id"] for row in fetch_all(_EXTEND, {"ids": array(ids), "seconds": seconds})}
 
 
-_LEAVE = """
-UPDATE operations_operation SET sent_at = NULL, due_at = statement_timestamp()
-WHERE id = ANY(ARRAY(
-    SELECT id FROM operations_operation
-    WHERE id = ANY(%(ids)s::uuid[]) AND (state = 'pending' AND sent_at IS NOT NULL) IS TRUE
-    FOR NO KEY UPDATE SKIP LOCKED
-))
-"""
-
-
-def leave_to_dispatcher(ids: Sequence[uuid.UUID]) -> None:
-    """Leave calls to the dispatcher, because their caller could not publish them."""
-    execute(_LEAVE, {"ids": array(ids)})
-
-
 _WITHDRAW = """
 WITH withdrawn AS (
     DELETE FROM operations_operation

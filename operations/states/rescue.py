@@ -131,6 +131,11 @@ ORDER BY due_at LIMIT 1
 """
 
 
+def any_expired() -> bool:
+    """Whether there is anything to rescue. The rescue itself takes milliseconds to plan."""
+    return bool(execute(ANY_EXPIRED, deployments.parameters(), indexed=True))
+
+
 def rescue_expired(until: datetime | None = None) -> tuple[list[Rescued], list[Envelope]]:
     """End the attempts whose claims were not renewed in time.
 
@@ -138,8 +143,6 @@ def rescue_expired(until: datetime | None = None) -> tuple[list[Rescued], list[E
         it up may have held up the renewals too
     :returns: the operations, and messages to publish
     """
-    if not execute(ANY_EXPIRED, deployments.parameters(), indexed=True):
-        return [], []  # nearly always, and the whole statement takes milliseconds to plan
     return _rescue(None, 500, _WORKER_LOST, until)
 
 

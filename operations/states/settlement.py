@@ -37,7 +37,8 @@ _KEPT_PAYLOAD = f"""CASE
     WHEN %(state)s = 'done' AND starts_with(kind, '{CELERY_PREFIX}')
      AND payload -> 'celery' ? 'sekali_returned'
     THEN payload #- '{{celery,sekali_returned}}' ELSE payload END"""
-#: The subquery sees the operation as it was before this statement.
+#: Losses count in a row, so an attempt that asks for a retry starts their count again. The subquery
+#: sees the operation as it was before this statement.
 _SETTLED = f"""
 WITH freed AS (
     UPDATE operations_operation AS o
@@ -53,6 +54,7 @@ WITH freed AS (
         error = %(error)s::jsonb,
         effects_began = effects_began OR %(effects)s,
         bugs = bugs + %(bug)s,
+        losses = CASE WHEN %(ended)s THEN losses ELSE 0 END,
         deferred_since = NULL,
         sent_at = CASE WHEN %(ended)s THEN sent_at END,
         not_before = CASE WHEN %(ended)s THEN not_before ELSE {AFTER_DELAY} END,

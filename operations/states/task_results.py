@@ -25,3 +25,17 @@ def forget(task: Row, *, also_running: bool) -> None:
     :param also_running: a result backend shows a result shortly before the call's row has it
     """
     execute(_FORGET, task | {"is_early": also_running})
+
+
+_ERASE_EXPIRED = """
+UPDATE operations_operation SET result = NULL, returned = NULL WHERE id = ANY(ARRAY(
+    SELECT id FROM operations_operation
+    WHERE result_until <= statement_timestamp() AND returned IS NOT NULL
+    ORDER BY result_until LIMIT 20000 FOR NO KEY UPDATE SKIP LOCKED
+))
+"""
+
+
+def erase_expired() -> None:
+    """Erase the results that have been kept for Celery's ``result_expires``."""
+    execute(_ERASE_EXPIRED, {}, indexed=True)

@@ -3,33 +3,48 @@
 Two kinds of process can notice. A worker learns it from a message, and starts the clock of that
 operation. A dispatcher sends no message for a kind that it does not know, and starts the clock of
 the kind. When either clock passes ``SEKALI_DEFER_LIMIT``, ``give_up`` makes the dead letters.
-The calls of another deployment are not for this one to know.
+
+The calls of Celery tasks are only reported, and wait for any time. Each of a project's workers may
+import other tasks, and the one that has this task may be switched off.
 """
 
 import uuid
 
 from operations.database import fetch_all, fetch_one
+from operations.database.index_order import fetch_in_index_order
 from operations.kinds import registry
 from operations.observability import logs
 from operations.states import deployments, undeliverable
+from operations.states.delivery import ONE_MORE_UNCLAIMED
 from operations.states.deployments import IS_OURS
 from operations.states.ending_types import Failure
 from operations.states.shared_sql import (
     BACKLOG,
     BLOCKED_BY_DEAD,
+    IN_LINE,
 )
 from operations.states.undeliverable import GivenUp
+from sekali.celery_kinds import CELERY_PREFIX
 from sekali.conf import conf
 
 log = logs.get_logger(__name__)
 
-#: Seconds between two looks of a dispatcher, at most.
+#: Seconds between two searches of a dispatcher, at most.
 INTERVAL = 30
 REMEDY = (
     "Workers import only operations.py and tasks.py of each installed app. Import the module that "
     "declares the kind in one of these, and restart the workers. If it was renamed, add aliases=."
 )
+REMEDY_FOR_TASKS = (
+    "Start a worker that imports the task. If it was renamed, keep app.tasks['old.name'] = task. "
+    "If it is gone for good, cancel its calls with 'manage.py sekali_tasks cancel'."
+)
+#: What a waiting operation says after a worker could not use its message.
+NOT_ON_WORKER = "A worker on its queue does not know its kind."
+#: The most waiting operations of a kind that are counted.
+MOST_COUNTED = 1000
 
+_IS_TASK = f"starts_with(kind, '{CELERY_PREFIX}')"
 _TOO_LONG_AGO = "statement_timestamp() - %(limit)s * interval '1 second'"
 
 #: One operation that was deferred for too long, or without an ``id``, the backlog of a kind.
@@ -45,7 +60,7 @@ OR %(id)s IS NULL AND o.id = ANY(ARRAY(
 def give_up(kind: str, id: uuid.UUID | None = None, failure: Failure | None = None) -> GivenUp:
     """Make dead letters of what has waited too long: one operation, or the backlog of the kind."""
     return undeliverable.give_up(
-        _HAS_WAITED_TOO_LONG,
+        f"NOT {_IS_TASK} AND ({_HAS_WAITED_TOO_LONG})",
         failure or undeliverable.failure("UnknownKind", f"No worker knows the kind {kind!r}."),
         id=id,
         kind=kind,
@@ -55,16 +70,19 @@ def give_up(kind: str, id: uuid.UUID | None = None, failure: Failure | None = No
     )
 
 
+#: A task's delay grows slowly, since during a deploy most workers may be old ones.
 _POSTPONE = f"""
 WITH deferred AS (
     UPDATE operations_operation
     SET sent_at = NULL,
-        due_at = statement_timestamp() + %(delay)s * interval '1 second',
+        due_at = statement_timestamp() + interval '1 second' * GREATEST(
+            %(delay)s, LEAST(%(delay)s * 1.25 ^ LEAST(COALESCE(unclaimed, 0), 100), 600)),
+        unclaimed = CASE WHEN {_IS_TASK} THEN {ONE_MORE_UNCLAIMED} END,
         deferrals = deferrals + 1,
-        deferred_since = COALESCE(
+        deferred_since = CASE WHEN NOT {_IS_TASK} THEN COALESCE(
             deferred_since + GREATEST(interval '0', statement_timestamp() - sent_at),
-            statement_timestamp()),
-        deferred_why = 'A worker on its queue does not know its kind.'
+            statement_timestamp()) END,
+        deferred_why = '{NOT_ON_WORKER}'
     WHERE id = %(id)s AND kind IS NOT DISTINCT FROM %(kind)s
       AND state IS NOT DISTINCT FROM 'pending'
     RETURNING deferred_since < {_TOO_LONG_AGO} AS too_long
@@ -95,6 +113,33 @@ def defer(id: uuid.UUID, kind: str, failure: Failure | None = None) -> GivenUp |
     return give_up(kind, id, failure) if too_long else GivenUp(0, [])
 
 
+def _kinds_where(condition: str) -> str:
+    """Jump through an index from kind to kind, so that a long backlog costs no time."""
+    rows = f"FROM operations_operation WHERE {IN_LINE} AND {condition}"
+    return f"""(
+        WITH RECURSIVE found (kind, deployment) AS (
+            (SELECT kind, deployment {rows} ORDER BY kind LIMIT 1)
+            UNION ALL
+            SELECT next.* FROM found, LATERAL (
+                SELECT kind, deployment {rows} AND kind > found.kind ORDER BY kind LIMIT 1
+            ) AS next
+        )
+        SELECT kind FROM found WHERE {IS_OURS}
+    )"""
+
+
+#: A task's call that has its message needs no dispatcher, so it does not count.
+_WAITING_KINDS = f"""
+SELECT kind FROM {_kinds_where("sent_at IS NULL")} AS unsent
+UNION ALL SELECT kind FROM {_kinds_where("sent_at IS NOT NULL")} AS sent WHERE NOT {_IS_TASK}
+"""
+
+
+def _waiting_kinds() -> list[str]:
+    rows = fetch_in_index_order(_WAITING_KINDS, deployments.parameters())
+    return list({row["kind"] for row in rows})
+
+
 #: A dispatcher that does not know a kind starts its clock, and any that knows it stops the clock.
 _MARK = f"""
 WITH known AS (
@@ -102,11 +147,11 @@ WITH known AS (
     WHERE unknown_since IS NOT NULL AND kind = ANY(%(known)s::text[])
 )
 INSERT INTO operations_kindcontrol AS control (kind, accepting, paused, unknown_since)
-SELECT DISTINCT kind, true, false, statement_timestamp() FROM {BACKLOG} AS o
-WHERE kind <> ALL(%(known)s::text[]) AND {IS_OURS} ORDER BY kind
+SELECT kind, true, false, statement_timestamp() FROM unnest(%(waiting)s::text[]) AS kind
+WHERE kind <> ALL(%(known)s::text[]) ORDER BY kind
 ON CONFLICT (kind) DO UPDATE
 SET unknown_since = COALESCE(control.unknown_since, excluded.unknown_since)
-RETURNING kind, unknown_since < {_TOO_LONG_AGO} AS too_long
+RETURNING kind, NOT {_IS_TASK} AND unknown_since < {_TOO_LONG_AGO} AS too_long
 """
 
 
@@ -117,27 +162,35 @@ def expire() -> int:
     """
     known = [kind.name for kind in registry.kinds()]
     parameters = {"known": known, "limit": conf.SEKALI_DEFER_LIMIT, **deployments.parameters()}
-    rows = fetch_all(_MARK, parameters, indexed=True)
+    rows = fetch_all(_MARK, parameters | {"waiting": _waiting_kinds()}, indexed=True)
     return sum(give_up(row["kind"]).dead for row in rows if row["too_long"])
 
 
 _UNKNOWN = "SELECT kind FROM operations_kindcontrol WHERE unknown_since IS NOT NULL"
 _WAITING = f"""
-SELECT kind, count(*) AS number FROM {BACKLOG} AS o
-WHERE kind = ANY(%(kinds)s::text[]) AND {IS_OURS} GROUP BY kind ORDER BY kind
+SELECT kind, count(*) AS number FROM unnest(%(kinds)s::text[]) AS name, LATERAL (
+    SELECT kind FROM {BACKLOG} AS o
+    WHERE kind = name AND (sent_at IS NULL OR NOT starts_with(name, '{CELERY_PREFIX}'))
+      AND {IS_OURS} LIMIT {MOST_COUNTED}
+) AS o
+GROUP BY kind ORDER BY kind
 """
 
 
 def waiting() -> dict[str, int]:
-    """How many wait, by kind. This process may know more kinds, for example from its URLs."""
+    """How many wait, by kind, up to ``MOST_COUNTED``. This process may know more kinds itself."""
     kinds = [row["kind"] for row in fetch_all(_UNKNOWN, {})]
     parameters = {"kinds": kinds, **deployments.parameters()}
     rows = fetch_all(_WAITING, parameters, indexed=True) if kinds else []
     return {row["kind"]: row["number"] for row in rows}
 
 
+def remedy(kind: str) -> str:
+    return REMEDY_FOR_TASKS if kind.startswith(CELERY_PREFIX) else REMEDY
+
+
 def report_and_expire() -> None:
     """Say why they wait, and make dead letters of those that have waited too long."""
     expire()
     for kind, number in waiting().items():
-        log.warning("kind_unknown", extra={"kind": kind, "waiting": number, "remedy": REMEDY})
+        log.warning("kind_unknown", extra={"kind": kind, "waiting": number, "remedy": remedy(kind)})

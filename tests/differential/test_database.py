@@ -2,9 +2,12 @@
 
 import os
 import signal
+from functools import partial
 from urllib.parse import urlsplit
 
+import psycopg
 import pytest
+from kombu import Connection
 
 from tests.lab.closed_port import CLOSED_PORT
 from tests.lab.proxy import Proxy
@@ -95,6 +98,90 @@ def test_a_task_that_is_terminated_while_the_database_is_down_stays_so(shop, is_
     assert shop.endings() == ["cancelled"] * is_durable
     assert shop.column("SELECT outcome FROM operations_attempt") == ["revoked"] * is_durable
     assert shop.runs() == [("shop", "endless"), ("shop", "next")]
+
+
+@pytest.mark.parametrize("server", ["broker", "rabbit"])
+def test_the_backlog_stays_in_its_queue_and_holds_up_no_plain_call(
+    request, new_service, server, is_durable
+):
+    url = request.getfixturevalue(server).url
+    shop = new_service("shop", url)
+    shop.call("for n in range(200): note.apply_async([str(n)], compression='zlib', expires=9999)")
+    port, shop.env["PGPORT"] = shop.env["PGPORT"], str(CLOSED_PORT)
+    shop.call("note.delay('not stored')")
+    with Proxy(f"postgresql://127.0.0.1:{CLOSED_PORT}") as proxy, Connection(url) as broker:
+        shop.env["PGPORT"] = str(proxy.port)
+        shop.allow(proxy.port)
+        shop.worker("-c 1")
+        wait_until(lambda: ("shop", "not stored") in shop.runs())
+        if is_durable:
+            size = partial(broker.default_channel.queue_declare, "celery", passive=True)
+            wait_until(lambda: size().message_count >= 190)
+            assert len(shop.runs()) == 1
+        proxy.lead_to(f"postgresql://127.0.0.1:{port}")
+        assert shop.endings() == ["done"] * 200 * is_durable
+        assert len(shop.runs(201)) == len(set(shop.runs())) == 201
+
+
+def test_a_task_that_returns_just_in_time_is_done_although_the_database_hangs(shop, is_durable):
+    worker = shop.worker("-c 1")
+    shop.call("return_after.apply_async([6], time_limit=8, link=note.si('link'))")
+    shop.runs(1)
+    shop.proxy.black_hole()
+    shop.call("note.delay('next')")
+    wait_until(lambda: ("shop", "next") in shop.runs())
+    shop.proxy.heal()
+    assert set(shop.endings()) <= {"done"}
+    assert shop.runs(3) == [("shop", text) for text in ("link", "next", "return_after")]
+    assert "Hard time limit" not in worker.output()
+
+
+SLOW_CHANGES = """
+CREATE FUNCTION slowly() RETURNS trigger LANGUAGE plpgsql
+AS 'BEGIN PERFORM pg_sleep(3); RETURN NULL; END';
+CREATE TRIGGER slowly AFTER UPDATE OF state ON operations_operation
+FOR EACH ROW EXECUTE FUNCTION slowly()
+"""
+
+
+@pytest.mark.parametrize("what", ["connections", "statements"])
+def test_a_slow_database_does_not_stop_the_work(new_service, broker, is_durable, what):
+    shop = new_service("shop", broker.url)
+    if what == "connections":
+        shop.call("note.apply_async(['slow'], time_limit=2)")
+        shop.env["PGOPTIONS"] = "-c post_auth_delay=3"
+    else:
+        shop.call("note.delay('slow')")
+        with psycopg.connect(shop.database) as session:
+            session.execute(SLOW_CHANGES)
+    shop.worker("-c 1")
+    assert shop.endings() == ["done"] * is_durable
+    assert shop.runs(1) == [("shop", "slow")]
+
+
+@pytest.mark.parametrize("is_durable", [True])
+def test_claims_are_renewed_while_new_connections_are_refused(new_service, broker, postgres):
+    """Also during the warm shutdown that follows a change of the password."""
+    shop = new_service("shop", broker.url)
+    shop.call("note.delay('first')")
+    worker = shop.worker("-c 1")
+    shop.endings()
+    shop.call("wait.apply_async(['long'], countdown=600)")
+    with psycopg.connect(shop.database, autocommit=True) as session, postgres.connect() as admin:
+        wait_until(lambda: session.execute("SELECT FROM operations_brokermark").rowcount)
+        admin.execute(f"ALTER DATABASE {shop.env['PGDATABASE']} ALLOW_CONNECTIONS false")
+        due = "not_before = now(), due_at = now() WHERE state = 'pending'"
+        session.execute(f"UPDATE operations_operation SET {due}")
+        shop.runs(2)
+        os.kill(worker.pid, signal.SIGTERM)
+        wait_until(lambda: "Warm shutdown" in worker.output())
+        for _ in range(2):
+            wait_until(lambda: session.execute("DELETE FROM operations_heartbeat").rowcount)
+        shop.open_gate()
+        wait_until(lambda: not worker.is_running)
+        admin.execute(f"ALTER DATABASE {shop.env['PGDATABASE']} ALLOW_CONNECTIONS true")
+    assert shop.endings() == ["done"] * 2
+    assert len(shop.runs()) == 2
 
 
 def test_fourteen_connections_are_enough_for_eight_children(

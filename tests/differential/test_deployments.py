@@ -47,8 +47,12 @@ def test_two_services_share_a_broker_but_no_database(new_service, broker, is_dur
     shop.call("note.delay('once')")
     if is_durable:
         shop.worker("-P solo -Q other")
-        (letter,) = wait_until(shop.dead_letters)
-        assert "a worker with another database" in letter
+        wait_until(lambda: shop.column("SELECT id FROM operations_operation WHERE unclaimed > 4"))
+        assert (billing.endings(), shop.dead_letters()) == (["done"], [])
+        assert (
+            billing.column("SELECT deployment FROM operations_receipt WHERE deployment <> receiver")
+            == []
+        )
     assert shop.runs(1) == [("billing", "once")]
 
 

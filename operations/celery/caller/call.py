@@ -54,8 +54,8 @@ class OutgoingCall:
     #: Its caller publishes it with this ticket, before the deadline.
     ticket: Ticket | None = None
     deadline: Deadline | None = None
-    #: Its caller publishes an introduction instead; see ``receipts``.
-    introduces: bool = False
+    #: Its caller publishes a probe instead; see ``receipts``.
+    needs_probe: bool = False
 
     def __post_init__(self) -> None:
         headers = self.message.headers
@@ -101,13 +101,13 @@ class OutgoingCall:
     def note_stored(self, created_at: datetime, *, is_due: bool) -> None:
         self.is_new, self.ticket = True, None
         if is_due:
-            line = publishing.line_of(self.message.queue, self.message.options.get("priority"))
+            route = publishing.route_of(self.message.queue, self.message.options.get("priority"))
             is_alias = self.message.headers["task"] != self.task.name
             self.ticket = Ticket(
                 self.id,
                 created_at.timestamp(),
                 0,
-                line,
+                route,
                 kind=self.kind.name if is_alias else "",
                 deployment=self.submission.deployment or "",
             )

@@ -18,7 +18,7 @@ from operations.celery.calls import publishing, receipts, refusals
 from operations.celery.calls.message import Message
 from operations.celery.calls.publishing import Ticket
 from operations.observability import logs
-from operations.states import plain_calls
+from operations.states import delivery, plain_calls
 
 log = logs.get_logger(__name__)
 
@@ -40,9 +40,9 @@ def _needs_broker(call: OutgoingCall) -> bool:
     if sender.is_drained:
         return False
     if call.is_new and call.submission.queue and not call.ticket:
-        ask = partial(receipts.needs_introduction, app)
-        call.introduces = database.write(app, ask, in_outage=lambda _: False)
-    return bool(call.ticket or call.introduces or sender.subscription or sender.events)
+        ask = partial(receipts.needs_probe, app)
+        call.needs_probe = database.write(app, ask, in_outage=lambda _: False)
+    return bool(call.ticket or call.needs_probe or sender.subscription or sender.events)
 
 
 def _publish_by_queue(app: Any, waiting: deque[OutgoingCall], given: Any, can_raise: bool) -> None:
@@ -69,7 +69,7 @@ def _publish_by_queue(app: Any, waiting: deque[OutgoingCall], given: Any, can_ra
     finally:
         if ids := [call.id for call in (*refused, *waiting) if call.ticket]:
             # After an outage, they are found as lost messages.
-            leave = partial(plain_calls.leave_to_dispatcher, ids)
+            leave = partial(delivery.mark_unsent, dict.fromkeys(ids))
             database.write(app, leave, in_outage=lambda _: None)
 
 
@@ -111,8 +111,8 @@ def _publish(app: Any, producer: Any, call: OutgoingCall, message: Message) -> N
         sender.subscribe(producer)
     if ticket := _valid_ticket(app, call):
         publishing.publish(app, producer, message, ticket)
-    elif call.introduces:
-        receipts.introduce(app, producer, call.message, call.id)
+    elif call.needs_probe:
+        receipts.send_probe(app, producer, call.message, call.id)
     while sender.events:
         event, options = sender.events.pop(0)
         with suppress(KombuError):

@@ -26,6 +26,7 @@ from operations.kinds import invocation
 from operations.observability import logs
 from operations.python_api.handles import Handle
 from operations.states import chords, task_results
+from operations.states.task_payloads import LAST_NOTE
 from operations.states.task_results import OF_TASK
 from sekali.task_ids import operation_id_of
 
@@ -34,7 +35,7 @@ log = logs.get_logger(__name__)
 _READ = f"""
 SELECT id, state, epoch, attempts, result, returned, error, progress, finished_at,
     result_until <= statement_timestamp() AS is_forgotten,
-    payload #>> '{{celery,task}}' AS task, ({running.LAST_NOTE.format(id="o.id")}) AS note
+    payload #>> '{{celery,task}}' AS task, ({LAST_NOTE.format(id="o.id")}) AS note
 FROM operations_operation AS o WHERE {OF_TASK} ORDER BY seq DESC LIMIT 1
 """  # noqa: S608
 

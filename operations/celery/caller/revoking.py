@@ -6,16 +6,17 @@ from typing import Any
 from celery.utils.imports import symbol_by_name
 
 from operations.celery.caller import blocking, database, left_out, results
-from operations.celery.tasks import places, running, selection
+from operations.celery.tasks import places, selection
 from operations.database import DatabaseUnavailable
 from operations.observability import logs
 from operations.python_api.handles import Handle
+from operations.states.task_payloads import IS_REPLAY
 from operations.states.task_results import OF_TASK
 
 log = logs.get_logger(__name__)
 
 _CALLS = f"""
-SELECT id, finished_at IS NULL AS is_open, {running.IS_REPLAY} AS is_replay
+SELECT id, finished_at IS NULL AS is_open, {IS_REPLAY} AS is_replay
 FROM operations_operation AS o WHERE {OF_TASK}
 """  # noqa: S608
 

@@ -1,7 +1,8 @@
-"""New connections to the project's broker, for those who must not hang with it."""
+"""Connections to the project's broker, for those who must not hang with it."""
 
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Any, NamedTuple
 
 from operations.broker import BrokerUnavailable
@@ -22,6 +23,38 @@ _TIMEOUTS = {
 }
 #: By address, the node that has responded last. Each try of a dead host may take seconds.
 _last_node: dict[str, str] = {}
+#: Seconds for which the dispatcher keeps a connection that it does not use.
+KEPT_FOR = 300.0
+
+
+class _Kept(NamedTuple):
+    producer: Any
+    closing: ExitStack
+    used_at: float
+
+
+#: By application and broker. A producer is taken out while it is used, so no two threads share it.
+_kept: dict[tuple[Any, str], _Kept] = {}
+
+
+@contextmanager
+def kept_producer(app: Any) -> Iterator[Any]:
+    """The producer of the dispatcher's last round. After any failure it gets a new one."""
+    key = app, f"{app.conf.broker_write_url} {app.conf.broker_transport_options}"
+    kept = _kept.pop(key, None)
+    with kept.closing if kept else ExitStack() as closing:
+        producer = kept.producer if kept else closing.enter_context(new_producer(app))
+        yield producer
+        if not (publishing.breaker_of(app).is_open or publishing.paused_queues(app)):
+            own = _Kept(producer, closing.pop_all(), time.monotonic())
+            if _kept.setdefault(key, own) is not own:
+                own.closing.close()
+
+
+def close_kept(idle_for: float = 0) -> None:
+    for key, kept in list(_kept.items()):
+        if time.monotonic() - kept.used_at >= idle_for and (taken := _kept.pop(key, None)):
+            taken.closing.close()
 
 
 @contextmanager
@@ -50,11 +83,11 @@ class QueueState(NamedTuple):
     is_empty: bool
     #: It delivers the messages of one priority in order.
     is_ordered: bool = False
-    #: It has consumers, or its broker does not tell.
-    may_be_read: bool = False
+    #: Takes a message's priority. The queue delivers those with a higher value first.
+    precedence: Callable[[int], int] = lambda _: 0
 
 
-def state_of(producer: Any, queue: str) -> QueueState:
+def state_of(app: Any, producer: Any, queue: str) -> QueueState:
     """A queue that does not exist, or can never be used, is empty."""
     driver = producer.connection.transport.driver_type
     try:
@@ -65,11 +98,13 @@ def state_of(producer: Any, queue: str) -> QueueState:
         if "NOT_FOUND" in str(error) or refusals.is_permanent(error):
             return QueueState(is_empty=True)
         raise
-    return QueueState(
-        is_empty=not found.message_count,
-        is_ordered=driver in ("redis", "amqp"),
-        may_be_read=driver != "amqp" or found.consumer_count > 0,
-    )
+    state = QueueState(is_empty=not found.message_count, is_ordered=driver in ("redis", "amqp"))
+    if driver == "redis":
+        return state._replace(precedence=lambda priority: -channel.priority(max(priority, 0)))
+    if driver == "amqp" and (declared := app.amqp.queues.get(queue)):
+        of_queue = declared.max_priority or (declared.queue_arguments or {}).get("x-max-priority")
+        return state._replace(precedence=lambda priority: min(priority, int(of_queue or 0)))
+    return state
 
 
 def ping_all() -> None:
@@ -83,7 +118,7 @@ def ping_all() -> None:
         try:
             with new_producer(app) as producer:
                 if queues := producer.connection.transport_options.get("predefined_queues"):
-                    state_of(producer, next(iter(queues)))
+                    state_of(app, producer, next(iter(queues)))
         except Exception as error:
             reason = f"{addresses.address_of(app)}: {refusals.reason(error)}"
             raise BrokerUnavailable(reason) from error

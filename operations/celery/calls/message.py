@@ -36,6 +36,8 @@ _CANVAS = ("callbacks", "errbacks", "chain", "chord")
 _OPTIONAL = ("shadow", "eta", "expires", "group", "group_index", "parent_id", "stamped_headers")
 _PROPERTIES = ("reply_to", "correlation_id")
 _DELIVERY = ("exchange", "routing_key", "priority")
+#: What a copy of a received message keeps. The last one is that of a FIFO queue on SQS.
+_REPEATED = (*_PROPERTIES, *_DELIVERY, "delivery_mode", "MessageGroupId")
 
 
 @dataclass
@@ -91,12 +93,29 @@ class Message:
         return self.of(app, body, published | {"headers": headers}, self.queue)
 
     @classmethod
+    def received(cls, app: Any, received: Any, queue: str) -> "Message":
+        """From kombu's message, in a worker. Its ticket is left out."""
+        headers = {name: each for name, each in received.headers.items() if name != OWN}
+        known = (received.properties or {}) | (received.delivery_info or {})
+        options = {name: known[name] for name in _REPEATED if known.get(name) is not None}
+        options.setdefault("exchange", "")
+        if compression := headers.pop("compression", None):  # kombu has undone it
+            options["compression"] = compression
+        if "task" not in headers:  # protocol 1
+            options["serializer"] = serialization.registry.type_to_name[received.content_type]
+            return cls.of(app, received.payload, options | {"headers": headers}, queue)
+        body, content_type = received.body, received.content_type
+        return cls(
+            body, content_type, received.content_encoding, headers, options, queue, app.main or ""
+        )
+
+    @classmethod
     def stored(cls, task: Any, payload: dict[str, Any]) -> "Message":
         """From a payload of this release, or of an earlier one."""
         request = payload.get("celery")
         request = dict(request) if isinstance(request, dict) else {}
         own = request.pop(OWN, {})
-        request.pop("sekali_returned", None)  # it is no header, see ``tracing``
+        request.pop("sekali_returned", None)  # it is no header, see ``child.tracing``
         packed = own.get("packed", {})
         request |= {
             name: text if name in _CANVAS else json.loads(text) for name, text in packed.items()

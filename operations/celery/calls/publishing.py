@@ -34,7 +34,7 @@ class Ticket:
     #: The row's ``sent_at`` as a timestamp, and its epoch then.
     sent: float
     epoch: int
-    #: The queue and the priority. Messages with the same ones are delivered in order.
+    #: Its :func:`route_of`. Workers of earlier releases read the header by this name.
     line: str
     #: Another message for the same attempt may exist.
     is_resent: bool = False
@@ -45,6 +45,12 @@ class Ticket:
     claimed_by: str = ""
     #: That of the row. If it is empty, publishing fills in that of the application.
     deployment: str = ""
+    #: The timestamp at which a worker has put the message back into its queue.
+    requeued: str = ""
+
+    @property
+    def queue(self) -> str:
+        return self.line.rpartition(" ")[0]
 
     def header(self) -> dict[str, Any]:
         return vars(self) | {"id": str(self.id), "sent": repr(self.sent)}
@@ -71,7 +77,8 @@ def unconfirmed_id(headers: Any) -> uuid.UUID | None:
     return None
 
 
-def line_of(queue: str, priority: Any) -> str:
+def route_of(queue: str, priority: Any) -> str:
+    """Name a queue and a priority. Messages with the same ones are delivered in order."""
     return f"{queue} {priority or 0}"
 
 

@@ -7,13 +7,12 @@ and the part runs again.
 """
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from typing import Any, TypeVar
 
 from django.db import Error
 
-from operations.celery.tasks import running
-from operations.celery.tasks.own_connection import Loan, briefly
+from operations.celery.tasks import own_connection, running
 from operations.database import DatabaseUnavailable, is_outage, persistently
 from operations.observability import logs
 
@@ -30,7 +29,9 @@ def now(write: Callable[[], T]) -> T:
     :raises DatabaseUnavailable: its outcome is unknown
     """
     try:
-        with Loan() if running.is_in_worker() else nullcontext(), briefly():
+        if running.is_in_worker():
+            return own_connection.query(write, in_outage=own_connection.reraise)
+        with own_connection.briefly():
             return persistently(write)
     except Error as error:  # such as a missing table, which must not fail a task either
         raise DatabaseUnavailable(str(error)) from error

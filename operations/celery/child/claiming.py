@@ -19,11 +19,10 @@ from operations.attempts.endings import DeliveryOutcome
 from operations.celery.calls.message import OWN
 from operations.celery.calls.publishing import Ticket
 from operations.celery.child.executor import ProjectExecutor
-from operations.celery.child.handing_over import Parcel
+from operations.celery.child.handing_over import Handover, NotRun, Unstored
 from operations.celery.tasks import declaration, running, selection
 from operations.database import is_outage
 from operations.observability import logs
-from operations.states import deployments
 
 log = logs.get_logger(__name__)
 
@@ -52,27 +51,17 @@ class _Tracer:
         del request[OWN]
         delivery = running.Delivery(self.task, self.tracer, ticket, args, kwargs, request)
         attempt = ProjectExecutor(delivery)
+        left: Unstored | NotRun | None
         try:
-            outcome = _execute(attempt, delivery)
+            has_row = _execute(attempt, delivery) is not DeliveryOutcome.UNKNOWN
+            left = None if has_row else NotRun.NO_ROW
         except Exception as error:  # noqa: BLE001  (it is no failure of the task)
-            if parcel := _left_undone(attempt, delivery, error):
-                return _ignored()._replace(retval=parcel)
-            outcome = None
-        if outcome is DeliveryOutcome.UNKNOWN and not _has_run_here(ticket):
-            # The database has lost it, so the message is all that is left of the call.
-            log.warning(
-                "task_without_operation",
-                extra=_about(delivery, "Its row is not in this database, so it runs without one."),
-            )
-            return self.tracer(id, args, kwargs, request)
+            left = _left_undone(attempt, delivery, error)
+        if left:
+            return _ignored()._replace(retval=Handover(_as_the_pool_delivers(delivery), left))
         if isinstance(delivery.outcome, BaseException):
             raise delivery.outcome
         return delivery.outcome or _ignored()
-
-
-def _has_run_here(ticket: Ticket) -> bool:
-    """Another service sends a call again because this one has run it, and could not record that."""
-    return ticket.is_resent and not deployments.is_ours(ticket.deployment)
 
 
 def _execute(attempt: ProjectExecutor, delivery: running.Delivery) -> DeliveryOutcome:
@@ -86,21 +75,20 @@ def _execute(attempt: ProjectExecutor, delivery: running.Delivery) -> DeliveryOu
 
 def _left_undone(
     attempt: ProjectExecutor, delivery: running.Delivery, error: Exception
-) -> Parcel | None:
-    """Without a parcel, a call that has not run counts as lost, and is sent less and less often."""
+) -> Unstored | NotRun | None:
+    """With None, a call that has not run counts as lost, and is sent less and less often."""
     will_pass = is_outage(error) or isinstance(error, SoftTimeLimitExceeded)
     event = "attempt_not_settled" if attempt.unstored else "attempt_interrupted"
-    log.warning(event, extra=_about(delivery, str(error)), exc_info=not will_pass)
-    if not (attempt.unstored or (delivery.outcome is None and will_pass)):
-        return None
+    about = {"task": delivery.task.name, "operation_id": str(delivery.ticket.id)}
+    log.warning(event, extra=about | {"reason": str(error)}, exc_info=not will_pass)
+    return attempt.unstored or (NotRun.OUTAGE if will_pass and delivery.outcome is None else None)
+
+
+def _as_the_pool_delivers(delivery: running.Delivery) -> Any:
     if isinstance(raised := delivery.outcome, BaseException):
-        return Parcel(ExceptionInfo((type(raised), raised, raised.__traceback__)), attempt.unstored)
+        return ExceptionInfo((type(raised), raised, raised.__traceback__))
     retval, failure, runtime, text = delivery.outcome or _ignored()
-    return Parcel((1, retval, runtime) if failure else (0, text, runtime), attempt.unstored)
-
-
-def _about(delivery: running.Delivery, reason: str) -> dict[str, str]:
-    return {"task": delivery.task.name, "operation_id": str(delivery.ticket.id), "reason": reason}
+    return (1, retval, runtime) if failure else (0, text, runtime)
 
 
 @cache

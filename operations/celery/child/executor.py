@@ -4,7 +4,6 @@ A task's slot must not wait for the database: other tasks may not need it, and C
 runs meanwhile. What is left undone goes to the main process; see ``handing_over``.
 """
 
-import math
 import time
 from contextlib import AbstractContextManager, ExitStack
 from typing import Any
@@ -19,13 +18,14 @@ from operations.celery.child import handing_over, session
 from operations.celery.child.handing_over import Unstored
 from operations.celery.dispatcher import dispatching
 from operations.celery.tasks import declaration, own_connection, running
-from operations.database import deadline
+from operations.database import DatabaseUnavailable
 from operations.errors import ClaimLost
 from operations.kinds import Kind
 from operations.states.ending_types import Defer, Done, Retry
 
-#: A healthy database gets so many seconds, however close the time limit is.
-SHORTEST_WAIT = 0.1
+#: With fewer seconds until a time limit, the main process stores the ending. Even giving up on a
+#: database that hangs takes a moment, and the task would then be reported as timed out.
+TOO_CLOSE = 0.6
 
 
 class _Heartbeat(Heartbeat):
@@ -33,7 +33,7 @@ class _Heartbeat(Heartbeat):
 
     def tend(self) -> None:
         # The settlement waits for a report of progress that is being stored.
-        with deadline.within(own_connection.BRIEF):
+        with own_connection.borrowed(own_connection.usual_wait()):
             super().tend()
         if own_connection.server.is_nearly_full:
             self.renewed = time.monotonic()
@@ -47,45 +47,57 @@ class ProjectExecutor(Executor):
         super().__init__("", session.ProjectSession(), delivery.ticket.claimed_by)
         #: Set from the end of the task until its ending is stored.
         self.unstored: Unstored | None = None
-        self._delivery, self._loan, self._deadline = delivery, own_connection.Loan(), ExitStack()
-        of_call = delivery.request.get("timelimit") or [None]
-        limit = of_call[0] or declaration.time_limits(delivery.task)[0] or math.inf
-        self._killed_at = time.monotonic() + limit
+        self._delivery, self._database = delivery, ExitStack()
 
     def execute(self, id: Any, kind: Kind, sent_at: Any) -> DeliveryOutcome:
-        with self._loan, self._deadline:
-            self._set_deadline()
-            own_connection.look_for_room()
-            return super().execute(id, kind, sent_at)
-
-    def _set_deadline(self) -> None:
-        left = self._killed_at - time.monotonic()
-        # If the time is over and this still runs, the pool does not enforce limits.
-        seconds = max(left / 3, SHORTEST_WAIT) if left > 0 else math.inf
-        self._deadline.enter_context(own_connection.briefly(min(seconds, own_connection.BRIEF)))
+        of_call = self._delivery.request.get("timelimit") or (None, None)
+        limits = zip(of_call, declaration.time_limits(self._delivery.task), strict=False)
+        now = time.monotonic()
+        token = own_connection.time_limits.set([now + s for a, b in limits if (s := a or b)])
+        try:
+            with self._database:
+                # With a slow database a claim may take much of the task's time, or none would run.
+                seconds = own_connection.usual_wait() * own_connection.server.slowness
+                self._database.enter_context(own_connection.borrowed(seconds))
+                self._database.enter_context(own_connection.briefly(seconds))
+                own_connection.check_for_room()
+                return super().execute(id, kind, sent_at)
+        finally:
+            own_connection.time_limits.reset(token)
 
     def heartbeat(self, claim: Claim) -> AbstractContextManager[None]:
         return _Heartbeat(claim)
 
     def run(self, claim: Claim) -> AnyEnding:
-        self._deadline.close()
-        with self._loan.suspended(), session.kept_for_middleware():
-            ending, own = super().run(claim), self._delivery.ending
-            # Middleware or a soft time limit may have raised since the task has ended.
+        self._database.close()
+        try:
+            with session.kept_for_middleware():
+                return self._final(claim, super().run(claim))
+        finally:
+            self._database.enter_context(own_connection.borrowed())
+
+    def _final(self, claim: Claim, ending: AnyEnding) -> AnyEnding:
+        """Middleware or a soft time limit may have raised since the task has ended."""
+        if own := self._delivery.ending:
             if isinstance(own, Done):
                 ending = own
-            elif own and isinstance(ending, Retry | Defer):
+            elif isinstance(ending, Retry | Defer):
                 ending = ending_of(own, claim)
-            if own:
-                self.unstored = Unstored(claim.row, ending, claim.details)
+            self.unstored = Unstored(claim.row, ending, claim.details)
         return ending
 
     def is_fatal(self, error: BaseException) -> bool:
-        """The pool is ending the task, and the main process learns why."""
-        return not isinstance(error, Exception)
+        """Whether it is no ending of the task, so that the main process must decide.
+
+        Either the pool is ending the task, or an outage has kept the task from starting.
+        """
+        has_not_begun = isinstance(error, DatabaseUnavailable) and self._delivery.outcome is None
+        return has_not_begun or not isinstance(error, Exception)
 
     def settle(self, claim: Claim, ending: AnyEnding) -> AnyEnding:
-        self._set_deadline()
+        if self.unstored and own_connection.seconds_left() < TOO_CLOSE:
+            raise DatabaseUnavailable("The task's time limit is too close to wait for it.")
+        self._database.enter_context(own_connection.briefly())
         try:
             ending = handing_over.settle(claim, ending)
         except ClaimLost:

@@ -1,5 +1,6 @@
 """What a child leaves to the main process, when the database has not taken it at the first try."""
 
+import enum
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
@@ -9,8 +10,8 @@ from operations.attempts.endings import AnyEnding
 from operations.attempts.executor import Executor
 from operations.attempts.release import publish_woken
 from operations.celery.canvas import recording
+from operations.celery.child import run_endings
 from operations.celery.child.session import ProjectSession
-from operations.celery.tasks import running
 from operations.choices import Category
 from operations.database import is_outage
 from operations.errors import ClaimLost
@@ -47,24 +48,31 @@ class Unstored:
             publish_woken(claim.woken)
 
 
+class NotRun(enum.Enum):
+    """Why a child has not run its task."""
+
+    #: The database has not responded to the claim, or has failed before the task began.
+    OUTAGE = enum.auto()
+    NO_ROW = enum.auto()
+
+
 @dataclass
-class Parcel:
+class Handover:
     """Takes the place of a failed task's ``ExceptionInfo``, which every pool delivers."""
 
     #: What the pool would have delivered: a result, or the ``ExceptionInfo`` of a broken tracer.
     outcome: Any
-    #: None if the task has not run, so that its call must be sent again.
-    unstored: Unstored | None
-    #: Celery reads this before it passes the parcel on.
+    left: Unstored | NotRun
+    #: Celery reads this before it passes the object on.
     exception: None = None
 
 
 def settle(claim: Claim, ending: AnyEnding) -> AnyEnding:
     recording.store_deferred(claim.details)
     if isinstance(ending, Done | Refusal) and ending.payload:
-        running.erase_retries(claim)
+        run_endings.erase_retries(claim)
     elif isinstance(ending, Retry):
-        running.move_to_queue_of_retry(claim)
+        run_endings.move_to_queue_of_retry(claim)
     return Executor("", claim.session, claim.row.claimed_by).settle(claim, ending)
 
 

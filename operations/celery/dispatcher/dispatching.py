@@ -1,7 +1,8 @@
 """The dispatcher's work for Celery tasks. It publishes the calls of the project's own workers.
 
-For these, ``sent_at`` says that the message was published. The dispatcher owes one wherever it is
-empty: after a delay, a retry, a rescue or a replay, and when the caller could not publish.
+A call is ``unsent`` after a delay, a retry, a rescue or a replay, and when its caller could not
+publish it; see ``states.delivery``. An outage of the database ends the round, and the next one
+finds the same work.
 """
 
 import time
@@ -10,11 +11,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from operations.broker import BrokerUnavailable
-from operations.celery.calls import addresses, publishing
+from operations.celery.calls import addresses, connections, publishing
 from operations.celery.dispatcher import endings, lost_calls, publisher
 from operations.celery.tasks import declaration, selection
 from operations.kinds import registry
-from operations.states import deployments, outbox
+from operations.states import deployments, outbox, task_results
 from operations.states.messages import Envelope
 from sekali.conf import conf
 
@@ -46,7 +47,8 @@ def step() -> None:
     if time.monotonic() >= _memory.next_search:
         _memory.next_search = time.monotonic() + conf.SEKALI_LOST_MESSAGE_INTERVAL
         deployments.refresh()
-        endings.erase_old_results()
+        connections.close_kept(idle_for=connections.KEPT_FOR)
+        task_results.erase_expired()
         if kinds and resend_lost(sorted(kinds)) >= BATCH:
             _memory.next_search = 0
     endings.announce([kind.name for kind in known])
@@ -56,7 +58,7 @@ def step() -> None:
 
 
 def _send_due(kinds: set[str]) -> None:
-    due, until = sorted(kinds.intersection(outbox.due())), time.monotonic() + ROUND
+    due, until = sorted(kinds.intersection(outbox.due_tasks())), time.monotonic() + ROUND
     while due:
         for kind in due.copy():
             app = selection.app_of(declaration.tasks[kind])

@@ -1,10 +1,8 @@
 """What the dispatcher does for tasks that have ended.
 
 No tracer sees a task expire, be cancelled while it waits, or lose its last worker. The result
-backend, the task's chord and its ``link_error`` learn of that from here.
-
-That runs the project's code, so no transaction is open meanwhile. A dispatcher reserves the row by
-setting its ``sent_at`` to a time in the future, after which another one may take over.
+backend, the task's chord and its ``link_error`` learn of that from here, once; see
+``states.announcements``.
 """
 
 import json
@@ -27,83 +25,24 @@ from operations.celery.calls.message import Message
 from operations.celery.tasks import declaration, running, selection
 from operations.celery.tasks.places import Origin
 from operations.choices import State
-from operations.database import Row, execute, fetch_all, fetch_one, persistently
+from operations.database import Row, persistently
 from operations.middleware import chain
 from operations.observability import logs
-from operations.states import deployments
-from sekali.celery_kinds import CELERY_PREFIX
-from sekali.conf import conf
+from operations.states import announcements
 
 log = logs.get_logger(__name__)
 
-BATCH = 200
-
-IS_UNRESERVED = "(sent_at > statement_timestamp()) IS NOT TRUE"
-#: Spelled as in the index.
-_IS_UNANNOUNCED = f"""
-announced IS NULL AND kind LIKE '{CELERY_PREFIX}%%' AND state IN ('dead', 'cancelled')
-AND {IS_UNRESERVED}
-"""
-#: Only a worker of the project may unpickle.
-_UNANNOUNCED = f"""
-SELECT id FROM operations_operation
-WHERE {_IS_UNANNOUNCED} AND kind = ANY(%(kinds)s::text[]) AND {deployments.IS_OURS}
-  AND (%(may_unpickle)s OR payload #> '{{celery,sekali,opaque}}' IS NULL)
-ORDER BY finished_at LIMIT {BATCH}
-"""  # noqa: S608
-#: The second try is the last, because an error callback may be what has ended the first. Nobody
-#: waits for what an earlier release has ended long ago.
-_RESERVE = f"""
-UPDATE operations_operation AS o
-SET sent_at = statement_timestamp() + make_interval(secs => %(length)s),
-    announced = CASE WHEN last_sent > finished_at THEN true END
-FROM (
-    SELECT sent_at AS last_sent FROM operations_operation
-    WHERE id = %(id)s AND ({_IS_UNANNOUNCED}) IS TRUE FOR NO KEY UPDATE SKIP LOCKED
-) AS free
-WHERE id = %(id)s
-RETURNING id, kind, state, error, payload, attempts, epoch, captured, scope, sent_at, last_sent,
-    canvas ->> 'id' AS canvas,
-    ({running.LAST_NOTE.format(id="o.id")}) AS note,
-    payload #> '{{celery,sekali}}' IS NULL
-        AND finished_at < statement_timestamp() - interval '1 hour' AS is_forgotten,
-    (SELECT outcome FROM operations_attempt
-     WHERE operation_id = o.id AND epoch = o.epoch AND details -> 'celery' IS NOT NULL) AS traced
-"""  # noqa: S608
-#: A replay may have taken the row meanwhile.
-_RELEASE = """
-UPDATE operations_operation SET announced = %(announced)s, sent_at = %(last_sent)s
-WHERE id = %(id)s AND sent_at = %(sent_at)s
-"""
-_ERASE_RESULTS = """
-UPDATE operations_operation SET result = NULL, returned = NULL WHERE id = ANY(ARRAY(
-    SELECT id FROM operations_operation
-    WHERE result_until <= statement_timestamp() AND returned IS NOT NULL
-    ORDER BY result_until LIMIT 20000 FOR NO KEY UPDATE SKIP LOCKED
-))
-"""
-
-
-def erase_old_results() -> None:
-    execute(_ERASE_RESULTS, {}, indexed=True)
-
 
 def announce(kinds: list[str]) -> None:
-    parameters = {"kinds": kinds, "may_unpickle": bool(running.workers), **deployments.parameters()}
-    for found in fetch_all(_UNANNOUNCED, parameters, indexed=True):
-        reserve = partial(fetch_one, _RESERVE, found | {"length": conf.SEKALI_CLAIM_TTL})
-        if (row := persistently(reserve)) is None:
+    # Only a worker of the project may unpickle.
+    for id in announcements.find_unannounced(kinds, may_unpickle=bool(running.workers)):
+        if (row := persistently(partial(announcements.reserve, id))) is None:
             continue
         if not _is_news(row):
-            _release(row, announced=True)
+            persistently(partial(announcements.finish, row))
         elif not _try_to_tell(row):
-            _release(row, announced=None)
+            persistently(partial(announcements.release, row))
             return
-
-
-def _release(row: Row, *, announced: bool | None) -> None:
-    parameters = {name: row[name] for name in ("id", "sent_at", "last_sent")}
-    persistently(partial(execute, _RELEASE, parameters | {"announced": announced}))
 
 
 def _is_news(row: Row) -> bool:
@@ -141,7 +80,7 @@ def _try_to_tell(row: Row) -> bool:
             log.exception("ending_not_announced", extra=about)
             if not _responds(task, row):
                 return False
-        _release(row, announced=True)
+        persistently(partial(announcements.finish, row))
         if send_signal:
             send_signal()  # last, since nothing could make its repetition harmless
     return True
@@ -158,8 +97,7 @@ def _responds(task: Any, row: Row) -> bool:
 
 def _tell_backend(task: Any, row: Row) -> Callable[[], None]:
     """That also tells the chord and ``link_error``. Returns what sends Celery's signal."""
-    note = row["note"] if row["attempts"] else None
-    message = Message.stored(task, running.next_call(row["payload"], note))
+    message = Message.stored(task, running.next_call(row["payload"], row["note"]))
     args, kwargs, headers = message.request(task.app)
     request = Context(
         {"id": str(row["id"])} | headers, args=args, kwargs=kwargs, hostname=gethostname()

@@ -9,34 +9,15 @@ from operations.celery.calls import addresses, connections, publishing, refusals
 from operations.celery.calls.message import Message
 from operations.celery.calls.publishing import Ticket
 from operations.celery.tasks import declaration, running, selection
-from operations.database import Row, execute, fetch_all
+from operations.database import Row
 from operations.observability import logs
-from operations.states import deployments, undeliverable
+from operations.states import delivery, deployments, undeliverable
 from sekali.conf import conf
 from sekali.task_ids import task_id_of
 
 log = logs.get_logger(__name__)
 
 Connect = Callable[[Any], AbstractContextManager[Any]]
-
-NOTE = f"CASE WHEN attempts > 0 THEN ({running.LAST_NOTE.format(id='o.id')}) END AS note"
-_CALLS = f"""
-SELECT id, kind, payload, epoch, sent_at, deployment, {running.IS_REPLAY} AS is_replay, {NOTE}
-FROM unnest(%(ids)s::uuid[]) WITH ORDINALITY AS given (id, place)
-JOIN operations_operation AS o USING (id)
-WHERE (state = 'pending' AND sent_at IS NOT NULL) IS TRUE ORDER BY place
-"""  # noqa: S608
-#: The queue is noted, so that later rounds can pass over the call while that queue refuses.
-_OWE = """
-UPDATE operations_operation
-SET sent_at = NULL, due_at = statement_timestamp() + %(delay)s * interval '1 second',
-    queue = (%(queues)s::text[])[array_position(%(ids)s::uuid[], id)]
-WHERE id = ANY(ARRAY(
-    SELECT id FROM operations_operation
-    WHERE id = ANY(%(ids)s::uuid[]) AND (state = 'pending' AND sent_at IS NOT NULL) IS TRUE
-    FOR NO KEY UPDATE SKIP LOCKED
-))
-"""
 
 
 def confirming(app: Any) -> AbstractContextManager[Any]:
@@ -46,7 +27,7 @@ def confirming(app: Any) -> AbstractContextManager[Any]:
 class Producers(ExitStack):
     """One for each application, connected at its first use."""
 
-    def __init__(self, connect: Connect = connections.new_producer) -> None:
+    def __init__(self, connect: Connect = connections.kept_producer) -> None:
         super().__init__()
         self._connect = connect
         self._producers: dict[Any, Any] = {}
@@ -76,12 +57,12 @@ class Producers(ExitStack):
 
 
 def publish(
-    ids: list[uuid.UUID], connect: Connect = connections.new_producer, *, is_resent: bool = False
+    ids: list[uuid.UUID], connect: Connect = connections.kept_producer, *, is_resent: bool = False
 ) -> None:
-    """Each call is published, is owed again, or becomes a dead letter."""
-    owed: dict[uuid.UUID, str] = {}
+    """Each call is published, is unsent again, or becomes a dead letter."""
+    unsent: dict[uuid.UUID, str] = {}
     with Producers(connect) as producers:
-        for row in fetch_all(_CALLS, {"ids": ids}, indexed=True) if ids else ():
+        for row in delivery.read_for_publishing(ids):
             task = declaration.tasks[row["kind"]]
             try:
                 message, ticket = message_of(task, row, is_resent=is_resent)
@@ -90,13 +71,13 @@ def publish(
                 continue
             app = app_of(task, message.app, row["deployment"])
             if not _try(app, producers, message, ticket):
-                owed[ticket.id] = message.queue
-    if owed:
-        _owe(owed)
+                unsent[ticket.id] = message.queue
+    if unsent:
+        delivery.mark_unsent(unsent)
 
 
 def _try(app: Any, producers: Producers, message: Message, ticket: Ticket) -> bool:
-    """Return False if the message is still owed, and keeps its place."""
+    """Return False if the message is still unsent, and keeps its place."""
     if message.queue in publishing.paused_queues(app) or not (producer := producers.of(app)):
         return False
     try:
@@ -114,7 +95,7 @@ def _try(app: Any, producers: Producers, message: Message, ticket: Ticket) -> bo
         if not refusals.is_outage(error):
             return False
         # This very message may be what breaks the connection, so the others go first.
-        _owe({ticket.id: message.queue}, delay=conf.SEKALI_LOST_MESSAGE_AGE)
+        delivery.mark_unsent({ticket.id: message.queue}, delay=conf.SEKALI_LOST_MESSAGE_AGE)
     return True
 
 
@@ -125,10 +106,6 @@ def report_failure(app: Any, task: str, queue: str, error: Exception) -> None:
         log.warning("broker_unavailable", extra=about)
     else:
         log.warning("queue_refuses", extra=about)
-
-
-def _owe(queues: dict[uuid.UUID, str], delay: float = 0) -> None:
-    execute(_OWE, {"ids": list(queues), "queues": list(queues.values()), "delay": delay})
 
 
 def _give_up(id: uuid.UUID, task: str, error_type: str, why: str) -> None:
@@ -145,7 +122,7 @@ def message_of(task: Any, row: Row, *, is_resent: bool) -> tuple[Message, Ticket
         row["id"],
         sent=row["sent_at"].timestamp(),
         epoch=row["epoch"] or 0,
-        line=publishing.line_of(message.queue, message.options.get("priority")),
+        line=publishing.route_of(message.queue, message.options.get("priority")),
         is_resent=is_resent,
         is_replay=row["is_replay"],
         kind=row["kind"],

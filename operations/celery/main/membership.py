@@ -1,20 +1,31 @@
-"""Lists the project's ``celery worker`` among the nodes, and lets it dispatch in its turn."""
+"""Lists the project's ``celery worker`` among the nodes, and lets it dispatch in its turn.
+
+One thread and one connection carry both the worker's sign of life and the claims of its tasks. So
+a worker that others see alive has renewed its claims, even while new connections are refused. A
+child cannot do that, because its task may hold the GIL.
+"""
 
 import threading
 import time
+from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
+from importlib import import_module
 from typing import Any
 
-from celery import bootsteps
+from celery import bootsteps, signals
 from celery.worker import state
 from django.conf import settings
+from kombu.utils.compat import detect_environment
 
 from operations.celery.caller import left_out
-from operations.dispatch.presence import Offer, Presence, in_background
+from operations.celery.main import writes
+from operations.celery.main.tickets import tickets_of
+from operations.dispatch.presence import Offer, Presence, in_background, listed, start_thread
 from operations.dispatch.turns import take_turns
 from operations.models import Node
 from operations.observability import liveness
+from operations.states import heartbeats
 from sekali.conf import conf
 
 
@@ -23,20 +34,55 @@ class Membership(bootsteps.StartStopStep):
 
     def __init__(self, parent: Any, **options: Any) -> None:
         super().__init__(parent, **options)
-        self._running = ExitStack()
+        self._listed, self._dispatching = ExitStack(), ExitStack()
+        self._is_stopping = False
 
     def include_if(self, parent: Any) -> bool:
         return not left_out.why_without_store(parent.app)
 
     def start(self, parent: Any) -> None:
-        presence = Presence(Node.Role.CELERY_WORKER, parent.hostname, partial(_offer, parent))
+        self._is_stopping = False
+        offer = partial(self._offer, parent)
+        presence = Presence(Node.Role.CELERY_WORKER, parent.hostname, offer, renew_claims)
+        self._listed.enter_context(listed(presence, _start_native_thread))
+        signals.worker_shutdown.connect(self._sign_off, sender=parent)
         turns = partial(take_turns, presence, None)
-        self._running.enter_context(in_background("sekali-dispatcher", turns))
+        self._dispatching.enter_context(in_background("sekali-dispatcher", turns))
 
     def stop(self, _parent: Any) -> None:
-        self._running.close()
+        """Celery stops the pool later, and its tasks still need their claims."""
+        self._is_stopping = True
+        self._dispatching.close()
 
-    terminate = stop
+    def terminate(self, parent: Any) -> None:
+        self.stop(parent)
+        self._sign_off()
+
+    def _sign_off(self, **_: Any) -> None:
+        self._listed.close()
+
+    def _offer(self, worker: Any) -> Offer:
+        # A worker takes nothing until it has connected, and while it reconnects or shuts down.
+        is_consuming = worker.consumer.connection and not self._is_stopping
+        consumer = is_consuming and worker.consumer.task_consumer
+        queues = list(consumer.queues) if consumer else []
+        capacity = getattr(worker, "max_concurrency", None) or worker.pool.num_processes
+        return Offer([queue.name for queue in queues], _name_of(worker.pool), capacity)
+
+
+def renew_claims() -> None:
+    # A child may have begun a reserved request before this process has heard so.
+    tickets = tickets_of(state.reserved_requests, state.active_requests)
+    if tickets := tickets.union(writes.tickets()):
+        heartbeats.renew_by_holder({ticket.claimed_by: ticket.id for ticket in tickets})
+
+
+def _start_native_thread(target: Callable[[], None]) -> None:
+    """Under gevent a thread is a greenlet, which a task's blocking C call would hold up."""
+    if detect_environment() == "gevent":
+        import_module("gevent.monkey").get_original("_thread", "start_new_thread")(target, ())
+    else:
+        start_thread(target)
 
 
 class SignOfLife(bootsteps.StartStopStep):
@@ -70,14 +116,6 @@ class SignOfLife(bootsteps.StartStopStep):
                 state.active_requests and _name_of(consumer.pool) == "solo"
             ):
                 liveness.show_life()
-
-
-def _offer(worker: Any) -> Offer:
-    # Until it has connected, and while it reconnects, a worker takes nothing.
-    consumer = worker.consumer.connection and worker.consumer.task_consumer
-    queues = list(consumer.queues) if consumer else []
-    capacity = getattr(worker, "max_concurrency", None) or worker.pool.num_processes
-    return Offer([queue.name for queue in queues], _name_of(worker.pool), capacity)
 
 
 def _name_of(pool: Any) -> str:

@@ -3,7 +3,6 @@
 A child that was killed, timed out or terminated cannot end its own attempt.
 """
 
-import json
 import os
 import secrets
 import uuid
@@ -18,7 +17,6 @@ from celery.app.task import Context
 from celery.exceptions import Reject, Terminated, TimeLimitExceeded, WorkerLostError
 from celery.states import FAILURE, REJECTED
 from celery.worker import state
-from django.db import transaction
 
 import locks
 from operations.attempts.claim import Claim
@@ -26,44 +24,20 @@ from operations.attempts.endings import Decided
 from operations.attempts.release import complete_rescue, lease_owner, logging_outage, publish_woken
 from operations.celery.calls.message import OWN
 from operations.celery.calls.publishing import Ticket
-from operations.celery.child.handing_over import Parcel, Unstored
+from operations.celery.child.handing_over import Handover, NotRun, Unstored
+from operations.celery.child.run_endings import ending_of_run
 from operations.celery.child.session import ProjectSession
 from operations.celery.dispatcher import endings
-from operations.celery.main import bookkeeping
+from operations.celery.main import missing_rows, requeueing, writes
 from operations.celery.tasks import declaration, running
 from operations.choices import Category
-from operations.database import Row, execute, fetch_one, persistently
 from operations.middleware import chain
 from operations.observability import logs
-from operations.states import cancellation, claims, operation_errors, rescue
+from operations.states import announcements, claims, delivery, rescue
 from operations.states.ending_types import Dead
 from operations.states.next_up import wake_on_commit
 
 log = logs.get_logger(__name__)
-
-#: Each attempt gets a message of its own, so an older one says nothing about a later attempt.
-_IS_AWAITED = "o.state = 'pending' AND COALESCE(o.epoch, 0) = %(epoch)s"
-_READ = f"""
-SELECT {_IS_AWAITED} AS is_awaited, captured, scope FROM operations_operation o WHERE id = %(id)s
-"""  # noqa: S608
-_IS_OURS = f"o.id = %(id)s AND ({_IS_AWAITED} OR o.claimed_by = %(claimed_by)s) IS TRUE"
-_TAKE_ANNOUNCEMENT = f"""
-UPDATE operations_operation SET announced = true
-WHERE id = %(id)s
-  AND (state = 'cancelled' AND announced IS NULL AND {endings.IS_UNRESERVED}) IS TRUE
-"""  # noqa: S608
-_NOTE_TERMINATION = """
-INSERT INTO operations_attempt (operation_id, epoch, kind, worker, started_at, finished_at, outcome,
-    category, dependency, error_type, message)
-SELECT id, epoch, kind, claimed_by, started_at, statement_timestamp(), 'revoked', '', '', '', ''
-FROM operations_operation
-WHERE id = %(id)s AND (state = 'running' AND claimed_by = %(claimed_by)s) IS TRUE
-ON CONFLICT DO NOTHING
-"""
-_TERMINATED = {
-    "title": "Terminated",
-    "detail": "It was terminated while it ran. What it had committed stays.",
-}
 
 
 class StoredRequest:
@@ -72,6 +46,7 @@ class StoredRequest:
     request_dict: dict[str, Any]
     hostname: str
     task: Any
+    message: Any
     on_success: Callable[..., Any]
     is_requeued = False
     _claim: Claim | None = None
@@ -93,7 +68,7 @@ class StoredRequest:
         def as_celery() -> Any:
             return self._celery.on_failure(exc_info, *args, **options)
 
-        if isinstance(exc_info, Parcel):
+        if isinstance(exc_info, Handover):
             return self._take_over(exc_info)
         error = getattr(exc_info.exception, "exc", None) or exc_info.exception
         if isinstance(error, Reject):
@@ -108,27 +83,35 @@ class StoredRequest:
             return self._report_retry(error)
         return self._end(error, as_celery)
 
-    def _take_over(self, parcel: Parcel) -> Any:
-        assert self.ticket is not None
-        if parcel.unstored:
-            debt = bookkeeping.Debt(self.task.name, self.ticket, parcel.unstored.store)
-            bookkeeping.owed.append(debt)
+    def _take_over(self, handover: Handover) -> None:
+        """Finish what the child has left undone, and let Celery see the task's own outcome."""
+        ticket, task, left = self.ticket, self.task, handover.left
+        assert ticket is not None
+        if isinstance(left, Unstored):
+            writes.later(task.name, left.store, ticket, is_ending=True)
+        elif left is NotRun.OUTAGE:
+            requeueing.note_failed_claim(task.name, ticket)
+        if isinstance(handover.outcome, tuple):
+            self.on_success(handover.outcome)
         else:
-            bookkeeping.unclaimed.append(self.ticket)
-        if isinstance(parcel.outcome, tuple):
-            return self.on_success(parcel.outcome)
-        return self._celery.on_failure(parcel.outcome)
+            self._celery.on_failure(handover.outcome)
+        # Only now that Celery has forgotten the request, or the next one would be a duplicate.
+        if left is NotRun.OUTAGE:
+            requeueing.put_back(task.app, self.message, ticket)
+        elif left is NotRun.NO_ROW:
+            self._store(partial(missing_rows.store, task, self.message, ticket, is_sent=False))
 
     def _store(self, statements: Callable[[], bool | None]) -> bool | None:
-        assert self.ticket is not None
-        return bookkeeping.now_or_later(self.task.name, self.ticket, statements)
+        """Store an ending. Return None if that is left for later."""
+        result: bool | None = writes.now_or_later(self.task.name, statements, self.ticket).result
+        return result
 
     def _callers_context(self) -> AbstractContextManager[None]:
         """For the ``link_error`` that Celery sends from here, where no middleware runs."""
         if self.ticket and chain.installed():
-            read = partial(read_call, self.ticket.id)
-            if row := bookkeeping.if_possible(self.task.name, read, otherwise=None):
-                return chain.inheriting(row["captured"], row["scope"])
+            find = partial(delivery.find, self.ticket.id)
+            if call := writes.if_possible(self.task.name, find, otherwise=None):
+                return chain.inheriting(call.captured, call.scope)
         return nullcontext()
 
     def _report_retry(self, error: BaseException) -> Any:
@@ -169,7 +152,7 @@ class StoredRequest:
         self._already_revoked = True
 
     def _rescue(self) -> bool:
-        """Return False if the task has run without an operation."""
+        """Return False if the call has no operation."""
         assert self.ticket is not None
         end = rescue.return_claims_of if state.should_terminate else rescue.rescue_claims_of
         return self._store(partial(_take_back, self.ticket, end)) is not False
@@ -178,7 +161,7 @@ class StoredRequest:
         """Let Celery handle the error, and end the attempt as it has decided."""
         is_known = False
         if not self._has_ended:
-            self._claim, is_known = bookkeeping.if_possible(
+            self._claim, is_known = writes.if_possible(
                 self.task.name, lambda: (self._find_claim(error), True), otherwise=(None, False)
             )
         if is_known and self._claim is None:
@@ -214,8 +197,7 @@ class StoredRequest:
         ticket = self.ticket
         assert ticket is not None
         kind = declaration.stored_kind(self.task, ticket.kind)
-        find = partial(claims.claim_made, ticket.id, kind.name, claimed_by=ticket.claimed_by)
-        if row := persistently(find):
+        if row := claims.claim_made(ticket.id, kind.name, claimed_by=ticket.claimed_by):
             return Claim(row, kind, ProjectSession())
         if isinstance(error, TimeLimitExceeded | WorkerLostError):
             return None
@@ -224,7 +206,7 @@ class StoredRequest:
 
 def _take_back(ticket: Ticket, end: Callable[[str], tuple[Any, Any]]) -> bool:
     """End the claim of a child that is gone. Return False if the call has no operation."""
-    if read_call(ticket.id) is None:
+    if delivery.find(ticket.id) is None:
         return False
     complete_rescue(*end(ticket.claimed_by), publish_woken)
     return True
@@ -232,23 +214,20 @@ def _take_back(ticket: Ticket, end: Callable[[str], tuple[Any, Any]]) -> bool:
 
 def _cancel(ticket: Ticket, expired: bool) -> bool:
     """Return whether it is for this worker to announce that."""
-    if read_call(ticket.id) is None:  # this also replaces a dead connection
+    if delivery.find(ticket.id) is None:
         return True
-    why = operation_errors.of_expiry() if expired else operation_errors.of_revocation()
-    with transaction.atomic():
-        if execute(_NOTE_TERMINATION, vars(ticket)):
-            why |= _TERMINATED
-        rows = cancellation.cancel_where(_IS_OURS, error=json.dumps(why), **vars(ticket))
-        is_first = execute(_TAKE_ANNOUNCEMENT, {"id": ticket.id})
-    for row in rows:
-        _free(row["resource"], ticket.id, ticket.claimed_by)
-        publish_woken(wake_on_commit([row["resource"]]))
-    return bool(is_first)
+    revoked = announcements.revoke(
+        ticket.id, epoch=ticket.epoch, claimed_by=ticket.claimed_by, expired=expired
+    )
+    for resource in revoked.resources:
+        _free(resource, ticket.id, ticket.claimed_by)
+    publish_woken(wake_on_commit(revoked.resources))
+    return revoked.is_news
 
 
 def _settle(run: running.Run) -> None:
     try:
-        run.ending()
+        ending_of_run(run)
     except Decided as decided:
         ending = decided.ending()
         causes = {TimeLimitExceeded: Category.TIMEOUT, WorkerLostError: Category.WORKER_LOST}
@@ -263,18 +242,13 @@ def _free(resource: str, id: uuid.UUID, claimed_by: str) -> None:
             locks.release(resource, lease_owner(id, claimed_by))
 
 
-def read_call(id: uuid.UUID, epoch: int = 0) -> Row | None:
-    parameters = {"id": id, "epoch": epoch}
-    return persistently(lambda: fetch_one(_READ, parameters, prepared=True))
-
-
 def end_unreadable(consumer: Any, message: Any, ticket: Ticket, error: Exception) -> None:
     """Celery drops the message. Without a dead letter, the dispatcher would send it for ever."""
     task = consumer.app.tasks[message.headers["task"]]
     if not endings.is_backend_up(task):
         return  # the dispatcher sends it again, so that the caller can learn of the error then
     ticket = _for_worker(ticket, message.headers, consumer.hostname)
-    claim = bookkeeping.if_possible(task.name, partial(_claim_unread, task, ticket), otherwise=None)
+    claim = writes.if_possible(task.name, partial(_claim_unread, task, ticket), otherwise=None)
     if claim is None:
         return
     request = Context(message.headers | message.properties)
@@ -286,7 +260,7 @@ def end_unreadable(consumer: Any, message: Any, ticket: Ticket, error: Exception
         log.exception("ending_not_announced", extra=about)
     # Last, because nobody would tell the backend if this process died after it.
     run = running.Run(task, claim, message.headers, state=FAILURE, error=error)
-    bookkeeping.now_or_later(task.name, ticket, partial(_settle, run))
+    writes.now_or_later(task.name, partial(_settle, run), ticket)
 
 
 def _claim_unread(task: Any, ticket: Ticket) -> Claim | None:

@@ -9,11 +9,12 @@ from typing import Any
 
 from celery.utils.time import rate
 from django.core.exceptions import ImproperlyConfigured
+from django.utils.module_loading import import_string
 
 from operations.attempts.claim import Claim
 from operations.celery.calls import arguments, codec, hiding, routes
 from operations.celery.calls.message import MEMBERS, OWN, Message
-from operations.celery.tasks import selection, tracing
+from operations.celery.tasks import selection
 from operations.celery.tasks.selection import options_of
 from operations.errors import UnknownKind
 from operations.kinds import Kind, registry
@@ -96,7 +97,8 @@ def declare(task: Any, old_names: Sequence[str] = ()) -> Kind:
         options["personal"] = [*options["personal"], *MEMBERS]
 
     def handler(claim: Claim, **_: Any) -> Any:
-        return tracing.run(task, claim)
+        # By name, since ``child`` stands above this package, and callers need not import it.
+        return import_string("operations.celery.child.tracing.run")(task, claim)
 
     names = "claim", *MEMBERS, *sorted(_copied(task))
     handler.__signature__ = inspect.Signature(  # type: ignore[attr-defined]

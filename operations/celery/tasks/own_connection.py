@@ -1,29 +1,41 @@
-"""Sekali's own database connections in the project's worker.
+"""How the project's worker reaches the database while Celery waits: :func:`query`.
 
 The project's connections keep their settings, and Celery closes them around each task. Claims would
 pay for that twice, so they use other ones, which stay open. All threads of a process share a few.
 Where connections are scarce, none stays open, so a child holds only the one that its task opens.
+
+Each wait is brief, and never takes more than a third of the time that is left to the task. After a
+wait that was in vain the next ones are longer, so a slow database is reached in the end.
 """
 
+import math
 import os
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future, wait
 from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NoReturn, TypeVar
 
 from django.db import DEFAULT_DB_ALIAS, connections
 
-from operations.database import DatabaseUnavailable, deadline, execute, persistently
+from operations.database import DatabaseUnavailable, deadline, execute, is_outage, persistently
 from operations.database.dedicated import new_connection
+
+T = TypeVar("T")
+U = TypeVar("U")
 
 #: The most connections that the tasks of one process use for their claims.
 MOST = 4
-#: Seconds for which the event loop or a task's slot waits for a response.
-BRIEF = 2.0
-#: Seconds for which a process remembers that the database hangs, or how full it is.
-MEMORY = 5.0
+#: Seconds to wait for a response at first, and however close the task's time limit is.
+BRIEF, SHORTEST = 2.0, 0.1
+#: Seconds for which a process remembers that the database hangs or how full it is, and that it is
+#: slow.
+MEMORY, MEMORY_OF_SLOWNESS = 5.0, 300.0
+#: The waits for a slow database grow up to this factor.
+SLOWEST = 16
 
 #: Each child may open another connection at any moment, so this leaves a wide margin.
 _IS_SCARCE = """
@@ -47,70 +59,150 @@ class _Server:
     is_nearly_full: bool = False
     ask_again_at: float = 0
     hangs_until: float = 0
+    _slowness: int = 1
+
+    @property
+    def slowness(self) -> int:
+        """The factor by which waits are longer than at first."""
+        return self._slowness if time.monotonic() < self.hangs_until + MEMORY_OF_SLOWNESS else 1
+
+    def note_silence(self, seconds: float) -> None:
+        if time.monotonic() >= self.hangs_until:  # other threads have waited at the same time
+            self._slowness = min(2 * self.slowness, SLOWEST)
+        self.hangs_until = time.monotonic() + MEMORY * min(seconds / BRIEF, 1)
 
 
 server = _Server()
+#: When the time limits of the running task expire, on the monotonic clock.
+time_limits: ContextVar[Sequence[float]] = ContextVar("time_limits", default=())
 _idle: list[Any] = []
 _room = threading.Semaphore(MOST)
 #: A fork must neither use nor close those of its parent.
 _inherited: list[Any] = []
 
 
-class Loan:
-    """Inside a ``with`` block, the thread's default connection is one of Sekali's."""
+def query(
+    statements: Callable[[], T],
+    *,
+    in_outage: Callable[[DatabaseUnavailable], U],
+    seconds: float | None = None,
+) -> T | U:
+    """Run statements that are safe to repeat, on one of Sekali's connections.
 
-    _own: Any = None
+    :param in_outage: gives the result if the database does not. The statements may have committed
+    :param seconds: how long to wait for each response, if not as long as the task can
+    """
+    try:
+        with borrowed(), briefly(seconds):
+            return persistently(statements)
+    except DatabaseUnavailable as error:
+        if not is_outage(error):
+            raise
+        return in_outage(error)
 
-    def __enter__(self) -> "Loan":
-        self._projects = connections[DEFAULT_DB_ALIAS]
-        if not hasattr(self._projects, "is_sekalis"):
-            _room.acquire()
-            try:
-                self._own = _idle.pop()
-            except IndexError:
-                self._own = new_connection()
-            connections[DEFAULT_DB_ALIAS] = self._own
-        return self
 
-    def __exit__(self, *_: object) -> None:
-        connections[DEFAULT_DB_ALIAS] = self._projects
-        own, self._own = self._own, None
-        if own is not None:
-            own.queries_log.clear()  # it grows with DEBUG
-            if server.is_nearly_full:
-                own.close()
-            _idle.append(own)
-            _room.release()
+def reraise(error: DatabaseUnavailable) -> NoReturn:
+    """The ``in_outage`` of code whose own caller decides."""
+    raise error
 
-    @contextmanager
-    def suspended(self) -> Iterator[None]:
-        """The project's code runs in this block."""
-        self.__exit__()
-        try:
-            yield
-        finally:
-            self.__enter__()
+
+def seconds_left() -> float:
+    """Until the task's next time limit. One that has passed is not enforced, or was caught."""
+    now = time.monotonic()
+    return min((limit - now for limit in time_limits.get() if limit > now), default=math.inf)
+
+
+def usual_wait() -> float:
+    """Seconds to wait for a response from a database that is not known to be slow."""
+    return min(BRIEF, _longest_wait())
+
+
+def _longest_wait() -> float:
+    return max(seconds_left() / 3, SHORTEST)
 
 
 @contextmanager
-def briefly(seconds: float = BRIEF) -> Iterator[None]:
-    """For statements that Celery waits for. After one has hung, the next ones fail at once.
+def borrowed(seconds: float | None = None) -> Iterator[None]:
+    """In this block, the thread's default connection is one of Sekali's.
 
-    :raises DatabaseUnavailable: it has just hung
+    :param seconds: the longest wait for a response, if not a third of the task's time
+    """
+    projects = connections[DEFAULT_DB_ALIAS]
+    with deadline.within(seconds or _longest_wait()), deadline.unless_busy():
+        if hasattr(projects, "is_sekalis"):
+            yield
+            return
+        room = _room  # the task may fork
+        with room:
+            try:
+                own = _idle.pop()
+            except IndexError:
+                own = new_connection()
+                own.get_new_connection = _Connector(own.get_new_connection)
+            connections[DEFAULT_DB_ALIAS] = own
+            try:
+                yield
+            finally:
+                connections[DEFAULT_DB_ALIAS] = projects
+                own.queries_log.clear()  # it grows with DEBUG
+                if server.is_nearly_full:
+                    own.close()
+                _idle.append(own)
+
+
+@contextmanager
+def briefly(seconds: float | None = None) -> Iterator[None]:
+    """Limit the wait for each response. After one has not come, further blocks fail at once.
+
+    :raises DatabaseUnavailable: the database has just hung
     """
     if time.monotonic() < server.hangs_until:
         raise DatabaseUnavailable("The database did not respond a moment ago.")
+    seconds = seconds or min(BRIEF * server.slowness, _longest_wait())
     try:
         with deadline.within(seconds):
             yield
     except Exception as error:
         if deadline.has_expired(error):
-            server.hangs_until = time.monotonic() + MEMORY * seconds / BRIEF
+            server.note_silence(seconds)
         raise
 
 
-def look_for_room() -> None:
-    """Learn from time to time whether connections are scarce. Call it inside a loan."""
+class _Connector:
+    """Opens a connection in a thread, which goes on after a deadline and serves the next use.
+
+    Otherwise a database that is slow to connect to would never be reached.
+    """
+
+    def __init__(self, connect: Callable[[Any], Any]) -> None:
+        self._connect = connect
+        self._opening: Future[Any] | None = None
+
+    def __call__(self, parameters: Any) -> Any:
+        opening = self._opening
+        if opening is None or (opening.done() and opening.exception()):
+            opening = self._opening = Future()
+            threading.Thread(target=self._open, args=[opening, parameters], daemon=True).start()
+        seconds = deadline.time_to_connect()
+        if not wait([opening], None if seconds == math.inf else seconds).done:
+            raise deadline.NoResponse(f"No connection to the database after {seconds:.0f} s.")
+        self._opening = None
+        return opening.result()
+
+    def _open(self, opening: Future[Any], parameters: Any) -> None:
+        try:
+            opening.set_result(self._connect(parameters))
+        except Exception as error:  # noqa: BLE001  (whoever waits for it gets it)
+            opening.set_exception(error)
+
+    def close(self) -> None:
+        opening, self._opening = self._opening, None
+        if opening:
+            opening.add_done_callback(lambda done: done.exception() or done.result().close())
+
+
+def check_for_room() -> None:
+    """Learn from time to time whether connections are scarce. Call it in :func:`borrowed`."""
     if time.monotonic() >= server.ask_again_at:
         server.is_nearly_full = bool(persistently(lambda: execute(_IS_SCARCE, {})))
         server.ask_again_at = time.monotonic() + MEMORY
@@ -118,13 +210,16 @@ def look_for_room() -> None:
 
 def close_idle() -> None:
     while _idle:
-        _idle.pop().close()
+        own = _idle.pop()
+        own.get_new_connection.close()
+        own.close()
 
 
 def _forget_in_fork() -> None:
     global _room  # noqa: PLW0603
     _inherited.extend(_idle)
     _idle.clear()
+    server.hangs_until = 0
     _room = threading.Semaphore(MOST)
 
 

@@ -5,7 +5,7 @@ Celery's root id cannot name a canvas, because each member of a leading group is
 
 from collections import Counter
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any
@@ -14,8 +14,7 @@ from operations.attempts.claim import Claim
 from operations.celery.calls import signatures
 from operations.celery.calls.message import OWN, request_id_of
 from operations.celery.tasks import running
-from operations.celery.tasks.own_connection import briefly
-from operations.database import DatabaseUnavailable, fetch_one, persistently
+from operations.database import fetch_one
 from sekali.task_ids import operation_id_of
 
 #: A replacement has the task id of its parent.
@@ -106,9 +105,8 @@ def follows_stopped(claim: Claim, request: Mapping[str, Any]) -> bool:
     if is_link and (parent := str(request.get("parent_id") or "")):
         ids = {"id": operation_id_of(parent), "request_id": request_id_of(parent)}
         parameters = {"task_id": parent, "own": claim.id, **ids}
-        with suppress(DatabaseUnavailable), running.own_connection(), briefly():
-            row = persistently(lambda: fetch_one(_IS_STOPPED, parameters))
-            return bool(row and row["is_stopped"])
+        row = running.query(lambda: fetch_one(_IS_STOPPED, parameters), in_outage=lambda _: None)
+        return bool(row and row["is_stopped"])
     return False
 
 

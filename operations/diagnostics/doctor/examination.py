@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator
 
 from operations.controls.backlog import Snapshot
 from operations.database import deadline
-from operations.diagnostics.doctor import causes, fleet, growth, kinds, servers, work
+from operations.diagnostics.doctor import causes, fleet, growth, kinds, servers, unclaimed, work
 from operations.diagnostics.doctor.finding import Check, Finding
 
 #: By name: the server that a check asks first, and the check.
@@ -25,6 +25,7 @@ CHECKS: dict[str, tuple[str, Check]] = {
     "schedules": ("PostgreSQL", fleet.check_schedules),
     "deployments": ("PostgreSQL", fleet.check_deployments),
     "unknown kinds": ("PostgreSQL", kinds.check_unknown_kinds),
+    "unclaimed calls": ("PostgreSQL", unclaimed.check_unclaimed_calls),
     "operations": ("PostgreSQL", work.check_operations),
     "claims": ("PostgreSQL", work.check_claims),
     "time limits": ("PostgreSQL", work.check_time_limits),

@@ -123,6 +123,6 @@ def examine_kinds() -> list[KindHealth]:
 def check_unknown_kinds() -> Iterator[Finding]:
     """The workers know the kind of every operation that waits."""
     for kind, number in unknown_kinds.waiting().items():
-        yield Finding(
-            f"The workers do not know the kind {kind}. Backlog: {number:,}.", unknown_kinds.REMEDY
-        )
+        backlog = f"{number:,}" + " or more" * (number >= unknown_kinds.MOST_COUNTED)
+        problem = f"The workers do not know the kind {kind}. Backlog: {backlog}."
+        yield Finding(problem, unknown_kinds.remedy(kind), subject=kind)

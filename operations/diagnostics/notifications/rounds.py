@@ -24,6 +24,8 @@ PATIENCE: dict[str, float] = {
     "unserved queues": 60,
     "schedules": 60,
     "deployments": 60,
+    "unknown kinds": 60,
+    "unclaimed calls": 60,
 }
 #: The seconds between two runs of the checks while ``doctor --notify`` waits.
 PAUSE = 10

@@ -65,6 +65,12 @@ def wait(text, *, connects=False):
 
 
 @app.task
+def return_after(seconds):
+    note("return_after")
+    time.sleep(seconds)
+
+
+@app.task
 def block(seconds):
     note("block")
     ctypes.CDLL(None).sleep(seconds)

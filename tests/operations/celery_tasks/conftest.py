@@ -9,7 +9,7 @@ from django.contrib.auth.models import Group
 
 from deploy.local import TREE
 from operations.celery import DurableTask, make_durable
-from operations.celery.calls import receipts
+from operations.celery.calls import connections, receipts
 from operations.celery.tasks import own_connection, selection
 from operations.states import deployments
 from sekali import discovery
@@ -26,11 +26,13 @@ def _own_applications(own_kinds, monkeypatch):
     warnings.filterwarnings("ignore", "Call to deprecated setex")  # in Celery's result backend
     monkeypatch.setattr(discovery, "postponed", [])
     monkeypatch.setattr(receipts, "_memory", receipts._Memory())
+    monkeypatch.setattr(own_connection, "server", own_connection._Server())
     monkeypatch.setattr(deployments, "_synonyms", [])
     yield
     selection.applications.clear()
     deployments.applications.clear()
     own_connection.close_idle()
+    connections.close_kept()
 
 
 @contextmanager

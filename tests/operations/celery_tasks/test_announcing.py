@@ -13,6 +13,7 @@ from operations.celery import DurableTask
 from operations.celery.dispatcher import endings
 from operations.celery.tasks import declaration
 from operations.models import Operation
+from operations.states import announcements
 from tests.operations.celery_tasks import declare
 from tests.operations.celery_tasks.conftest import closing
 
@@ -68,7 +69,7 @@ def test_code_that_closes_the_connection_runs_once(echo, name, request):
 def test_another_dispatcher_takes_over_and_repeats_no_call(echo):
     result = echo.apply_async([1], link_error=echo.s())
     lose()
-    with mock.patch.object(endings, "_release", side_effect=Killed), pytest.raises(Killed):
+    with mock.patch.object(announcements, "finish", side_effect=Killed), pytest.raises(Killed):
         announce()
     announce()
     assert Operation.objects.get(state="dead").announced is None

@@ -21,8 +21,9 @@ from django.utils import translation
 from uuid_utils.compat import uuid7
 
 from operations import Enqueuer, operation, states, testing
+from operations.celery.child import tracing
 from operations.celery.dispatcher import endings
-from operations.celery.tasks import declaration, differences, tracing
+from operations.celery.tasks import declaration, differences
 from operations.controls import history
 from operations.controls.audit import Author
 from operations.dead_letters import payload_edit, review
@@ -31,7 +32,7 @@ from operations.dead_letters.representation import LetterDetails
 from operations.dead_letters.run_again import run_again
 from operations.models import DeadLetter, IdempotencyRecord, Operation
 from operations.observability.redaction import redact_value
-from operations.states import rescue
+from operations.states import rescue, task_results
 from tests.lab.accepting import operator
 from tests.lab.waiting import PATIENCE
 from tests.operations.celery_tasks import declare
@@ -199,7 +200,7 @@ def test_ignore_result_forget_and_result_expires(task, echo):
     assert row.result_until - row.finished_at == timedelta(days=1)
     forgotten.forget()
     Operation.objects.filter(pk=expired.id).update(result_until=Now())
-    endings.erase_old_results()
+    task_results.erase_expired()
     assert [f"value-{n}" in everything_stored() for n in (1, 2, 3, 4)] == [False] * 3 + [True]
     assert (ignored.get(), forgotten.state, expired.state) == (None, "PENDING", "PENDING")
 

@@ -16,7 +16,7 @@ from operations.celery.calls import addresses, receipts
 from operations.celery.calls.publishing import Ticket
 from operations.celery.dispatcher import dispatching
 from operations.models import AuditEntry, Node, Operation
-from operations.states import deployments, expiry, outbox, unknown_kinds
+from operations.states import deployments, expiry, outbox, rescue, unknown_kinds
 from tests.operations.celery_tasks.test_make_durable import app, echo, make_overdue, resend, take
 
 __all__ = ["app", "echo"]
@@ -61,7 +61,23 @@ def test_each_step_leaves_the_calls_of_others_alone(app, echo, settings, deploym
     assert expiry.expire() == count
     echo.delay()
     rows.update(deployment=deployment, kind="celery:unknown")
-    assert unknown_kinds.expire() + unknown_kinds.expire() == count
+    rows.update(sent_at=None)
+    assert unknown_kinds.expire() + unknown_kinds.expire() == 0
+    assert len(unknown_kinds.waiting()) == count
+
+
+@pytest.mark.parametrize(("deployment", "count"), [("theirs", 0), ("ours", 1)])
+def test_the_claims_and_endings_of_others_are_left_alone(app, echo, settings, deployment, count):
+    settings.SEKALI_DEPLOYMENT = "ours"
+    for owner in (deployment, "theirs"):
+        echo.delay(owner)
+        claim = {"state": "running", "epoch": 1, "claimed_by": "lost", "started_at": Now()}
+        Operation.objects.filter(state="pending").update(deployment=owner, due_at=Now(), **claim)
+    assert rescue.any_expired() == count
+    assert len(rescue.rescue_expired()[0]) == count
+    Operation.objects.update(state="cancelled", due_at=None, finished_at=Now(), sent_at=None)
+    dispatching.step()
+    assert Operation.objects.filter(announced=True).count() == count
 
 
 def test_the_backlog_of_others_does_not_stand_before_our_calls(app, echo, monkeypatch):

@@ -379,14 +379,14 @@ def test_a_lost_message_is_sent_again_with_a_growing_delay(app, echo):
 
 def test_in_a_shared_queue_a_message_is_lost_only_once_it_is_overtaken(app, echo, settings):
     settings.SEKALI_LOST_MESSAGE_INTERVAL = 0
-    echo.delay("lost")
+    echo.apply_async(["lost"], priority=5)
     take(app)
     make_overdue()
-    echo.apply_async(priority=5)
-    echo.delay("later")
+    echo.apply_async(priority=0)
+    echo.apply_async(["later"], priority=5)
     tickets = {each.properties["priority"]: each for each in take(app)}
     app.send_task("of.another.project")
-    for priority, resent in (5, 0), (0, 1):
+    for priority, resent in (0, 0), (5, 1):
         assert resend() == 0
         receipts.note(publishing.Ticket.read(tickets[priority].headers))
         receipts.write(app)
@@ -416,7 +416,7 @@ def announced(messages):
     """Those that a worker passes to Celery, which sends ``task_received``."""
     strategy = mock.Mock()
     for message in messages:
-        receive = consuming._without_duplicates(strategy, consumer=None)
+        receive = consuming._judging(mock.Mock(), strategy, consumer=None)
         receive(message, None, mock.Mock(), mock.Mock(), [])
     return [call.args[0] for call in strategy.mock_calls]
 

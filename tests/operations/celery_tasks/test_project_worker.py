@@ -289,13 +289,13 @@ def test_run_now_ends_a_delay(tasks):
     assert get(result) == 1
 
 
-def test_a_message_without_an_operation_runs_as_before(app, tasks):
+def test_a_plain_message_runs_as_before_and_one_whose_row_is_lost_gets_another(app, tasks):
     before = Operation.objects.count()
     assert get(type(app).send_task(app, "echo", [1])) == 1
     with transaction.atomic():
         lost = tasks.echo.delay(2)
         Operation.objects.filter(pk=lost.id).delete()
-    assert (get(lost), Operation.objects.count()) == (2, before)
+    assert (get(lost), ended(lost).state, Operation.objects.count()) == (2, "done", before + 1)
 
 
 def test_messages_children_and_forget(tasks, notes):

@@ -7,15 +7,19 @@ from unittest import mock
 import pytest
 from celery import group
 from django.db import transaction
+from django.db.models import F
 from django.db.models.functions import Now
 from kombu import Queue
 from kombu.transport.redis import Transport
 
+from operations import testing
 from operations.celery.calls import connections, deadline, publishing, receipts
-from operations.celery.dispatcher import dispatching, lost_calls
+from operations.celery.dispatcher import dispatching
 from operations.diagnostics.doctor.examination import examine
 from operations.models import DeadLetter, Operation
+from operations.states import deployments, unknown_kinds
 from tests.lab.closed_port import CLOSED_PORT
+from tests.lab.nodes import add_node
 from tests.lab.proxy import Proxy
 from tests.lab.waiting import wait_until
 from tests.operations.broker.conftest import rabbit_server
@@ -105,23 +109,75 @@ def test_a_call_without_a_route_takes_that_of_its_task(app, echo):
     assert len(take(app, "reports")) == resend() == 1
 
 
-def test_a_call_that_nobody_claims_becomes_a_dead_letter(app, echo):
+def findings():
+    Operation.objects.update(not_before=Now() - timedelta(minutes=2))
+    return [finding.problem for finding in dict(examine(["unclaimed calls"]))["unclaimed calls"]]
+
+
+@pytest.mark.parametrize("has_worker", [True, False])
+def test_a_call_that_nobody_claims_is_reported_and_never_given_up(app, echo, has_worker):
+    if has_worker:
+        add_node(queues=["celery"], deployment=deployments.name())
     echo.delay()
-    for _ in range(lost_calls.MOST_UNCLAIMED):
+    for number in range(20):
         assert len(take(app)) == 1
+        assert len(findings()) == (number >= 3)
         make_overdue()
         resend()
-    assert take(app) == []
-    assert DeadLetter.objects.get().error_type == "NeverClaimed"
+    (problem,) = findings()
+    assert "echo have left the queue celery 20 times" in problem
+    assert ("may be busy" if has_worker else "cannot reach the database") in problem
+    testing.drain()
+    assert (Operation.objects.get().state, findings()) == ("done", [])
 
 
-def test_a_call_that_may_wait_in_the_workers_own_broker_is_not_given_up(app, echo):
-    app.conf.broker_read_url = f"redis://127.0.0.1:{CLOSED_PORT}"
+def test_a_call_whose_task_a_worker_lacks_waits_longer_each_time(app, echo, settings):
+    settings.SEKALI_DEFER_LIMIT = 0
     echo.delay()
-    take(app)
-    make_overdue()
-    Operation.objects.update(unclaimed=lost_calls.MOST_UNCLAIMED - 1)
-    assert resend() == 1
+    delays, rows = [], Operation.objects.values_list(F("due_at") - Now(), flat=True)
+    for _ in range(30):
+        assert unknown_kinds.defer(Operation.objects.get().pk, "celery:echo").dead == 0
+        delays.append(rows.get())
+    assert delays[0] < delays[10] < delays[20] < delays[-1] <= timedelta(minutes=10)
+    assert "does not have the task" in findings()[0]
+
+
+@pytest.mark.parametrize(
+    ("server", "highest", "urgent", "low", "resent"),
+    [
+        ("broker", None, 0, 9, 1),
+        ("broker", None, 0, 2, 0),  # Redis keeps these two in one list
+        ("broker", None, 9, 0, 0),
+        pytest.param("rabbit_server", 9, 9, 0, 1, marks=pytest.mark.full),
+        pytest.param("rabbit_server", None, 9, 0, 0, marks=pytest.mark.full),
+    ],
+)
+def test_an_urgent_message_is_lost_once_a_worker_takes_older_ones_of_low_priority(
+    request, app, echo, settings, server, highest, urgent, low, resent
+):
+    settings.SEKALI_LOST_MESSAGE_INTERVAL = 0
+    app.conf.update(broker_url=request.getfixturevalue(server).url, task_queue_max_priority=highest)
+    app.conf.broker_transport_options = {"confirm_publish": True}
+    app.conf.task_default_queue = queue = f"up-to-{highest}"
+    echo.apply_async(priority=low)
+    lost = echo.apply_async(priority=urgent)
+    (older,) = (each for each in take(app, queue) if each.headers["id"] != lost.id)
+    app.send_task("of.the.backlog", priority=low)
+    Operation.objects.filter(pk=lost.id).update(due_at=Now())
+    assert resend() == 0
+    receive(app, older)
+    assert resend() == resent
+
+
+def test_the_dispatcher_keeps_its_connection_to_the_broker(app, echo):
+    with mock.patch.object(connections, "new_producer", wraps=connections.new_producer) as connect:
+        for _ in range(3):
+            echo.apply_async(countdown=600)
+            Operation.objects.filter(asleep=True).update(
+                asleep=False, not_before=Now(), due_at=Now()
+            )
+            dispatching.step()
+    assert (len(take(app)), connect.call_count) == (3, 1)
 
 
 def test_a_refusing_queue_holds_up_no_other(app, echo, broker, settings, monkeypatch):
@@ -155,7 +211,7 @@ def test_a_queue_that_rabbitmq_will_never_declare(app, echo, rabbit_server):
     Operation.objects.update(asleep=False, not_before=Now(), due_at=Now())
     dispatching.step()
     assert "PRECONDITION_FAILED" in DeadLetter.objects.get().message
-    for _ in range(lost_calls.MOST_UNCLAIMED + 1):  # it has no consumer that could have run it
+    for _ in range(2):
         assert ids(wait_until(lambda: take(app, "sound"))) == [sound.id]
         Operation.objects.filter(state="pending").update(due_at=Now())
         resend()

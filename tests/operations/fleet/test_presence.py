@@ -49,7 +49,12 @@ def fall_silent(node):
     Node.objects.filter(pk=node.id).update(seen_at=Now() - MINUTE)
 
 
-@pytest.mark.parametrize("leave", [fall_silent, Presence.sign_off, Presence.step_back_now])
+def step_back(node):
+    node.step_back()
+    node.renew("a")
+
+
+@pytest.mark.parametrize("leave", [fall_silent, Presence.sign_off, step_back])
 def test_one_node_dispatches_and_the_next_takes_over(leave):
     first, second, third = joined(), joined(), joined()
     assert dispatching(third, second, first) == [False, False, True]
@@ -115,7 +120,7 @@ def test_a_node_whose_rounds_keep_failing_lets_the_next_one_try(monkeypatch, rou
 def test_a_node_whose_round_hangs_stays_listed_and_lets_the_next_one_try(monkeypatch):
     goes_on = threading.Event()
     monkeypatch.setattr(Dispatcher, "run", lambda *_: goes_on.wait(PATIENCE))
-    monkeypatch.setattr(turns, "OFTEN", 0.05)
+    monkeypatch.setattr(presence, "LONGEST_ROUND", 0.05)
     first = Presence("dispatcher", "first")
     with in_background("first", partial(turns.take_turns, first, None)):
         row, second = wait_until(Node.objects.first), Presence("dispatcher", "second")
@@ -177,6 +182,21 @@ def test_a_new_node_waits_for_silent_workers_unless_another_saw_no_outage(expire
         joined()
     add_node(silent_for=60)
     assert is_rescued_by(joined()) == has_witness
+
+
+def test_nobody_is_rescued_while_heartbeats_cannot_connect(expired, postgres):
+    node, name = joined(), connection.settings_dict["NAME"]
+    with postgres.connect() as admin:
+        admin.execute(f'ALTER DATABASE "{name}" ALLOW_CONNECTIONS false')
+        try:
+            assert not is_rescued_by(node)
+        finally:
+            admin.execute(f'ALTER DATABASE "{name}" ALLOW_CONNECTIONS true')
+    node.renew("a")
+    assert not is_rescued_by(node)
+    Node.objects.update(steady_since=Now() - MINUTE)
+    node.renew("a")
+    assert is_rescued_by(node)
 
 
 def test_a_rescue_that_the_outage_has_held_up_does_nothing(expired):

@@ -18,6 +18,7 @@ from operations.attempts.claim import Claim
 from operations.attempts.endings import Decided
 from operations.celery.calls import codec, hiding
 from operations.celery.calls.message import Message
+from operations.celery.child.run_endings import ending_of_run
 from operations.celery.tasks import places
 from operations.celery.tasks.running import (
     Delivery,
@@ -34,16 +35,10 @@ from operations.celery.tasks.running import (
     was_requeued,
 )
 from operations.celery.tasks.selection import options_of
-from operations.database import execute
 from operations.errors import Cancelled, ClaimLost
+from operations.states import task_payloads
 from operations.states.ending_types import Done
 from sekali.conf import conf
-
-#: An atomic task has committed. If its worker dies now, the next attempt only reports that.
-_KEEP_RETURNED = """
-UPDATE operations_operation SET payload = jsonb_set(payload, '{celery,sekali_returned}', %(text)s)
-WHERE id = %(id)s
-"""
 
 
 def run(task: Any, claim: Claim) -> Done:
@@ -65,7 +60,7 @@ def run(task: Any, claim: Claim) -> Done:
         if is_atomic and not (delivery or claim.kind.relayed):
             return _run_in_transaction(this, args, kwargs)
         this.awaits_function = is_atomic
-        return this.ending(_trace(this, args, kwargs, delivery))
+        return ending_of_run(this, _trace(this, args, kwargs, delivery))
 
 
 def _run_in_transaction(this: Run, args: Any, kwargs: Any) -> Done:
@@ -76,7 +71,7 @@ def _run_in_transaction(this: Run, args: Any, kwargs: Any) -> Done:
         stores = not ignores_result(task, this.request)
         this.success = partial(task.backend.mark_as_done, request.id, returned[0], request, stores)
         _report_success(this)
-        return this.ending(returned[0])
+        return ending_of_run(this, returned[0])
     if has_backend(task):
         _postpone_success(task.backend)
     ending: Done | Decided
@@ -85,7 +80,7 @@ def _run_in_transaction(this: Run, args: Any, kwargs: Any) -> Done:
             this.savepoint.enter_context(transaction.atomic())
             value = _trace(this, args, kwargs, None)
         try:
-            ending = this.ending(value)
+            ending = ending_of_run(this, value)
         except Decided as decided:
             ending = decided  # what the hooks have done must commit
         else:
@@ -241,7 +236,7 @@ def _commit_once(this: Run, function: Callable[[], Any]) -> Any:
 def _keep_returned(this: Run, returned: list[Any]) -> None:
     """:param returned: the task's value, or nothing if it has raised ``Ignore``"""
     text = json.dumps([as_data(this.task, value) for value in returned])
-    execute(_KEEP_RETURNED, {"id": this.claim.id, "text": json.dumps(text)})
+    task_payloads.keep_returned(this.claim.id, text)
 
 
 def _kept_returned(this: Run) -> list[Any] | None:

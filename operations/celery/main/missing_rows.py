@@ -1,0 +1,102 @@
+"""A message whose call has no row: the worker stores the call, and the primary key decides.
+
+The caller may have given up on an INSERT that is still committing. The database may also have lost
+the row in a failover, or the message may come from a service with another database. Finding no row
+proves nothing in any of these cases, so no call runs without one.
+
+A row is also missing once it was pruned. Only ended calls are, and only after their retention.
+"""
+
+import json
+import uuid
+from datetime import timedelta
+from typing import Any
+
+from django.db import transaction
+
+from operations.celery.calls import addresses, routes
+from operations.celery.calls.message import OWN, Message, request_id_of, task_id_of
+from operations.celery.calls.publishing import Ticket
+from operations.celery.tasks import declaration, places
+from operations.choices import State
+from operations.database import Row
+from operations.kinds import Kind
+from operations.kinds.payload import Input, derived_columns
+from operations.observability import logs
+from operations.states import announcements, delivery, deployments, undeliverable
+from sekali.conf import conf
+
+log = logs.get_logger(__name__)
+
+_MAY_HAVE_RUN = (
+    "Its caller did not learn whether it was stored, and the broker has delivered its message "
+    "again after the task's retention. It may have run and been pruned. Replay it if it has not."
+)
+
+
+def store(task: Any, received: Any, ticket: Ticket, *, is_sent: bool) -> None:
+    """Store the call of a message that was published after its commit, unless it has ended.
+
+    :param is_sent: the worker goes on with this message. Otherwise the dispatcher sends another
+    """
+    kind = declaration.stored_kind(task, ticket.kind)
+    deployments.refresh()
+    is_repeated = ticket.is_resent or _is_redelivered(received)
+    had_row = is_repeated or deployments.is_ours(ticket.deployment)
+    call = _columns(task, kind, ticket.id, received, ticket.queue)
+    retention = _retention(kind) if had_row else None
+    if delivery.insert_missing(call, is_sent=is_sent, sent=ticket.sent, retention=retention):
+        reason = "Its row was not in this database, so the worker has stored it."
+        about = {"task": task.name, "operation_id": str(ticket.id), "reason": reason}
+        log.warning("task_without_operation", extra=about)
+
+
+def store_unconfirmed(task: Any, received: Any, id: uuid.UUID, *, is_sent: bool) -> None:
+    """Store a call whose caller does not know whether its own INSERT has committed."""
+    kind, route = declaration.stored_kind(task, ""), received.delivery_info or {}
+    options = {"exchange": route.get("exchange") or "", "routing_key": route.get("routing_key")}
+    call = _columns(task, kind, id, received, routes.destination(task.app, options) or "")
+    if not _is_redelivered(received):
+        delivery.insert_missing(call, is_sent=is_sent)
+        return
+    made_at = (id.int >> 80) / 1000
+    if delivery.insert_missing(call, is_sent=is_sent, sent=made_at, retention=_retention(kind)):
+        return
+    with transaction.atomic():
+        if delivery.insert_missing(call, is_sent=False):
+            undeliverable.give_up(
+                "o.id = %(id)s", undeliverable.failure("MayHaveRun", _MAY_HAVE_RUN), id=id
+            )
+            announcements.take(id, State.DEAD)  # the result backend may have its success
+
+
+def _is_redelivered(received: Any) -> bool:
+    return bool((received.delivery_info or {}).get("redelivered"))
+
+
+def _retention(kind: Kind) -> timedelta:
+    return kind.retention or timedelta(seconds=conf.SEKALI_OPERATION_RETENTION)
+
+
+def _columns(task: Any, kind: Kind, id: uuid.UUID, received: Any, queue: str) -> Row:
+    """Those that its caller would have stored, but for its key and its context."""
+    message = Message.received(task.app, received, queue)
+    args, kwargs, request = message.request(task.app)
+    payload = declaration.named_arguments(task, args, kwargs) | message.payload()
+    canvas = places.place_of(message.headers, request | {"link": request.get("callbacks")})
+    if canvas:
+        payload["celery"][OWN]["canvas"] = canvas["id"]
+    task_id = str(message.headers["id"])
+    return {
+        "id": id,
+        "kind": kind.name,
+        "payload": payload,
+        "canvas": canvas,
+        "request_id": "" if task_id == task_id_of(id) else request_id_of(task_id),
+        "deployment": addresses.deployment_of(task.app),
+        "queue": queue,
+        **{name: message.time(name, task.app) for name in ("eta", "expires")},
+        **derived_columns(
+            kind, Input(payload, json.dumps(payload), "", payload), id=id, owner=None
+        ),
+    }

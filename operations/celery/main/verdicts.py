@@ -1,0 +1,122 @@
+"""Whether a message that the main process has received goes on to Celery.
+
+Only the claim keeps a call from running twice. This spares Celery the duplicates, for which it
+would send signals and events. An ordinary message needs no query.
+"""
+
+import enum
+import uuid
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from celery.worker import state
+from django.db import transaction
+
+from operations.celery.calls import addresses, publishing, receipts
+from operations.celery.calls.message import OWN
+from operations.celery.calls.publishing import Ticket
+from operations.celery.main import missing_rows, requeueing, writes
+from operations.database import fetch_one
+from operations.states import dead_letters, delivery
+from operations.states.delivery import Delivery
+
+_RETURNED = "The broker has returned its rejected message."
+_LETTERS = """
+SELECT o.state, COALESCE(o.epoch, 0) AS epoch,
+    max(letter.id) FILTER (WHERE letter.state = 'open') AS open,
+    count(*) FILTER (WHERE letter.reason = %(reason)s) AS returns
+FROM operations_operation AS o LEFT JOIN operations_deadletter AS letter ON operation_id = o.id
+WHERE o.id = %(id)s GROUP BY o.id
+"""
+
+
+class Verdict(enum.Enum):
+    RUN = enum.auto()
+    DROP = enum.auto()
+    #: Judge it again in a moment.
+    LATER = enum.auto()
+    #: Leave it in its queue; see ``requeueing``.
+    PUT_BACK = enum.auto()
+
+
+def judge(task: Any, message: Any) -> Verdict | writes.Write:
+    """Return the verdict, or the write whose result it will be."""
+    if (ticket := Ticket.read(message.headers)) is None:
+        if receipts.note_probe(message.headers):
+            return Verdict.DROP
+        if id := publishing.unconfirmed_id(message.headers):
+            return writes.now_or_later(task.name, partial(_confirm, task, message, id))
+        return Verdict.RUN
+    if rejections := _rejections(message.headers):
+        receipts.note(ticket)
+        return writes.now_or_later(task.name, partial(_reopen, ticket, message.headers, rejections))
+    if not requeueing.can_claim():
+        return Verdict.PUT_BACK
+    receipts.note(ticket)
+    if _is_in_this_worker(message, ticket):
+        return Verdict.DROP
+    if ticket.is_resent or (message.delivery_info or {}).get("redelivered"):
+        is_awaited = partial(_is_awaited, task, message, ticket)
+        if not writes.if_possible(task.name, is_awaited, otherwise=True):  # the claim will decide
+            return Verdict.DROP
+    if ticket.is_replay:  # the worker remembers an id that has expired
+        state.revoked.discard(message.headers.get("id"))
+    return Verdict.RUN
+
+
+def _is_awaited(task: Any, message: Any, ticket: Ticket) -> bool:
+    if call := delivery.find(ticket.id):
+        return call.awaits(ticket.epoch)
+    missing_rows.store(task, message, ticket, is_sent=True)
+    return bool((call := delivery.find(ticket.id)) and call.awaits(0))
+
+
+def _confirm(task: Any, message: Any, id: uuid.UUID) -> Verdict:
+    """Give an unconfirmed message a row and a ticket, so that it is claimed like any other."""
+    can_have_ticket = "task" in message.headers  # Celery ignores the headers of protocol 1
+    missing_rows.store_unconfirmed(task, message, id, is_sent=can_have_ticket)
+    call = delivery.find(id)
+    if not (can_have_ticket and call and call.awaits(0)) or call.delivery is Delivery.DELAYED:
+        return Verdict.DROP
+    route = publishing.route_of(call.queue or "", message.properties.get("priority"))
+    ticket = Ticket(id, call.sent, 0, route, deployment=addresses.deployment_of(task.app))
+    message.headers[OWN] = ticket.header()
+    return Verdict.RUN
+
+
+def _rejections(headers: Any) -> int:
+    """How often RabbitMQ has given the message to a dead letter exchange after a rejection."""
+    with suppress(KeyError, TypeError):
+        return sum(each["count"] for each in headers["x-death"] if each["reason"] == "rejected")
+    return 0
+
+
+def _reopen(ticket: Ticket, headers: Any, rejections: int) -> Verdict:
+    """Some projects retry through that exchange. Each return replays the call's dead letter."""
+    call = fetch_one(_LETTERS, {"id": ticket.id, "reason": _RETURNED})
+    if call is None or call["state"] == "pending":
+        return Verdict.RUN
+    if call["state"] == "running":
+        return Verdict.LATER  # its ending is not stored yet
+    with transaction.atomic():
+        is_new = call["open"] and rejections > call["returns"]
+        if not (is_new and dead_letters.replay(call["open"], by=None, reason=_RETURNED)):
+            return Verdict.DROP
+        delivery.mark_sent(ticket.id)
+    headers[OWN] = replace(ticket, epoch=call["epoch"]).header()
+    return Verdict.RUN
+
+
+def _is_in_this_worker(message: Any, ticket: Ticket) -> bool:
+    """Celery would announce a copy, and then lose track of the request that has the same id."""
+    request: Any = state.requests.get(message.headers.get("id"))
+    held = getattr(request, "ticket", None)
+    if not held or (held.id, held.epoch) != (ticket.id, ticket.epoch):
+        return False
+    # When it reconnects, Celery 5.6 discards prefetched requests, but still finds them by id.
+    scheduled = getattr(state, "scheduled_requests", ())
+    return any(
+        request in each for each in (state.reserved_requests, state.active_requests, scheduled)
+    )

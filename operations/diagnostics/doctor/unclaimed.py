@@ -1,0 +1,40 @@
+"""Finds Celery calls that are sent again and again. They wait until an operator decides."""
+
+from collections.abc import Iterator
+
+from operations.controls import workers
+from operations.diagnostics.doctor.finding import Finding
+from operations.states import delivery, unknown_kinds
+from sekali.celery_kinds import CELERY_PREFIX
+
+
+def check_unclaimed_calls() -> Iterator[Finding]:
+    """A worker claims each call whose message has left its queue."""
+    found = delivery.find_not_claimed()
+    running = workers.running() if found else []
+    for kind, queue, messages, why in found:
+        if why == unknown_kinds.NOT_ON_WORKER:
+            cause = "A worker on that queue does not have the task."
+            action = unknown_kinds.REMEDY_FOR_TASKS
+        elif any(worker.serves(workers.Role.CELERY_WORKER, queue or "") for worker in running):
+            cause = (
+                "Its workers may be busy with long tasks while they hold the messages. Otherwise "
+                "another service reads that queue too, or the broker drops messages."
+            )
+            action = "Compare the queue's consumers in the broker with the workers in the admin."
+        else:
+            cause = (
+                "No worker of this database is on that queue. Probably its workers cannot reach "
+                "the database, have another one, or lack make_durable()."
+            )
+            action = (
+                "Read the log of those workers. One without make_durable() runs the task for each "
+                "message, so add that to it, or cancel the calls and use exclude=."
+            )
+        yield Finding(
+            f"Calls of {kind.removeprefix(CELERY_PREFIX)} have left the queue {queue} "
+            f"{messages:,} times without being claimed. {cause}",
+            action,
+            "unclaimed-calls",
+            subject=f"{kind} {queue}",
+        )

@@ -1,0 +1,136 @@
+"""Announcements: Celery learns once that a call is dead or cancelled, if no worker has seen that.
+
+::
+
+    unannounced ──reserve──▶ announcing ──finish──▶ announced
+         │  ▲                    │                      ▲
+         │  └──────release───────┘                      │
+         └──────────────────revoke──────────────────────┘
+
+An announcement runs the project's code, so no transaction can hold the row meanwhile. The
+reservation is a ``sent_at`` in the future instead, which dispatchers of release 0.6 respect too.
+"""
+
+import json
+import uuid
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from django.db import transaction
+
+from operations.database import Row, execute, fetch_all, fetch_one
+from operations.states import cancellation, deployments, operation_errors
+from operations.states.task_payloads import NOTE
+from sekali.celery_kinds import CELERY_PREFIX
+from sekali.conf import conf
+
+#: Spelled as in the index.
+_IS_UNANNOUNCED = f"""
+announced IS NULL AND kind LIKE '{CELERY_PREFIX}%%' AND state IN ('dead', 'cancelled')
+AND (sent_at > statement_timestamp()) IS NOT TRUE
+"""
+_UNANNOUNCED = f"""
+SELECT id FROM operations_operation
+WHERE {_IS_UNANNOUNCED} AND kind = ANY(%(kinds)s::text[]) AND {deployments.IS_OURS}
+  AND (%(may_unpickle)s OR payload #> '{{celery,sekali,opaque}}' IS NULL)
+ORDER BY finished_at LIMIT 200
+"""
+
+
+def find_unannounced(kinds: Sequence[str], *, may_unpickle: bool) -> list[uuid.UUID]:
+    parameters = {"kinds": kinds, "may_unpickle": may_unpickle, **deployments.parameters()}
+    return [row["id"] for row in fetch_all(_UNANNOUNCED, parameters, indexed=True)]
+
+
+#: The second try is the last, because an error callback may be what has ended the first. Nobody
+#: waits for what an earlier release has ended long ago.
+_RESERVE = f"""
+UPDATE operations_operation AS o
+SET sent_at = statement_timestamp() + make_interval(secs => %(length)s),
+    announced = CASE WHEN last_sent > finished_at THEN true END
+FROM (
+    SELECT sent_at AS last_sent FROM operations_operation
+    WHERE id = %(id)s AND ({_IS_UNANNOUNCED}) IS TRUE FOR NO KEY UPDATE SKIP LOCKED
+) AS free
+WHERE id = %(id)s
+RETURNING id, kind, state, error, payload, attempts, epoch, captured, scope, sent_at, last_sent,
+    canvas ->> 'id' AS canvas, {NOTE},
+    payload #> '{{celery,sekali}}' IS NULL
+        AND finished_at < statement_timestamp() - interval '1 hour' AS is_forgotten,
+    (SELECT outcome FROM operations_attempt
+     WHERE operation_id = o.id AND epoch = o.epoch AND details -> 'celery' IS NOT NULL) AS traced
+"""
+
+
+def reserve(id: uuid.UUID) -> Row | None:
+    """Unannounced → announcing, for the length of a claim. None: another process was faster."""
+    return fetch_one(_RESERVE, {"id": id, "length": conf.SEKALI_CLAIM_TTL})
+
+
+#: A replay may have taken the row meanwhile.
+_END_RESERVATION = """
+UPDATE operations_operation SET announced = %(announced)s, sent_at = %(last_sent)s
+WHERE id = %(id)s AND sent_at = %(sent_at)s
+"""
+
+
+def finish(reserved: Row) -> None:
+    """Announcing → announced."""
+    _end_reservation(reserved, announced=True)
+
+
+def release(reserved: Row) -> None:
+    """Announcing → unannounced, because the result backend is down."""
+    _end_reservation(reserved, announced=None)
+
+
+def _end_reservation(reserved: Row, *, announced: bool | None) -> None:
+    parameters = {name: reserved[name] for name in ("id", "sent_at", "last_sent")}
+    execute(_END_RESERVATION, parameters | {"announced": announced})
+
+
+_TAKE = f"""
+UPDATE operations_operation SET announced = true
+WHERE id = %(id)s AND (state = %(state)s AND {_IS_UNANNOUNCED}) IS TRUE
+"""
+
+
+def take(id: uuid.UUID, state: str) -> bool:
+    """Unannounced → announced, if the call is in this state. Return whether it was unannounced."""
+    return bool(execute(_TAKE, {"id": id, "state": state}))
+
+
+#: Each attempt gets a message of its own, so an older one says nothing about a later attempt.
+_IS_OF_MESSAGE = """o.id = %(id)s AND (
+    o.state = 'pending' AND COALESCE(o.epoch, 0) = %(epoch)s OR o.claimed_by = %(claimed_by)s
+) IS TRUE"""
+_NOTE_TERMINATION = """
+INSERT INTO operations_attempt (operation_id, epoch, kind, worker, started_at, finished_at, outcome,
+    category, dependency, error_type, message)
+SELECT id, epoch, kind, claimed_by, started_at, statement_timestamp(), 'revoked', '', '', '', ''
+FROM operations_operation
+WHERE id = %(id)s AND (state = 'running' AND claimed_by = %(claimed_by)s) IS TRUE
+ON CONFLICT DO NOTHING
+"""
+_TERMINATED = {
+    "title": "Terminated",
+    "detail": "It was terminated while it ran. What it had committed stays.",
+}
+
+
+class Revoked(NamedTuple):
+    #: The resource of the call, if it was cancelled just now.
+    resources: list[str]
+    #: It is for this worker to announce it.
+    is_news: bool
+
+
+def revoke(id: uuid.UUID, *, epoch: int, claimed_by: str, expired: bool) -> Revoked:
+    """Cancel a call whose message a worker has discarded, or whose task it has terminated."""
+    message: dict[str, Any] = {"id": id, "epoch": epoch, "claimed_by": claimed_by}
+    why = operation_errors.of_expiry() if expired else operation_errors.of_revocation()
+    with transaction.atomic():
+        if execute(_NOTE_TERMINATION, message):
+            why |= _TERMINATED
+        rows = cancellation.cancel_where(_IS_OF_MESSAGE, error=json.dumps(why), **message)
+        return Revoked([row["resource"] for row in rows], take(id, "cancelled"))

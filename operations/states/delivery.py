@@ -1,0 +1,294 @@
+"""The delivery of a Celery call: how far its next message has come.
+
+::
+
+    delayed ──▶ unsent ──publish──▶ sent ──claim──▶ claimed ──settle──▶ ended
+       ▲         ▲  ▲               │  ▲             │
+       │         │  └─mark_unsent───┤  │ resend,     │
+       │         │                  ▼  │ hold        │
+       │         │                 overdue           │
+       └─────────┴───────────────────────────────────┘  retry, lost worker
+
+A timer only makes a call ``overdue``, and so sends it again. Nothing here ends a call. Any of its
+messages may claim it in any pending state, and the claim makes all others harmless.
+
+``outbox.enqueue_due`` marks calls as sent, and ``announcements`` tells Celery of their ends.
+"""
+
+import enum
+import json
+import uuid
+from collections.abc import Mapping, Sequence
+from datetime import timedelta
+from typing import NamedTuple
+
+from operations.database import Row, array, execute, fetch_all, fetch_one
+from operations.database.index_order import fetch_in_index_order
+from operations.states import deployments
+from operations.states.shared_sql import DEPLOYMENT, IS_IN_QUEUE
+from operations.states.task_payloads import IS_REPLAY, NOTE
+from sekali.conf import conf
+
+
+class Delivery(enum.StrEnum):
+    #: It waits in the table for its countdown or its retry.
+    DELAYED = "delayed"
+    #: It has no message, and the dispatcher will publish one.
+    UNSENT = "unsent"
+    #: Its message is being published, is in its queue, or waits in a worker.
+    SENT = "sent"
+    #: Its message has not led to a claim in time. It is sent again once that has left its queue.
+    OVERDUE = "overdue"
+    CLAIMED = "claimed"
+    ENDED = "ended"
+
+
+#: ``sent`` or ``overdue``. Statements add ``IS TRUE`` to keep the planner on the primary key.
+HAS_MESSAGE = "state = 'pending' AND sent_at IS NOT NULL"
+_IS_OVERDUE = f"{HAS_MESSAGE} AND due_at <= statement_timestamp()"
+_STATE = f"""CASE
+    WHEN state = 'running' THEN '{Delivery.CLAIMED}'
+    WHEN state <> 'pending' THEN '{Delivery.ENDED}'
+    WHEN {_IS_OVERDUE} THEN '{Delivery.OVERDUE}'
+    WHEN {HAS_MESSAGE} THEN '{Delivery.SENT}'
+    WHEN GREATEST(due_at, not_before) > statement_timestamp() THEN '{Delivery.DELAYED}'
+    ELSE '{Delivery.UNSENT}'
+END"""
+
+
+def _among_ids(condition: str) -> str:
+    """Those of ``ids`` that meet the condition. Whoever has locked a row is changing it anyway."""
+    return f"""id = ANY(ARRAY(
+        SELECT id FROM operations_operation
+        WHERE id = ANY(%(ids)s::uuid[]) AND ({condition}) IS TRUE FOR NO KEY UPDATE SKIP LOCKED
+    ))"""
+
+
+#: The place of a row in ``ids``, and so in the other lists.
+_PLACE = "array_position(%(ids)s::uuid[], id)"
+_SECONDS = "* interval '1 second'"
+
+
+class Found(NamedTuple):
+    """A call, as a worker that has one of its messages needs it."""
+
+    delivery: Delivery
+    #: That of its last claim, or 0.
+    epoch: int
+    #: When its latest message was sent, as a timestamp. It is 0 while it has none.
+    sent: float
+    queue: str | None
+    captured: Row | None
+    scope: str
+
+    def awaits(self, epoch: int) -> bool:
+        """Whether a message of this epoch can start it. Each attempt gets its own messages."""
+        return self.epoch == epoch and self.delivery not in (Delivery.CLAIMED, Delivery.ENDED)
+
+
+_FIND = f"""
+SELECT {_STATE} AS delivery, COALESCE(epoch, 0) AS epoch, sent_at, queue, captured, scope
+FROM operations_operation WHERE id = %(id)s
+"""
+
+
+def find(id: uuid.UUID) -> Found | None:
+    """Read a call. None does not mean that it has no row: its INSERT may be about to commit."""
+    if (row := fetch_one(_FIND, {"id": id}, prepared=True)) is None:
+        return None
+    sent_at = row.pop("sent_at")
+    return Found(Delivery(row.pop("delivery")), sent=sent_at.timestamp() if sent_at else 0, **row)
+
+
+def wait_for_commit(id: uuid.UUID) -> None:
+    """Return once no transaction is changing the call, such as a claim whose commit stalls."""
+    execute("SELECT FROM operations_operation WHERE id = %(id)s FOR SHARE", {"id": id})
+
+
+_INSERT_MISSING = f"""
+INSERT INTO operations_operation
+    (id, kind, payload, resource, rate_key, request_id, deployment, queue, canvas, run_after,
+     not_before, asleep, expires_at, sent_at, due_at, created_at, validated, payload_revision,
+     state, claimed_by, traceparent, effects_began, attempts, losses, bugs, deferrals, version)
+SELECT %(id)s, %(kind)s, %(payload)s::jsonb, %(resource)s, %(rate_key)s, %(request_id)s,
+    %(deployment)s, %(queue)s, %(canvas)s::jsonb, eta, start, start > now, %(expires)s::timestamptz,
+    CASE WHEN is_sent THEN now END, CASE WHEN is_sent THEN now + %(age)s {_SECONDS} ELSE start END,
+    now, '', 1, 'pending', '', '', false, 0, 0, 0, 0, 1
+FROM (SELECT statement_timestamp() AS now, %(eta)s::timestamptz AS eta) AS given,
+    LATERAL (SELECT GREATEST(now, eta) AS start) AS first,
+    LATERAL (SELECT %(is_sent)s AND start <= now AS is_sent) AS message
+WHERE (to_timestamp(%(sent)s) > now - %(retention)s::interval) IS NOT FALSE
+ON CONFLICT (id) DO NOTHING
+"""
+
+
+def insert_missing(
+    call: Row, *, is_sent: bool, sent: float = 0, retention: timedelta | None = None
+) -> bool:
+    """Store the call of a message, unless it has a row. Return whether it was inserted.
+
+    The primary key decides, so this waits for an INSERT of the caller that is still committing.
+
+    :param is_sent: the worker goes on with its message. Otherwise the dispatcher sends another
+    :param sent: the timestamp of the message
+    :param retention: insert nothing for an older message, since its row may have been pruned
+    """
+    as_json = {name: call[name] and json.dumps(call[name]) for name in ("payload", "canvas")}
+    times = {"sent": sent, "retention": retention, "age": conf.SEKALI_LOST_MESSAGE_AGE}
+    return bool(execute(_INSERT_MISSING, call | as_json | times | {"is_sent": is_sent}))
+
+
+_TO_PUBLISH = f"""
+SELECT id, kind, payload, epoch, sent_at, deployment, {IS_REPLAY} AS is_replay, {NOTE}
+FROM unnest(%(ids)s::uuid[]) WITH ORDINALITY AS given (id, place)
+JOIN operations_operation AS o USING (id)
+WHERE ({HAS_MESSAGE}) IS TRUE ORDER BY place
+"""
+
+
+def read_for_publishing(ids: Sequence[uuid.UUID]) -> list[Row]:
+    """Those of these calls that are still marked as sent, in the same order."""
+    return fetch_all(_TO_PUBLISH, {"ids": ids}, indexed=True) if ids else []
+
+
+_MARK_UNSENT = f"""
+UPDATE operations_operation
+SET sent_at = NULL, due_at = statement_timestamp() + %(delay)s {_SECONDS},
+    queue = COALESCE((%(queues)s::text[])[{_PLACE}], queue)
+WHERE {_among_ids(HAS_MESSAGE)}
+"""
+
+
+def mark_unsent(queues: Mapping[uuid.UUID, str | None], delay: float = 0) -> None:
+    """Sent → unsent, for calls whose message could not be published.
+
+    :param queues: by call, the queue that has refused it. The dispatcher passes over such calls
+    """
+    execute(_MARK_UNSENT, {"ids": array(queues), "queues": [*queues.values()], "delay": delay})
+
+
+_MARK_SENT = f"""
+UPDATE operations_operation
+SET sent_at = statement_timestamp(), due_at = statement_timestamp() + %(age)s {_SECONDS}
+WHERE id = %(id)s AND state = 'pending'
+"""
+
+
+def mark_sent(id: uuid.UUID) -> None:
+    """Unsent → sent, for a call whose message a worker already has."""
+    execute(_MARK_SENT, {"id": id, "age": conf.SEKALI_LOST_MESSAGE_AGE})
+
+
+_IS_SOON_OVERDUE = f"{HAS_MESSAGE} AND due_at < statement_timestamp() + %(age)s / 2.0 {_SECONDS}"
+_HOLD = f"""
+UPDATE operations_operation
+SET unclaimed = NULL, due_at = statement_timestamp() + %(age)s {_SECONDS}
+WHERE {_among_ids(_IS_SOON_OVERDUE)}
+"""
+
+
+def hold(ids: Sequence[uuid.UUID]) -> None:
+    """Keep calls ``sent`` whose messages wait in a worker, where they would look lost."""
+    execute(_HOLD, {"ids": array(ids), "age": conf.SEKALI_LOST_MESSAGE_AGE})
+
+
+#: The first columns of the index ``operations_in_queue``.
+_ROUTE = f"{DEPLOYMENT}, COALESCE(queue, ''), priority"
+#: Jumps through the index from queue to queue, so that no backlog hides or slows another one.
+_OVERDUE = f"""
+WITH RECURSIVE route (whose, name, rank) AS (
+    (SELECT {_ROUTE} FROM operations_operation WHERE {IS_IN_QUEUE} ORDER BY {_ROUTE} LIMIT 1)
+    UNION ALL
+    SELECT next.* FROM route, LATERAL (
+        SELECT {_ROUTE} FROM operations_operation
+        WHERE {IS_IN_QUEUE} AND ({_ROUTE}) > (whose, name, rank) ORDER BY {_ROUTE} LIMIT 1
+    ) AS next
+)
+SELECT o.* FROM route, LATERAL (
+    SELECT id, seq, kind, deployment, queue, due_at, {NOTE},
+        extract(epoch FROM due_at - sent_at)::float8 AS delay,
+        payload -> 'celery' -> 'sekali' AS own, payload -> 'celery' -> 'delivery_info' AS route,
+        payload -> 'celery' -> 'x-delay' AS x_delay
+    FROM operations_operation AS o
+    WHERE {IS_IN_QUEUE} AND ({_ROUTE}) = (whose, name, rank)
+      AND due_at <= statement_timestamp() AND (kind = ANY(%(kinds)s::text[])) IS TRUE
+    ORDER BY due_at LIMIT %(limit)s
+) AS o
+WHERE whose = '' OR whose = ANY(%(deployments)s::text[]) ORDER BY seq
+"""
+
+
+def find_overdue(kinds: Sequence[str], limit: int) -> list[Row]:
+    """The overdue calls of this deployment: at most ``limit`` of each queue and priority."""
+    parameters = {"kinds": kinds, "limit": limit, **deployments.parameters()}
+    return fetch_in_index_order(_OVERDUE, parameters)
+
+
+#: Counts a message that has left its queue without a claim. The column is a ``smallint``.
+ONE_MORE_UNCLAIMED = "LEAST(COALESCE(unclaimed, 0) + 1, 30000)"
+_MARK_RESENT = f"""
+UPDATE operations_operation
+SET sent_at = statement_timestamp(), unclaimed = {ONE_MORE_UNCLAIMED},
+    due_at = statement_timestamp() + (%(delays)s::float8[])[{_PLACE}] {_SECONDS}
+WHERE {_among_ids(_IS_OVERDUE)}
+RETURNING id
+"""
+
+
+def mark_resent(delays: Mapping[uuid.UUID, float]) -> set[uuid.UUID]:
+    """Overdue → sent. Return the calls to publish; others may have been faster with the rest.
+
+    :param delays: by call, the seconds until its new message is overdue
+    """
+    parameters = {"ids": array(delays), "delays": [*map(float, delays.values())]}
+    return {row["id"] for row in fetch_all(_MARK_RESENT, parameters)}
+
+
+_CORRECT = f"""
+UPDATE operations_operation
+SET queue = (%(queues)s::text[])[{_PLACE}],
+    due_at = due_at + (%(seconds)s::float8[])[{_PLACE}] {_SECONDS}
+WHERE {_among_ids(_IS_OVERDUE)}
+"""
+
+
+def correct(ids: Sequence[uuid.UUID], queues: Sequence[str], seconds: Sequence[float]) -> None:
+    """Give overdue calls the queue of their message, and the time for which the broker holds it."""
+    execute(_CORRECT, {"ids": array(ids), "queues": queues, "seconds": [*map(float, seconds)]})
+
+
+#: Spelled as in the index ``operations_unclaimed``.
+_IS_NOT_CLAIMED = "unclaimed >= 3 AND finished_at IS NULL"
+#: It jumps from task to task, and reads a few calls of each.
+_NOT_CLAIMED = f"""
+WITH RECURSIVE task (name) AS (
+    SELECT ''::text
+    UNION ALL
+    SELECT (
+        SELECT kind FROM operations_operation
+        WHERE {_IS_NOT_CLAIMED} AND kind > name ORDER BY kind LIMIT 1
+    ) FROM task WHERE name IS NOT NULL
+)
+SELECT kind, queue, max(unclaimed) AS messages, max(deferred_why) AS why FROM task, LATERAL (
+    SELECT * FROM operations_operation WHERE {_IS_NOT_CLAIMED} AND kind = name LIMIT 100
+) AS o
+WHERE state = 'pending' AND not_before < statement_timestamp() - interval '1 minute'
+  AND {deployments.IS_OURS}
+GROUP BY kind, queue ORDER BY kind, queue
+"""
+
+
+class NotClaimed(NamedTuple):
+    """A task whose messages keep leaving a queue, although no worker claims its calls."""
+
+    kind: str
+    queue: str | None
+    #: The most that one call has had.
+    messages: int
+    #: What a worker has said about one of them, if any has.
+    why: str
+
+
+def find_not_claimed() -> list[NotClaimed]:
+    rows = fetch_all(_NOT_CLAIMED, deployments.parameters(), indexed=True)
+    return [NotClaimed(**row) for row in rows]

@@ -1,0 +1,57 @@
+"""Receipts: the latest message of each queue and priority that Celery workers have received."""
+
+import uuid
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from operations.database import execute, fetch_all
+from operations.states import deployments
+
+
+class Received(NamedTuple):
+    """What a message says about its call."""
+
+    id: uuid.UUID
+    deployment: str
+    #: Its queue and priority.
+    route: str
+    sent: float
+
+
+#: A message of another service says nothing about this database. Its call has no row here, or one
+#: that a worker has stored under its own deployment. All workers write the rows in the same order.
+_WRITE = """
+INSERT INTO operations_receipt AS receipt (receiver, deployment, line, sent_at)
+SELECT %(receiver)s, deployment, line, LEAST(to_timestamp(sent), statement_timestamp())
+FROM unnest(%(ids)s::uuid[], %(names)s::text[], %(routes)s::text[], %(sent)s::float8[])
+    AS taken (id, deployment, line, sent)
+WHERE EXISTS (
+    SELECT FROM operations_operation AS o
+    WHERE o.id = taken.id AND (o.deployment = NULLIF(taken.deployment, '')) IS NOT FALSE
+)
+ORDER BY deployment, line
+ON CONFLICT (receiver, deployment, line) DO UPDATE SET sent_at = excluded.sent_at
+WHERE receipt.sent_at < excluded.sent_at
+"""
+
+
+def write(receiver: str, messages: Sequence[Received]) -> None:
+    """Store messages that a worker of the deployment ``receiver`` has received."""
+    ids, names, routes, sent = map(list, zip(*messages, strict=True))
+    columns = {"ids": ids, "names": names, "routes": routes, "sent": sent}
+    execute(_WRITE, {"receiver": receiver, **columns})
+
+
+_READ = """
+WITH forgotten AS (
+    DELETE FROM operations_receipt WHERE sent_at < statement_timestamp() - interval '30 days'
+)
+SELECT receiver, line, extract(epoch FROM max(sent_at))::float8 AS sent FROM operations_receipt
+WHERE receiver = ANY(%(deployments)s::text[]) GROUP BY receiver, line
+"""
+
+
+def read() -> dict[tuple[str, str], float]:
+    """When the latest message was sent that our workers have received, by receiver and route."""
+    rows = fetch_all(_READ, deployments.parameters())
+    return {(row["receiver"], row["line"]): row["sent"] for row in rows}

@@ -1,0 +1,109 @@
+"""The arguments of a Celery call, between its acceptance and their erasure.
+
+Each attempt keeps a note in its details: how Celery saw it end, and the call that ``retry()`` made.
+The arguments of the next attempt are those of the last note, or else those of the payload.
+"""
+
+import json
+import uuid
+from collections.abc import Mapping
+from datetime import datetime, timedelta
+
+from operations.database import Row, execute, fetch_all, fetch_one
+from operations.states.claimed_row import ClaimedRow
+from operations.states.shared_sql import CLAIM_IS_HELD, claim_parameters
+
+LAST_NOTE = """
+SELECT details ->> 'celery' AS note FROM operations_attempt
+WHERE operation_id = {id} AND details -> 'celery' IS NOT NULL ORDER BY epoch DESC LIMIT 1
+"""
+_REPLAYS = "SELECT FROM operations_deadletter WHERE operation_id = {id} AND state = 'replayed'"
+#: The column ``note`` of ``o``. A replay starts again with the arguments of the payload.
+NOTE = f"CASE WHEN attempts > 0 THEN ({LAST_NOTE.format(id='o.id')}) END AS note"
+#: Of ``o``. A stopping worker also returns an operation with an epoch and without attempts.
+IS_REPLAY = f"(attempts = 0 AND epoch IS NOT NULL AND EXISTS ({_REPLAYS.format(id='o.id')}))"
+
+
+def last_note(id: uuid.UUID) -> str | None:
+    row = fetch_one(LAST_NOTE.format(id="%(id)s"), {"id": id})
+    return row["note"] if row else None
+
+
+def count_replays(id: uuid.UUID) -> int:
+    return execute(_REPLAYS.format(id="%(id)s"), {"id": id})
+
+
+_KEEP_RETURNED = """
+UPDATE operations_operation SET payload = jsonb_set(payload, '{celery,sekali_returned}', %(text)s)
+WHERE id = %(id)s
+"""
+
+
+def keep_returned(id: uuid.UUID, text: str) -> None:
+    """Store an atomic task's value in its transaction. A later attempt then only reports it."""
+    execute(_KEEP_RETURNED, {"id": id, "text": json.dumps(text)})
+
+
+_MOVE = f"""
+UPDATE operations_operation SET queue = %(queue)s
+WHERE {CLAIM_IS_HELD} AND queue IS DISTINCT FROM %(queue)s
+"""
+
+
+def move_to_queue(claim: ClaimedRow, queue: str) -> None:
+    """Note the queue of a retry, since pages and the dispatcher read it from the row."""
+    execute(_MOVE, claim_parameters(claim) | {"queue": queue})
+
+
+_ERASE_RETRIES = f"""
+WITH held AS (
+    UPDATE operations_operation SET payload = payload || jsonb_set(%(call)s::jsonb, '{{celery}}',
+        %(call)s::jsonb -> 'celery' || jsonb_strip_nulls(
+            jsonb_build_object('sekali_returned', payload #> '{{celery,sekali_returned}}')))
+    WHERE {CLAIM_IS_HELD} RETURNING id
+)
+UPDATE operations_attempt SET details = details - 'celery'
+WHERE operation_id = (SELECT id FROM held) AND details -> 'celery' IS NOT NULL
+"""
+
+
+def erase_retries(claim: ClaimedRow, last_call: Row) -> None:
+    """Erase the notes of a task that has ended.
+
+    Its last call moves to the payload. The settlement erases it there, and a further attempt would
+    read it there if this worker died first.
+    """
+    execute(_ERASE_RETRIES, claim_parameters(claim) | {"call": json.dumps(last_call)})
+
+
+#: Spelled as in the index ``operations_kept_arguments``.
+_KEPT_TOO_LONG = """
+SELECT id, payload, finished_at FROM operations_operation
+WHERE payload -> 'celery' ? 'delivery_info' AND state IN ('done', 'failed') AND kind = %(kind)s
+  AND finished_at >= %(after)s AND finished_at < statement_timestamp() - %(age)s
+ORDER BY finished_at LIMIT %(limit)s
+"""
+#: Each retry has left its arguments in a note, and each edit in a dead letter.
+_ERASE = """
+WITH retries AS (
+    UPDATE operations_attempt SET details = details - 'celery'
+    WHERE operation_id = ANY(%(ids)s) AND outcome = 'retry' AND details ? 'celery'
+), edits AS (
+    UPDATE operations_deadletter SET replaced_payload = %(erased)s::jsonb -> operation_id::text
+    WHERE operation_id = ANY(%(ids)s) AND replaced_payload IS NOT NULL
+)
+UPDATE operations_operation SET payload = %(erased)s::jsonb -> id::text, validated = ''
+WHERE id = ANY(%(ids)s)
+"""
+
+
+def find_kept_too_long(kind: str, age: timedelta, *, after: datetime, limit: int) -> list[Row]:
+    """The next calls that have ended longer ago than ``age``, and still have their arguments."""
+    parameters = {"kind": kind, "age": age, "after": after, "limit": limit}
+    return fetch_all(_KEPT_TOO_LONG, parameters, indexed=True)
+
+
+def erase_arguments(payloads: Mapping[uuid.UUID, Row]) -> None:
+    """Replace every copy of these calls' arguments by what is left of their payloads."""
+    erased = json.dumps({str(id): payload for id, payload in payloads.items()})
+    execute(_ERASE, {"ids": list(payloads), "erased": erased}, indexed=True)
