@@ -1,0 +1,96 @@
+"""Sequences of steps that random runs would need long to find. Each takes a ``Machine``."""
+
+
+def the_only_worker_with_the_task_is_off(m):
+    m.call()
+    for _ in range(3):
+        m.dispatch_without_the_task()
+        m.advance(72)
+
+
+def a_busy_worker_holds_each_message(m):
+    m.call()
+    for seconds in (16, 24, 48, 88, 168):
+        m.delay_message()
+        m.advance(seconds)
+        m.worker.dispatch()
+
+
+def a_worker_cannot_reach_the_database(m):
+    """It also leaves the backlog in the queue."""
+    for _ in range(6):
+        m.call(retries=0)
+    m.cut_worker_off()
+    for seconds in (16, 24, 48, 88, 168):
+        m.work_off()
+        m.advance(seconds)
+        m.require(len(m.world.queue()) >= 6, "the backlog stays in its queue", m.world.queue())
+        m.other.dispatch()
+
+
+def a_commit_stalls(m):
+    m.call(retries=0, stall="in its commit")
+    m.work_off()
+    m.end_stalls(commits=True)
+
+
+def an_insert_arrives_late(m):
+    m.call(retries=0, stall="on its way")
+    m.work_off()
+    m.end_stalls(commits=True)
+
+
+def a_message_returns_after_its_row_was_pruned(m):
+    m.call(retries=0)
+    m.copy_message()
+    m.work_off()
+    m.advance(72)
+    m.prune()
+    m.require(not m.world.rows("SELECT FROM operations_operation"), "it was pruned", "")
+    m.release_message()
+
+
+def new_connections_are_refused(m):
+    m.call(retries=0)
+    m.work_off()
+    m.advance(40)
+    m.refuse_new_connections()
+    m.call(retries=0)
+    m.receive()
+    m.go_on()
+    m.advance(40)
+    m.other.dispatch()
+
+
+def claims_stall_again_and_again(m):
+    m.call(retries=0)
+    for _ in range(3):
+        m.receive()
+        m.go_on_while_commits_stall()
+        m.catch_up()
+        m.end_stalls(commits=True)
+        m.advance(40)
+        m.other.dispatch()
+
+
+def an_ending_is_handed_over(m):
+    m.call(retries=0)
+    m.receive()
+    m.go_on()
+    m.go_on()
+    m.go_on_while_commits_stall()
+    m.end_stalls(commits=False)
+    m.advance(40)
+    m.other.dispatch()
+
+
+def a_polling_task_loses_three_workers(m):
+    m.call(retries=3)
+    for _ in range(3):
+        m.receive()
+        m.go_on()
+        m.kill_child()
+        m.other.dispatch()
+        m.work_off()
+        m.advance(8)
+        m.other.dispatch()
