@@ -30,7 +30,7 @@ from tests.lab.waiting import PATIENCE, wait_until
 from tests.operations import celery_tasks
 from tests.operations.broker.conftest import rabbit_server
 from tests.operations.celery_tasks.test_callers import app, echo, either, proxy, sent, sql
-from tests.operations.celery_tasks.test_make_durable import resend, take
+from tests.operations.celery_tasks.test_make_durable import declare, resend, take
 from tests.operations.states.test_deadlines import login
 
 __all__ = ["app", "echo", "either", "login", "proxy", "rabbit_server"]
