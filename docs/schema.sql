@@ -117,6 +117,7 @@ CREATE TABLE operations_attempttotal (
     errors bigint NOT NULL,
     waited double precision NOT NULL,
     run_times jsonb,  -- How many attempts are in each bucket.
+    ran double precision,  -- The seconds that workers have spent on them.
     PRIMARY KEY (id),
     CHECK (span >= 0)
 );
@@ -399,6 +400,11 @@ CREATE TABLE operations_kindcontrol (
     starts timestamptz[],  -- The starts that count for the rate, newest first.
     retention interval,  -- The kind's own retention, as it was last declared.
     held_at timestamptz,  -- When a pause, a limit or a dependency last held the kind back.
+    paused_until timestamptz,  -- When its pause ends.
+    resume_rate double precision,  -- The rate after its pause.
+    pause_name text NOT NULL DEFAULT '',  -- The same for all that share that rate.
+    resumed_at timestamptz,  -- Since when that rate is in force.
+    usual_rate double precision,  -- The rate that it replaces.
     PRIMARY KEY (id),
     CHECK (max_running >= 0),
     CHECK (max_running IS NULL OR max_running >= 1),

@@ -28,6 +28,8 @@ class OperationsApp(AppConfig):
             register(check, Tags.compatibility)
         register_guard(operation_is_running)
         redis_use.decide_by(needed_servers.needs_redis)
+        duties.add("operations.controls.pauses.end_due", every=1)
+        duties.add("operations.controls.pauses.lift_rates", every=5)
         if conf.SEKALI_NOTIFY:
             duties.add("operations.diagnostics.notifications.rounds.start", every=10)
         unmigrated.connect(self)

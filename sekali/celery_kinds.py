@@ -9,6 +9,8 @@ from typing import Any
 CELERY_PREFIX = "celery:"
 #: A time limit of so many seconds stands for none.
 NO_LIMIT = 10**9
+#: The control of a queue is named by this and the queue. No kind has a space in its name.
+QUEUE_CONTROL = "queue "
 #: SQL for an attempt that called ``retry()`` without an exception, as a task that polls does.
 IS_PLANNED_RETRY = (
     f"(outcome = 'retry' AND error_type = 'Retry' AND starts_with(kind, '{CELERY_PREFIX}'))"

@@ -69,8 +69,10 @@ nav:
           - runbook/leases.md
           - runbook/no-worker.md
           - runbook/outage.md
+          - runbook/pause.md
           - runbook/restore.md
           - runbook/retry-storm.md
+          - runbook/slow-tasks.md
           - runbook/stale-cache.md
           - runbook/table-size.md
           - runbook/unclaimed-calls.md

@@ -6,14 +6,15 @@ from django import forms
 from django.contrib import admin
 from django.core.exceptions import PermissionDenied
 from django.http import HttpRequest, HttpResponse
-from rest_framework import serializers
-from rest_framework.exceptions import ValidationError
+from django.urls import URLPattern, path
 
 from locks.admin.read_only import GuardedAdmin
 from operations.admin.charts import PERIODS, charts
 from operations.admin.confirmation import author_of
 from operations.admin.late_form import LateForm
 from operations.admin.pages import capped, decisions, finish, refuse, show, with_context
+from operations.admin.pause_page import pause_page
+from operations.admin.plain_number import PlainNumber
 from operations.admin.reason_field import ReasonField
 from operations.controls import kind_controls, kind_names
 from operations.dead_letters import access
@@ -21,6 +22,7 @@ from operations.dead_letters.letter_filter import LetterFilter
 from operations.diagnostics.doctor.kinds import KindHealth, examine_kinds
 from operations.kinds.fields import IntegerField, NumberField
 from operations.models import KindControl
+from sekali.celery_kinds import QUEUE_CONTROL
 
 if TYPE_CHECKING:
     _ControlForm = forms.ModelForm[KindControl]
@@ -38,28 +40,6 @@ def in_use(kinds: list[KindHealth]) -> list[KindHealth]:
         for kind in kinds
         if kind_names.is_listed(kind.status) or kind.has_letters or kind.recent.errors
     ]
-
-
-class PlainNumber(forms.CharField):
-    """A number by the same rules as in the API and on the command line. Empty: None."""
-
-    def __init__(self, field: serializers.Field[Any, Any, Any, Any], **options: Any) -> None:
-        super().__init__(required=False, **options)
-        self._field = field
-
-    def clean(self, value: Any) -> Any:
-        """
-        :raises forms.ValidationError: the text is not a plain number
-        """
-        text = super().clean(value)
-        if not text:
-            return None
-        try:
-            return self._field.run_validation(text)
-        except ValidationError:
-            raise forms.ValidationError(
-                "Enter a plain number, such as 0.5, or leave this empty."
-            ) from None
 
 
 class ControlForm(LateForm, _ControlForm):
@@ -105,12 +85,20 @@ class KindControlAdmin(GuardedAdmin):
     readonly_fields = ("shed_until", "shed_owners")
     change_form_template = "operations/kind.html"
 
+    def get_urls(self) -> list[URLPattern]:
+        view = self.admin_site.admin_view(pause_page)
+        return [path("pause/", view, name="operations_kindcontrol_pause"), *super().get_urls()]
+
+    def get_queryset(self, request: HttpRequest) -> Any:
+        """A queue is controlled on the page of pauses."""
+        return super().get_queryset(request).exclude(kind__startswith=QUEUE_CONTROL)
+
     def get_object(
         self, request: HttpRequest, object_id: str, from_field: str | None = None
     ) -> Any:
         """The address of a page contains the name of its kind. A primary key is understood, too."""
         kind_controls.create_missing_rows()
-        named = KindControl.objects.filter(kind=kind_names.resolved(object_id)).first()
+        named = self.get_queryset(request).filter(kind=kind_names.resolved(object_id)).first()
         return named or super().get_object(request, object_id, from_field)
 
     def change_view(self, request: HttpRequest, object_id: str, *args: Any, **more: Any) -> Any:
@@ -131,7 +119,9 @@ class KindControlAdmin(GuardedAdmin):
             raise PermissionDenied
         if request.GET:
             return refuse(request, "This list has no filters.")
-        page = show(request, self.admin_site, "kinds", "Kinds", kinds=in_use(examine_kinds()))
+        kinds = in_use(examine_kinds())
+        rows = [(kind, None) for kind in kinds]
+        page = show(request, self.admin_site, "kinds", "Kinds", kinds=kinds, rows=rows)
         return with_context(page, extra_context)
 
     def render_change_form(

@@ -16,8 +16,9 @@ from operations.admin.kind_controls import in_use
 from operations.admin.pages import capped, refuse, show, with_context
 from operations.admin.read_only import bounded_count, bounded_queries
 from operations.admin.search import STATES, matching
+from operations.admin.worker_time import ORDERS, compared
 from operations.choices import State
-from operations.controls import backlog, hanging, queues, workers
+from operations.controls import backlog, hanging, pauses, queues, workers
 from operations.diagnostics.doctor import examine
 from operations.diagnostics.doctor.finding import RUNBOOK, Finding
 from operations.diagnostics.doctor.kinds import examine_kinds
@@ -29,6 +30,7 @@ COUNTED = 100_000
 _CHECKS = {
     "workers": "worker",
     "unserved queues": "queue",
+    "paused queues": "queue",
     "dispatcher": "worker",
     "deployments": "worker",
     "hanging tasks": "worker",
@@ -61,7 +63,7 @@ class PageAdmin(ReadOnlyAdmin):
 
 @admin.register(Overview)
 class OverviewAdmin(PageAdmin):
-    parameters = ("period",)
+    parameters = ("period", "sort")
 
     def get_page_urls(self) -> list[URLPattern]:
         view = self.admin_site.admin_view(self.runbook)
@@ -71,6 +73,8 @@ class OverviewAdmin(PageAdmin):
         period = request.GET.get("period", "hour")
         if period not in PERIODS:
             return refuse(request, "period: Choose hour, day or week.")
+        if (order := request.GET.get("sort", "health")) not in ORDERS:
+            return refuse(request, f"sort: Choose one of {', '.join(ORDERS)}.")
         with backlog.Snapshot().shared():
             kinds, report, groups = examine_kinds(), dict(examine(_CHECKS)), backlog.count()
         findings = [(one, _page_of(one, name)) for name, found in report.items() for one in found]
@@ -95,6 +99,9 @@ class OverviewAdmin(PageAdmin):
             periods=PERIODS,
             charts=charts(period),
             kinds=in_use(kinds),
+            rows=compared(in_use(kinds), period, order),
+            order=order,
+            orders={name: label for name, (label, _) in ORDERS.items()},
         )
 
     def runbook(self, request: HttpRequest, name: str) -> HttpResponse:
@@ -148,4 +155,6 @@ class WorkerAdmin(PageAdmin):
 class QueueAdmin(PageAdmin):
     def page(self, request: HttpRequest) -> HttpResponse:
         found = sorted(queues.statuses(), key=lambda one: (not one.is_unserved, -one.waiting))
-        return show(request, self.admin_site, "queues", "Queues", queues=found)
+        paused = {row.queue: pauses.describe(row) for row in pauses.current() if row.queue}
+        rows = [(queue, paused.get(queue.name)) for queue in found]
+        return show(request, self.admin_site, "queues", "Queues", queues=found, rows=rows)

@@ -11,7 +11,6 @@ from django import forms
 from django.utils.text import capfirst
 from rest_framework.exceptions import ValidationError
 
-from operations.admin.interval_field import IntervalField
 from operations.admin.late_form import LateForm
 from operations.admin.payload_field import PayloadField
 from operations.admin.reason_field import ReasonField
@@ -20,6 +19,7 @@ from operations.celery.calls import codec
 from operations.celery.calls.message import MEMBERS, OWN
 from operations.celery.tasks import declaration
 from operations.controls import kind_names
+from operations.controls.interval_field import IntervalField
 from operations.controls.users import find_user
 from operations.errors import BadPayload, NotReady
 from operations.kinds import Kind, payload, registry

@@ -19,6 +19,7 @@ from operations.admin.pages import address
 from operations.admin.time_axis import TimeAxis
 from operations.choices import Outcome, State
 from operations.controls import history, kind_names
+from operations.controls.event_text import as_texts
 from operations.kinds.hidden import Filter
 from operations.models import Attempt, Operation, Step
 from operations.observability.durations import duration
@@ -157,7 +158,7 @@ def _attempts(attempts: list[Attempt]) -> Iterator[Row]:
             end,
             tone=_OUTCOMES.get(attempt.outcome, "dead"),
             outcome=attempt.outcome,
-            details=history.as_texts(details),
+            details=as_texts(details),
             error=error,
             # The first item of a batch has the handler's log.
             address=address(Operation(pk=batch["first"])) if batch else "",
@@ -176,7 +177,7 @@ def _calls(attempt: Attempt) -> Iterator[Row]:
 
 def _running(operation: Operation, now: datetime) -> Iterator[Row]:
     if operation.state == State.RUNNING and (start := operation.started_at):
-        details = {"worker": operation.claimed_by}
+        details = as_texts({"worker": operation.claimed_by})
         end = max(start, now)
         yield Row("Attempt", start, end, "", "running", "running", details, is_work=True)
 
@@ -193,7 +194,7 @@ def _pending(operation: Operation, rows: list[Row], now: datetime) -> Iterator[R
         "why": history.deferred_why(operation),
     }
     label, tone = ("Delayed", "waiting") if is_delayed else ("Queued", "queued")
-    yield Row(label, start, max(start, now), tone=tone, details=history.as_texts(details))
+    yield Row(label, start, max(start, now), tone=tone, details=as_texts(details))
 
 
 def _steps(operation: Operation, *, sensitive: bool) -> QuerySet[Any]:
@@ -222,11 +223,11 @@ def _step(
     elif step.timed_out:
         row.tone, row.outcome = "failed", "timed out"
     elif step.finished_at is None and operation.is_open:
-        row.outcome, row.details = "waiting", history.as_texts({"until": step.until})
+        row.outcome, row.details = "waiting", as_texts({"until": step.until})
     elif step.finished_at is None or (is_cancelled and step.type in ("sleep", "signal")):
         row.tone, row.outcome = "cancelled", "interrupted"
     elif step.type not in _WITH_CHILDREN:
-        row.details = history.as_texts({"result": _result(step)})
+        row.details = as_texts({"result": _result(step)})
     return row
 
 

@@ -43,6 +43,10 @@ class KindRepresentation(serializers.Serializer[Any]):
     critical = serializers.BooleanField(help_text="Load shedding never refuses this kind.")
     accepting = serializers.BooleanField(help_text="New operations are accepted.")
     paused = serializers.BooleanField(help_text="No attempt begins.")
+    paused_until = serializers.DateTimeField(allow_null=True, help_text="When its pause ends.")
+    resume_rate = serializers.FloatField(
+        allow_null=True, help_text="The rate after its pause, until what has piled up has started."
+    )
     rate = serializers.FloatField(allow_null=True, help_text="Maximum attempts started per second.")
     max_running = serializers.IntegerField(allow_null=True, help_text="Maximum running at once.")
     pending = serializers.IntegerField(help_text="Excludes scheduled and waiting operations.")

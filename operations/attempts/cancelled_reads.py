@@ -77,7 +77,7 @@ def _protecting(base: Any, is_in_handler: Callable[[], bool]) -> Any:
                     own = sent.query.removeprefix(_BEFORE.encode())
                     sent.query = own.removesuffix(_AFTER.encode())
             self.nextset()
-            self._results, self._iresult = [self.pgresult], 0
+            self._results, self._iresult = [self.pgresult], 0  # type: ignore[misc]
             return self
 
     return Cursor

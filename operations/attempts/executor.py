@@ -77,7 +77,7 @@ class Executor:
         self.claimed_by = claimed_by or f"{process}#{secrets.token_hex(4)}"
         self.session = session
         #: Where the claim came from, if this process has chosen the operation.
-        self.line: Candidates | None = None
+        self.candidates: Candidates | None = None
         self._early: Early | None = None
 
     def execute(self, id: uuid.UUID, kind: Kind, sent_at: datetime | None) -> DeliveryOutcome:
@@ -135,10 +135,10 @@ class Executor:
     def claim(
         self, which: uuid.UUID | Candidates, kind: Kind, sent_at: datetime | None
     ) -> Claim | None:
-        """Claim one operation, or the next of a line. Return None if none can start."""
+        """Claim one operation, or the next of the candidates. Return None if none can start."""
         soft_time_limit.reset()
         request = self._request(kind, sent_at)
-        id, self.line = (None, which) if isinstance(which, Candidates) else (which, None)
+        id, self.candidates = (None, which) if isinstance(which, Candidates) else (which, None)
 
         def claim() -> ClaimedRow | None:
             if isinstance(which, Candidates):
@@ -160,9 +160,9 @@ class Executor:
             return None
         return None if row is None else claim_for(row, kind, self.session)
 
-    def claim_early(self, line: Candidates) -> Rider | None:
+    def claim_early(self, candidates: Candidates) -> Rider | None:
         """Return a claim to send behind another attempt's commit. :meth:`claim` must follow."""
-        self._early = line.claim_early(self._request(line.kind, line.held_at))
+        self._early = candidates.claim_early(self._request(candidates.kind, candidates.held_at))
         return self._early.rider if self._early else None
 
     @property
@@ -339,8 +339,8 @@ class Executor:
             with logging_outage("lease_not_released"):
                 lease.release()
         woken = list(claim.woken)
-        if self.line and woken and woken[0].kind == claim.kind.name:
-            self.line.continue_with(woken.pop(0).id, claim.resource)
+        if self.candidates and woken and woken[0].kind == claim.kind.name:
+            self.candidates.continue_with(woken.pop(0).id, claim.resource)
         publish_woken(woken)
 
 

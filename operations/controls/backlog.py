@@ -31,6 +31,7 @@ from operations.states.shared_sql import (
     QUEUE,
     RUNNING,
 )
+from sekali.celery_kinds import QUEUE_CONTROL
 
 #: Why an operation is held, each with the words that follow a number of them.
 REASONS = {
@@ -58,6 +59,7 @@ _OWN_REASON = f"""CASE
     WHEN NOT {IS_OURS} THEN 'deployment'
     WHEN {BLOCKED_BY_DEAD} THEN 'blocked'
     WHEN not_before > statement_timestamp() THEN 'retry'
+    WHEN queue = ANY(%(paused_queues)s::text[]) THEN 'paused'
     WHEN throttled THEN 'limit'
     WHEN parked THEN 'resource'
     WHEN epoch IS NULL AND not_before + {_BATCH_WAIT} > statement_timestamp() THEN 'batch'
@@ -96,7 +98,7 @@ WITH item AS (
     FROM {source} AS o OFFSET 0
 ), alike AS (
     SELECT kind, queue, owner_id, resource,
-        CASE WHEN reason IN ('deployment', 'blocked', 'retry') THEN reason
+        CASE WHEN reason IN ('deployment', 'blocked', 'retry', 'paused') THEN reason
             ELSE COALESCE(%(held_kinds)s::jsonb ->> kind, reason) END AS reason,
         count(*) AS number, count(*) FILTER (WHERE attempts > 0) AS retried,
         max(waited) AS longest, min(waited) AS shortest,
@@ -157,6 +159,11 @@ def parameters() -> dict[str, Any]:
     }
     return {
         **{name: json.dumps(values) for name, values in by_kind.items()},
+        "paused_queues": array(
+            row["kind"].removeprefix(QUEUE_CONTROL)
+            for row in controls
+            if row["paused"] and row["kind"].startswith(QUEUE_CONTROL)
+        ),
         "blockable_kinds": array(registry.blockable()),
         "fifo_kinds": array(registry.fifo()),
         **deployments.parameters(),

@@ -1,6 +1,5 @@
 """The history of one operation, from everything that is stored about it."""
 
-import json
 import re
 import uuid
 from collections.abc import Iterator
@@ -16,12 +15,13 @@ from locks.leases.held_leases import held_leases
 from locks.models import InvalidationRecord
 from operations.choices import State
 from operations.controls import kind_names, waiting
+from operations.controls.event_text import as_texts, in_words, shown
 from operations.kinds.compensation import COMPENSATION_SUFFIX
 from operations.kinds.hidden import Filter
 from operations.kinds.on_failure import FAILURE
 from operations.models import Attempt, AuditEntry, DeadLetter, IdempotencyRecord, Operation, Step
 from operations.models.attempt_log import AttemptLog
-from operations.observability.durations import duration, local
+from operations.observability.durations import local
 from operations.observability.redaction import redact, redact_key
 from operations.observability.stored_text import MESSAGE_LIMIT, storable
 from operations.states import stored_errors
@@ -52,27 +52,8 @@ class Event(NamedTuple):
 
     @property
     def text(self) -> str:
-        """The details that there are, in one line."""
-        return ", ".join(f"{name} {value}" for name, value in self.shown.items())
-
-
-def as_texts(details: dict[str, Any]) -> dict[str, str]:
-    return {
-        name.replace("_", " "): _shown(name, value)
-        for name, value in details.items()
-        if value not in (None, "", {}, [])
-    }
-
-
-def _shown(name: str, value: Any) -> str:
-    match value:
-        case dict() | list():
-            return json.dumps(value, ensure_ascii=False, default=str)
-        case datetime():
-            return local(value).isoformat(" ", "seconds")
-        case float():
-            return f"{value:.3f}" if name == "seconds" else duration(value)
-    return str(value)
+        """What happened and its details, in one line."""
+        return in_words(self.what, self.details)
 
 
 def progress_text(operation: Operation) -> str:
@@ -94,7 +75,7 @@ def waiting_text(operation: Operation) -> str:
         return deferred_why(operation)
     text = f"{wait['type']} {redacted(operation, wait.get('name') or '')}".strip()
     if wait.get("until"):
-        text += f" until {_shown('until', datetime.fromisoformat(wait['until']))}"
+        text += f" until {shown('until', datetime.fromisoformat(wait['until']))}"
     return f"{text} ({wait['dead']} dead)" if wait.get("dead") else text
 
 

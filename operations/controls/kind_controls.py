@@ -4,7 +4,10 @@ A change takes effect when it is committed: the statements that accept, claim an
 operations read the control themselves. No process keeps a copy.
 """
 
+import math
+from collections.abc import Iterable
 from dataclasses import asdict, dataclass
+from datetime import datetime
 from typing import Any
 
 from django.db import transaction
@@ -56,28 +59,75 @@ def change(kind_name: str, author: Author, reason: str, **values: Any) -> Contro
     """
     registry.get(kind_name)
     with transaction.atomic():
-        KindControl.objects.bulk_create([KindControl(kind=kind_name)], ignore_conflicts=True)
-        row = KindControl.objects.select_for_update().get(kind=kind_name)
+        (row,) = lock([kind_name])
         before = control_of(row)
-        after = Control(**{**asdict(before), **values})
-        check_limits(rate=after.rate, max_running=after.max_running)
-        if after != before:
-            KindControl.objects.filter(pk=row.pk).update(
-                **asdict(after), tokens=0, refilled_at=Now()
-            )
-        audit.record(
-            author,
-            "kind.control",
-            kind_name,
-            reason=reason,
-            before=asdict(before),
-            after=asdict(after),
-        )
+        apply(row, author, reason, **values)
+    after = control_of(row)
     if after != before and (before.held or after.held):
-        # Workers decide anew what to park.
-        while outbox.requeue(kind_name, BATCH) == BATCH:
-            pass
+        requeue([kind_name])
     return after
+
+
+def lock(names: Iterable[str]) -> list[KindControl]:
+    """In a transaction: lock the controls with these names, and create those that are missing."""
+    ordered = sorted(names)
+    KindControl.objects.bulk_create([KindControl(kind=n) for n in ordered], ignore_conflicts=True)
+    return list(KindControl.objects.select_for_update().filter(kind__in=ordered).order_by("kind"))
+
+
+def apply(row: KindControl, author: Author, reason: str, **values: Any) -> None:
+    """Change a locked control, and log the change. ``controls.pauses`` explains how a pause ends.
+
+    :raises ValueError: a limit is out of bounds, or the reason is empty
+    """
+    before = _logged(row)
+    is_new_pause = values.get("paused") or "resume_rate" in values
+    if is_new_pause or ("rate" in values and row.resumed_at):
+        _forget_pause(row)
+    for name, value in values.items():
+        setattr(row, KindControl._meta.get_field(name).name, value)
+    check_limits(rate=row.rate, max_running=row.max_running)
+    if not (row.paused or row.resumed_at):
+        _end_pause(row)
+    if _logged(row) != before:
+        row.tokens, row.refilled_at = 0, Now()
+    row.save()
+    audit.record(author, "kind.control", row.kind, reason=reason, before=before, after=_logged(row))
+
+
+def _end_pause(row: KindControl) -> None:
+    """Put its rate in force, unless it has none or the usual one is lower."""
+    if row.resume_rate and not row.queue and row.resume_rate < (row.rate or math.inf):
+        row.usual_rate, row.rate = row.rate, row.resume_rate
+        row.paused_until, row.resumed_at = None, now()
+    else:
+        _forget_pause(row)
+
+
+def _forget_pause(row: KindControl) -> None:
+    if row.resumed_at:
+        row.rate = row.usual_rate
+    row.paused_until = row.resume_rate = row.resumed_at = row.usual_rate = None
+    row.pause_name = ""
+
+
+def _logged(row: KindControl) -> dict[str, Any]:
+    until = row.paused_until and row.paused_until.isoformat()
+    ending = {"paused_until": until, "resume_rate": row.resume_rate}
+    return asdict(control_of(row)) | {name: value for name, value in ending.items() if value}
+
+
+def now() -> datetime:
+    """The time of the database, in the form of a control's own times. A control must exist."""
+    moment: datetime = KindControl.objects.values_list(Now(), flat=True)[0]
+    return moment
+
+
+def requeue(kind_names: Iterable[str]) -> None:
+    """After a commit that has paused, limited or freed these kinds, workers decide anew."""
+    for name in kind_names:
+        while outbox.requeue(name, BATCH) == BATCH:
+            pass
 
 
 def create_missing_rows() -> None:

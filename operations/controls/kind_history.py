@@ -25,6 +25,18 @@ class Activity(NamedTuple):
     waited: float = 0
 
 
+class Usage(NamedTuple):
+    """What one kind took from the workers in a period.
+
+    :param run_time: the mean seconds of an attempt, or of an item of a batch
+    :param share: its part of the time that workers spent on all kinds, from 0 to 1
+    """
+
+    attempts: int = 0
+    run_time: float = 0
+    share: float = 0
+
+
 def record() -> None:
     """Add the newest attempts to the totals."""
     ledger_totals.update(batches=1)
@@ -39,7 +51,7 @@ _UNCOUNTED = ledger_totals.ACTIVITY % {
 }
 _TOTALS = f"""(
     SELECT * FROM (
-        SELECT span, at, kind, attempts, done, errors, waited, run_times
+        SELECT span, at, kind, attempts, done, errors, waited, ran, run_times
         FROM operations_attempttotal UNION ALL {_UNCOUNTED}
     ) AS totals
     WHERE span = %(span)s AND at >= to_timestamp(%(since)s) AND %(kind)s IN (kind, '')
@@ -52,6 +64,14 @@ FROM {_TOTALS} GROUP BY 1
 _READ_RUN_TIMES = f"""
 SELECT {_INTERVAL}, key::int, sum(value::bigint)::bigint
 FROM {_TOTALS}, jsonb_each_text(run_times) GROUP BY 1, 2
+"""
+#: The totals of earlier releases have only the buckets.
+_READ_USAGE = f"""
+SELECT at < to_timestamp(%(middle)s) AS is_earlier, kind, sum(attempts)::bigint, sum(COALESCE(ran, (
+    SELECT sum(value::bigint * {ledger_totals.GROWTH}::float8 ^ key::int) / 1000
+    FROM jsonb_each_text(run_times)
+), 0))
+FROM {_TOTALS} GROUP BY 1, 2
 """
 
 
@@ -68,9 +88,29 @@ def last_day() -> tuple[float, dict[str, Activity]]:
 
 def series(step: int, points: int, kind: str = "") -> dict[int, Activity]:
     """The latest intervals of ``step`` seconds, by the Unix time of their start, oldest first."""
-    since = (int(time.time()) // step - points + 1) * step
+    since = _start(step, points)
     found = _read(_INTERVAL, span=min(step, 3600), since=since, kind=kind, step=step)
     return {at: found.get(at, Activity()) for at in range(since, since + points * step, step)}
+
+
+def _start(step: int, points: int) -> int:
+    return (int(time.time()) // step - points + 1) * step
+
+
+def usage(step: int, points: int) -> tuple[dict[str, Usage], dict[str, Usage]]:
+    """By kind, for the period of :func:`series` and for the period of that length before it."""
+    middle = _start(step, points)
+    with sql_cursor() as cursor:
+        parameters: Any = {"span": min(step, 3600), "since": middle - step * points, "kind": ""}
+        cursor.execute(_READ_USAGE, {**parameters, "middle": middle})
+        rows = cursor.fetchall()
+
+    def of_period(*, earlier: bool) -> dict[str, Usage]:
+        own = [row for is_earlier, *row in rows if is_earlier == earlier]
+        total = sum(ran for *_, ran in own) or 1
+        return {kind: Usage(number, ran / number, ran / total) for kind, number, ran in own}
+
+    return of_period(earlier=False), of_period(earlier=True)
 
 
 def run_times(kind: str, step: int, since: int) -> dict[int, Counter[int]]:

@@ -2,6 +2,7 @@
 
 from collections import defaultdict
 from dataclasses import dataclass, field
+from datetime import datetime
 
 from operations.controls import backlog
 from operations.database import Row, fetch_all
@@ -38,6 +39,8 @@ class KindStatus:
     oldest: float = 0.0
     shedding: bool = False
     held: dict[str, int] = field(default_factory=dict, hash=False)
+    paused_until: datetime | None = None
+    resume_rate: float | None = None
 
     @property
     def why_held(self) -> str:
@@ -48,7 +51,7 @@ _STORED = f"""
 SELECT * FROM (
     SELECT kind, count(*) AS running FROM operations_operation WHERE {RUNNING} GROUP BY kind
 ) AS running FULL JOIN (
-    SELECT kind, accepting, paused, rate, max_running,
+    SELECT kind, accepting, paused, rate, max_running, paused_until, resume_rate,
         shed_until > statement_timestamp() AS shedding
     FROM operations_kindcontrol
 ) AS control USING (kind)

@@ -8,13 +8,14 @@ from django.db.models import Model, QuerySet
 from django.utils import timezone
 
 from operations.choices import State
-from operations.controls import backlog, queues
+from operations.controls import backlog, pauses, queues
 from operations.dependencies import registered
 from operations.kinds import Kind, UnknownKind, registry
 from operations.kinds.hidden import Filter
 from operations.models import KindControl, Operation
 from operations.observability.durations import duration
 from operations.states import deployments, rates
+from sekali.celery_kinds import QUEUE_CONTROL
 
 
 class Reason(NamedTuple):
@@ -43,8 +44,10 @@ def reasons(operation: Operation) -> list[Reason]:
         return [Reason("it is suspended" if operation.waiting else "it is scheduled for later")]
     if operation.epoch is None and operation.expires_at and operation.expires_at < timezone.now():
         return [Reason("it has expired, and the dispatcher will cancel it")]
-    control = KindControl.objects.filter(kind=kind.name).first() or KindControl()
-    found = [*_stopped(kind, control), *_on_resource(operation, kind)]
+    queue = QUEUE_CONTROL + (queues.of(operation) if kind.relayed else "")
+    controls = KindControl.objects.in_bulk([kind.name, queue], field_name="kind")
+    control = controls.get(kind.name, KindControl())
+    found = [*_stopped(kind, control, controls.get(queue)), *_on_resource(operation, kind)]
     if operation.not_before > timezone.now():
         found.append(Reason("its next attempt is not due yet"))
     if operation.parked and not found:
@@ -63,9 +66,11 @@ def blocked_by(operation: Operation) -> Operation | None:
     return dead if dead and dead.seq < operation.seq else None
 
 
-def _stopped(kind: Kind, control: KindControl) -> Iterator[Reason]:
+def _stopped(kind: Kind, control: KindControl, of_queue: KindControl | None) -> Iterator[Reason]:
+    if of_queue and of_queue.paused:
+        yield Reason(f"its queue {of_queue.queue} is {pauses.describe(of_queue)}")
     if control.paused:
-        yield Reason("its kind is paused", control)
+        yield Reason(f"its kind is {pauses.describe(control)}", control)
     for dependency in registered(kind.dependencies):
         state = dependency.breaker_state().state
         if state != "closed":

@@ -108,14 +108,16 @@ ON CONFLICT (name, labels) DO UPDATE SET value = total.value + excluded.value
 GROWTH = 1.1
 #: The rows of ``AttemptTotal`` for the attempts with ids above ``after`` and up to ``up_to``.
 #: From ``queued_at`` on, an attempt has lacked nothing but a worker. A lost attempt has no run
-#: time, because nobody knows when it stopped.
+#: time, because nobody knows when it stopped. But ``ran`` counts one that was killed at its time
+#: limit, and it counts the time of a batch once, in equal parts for its items.
 ACTIVITY = f"""
 SELECT span, at, kind, sum(attempts) AS attempts, sum(done) AS done, sum(errors) AS errors,
-    sum(waited) AS waited,
+    sum(waited) AS waited, sum(ran) AS ran,
     jsonb_object_agg(bucket, attempts) FILTER (WHERE bucket IS NOT NULL) AS run_times
 FROM (
     SELECT span, date_bin(span * interval '1 second', minute, 'epoch') AS at, kind, bucket,
-        sum(attempts) AS attempts, sum(done) AS done, sum(errors) AS errors, sum(waited) AS waited
+        sum(attempts) AS attempts, sum(done) AS done, sum(errors) AS errors, sum(waited) AS waited,
+        sum(ran) AS ran
     FROM (
         SELECT date_bin('1 minute', finished_at, 'epoch') AS minute, kind,
             CASE WHEN outcome <> 'lost' THEN round(
@@ -124,18 +126,21 @@ FROM (
             count(*) AS attempts, count(*) FILTER (WHERE outcome IN ('done', 'refused')) AS done,
             count(*) FILTER (WHERE outcome IN ('retry', 'dead', 'lost') AND NOT {IS_PLANNED_RETRY})
                 AS errors,
-            sum(greatest(0, date_part('epoch', started_at - queued_at))) AS waited
+            sum(greatest(0, date_part('epoch', started_at - queued_at))) AS waited,
+            sum(CASE WHEN outcome <> 'lost' OR category = 'timeout'
+                THEN greatest(0, date_part('epoch', finished_at - started_at))
+                    / COALESCE((details -> 'batch' ->> 'size')::int, 1) ELSE 0 END) AS ran
         FROM operations_attempt WHERE id > %(after)s AND id <= %(up_to)s GROUP BY 1, 2, 3
     ) AS minutes CROSS JOIN (VALUES (60), (3600)) AS spans(span) GROUP BY 1, 2, 3, 4
 ) AS buckets GROUP BY 1, 2, 3
 """
 _ADD_ACTIVITY = f"""
 INSERT INTO operations_attempttotal AS total
-    (span, at, kind, attempts, done, errors, waited, run_times)
+    (span, at, kind, attempts, done, errors, waited, ran, run_times)
 {ACTIVITY}
 ON CONFLICT (span, at, kind) DO UPDATE SET attempts = total.attempts + excluded.attempts,
     done = total.done + excluded.done, errors = total.errors + excluded.errors,
-    waited = total.waited + excluded.waited,
+    waited = total.waited + excluded.waited, ran = total.ran + excluded.ran,
     run_times = COALESCE(total.run_times, jsonb_build_object()) || COALESCE((
         SELECT jsonb_object_agg(key, value::bigint + COALESCE((total.run_times ->> key)::bigint, 0))
         FROM jsonb_each_text(excluded.run_times)
@@ -144,7 +149,7 @@ ON CONFLICT (span, at, kind) DO UPDATE SET attempts = total.attempts + excluded.
 _PRUNE_ACTIVITY = """
 DELETE FROM operations_attempttotal
 WHERE span = 60 AND at < now() - interval '2 hours'
-   OR span = 3600 AND at < now() - interval '8 days'
+   OR span = 3600 AND at < now() - interval '15 days'
 """
 _MOVE = "UPDATE operations_ledgerposition SET counted = %(up_to)s WHERE ledger = %(ledger)s"
 

@@ -7,6 +7,7 @@ from django.db.models import Q
 from django.db.models.functions import Now
 
 from operations.models.array_field import ArrayField
+from sekali.celery_kinds import QUEUE_CONTROL
 from sekali.pinned_model import PinnedModel
 
 
@@ -26,6 +27,19 @@ class KindControl(PinnedModel):
     )
     max_running = models.PositiveIntegerField(
         null=True, blank=True, help_text="The most operations that run at the same time."
+    )
+    paused_until = models.DateTimeField(null=True, editable=False, help_text="When its pause ends.")
+    resume_rate = models.FloatField(
+        null=True, editable=False, help_text="The rate after its pause."
+    )
+    pause_name = models.TextField(
+        db_default="", editable=False, help_text="The same for all that share that rate."
+    )
+    resumed_at = models.DateTimeField(
+        null=True, editable=False, help_text="Since when that rate is in force."
+    )
+    usual_rate = models.FloatField(
+        null=True, editable=False, help_text="The rate that it replaces."
     )
     tokens = models.FloatField(db_default=0, help_text="How many operations the rate allows now.")
     refilled_at = models.DateTimeField(db_default=Now())
@@ -72,3 +86,8 @@ class KindControl(PinnedModel):
 
     def __str__(self) -> str:
         return self.kind
+
+    @property
+    def queue(self) -> str:
+        """The queue that it controls; empty if it controls a kind."""
+        return self.kind.removeprefix(QUEUE_CONTROL) if self.kind.startswith(QUEUE_CONTROL) else ""

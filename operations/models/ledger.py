@@ -51,6 +51,7 @@ class AttemptTotal(PinnedModel):
     done = models.BigIntegerField()
     errors = models.BigIntegerField()
     waited = models.FloatField()
+    ran = models.FloatField(null=True, help_text="The seconds that workers have spent on them.")
     run_times = models.JSONField(null=True, help_text="How many attempts are in each bucket.")
 
     class Meta(PinnedModel.Meta):

@@ -111,6 +111,7 @@ class ClaimRequest:
             "sent_at": self.sent_at,
             "limited": self.limited,
             "controlled": False,
+            "own_queue": known.queue if known and known.relayed else None,
             "on_failure": True if known and known.on_failure else None,
             "debounced": bool(known and known.debounce),
             "shares": bool(known and known.concurrency > 1),

@@ -139,7 +139,7 @@ def insert_missing(
 
 
 _TO_PUBLISH = f"""
-SELECT id, kind, payload, epoch, sent_at, deployment, {IS_REPLAY} AS is_replay, {NOTE}
+SELECT id, kind, payload, epoch, sent_at, deployment, queue, {IS_REPLAY} AS is_replay, {NOTE}
 FROM unnest(%(ids)s::uuid[]) WITH ORDINALITY AS given (id, place)
 JOIN operations_operation AS o USING (id)
 WHERE ({HAS_MESSAGE}) IS TRUE ORDER BY place
@@ -149,6 +149,14 @@ WHERE ({HAS_MESSAGE}) IS TRUE ORDER BY place
 def read_for_publishing(ids: Sequence[uuid.UUID]) -> list[Row]:
     """Those of these calls that are still marked as sent, in the same order."""
     return fetch_all(_TO_PUBLISH, {"ids": ids}, indexed=True) if ids else []
+
+
+_SET_QUEUE = f"UPDATE operations_operation SET queue = %(queue)s WHERE {_among_ids(HAS_MESSAGE)}"
+
+
+def set_queue(id: uuid.UUID, queue: str) -> None:
+    """Store where a call's next message goes, so that a pause of that queue holds the call."""
+    execute(_SET_QUEUE, {"ids": array([id]), "queue": queue})
 
 
 _MARK_UNSENT = f"""

@@ -81,6 +81,7 @@ WITH next AS MATERIALIZED (
     SELECT id FROM next AS o
     WHERE {part.IS_IN_TIME}
       AND {part.OPERATOR_ALLOWS}
+      AND {rates.QUEUE_IS_OPEN}
       AND {part.RATES_HAVE_ROOM}
       AND (o.resource = '' OR (%(checks_resource)s AND o.id IN ({ADMITTED})))
 ), claimed AS (
@@ -356,6 +357,8 @@ def choose(
     """
     if rates.held([kind]):
         return SearchResult([], True)
+    if kind.relayed:
+        paused_queues = [*paused_queues, *rates.paused_queues()]
     page, before = size, None
     ready: dict[uuid.UUID, Row] = {}
     seen: set[str] = set()

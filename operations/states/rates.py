@@ -20,6 +20,7 @@ from operations.database import INDEXES_ONLY, execute, fetch_all, fetch_one, rea
 from operations.kinds import Kind, registry
 from operations.states.claimed_row import ClaimedRow
 from operations.states.shared_sql import IS_DUE, RUNNING
+from sekali.celery_kinds import QUEUE_CONTROL
 
 #: The keys of a kind that one call puts back, and the starts that one statement deletes.
 BATCH = 2_000
@@ -31,6 +32,8 @@ SLACK = 0.03
 
 #: An operator's rate allows ``ceil(rate)`` starts in the time that these take at that rate.
 _OPERATORS_RATE = "'(operator)' AS key, ceil(rate)::int AS starts, ceil(rate) / rate AS period"
+#: The kinds that resume from one pause share its rate.
+_COUNTED_AS = "CASE WHEN resumed_at IS NULL THEN kind ELSE pause_name END::text"
 
 #: Each rate that applies to ``o``: no ``period`` has more than so many ``starts`` of its key.
 #: Operations that were accepted before their kind had a ``rate_key`` share one key.
@@ -39,7 +42,7 @@ RATES = f"""(
         %(starts)s::int AS starts, %(period)s::float8 AS period
     WHERE %(starts)s::int IS NOT NULL
     UNION ALL
-    SELECT kind, {_OPERATORS_RATE} FROM operations_kindcontrol
+    SELECT {_COUNTED_AS}, {_OPERATORS_RATE} FROM operations_kindcontrol
     WHERE %(controlled)s AND kind = %(kind)s AND rate IS NOT NULL
 ) AS rate"""
 
@@ -64,7 +67,7 @@ HELD = f"""(
     ), control.kind))
     UNION ALL
     SELECT rate.kind, lapses_at FROM (
-        SELECT kind::text, kind::text AS rate_of, {_OPERATORS_RATE} FROM operations_kindcontrol
+        SELECT kind::text, {_COUNTED_AS} AS rate_of, {_OPERATORS_RATE} FROM operations_kindcontrol
         WHERE rate IS NOT NULL
         UNION ALL
         SELECT kind, rate_of, '', starts, period FROM jsonb_to_recordset(%(declared)s::jsonb)
@@ -100,6 +103,24 @@ def held(kinds: Iterable[Kind]) -> dict[str, float]:
         for row in rows
         if row["kind"] in asked
     }
+
+
+_PAUSED_QUEUES = f"""
+SELECT kind FROM operations_kindcontrol WHERE paused AND starts_with(kind, '{QUEUE_CONTROL}')
+"""
+
+#: For the claim: a Celery call ``o`` waits while the queue to which it is routed is paused. That is
+#: its task's ``own_queue`` unless another is stored. Other kinds are paused with their queue.
+QUEUE_IS_OPEN = f"""(%(own_queue)s::text IS NULL OR NOT EXISTS (
+    {_PAUSED_QUEUES} AND substr(kind, {len(QUEUE_CONTROL) + 1}) = COALESCE(
+        (SELECT queue FROM operations_operation WHERE id = o.id), %(own_queue)s::text)
+))"""
+
+
+def paused_queues() -> list[str]:
+    """The queues that an operator has paused."""
+    rows = fetch_all(_PAUSED_QUEUES, {}, prepared=True)
+    return [row["kind"].removeprefix(QUEUE_CONTROL) for row in rows]
 
 
 _WAIT_FOR_ROOM = f"""

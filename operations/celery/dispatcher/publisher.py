@@ -69,6 +69,8 @@ def publish(
             except Exception as error:  # noqa: BLE001  (the payload may be anything)
                 _give_up(row["id"], task.name, "UnreadableCall", f"It makes no message: {error!r}")
                 continue
+            if message.queue and message.queue != row["queue"]:  # as after retry(queue=...)
+                delivery.set_queue(ticket.id, message.queue)
             app = app_of(task, message.app, row["deployment"])
             if not _try(app, producers, message, ticket):
                 unsent[ticket.id] = message.queue

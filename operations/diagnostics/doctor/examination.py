@@ -21,6 +21,7 @@ CHECKS: dict[str, tuple[str, Check]] = {
     "clocks": ("PostgreSQL", servers.check_clocks),
     "workers": ("PostgreSQL", fleet.check_workers),
     "unserved queues": ("PostgreSQL", fleet.check_unserved_queues),
+    "paused queues": ("PostgreSQL", kinds.check_paused_queues),
     "dispatcher": ("PostgreSQL", work.check_dispatcher),
     "schedules": ("PostgreSQL", fleet.check_schedules),
     "deployments": ("PostgreSQL", fleet.check_deployments),

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from operations.controls import backlog, kind_history, kind_status, queues
+from operations.controls import backlog, kind_history, kind_status, pauses, queues
 from operations.dead_letters import groups
 from operations.dependencies import registered
 from operations.diagnostics.doctor.finding import Finding
@@ -81,9 +81,10 @@ class KindHealth:
                 "backlog",
             ),
             "paused": Finding(
-                f"{name} is paused. {waiting}",
+                f"{name} is {pauses.describe(self.status)}. {waiting}",
                 f"To resume it: manage.py kinds resume {name} --reason '...'",
                 "backlog",
+                advice=self.status.paused_until is not None,
             ),
             "not accepting": Finding(
                 f"{name} refuses new operations.",
@@ -118,6 +119,18 @@ def examine_kinds() -> list[KindHealth]:
         for status in statuses
     ]
     return sorted(found, key=lambda k: (-len(k.symptoms), -k.status.pending, -k.recent.attempts))
+
+
+def check_paused_queues() -> Iterator[Finding]:
+    """No queue is paused. A pause that ends by itself is only mentioned."""
+    for control in pauses.current():
+        if control.queue:
+            yield Finding(
+                f"The queue {control.queue} is {pauses.describe(control)}.",
+                f"To resume it: manage.py kinds resume --queue {control.queue} --reason '...'",
+                "pause",
+                advice=control.paused_until is not None,
+            )
 
 
 def check_unknown_kinds() -> Iterator[Finding]:

@@ -5,27 +5,36 @@ import json
 from dataclasses import asdict
 from typing import Any
 
+from django import forms
 from django.core.management.base import CommandError
 from rest_framework import serializers
 from rest_framework.exceptions import ValidationError
 
 from locks.management.base import ReportCommand
-from operations.controls import kind_controls, kind_names, kind_status
+from operations.controls import kind_controls, kind_names, kind_status, pauses
+from operations.controls.interval_field import IntervalField
 from operations.kinds import registry
 from operations.kinds.fields import IntegerField, NumberField
 from operations.management.author import add_author_arguments, author_of
 from operations.management.names import check_name
+from operations.models import KindControl
 from operations.observability.durations import duration
+from sekali.celery_kinds import QUEUE_CONTROL
 
 _CHANGES: dict[str, dict[str, Any]] = {
-    "pause": {"paused": True},
-    "resume": {"paused": False},
     "accept": {"accepting": True},
     "refuse": {"accepting": False},
 }
+_OPTIONS = {
+    "kinds": "kind",
+    "queue": "--queue",
+    "length": "--for",
+    "resume_rate": "--resume-rate",
+    "reason": "--reason",
+}
 _HELP = {
     "pause": "Stop starting operations. Running ones finish; new operations wait.",
-    "resume": "Resume a paused kind.",
+    "resume": "End a pause now, at its --resume-rate if it has one.",
     "accept": "Accept new operations again.",
     "refuse": "Refuse new operations. Repeated requests still get their response.",
 }
@@ -38,6 +47,17 @@ class Command(ReportCommand):
         actions = parser.add_subparsers(dest="action", required=True)
         listing = actions.add_parser("list", help="Show every kind, its controls and its backlog.")
         listing.add_argument("--json", action="store_true", help="Write JSON.")
+        pause, resume = (self._add_change(actions, n, _HELP[n]) for n in ("pause", "resume"))
+        for each in (pause, resume):
+            each.add_argument("--queue", default="", help="All that is routed to this queue.")
+        pause.add_argument(
+            "--for", dest="length", default="", help="Resume after this time, such as 90min or 1h."
+        )
+        pause.add_argument(
+            "--resume-rate",
+            type=_or_none(NumberField()),
+            help="Then start at most so many per second, until what has piled up has started.",
+        )
         for action in _CHANGES:
             self._add_change(actions, action, _HELP[action])
         limit = self._add_change(actions, "limit", "Set limits; 'none' removes one.")
@@ -56,7 +76,7 @@ class Command(ReportCommand):
 
     def _add_change(self, actions: Any, name: str, text: str) -> argparse.ArgumentParser:
         parser: argparse.ArgumentParser = actions.add_parser(name, help=text)
-        parser.add_argument("kinds", nargs="*", metavar="kind")
+        parser.add_argument("kinds", nargs="*", metavar="kind", help="A name, or a pattern with *.")
         parser.add_argument("--all", action="store_true", help="All kinds that are not critical.")
         add_author_arguments(parser, reason_required=True)
         parser.add_argument("--json", action="store_true", help="Write JSON.")
@@ -65,22 +85,48 @@ class Command(ReportCommand):
     def handle(self, *_: Any, **options: Any) -> None:
         action = options["action"]
         names: list[str] = []
-        if action != "list":
+        if action in ("pause", "resume"):
+            names = self._pause_or_resume(options)
+        elif action != "list":
             names = self._names(options)
             self._change(names, _values(options), options)
         self._show(names, as_json=options["json"])
 
+    def _pause_or_resume(self, options: dict[str, Any]) -> list[str]:
+        has_kinds = options["kinds"] or options["all"] or not options["queue"]
+        chosen = {"kinds": self._names(options) if has_kinds else [], "queue": options["queue"]}
+        if not options["all"]:  # the same patterns again replace their earlier pause
+            chosen["kinds"] = options["kinds"]
+        decision = author_of(options["by"]), options["reason"]
+        try:
+            if options["action"] == "resume":
+                return pauses.resume(*decision, **chosen)
+            length = IntervalField(required=False).clean(options["length"])
+            return pauses.pause(
+                *decision, **chosen, length=length, resume_rate=options["resume_rate"]
+            )
+        except forms.ValidationError as error:
+            raise CommandError(f"--for: {error.messages[0]}") from error
+        except pauses.Invalid as error:
+            raise CommandError(f"{_OPTIONS[error.field]}: {error}") from error
+
     def _names(self, options: dict[str, Any]) -> list[str]:
         if bool(options["kinds"]) == options["all"]:
             raise CommandError("Name one or more kinds, or use --all.")
-        return [kind_names.resolved(name) for name in options["kinds"]] or [
+        for name in options["kinds"]:
+            if not set(name) & set("*?["):
+                known = (kind.name for kind in registry.kinds())
+                check_name("kind", kind_names.resolved(name), known, "kinds list")
+        try:
+            named = pauses.matching(options["kinds"])
+        except pauses.Invalid as error:
+            raise CommandError(str(error)) from error
+        return named or [
             kind.name for kind in registry.kinds() if not kind.critical and not kind.compensates
         ]
 
     def _change(self, names: list[str], values: dict[str, Any], options: dict[str, Any]) -> None:
         author = author_of(options["by"])
-        for name in names:
-            check_name("kind", name, (kind.name for kind in registry.kinds()), "kinds list")
         try:
             for name in names:
                 kind_controls.change(name, author, options["reason"], **values)
@@ -90,11 +136,11 @@ class Command(ReportCommand):
     def _show(self, names: list[str], *, as_json: bool) -> None:
         found = [kind for kind in kind_status.list_kinds() if not names or kind.kind in names]
         if as_json:
-            self.stdout.write(json.dumps([asdict(kind) for kind in found]))
+            self.stdout.write(json.dumps([asdict(kind) for kind in found], default=str))
             return
         for kind in found if names else filter(kind_names.is_listed, found):
             words = ["accepting" if kind.accepting else "refused"]
-            words += ["paused"] if kind.paused else []
+            words += [pauses.describe(kind)] if kind.paused or kind.resume_rate else []
             words += ["shedding"] if kind.shedding else []
             words += [f"at most {kind.rate:g}/s"] if kind.rate is not None else []
             words += [f"at most {kind.max_running} at once"] if kind.max_running else []
@@ -104,6 +150,9 @@ class Command(ReportCommand):
                 f"{kind.kind}\t{kind.pending} pending{held}, {kind.running} running, "
                 f"oldest {duration(kind.oldest)}\t{', '.join(words)}"
             )
+        for row in KindControl.objects.filter(kind__startswith=QUEUE_CONTROL).order_by("kind"):
+            if row.kind in names or (row.paused and not names):
+                self.stdout.write(f"{row.kind}\t{pauses.describe(row) or 'not paused'}")
 
 
 def _values(options: dict[str, Any]) -> dict[str, Any]:

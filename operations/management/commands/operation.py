@@ -169,4 +169,4 @@ def _as_json(event: Event) -> dict[str, Any]:
 
 def _line(event: Event) -> str:
     when = f"{local(event.at):%Y-%m-%d %H:%M:%S.%f}"[:-3] if event.at else ""
-    return f"{when:<24} {event.what}: {event.text}" if event.text else f"{when:<24} {event.what}"
+    return f"{when:<24} {event.text}"

@@ -9,8 +9,8 @@ from django.forms import ValidationError
 from django.utils import timezone, translation
 
 from operations import operation, testing
-from operations.admin.interval_field import IntervalField
 from operations.admin.schedules import ScheduleAdmin
+from operations.controls.interval_field import IntervalField
 from operations.kinds import registry
 from operations.models import AuditEntry, Operation, Schedule, StoredSchedule
 from sekali import discovery

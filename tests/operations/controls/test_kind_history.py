@@ -41,7 +41,7 @@ def test_each_attempt_counts_once_before_and_after_it_is_added_up_or_pruned(data
     check()
     Attempt.objects.all().delete()
     check()
-    assert not AttemptTotal.objects.filter(at__lt=Now() - timedelta(days=8)).exists()
+    assert not AttemptTotal.objects.filter(at__lt=Now() - timedelta(days=15)).exists()
 
 
 def test_percentiles_of_the_run_time_survive_being_added_up_in_parts(database):

@@ -1,4 +1,4 @@
-"""The field for the interval of a schedule."""
+"""The field for a length of time, such as the interval of a schedule."""
 
 import re
 from datetime import timedelta
@@ -20,7 +20,7 @@ class IntervalField(forms.DurationField):
 
     def __init__(self, **options: Any) -> None:
         help_text = f"Instead of cron: a length of time, {_EXAMPLES}. A bare number is seconds."
-        super().__init__(help_text=help_text, **options)
+        super().__init__(**{"help_text": help_text, **options})
 
     def to_python(self, value: Any) -> timedelta | None:
         if not isinstance(value, str):

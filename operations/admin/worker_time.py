@@ -1,0 +1,42 @@
+"""The overview's comparison of each kind's run time and worker time with the period before."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from operations.admin.charts import PERIODS
+from operations.controls import kind_history
+from operations.controls.kind_history import Usage
+from operations.diagnostics.doctor.kinds import KindHealth
+
+
+@dataclass(frozen=True)
+class Comparison:
+    now: Usage
+    before: Usage
+
+    @property
+    def slowdown(self) -> float:
+        """How many times as long an attempt takes as before; 0 if that is unknown."""
+        return self.now.run_time / self.before.run_time if self.before.run_time else 0
+
+
+#: The orders of the table, each with its label and the number by which it descends.
+ORDERS: dict[str, tuple[str, Callable[[Comparison], float]]] = {
+    "health": ("Health", lambda _: 0),
+    "run_time": ("Run time", lambda one: one.now.run_time),
+    "slowdown": ("Slowdown", lambda one: one.slowdown),
+    "share": ("Worker time", lambda one: one.now.share),
+    "growth": ("Growth", lambda one: one.now.share - one.before.share),
+}
+
+
+def compared(
+    kinds: list[KindHealth], period: str, order: str
+) -> list[tuple[KindHealth, Comparison]]:
+    """The rows of the table. Kinds that are equal in this order keep their places."""
+    now, before = kind_history.usage(PERIODS[period].step, PERIODS[period].points)
+    rows = [
+        (kind, Comparison(*(each.get(kind.status.kind, Usage()) for each in (now, before))))
+        for kind in kinds
+    ]
+    return sorted(rows, key=lambda row: -ORDERS[order][1](row[1]))
