@@ -1,7 +1,5 @@
 """A paused queue holds exactly the calls that are routed to it."""
 
-import uuid
-
 import pytest
 
 from operations import testing
@@ -36,7 +34,9 @@ def test_its_calls_wait_however_they_were_routed(tasks):
         deferral.set_aside(row.pk, row.kind)
         assert waiting.reasons(row)[0].text.startswith("its queue mail is paused until")
     dispatching.step()
-    deferral.set_aside(uuid.UUID(held[-1].id), "celery:shop.mail")  # its queue was not known until now
+    (unknown,) = waits.exclude(sent_at=None)  # only its first message shows where it goes
+    assert unknown.queue == "mail"
+    deferral.set_aside(unknown.pk, unknown.kind)
     dispatching.step()
     assert not waits.exclude(sent_at=None).exists()
     assert sum(each.held.get("paused", 0) for each in kind_status.list_kinds()) == 3
