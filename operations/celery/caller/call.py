@@ -10,7 +10,6 @@ from operations.celery.caller import causes
 from operations.celery.caller.causes import Cause
 from operations.celery.caller.sender import Sender
 from operations.celery.calls import addresses, publishing
-from operations.celery.calls.deadline import Deadline
 from operations.celery.calls.message import OWN, Message, request_id_of
 from operations.celery.calls.publishing import Ticket
 from operations.celery.tasks import places, running
@@ -51,9 +50,10 @@ class OutgoingCall:
     may_be_stored: bool = False
     #: It has a row of its own, and has not joined another call.
     is_new: bool = False
-    #: Its caller publishes it with this ticket, before the deadline.
+    #: Its caller publishes it with this ticket.
     ticket: Ticket | None = None
-    deadline: Deadline | None = None
+    #: The row's ``due_at`` on the monotonic clock. After that, its message can count as lost.
+    publish_by: float = 0
     #: Its caller publishes a probe instead; see ``receipts``.
     needs_probe: bool = False
 

@@ -1,6 +1,7 @@
 """Writes the rows of calls: all of them, or none."""
 
 import json
+import time
 from collections.abc import Sequence
 from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta
@@ -9,13 +10,13 @@ from django.db import IntegrityError, transaction
 
 from operations.celery.caller.call import OutgoingCall
 from operations.celery.calls import publishing
-from operations.celery.calls.deadline import Deadline
 from operations.database import DatabaseUnavailable, Row, fetch_one, is_outage, is_read_only
 from operations.errors import KeyReused
 from operations.kinds.fingerprint import digest, essential
 from operations.kinds.payload import Input
 from operations.states import acceptance, plain_calls
 from operations.submission import Submission
+from sekali.conf import conf
 from sekali.crashpoints import crash_point
 
 _TASK_ID = "SELECT payload #>> '{celery,id}' AS id FROM operations_operation WHERE id = %(id)s"
@@ -43,10 +44,11 @@ def _insert_missing(calls: Sequence[OutgoingCall], can_send: bool) -> None:
         return
     paused = {app: publishing.paused_queues(app) for app in {call.task.app for call in calls}}
     reachable = {app for app in paused if can_send and not publishing.breaker_of(app).is_open}
+    publish_by = time.monotonic() + conf.SEKALI_LOST_MESSAGE_AGE
     for call in calls:
         app, queue = call.task.app, call.submission.queue
         call.submission.send = queue is not None and app in reachable and queue not in paused[app]
-        call.deadline, call.may_be_stored = Deadline(call.id), True
+        call.publish_by, call.may_be_stored = publish_by, True
     try:
         if not (all(map(_is_plain, calls)) and _insert_plain(calls)):
             with transaction.atomic() if len(calls) > 1 else nullcontext():

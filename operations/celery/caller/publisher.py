@@ -1,5 +1,6 @@
 """Publishes the calls that a caller has committed, and leaves the rest to the dispatcher."""
 
+import time
 from collections import deque
 from collections.abc import Sequence
 from contextlib import nullcontext, suppress
@@ -16,11 +17,26 @@ from operations.celery.caller import database
 from operations.celery.caller.call import OutgoingCall
 from operations.celery.calls import publishing, receipts, refusals
 from operations.celery.calls.message import Message
-from operations.celery.calls.publishing import Ticket
 from operations.observability import logs
 from operations.states import delivery, plain_calls
+from sekali.conf import conf
 
 log = logs.get_logger(__name__)
+
+#: The seconds that each message of a long transaction gets, beyond the usual time.
+_EACH = 0.01
+
+
+def allow_time(calls: Sequence[OutgoingCall]) -> None:
+    """Before a long transaction commits, give its calls new time, or they would count as lost."""
+    calls, now = [call for call in calls if call.ticket], time.monotonic()
+    usual, more = conf.SEKALI_LOST_MESSAGE_AGE, _EACH * len(calls)
+    if calls and calls[0].publish_by < now + usual / 2:
+        extend = partial(plain_calls.extend, [call.id for call in calls], usual + more)
+        extended = database.write(calls[0].task.app, extend, in_outage=lambda _: set())
+        for call in calls:
+            if call.id in extended:
+                call.publish_by = now + usual + more
 
 
 def publish(calls: Sequence[OutgoingCall], producer: Any, *, can_raise: bool = False) -> None:
@@ -109,7 +125,9 @@ def _publish(app: Any, producer: Any, call: OutgoingCall, message: Message) -> N
             publishing.connect(producer)
         publishing.check_backend(sender.backend)
         sender.subscribe(producer)
-    if ticket := _valid_ticket(app, call):
+    if ticket := call.ticket:
+        if time.monotonic() > call.publish_by:  # the dispatcher may have sent one too
+            ticket = replace(ticket, is_resent=True)
         publishing.publish(app, producer, message, ticket)
     elif call.needs_probe:
         receipts.send_probe(app, producer, call.message, call.id)
@@ -117,14 +135,3 @@ def _publish(app: Any, producer: Any, call: OutgoingCall, message: Message) -> N
         event, options = sender.events.pop(0)
         with suppress(KombuError):
             publishing.send(producer, event, **options)
-
-
-def _valid_ticket(app: Any, call: OutgoingCall) -> Ticket | None:
-    """After a long transaction, the dispatcher may have taken the call over."""
-    if not (call.ticket and call.deadline):
-        return None
-    if call.deadline.is_near:
-        outage = database.write(app, call.deadline.extend, in_outage=lambda error: error)
-        if outage:  # nobody knows whether it has
-            return replace(call.ticket, is_resent=True)
-    return call.ticket if call.deadline.take() else None

@@ -240,12 +240,17 @@ def _has_work_after_commit(call: OutgoingCall) -> bool:
 
 
 def before_commit(db: Any) -> None:
-    """Correct the calls of a transaction as a part of it, before any worker can see them."""
-    for _, hook, _ in commit_hooks(db):
-        if isinstance(hook, partial) and hook.func is _after_commit:
-            for call in hook.args[0]:
-                with suppress(*corrections.BAD_ARGUMENTS):  # Celery raises after the commit
-                    corrections.correct(call)
+    """Bring the calls of a transaction up to date, before any worker or dispatcher can see them."""
+    calls = [
+        call
+        for _, hook, _ in commit_hooks(db)  # a savepoint that rolls back removes its hooks
+        if isinstance(hook, partial) and hook.func is _after_commit
+        for call in hook.args[0]
+    ]
+    for call in calls:
+        with suppress(*corrections.BAD_ARGUMENTS):  # Celery raises after the commit
+            corrections.correct(call)
+    publisher.allow_time(calls)
 
 
 def _after_commit(calls: Sequence[OutgoingCall]) -> None:

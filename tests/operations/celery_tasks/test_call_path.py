@@ -22,6 +22,7 @@ from operations.celery.caller import database as caller_database
 from operations.celery.child import claiming
 from operations.celery.dispatcher import dispatching
 from operations.database import deadline
+from operations.database.forks import separate_connection
 from operations.models import DeadLetter, Operation
 from operations.states import acceptance
 from tests.lab.connecting import connected_with
@@ -189,14 +190,14 @@ def test_a_view_waits_for_a_migration_though_its_login_has_another_role(
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("options", [{}, {"pool": {"min_size": 1}}], ids=["direct", "pool"])
-def test_a_database_that_is_slow_to_connect_stores_every_call(echo, database, options):
+@pytest.mark.parametrize("is_separate", [False, True])
+def test_a_database_that_is_slow_to_connect_stores_every_call(echo, database, is_separate):
     with Proxy(database) as proxy:
-        slow = {"HOST": "127.0.0.1", "PORT": proxy.port, "CONN_MAX_AGE": 0, "OPTIONS": options}
+        slow = {"HOST": "127.0.0.1", "PORT": proxy.port, "CONN_MAX_AGE": 0, "OPTIONS": {}}
         for key in (None, "k"):
             proxy.keep_reply(b"user\0")
             (timer := threading.Timer(3.2, proxy.heal)).start()
-            with connected_with(**slow):
+            with connected_with(**slow), separate_connection() if is_separate else nullcontext():
                 echo.apply_async([1], key=key)
             timer.join()
     assert sent(echo.app) == stored() == [1, 1]

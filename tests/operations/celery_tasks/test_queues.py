@@ -13,7 +13,8 @@ from kombu import Queue
 from kombu.transport.redis import Transport
 
 from operations import testing
-from operations.celery.calls import connections, deadline, publishing, receipts
+from operations.celery.caller import publisher
+from operations.celery.calls import connections, publishing, receipts
 from operations.celery.dispatcher import dispatching
 from operations.diagnostics.doctor.examination import examine
 from operations.models import DeadLetter, Operation
@@ -84,8 +85,19 @@ def test_a_long_transaction_gives_one_message_for_each_call(app, echo, monkeypat
         transaction.on_commit(search)
         results += [echo.delay() for _ in range(3)]
         Operation.objects.update(due_at=Now())
-        monkeypatch.setattr(deadline, "time", mock.Mock(monotonic=lambda: time.monotonic() + 600))
+        monkeypatch.setattr(publisher, "time", mock.Mock(monotonic=lambda: time.monotonic() + 600))
     assert ids(messages + take(app)) == [each.id for each in results]
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+def test_a_message_that_its_caller_publishes_late_says_that_it_may_be_a_second_one(
+    app, echo, monkeypatch, is_late
+):
+    clock = mock.Mock(**{"monotonic.return_value": time.monotonic() + 600 * is_late})
+    with transaction.atomic():
+        transaction.on_commit(lambda: monkeypatch.setattr(publisher, "time", clock))
+        echo.delay()
+    assert [each.headers["sekali"]["is_resent"] for each in take(app)] == [is_late]
 
 
 @pytest.mark.parametrize("options", [{"DelaySeconds": 60}, {"headers": {"x-delay": 60_000}}])
