@@ -95,7 +95,7 @@ def preview(action: str, calls: CallFilter, limits: Limits) -> Preview:
     is_complete = True
     if calls.where:
         ids, is_complete = call_filter.find(rows, calls.where, limits)
-        rows = Operation.objects.filter(pk__in=ids).order_by()
+        rows = call_filter.with_ids(ids)
     elif limits.rows and rows.values("pk")[: limits.rows + 1].count() > limits.rows:
         some = rows.values("pk")[: limits.rows]
         rows, is_complete = Operation.objects.filter(pk__in=some).order_by(), False

@@ -10,12 +10,14 @@ from uuid import UUID
 
 from django import forms
 from django.db.models import QuerySet
+from django.db.models.expressions import RawSQL
 
 from operations.controls import argument_values, kind_names
 from operations.controls.operation_conditions import STATES, selecting
 from operations.dead_letters.letter_filter import Instant, InvalidFilter
 from operations.kinds import Kind, registry
 from operations.models import Operation
+from operations.observability.redaction import redact_value
 from operations.observability.stored_text import storable
 
 #: Operations whose arguments are compared between two readings of the clock.
@@ -77,7 +79,10 @@ class ArgumentField(forms.CharField):
         name, equals, wanted = text.partition("=")
         if not (equals and name.strip()) or storable(text) != text:
             raise forms.ValidationError("Enter a name and a value, such as customer_id=4711.")
-        return name.strip(), wanted
+        pair = {name.strip(): wanted}
+        if redact_value(pair) != pair:  # the filter of a run is shown, and is in the audit log
+            raise forms.ValidationError("This value is hidden, so calls cannot be selected by it.")
+        return pair.popitem()
 
 
 _FIELDS: dict[str, forms.Field] = {
@@ -150,6 +155,11 @@ class Limits:
 
     rows: int | None = None
     seconds: float = math.inf
+
+
+def with_ids(ids: list[UUID]) -> QuerySet[Operation]:
+    """These operations. The ids are one parameter, since there may be a million."""
+    return Operation.objects.filter(pk__in=RawSQL("SELECT unnest(%s::uuid[])", [ids])).order_by()
 
 
 def find(

@@ -48,7 +48,7 @@ class Pace:
     def __post_init__(self) -> None:
         if not 0 <= self.canary <= LARGEST_CANARY:
             raise ValueError(
-                f"The canary must be at least 0 and at most {LARGEST_CANARY} dead letters."
+                f"The canary must be at least 0 and at most {LARGEST_CANARY}."
             )
         check_rate(self.rate)
         if not 0 <= self.failure_limit <= 1:

@@ -95,7 +95,7 @@ class BulkActions:
             rows = rows.filter(Q(pk=operation_id_of(task_id)) | chosen)
         if self.calls.where:
             ids, _ = call_filter.find(rows, self.calls.where, Limits())
-            return Operation.objects.filter(pk__in=ids)
+            return call_filter.with_ids(ids)
         return rows
 
     def waiting(self) -> None:

@@ -46,6 +46,8 @@ def test_every_command_works(stack: Stack) -> None:
         "KEY": "forgotten",
         "LETTER": str(letter.pk),
         "RUN": str(run.pk),
+        "NAME": "number",
+        "NAME=VALUE": "number=7",
     }
     commands = lines("sh")
     assert len(commands) > 15

@@ -134,10 +134,11 @@ def test_no_hidden_value_is_shown_or_matched(export, chief):
     export.apply_async([4711], serializer="pickle")
     export.delay({"password": "open-sesame"})
     assert grouped("shop.export", "--group-by=customer_id") == {"1": 1, "[hidden]": 3}
-    for value in (4711, "[hidden]", '{"password": "open-sesame"}'):
+    for value in (4711, "[hidden]"):
         assert "cancel: 0." in command("cancel", "shop.*", f"--where=customer_id={value}")
         assert not found(chief, where=f"customer_id={value}")
-    for option in ("--group-by=token", "--group-by=email", "--where=token=open-sesame"):
+    nested = '--where=customer_id={"password": "open-sesame"}'
+    for option in ("--group-by=token", "--group-by=email", "--where=token=open-sesame", nested):
         with pytest.raises(CommandError, match="is hidden"):
             command("waiting", "shop.export", option)
     shown = command("cancel", "shop.*") + read(chief, f"{LIST}values/?kind=shop.export")
