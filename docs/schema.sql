@@ -907,7 +907,7 @@ CREATE TABLE operations_replayrun (
     CHECK (waiting >= 0)
 );
 
--- NO PURPOSE GIVEN
+-- Keeps a repeated decision from starting a second run.
 CREATE UNIQUE INDEX operations_one_equal_run
     ON operations_replayrun (digest)
     WHERE rtrim(state, '+') = ANY (ARRAY['running', 'paused']);
@@ -915,7 +915,7 @@ CREATE UNIQUE INDEX operations_one_equal_run
 -- Finds the rows of one author, also when it is deleted.
 CREATE INDEX operations_replayrun_author_id_353cd3e7 ON operations_replayrun (author_id);
 
--- NO PURPOSE GIVEN
+-- Finds the runs that the dispatcher has to advance, the longest neglected first.
 CREATE INDEX operations_runs_to_advance
     ON operations_replayrun (advanced_at)
     WHERE rtrim(state, '+') = 'running' OR in_progress > 0;

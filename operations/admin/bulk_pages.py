@@ -80,7 +80,9 @@ def _refusing(page: Callable[[HttpRequest], HttpResponse]) -> Callable[..., Http
     return view
 
 
-def _show(request: HttpRequest, template: str, title: str, calls: CallFilter, **more: Any) -> Any:
+def _show(
+    request: HttpRequest, template: str, title: str, calls: CallFilter, **more: Any
+) -> HttpResponse:
     query = urlencode(single_values(request.GET, besides={"action"}))
     back = f"{reverse('admin:operations_operation_changelist')}?{query}"
     more |= {"parents": [(back, "Operations")], "back": back, "conditions": call_conditions(calls)}

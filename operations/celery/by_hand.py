@@ -106,7 +106,8 @@ class CallForm(forms.Form):
 
     def __init__(self, kind: Kind, data: Mapping[str, Any] | None = None) -> None:
         super().__init__(data, use_required_attribute=False)
-        self.kind, self.task = kind, declaration.tasks.get(kind.name)
+        self.kind = kind
+        self.task: Any = declaration.tasks.get(kind.name)
         fields = self._of_task() if self.task else self._of_operation()
         self.fields = {PREFIX + name: field for name, field in fields}
         if not self.task:
@@ -118,7 +119,8 @@ class CallForm(forms.Form):
             default, annotation = parameter.default, parameter.annotation
             many = {parameter.VAR_POSITIONAL: list, parameter.VAR_KEYWORD: dict}.get(parameter.kind)  # type: ignore[call-overload]
             expected = many or arguments.type_of(self.task, name)
-            options = {"label": name, "required": default is parameter.empty and not many}
+            is_required = default is parameter.empty and not many
+            options: dict[str, Any] = {"label": name, "required": is_required}
             type_name = str(getattr(annotation, "__name__", annotation)).rpartition(".")[2]
             field: forms.Field
             if expected is str:

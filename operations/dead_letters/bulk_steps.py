@@ -42,7 +42,7 @@ def collect(run: ReplayRun, deadline: float) -> None:
 
     A call that has ended since then has run the present code, and is not run again.
     """
-    calls, is_again = CallFilter.from_json(run.selection), run.action == BulkAction.RUN_AGAIN
+    calls, is_again = CallFilter.of(run), run.action == BulkAction.RUN_AGAIN
     existed = Q(finished_at__lte=run.created_at) if is_again else Q(created_at__lte=run.created_at)
     candidates = bulk_runs.candidates(run.action, calls).filter(existed)
     assert run.next_operation is not None
@@ -77,7 +77,7 @@ def _add(run: ReplayRun, ids: list[UUID], state: ItemState, note: str = "") -> i
 
 def cancel_next(run: ReplayRun, deadline: float) -> None:
     """Cancel the next operations. One that a transaction has locked waits for a later step."""
-    state = run.selection.get("state", "")
+    state = CallFilter.of(run).state
     # It may have gone from one sort of waiting to another.
     applies = UNFINISHED if state in ("", "running") else STATES["pending"]
     waiting, after = run.items.filter(state=ItemState.WAITING), 0
@@ -86,7 +86,7 @@ def cancel_next(run: ReplayRun, deadline: float) -> None:
         .order_by("seq")
         .values_list("operation", "pk", "seq")[:CANCELLED_AT_ONCE]
     ):
-        items, after = {id: item for id, item, _ in page}, page[-1][2]
+        items, after = {id: item for id, item, _ in page if id}, page[-1][2]
         rows = Operation.objects.filter(pk__in=items).order_by()
         free = list(rows.select_for_update(skip_locked=True, no_key=True).values_list("pk"))
         still = rows.annotate(applies=applies).values_list("pk", "applies", "cancel_requested")

@@ -16,7 +16,7 @@ from operations.controls import argument_values, kind_names
 from operations.controls.operation_conditions import STATES, selecting
 from operations.dead_letters.letter_filter import Instant, InvalidFilter
 from operations.kinds import Kind, registry
-from operations.models import Operation
+from operations.models import Operation, ReplayRun
 from operations.observability.redaction import redact_value
 from operations.observability.stored_text import storable
 
@@ -55,7 +55,9 @@ class CallFilter:
         return {name: value for name, value in values.items() if value}
 
     @classmethod
-    def from_json(cls, data: Mapping[str, Any]) -> "CallFilter":
+    def of(cls, run: ReplayRun) -> "CallFilter":
+        """The filter of a bulk run."""
+        data = run.selection or {}
         values = {**data, "kinds": tuple(data.get("kinds", ()))}
         values["where"] = tuple(map(tuple, data.get("where", ())))
         values |= {name: datetime.fromisoformat(data[name]) for name in data.keys() & _TIMES}

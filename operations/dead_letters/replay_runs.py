@@ -47,9 +47,7 @@ class Pace:
 
     def __post_init__(self) -> None:
         if not 0 <= self.canary <= LARGEST_CANARY:
-            raise ValueError(
-                f"The canary must be at least 0 and at most {LARGEST_CANARY}."
-            )
+            raise ValueError(f"The canary must be at least 0 and at most {LARGEST_CANARY}.")
         check_rate(self.rate)
         if not 0 <= self.failure_limit <= 1:
             raise ValueError("The failure limit must be a fraction between 0 and 1.")

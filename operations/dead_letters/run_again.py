@@ -112,7 +112,7 @@ def run_again(id: uuid.UUID, author: Author, reason: str, *, successes: bool = F
         new: uuid.UUID = submission.accept(lambda: None).operation["id"]
     except NotAccepting as error:
         raise NotPossible(str(error)) from error
-    except (BadPayload, NotReady, drf.ValidationError) as error:
+    except (BadPayload, NotReady, TypeError, drf.ValidationError) as error:
         # The error may quote an argument, which this operator may not be allowed to see.
         raise NotPossible(
             "Its arguments no longer fit the code, or name a row that has been deleted."
@@ -136,6 +136,8 @@ def _submission(old: Operation) -> Submission:
         # What follows a call has run if the call has succeeded, and otherwise has yet to.
         payload = on_its_own(old.payload) if old.state == State.DONE else old.payload
         call = as_new_task(payload, task_ids.task_id_of(submission.id))
+        if submission.kind.edited:  # the task may have gained an option such as ``resource``
+            call = submission.kind.edited(call)
         submission.input = Input(call, json.dumps(call), "", call)
         if call["celery"].keys() & {"callbacks", "errbacks", "chain"}:
             submission.variant = str(submission.id)  # joining another call would lose them

@@ -18,6 +18,7 @@ from uuid_utils.compat import uuid7
 from operations.choices import BulkAction, ItemState, LetterState, RunAction, RunState
 from operations.controls.audit import Author
 from operations.dead_letters import bulk_steps, letter_filter, review
+from operations.dead_letters.call_filter import CallFilter
 from operations.dead_letters.followed_operations import follow
 from operations.dead_letters.holds import hold_of
 from operations.dead_letters.obstacles import CannotReplay, find_obstacles
@@ -162,7 +163,8 @@ def _collect(run: ReplayRun) -> None:
 
 def _collect_operations(run: ReplayRun) -> None:
     """Only a process that knows a kind can name its arguments, and tell which are hidden."""
-    for kind in run.selection["kinds"] if "where" in run.selection else ():
+    calls = CallFilter.of(run)
+    for kind in calls.kinds if calls.where else ():
         if registry.find(kind) is None:
             raise _NeedsNewerVersion(kind)
     bulk_steps.collect(run, time.monotonic() + SECONDS / 2)

@@ -62,7 +62,10 @@ def check_arguments(kind: Kind, arguments: dict[str, Any]) -> None:
     assert kind.signature is not None
     if unknown := arguments.keys() - kind.signature.annotations.keys():
         raise _left_to_a_newer_worker(f"This worker's handler has no parameter {min(unknown)!r}.")
-    if missing := kind.signature.required - arguments.keys():
+    missing = kind.signature.required - arguments.keys()
+    if missing and kind.parameters:  # a call lacks the copies for options that its task got later
+        missing -= kind.parameters().parameters.keys()
+    if missing:
         raise BadPayload(f"The stored arguments lack {min(missing)!r}. Give it a default.")
 
 

@@ -105,7 +105,7 @@ class BulkActions:
             self._write_values(self.options["group_by"])
             return
         waiting = self._rows()
-        calls = [
+        calls: list[dict[str, Any]] = [
             {
                 "task": row.kind.removeprefix(CELERY_PREFIX),
                 "id": row.task_id or str(row.pk),

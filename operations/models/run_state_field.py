@@ -36,14 +36,14 @@ class RunStateField(_Text):
         return self.pre_save(obj, add=False)
 
 
-class _WithoutSuffix(lookups.BuiltinLookup):  # type: ignore[type-arg]
+class _WithoutSuffix(lookups.BuiltinLookup):
     def process_lhs(self, compiler: Any, connection: Any, lhs: Any = None) -> Any:
         column, parameters = super().process_lhs(compiler, connection, lhs)
         return f"rtrim({column}, '{SUFFIX}')", parameters
 
 
 @RunStateField.register_lookup
-class _Exact(_WithoutSuffix, lookups.Exact):  # type: ignore[type-arg]
+class _Exact(_WithoutSuffix, lookups.Exact):
     pass
 
 

@@ -66,7 +66,7 @@ class ReplayRunAdmin(ReadOnlyAdmin):
             return HttpResponseRedirect(request.get_full_path())
         now = timezone.now()
         is_active = found.state == RunState.RUNNING
-        calls = CallFilter.from_json(found.selection) if found.is_bulk else None
+        calls = CallFilter.of(found) if found.is_bulk else None
         return show(
             request,
             self.admin_site,

@@ -126,7 +126,10 @@ class Command(ReportCommand):
             labels = {name: f"{form[name].label}: " for name in form.fields} | {
                 "owner": "--owner: "
             }
-            errors = (labels.get(name, "") + " ".join(texts) for name, texts in form.errors.items())
+            errors = (
+                labels.get(name, "") + " ".join(map(str, texts))
+                for name, texts in form.errors.items()
+            )
             raise CommandError(" ".join(errors))
         task_id = task_id_of(id) if kind_names.is_task(kind.name) else None
         report = json.dumps({"id": str(id), "task_id": task_id})

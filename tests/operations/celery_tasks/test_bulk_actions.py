@@ -19,6 +19,7 @@ from django.db import IntegrityError, connection, transaction
 from operations import Refused, operation, submission, testing
 from operations.admin import bulk_pages
 from operations.admin import operations as pages
+from operations.celery.tasks import declaration
 from operations.controls import argument_values, kind_controls
 from operations.controls.audit import Author
 from operations.dead_letters import bulk_runs, bulk_steps, call_filter, replay_runs, run_again
@@ -403,3 +404,22 @@ def test_a_crowded_resource_puts_no_more_messages_before_those_of_others(task):
     assert sorted(sent) == ["customer:1", *["customer:4711"] * acceptance.CROWD]
     testing.drain()
     assert set(states()) == {"done"}
+
+
+def test_calls_from_before_the_option_still_run_and_get_it_when_they_run_again(task, ran):
+    export = task("export")(lambda customer_id: ran.append(customer_id))  # noqa: PLW0108
+    export.delay(4711), export.delay(1)
+    command("cancel", "shop.*", "--where=customer_id=4711", "--reason=r")
+    export.sekali = {"resource": "customer:{customer_id}"}
+    declaration.declare(export)
+    testing.drain()
+    command("run-again", "shop.export", "--state=cancelled", *FAST)
+    assert (finish().succeeded, ran) == (1, [1, 4711])
+    assert Operation.objects.latest("seq").resource == "customer:4711"
+
+
+def test_an_operation_that_has_succeeded_runs_again_with_its_types(ship, ran):
+    ship.enqueue(1, price=Decimal("1.10")), ship.enqueue(2)
+    testing.drain()
+    command("run-again", "depot.*", "--state=done", "--where=price=1.10", *FAST)
+    assert (finish().succeeded, ran[2:]) == (1, [(1, "", Decimal("1.10"))])
