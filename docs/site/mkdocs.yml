@@ -66,6 +66,9 @@ nav:
           - runbook/deployments.md
           - runbook/drift.md
           - runbook/hanging-task.md
+          - runbook/one-customer.md
+          - runbook/wrong-result.md
+          - runbook/run-by-hand.md
           - runbook/leases.md
           - runbook/no-worker.md
           - runbook/outage.md
