@@ -5,6 +5,7 @@ from typing import Any
 
 from operations.database import execute, fetch_one
 from operations.states.claimed_row import ClaimedRow
+from operations.states.delivery import wait_for_commit
 from operations.states.next_up import TENANT
 from operations.states.shared_sql import CLAIM_IS_HELD, IS_OWNED, VISIBLE_COLUMNS, claim_parameters
 
@@ -37,8 +38,6 @@ def exists(id: uuid.UUID, kind: str) -> bool:
     return named(id, kind) is not None
 
 
-#: A transaction that has sent its last statement holds this row until it has ended.
-_AWAIT_TRANSACTION = "SELECT FROM operations_operation WHERE id = %(id)s FOR SHARE"
 _HAS_ENDED = """
 SELECT FROM operations_attempt
 WHERE operation_id = %(id)s AND epoch = %(epoch)s AND worker = %(claimed_by)s
@@ -53,5 +52,5 @@ WHERE operation_id = (SELECT id FROM operations_operation WHERE {CLAIM_IS_HELD})
 def has_committed(claim: ClaimedRow, step: str = "") -> bool:
     """Whether a COMMIT without a response has ended this attempt, or else has stored this step."""
     parameters = {**claim_parameters(claim), "step": step}
-    execute(_AWAIT_TRANSACTION, parameters)
+    wait_for_commit(claim.id)
     return bool(execute(_HAS_STORED_STEP if step else _HAS_ENDED, parameters))
