@@ -24,7 +24,7 @@ from operations.attempts.release import lease_owner, logging_outage, publish_wok
 from operations.attempts.session import Session
 from operations.attempts.stored_log import StoredLog
 from operations.choices import Category
-from operations.database import Rider, RowLocked, persistently
+from operations.database import Pipelined, RowLocked, persistently
 from operations.errors import Cancelled, ClaimLost, NotReady
 from operations.kinds import Kind, invocation, is_kind_name, registry
 from operations.middleware import chain
@@ -153,21 +153,21 @@ class Executor:
             only = None if kind.batch else id
             return claims.claim_made(only, kind.name, claimed_by=self.claimed_by) or claim()
 
-        is_in_doubt = self.may_have_claimed and self._early and self._early.rider.rows is None
+        is_in_doubt = self.may_have_claimed and self._early and self._early.pipelined.rows is None
         try:
             row = patiently(again if is_in_doubt else claim, again=again)
         except RowLocked:
             return None
         return None if row is None else claim_for(row, kind, self.session)
 
-    def claim_early(self, candidates: Candidates) -> Rider | None:
+    def claim_early(self, candidates: Candidates) -> Pipelined | None:
         """Return a claim to send behind another attempt's commit. :meth:`claim` must follow."""
         self._early = candidates.claim_early(self._request(candidates.kind, candidates.held_at))
-        return self._early.rider if self._early else None
+        return self._early.pipelined if self._early else None
 
     @property
     def may_have_claimed(self) -> bool:
-        return self._early is not None and self._early.rider.may_have_run
+        return self._early is not None and self._early.pipelined.may_have_run
 
     def _request(self, kind: Kind, sent_at: datetime | None) -> ClaimRequest:
         # A handler that is not atomic may call another service before its first commit.
@@ -178,7 +178,7 @@ class Executor:
         """Have an operation sent again when it can start. Drop any other message."""
         try:
             if kind.unique:
-                patiently(lambda: claims.knock([id]))
+                patiently(lambda: claims.note_locked([id]))
             woken = patiently(lambda: deferral.set_aside(id, kind.name))
         except RowLocked:
             woken = []  # it still counts as sent, so the dispatcher finds its message lost

@@ -25,7 +25,7 @@ from locks.transactions import commit_hooks, run_commit_hooks
 from operations.attempts import soft_time_limit
 from operations.attempts.progress import Reporter
 from operations.attempts.session import Session
-from operations.database import DatabaseUnavailable, Rider, persistently
+from operations.database import DatabaseUnavailable, Pipelined, persistently
 from operations.database.deadline import has_expired, unless_busy
 from operations.errors import ClaimLost, Refused
 from operations.kinds import Kind, Payload, invocation
@@ -96,7 +96,7 @@ class FencedClaim:
         self.details: dict[str, Any] = {}
         self.calls: list[dict[str, Any]] = []
         # Returns the claim of the worker's next operation, to send behind the last commit.
-        self.next_claim: Callable[[], Rider | None] | None = None
+        self.next_claim: Callable[[], Pipelined | None] | None = None
         self._invalidated: list[str] = []
         self._interruption: BaseException | None = None
         self._is_fenced = False
@@ -308,7 +308,7 @@ class FencedClaim:
         *,
         commit: bool = False,
         is_last: bool = False,
-        next_claim: Callable[[], Rider | None] | None = None,
+        next_claim: Callable[[], Pipelined | None] | None = None,
     ) -> list[Envelope]:
         if commit:
             deprecated.warn("Claim.settle(commit=True)", "transaction.atomic(), which commits")

@@ -27,7 +27,7 @@ from psycopg.sql import quote
 
 from locks.transactions import close_at_once, commit_hooks, rollback_requests
 from operations.attempts import cancelled_reads, closing, session_changes, soft_time_limit, tenants
-from operations.database import DatabaseUnavailable, Sequel, deadline, persistently
+from operations.database import AfterCommit, DatabaseUnavailable, deadline, persistently
 from operations.database.dedicated import persistent_settings
 from operations.database.prepared import Statement
 from operations.kinds import registry
@@ -309,12 +309,12 @@ class Session:
     def resetting_behind_commit(self) -> Iterator[None]:
         """If a statement of this block takes the COMMIT along, the reset shares its round trip."""
         raw = self._raw()
-        sequel = self.db.sequel = Sequel(_statements[raw].reset_in_pipeline)
+        after_commit = self.db.sekali_after_commit = AfterCommit(_statements[raw].reset_in_pipeline)
         try:
             yield
         finally:
-            self.db.sequel = None
-        if sequel.has_run:
+            self.db.sekali_after_commit = None
+        if after_commit.has_run:
             _note_reset(raw)
 
     def run(self, handler: Callable[[], T]) -> T:

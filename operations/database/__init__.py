@@ -52,7 +52,7 @@ class Aborted(Exception):
 
 
 @dataclass
-class Rider:
+class Pipelined:
     """A statement that is sent behind a commit, and runs in a transaction of its own."""
 
     statement: Statement
@@ -62,10 +62,10 @@ class Rider:
 
 
 @dataclass
-class Sequel:
-    """Statements to send right behind the commit of :func:`fetch_last`, before any rider.
+class AfterCommit:
+    """Statements to send right behind the commit of :func:`fetch_last`, before any other.
 
-    Whoever wants that sets it as the attribute ``sequel`` of Django's connection.
+    Whoever wants that sets it as the attribute ``sekali_after_commit`` of Django's connection.
     """
 
     statements: list[Statement]
@@ -96,17 +96,17 @@ def execute(sql: str, parameters: Row, *, prepared: bool = False, indexed: bool 
     return _run(sql, parameters, prepared, indexed).row_count
 
 
-def fetch_last(sql: str, parameters: Row, rider: Rider | None = None) -> list[Row]:
+def fetch_last(sql: str, parameters: Row, pipelined: Pipelined | None = None) -> list[Row]:
     """Run the last statement of a transaction, and send the COMMIT in the same round trip.
 
     The statement must call ``operations_abort()`` where the transaction must not commit. The
     enclosing ``atomic()`` then has only its hooks left to run. It also makes the commit where
-    statements cannot be prepared, and the rider is then not sent.
+    statements cannot be prepared, and ``pipelined`` is then not sent.
 
     :raises Aborted: the statement has stopped the transaction
     """
     try:
-        return _run(sql, parameters, prepared=True, commit=True, rider=rider).rows
+        return _run(sql, parameters, prepared=True, commit=True, pipelined=pipelined).rows
     except DatabaseError as error:
         cause = error.__cause__
         if isinstance(cause, psycopg.Error) and cause.sqlstate == "SK001":
@@ -137,7 +137,7 @@ def _run(
     indexed: bool = False,
     *,
     commit: bool = False,
-    rider: Rider | None = None,
+    pipelined: Pipelined | None = None,
 ) -> Result:
     database = connections["default"]
     require_postgres(database)
@@ -150,9 +150,9 @@ def _run(
         if prepared and (plans := _plans_of(database)):
             database.validate_no_broken_transaction()
             statements = [Statement(sql, parameters)]
-            if rider or (commit and database.in_atomic_block):
+            if pipelined or (commit and database.in_atomic_block):
                 statements.append(COMMIT)
-            return _run_prepared(database, plans, statements, rider)
+            return _run_prepared(database, plans, statements, pipelined)
         # Also with ``server_side_binding``, which allows only one statement at a time.
         with database.cursor() as cursor:
             raw = cursor.cursor = psycopg.ClientCursor(database.connection, row_factory=dict_row)
@@ -166,21 +166,29 @@ def _run(
 
 
 def _run_prepared(
-    database: BaseDatabaseWrapper, plans: Plans, statements: list[Statement], rider: Rider | None
+    database: BaseDatabaseWrapper,
+    plans: Plans,
+    statements: list[Statement],
+    pipelined: Pipelined | None,
 ) -> Result:
-    if rider:
-        rider.may_have_run = True
-    sequel: Sequel | None = getattr(database, "sequel", None) if COMMIT in statements else None
-    behind = [*(sequel.statements if sequel else ()), *([rider.statement] if rider else ())]
+    if pipelined:
+        pipelined.may_have_run = True
+    after_commit: AfterCommit | None = (
+        getattr(database, "sekali_after_commit", None) if COMMIT in statements else None
+    )
+    behind = [
+        *(after_commit.statements if after_commit else ()),
+        *([pipelined.statement] if pipelined else ()),
+    ]
     results, error = plans.run([*statements, *behind])
-    if sequel:
-        sequel.has_run = not error
+    if after_commit:
+        after_commit.has_run = not error
     session = database.connection
-    if rider and not session.closed:
-        rider.may_have_run, rider.rows = not error, None if error else results[-1].rows
+    if pipelined and not session.closed:
+        pipelined.may_have_run, pipelined.rows = not error, None if error else results[-1].rows
     if isinstance(error, _OUTDATED):
         plans.forget()
-    if error is None or len(results) >= len(statements):  # the rider's owner will try again
+    if error is None or len(results) >= len(statements):  # its sender will try again
         return results[0]
     if database.autocommit and COMMIT in statements and not session.closed:
         session.rollback()

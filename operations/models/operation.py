@@ -18,7 +18,7 @@ from sekali.task_ids import task_id_of
 IN_LINE = Q(finished_at__isnull=True, asleep=False) & ~Q(state="running")
 HAS_ENDED = Q(finished_at__isnull=False)
 NOT_DONE = HAS_ENDED & Q(state__in=("failed", "dead", "cancelled"))
-LANE = Func(
+TENANT = Func(
     template="COALESCE(owner_id::text, '') || ':' || scope", output_field=models.TextField()
 )
 # Which columns each state has.
@@ -137,12 +137,12 @@ class Operation(PinnedModel):
             ),
         ]
         indexes: ClassVar = [
-            # What workers pull, by priority and lane; see ``states.next_up``.
+            # What workers pull, by priority and tenant; see ``states.next_up``.
             models.Index(
                 F("kind"),
                 F("parked"),
                 F("priority") * -1,
-                LANE,
+                TENANT,
                 F("seq"),
                 F("due_at"),
                 condition=IN_LINE & Q(sent_at__isnull=True),

@@ -171,8 +171,8 @@ RETURNING {VISIBLE_COLUMNS}, o.sent_at IS NOT NULL AS sent
 """
 
 #: The next two statements lock the row until the caller commits, and claims pass over a locked row.
-#: So callers that overlap could keep it from starting for ever. Once a worker has knocked, a caller
-#: whose transaction ``is_open`` is the last one to join, as if the operation had started.
+#: So callers that overlap could keep it from starting for ever. Once a worker has found it locked,
+#: a caller whose transaction ``is_open`` is the last one to join, as if the operation had started.
 _LAST_CALL = """CASE WHEN %(is_open)s AND EXISTS (
     SELECT FROM operations_heartbeat WHERE operation = o.id AND claimed_by = ''
 ) THEN o.id::text ELSE o.unique_key END"""

@@ -16,7 +16,7 @@ from datetime import datetime
 from itertools import islice
 from typing import NamedTuple
 
-from operations.database import Rider, Row
+from operations.database import Pipelined, Row
 from operations.kinds import Kind
 from operations.states import claims, next_up, rates
 from operations.states.claimed_row import ClaimedRow
@@ -35,7 +35,7 @@ class Early(NamedTuple):
     """A claim that is sent behind the commit of the attempt before."""
 
     candidates: list[Row]
-    rider: Rider
+    pipelined: Pipelined
 
 
 @dataclass
@@ -139,7 +139,9 @@ class Candidates:
         """Choose what to claim behind a commit. :meth:`claim` reads the result."""
         if not (rows := self._remembered()):
             return None
-        return Early(rows, Rider(request.statement(_ids(rows), on_resources=_have_resources(rows))))
+        return Early(
+            rows, Pipelined(request.statement(_ids(rows), on_resources=_have_resources(rows)))
+        )
 
     def claim(self, request: ClaimRequest, early: Early | None = None) -> ClaimedRow | None:
         """Claim the next operation that can start, if there is one.
@@ -150,10 +152,12 @@ class Candidates:
         """
         passed: set[uuid.UUID] = set()
         thorough = False
-        rows, rider = early or (self._candidates(passed, thorough), None)
+        rows, pipelined = early or (self._candidates(passed, thorough), None)
         while rows and len(passed) < next_up.PAGE:
             on_resources = _have_resources(rows)
-            tried, claimed = request.first_of(_ids(rows), on_resources=on_resources, rider=rider)
+            tried, claimed = request.first_of(
+                _ids(rows), on_resources=on_resources, pipelined=pipelined
+            )
             used = self._forget_up_to(tried, rows)
             if claimed:
                 self._note_turn(used[-1])
@@ -163,7 +167,7 @@ class Candidates:
                 self._last_search.expire()
             else:
                 passed.update(_ids(used))
-            rows, rider = self._candidates(passed, thorough), None
+            rows, pipelined = self._candidates(passed, thorough), None
         return None
 
     def _candidates(self, passed: Set[uuid.UUID], thorough: bool) -> list[Row]:
@@ -197,7 +201,7 @@ class Candidates:
             while self._rows and self._rows[0]["id"] in used:
                 self._rows.popleft()
         if skipped and self.kind.unique:
-            claims.knock(ids[:skipped])
+            claims.note_locked(ids[:skipped])
         return rows[: skipped + 1]
 
     def _note_turn(self, row: Row) -> None:

@@ -8,7 +8,7 @@ from datetime import datetime
 from django.db import IntegrityError
 from psycopg.errors import UniqueViolation
 
-from operations.database import Rider, Row, array, execute, fetch_all, fetch_one, read_committed
+from operations.database import Pipelined, Row, array, execute, fetch_all, fetch_one, read_committed
 from operations.database.prepared import Statement
 from operations.errors import ClaimLost
 from operations.kinds import registry
@@ -81,16 +81,20 @@ class ClaimRequest:
     limited: bool = True
 
     def first_of(
-        self, ids: Sequence[uuid.UUID], *, on_resources: bool = True, rider: Rider | None = None
+        self,
+        ids: Sequence[uuid.UUID],
+        *,
+        on_resources: bool = True,
+        pipelined: Pipelined | None = None,
     ) -> tuple[uuid.UUID | None, ClaimedRow | None]:
         """Try to claim the first of these operations that is pending and not locked.
 
         :param on_resources: with False they probably have no resource, which shortens the plan
-        :param rider: the :meth:`statement` for the same arguments. If it has run, this reads it
+        :param pipelined: the :meth:`statement` for the same arguments. If it has run, this reads it
         :returns: its id, and the claim if it may start
         """
         try:
-            if rider is None or (rows := rider.rows) is None:
+            if pipelined is None or (rows := pipelined.rows) is None:
                 rows = fetch_all(*self.statement(ids, on_resources=on_resources), prepared=True)
             if rows and rows[0]["has_resource"] and not on_resources:
                 return self.first_of(ids)
@@ -188,7 +192,7 @@ def drop_unique_key(claim: ClaimedRow) -> bool:
 
 
 #: A heartbeat without a claim, since the operation's own row cannot be written.
-KNOCK = """
+NOTE_LOCKED = """
 INSERT INTO operations_heartbeat (operation, claimed_by, expires_at)
 SELECT id, '', statement_timestamp() + interval '1 minute'
 FROM unnest((SELECT %(ids)s::uuid[])) AS passed, LATERAL (
@@ -200,9 +204,9 @@ ON CONFLICT DO NOTHING
 """
 
 
-def knock(ids: Sequence[uuid.UUID]) -> None:
+def note_locked(ids: Sequence[uuid.UUID]) -> None:
     """Tell callers that a worker has found these operations locked, see ``acceptance.DEBOUNCE``."""
-    execute(KNOCK, {"ids": array(ids)}, prepared=True)
+    execute(NOTE_LOCKED, {"ids": array(ids)}, prepared=True)
 
 
 FIND_CLAIM = f"""

@@ -192,7 +192,7 @@ def enqueue_due(
             sent = {row["id"]: row for row in fetch_all(_MARK_SENT, parameters, indexed=True)}
             marked += messages(sent[id] for id in tenants if id in sent)
             if kind.unique and len(sent) < len(tenants):
-                claims.knock([id for id in tenants if id not in sent])
+                claims.note_locked([id for id in tenants if id not in sent])
             if sent:
                 next_up.served[name] = tenants[marked[-1].id]
             if len(rows) < wanted or wanted >= next_up.PAGE:

@@ -6,7 +6,7 @@ from datetime import timedelta
 from typing import Any
 
 from operations.choices import Category, Outcome, State
-from operations.database import Aborted, Rider, execute, fetch_last
+from operations.database import Aborted, Pipelined, execute, fetch_last
 from operations.errors import ClaimLost
 from operations.observability.stored_text import RETRY_TRACEBACK_LIMIT
 from operations.states import operation_errors
@@ -88,7 +88,7 @@ def settle(
     details: dict[str, Any] | None = None,
     commit: bool = False,  # noqa: ARG001
     is_last: bool = False,
-    next_claim: Callable[[], Rider | None] | None = None,
+    next_claim: Callable[[], Pipelined | None] | None = None,
 ) -> list[Envelope]:
     """End the attempt, write its history, and wake the next operation on its resource.
 
@@ -119,15 +119,15 @@ def settle(
     if claim.others:
         _settle_batch(claim, ending, statement, parameters)
     elif is_last and statement is SETTLE:
-        rider = None
+        pipelined = None
         if next_claim:
-            rider = Rider(waking([claim.resource])) if claim.resource else next_claim()
+            pipelined = Pipelined(waking([claim.resource])) if claim.resource else next_claim()
         try:
-            fetch_last(SETTLE_LAST, parameters, rider)
+            fetch_last(SETTLE_LAST, parameters, pipelined)
         except Aborted:
             raise ClaimLost(claim.id) from None
-        if claim.resource and rider and rider.rows is not None:
-            return woken(rider.rows)
+        if claim.resource and pipelined and pipelined.rows is not None:
+            return woken(pipelined.rows)
     elif not execute(statement, parameters, prepared=True):
         raise ClaimLost(claim.id)
     return wake_on_commit([claim.resource])

@@ -18,7 +18,7 @@ from operations.attempts import Claim, DeliveryOutcome
 from operations.attempts.executor import Executor, patiently, without_attempt
 from operations.broker import BrokerUnavailable, get_broker, wake_ups
 from operations.controls import kind_controls
-from operations.database import Rider
+from operations.database import Pipelined
 from operations.kinds import Kind
 from operations.states import next_up, outbox, rates, reading
 from operations.states.batch_candidates import BatchCandidates
@@ -108,7 +108,7 @@ class Turn:
     def _has_time(self) -> bool:
         return time.monotonic() < self._until and state.should_stop is None
 
-    def _claim_early(self) -> Rider | None:
+    def _claim_early(self) -> Pipelined | None:
         # Asking a breaker may mean waiting for Redis, and this runs inside a transaction.
         if not self._has_time() or self._kind.dependencies:
             return None

@@ -261,6 +261,6 @@ def test_an_operation_that_steady_callers_keep_from_starting_is_found(mixed, mon
     assert waits() == []
     assert found(invariants.a_handler_sees_every_call_that_it_stands_for) == []
     monkeypatch.setattr(calm, "MOST_PROBES", 10)
-    monkeypatch.setattr(claims, "knock", lambda _ids: None)
+    monkeypatch.setattr(claims, "note_locked", lambda _ids: None)
     # By luck, a pull may fall between two calls.
     wait_until(lambda: any("10 probes overtook mixed.debounced" in line for line in waits()))

@@ -15,7 +15,7 @@ from operations.attempts.batch import claim_for
 from operations.attempts.endings import AnyEnding
 from operations.attempts.executor import Executor
 from operations.attempts.session import Session
-from operations.database import Rider, persistently
+from operations.database import Pipelined, persistently
 from operations.errors import ClaimLost
 from operations.kinds import Kind
 from operations.states import rescue
@@ -57,8 +57,8 @@ class AmongOthers(Executor):
                 self._held = held.pop_all()
         return claim
 
-    def claim_early(self, line: Candidates) -> Rider | None:
-        return None if _is_atomic(line.kind) else super().claim_early(line)
+    def claim_early(self, candidates: Candidates) -> Pipelined | None:
+        return None if _is_atomic(candidates.kind) else super().claim_early(candidates)
 
     def attempt(self, claim: Claim) -> DeliveryOutcome:
         with self._held, self._watchdog.watching(claim, self.session):
