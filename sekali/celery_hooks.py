@@ -140,4 +140,10 @@ def _exists(hook: str, instances: dict[str, Any]) -> bool:
         found: Any = reduce(getattr, path.split("."), import_module(owner))
     except (ImportError, AttributeError):
         return False
-    return not parameter or parameter in inspect.signature(found).parameters
+    return not parameter or _takes(found, parameter)
+
+
+def _takes(function: Any, parameter: str) -> bool:
+    """A wrapper, such as Sentry's, may pass on its ``**kwargs`` without naming them."""
+    parameters = inspect.signature(function).parameters.values()
+    return any(each.name == parameter or each.kind is each.VAR_KEYWORD for each in parameters)

@@ -52,6 +52,11 @@ def test_each_missing_hook_is_named_with_the_tested_versions(monkeypatch):
         assert part in str(refused.value)
 
 
+def test_a_hook_that_another_library_has_wrapped_is_not_missing(monkeypatch):
+    monkeypatch.setattr(trace, "build_tracer", lambda _name, _task, *_args, **_kwargs: None)
+    assert celery_hooks.refusal(CELERY_WORKER) == ""
+
+
 def test_make_durable_names_the_hook_that_it_fails_without(monkeypatch):
     monkeypatch.setattr("operations.celery.tasks.selection.applications", {})
     monkeypatch.delattr(Celery, "_get_backend")
