@@ -1,5 +1,6 @@
 """Nothing of Celery's waits for a database that hangs, is down, or is short of connections."""
 
+import json
 import os
 import signal
 from functools import partial
@@ -8,6 +9,7 @@ from urllib.parse import urlsplit
 import psycopg
 import pytest
 from kombu import Connection
+from redis import Redis
 
 from tests.lab.closed_port import CLOSED_PORT
 from tests.lab.proxy import Proxy
@@ -146,17 +148,18 @@ FOR EACH ROW EXECUTE FUNCTION slowly()
 
 @pytest.mark.parametrize("what", ["connections", "statements"])
 def test_a_slow_database_does_not_stop_the_work(new_service, broker, is_durable, what):
+    """Although each child runs one task, and the claim takes longer than the time limit spares."""
     shop = new_service("shop", broker.url)
     if what == "connections":
-        shop.call("note.apply_async(['slow'], time_limit=2)")
+        shop.call("return_after.apply_async([0], time_limit=2)")
         shop.env["PGOPTIONS"] = "-c post_auth_delay=3"
     else:
-        shop.call("note.delay('slow')")
+        shop.call("return_after.apply_async([3], time_limit=5)")
         with psycopg.connect(shop.database) as session:
             session.execute(SLOW_CHANGES)
-    shop.worker("-c 1")
+    shop.worker("-c 1 --max-tasks-per-child 1")
     assert shop.endings() == ["done"] * is_durable
-    assert shop.runs(1) == [("shop", "slow")]
+    assert shop.runs(1) == [("shop", "return_after")]
 
 
 @pytest.mark.parametrize("is_durable", [True])
@@ -213,3 +216,19 @@ def test_a_worker_without_a_database_takes_no_stored_call(new_service, broker, i
         del shop.env["WITHOUT_DATABASE"]
     shop.worker()
     assert shop.runs(1) == [("shop", "kept")]
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("is_durable", [True])
+def test_a_redelivered_call_runs_although_each_response_is_slow(shop, broker):
+    """The event loop gives up its check for a duplicate, which must not fail each claim."""
+    shop.env["SEKALI_LOST_MESSAGE_AGE"] = "600"
+    shop.call("note.delay('redelivered')", "note.delay('first')")
+    with Redis.from_url(broker.url) as redis:
+        message = json.loads(redis.rpop("celery"))
+        message["properties"]["delivery_info"]["redelivered"] = True
+        shop.worker()
+        shop.runs(1)
+        shop.proxy.delay(2.3)
+        redis.lpush("celery", json.dumps(message))
+    assert shop.runs(2) == [("shop", "first"), ("shop", "redelivered")]

@@ -1,5 +1,6 @@
 """Each call runs once, in the deployment whose broker plain Celery would have given it to."""
 
+import psycopg
 import pytest
 
 from tests.lab.proxy import Proxy
@@ -54,6 +55,24 @@ def test_two_services_share_a_broker_but_no_database(new_service, broker, is_dur
             == []
         )
     assert shop.runs(1) == [("billing", "once")]
+
+
+@pytest.mark.parametrize("is_durable", [True])
+def test_a_call_of_another_service_does_not_run_again_once_it_is_pruned(new_service, broker):
+    shop, billing = new_service("shop", broker.url), new_service("billing", broker.url)
+    shop.env["SEKALI_LOST_MESSAGE_AGE"] = "0.1"
+    billing.env["SEKALI_OPERATION_RETENTION"] = "3"
+    billing.worker()
+    shop.call("note.delay('once')")
+    billing.runs(1)
+    young = "SELECT id FROM operations_operation WHERE (finished_at < now() - '3 s'::interval)"
+    wait_until(lambda: not billing.column(f"{young} IS NOT TRUE"), every=0.1)
+    with psycopg.connect(billing.database) as session:
+        session.execute("TRUNCATE operations_operation CASCADE")
+    shop.worker("-P solo -Q other")
+    wait_until(lambda: shop.column("SELECT id FROM operations_operation WHERE unclaimed > 4"))
+    assert billing.endings() == []
+    assert shop.runs() == [("billing", "once")]
 
 
 def test_a_delayed_call_runs_although_its_caller_spells_the_broker_differently(

@@ -21,7 +21,7 @@ from operations.celery.calls.publishing import Ticket
 from operations.celery.child.executor import ProjectExecutor
 from operations.celery.child.handing_over import Handover, NotRun, Unstored
 from operations.celery.tasks import declaration, running, selection
-from operations.database import is_outage
+from operations.database import deadline, is_outage
 from operations.observability import logs
 
 log = logs.get_logger(__name__)
@@ -81,7 +81,9 @@ def _left_undone(
     event = "attempt_not_settled" if attempt.unstored else "attempt_interrupted"
     about = {"task": delivery.task.name, "operation_id": str(delivery.ticket.id)}
     log.warning(event, extra=about | {"reason": str(error)}, exc_info=not will_pass)
-    return attempt.unstored or (NotRun.OUTAGE if will_pass and delivery.outcome is None else None)
+    if attempt.unstored or not (will_pass and delivery.outcome is None):
+        return attempt.unstored
+    return NotRun.NO_RESPONSE if deadline.has_expired(error) else NotRun.OUTAGE
 
 
 def _as_the_pool_delivers(delivery: running.Delivery) -> Any:

@@ -50,14 +50,13 @@ class ProjectExecutor(Executor):
         self._delivery, self._database = delivery, ExitStack()
 
     def execute(self, id: Any, kind: Kind, sent_at: Any) -> DeliveryOutcome:
-        of_call = self._delivery.request.get("timelimit") or (None, None)
-        limits = zip(of_call, declaration.time_limits(self._delivery.task), strict=False)
-        now = time.monotonic()
-        token = own_connection.time_limits.set([now + s for a, b in limits if (s := a or b)])
+        limits = declaration.time_limits_of_call(self._delivery.task, self._delivery.request)
+        slowness, now = self._delivery.ticket.slowness, time.monotonic()
+        seconds = own_connection.time_to_claim(limits, slowness)
+        ends = [now + limit for limit in own_connection.extended(limits, slowness) if limit]
+        token = own_connection.time_limits.set(ends)
         try:
             with self._database:
-                # With a slow database a claim may take much of the task's time, or none would run.
-                seconds = own_connection.usual_wait() * own_connection.server.slowness
                 self._database.enter_context(own_connection.borrowed(seconds))
                 self._database.enter_context(own_connection.briefly(seconds))
                 own_connection.check_for_room()

@@ -51,7 +51,9 @@ class Unstored:
 class NotRun(enum.Enum):
     """Why a child has not run its task."""
 
-    #: The database has not responded to the claim, or has failed before the task began.
+    #: The database has not responded to the claim in time.
+    NO_RESPONSE = enum.auto()
+    #: It has failed in another way before the task began.
     OUTAGE = enum.auto()
     NO_ROW = enum.auto()
 

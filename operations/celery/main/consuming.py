@@ -71,7 +71,7 @@ def _judging(task: Any, strategy: Callable[..., Any], consumer: Any) -> Callable
         ticket = Ticket.read(message.headers)
         if ticket and verdict is Verdict.PUT_BACK:
             if seconds := requeueing.seconds_to_hold(ticket):
-                message.headers[OWN]["requeued"] = ""
+                message.headers[OWN]["requeued"] = "0"  # long ago
                 return _receive_later(consumer, message, seconds, holds_up_others=True)
             requeueing.put_back(task.app, message, ticket)
         if verdict is not Verdict.RUN:

@@ -45,7 +45,9 @@ def store(task: Any, received: Any, ticket: Ticket, *, is_sent: bool) -> None:
     had_row = is_repeated or deployments.is_ours(ticket.deployment)
     call = _columns(task, kind, ticket.id, received, ticket.queue)
     retention = _retention(kind) if had_row else None
-    if delivery.insert_missing(call, is_sent=is_sent, sent=ticket.sent, retention=retention):
+    # Another service never learns that its call has run here, and goes on sending new messages.
+    sent = _made_at(ticket.id) if ticket.is_resent else ticket.sent
+    if delivery.insert_missing(call, is_sent=is_sent, sent=sent, retention=retention):
         reason = "Its row was not in this database, so the worker has stored it."
         about = {"task": task.name, "operation_id": str(ticket.id), "reason": reason}
         log.warning("task_without_operation", extra=about)
@@ -59,8 +61,9 @@ def store_unconfirmed(task: Any, received: Any, id: uuid.UUID, *, is_sent: bool)
     if not _is_redelivered(received):
         delivery.insert_missing(call, is_sent=is_sent)
         return
-    made_at = (id.int >> 80) / 1000
-    if delivery.insert_missing(call, is_sent=is_sent, sent=made_at, retention=_retention(kind)):
+    if delivery.insert_missing(
+        call, is_sent=is_sent, sent=_made_at(id), retention=_retention(kind)
+    ):
         return
     with transaction.atomic():
         if delivery.insert_missing(call, is_sent=False):
@@ -68,6 +71,10 @@ def store_unconfirmed(task: Any, received: Any, id: uuid.UUID, *, is_sent: bool)
                 "o.id = %(id)s", undeliverable.failure("MayHaveRun", _MAY_HAVE_RUN), id=id
             )
             announcements.take(id, State.DEAD)  # the result backend may have its success
+
+
+def _made_at(id: uuid.UUID) -> float:
+    return (id.int >> 80) / 1000
 
 
 def _is_redelivered(received: Any) -> bool:

@@ -29,7 +29,7 @@ from operations.celery.child.run_endings import ending_of_run
 from operations.celery.child.session import ProjectSession
 from operations.celery.dispatcher import endings
 from operations.celery.main import missing_rows, requeueing, writes
-from operations.celery.tasks import declaration, running
+from operations.celery.tasks import declaration, own_connection, running
 from operations.choices import Category
 from operations.middleware import chain
 from operations.observability import logs
@@ -59,6 +59,9 @@ class StoredRequest:
             # Named here, so that this process can renew and end the claim of its child.
             self.ticket = _for_worker(self.ticket, self.request_dict, self.hostname)
             self.request_dict[OWN] = self.ticket.header()
+            if self.ticket.slowness > 1:
+                limits = declaration.time_limits_of_call(self.task, self.request_dict)
+                self.time_limits = own_connection.extended(limits, self.ticket.slowness)
 
     @property
     def _celery(self) -> Any:
@@ -87,16 +90,19 @@ class StoredRequest:
         """Finish what the child has left undone, and let Celery see the task's own outcome."""
         ticket, task, left = self.ticket, self.task, handover.left
         assert ticket is not None
+        is_unclaimed = left in (NotRun.NO_RESPONSE, NotRun.OUTAGE)
         if isinstance(left, Unstored):
             writes.later(task.name, left.store, ticket, is_ending=True)
-        elif left is NotRun.OUTAGE:
-            requeueing.note_failed_claim(task.name, ticket)
+        elif is_unclaimed:
+            requeueing.note_failed_claim(
+                task.name, ticket, has_timed_out=left is NotRun.NO_RESPONSE
+            )
         if isinstance(handover.outcome, tuple):
             self.on_success(handover.outcome)
         else:
             self._celery.on_failure(handover.outcome)
         # Only now that Celery has forgotten the request, or the next one would be a duplicate.
-        if left is NotRun.OUTAGE:
+        if is_unclaimed:
             requeueing.put_back(task.app, self.message, ticket)
         elif left is NotRun.NO_ROW:
             self._store(partial(missing_rows.store, task, self.message, ticket, is_sent=False))
@@ -277,4 +283,5 @@ def kind_of_message(ticket: Ticket, headers: dict[str, Any]) -> str:
 
 def _for_worker(ticket: Ticket, headers: dict[str, Any], hostname: str) -> Ticket:
     claimed_by = f"{hostname[:200]}/{os.getpid()}#{secrets.token_hex(8)}"
-    return replace(ticket, kind=kind_of_message(ticket, headers), claimed_by=claimed_by)
+    kind = kind_of_message(ticket, headers)
+    return replace(ticket, kind=kind, claimed_by=claimed_by, slowness=requeueing.slowness())

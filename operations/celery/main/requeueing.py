@@ -16,6 +16,7 @@ from operations.celery.calls import publishing
 from operations.celery.calls.message import Message
 from operations.celery.calls.publishing import Ticket
 from operations.celery.main import writes
+from operations.celery.tasks import own_connection
 from operations.observability import logs
 from operations.states import delivery, rescue
 
@@ -32,6 +33,9 @@ class _Failure:
     #: It gives that claim back, and so also shows when the database responds again.
     release: writes.Write | None = None
     until: float = 0
+    #: The factor by which claims wait longer since one has had no response, and until when.
+    slowness: int = 1
+    slow_until: float = 0
 
 
 _failure = _Failure()
@@ -42,8 +46,16 @@ def can_claim() -> bool:
     return release is None or (release.is_done and time.monotonic() >= _failure.until)
 
 
-def note_failed_claim(task: str, ticket: Ticket) -> None:
-    """A child has had no response to its claim, which may have committed all the same."""
+def slowness() -> int:
+    """This process keeps it for its children, since each of them may run only one task."""
+    return _failure.slowness if time.monotonic() < _failure.slow_until else 1
+
+
+def note_failed_claim(task: str, ticket: Ticket, *, has_timed_out: bool) -> None:
+    """The claim of a child has failed. It may have committed all the same."""
+    if has_timed_out:
+        _failure.slowness = max(slowness(), min(2 * ticket.slowness, own_connection.SLOWEST))
+        _failure.slow_until = time.monotonic() + own_connection.MEMORY_OF_SLOWNESS
     _failure.release = writes.later(task, partial(_release, ticket), ticket, is_ending=False)
     _failure.until = time.monotonic() + PAUSE
 

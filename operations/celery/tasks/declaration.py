@@ -175,6 +175,12 @@ def time_limits(task: Any) -> tuple[float | None, float | None]:
     )
 
 
+def time_limits_of_call(task: Any, request: Mapping[str, Any]) -> list[float | None]:
+    """Those that its caller has given, or else those of its task."""
+    given = request.get("timelimit") or (None, None)
+    return [own or usual for own, usual in zip(given, time_limits(task), strict=False)]
+
+
 def named_arguments(task: Any, args: Any, kwargs: Any) -> dict[str, Any]:
     """The values for templates such as ``resource``, as JSON data. The payload gets a copy."""
     if not (names := _copied(task)):

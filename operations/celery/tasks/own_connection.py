@@ -117,6 +117,18 @@ def usual_wait() -> float:
     return min(BRIEF, _longest_wait())
 
 
+def time_to_claim(limits: Sequence[float | None], slowness: int) -> float:
+    """Seconds for which the claim of a task with these time limits waits for a response."""
+    thirds = (max(limit / 3, SHORTEST) for limit in limits if limit)
+    return min([BRIEF, *thirds]) * slowness
+
+
+def extended(limits: Sequence[float | None], slowness: int) -> list[float | None]:
+    """Celery's limits also run during the claim. A slow one must not use up the task's time."""
+    more = time_to_claim(limits, slowness) if slowness > 1 else 0
+    return [limit and limit + more for limit in limits]
+
+
 def _longest_wait() -> float:
     return max(seconds_left() / 3, SHORTEST)
 
