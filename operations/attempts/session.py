@@ -292,7 +292,9 @@ class Session:
     def may_commit_early(self) -> bool:
         """Whether a statement may take the COMMIT along, which ``atomic()`` would send next."""
         is_plain = getattr(self.db.commit, "__func__", None) is BaseDatabaseWrapper.commit
-        return is_plain and not self.db.savepoint_ids
+        hooks = (hook for _, hook, _ in commit_hooks(self.db))
+        is_awaited = any(hasattr(hook, "needs_djangos_commit") for hook in hooks)
+        return is_plain and not (is_awaited or self.db.savepoint_ids)
 
     @property
     def ends_with_commit(self) -> bool:

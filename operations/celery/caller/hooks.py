@@ -12,7 +12,7 @@ from celery import Task, group
 from celery.contrib.django.task import DjangoTask
 from celery.exceptions import TaskPredicate
 from celery.result import AsyncResult
-from django.db.backends.postgresql.base import DatabaseWrapper
+from django.db.backends.base.base import BaseDatabaseWrapper
 from kombu.exceptions import EncodeError
 
 from operations.celery.caller import database, left_out, results, sending
@@ -28,7 +28,7 @@ def install() -> None:
     _wrap(AsyncResult, "forget", _forget)
     _wrap(DjangoTask, "delay_on_commit", _delay_on_commit)
     _wrap(DjangoTask, "apply_async_on_commit", _apply_async_on_commit)
-    _wrap(DatabaseWrapper, "commit", _commit)  # Django has no hook before a commit
+    _wrap(BaseDatabaseWrapper, "commit", _commit)  # Django has no hook before a commit
 
 
 def _wrap(cls: type, name: str, wrapper: Callable[..., Any]) -> None:

@@ -9,6 +9,7 @@
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any
@@ -213,7 +214,7 @@ def _store(calls: Sequence[OutgoingCall], producer: Any, *, has_returned: bool =
         inserting.insert(calls, can_send=is_atomic or is_committed)
         new = [call for call in calls if call.is_new and _has_work_after_commit(call)]
         if new and is_atomic:
-            transaction.on_commit(partial(_after_commit, new))
+            transaction.on_commit(_Uncommitted(new))
         return new if is_committed else []
 
     def send_unstored(error: DatabaseUnavailable) -> list[OutgoingCall]:
@@ -244,8 +245,8 @@ def before_commit(db: Any) -> None:
     calls = [
         call
         for _, hook, _ in commit_hooks(db)  # a savepoint that rolls back removes its hooks
-        if isinstance(hook, partial) and hook.func is _after_commit
-        for call in hook.args[0]
+        if isinstance(hook, _Uncommitted)
+        for call in hook.calls
     ]
     for call in calls:
         with suppress(*corrections.BAD_ARGUMENTS):  # Celery raises after the commit
@@ -253,7 +254,15 @@ def before_commit(db: Any) -> None:
     publisher.allow_time(calls)
 
 
-def _after_commit(calls: Sequence[OutgoingCall]) -> None:
-    for call in calls:
-        corrections.correct(call)  # an earlier hook may have changed its arguments
-    publisher.publish(calls, None)  # by now, the producer of the call may be released
+@dataclass
+class _Uncommitted:
+    """The ``on_commit`` hook that publishes calls."""
+
+    calls: Sequence[OutgoingCall]
+    #: Tells ``sekali_worker`` to leave the COMMIT to Django, so that :func:`before_commit` runs.
+    needs_djangos_commit = True
+
+    def __call__(self) -> None:
+        for call in self.calls:
+            corrections.correct(call)  # an earlier hook may have changed its arguments
+        publisher.publish(self.calls, None)  # by now, the producer of the call may be released

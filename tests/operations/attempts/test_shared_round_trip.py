@@ -12,6 +12,7 @@ from django.utils import timezone
 from operations import operation
 from operations.attempts.executor import Executor
 from operations.attempts.session import Session
+from operations.celery.caller import hooks
 from operations.database.prepared import Plans
 from operations.kinds import registry
 from operations.models import Attempt, KindControl, Operation
@@ -60,6 +61,7 @@ def steal(claim):
 
 @pytest.mark.parametrize("atomic", [True, False])
 def test_the_next_operation_is_claimed_with_the_commit(atomic):
+    hooks.install()  # as make_durable() does, which wraps Django's commit
     first, second = two_of(effect, atomic=atomic)
     assert pull(first) == [["done", "running"], ["done", "done"]]
     assert (written(), row(second).attempts) == (["x", "x"], 1)
