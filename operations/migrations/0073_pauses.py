@@ -1,4 +1,4 @@
-"""Stores how a pause ends, and the time that workers have spent on each kind."""
+"""Stores how a pause ends."""
 
 from django.db import migrations, models
 
@@ -37,10 +37,5 @@ class Migration(PostgresMigration):
             "kindcontrol",
             "usual_rate",
             models.FloatField(null=True, editable=False, help_text="The rate that it replaces."),
-        ),
-        migrations.AddField(
-            "attempttotal",
-            "ran",
-            models.FloatField(null=True, help_text="The seconds that workers have spent on them."),
         ),
     ]
