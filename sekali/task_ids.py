@@ -24,6 +24,11 @@ def new_operation_id() -> UUID:
     return UUID(int=(time.time_ns() // 1_000_000 << 80) | _V7 | secrets.randbits(_RANDOM_BITS))
 
 
+def timestamp_of(operation_id: UUID) -> float:
+    """When the id was made, in seconds since 1970."""
+    return (operation_id.int >> 80) / 1000
+
+
 def task_id_of(operation_id: UUID) -> str:
     """For an id from :func:`new_operation_id`. Any other one is its own task id."""
     number = operation_id.int

@@ -22,6 +22,7 @@ from operations.models import Operation
 from operations.models.canvas_lookups import in_canvas, in_group
 from operations.models.operation import HAS_ENDED, IN_LINE, NOT_DONE
 from sekali.celery_kinds import CELERY_PREFIX
+from sekali.task_ids import timestamp_of
 
 #: Seconds for one search. It begins no further window after four fifths of them.
 TIME_LIMIT = 10.0
@@ -54,7 +55,7 @@ class Found:
         """The time of ``before``, with which an id begins."""
         if self.before is None:
             return None
-        return datetime.fromtimestamp(min((self.before.int >> 80) / 1000, time.time()), UTC)
+        return datetime.fromtimestamp(min(timestamp_of(self.before), time.time()), UTC)
 
 
 def find(

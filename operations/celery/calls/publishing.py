@@ -54,6 +54,10 @@ class Ticket:
     def queue(self) -> str:
         return self.line.rpartition(" ")[0]
 
+    def may_be_repeated(self, received: Any) -> bool:
+        """Whether a worker may have had this message, or another one for the same attempt."""
+        return self.is_resent or is_redelivered(received)
+
     def header(self) -> dict[str, Any]:
         return vars(self) | {"id": str(self.id), "sent": repr(self.sent)}
 
@@ -66,6 +70,11 @@ class Ticket:
             known = {name: header[name] for name in cls.__annotations__ if name in header}
             return cls(**known | {"id": uuid.UUID(header["id"]), "sent": float(header["sent"])})
         return None
+
+
+def is_redelivered(received: Any) -> bool:
+    """Whether the broker says that it has delivered this message before."""
+    return bool((received.delivery_info or {}).get("redelivered"))
 
 
 def unconfirmed(id: uuid.UUID) -> dict[str, Any]:

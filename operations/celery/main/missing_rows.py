@@ -16,7 +16,7 @@ from django.db import transaction
 
 from operations.celery.calls import addresses, routes
 from operations.celery.calls.message import OWN, Message, request_id_of, task_id_of
-from operations.celery.calls.publishing import Ticket
+from operations.celery.calls.publishing import Ticket, is_redelivered
 from operations.celery.tasks import declaration, places
 from operations.choices import State
 from operations.database import Row
@@ -25,6 +25,7 @@ from operations.kinds.payload import Input, derived_columns
 from operations.observability import logs
 from operations.states import announcements, delivery, deployments, undeliverable
 from sekali.conf import conf
+from sekali.task_ids import timestamp_of
 
 log = logs.get_logger(__name__)
 
@@ -41,12 +42,11 @@ def store(task: Any, received: Any, ticket: Ticket, *, is_sent: bool) -> None:
     """
     kind = declaration.stored_kind(task, ticket.kind)
     deployments.refresh()
-    is_repeated = ticket.is_resent or _is_redelivered(received)
-    had_row = is_repeated or deployments.is_ours(ticket.deployment)
+    had_row = ticket.may_be_repeated(received) or deployments.is_ours(ticket.deployment)
     call = _columns(task, kind, ticket.id, received, ticket.queue)
     retention = _retention(kind) if had_row else None
     # Another service never learns that its call has run here, and goes on sending new messages.
-    sent = _made_at(ticket.id) if ticket.is_resent else ticket.sent
+    sent = timestamp_of(ticket.id) if ticket.is_resent else ticket.sent
     if delivery.insert_missing(call, is_sent=is_sent, sent=sent, retention=retention):
         reason = "Its row was not in this database, so the worker has stored it."
         about = {"task": task.name, "operation_id": str(ticket.id), "reason": reason}
@@ -58,11 +58,11 @@ def store_unconfirmed(task: Any, received: Any, id: uuid.UUID, *, is_sent: bool)
     kind, route = declaration.stored_kind(task, ""), received.delivery_info or {}
     options = {"exchange": route.get("exchange") or "", "routing_key": route.get("routing_key")}
     call = _columns(task, kind, id, received, routes.destination(task.app, options) or "")
-    if not _is_redelivered(received):
+    if not is_redelivered(received):
         delivery.insert_missing(call, is_sent=is_sent)
         return
     if delivery.insert_missing(
-        call, is_sent=is_sent, sent=_made_at(id), retention=_retention(kind)
+        call, is_sent=is_sent, sent=timestamp_of(id), retention=_retention(kind)
     ):
         return
     with transaction.atomic():
@@ -71,14 +71,6 @@ def store_unconfirmed(task: Any, received: Any, id: uuid.UUID, *, is_sent: bool)
                 "o.id = %(id)s", undeliverable.failure("MayHaveRun", _MAY_HAVE_RUN), id=id
             )
             announcements.take(id, State.DEAD)  # the result backend may have its success
-
-
-def _made_at(id: uuid.UUID) -> float:
-    return (id.int >> 80) / 1000
-
-
-def _is_redelivered(received: Any) -> bool:
-    return bool((received.delivery_info or {}).get("redelivered"))
 
 
 def _retention(kind: Kind) -> timedelta:

@@ -73,7 +73,7 @@ def seconds_to_hold(ticket: Ticket) -> float:
 
 def put_back(app: Any, received: Any, ticket: Ticket) -> None:
     """Publish a copy of a received message. If that fails, the dispatcher finds it lost."""
-    is_resent = ticket.is_resent or bool((received.delivery_info or {}).get("redelivered"))
+    is_resent = ticket.may_be_repeated(received)
     ticket = replace(ticket, claimed_by="", is_resent=is_resent, requeued=repr(time.time()))
     try:
         with app.producer_or_acquire() as producer:

@@ -58,8 +58,7 @@ def judge(task: Any, message: Any) -> Verdict | writes.Write:
     if _is_in_this_worker(message, ticket):
         return Verdict.DROP
     # One that was put back is not checked: with a slow database, that wait would fail each claim.
-    is_repeated = ticket.is_resent or (message.delivery_info or {}).get("redelivered")
-    if is_repeated and not ticket.requeued:
+    if ticket.may_be_repeated(message) and not ticket.requeued:
         is_awaited = partial(_is_awaited, task, message, ticket)
         if not writes.if_possible(task.name, is_awaited, otherwise=True):  # the claim will decide
             return Verdict.DROP
