@@ -25,9 +25,9 @@ from operations.states.shared_sql import (
     BACKLOG,
     BLOCKED_BY_DEAD,
     DEPLOYMENT,
-    IN_LINE,
     IS_DUE,
     IS_IN_QUEUE,
+    IS_READY,
     QUEUE,
     RUNNING,
 )
@@ -290,7 +290,7 @@ SELECT oldest.* FROM queues, LATERAL (
 ) AS oldest)
 UNION ALL
 SELECT oldest.* FROM unnest(%(kinds)s::text[]) AS name, LATERAL (
-    SELECT * FROM operations_operation WHERE kind = name AND {IN_LINE} AND sent_at IS NOT NULL
+    SELECT * FROM operations_operation WHERE kind = name AND {IS_READY} AND sent_at IS NOT NULL
     ORDER BY sent_at LIMIT 1
 ) AS oldest
 UNION ALL

@@ -24,7 +24,7 @@ from operations.states import outbox
 MIN_RATE, MAX_RATE = 0.001, 1_000_000
 #: Bounds of a concurrency limit.
 MIN_RUNNING, MAX_RUNNING = 1, 1_000_000
-#: Operations that one statement puts back in line.
+#: Operations that one statement makes ready again.
 BATCH = 5_000
 
 

@@ -9,10 +9,10 @@ from collections.abc import Sequence
 from django.db.models import DateTimeField, Func, Q
 
 from operations.kinds import registry
-from operations.models.operation import HAS_ENDED, IN_LINE, NOT_DONE
+from operations.models.operation import HAS_ENDED, IS_READY, NOT_DONE
 
 _ACTIVE = ("backlog", "queued", "running", "retrying")
-_BACKLOG = IN_LINE & (Q(sent_at__isnull=True) | Q(sent_at__isnull=False))
+_BACKLOG = IS_READY & (Q(sent_at__isnull=True) | Q(sent_at__isnull=False))
 _ASLEEP = Q(asleep=True, finished_at__isnull=True)
 #: The states, with ``pending`` also divided into the things that it can mean.
 STATES = {

@@ -6,7 +6,7 @@ from typing import Any
 
 from operations.kinds import registry
 from operations.models import ReplayRun
-from operations.states.shared_sql import BLOCKED_BY_DEAD, IN_LINE, LINE_ORDER
+from operations.states.shared_sql import BLOCKED_BY_DEAD, IS_READY, START_ORDER
 from sekali.database import sql_cursor
 
 
@@ -35,8 +35,8 @@ WITH seen AS (
             OR GREATEST(o.due_at, o.not_before) <= statement_timestamp()
         ) AND (o.resource = '' OR o.id = (
             SELECT id FROM operations_operation
-            WHERE resource = o.resource AND resource <> '' AND {IN_LINE}
-            ORDER BY {LINE_ORDER} LIMIT 1
+            WHERE resource = o.resource AND resource <> '' AND {IS_READY}
+            ORDER BY {START_ORDER} LIMIT 1
         )) AS queued,
         o.started_at > %(last_step)s AS begun,
         CASE

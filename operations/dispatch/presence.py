@@ -79,7 +79,7 @@ WITH live AS (
          WHERE capacity > 0 AND NOT stopped LIMIT 1),
         {_AGO} %(ttl)s
     ) AS steady_since
-), line AS (
+), place AS (
     SELECT count(*) AS ahead FROM live, times
     WHERE live.abilities @> %(abilities)s::jsonb AND (
         (live.in_line_since, live.id) < (times.in_line_since, %(id)s)
@@ -93,12 +93,12 @@ INSERT INTO operations_node (
 SELECT %(id)s, %(name)s, %(role)s, %(deployment)s, %(queues)s, %(pool)s,
     %(capacity)s, %(abilities)s, ahead = 0 AND %(abilities)s <> '[]',
     statement_timestamp(), statement_timestamp(), in_line_since, steady_since
-FROM times, line
+FROM times, place
 ON CONFLICT (id) DO UPDATE
 SET queues = excluded.queues, capacity = excluded.capacity,
     abilities = excluded.abilities, dispatches = excluded.dispatches, seen_at = excluded.seen_at,
     in_line_since = excluded.in_line_since, steady_since = excluded.steady_since
-RETURNING dispatches, (SELECT ahead FROM line), steady_since <= {_AGO} %(ttl)s AS is_steady,
+RETURNING dispatches, (SELECT ahead FROM place), steady_since <= {_AGO} %(ttl)s AS is_steady,
     seen_at + interval '1 second' * %(gap)s AS steady_until
 """  # noqa: S608
 _SIGN_OFF = """

@@ -15,7 +15,7 @@ from sekali.pinned_model import PinnedModel
 from sekali.task_ids import task_id_of
 
 # Statements spell these two the same way, in ``states.shared_sql`` and ``states.next_up``.
-IN_LINE = Q(finished_at__isnull=True, asleep=False) & ~Q(state="running")
+IS_READY = Q(finished_at__isnull=True, asleep=False) & ~Q(state="running")
 HAS_ENDED = Q(finished_at__isnull=False)
 NOT_DONE = HAS_ENDED & Q(state__in=("failed", "dead", "cancelled"))
 TENANT = Func(
@@ -145,7 +145,7 @@ class Operation(PinnedModel):
                 TENANT,
                 F("seq"),
                 F("due_at"),
-                condition=IN_LINE & Q(sent_at__isnull=True),
+                condition=IS_READY & Q(sent_at__isnull=True),
                 name="operations_unsent",
             ),
             # The resources that operations wait for, and the first of each kind there.
@@ -157,7 +157,7 @@ class Operation(PinnedModel):
             # What is in the broker.
             models.Index(
                 fields=["kind", "sent_at"],
-                condition=IN_LINE & Q(sent_at__isnull=False),
+                condition=IS_READY & Q(sent_at__isnull=False),
                 name="operations_in_broker",
             ),
             # The same for Celery tasks, by queue; see ``states.delivery``.
@@ -166,7 +166,7 @@ class Operation(PinnedModel):
                 Func(template="COALESCE(queue, '')", output_field=models.TextField()),
                 F("priority"),
                 F("due_at"),
-                condition=IN_LINE & Q(kind__startswith="celery:", sent_at__isnull=False),
+                condition=IS_READY & Q(kind__startswith="celery:", sent_at__isnull=False),
                 name="operations_in_queue",
             ),
             # Celery calls that are sent again and again; see ``states.delivery``.
@@ -180,7 +180,7 @@ class Operation(PinnedModel):
                 F("resource"),
                 F("priority") * -1,
                 F("seq"),
-                condition=IN_LINE & ~Q(resource=""),
+                condition=IS_READY & ~Q(resource=""),
                 name="operations_in_line",
             ),
             # What is scheduled or suspended. The admin filters these by kind and id.

@@ -14,9 +14,9 @@ from operations.states.bookmarks import FIRST_SEQ
 from operations.states.next_up import TENANT, wake_on_commit
 from operations.states.shared_sql import (
     EXTRA_RETENTION,
-    IN_LINE,
     IS_DUE,
-    LINE_ORDER,
+    IS_READY,
+    START_ORDER,
     VISIBLE_COLUMNS,
 )
 from sekali.celery_kinds import CELERY_PREFIX, IDENTITY
@@ -81,8 +81,8 @@ _WOULD_OVERTAKE = f"""CASE WHEN %(has_rate)s OR EXISTS (
 CROWD = 20
 _IS_CROWDED = f"""CASE WHEN o.resource = '' THEN false ELSE (
     SELECT seq FROM operations_operation
-    WHERE resource = o.resource AND resource <> '' AND {IN_LINE} AND seq >= {FIRST_SEQ}
-    ORDER BY {LINE_ORDER} OFFSET {CROWD - 1} LIMIT 1
+    WHERE resource = o.resource AND resource <> '' AND {IS_READY} AND seq >= {FIRST_SEQ}
+    ORDER BY {START_ORDER} OFFSET {CROWD - 1} LIMIT 1
 ) IS NOT NULL END"""
 
 _ADMITTED = f"""
@@ -194,7 +194,7 @@ _UNDER_EARLIER_ID = f"""jsonb_set(%(payload)s::jsonb, '{{celery}}', (
 ))"""
 
 #: The waiting operation becomes that of the latest call. The lock keeps claims away until the
-#: caller commits. One that has reached ``max_delay`` keeps its place in line and its message.
+#: caller commits. One that has reached ``max_delay`` keeps its place in the order and its message.
 DEBOUNCE = f"""
 UPDATE operations_operation AS o
 SET payload = CASE WHEN {_IS_TASK} THEN {_UNDER_EARLIER_ID} ELSE %(payload)s::jsonb END,

@@ -13,13 +13,13 @@ would sort all that wait.
 
 from operations.states.bookmarks import FIRST_SEQ, FIRST_SLOT
 from operations.states.rates import HELD
-from operations.states.shared_sql import IN_LINE, LINE_ORDER
+from operations.states.shared_sql import IS_READY, START_ORDER
 
 #: All that wait, except those that a dead operation blocks. One that is to be cancelled does no
 #: more work, so nothing blocks it, and no order holds it.
 _WAITING = f"""
 SELECT * FROM operations_operation
-WHERE resource = o.resource AND resource <> '' AND {IN_LINE} AND seq >= {FIRST_SEQ}
+WHERE resource = o.resource AND resource <> '' AND {IS_READY} AND seq >= {FIRST_SEQ}
   AND COALESCE(kind <> ALL(%(blockable_kinds)s::text[]) OR cancel_requested OR (
       SELECT dead.seq FROM operations_operation AS dead
       WHERE dead.resource = o.resource AND dead.resource <> '' AND dead.state = 'dead'
@@ -36,7 +36,7 @@ _IS_PRESENT = """(id = ANY(%(asking)s::uuid[]) OR (
 
 #: One of a fifo kind must be the first of all that wait.
 _KEEPS_ORDER = f"""(kind <> ALL(%(fifo_kinds)s::text[]) OR cancel_requested
-    OR id = (SELECT id FROM waiting ORDER BY {LINE_ORDER} LIMIT 1))"""
+    OR id = (SELECT id FROM waiting ORDER BY {START_ORDER} LIMIT 1))"""
 
 _CONTENDERS = f"""
 SELECT id, priority, seq, COALESCE(
@@ -48,8 +48,8 @@ WHERE COALESCE(not_before <= statement_timestamp() AND {_IS_PRESENT} AND {_KEEPS
 
 #: As many contenders as the first one would run with. Unless some kind ``can_share``, that is one.
 _HEAD = f"""
-SELECT * FROM contender ORDER BY {LINE_ORDER} LIMIT CASE WHEN %(can_share)s
-    THEN (SELECT concurrency FROM contender ORDER BY {LINE_ORDER} LIMIT 1) ELSE 1 END
+SELECT * FROM contender ORDER BY {START_ORDER} LIMIT CASE WHEN %(can_share)s
+    THEN (SELECT concurrency FROM contender ORDER BY {START_ORDER} LIMIT 1) ELSE 1 END
 """
 
 #: How many places are ``taken``, and whether each holder ``shares``.
@@ -72,7 +72,7 @@ WITH held_kinds AS MATERIALIZED (SELECT kind FROM {HELD}),
     running AS ({_RUNNING})
 SELECT id FROM running, (
     SELECT *, row_number() OVER ahead AS place, min(concurrency) OVER ahead > 1 AS all_share
-    FROM head WINDOW ahead AS (ORDER BY {LINE_ORDER})
+    FROM head WINDOW ahead AS (ORDER BY {START_ORDER})
 ) AS placed
 WHERE taken + place = 1 OR (taken + place <= concurrency AND all_share AND shares IS NOT FALSE)
 """

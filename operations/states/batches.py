@@ -210,7 +210,7 @@ def _item(request: ClaimRequest, row: Row, is_limited: bool) -> ClaimedRow:
     return request.claimed(row | {"is_limited": is_limited})
 
 
-_PUT_IN_LINE = """
+_MAKE_READY = """
 UPDATE operations_operation
 SET sent_at = NULL, asleep = false, parked = false, due_at = LEAST(due_at, statement_timestamp())
 WHERE id = (
@@ -224,7 +224,7 @@ WHERE id = (
 
 def claim_now(request: ClaimRequest, kind: Kind, id: uuid.UUID) -> ClaimedRow | None:
     """Claim an item that has a message of its own, with those that are due behind it."""
-    is_due = execute(_PUT_IN_LINE, {"id": id, "kind": kind.name})
+    is_due = execute(_MAKE_READY, {"id": id, "kind": kind.name})
     return claim(request, kind, id, waits=False) if is_due else None
 
 

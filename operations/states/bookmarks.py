@@ -7,7 +7,7 @@ migration ``bookmark_trigger``) also serves the workers of earlier releases.
 
 ``FIRST_SLOT``  The trigger adds this to the slot of each claim, which gives the unique index new
                 keys. It changes only under a lock, while nothing runs on the resource.
-``FIRST_SEQ``   It stays behind whatever can come back into the line: running, sleeping and dead
+``FIRST_SEQ``   It stays behind whatever can become ready again: running, sleeping and dead
                 operations, and those of transactions that are still open. It misses only an older
                 operation that moves in from another resource, and :func:`tidy` repairs that.
 

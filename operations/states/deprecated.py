@@ -10,7 +10,7 @@ from operations.states import outbox, unknown_kinds
 from operations.states.deferral import set_aside
 from operations.states.ending_types import Failure
 from operations.states.messages import Envelope, messages
-from operations.states.shared_sql import IN_LINE
+from operations.states.shared_sql import IS_READY
 from sekali.conf import conf
 
 
@@ -25,7 +25,7 @@ def owners_over_window() -> list[OwnerOverWindow]:
     """Deprecated: the owners who fill the whole window of a kind."""
     sql = f"""
     SELECT owner_id AS owner, kind FROM operations_operation
-    WHERE {IN_LINE} AND sent_at IS NOT NULL GROUP BY 1, 2 HAVING count(owner_id) >= %(window)s
+    WHERE {IS_READY} AND sent_at IS NOT NULL GROUP BY 1, 2 HAVING count(owner_id) >= %(window)s
     """
     return [OwnerOverWindow(**row) for row in fetch_all(sql, {"window": conf.SEKALI_OWNER_WINDOW})]
 
@@ -49,7 +49,7 @@ def due_kinds() -> dict[str, int]:
     """Deprecated: the kinds with due operations, and how many others have their own message."""
     sql = f"""
     SELECT kind, count(*) FROM operations_operation
-    WHERE kind = ANY(%(kinds)s::text[]) AND {IN_LINE} AND sent_at IS NOT NULL GROUP BY kind
+    WHERE kind = ANY(%(kinds)s::text[]) AND {IS_READY} AND sent_at IS NOT NULL GROUP BY kind
     """
     due = dict.fromkeys(outbox.due(), 0)
     rows = fetch_all(sql, {"kinds": list(due)}, indexed=True) if due else []
@@ -68,7 +68,7 @@ def enqueue_lost(sent_before: Mapping[str, datetime], limit: int) -> list[Envelo
     SET sent_at = statement_timestamp(), due_at = statement_timestamp() + %(pause)s * interval '1 s'
     WHERE id = ANY(ARRAY(
         SELECT id FROM operations_operation
-        WHERE {IN_LINE} AND due_at <= statement_timestamp()
+        WHERE {IS_READY} AND due_at <= statement_timestamp()
           AND sent_at <= (%(times)s::timestamptz[])[array_position(%(kinds)s::text[], kind::text)]
         LIMIT %(limit)s FOR NO KEY UPDATE SKIP LOCKED
     ))
@@ -84,7 +84,7 @@ def mark_unsent(before: datetime, limit: int) -> int:
     UPDATE operations_operation SET sent_at = NULL, due_at = statement_timestamp()
     WHERE id = ANY(ARRAY(
         SELECT id FROM operations_operation
-        WHERE {IN_LINE} AND sent_at <= %(before)s LIMIT %(limit)s FOR NO KEY UPDATE SKIP LOCKED
+        WHERE {IS_READY} AND sent_at <= %(before)s LIMIT %(limit)s FOR NO KEY UPDATE SKIP LOCKED
     ))
     """
     return execute(sql, {"before": before, "limit": limit})

@@ -52,7 +52,7 @@ class Fronts:
         #: For each open transaction that has written operations, a time before its first write.
         self._writers: dict[str, datetime] = {}
         self._writers_seen_at = _LONG_AGO
-        # A scheduled operation is due for up to a round before it is put in line.
+        # A scheduled operation is due for up to a round before it is made ready.
         self.cutoffs: dict[str, Cutoff] = defaultdict(
             lambda: Cutoff(margin=2 * conf.SEKALI_DISPATCH_INTERVAL)
         )

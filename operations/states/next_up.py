@@ -33,9 +33,9 @@ from operations.states.messages import Envelope
 from operations.states.rates import HELD
 from operations.states.shared_sql import (
     BLOCKED_BY_DEAD,
-    IN_LINE,
     IS_DUE,
-    LINE_ORDER,
+    IS_READY,
+    START_ORDER,
 )
 
 #: The most operations that one statement reads or parks.
@@ -187,8 +187,8 @@ SELECT resource, kind, cancel_requested OR (NOT {BLOCKED_BY_DEAD} AND (
             WHERE dead.resource = o.resource AND dead.resource <> '' AND dead.state = 'dead'
             ORDER BY dead.seq LIMIT 1
         ) < seq FROM operations_operation
-        WHERE resource = o.resource AND resource <> '' AND {IN_LINE} AND seq >= {FIRST_SEQ}
-        ORDER BY {LINE_ORDER} LIMIT 1
+        WHERE resource = o.resource AND resource <> '' AND {IS_READY} AND seq >= {FIRST_SEQ}
+        ORDER BY {START_ORDER} LIMIT 1
     )
 )) AS may_start
 FROM walk AS o WHERE seq IS NOT NULL LIMIT %(limit)s
@@ -397,7 +397,7 @@ WITH admitted AS MATERIALIZED (
 SELECT id, resource FROM (
     SELECT id, resource FROM operations_operation
     WHERE id = ANY(ARRAY(SELECT id FROM admitted)) AND (kind = %(kind)s AND {IS_DUE}) IS TRUE
-    ORDER BY {LINE_ORDER}
+    ORDER BY {START_ORDER}
 ) AS next
 UNION ALL
 SELECT DISTINCT NULL::uuid, resource FROM parked

@@ -17,7 +17,7 @@ from operations.states import claims, deployments, next_up
 from operations.states.deployments import IS_OURS
 from operations.states.messages import Envelope, messages
 from operations.states.next_up import TENANT
-from operations.states.shared_sql import DEPLOYMENT, HAS_NO_MESSAGE, IN_LINE, IS_DUE, SET_ASIDE_AS
+from operations.states.shared_sql import DEPLOYMENT, HAS_NO_MESSAGE, IS_DUE, IS_READY, SET_ASIDE_AS
 from sekali.conf import conf
 
 
@@ -119,7 +119,7 @@ WITH RECURSIVE unsent(name) AS (
     UNION ALL
     SELECT (
         SELECT kind FROM operations_operation
-        WHERE {IN_LINE} AND sent_at IS NULL AND kind > name ORDER BY kind LIMIT 1
+        WHERE {IS_READY} AND sent_at IS NULL AND kind > name ORDER BY kind LIMIT 1
     )
     FROM unsent WHERE name IS NOT NULL
 )
@@ -204,7 +204,7 @@ def enqueue_due(
 _MOST_MESSAGES = f"""
 SELECT most - (
     SELECT count(*) FROM operations_operation
-    WHERE kind = %(kind)s AND {IN_LINE} AND sent_at IS NOT NULL AND {IS_OURS}
+    WHERE kind = %(kind)s AND {IS_READY} AND sent_at IS NOT NULL AND {IS_OURS}
 ) AS most
 FROM LEAST(%(starts)s::int, (
     SELECT LEAST(ceil(rate)::int, max_running) FROM operations_kindcontrol WHERE kind = %(kind)s
@@ -225,7 +225,7 @@ UNMARK = f"""
 UPDATE operations_operation SET sent_at = NULL, due_at = sent_at
 WHERE id = ANY(ARRAY(
     SELECT id FROM operations_operation
-    WHERE kind = ANY(%(kinds)s::text[]) AND {IN_LINE} AND sent_at IS NOT NULL
+    WHERE kind = ANY(%(kinds)s::text[]) AND {IS_READY} AND sent_at IS NOT NULL
       AND due_at <= statement_timestamp() FOR NO KEY UPDATE SKIP LOCKED
 ))
 """

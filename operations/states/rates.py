@@ -4,7 +4,7 @@ Each start is a row that counts for one period. The claim checks ``RATES`` and a
 the lock of its key, so only the claim decides. The rows of a key are numbered, which lets the
 function ``operations_starts`` count them by reading the first and the last.
 
-While a kind is paused or at a limit it is *held*, and its backlog stays in line. With ``rate_key``,
+While a kind is paused or at a limit it is *held*, and its backlog stays ready. With ``rate_key``,
 the operations of a key that has used up its rate are *throttled* instead, so that other keys can
 pass. Workers no longer see them. The dispatcher sees one row for the key, which is due when a start
 stops counting, and then puts as many back as fit.
@@ -178,7 +178,7 @@ WHERE started >= %(starts)s::int
 """
 #: Those that are parked behind them go too, or their resource would wake one after the other.
 #:
-#: An operation of a fifo kind stays in line, or the next one would overtake it. ``due_at`` brings
+#: An operation of a fifo kind stays ready, or the next one would overtake it. ``due_at`` brings
 #: it back if no dispatcher does, as after a downgrade.
 _THROTTLE = f"""
 UPDATE operations_operation
@@ -278,7 +278,7 @@ def _period_of_keys(kind: Kind) -> float:
 
 
 def unthrottle(kinds: Collection[Kind]) -> float:
-    """Put throttled operations back in line, as many as their keys have room for.
+    """Make throttled operations ready again, as many as their keys have room for.
 
     :returns: in how many seconds to call this again. It may be infinite
     """

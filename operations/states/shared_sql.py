@@ -88,15 +88,15 @@ statement_timestamp() + CASE WHEN cancel_requested THEN 0 ELSE %(delay)s END * i
 
 #: Pending and not asleep. Spelled like this it matches only the three indexes made for it, so
 #: outdated statistics cannot lead the planner to one that holds every scheduled operation.
-IN_LINE = "finished_at IS NULL AND state <> 'running' AND NOT asleep"
-#: The order of those in line, as these indexes have it.
-LINE_ORDER = "priority * -1, seq"
-#: In line, and its time has come. One with ``sent_at`` is left to its own message.
+IS_READY = "finished_at IS NULL AND state <> 'running' AND NOT asleep"
+#: The order in which those start, as these indexes have it.
+START_ORDER = "priority * -1, seq"
+#: Ready, and its time has come. One with ``sent_at`` is left to its own message.
 IS_DUE = """finished_at IS NULL AND state <> 'running' AND NOT asleep AND sent_at IS NULL
     AND due_at <= statement_timestamp() AND not_before <= statement_timestamp()"""
 
 #: A Celery call that is published, spelled as in the index ``operations_in_queue``.
-IS_IN_QUEUE = f"{IN_LINE} AND sent_at IS NOT NULL AND kind LIKE 'celery:%%'"
+IS_IN_QUEUE = f"{IS_READY} AND sent_at IS NOT NULL AND kind LIKE 'celery:%%'"
 #: Scheduled or suspended, or a Celery call that is not published. This is the condition of the
 #: index ``operations_without_message``, and the next two are its first columns.
 HAS_NO_MESSAGE = """finished_at IS NULL AND sent_at IS NULL
@@ -113,9 +113,9 @@ IS_EXPIRED = "(o.expires_at <= statement_timestamp() AND o.epoch IS NULL)"
 
 #: All pending operations that are not asleep, read from their two indexes.
 BACKLOG = f"""(
-    SELECT * FROM operations_operation WHERE {IN_LINE} AND sent_at IS NULL
+    SELECT * FROM operations_operation WHERE {IS_READY} AND sent_at IS NULL
     UNION ALL
-    SELECT * FROM operations_operation WHERE {IN_LINE} AND sent_at IS NOT NULL
+    SELECT * FROM operations_operation WHERE {IS_READY} AND sent_at IS NOT NULL
 )"""
 
 #: What a worker does not know already of the ``o`` that it has claimed.

@@ -21,7 +21,7 @@ from operations.states.ending_types import Failure
 from operations.states.shared_sql import (
     BACKLOG,
     BLOCKED_BY_DEAD,
-    IN_LINE,
+    IS_READY,
 )
 from operations.states.undeliverable import GivenUp
 from sekali.celery_kinds import CELERY_PREFIX
@@ -115,7 +115,7 @@ def defer(id: uuid.UUID, kind: str, failure: Failure | None = None) -> GivenUp |
 
 def _kinds_where(condition: str) -> str:
     """Jump through an index from kind to kind, so that a long backlog costs no time."""
-    rows = f"FROM operations_operation WHERE {IN_LINE} AND {condition}"
+    rows = f"FROM operations_operation WHERE {IS_READY} AND {condition}"
     return f"""(
         WITH RECURSIVE found (kind, deployment) AS (
             (SELECT kind, deployment {rows} ORDER BY kind LIMIT 1)

@@ -20,7 +20,7 @@ from psycopg.errors import QueryCanceled
 from operations.controls import bounded, value_search
 from operations.models import Operation
 from operations.models.canvas_lookups import in_canvas, in_group
-from operations.models.operation import HAS_ENDED, IN_LINE, NOT_DONE
+from operations.models.operation import HAS_ENDED, IS_READY, NOT_DONE
 from sekali.celery_kinds import CELERY_PREFIX
 from sekali.task_ids import timestamp_of
 
@@ -36,7 +36,7 @@ UNSENT_TIME = 2_000
 # Each repeats the predicate of a partial index.
 _KEPT = HAS_ENDED & Q(payload__celery__has_key="delivery_info")
 _OPEN = (
-    (IN_LINE & (Q(sent_at__isnull=True) | Q(sent_at__isnull=False)))
+    (IS_READY & (Q(sent_at__isnull=True) | Q(sent_at__isnull=False)))
     | Q(asleep=True, finished_at__isnull=True)
     | Q(state="running", due_at__isnull=False)
 )

@@ -22,7 +22,7 @@ from django.db.utils import load_backend
 
 from locks.transactions import close_at_once
 from operations.attempts import session, session_changes, soft_time_limit, tenants
-from operations.worker.threads.connection_pool import Loan, Pool, Use
+from operations.worker.threads.connection_pool import Checkout, Pool, Use
 
 #: On a connection that was just borrowed, these would return the value of another attempt.
 _READS_SESSION = re.compile(r"\b(?:lastval|currval)\s*\(", re.IGNORECASE)
@@ -46,7 +46,7 @@ class Borrower(DatabaseWrapper):
 
     lender: Pool
     thread: int
-    loan: Loan | None = None
+    checkout: Checkout | None = None
     #: The statements come from a handler, not from Sekali.
     for_handler = False
     #: Inside :meth:`briefly`.
@@ -75,28 +75,28 @@ class Borrower(DatabaseWrapper):
             self.for_handler, self.is_brief = before
             self.return_if_idle()
 
-    def reserve(self, line: object = None) -> None:
+    def reserve(self, kind: object = None) -> None:
         """Wait for the connection of an atomic operation, and keep it until :meth:`give_back`.
 
-        :param line: where the operation is pulled from, unless a message names it
+        :param kind: from which the operation is pulled, unless a message names it
         :raises NotAdmitted: this thread should not wait any longer
         """
-        self._borrow(Use.ADMISSION, line)
+        self._borrow(Use.ADMISSION, kind)
         self._is_reserved = True
 
-    def _borrow(self, use: Use, line: object = None) -> None:
+    def _borrow(self, use: Use, kind: object = None) -> None:
         if self.connection is None and not self.in_atomic_block:
-            self._wait_for_loan(use, line)
+            self._wait_for_checkout(use, kind)
         if self.for_handler and self.connection is not None and not self._is_reserved:
             session_changes.of(self.connection).is_used = True
 
-    def _wait_for_loan(self, use: Use, line: object) -> None:
+    def _wait_for_checkout(self, use: Use, kind: object) -> None:
         if self._is_reserved:  # it has lost the connection with which it was admitted
             use = Use.TRANSACTION
         with soft_time_limit.postponed(), soft_time_limit.timer().stopped():
             with self.wrap_database_errors:
-                loan = self.loan = self.lender.lend(use, lifted=self.is_lifted, line=line)
-            self.connection, self.autocommit = loan.raw, True
+                checkout = self.checkout = self.lender.lend(use, lifted=self.is_lifted, kind=kind)
+            self.connection, self.autocommit = checkout.raw, True
             self.closed_in_transaction = self.needs_rollback = self.errors_occurred = False
             try:
                 if self.guard is not None:  # only now, since it may change during the wait
@@ -111,16 +111,17 @@ class Borrower(DatabaseWrapper):
                 tenants.forget_search_path(self)
 
     def return_if_idle(self) -> None:
-        loan = self.loan
-        if loan is None or self._holds or self.in_atomic_block or not self.autocommit:
+        checkout = self.checkout
+        if checkout is None or self._holds or self.in_atomic_block or not self.autocommit:
             return
-        if self._is_reserved or loan.is_kept or session_changes.of(loan.raw).has_state:
+        if self._is_reserved or checkout.is_kept or session_changes.of(checkout.raw).has_state:
             return
-        while loan.abandoned:
+        while checkout.abandoned:
             with suppress(psycopg.Error):
-                loan.abandoned.pop().close()
-        has_begun = loan.raw.pgconn.transaction_status in session.IN_TRANSACTION  # by its own SQL
-        if not has_begun and all(cursor.closed for cursor in loan.cursors):
+                checkout.abandoned.pop().close()
+        # The handler may have begun a transaction by its own SQL.
+        has_begun = checkout.raw.pgconn.transaction_status in session.IN_TRANSACTION
+        if not has_begun and all(cursor.closed for cursor in checkout.cursors):
             self.give_back()
 
     def give_back(self) -> None:
@@ -128,24 +129,27 @@ class Borrower(DatabaseWrapper):
         if self.connection is None and self.autocommit:
             return
         with soft_time_limit.postponed():
-            loan, self.loan, self.connection, self.autocommit = self.loan, None, None, True
-            if loan is not None:
+            checkout, self.checkout = self.checkout, None
+            self.connection, self.autocommit = None, True
+            if checkout is not None:
                 # An open cursor on the server would be closed later, in another's transaction.
-                has_cursor = any(hasattr(each, "name") and not each.closed for each in loan.cursors)
-                loan.is_spoilt = loan.is_spoilt or self.errors_occurred or has_cursor
-                self.lender.take_back(loan)
+                has_cursor = any(
+                    hasattr(each, "name") and not each.closed for each in checkout.cursors
+                )
+                checkout.is_spoilt = checkout.is_spoilt or self.errors_occurred or has_cursor
+                self.lender.take_back(checkout)
 
     def note(self, sql: object) -> None:
         """A cursor is about to run this statement."""
-        if (loan := self.loan) is None or loan.is_used or not self.for_handler:
+        if (checkout := self.checkout) is None or checkout.is_used or not self.for_handler:
             return
-        text = session_changes.text_of(sql, loan.raw)
+        text = session_changes.text_of(sql, checkout.raw)
         if _READS_SESSION.search(text):
             raise TransactionManagementError(
                 "On a worker with threads, each query may get another connection. Call "
                 "lastval() or currval() in one transaction with the INSERT, or use RETURNING."
             )
-        loan.is_used = not (text.startswith("SET search_path") and tenants.has_tenant(self))
+        checkout.is_used = not (text.startswith("SET search_path") and tenants.has_tenant(self))
 
     @contextmanager
     def handling(self, guard: Callable[[], None] | None = None) -> Iterator[None]:
@@ -172,17 +176,17 @@ class Borrower(DatabaseWrapper):
         """Whoever asks for the connection itself may keep a reference to it."""
         self.in_atomic_block = False
         self._borrow(Use.TRANSACTION if self.for_handler else Use.OWN)
-        if self.loan is not None and self.for_handler:
-            self.loan.is_kept = True
+        if self.checkout is not None and self.for_handler:
+            self.checkout.is_kept = True
 
     def _close(self) -> None:
         """Inside a transaction, Django expects to keep a closed connection until the end."""
         with soft_time_limit.postponed():
-            loan, self.loan = self.loan, None
-            if loan is not None:
+            checkout, self.checkout = self.checkout, None
+            if checkout is not None:
                 # As in a process of its own, this ends the session with its locks and cursors.
-                loan.is_spoilt = True
-                self.lender.take_back(loan)
+                checkout.is_spoilt = True
+                self.lender.take_back(checkout)
             if not self.in_atomic_block:
                 self.autocommit, self.savepoint_ids, self.atomic_blocks = True, [], []
 
@@ -218,9 +222,9 @@ class _Cursor(CursorWrapper):
 
     def __init__(self, cursor: Any, db: Borrower) -> None:
         super().__init__(cursor, db)
-        self._loan = db.loan
-        if db.loan is not None and not db.is_brief:
-            db.loan.cursors.add(cursor)
+        self._checkout = db.checkout
+        if db.checkout is not None and not db.is_brief:
+            db.checkout.cursors.add(cursor)
 
     def execute(self, sql: Any, params: Any = None) -> Any:
         self.db.note(sql)
@@ -240,10 +244,10 @@ class _Cursor(CursorWrapper):
                 self.cursor.close()
             finally:
                 self.db.return_if_idle()
-        elif self._loan is not None and hasattr(self.cursor, "name"):
+        elif self._checkout is not None and hasattr(self.cursor, "name"):
             # The garbage collector closes an abandoned iterator in any thread, even the watchdog.
             # That thread must not wait for this attempt's connection.
-            self._loan.abandoned.append(self.cursor)
+            self._checkout.abandoned.append(self.cursor)
         else:
             self.cursor.close()
 

@@ -43,7 +43,7 @@ TICK = 0.1
 LINGER = 10.0
 #: Seconds after which an unused connection is closed: an additional one, and any but the last.
 SURPLUS_IDLE, MAX_IDLE = 1.0, 60.0
-#: Ticks without an admission, after which only one thread keeps waiting for each line.
+#: Ticks without an admission, after which only one thread keeps waiting for each kind.
 CROWD_PATIENCE = 10
 #: Ticks for which a queue must stall before it gets the first additional connection.
 STALL_PATIENCE = 2
@@ -64,14 +64,14 @@ class Use(enum.Enum):
 
 
 class NotAdmitted(Exception):
-    """The process is stopping, or another thread already waits to pull from the same line."""
+    """The process is stopping, or another thread already waits to pull from the same kind."""
 
 
 @dataclass(eq=False)
 class _Waiter:
     attempt_began: float
-    #: The line from which it wants to pull, if any operation of it will do.
-    line: object = None
+    #: The kind from which it wants to pull, if any operation of it will do.
+    kind: object = None
     #: The thread reads True when it has a place, and False if it will get none.
     answer: SimpleQueue[bool] = field(default_factory=SimpleQueue)
 
@@ -108,7 +108,9 @@ class _Queue:
 
 
 @dataclass(eq=False)
-class Loan:
+class Checkout:
+    """A connection, while one thread has it."""
+
     raw: Connection
     queue: _Queue
     #: Those of psycopg's connection, which no reset of the session restores.
@@ -149,21 +151,21 @@ class Pool:
         self._turns = deque(self._queues.values())
         #: The places that threads have got. Some of these threads may still be connecting.
         self._lent = 0
-        self._loans: set[Loan] = set()
+        self._checkouts: set[Checkout] = set()
         #: Each with the time of its return, the oldest first.
         self._idle: list[tuple[Connection, float]] = []
         threading.Thread(target=self._tend, name="connection-pool", daemon=True).start()
 
-    def lend(self, use: Use, *, lifted: bool = False, line: object = None) -> Loan:
+    def lend(self, use: Use, *, lifted: bool = False, kind: object = None) -> Checkout:
         """Wait for a connection.
 
         :param lifted: its queries have the project's time-outs, and not the worker's
         :raises NotAdmitted: only for an admission
         """
         if self._pid != os.getpid():
-            self._inherited += self._idle, self._loans
+            self._inherited += self._idle, self._checkouts
             self._start()
-        queue, waiter = self._queues[use], _Waiter(soft_time_limit.timer().began, line)
+        queue, waiter = self._queues[use], _Waiter(soft_time_limit.timer().began, kind)
         with self._lock:
             queue.waiting.append(waiter)
             self._give_places()
@@ -175,17 +177,17 @@ class Pool:
             with self._lock:
                 self._free_place(queue)
             raise
-        loan = Loan(raw, queue, _options(raw))
-        self._loans.add(loan)
-        return loan
+        checkout = Checkout(raw, queue, _options(raw))
+        self._checkouts.add(checkout)
+        return checkout
 
-    def take_back(self, loan: Loan) -> None:
-        if self._pid != os.getpid() or loan.queue not in self._queues.values():
+    def take_back(self, checkout: Checkout) -> None:
+        if self._pid != os.getpid() or checkout.queue not in self._queues.values():
             return  # a fork has inherited it
-        raw = loan.raw
+        raw = checkout.raw
         try:
             is_idle = raw.pgconn.transaction_status == TransactionStatus.IDLE
-            if loan.is_spoilt or not is_idle or _options(raw) != loan.options:
+            if checkout.is_spoilt or not is_idle or _options(raw) != checkout.options:
                 raw.close()
             else:
                 session.reset(raw)
@@ -193,24 +195,24 @@ class Pool:
             raw.close()
         finally:
             with self._lock:
-                if loan in self._loans:  # and not written off
-                    self._loans.remove(loan)
+                if checkout in self._checkouts:  # and not written off
+                    self._checkouts.remove(checkout)
                     if not raw.closed:
                         self._idle.append((raw, time.monotonic()))
-                    self._free_place(loan.queue)
+                    self._free_place(checkout.queue)
 
-    def write_off(self, loan: Loan) -> None:
+    def write_off(self, checkout: Checkout) -> None:
         """End the session of a thread that is stuck, and let the others have a new one."""
         with self._lock:
-            if loan not in self._loans:
+            if checkout not in self._checkouts:
                 return
-            self._loans.remove(loan)
-            loan.is_spoilt = True
+            self._checkouts.remove(checkout)
+            checkout.is_spoilt = True
             # The thread may be inside libpq, so the connection's memory must stay.
             with suppress(psycopg.Error, OSError):  # noqa: SIM117
-                with socket.socket(fileno=os.dup(loan.raw.fileno())) as connection:
+                with socket.socket(fileno=os.dup(checkout.raw.fileno())) as connection:
                     connection.shutdown(socket.SHUT_RDWR)
-            self._free_place(loan.queue)
+            self._free_place(checkout.queue)
 
     # --- Places. The caller holds the lock. -------------------------------------------
 
@@ -282,21 +284,21 @@ class Pool:
         ticks = STALL_PATIENCE + max(self._lent - self._size, 0)
         # Threads in a query wait for no lock of Python, and more of them would slow the server.
         are_all_in_queries = all(
-            loan.raw.pgconn.transaction_status == TransactionStatus.ACTIVE
-            for loan in self._loans.copy()
+            checkout.raw.pgconn.transaction_status == TransactionStatus.ACTIVE
+            for checkout in self._checkouts.copy()
         )
         return ticks * SLOW_SERVER_FACTOR if are_all_in_queries else ticks
 
     def _send_spare_threads_away(self) -> None:
         """Wake-ups keep coming for what stays pending. They would take all threads from others."""
         if self._admission.stalled >= CROWD_PATIENCE:
-            lines = set()
+            kinds = set()
             for waiter in list(self._admission.waiting):
-                if waiter.line in lines:
+                if waiter.kind in kinds:
                     self._admission.waiting.remove(waiter)
                     waiter.answer.put(False)
-                elif waiter.line is not None:
-                    lines.add(waiter.line)
+                elif waiter.kind is not None:
+                    kinds.add(waiter.kind)
 
     def _take_unused(self) -> list[Connection]:
         unused = []

@@ -53,14 +53,14 @@ class PooledSession(Session):
             return super().execute(sql, parameters)
         # Not through Django's object: an ``async`` handler calls this from another thread.
         with soft_time_limit.postponed(), self.db.wrap_database_errors, deadline.unless_busy():
-            loan = self.db.lender.lend(Use.OWN)
+            checkout = self.db.lender.lend(Use.OWN)
             try:
-                return psycopg.ClientCursor(loan.raw).execute(sql, parameters)
+                return psycopg.ClientCursor(checkout.raw).execute(sql, parameters)
             finally:
-                self.db.lender.take_back(loan)
+                self.db.lender.take_back(checkout)
 
     def cut_off(self, refusal: Callable[[], BaseException]) -> None:
         """From another thread: roll back what the handler has begun, and refuse it any query."""
         self._cut_off = refusal
-        if (loan := self.db.loan) is not None:
-            self.db.lender.write_off(loan)
+        if (checkout := self.db.checkout) is not None:
+            self.db.lender.write_off(checkout)

@@ -21,9 +21,9 @@ def pool(as_worker, stopping, monkeypatch):
     as_worker()
     monkeypatch.setattr(Pool, "_tend", lambda _: None)
     pool = Pool(2, stopping.is_set)
-    loan = pool.lend(Use.TRANSACTION)
+    checkout = pool.lend(Use.TRANSACTION)
     yield pool
-    pool.take_back(loan)
+    pool.take_back(checkout)
     for raw, _ in pool._idle:
         raw.close()
 
@@ -37,8 +37,8 @@ def let_time_pass(pool, ticks=100):
 
 
 def test_sekalis_own_statements_do_not_wait_for_handlers(pool):
-    pool.take_back(loan := pool.lend(Use.OWN))
-    assert not loan.raw.closed
+    pool.take_back(checkout := pool.lend(Use.OWN))
+    assert not checkout.raw.closed
 
 
 @pytest.mark.parametrize("use", [Use.QUERY, Use.TRANSACTION])
@@ -52,7 +52,7 @@ def test_a_handler_that_has_begun_gets_one_more_only_when_none_comes_back(pool, 
 
 def test_the_likely_holders_of_a_lock_get_one_first(pool):
     """Those are the oldest attempt, and the one that has asked last."""
-    waiting, loans = pool._queues[Use.TRANSACTION].waiting, []
+    waiting, checkouts = pool._queues[Use.TRANSACTION].waiting, []
 
     def borrow(began):
         soft_time_limit.timer().began = began
@@ -60,14 +60,14 @@ def test_the_likely_holders_of_a_lock_get_one_first(pool):
 
     with ThreadPoolExecutor(4) as threads:
         for began in (2, 1, 3, 4):
-            loans.append(threads.submit(borrow, began))
-            wait_until(lambda: len(waiting) == len(loans))
+            checkouts.append(threads.submit(borrow, began))
+            wait_until(lambda: len(waiting) == len(checkouts))
         while len(waiting) > 2:
             let_time_pass(pool, 1)
         left = [waiter.attempt_began for waiter in waiting]
         let_time_pass(pool, 200)
-        for loan in loans:
-            pool.take_back(loan.result())
+        for checkout in checkouts:
+            pool.take_back(checkout.result())
     assert left == [2, 3]
 
 
@@ -82,16 +82,16 @@ def test_an_operation_that_has_not_begun_waits_until_the_process_stops(pool, sto
         assert (still_waiting, type(lent.exception())) == (1, NotAdmitted)
 
 
-def test_one_thread_keeps_waiting_for_each_line_and_for_each_named_operation(pool, stopping):
+def test_one_thread_keeps_waiting_for_each_kind_and_for_each_named_operation(pool, stopping):
     waiting, asked = pool._queues[Use.ADMISSION].waiting, []
     with ThreadPoolExecutor(5) as threads:
-        for line in ("a", "b", "a", None, None):
-            asked.append(threads.submit(pool.lend, Use.ADMISSION, line=line))
+        for kind in ("a", "b", "a", None, None):
+            asked.append(threads.submit(pool.lend, Use.ADMISSION, kind=kind))
             wait_until(lambda: len(waiting) == len(asked))
         let_time_pass(pool, 1)
         at_first = len(waiting)
         let_time_pass(pool)
-        left = [waiter.line for waiter in waiting]
+        left = [waiter.kind for waiter in waiting]
         stopping.set()
         let_time_pass(pool)
     assert (at_first, left) == (5, ["a", "b", None, None])
