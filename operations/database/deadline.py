@@ -14,8 +14,7 @@ Other queries of the project have no deadline.
 import math
 import selectors
 import time
-from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, suppress
 from contextvars import ContextVar
 from functools import partial, wraps
 from typing import Any, NamedTuple
@@ -68,7 +67,7 @@ def within(seconds: float, *, to_connect: float | None = None) -> AbstractContex
     """
     outer = _limits.get()
     to_connect = min(to_connect or seconds, outer.to_connect)
-    return _limited(_Limits(min(seconds, outer.strict), outer.unless_busy, to_connect))
+    return _Limited(_Limits(min(seconds, outer.strict), outer.unless_busy, to_connect))
 
 
 def unless_busy(seconds: float | None = None) -> AbstractContextManager[None]:
@@ -79,7 +78,7 @@ def unless_busy(seconds: float | None = None) -> AbstractContextManager[None]:
     outer = _limits.get()
     default = outer.unless_busy if outer.unless_busy < math.inf else USUAL
     usual = min(seconds or default, outer.unless_busy)
-    return _limited(_Limits(outer.strict, usual, outer.to_connect))
+    return _Limited(_Limits(outer.strict, usual, outer.to_connect))
 
 
 def is_strict() -> bool:
@@ -99,13 +98,19 @@ def has_expired(error: BaseException | None) -> bool:
     return error is not None
 
 
-@contextmanager
-def _limited(limits: _Limits) -> Iterator[None]:
-    token = _limits.set(limits)
-    try:
-        yield
-    finally:
-        _limits.reset(token)
+class _Limited:
+    """Puts limits in force inside a block. A generator would cost each statement much more."""
+
+    __slots__ = ("_new", "_token")
+
+    def __init__(self, limits: _Limits) -> None:
+        self._new = limits
+
+    def __enter__(self) -> None:
+        self._token = _limits.set(self._new)
+
+    def __exit__(self, *_: object) -> None:
+        _limits.reset(self._token)
 
 
 def _watched(raw: psycopg.Connection[Any], exchange: PQGen[Any], limits: _Limits) -> PQGen[Any]:
@@ -117,8 +122,10 @@ def _watched(raw: psycopg.Connection[Any], exchange: PQGen[Any], limits: _Limits
             began = time.monotonic()
             ready = yield step
             waited = time.monotonic() - began
-            if raw.pgconn.transaction_status != TransactionStatus.ACTIVE or (
-                ready and (waited < _SOON or _is_ready(raw, step))
+            if (
+                (ready and waited < _SOON)
+                or raw.pgconn.transaction_status != TransactionStatus.ACTIVE
+                or (ready and _is_ready(raw, step))
             ):
                 silence, give_up_at, ask_at = 0.0, limits.strict, limits.unless_busy
             else:
@@ -148,7 +155,7 @@ def _is_busy(raw: psycopg.Connection[Any]) -> bool:
     server |= {"password": info.password, "connect_timeout": math.ceil(TO_CONNECT)}
     try:
         with (
-            _limited(_Limits(TO_RESPOND)),
+            _Limited(_Limits(TO_RESPOND)),
             psycopg.connect(info.dsn, autocommit=True, **server) as other,
         ):
             sessions = {"asking": other.info.backend_pid, "silent": info.backend_pid}

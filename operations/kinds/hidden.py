@@ -7,8 +7,9 @@ any other text. A value is hidden if it is named like a secret, has a secret typ
 
 import json
 from contextlib import AbstractContextManager, suppress
-from functools import cached_property
 from typing import Any
+
+from django.utils.functional import cached_property
 
 from operations.kinds import drf, encoding, records, registry
 from operations.kinds.kind import Kind
