@@ -125,6 +125,53 @@ def test_the_backlog_stays_in_its_queue_and_holds_up_no_plain_call(
         assert len(shop.runs(201)) == len(set(shop.runs())) == 201
 
 
+@pytest.mark.parametrize(
+    ("server", "urgent", "later", "settings"),
+    [
+        ("broker", {}, {"priority": 6}, {}),
+        ("rabbit", {"priority": 7}, {"priority": 2}, {"task_queue_max_priority": 9}),
+        (
+            "broker",
+            {},
+            {"queue": "other"},
+            {"broker_transport_options": {"queue_order_strategy": "sorted"}},
+        ),
+    ],
+    ids=["redis", "rabbitmq", "order of queues"],
+)
+def test_the_backlog_holds_up_no_plain_call_of_a_lower_priority(
+    request, new_service, is_durable, server, urgent, later, settings
+):
+    shop = new_service("shop", request.getfixturevalue(server).url, **settings)
+    shop.call(f"for n in range(30): note_priority.apply_async(['stored'], **{urgent})")
+    port, shop.env["PGPORT"] = shop.env["PGPORT"], str(CLOSED_PORT)
+    shop.call(f"note.apply_async(['not stored'], **{later})")
+    with Proxy(f"postgresql://127.0.0.1:{CLOSED_PORT}") as proxy:
+        shop.env["PGPORT"] = str(proxy.port)
+        shop.allow(proxy.port)
+        shop.worker("-c 1 -Q celery,other")
+        wait_until(lambda: ("shop", "not stored") in shop.runs())
+        proxy.lead_to(f"postgresql://127.0.0.1:{port}")
+        assert shop.endings() == ["done"] * 30 * is_durable
+    stored = ("shop", f"stored {urgent.get('priority', 0)}")
+    assert shop.runs(31) == [("shop", "not stored"), *[stored] * 30]
+
+
+def test_a_child_that_cannot_connect_does_not_stop_the_others(new_service, broker, is_durable):
+    shop = new_service("shop", broker.url)
+    shop.call("for n in range(200): note.delay(str(n))")
+    shop.env["REFUSED_PORT"] = str(CLOSED_PORT)
+    shop.allow(CLOSED_PORT)
+    worker = shop.worker("-c 3")
+    assert shop.endings() == ["done"] * 200 * is_durable
+    assert len(shop.runs(200)) == 200
+    assert ("attempt_interrupted" in worker.output()) is is_durable
+    # Only the messages of that child were put back, so the others have kept their order.
+    order = shop.column("SELECT seq FROM operations_operation ORDER BY finished_at")
+    late = [seq for place, seq in enumerate(order) if seq < max(order[: place + 1]) - 20]
+    assert len(late) - 20 < worker.output().count("attempt_interrupted") < 200
+
+
 def test_a_task_that_returns_just_in_time_is_done_although_the_database_hangs(shop, is_durable):
     worker = shop.worker("-c 1")
     shop.call("return_after.apply_async([6], time_limit=8, link=note.si('link'))")
@@ -135,6 +182,21 @@ def test_a_task_that_returns_just_in_time_is_done_although_the_database_hangs(sh
     shop.proxy.heal()
     assert set(shop.endings()) <= {"done"}
     assert shop.runs(3) == [("shop", text) for text in ("link", "next", "return_after")]
+    assert "Hard time limit" not in worker.output()
+
+
+def test_several_slow_responses_do_not_use_up_the_time_limit_of_a_task_that_has_returned(
+    shop, is_durable
+):
+    """Each of them alone takes less than a third of the time that is left."""
+    shop.call("log_and_return.apply_async([6], time_limit=12)")
+    worker = shop.worker("-c 1")
+    shop.runs(1)
+    shop.proxy.delay(1.8)
+    shop.call("note.delay('next')", "")
+    wait_until(lambda: ("shop", "next") in shop.runs() or "Hard time limit" in worker.output())
+    shop.proxy.heal()
+    assert set(shop.endings()) <= {"done"}
     assert "Hard time limit" not in worker.output()
 
 

@@ -37,7 +37,10 @@ IS_RELEASED = hasattr(upkeep.Upkeep, "_renew_claims")
 if IS_RELEASED:
     from operations.celery.main import bookkeeping
 else:
-    from operations.celery.main import requeueing, writes
+    from operations.celery.child import executor
+    from operations.celery.main import writes
+
+    executor.FAILED_CLAIM = 0  # sleeping takes real time
 
 app = Celery("model", fixups=[])
 make_durable(app)
@@ -191,7 +194,6 @@ class Worker(Node):
             bookkeeping.unclaimed.clear()
         else:
             writes.waiting.clear()
-            requeueing._failure = requeueing._Failure()
 
     def _presence_of(self, parent):
         """The one that the real step makes, without its threads."""

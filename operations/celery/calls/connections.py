@@ -3,6 +3,7 @@
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from itertools import product
 from typing import Any, NamedTuple
 
 from operations.broker import BrokerUnavailable
@@ -105,6 +106,22 @@ def state_of(app: Any, producer: Any, queue: str) -> QueueState:
         of_queue = declared.max_priority or (declared.queue_arguments or {}).get("x-max-priority")
         return state._replace(precedence=lambda priority: min(priority, int(of_queue or 0)))
     return state
+
+
+def last_priority(app: Any, producer: Any, queue: str, priority: int) -> int:
+    """Return the priority with which a message goes behind all that this worker could receive."""
+    if (driver := producer.connection.transport.driver_type) != "redis":
+        return 0 if driver == "amqp" else priority
+    # Redis has a list for each priority. An autoscaler may watch only the first, so a message stays
+    # in its list unless another one is waiting for that list to become empty.
+    channel = producer.channel
+    own = channel.priority(priority)
+    takes_turns = channel.queue_order_strategy == "round_robin"
+    with channel.conn_or_acquire() as client, client.pipeline() as lengths:
+        for name, step in product(app.amqp.queues.consume_from, channel.priority_steps):
+            if step > own or (step == own and name != queue and not takes_turns):
+                lengths.llen(f"{name}{channel.sep}{step}" if step else name)
+        return int(channel.priority_steps[-1]) if any(lengths.execute()) else priority
 
 
 def ping_all() -> None:

@@ -54,6 +54,11 @@ class Ticket:
     def queue(self) -> str:
         return self.line.rpartition(" ")[0]
 
+    @property
+    def priority(self) -> int:
+        text = self.line.rpartition(" ")[2]
+        return int(text) if text.isdigit() else 0
+
     def may_be_repeated(self, received: Any) -> bool:
         """Whether a worker may have had this message, or another one for the same attempt."""
         return self.is_resent or is_redelivered(received)

@@ -57,6 +57,8 @@ class _Tracer:
             left = None if has_row else NotRun.NO_ROW
         except Exception as error:  # noqa: BLE001  (it is no failure of the task)
             left = _left_undone(attempt, delivery, error)
+        if left is NotRun.OUTAGE:
+            attempt.rest()
         if left:
             return _ignored()._replace(retval=Handover(_as_the_pool_delivers(delivery), left))
         if isinstance(delivery.outcome, BaseException):

@@ -26,6 +26,8 @@ from operations.states.ending_types import Defer, Done, Retry
 #: With fewer seconds until a time limit, the main process stores the ending. Even giving up on a
 #: database that hangs takes a moment, and the task would then be reported as timed out.
 TOO_CLOSE = 0.6
+#: A claim that fails keeps its slot for at least so many seconds.
+FAILED_CLAIM = 0.25
 
 
 class _Heartbeat(Heartbeat):
@@ -33,7 +35,7 @@ class _Heartbeat(Heartbeat):
 
     def tend(self) -> None:
         # The settlement waits for a report of progress that is being stored.
-        with own_connection.borrowed(own_connection.usual_wait()):
+        with own_connection.borrowed(own_connection.brief_wait([own_connection.seconds_left()])):
             super().tend()
         if own_connection.server.is_nearly_full:
             self.renewed = time.monotonic()
@@ -48,11 +50,13 @@ class ProjectExecutor(Executor):
         #: Set from the end of the task until its ending is stored.
         self.unstored: Unstored | None = None
         self._delivery, self._database = delivery, ExitStack()
+        self._rest_until = 0.0
 
     def execute(self, id: Any, kind: Kind, sent_at: Any) -> DeliveryOutcome:
         limits = declaration.time_limits_of_call(self._delivery.task, self._delivery.request)
         slowness, now = self._delivery.ticket.slowness, time.monotonic()
-        seconds = own_connection.time_to_claim(limits, slowness)
+        seconds = own_connection.brief_wait(limits) * slowness
+        self._rest_until = now + min(seconds, FAILED_CLAIM)
         ends = [now + limit for limit in own_connection.extended(limits, slowness) if limit]
         token = own_connection.time_limits.set(ends)
         try:
@@ -63,6 +67,10 @@ class ProjectExecutor(Executor):
                 return super().execute(id, kind, sent_at)
         finally:
             own_connection.time_limits.reset(token)
+
+    def rest(self) -> None:
+        """A child that is refused at once would take most messages from those that can connect."""
+        time.sleep(max(self._rest_until - time.monotonic(), 0))
 
     def heartbeat(self, claim: Claim) -> AbstractContextManager[None]:
         return _Heartbeat(claim)

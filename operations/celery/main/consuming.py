@@ -12,7 +12,6 @@ from kombu.exceptions import ContentDisallowed, DecodeError
 
 from operations.celery.caller import left_out
 from operations.celery.calls import receipts
-from operations.celery.calls.message import OWN
 from operations.celery.calls.publishing import Ticket
 from operations.celery.child import claiming
 from operations.celery.main import requests, requeueing, verdicts, writes
@@ -24,7 +23,7 @@ from sekali.conf import conf
 
 log = logs.get_logger(__name__)
 
-#: Seconds between two checks whether the database has given the verdict on a message.
+#: Seconds between two checks of a message that waits for the database.
 _POLL = 0.5
 
 
@@ -70,10 +69,9 @@ def _judging(task: Any, strategy: Callable[..., Any], consumer: Any) -> Callable
             return _receive_later(consumer, message, conf.SEKALI_LOST_MESSAGE_AGE)
         ticket = Ticket.read(message.headers)
         if ticket and verdict is Verdict.PUT_BACK:
-            if seconds := requeueing.seconds_to_hold(ticket):
-                message.headers[OWN]["requeued"] = "0"  # long ago
-                return _receive_later(consumer, message, seconds, holds_up_others=True)
-            requeueing.put_back(task.app, message, ticket)
+            if requeueing.must_wait(message, ticket):
+                return _receive_later(consumer, message, _POLL, holds_up_others=True)
+            requeueing.put_back(task.app, message, ticket, yields=bool(ticket.requeued))
         if verdict is not Verdict.RUN:
             return ack(get_logger(__name__), (Exception,))
         try:

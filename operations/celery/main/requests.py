@@ -97,6 +97,8 @@ class StoredRequest:
             requeueing.note_failed_claim(
                 task.name, ticket, has_timed_out=left is NotRun.NO_RESPONSE
             )
+        else:
+            self._store(partial(missing_rows.store, task, self.message, ticket, is_sent=False))
         if isinstance(handover.outcome, tuple):
             self.on_success(handover.outcome)
         else:
@@ -104,12 +106,11 @@ class StoredRequest:
         # Only now that Celery has forgotten the request, or the next one would be a duplicate.
         if is_unclaimed:
             requeueing.put_back(task.app, self.message, ticket)
-        elif left is NotRun.NO_ROW:
-            self._store(partial(missing_rows.store, task, self.message, ticket, is_sent=False))
 
     def _store(self, statements: Callable[[], bool | None]) -> bool | None:
         """Store an ending. Return None if that is left for later."""
-        result: bool | None = writes.now_or_later(self.task.name, statements, self.ticket).result
+        write = writes.now_or_later(self.task.name, statements, self.ticket, is_ending=True)
+        result: bool | None = write.result
         return result
 
     def _callers_context(self) -> AbstractContextManager[None]:
@@ -266,7 +267,7 @@ def end_unreadable(consumer: Any, message: Any, ticket: Ticket, error: Exception
         log.exception("ending_not_announced", extra=about)
     # Last, because nobody would tell the backend if this process died after it.
     run = running.Run(task, claim, message.headers, state=FAILURE, error=error)
-    writes.now_or_later(task.name, partial(_settle, run), ticket)
+    writes.now_or_later(task.name, partial(_settle, run), ticket, is_ending=True)
 
 
 def _claim_unread(task: Any, ticket: Ticket) -> Claim | None:
@@ -284,4 +285,5 @@ def kind_of_message(ticket: Ticket, headers: dict[str, Any]) -> str:
 def _for_worker(ticket: Ticket, headers: dict[str, Any], hostname: str) -> Ticket:
     claimed_by = f"{hostname[:200]}/{os.getpid()}#{secrets.token_hex(8)}"
     kind = kind_of_message(ticket, headers)
-    return replace(ticket, kind=kind, claimed_by=claimed_by, slowness=requeueing.slowness())
+    slowness = own_connection.server.slowness
+    return replace(ticket, kind=kind, claimed_by=claimed_by, slowness=slowness)

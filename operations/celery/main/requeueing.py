@@ -1,4 +1,4 @@
-"""A worker that cannot claim leaves stored calls in their queues.
+"""A worker that cannot reach the database leaves stored calls in their queues.
 
 Autoscalers and alerts then see the backlog, and workers that do reach the database can take it.
 The worker cannot simply stop consuming, because calls that are not stored may stand behind the
@@ -7,12 +7,12 @@ one comes round again within ``PAUSE``, it waits unacknowledged, which keeps thi
 """
 
 import time
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
 from operations.attempts.release import complete_rescue, publish_woken
-from operations.celery.calls import publishing
+from operations.celery.calls import connections, publishing
 from operations.celery.calls.message import Message
 from operations.celery.calls.publishing import Ticket
 from operations.celery.main import writes
@@ -22,42 +22,27 @@ from operations.states import delivery, rescue
 
 log = logs.get_logger(__name__)
 
-#: Seconds between two passes through a queue, and between a failed claim and the next.
+#: Seconds between two passes through a queue.
 PAUSE = 3.0
 
 
-@dataclass
-class _Failure:
-    """The latest claim that has failed."""
-
-    #: It gives that claim back, and so also shows when the database responds again.
-    release: writes.Write | None = None
-    until: float = 0
-    #: The factor by which claims wait longer since one has had no response, and until when.
-    slowness: int = 1
-    slow_until: float = 0
-
-
-_failure = _Failure()
-
-
 def can_claim() -> bool:
-    release = _failure.release
-    return release is None or (release.is_done and time.monotonic() >= _failure.until)
+    """Whether every claim that has failed is given back.
 
-
-def slowness() -> int:
-    """This process keeps it for its children, since each of them may run only one task."""
-    return _failure.slowness if time.monotonic() < _failure.slow_until else 1
+    One child may be refused while the others work, so only the main process's own failure counts.
+    """
+    return not writes.unreleased_claims()
 
 
 def note_failed_claim(task: str, ticket: Ticket, *, has_timed_out: bool) -> None:
-    """The claim of a child has failed. It may have committed all the same."""
-    if has_timed_out:
-        _failure.slowness = max(slowness(), min(2 * ticket.slowness, own_connection.SLOWEST))
-        _failure.slow_until = time.monotonic() + own_connection.MEMORY_OF_SLOWNESS
-    _failure.release = writes.later(task, partial(_release, ticket), ticket, is_ending=False)
-    _failure.until = time.monotonic() + PAUSE
+    """Give back the claim of a child, which may have committed although it has failed."""
+    release = partial(_release, ticket)
+    if has_timed_out:  # remembered here, since each child may run only one task
+        own_connection.server.note_slowness(ticket.slowness)
+    if has_timed_out or not can_claim():
+        writes.later(task, release, ticket, is_ending=False)
+    else:
+        writes.now_or_later(task, release, ticket, is_ending=False)
 
 
 def _release(ticket: Ticket) -> None:
@@ -65,19 +50,34 @@ def _release(ticket: Ticket) -> None:
     complete_rescue(*rescue.return_claims_of(ticket.claimed_by), publish_woken)
 
 
-def seconds_to_hold(ticket: Ticket) -> float:
-    """How long a message must wait before it is put back again. Hosts' clocks may differ."""
-    left = float(ticket.requeued or 0) + PAUSE - time.time()
-    return min(max(left, 0), PAUSE)
+def must_wait(received: Any, ticket: Ticket) -> bool:
+    """Whether it is too early to put this message back again. Hosts' clocks may differ."""
+    left = min(float(ticket.requeued or 0) + PAUSE - time.time(), PAUSE)
+    until: float = vars(received).setdefault("sekali_held_until", time.monotonic() + left)
+    return time.monotonic() < until
 
 
-def put_back(app: Any, received: Any, ticket: Ticket) -> None:
-    """Publish a copy of a received message. If that fails, the dispatcher finds it lost."""
+def put_back(app: Any, received: Any, ticket: Ticket, *, yields: bool = False) -> None:
+    """Publish a copy of a received message. If that fails, the dispatcher finds it lost.
+
+    :param yields: it also goes behind the messages of a lower priority
+    """
     is_resent = ticket.may_be_repeated(received)
     ticket = replace(ticket, claimed_by="", is_resent=is_resent, requeued=repr(time.time()))
     try:
         with app.producer_or_acquire() as producer:
-            publishing.publish(app, producer, Message.received(app, received, ticket.queue), ticket)
+            message = Message.received(app, received, ticket.queue)
+            if yields:
+                last = connections.last_priority(app, producer, ticket.queue, ticket.priority)
+                if last != ticket.priority:
+                    message.options["priority"] = last
+            publishing.publish(app, producer, message, ticket)
     except Exception as error:  # noqa: BLE001  (each transport has its own)
         about = {"task": received.headers.get("task"), "reason": str(error)}
         log.warning("broker_unavailable", extra=about)
+
+
+def restore_priority(received: Any, ticket: Ticket) -> None:
+    """The task and its retries see the call's own priority, also if its message has yielded."""
+    if ticket.requeued and ticket.priority != (received.properties.get("priority") or 0):
+        received.properties["priority"] = ticket.priority

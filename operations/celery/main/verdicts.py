@@ -49,6 +49,7 @@ def judge(task: Any, message: Any) -> Verdict | writes.Write:
         if id := publishing.unconfirmed_id(message.headers):
             return writes.now_or_later(task.name, partial(_confirm, task, message, id))
         return Verdict.RUN
+    requeueing.restore_priority(message, ticket)
     if rejections := _rejections(message.headers):
         receipts.note(ticket)
         return writes.now_or_later(task.name, partial(_reopen, ticket, message.headers, rejections))

@@ -61,17 +61,19 @@ def _wait() -> float:
     Afterwards it enforces time limits before it reads results, so it must be back before the next
     limit. Otherwise a task that has returned meanwhile would be reported as timed out.
     """
-    now, limits = time.time(), []
+    now, seconds_left = time.time(), []
     for request in snapshot(state.active_requests):
         limit = request.time_limits[0] or declaration.time_limits(request.task)[0]
         if limit and request.time_start and (left := request.time_start + limit - now) > 0:
-            limits.append(max(left / 3, own_connection.SHORTEST))
-    return float(min([own_connection.BRIEF, *limits]))
+            seconds_left.append(left)
+    return own_connection.brief_wait(seconds_left)
 
 
-def now_or_later(task: str, store: Callable[[], Any], ending_of: Ticket | None = None) -> Write:
-    write = Write(task, store, ending_of, is_ending=ending_of is not None)
-    if ending_of and any(each.ticket == ending_of for each in unstored_endings()):
+def now_or_later(
+    task: str, store: Callable[[], Any], ticket: Ticket | None = None, *, is_ending: bool = False
+) -> Write:
+    write = Write(task, store, ticket, is_ending)
+    if is_ending and any(each.ticket == ticket for each in unstored_endings()):
         return write  # the first ending counts: a terminated child is then also reported as lost
     result = if_possible(task, store, otherwise=write)
     if result is write:
@@ -89,6 +91,11 @@ def later(task: str, store: Callable[[], Any], ticket: Ticket, *, is_ending: boo
 
 def unstored_endings() -> list[Write]:
     return [write for write in waiting.copy() if write.is_ending]
+
+
+def unreleased_claims() -> list[Write]:
+    """The writes that give back a claim whose task has not run."""
+    return [write for write in waiting.copy() if write.ticket and not write.is_ending]
 
 
 def tickets() -> list[Ticket]:

@@ -60,15 +60,23 @@ class _Server:
     ask_again_at: float = 0
     hangs_until: float = 0
     _slowness: int = 1
+    _slow_until: float = 0
 
     @property
     def slowness(self) -> int:
         """The factor by which waits are longer than at first."""
-        return self._slowness if time.monotonic() < self.hangs_until + MEMORY_OF_SLOWNESS else 1
+        return self._slowness if time.monotonic() < self._slow_until else 1
+
+    def note_slowness(self, in_vain: int) -> None:
+        """Wait twice as long from now on.
+
+        :param in_vain: the factor of a wait that has had no response
+        """
+        self._slowness = max(self.slowness, min(2 * in_vain, SLOWEST))
+        self._slow_until = time.monotonic() + MEMORY_OF_SLOWNESS
 
     def note_silence(self, seconds: float) -> None:
-        if time.monotonic() >= self.hangs_until:  # other threads have waited at the same time
-            self._slowness = min(2 * self.slowness, SLOWEST)
+        self.note_slowness(math.ceil(seconds / BRIEF))
         self.hangs_until = time.monotonic() + MEMORY * min(seconds / BRIEF, 1)
 
 
@@ -112,25 +120,20 @@ def seconds_left() -> float:
     return min((limit - now for limit in time_limits.get() if limit > now), default=math.inf)
 
 
-def usual_wait() -> float:
-    """Seconds to wait for a response from a database that is not known to be slow."""
-    return min(BRIEF, _longest_wait())
+def _share_of(seconds: float) -> float:
+    """The part of a task's time that one wait for the database may take."""
+    return max(seconds / 3, SHORTEST)
 
 
-def time_to_claim(limits: Sequence[float | None], slowness: int) -> float:
-    """Seconds for which the claim of a task with these time limits waits for a response."""
-    thirds = (max(limit / 3, SHORTEST) for limit in limits if limit)
-    return min([BRIEF, *thirds]) * slowness
+def brief_wait(limits: Sequence[float | None]) -> float:
+    """Seconds to wait for a database that is not known to be slow, within these time limits."""
+    return min([BRIEF, *(_share_of(limit) for limit in limits if limit)])
 
 
 def extended(limits: Sequence[float | None], slowness: int) -> list[float | None]:
     """Celery's limits also run during the claim. A slow one must not use up the task's time."""
-    more = time_to_claim(limits, slowness) if slowness > 1 else 0
+    more = brief_wait(limits) * slowness if slowness > 1 else 0
     return [limit and limit + more for limit in limits]
-
-
-def _longest_wait() -> float:
-    return max(seconds_left() / 3, SHORTEST)
 
 
 @contextmanager
@@ -140,7 +143,7 @@ def borrowed(seconds: float | None = None) -> Iterator[None]:
     :param seconds: the longest wait for a response, if not a third of the task's time
     """
     projects = connections[DEFAULT_DB_ALIAS]
-    with deadline.within(seconds or _longest_wait()), deadline.unless_busy():
+    with deadline.within(seconds or _share_of(seconds_left())), deadline.unless_busy():
         if hasattr(projects, "is_sekalis"):
             yield
             return
@@ -170,7 +173,7 @@ def briefly(seconds: float | None = None) -> Iterator[None]:
     """
     if time.monotonic() < server.hangs_until:
         raise DatabaseUnavailable("The database did not respond a moment ago.")
-    seconds = seconds or min(BRIEF * server.slowness, _longest_wait())
+    seconds = seconds or min(BRIEF * server.slowness, _share_of(seconds_left()))
     try:
         with deadline.within(seconds):
             yield

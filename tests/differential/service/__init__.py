@@ -2,12 +2,14 @@
 
 import ctypes
 import json
+import logging
 import os
 import sys
 import time
 from pathlib import Path
 
-from celery import Celery
+from billiard import current_process
+from celery import Celery, signals
 from celery.exceptions import Reject
 from django.db import connection
 
@@ -64,10 +66,28 @@ def wait(text, *, connects=False):
         time.sleep(0.05)
 
 
+@app.task(bind=True)
+def note_priority(self, text):
+    note(f"{text} {self.request.delivery_info['priority'] or 0}")
+
+
+@signals.worker_process_init.connect
+def _refuse_first_child(**_):
+    """With ``REFUSED_PORT``, one child of the pool finds no database."""
+    if (port := os.environ.get("REFUSED_PORT")) and current_process().index == 0:
+        os.environ["PGPORT"] = port
+
+
 @app.task
 def return_after(seconds):
     note("return_after")
     time.sleep(seconds)
+
+
+@app.task
+def log_and_return(seconds):
+    logging.getLogger(__name__).warning("This line is stored with the attempt.")
+    return_after(seconds)
 
 
 @app.task

@@ -1,5 +1,6 @@
 import sys
 import warnings
+from collections import deque
 from contextlib import contextmanager
 
 import pytest
@@ -10,7 +11,7 @@ from django.contrib.auth.models import Group
 from deploy.local import TREE
 from operations.celery import DurableTask, make_durable
 from operations.celery.calls import connections, receipts
-from operations.celery.main import requeueing
+from operations.celery.main import writes
 from operations.celery.tasks import own_connection, selection
 from operations.states import deployments
 from sekali import discovery
@@ -28,7 +29,7 @@ def _own_applications(own_kinds, monkeypatch):
     monkeypatch.setattr(discovery, "postponed", [])
     monkeypatch.setattr(receipts, "_memory", receipts._Memory())
     monkeypatch.setattr(own_connection, "server", own_connection._Server())
-    monkeypatch.setattr(requeueing, "_failure", requeueing._Failure())
+    monkeypatch.setattr(writes, "waiting", deque())
     monkeypatch.setattr(deployments, "_synonyms", [])
     yield
     selection.applications.clear()
