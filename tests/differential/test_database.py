@@ -193,7 +193,7 @@ def test_several_slow_responses_do_not_use_up_the_time_limit_of_a_task_that_has_
     worker = shop.worker("-c 1")
     shop.runs(1)
     shop.proxy.delay(1.8)
-    shop.call("note.delay('next')", "")
+    shop.call("note.delay('next')")
     wait_until(lambda: ("shop", "next") in shop.runs() or "Hard time limit" in worker.output())
     shop.proxy.heal()
     assert set(shop.endings()) <= {"done"}
