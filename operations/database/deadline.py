@@ -54,20 +54,29 @@ class _Limits(NamedTuple):
     unless_busy: float = math.inf
     #: The strict limit for a new connection.
     to_connect: float = math.inf
+    #: On the monotonic clock: no wait goes beyond this.
+    until: float = math.inf
+
+    def longest_wait(self) -> float:
+        return min(self.strict, max(self.until - time.monotonic(), 0))
 
 
 _NONE = _Limits()
 _limits: ContextVar[_Limits] = ContextVar("database_deadlines", default=_NONE)
 
 
-def within(seconds: float, *, to_connect: float | None = None) -> AbstractContextManager[None]:
+def within(
+    seconds: float, *, to_connect: float | None = None, in_all: float = math.inf
+) -> AbstractContextManager[None]:
     """In this block, wait no longer for any response. Of nested blocks the shortest counts.
 
     :param to_connect: another limit for opening a connection, such as ``TO_CONNECT``
+    :param in_all: the seconds from now by which all responses must have come
     """
     outer = _limits.get()
     to_connect = min(to_connect or seconds, outer.to_connect)
-    return _Limited(_Limits(min(seconds, outer.strict), outer.unless_busy, to_connect))
+    until = min(time.monotonic() + in_all, outer.until)
+    return _Limited(_Limits(min(seconds, outer.strict), outer.unless_busy, to_connect, until))
 
 
 def unless_busy(seconds: float | None = None) -> AbstractContextManager[None]:
@@ -78,7 +87,7 @@ def unless_busy(seconds: float | None = None) -> AbstractContextManager[None]:
     outer = _limits.get()
     default = outer.unless_busy if outer.unless_busy < math.inf else USUAL
     usual = min(seconds or default, outer.unless_busy)
-    return _Limited(_Limits(outer.strict, usual, outer.to_connect))
+    return _Limited(_Limits(outer.strict, usual, outer.to_connect, outer.until))
 
 
 def is_strict() -> bool:
@@ -115,7 +124,7 @@ class _Limited:
 
 def _watched(raw: psycopg.Connection[Any], exchange: PQGen[Any], limits: _Limits) -> PQGen[Any]:
     """Pass on psycopg's steps, and add up the waits after which the socket was not ready."""
-    silence, give_up_at, ask_at = 0.0, limits.strict, limits.unless_busy
+    silence, give_up_at, ask_at = 0.0, limits.longest_wait(), limits.unless_busy
     try:
         step = next(exchange)
         while True:
@@ -127,7 +136,7 @@ def _watched(raw: psycopg.Connection[Any], exchange: PQGen[Any], limits: _Limits
                 or raw.pgconn.transaction_status != TransactionStatus.ACTIVE
                 or (ready and _is_ready(raw, step))
             ):
-                silence, give_up_at, ask_at = 0.0, limits.strict, limits.unless_busy
+                silence, give_up_at, ask_at = 0.0, limits.longest_wait(), limits.unless_busy
             else:
                 silence += min(waited, _LONGEST_GAP)
             if silence > give_up_at:

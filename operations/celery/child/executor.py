@@ -102,9 +102,10 @@ class ProjectExecutor(Executor):
         return has_not_begun or not isinstance(error, Exception)
 
     def settle(self, claim: Claim, ending: AnyEnding) -> AnyEnding:
-        if self.unstored and own_connection.seconds_left() < TOO_CLOSE:
+        to_spare = own_connection.seconds_left() - TOO_CLOSE
+        if self.unstored and to_spare < 0:
             raise DatabaseUnavailable("The task's time limit is too close to wait for it.")
-        self._database.enter_context(own_connection.briefly())
+        self._database.enter_context(own_connection.briefly(in_all=to_spare))
         try:
             ending = handing_over.settle(claim, ending)
         except ClaimLost:

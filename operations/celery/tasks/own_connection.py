@@ -166,16 +166,17 @@ def borrowed(seconds: float | None = None) -> Iterator[None]:
 
 
 @contextmanager
-def briefly(seconds: float | None = None) -> Iterator[None]:
+def briefly(seconds: float | None = None, *, in_all: float = math.inf) -> Iterator[None]:
     """Limit the wait for each response. After one has not come, further blocks fail at once.
 
+    :param in_all: the seconds for all of them together
     :raises DatabaseUnavailable: the database has just hung
     """
     if time.monotonic() < server.hangs_until:
         raise DatabaseUnavailable("The database did not respond a moment ago.")
     seconds = seconds or min(BRIEF * server.slowness, _share_of(seconds_left()))
     try:
-        with deadline.within(seconds):
+        with deadline.within(seconds, in_all=in_all):
             yield
     except Exception as error:
         if deadline.has_expired(error):
