@@ -25,6 +25,7 @@ from typing import NamedTuple
 from operations.database import Row, array, execute, fetch_all, fetch_one
 from operations.database.index_order import fetch_in_index_order
 from operations.states import deployments
+from operations.states.plain_calls import FIXED_COLUMNS, FIXED_VALUES
 from operations.states.shared_sql import DEPLOYMENT, IS_IN_QUEUE
 from operations.states.task_payloads import IS_REPLAY, NOTE
 from sekali.conf import conf
@@ -108,12 +109,11 @@ def wait_for_commit(id: uuid.UUID) -> None:
 _INSERT_MISSING = f"""
 INSERT INTO operations_operation
     (id, kind, payload, resource, rate_key, request_id, deployment, queue, canvas, run_after,
-     not_before, asleep, expires_at, sent_at, due_at, created_at, validated, payload_revision,
-     state, claimed_by, traceparent, effects_began, attempts, losses, bugs, deferrals, version)
+     not_before, asleep, expires_at, sent_at, due_at, created_at, traceparent, {FIXED_COLUMNS})
 SELECT %(id)s, %(kind)s, %(payload)s::jsonb, %(resource)s, %(rate_key)s, %(request_id)s,
     %(deployment)s, %(queue)s, %(canvas)s::jsonb, eta, start, start > now, %(expires)s::timestamptz,
     CASE WHEN is_sent THEN now END, CASE WHEN is_sent THEN now + %(age)s {_SECONDS} ELSE start END,
-    now, '', 1, 'pending', '', '', false, 0, 0, 0, 0, 1
+    now, '', {FIXED_VALUES}
 FROM (SELECT statement_timestamp() AS now, %(eta)s::timestamptz AS eta) AS given,
     LATERAL (SELECT GREATEST(now, eta) AS start) AS first,
     LATERAL (SELECT %(is_sent)s AND start <= now AS is_sent) AS message

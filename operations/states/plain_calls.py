@@ -26,19 +26,21 @@ _TYPES = {
     **dict.fromkeys(("run_after", "start", "expires", "due"), "interval"),
     **dict.fromkeys(("asleep", "send"), "boolean"),
 }
+#: The columns that are the same for every new call, and their values.
+FIXED_COLUMNS = """validated, payload_revision, state, claimed_by, effects_began, attempts, losses,
+    bugs, deferrals, version"""
+FIXED_VALUES = "'', '1', 'pending', '', false, 0, 0, 0, 0, 1"
 #: An operator's control may refuse a call or hold it back, which ``acceptance`` decides.
 _INSERT = """
 INSERT INTO operations_operation
     (id, kind, payload, scope, priority, request_id, traceparent, captured, deployment, queue,
      canvas, run_after, not_before, asleep, expires_at, sent_at, due_at, created_at,
-     validated, payload_revision, resource, state, claimed_by, effects_began, attempts, losses,
-     bugs, deferrals, version)
+     resource, {fixed_columns})
 SELECT {id}, {kind}, {payload}, {scope}, {priority}, {request_id}, {traceparent}, {captured}::jsonb,
     {deployment}, {queue}, {canvas}, statement_timestamp() + {run_after},
     statement_timestamp() + {start}, {asleep},
     statement_timestamp() + {expires}, CASE WHEN {send} THEN statement_timestamp() END,
-    statement_timestamp() + {due}, statement_timestamp(),
-    '', '1', '', 'pending', '', false, 0, 0, 0, 0, 1
+    statement_timestamp() + {due}, statement_timestamp(), '', {fixed_values}
 {source} WHERE NOT EXISTS (
     SELECT FROM operations_kindcontrol AS control WHERE control.kind = {kinds} AND (
         NOT accepting OR shed_until > statement_timestamp()
@@ -47,7 +49,9 @@ SELECT {id}, {kind}, {payload}, {scope}, {priority}, {request_id}, {traceparent}
 )
 RETURNING created_at
 """
+_FIXED = {"fixed_columns": FIXED_COLUMNS, "fixed_values": FIXED_VALUES}
 _INSERT_ONE = _INSERT.format(
+    **_FIXED,
     **{
         name: f"%({name})s" + ("" if type == "text" else f"::{type}")
         for name, type in _TYPES.items()
@@ -57,6 +61,7 @@ _INSERT_ONE = _INSERT.format(
 )
 _RECORD = ", ".join(f"{name} {type}" for name, type in _TYPES.items())
 _INSERT_MANY = _INSERT.format(
+    **_FIXED,
     **{name: name for name in _TYPES},
     source=f"FROM jsonb_to_recordset(%(calls)s::jsonb) AS call ({_RECORD})",
     kinds="ANY(%(kinds)s::text[])",
