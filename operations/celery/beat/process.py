@@ -86,6 +86,7 @@ class Diary:
     """Notes a scheduler's entries and calls, until another thread writes them."""
 
     def __init__(self, scheduler: Any) -> None:
+        self._app = scheduler.app
         self._owner = {"deployment": deployments.name(), "app": scheduler.app.main or ""}
         # Other schedulers keep their entries where people can change them at any time.
         self._is_fixed = type(scheduler) is beat.Scheduler or isinstance(
@@ -137,7 +138,8 @@ class Diary:
         """The scheduler notes a new last run here, and then calls the entry."""
         following = reserve(entry)
         try:
-            self._due = entry, ticks.key_of(entry, following.last_run_at, self._owner["deployment"])
+            key = ticks.key_of(self._app, entry, following.last_run_at, self._owner["deployment"])
+            self._due = entry, key
         except Exception as error:  # a project's own class of entry must not end its beat
             log.exception("beat_call_without_key", extra={"reason": str(error)})
         return following

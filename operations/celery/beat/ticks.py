@@ -19,21 +19,22 @@ _EPOCH = datetime.fromtimestamp(0, UTC)
 _MINUTE = timedelta(minutes=1)
 
 
-def key_of(entry: Any, now: datetime, deployment: str) -> str | None:
+def key_of(app: Any, entry: Any, now: datetime, deployment: str) -> str | None:
     """Return the key of an entry that has become due, or None if beats cannot agree on one.
 
+    :param app: that of the scheduler. An entry that was read from the schedule's file has none
     :param now: the time that the scheduler has noted as the entry's new last run
     """
-    if (tick := _name_of_tick(entry, _in_utc(entry.last_run_at), _in_utc(now))) is None:
+    if (tick := _name_of_tick(app, entry, _in_utc(entry.last_run_at), _in_utc(now))) is None:
         return None
-    return str(uuid.uuid5(_NAMESPACE, repr((deployment, entry.app.main, entry.name, tick))))
+    return str(uuid.uuid5(_NAMESPACE, repr((deployment, app.main, entry.name, tick))))
 
 
-def _name_of_tick(entry: Any, last: datetime, now: datetime) -> str | None:
+def _name_of_tick(app: Any, entry: Any, last: datetime, now: datetime) -> str | None:
     schedule = entry.schedule
     clocked = getattr(schedule, "clocked_time", None)
     is_one_off = getattr(getattr(entry, "model", None), "one_off", False)
-    if is_one_off and entry.name not in entry.app.conf.beat_schedule:
+    if is_one_off and entry.name not in app.conf.beat_schedule:
         # Until it has run, this is the time of its last edit. So it can be switched on again.
         return f"once after {last}"
     if clocked:

@@ -3,6 +3,7 @@
 import json
 import random
 from datetime import UTC, datetime, timedelta
+from tempfile import TemporaryDirectory
 from unittest import mock
 from zoneinfo import ZoneInfo
 
@@ -35,11 +36,13 @@ def start_beat(app, when, ago, names=("report",), *, is_wrapped=True):
     """A beat that has made its calls, which it had last made some time ago."""
     entry = {"task": "shop.mail", "schedule": when, "last_run_at": datetime.now(UTC) - ago}
     app.conf.beat_schedule = dict.fromkeys(names, entry)
-    scheduler = beat.Scheduler(app)
-    diary = process.Diary(scheduler) if is_wrapped else None
-    for _ in names:
-        scheduler.tick()
-    scheduler.connection.release()
+    with TemporaryDirectory() as directory:  # Celery's default scheduler keeps a file
+        scheduler = beat.PersistentScheduler(app, schedule_filename=f"{directory}/schedule")
+        diary = process.Diary(scheduler) if is_wrapped else None
+        for _ in names:
+            scheduler.tick()
+        scheduler.connection.release()
+        scheduler.close()
     return diary
 
 
@@ -94,7 +97,7 @@ def test_two_beats_agree_and_miss_no_call_also_when_the_clocks_change(app, when,
             clock.now.return_value += timedelta(seconds=pauses.uniform(1, 120))
             if entry.is_due()[0]:
                 due, entry = entry, next(entry)
-                keys.append(ticks.key_of(due, entry.last_run_at, ""))
+                keys.append(ticks.key_of(app, due, entry.last_run_at, ""))
         return keys
 
     with mock.patch.object(entries, "datetime", clock):
