@@ -268,6 +268,21 @@ def test_fourteen_connections_are_enough_for_eight_children(
     assert shop.endings() == ["done"] * 24 * is_durable
 
 
+def test_the_main_process_leaves_the_last_connection_to_its_children(
+    new_service, broker, postgres, is_durable
+):
+    shop = new_service("shop", broker.url)
+    shop.call("for n in range(20): note.delay(str(n))")
+    limit = f"ALTER DATABASE {shop.env['PGDATABASE']} CONNECTION LIMIT"
+    with postgres.connect() as session:
+        session.execute(f"{limit} 3")
+        shop.worker("-c 2")
+        shop.runs(20)
+        session.execute(f"{limit} -1")
+    assert shop.endings() == ["done"] * 20 * is_durable
+    assert len(shop.runs()) == 20
+
+
 def test_a_worker_without_a_database_takes_no_stored_call(new_service, broker, is_durable):
     shop = new_service("shop", broker.url)
     shop.call("note.delay('kept')")

@@ -39,10 +39,13 @@ def note(ticket: Ticket) -> None:
         _memory.taken[key] = ticket
 
 
-def write(app: Any) -> None:
-    """Store what the application's worker has received, at most once for each search."""
+def write(app: Any) -> bool:
+    """Store what the application's worker has received, at most once for each search.
+
+    :returns: whether there was anything to store now
+    """
     if not _memory.taken or time.monotonic() < _memory.write_at:
-        return
+        return False
     _memory.write_at = time.monotonic() + conf.SEKALI_LOST_MESSAGE_INTERVAL
     taken = _memory.taken.copy()
     received = [receipts.Received(each.id, *key, each.sent) for key, each in taken.items()]
@@ -50,6 +53,7 @@ def write(app: Any) -> None:
     for key, ticket in taken.items():
         if _memory.taken.get(key) is ticket:
             del _memory.taken[key]
+    return True
 
 
 def needs_probe(app: Any) -> bool:

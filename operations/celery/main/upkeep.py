@@ -117,7 +117,8 @@ class Upkeep(bootsteps.StartStopStep):
             self._store_at = time.monotonic() + min(1, conf.SEKALI_LOST_MESSAGE_AGE / 4)
             self._hold_messages()
             self._store_revocations()
-            receipts.write(self._worker.app)
+            if receipts.write(self._worker.app):  # so the children need connections now
+                own_connection.check_for_room()
 
     def _hold_messages(self) -> None:
         buckets = [each for each in snapshot(self._worker.consumer.task_buckets.values()) if each]

@@ -14,7 +14,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, wait
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, NoReturn, TypeVar
@@ -222,13 +222,15 @@ def check_for_room() -> None:
     if time.monotonic() >= server.ask_again_at:
         server.is_nearly_full = bool(persistently(lambda: execute(_IS_SCARCE, {})))
         server.ask_again_at = time.monotonic() + MEMORY
+        if server.is_nearly_full:
+            close_idle()
 
 
 def close_idle() -> None:
-    while _idle:
-        own = _idle.pop()
-        own.get_new_connection.close()
-        own.close()
+    with suppress(IndexError):  # another thread may take the last one
+        while own := _idle.pop():
+            own.get_new_connection.close()
+            own.close()
 
 
 def _forget_in_fork() -> None:
