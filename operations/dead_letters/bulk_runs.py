@@ -63,6 +63,7 @@ class Preview:
     :param kinds: how many of each kind it would act on
     :param skipped: how many more match but would be skipped, by reason
     :param erased: how many have lost their arguments. No filter by an argument finds these
+    :param in_chords: how many were parts of a chord that they have failed. It stays failed
     :param is_complete: otherwise counting has stopped at its limits, and there may be more
     """
 
@@ -71,6 +72,7 @@ class Preview:
     erased: int
     is_complete: bool
     examples: list[Operation]
+    in_chords: int = 0
 
     @property
     def count(self) -> int:
@@ -108,7 +110,9 @@ def preview(action: str, calls: CallFilter, limits: Limits) -> Preview:
         if why := run_again.obstacle_of_kind(kind, has_succeeded=calls.state == State.DONE):
             skipped[why] += kinds.pop(kind)
     examples = list(rows.filter(kind__in=kinds)[:EXAMPLES])
-    return Preview(kinds, dict(+skipped), erased, is_complete, examples)
+    parts = rows.filter(NOT_DONE, kind__in=kinds, canvas__has_key="part_of")
+    in_chords = parts.count() if is_again else 0
+    return Preview(kinds, dict(+skipped), erased, is_complete, examples, in_chords)
 
 
 def start(

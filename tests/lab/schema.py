@@ -53,7 +53,7 @@ ORDER BY proname COLLATE "C", pronargs
 
 
 class Schema:
-    """:param purposes: by the name of an index, trigger, sequence or function"""
+    """:param purposes: by the name of an index, trigger, sequence, function or ``table.column``"""
 
     def __init__(self, purposes: Mapping[str, str]) -> None:
         self._purposes = purposes
@@ -71,11 +71,15 @@ class Schema:
         for name, stored in _rows(_FUNCTIONS):
             source = stored.replace("OR REPLACE FUNCTION public.", "FUNCTION ")
             parts.append(f"{self._purpose(name)}{source.strip()};\n")
-        self.text = "\n\n".join(parts)
+        self.text = "\n\n".join(parts).replace("``", "`")
 
     def _table(self, oid: int, name: str, options: list[str] | None) -> str:
         model = self._models.get(name)
         helps = {field.column: field.help_text for field in model._meta.fields} if model else {}
+        for key in self._purposes:
+            if (column := key.removeprefix(f"{name}.")) != key and column in helps:
+                helps[column] = self._purposes[key]
+                self.names.add(key)
         lines = [(_column(*row), helps.get(row[0])) for row in _rows(_COLUMNS, oid)]
         lines += [(_wrapped(_plain(text), 4), "") for (text,) in _rows(_CONSTRAINTS, oid)]
         body = "".join(

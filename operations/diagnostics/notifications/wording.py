@@ -48,7 +48,7 @@ def _paragraph(notice: Row, plain: Callable[[str], str]) -> str:
     lines = [notice["problem"], notice["action"]]
     if notice["told"]:
         lasted = duration((notice["ended_at"] - notice["began_at"]).total_seconds())
-        lines = [f"This problem has ended after {lasted}:", notice["problem"]]
+        lines = [f"This problem has ended, {lasted} after it was noticed:", notice["problem"]]
     return "\n".join([*map(plain, lines), notice["link"]]).strip()
 
 

@@ -296,6 +296,18 @@ def test_what_has_followed_a_success_is_not_repeated(durable_app, broker, task, 
     assert (finish().skipped, sorted(ran)) == (1, [1, 2, 3, 4])
 
 
+def test_a_preview_says_that_a_cancelled_part_cannot_finish_its_chord(
+    durable_app, broker, task, export, chief
+):
+    durable_app.conf.result_backend = broker.url
+    chord([export.s(3), export.s(4)])(task("after")(lambda *_: None).s())
+    export.delay(3)
+    command("cancel", "shop.export", "--where=customer_id=3", "--reason=Too many")
+    note = "1 were parts of a chord, whose body will not run."
+    assert note in command("run-again", "shop.export")
+    assert note in read(chief, f"{LIST}bulk/?action=run_again")
+
+
 def test_a_run_of_operations_pauses_for_failures_and_for_a_refusing_kind(ship, ran):
     for order in range(4):
         ship.enqueue(order, "refuse")
