@@ -83,6 +83,13 @@ class Preview:
         """The count, for people."""
         return f"{self.count:,}" if self.is_complete else f"at least {self.count:,}"
 
+    @property
+    def chord_warning(self) -> str:
+        """A sentence about ``in_chords``, for people; empty if there are none."""
+        were = "was a part" if self.in_chords == 1 else "were parts"
+        warning = f"{self.in_chords:,} {were} of a chord, whose body will not run."
+        return warning if self.in_chords else ""
+
 
 def preview(action: str, calls: CallFilter, limits: Limits) -> Preview:
     """Count what matches now. Nothing is changed.

@@ -208,8 +208,8 @@ class BulkActions:
                 f"{found.erased:,} cannot run again, because the arguments were erased.{unknown} "
                 f"To keep arguments: {HOW_TO_KEEP}"
             )
-        if found.in_chords:
-            notes.append(f"{found.in_chords:,} were parts of a chord, whose body will not run.")
+        if found.chord_warning:
+            notes.append(found.chord_warning)
         if self.is_again and not self.calls.state:
             notes.append("Calls that have succeeded are left out. For those, add: --state done")
         return notes

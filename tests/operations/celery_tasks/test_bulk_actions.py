@@ -303,9 +303,11 @@ def test_a_preview_says_that_a_cancelled_part_cannot_finish_its_chord(
     chord([export.s(3), export.s(4)])(task("after")(lambda *_: None).s())
     export.delay(3)
     command("cancel", "shop.export", "--where=customer_id=3", "--reason=Too many")
-    note = "1 were parts of a chord, whose body will not run."
+    note = "1 was a part of a chord, whose body will not run."
     assert note in command("run-again", "shop.export")
     assert note in read(chief, f"{LIST}bulk/?action=run_again")
+    command("cancel", "shop.export", "--where=customer_id=4", "--reason=Too many")
+    assert "2 were parts of a chord" in command("run-again", "shop.export")
 
 
 def test_a_run_of_operations_pauses_for_failures_and_for_a_refusing_kind(ship, ran):
