@@ -3,6 +3,7 @@
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from itertools import product
 from typing import Any, NamedTuple
 
@@ -60,7 +61,9 @@ def close_kept(idle_for: float = 0) -> None:
 
 @contextmanager
 def new_producer(app: Any, *, confirms: bool = False) -> Iterator[Any]:
-    """A broker that has lost messages may have lost its queues. A connection declares them once.
+    """A producer on a new connection, which declares its queues again.
+
+    A broker that has lost messages may have lost its queues too.
 
     :param confirms: wait for RabbitMQ to take or refuse each message
     """
@@ -89,7 +92,7 @@ class QueueState(NamedTuple):
 
 
 def state_of(app: Any, producer: Any, queue: str) -> QueueState:
-    """A queue that does not exist, or can never be used, is empty."""
+    """Ask the broker about a queue. One that does not exist, or can never be used, is empty."""
     driver = producer.connection.transport.driver_type
     try:
         with producer.connection.channel() as channel:
@@ -101,11 +104,16 @@ def state_of(app: Any, producer: Any, queue: str) -> QueueState:
         raise
     state = QueueState(is_empty=not found.message_count, is_ordered=driver in ("redis", "amqp"))
     if driver == "redis":
-        return state._replace(precedence=lambda priority: -channel.priority(max(priority, 0)))
+        return state._replace(precedence=partial(_precedence_on_redis, channel))
     if driver == "amqp" and (declared := app.amqp.queues.get(queue)):
         of_queue = declared.max_priority or (declared.queue_arguments or {}).get("x-max-priority")
         return state._replace(precedence=lambda priority: min(priority, int(of_queue or 0)))
     return state
+
+
+def _precedence_on_redis(channel: Any, priority: int) -> int:
+    """Rank a priority. Redis rounds it to a few steps, and delivers the lowest number first."""
+    return -int(channel.priority(max(priority, 0)))
 
 
 def last_priority(app: Any, producer: Any, queue: str, priority: int) -> int:
@@ -115,13 +123,15 @@ def last_priority(app: Any, producer: Any, queue: str, priority: int) -> int:
     # Redis has a list for each priority. An autoscaler may watch only the first, so a message stays
     # in its list unless another one is waiting for that list to become empty.
     channel = producer.channel
-    own = channel.priority(priority)
+    precedence = partial(_precedence_on_redis, channel)
+    own, last = precedence(priority), int(min(channel.priority_steps, key=precedence))
     takes_turns = channel.queue_order_strategy == "round_robin"
     with channel.conn_or_acquire() as client, client.pipeline() as lengths:
         for name, step in product(app.amqp.queues.consume_from, channel.priority_steps):
-            if step > own or (step == own and name != queue and not takes_turns):
+            other = precedence(step)
+            if other < own or (other == own and name != queue and not takes_turns):
                 lengths.llen(f"{name}{channel.sep}{step}" if step else name)
-        return int(channel.priority_steps[-1]) if any(lengths.execute()) else priority
+        return last if any(lengths.execute()) else priority
 
 
 def ping_all() -> None:

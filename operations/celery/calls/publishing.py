@@ -22,6 +22,8 @@ from sekali.conf import conf
 _AT_ONCE = {"interval_start": 0, "interval_step": 0, "interval_max": 0}
 #: With quorum queues, Celery sends a delayed message there. Its routing key begins with the delay.
 _DELAYED, _DELAY = "celery_delayed_27", re.compile(r"^(?:[01]\.){28}")
+#: The name of a ticket's route in its header. Workers of earlier releases need this spelling.
+_ROUTE_KEY = "line"
 
 _paused_until: WeakKeyDictionary[Any, dict[str, float]] = WeakKeyDictionary()
 
@@ -34,8 +36,8 @@ class Ticket:
     #: The row's ``sent_at`` as a timestamp, and its epoch then.
     sent: float
     epoch: int
-    #: Its :func:`route_of`. Workers of earlier releases read the header by this name.
-    line: str
+    #: The message's queue and priority, from :func:`route_of`.
+    route: str
     #: Another message for the same attempt may exist.
     is_resent: bool = False
     is_replay: bool = False
@@ -52,27 +54,29 @@ class Ticket:
 
     @property
     def queue(self) -> str:
-        return self.line.rpartition(" ")[0]
+        return split_route(self.route)[0]
 
     @property
     def priority(self) -> int:
-        text = self.line.rpartition(" ")[2]
-        return int(text) if text.isdigit() else 0
+        return split_route(self.route)[1] or 0
 
     def may_be_repeated(self, received: Any) -> bool:
         """Whether a worker may have had this message, or another one for the same attempt."""
         return self.is_resent or is_redelivered(received)
 
     def header(self) -> dict[str, Any]:
-        return vars(self) | {"id": str(self.id), "sent": repr(self.sent)}
+        header = vars(self) | {"id": str(self.id), "sent": repr(self.sent)}
+        header[_ROUTE_KEY] = header.pop("route")
+        return header
 
     @classmethod
     def read(cls, headers: Any) -> "Ticket | None":
-        """None for a message without an operation."""
+        """Return the ticket in these headers, or None for a message without an operation."""
         if not (header := (headers or {}).get(OWN)):
             return None
         with suppress(KeyError, TypeError, ValueError, AttributeError):
             known = {name: header[name] for name in cls.__annotations__ if name in header}
+            known["route"] = header[_ROUTE_KEY]
             return cls(**known | {"id": uuid.UUID(header["id"]), "sent": float(header["sent"])})
         return None
 
@@ -98,8 +102,14 @@ def route_of(queue: str, priority: Any) -> str:
     return f"{queue} {priority or 0}"
 
 
+def split_route(route: str) -> tuple[str, int | None]:
+    """Return the queue and the priority of a route. The empty route of a probe has no priority."""
+    queue, _, priority = route.rpartition(" ")
+    return queue, int(priority) if priority.isdigit() else None
+
+
 def breaker_of(app: Any) -> Breaker:
-    """While it is open, callers leave their messages to the dispatcher."""
+    """The broker's circuit breaker. While it is open, callers leave messages to the dispatcher."""
     return breaker_for(f"celery:{app.conf.broker_write_url}")
 
 
@@ -120,7 +130,7 @@ def note_failure(app: Any, queue: str, error: BaseException) -> None:
 
 
 def publish(app: Any, producer: Any, message: Message, ticket: Ticket) -> None:
-    """Its delay is over, and its time to live has run since the call."""
+    """Publish a call that is due, without its delay and with the rest of its time to live."""
     headers, options = message.headers | {OWN: ticket.header()}, dict(message.options)
     headers[OWN]["deployment"] = ticket.deployment or addresses.deployment_of(app)
     now = datetime.now(UTC)
@@ -149,7 +159,7 @@ def publish(app: Any, producer: Any, message: Message, ticket: Ticket) -> None:
 
 
 def send(producer: Any, body: Any, **options: Any) -> None:
-    """Fail at once if the broker is down."""
+    """Publish a message, and fail at once if the broker is down."""
     connect(producer)
     policy = _AT_ONCE | {"max_retries": max(1, len(_nodes(producer.connection)))}
     producer.publish(body, **options | {"retry": True, "retry_policy": policy})
@@ -179,7 +189,7 @@ def connect(producer: Any) -> str | None:
 
 
 def _nodes(connection: Any) -> list[str]:
-    """Empty for a single URL, and for sentinels, whose client asks all of them by itself."""
+    """The URLs to fail over between. Sentinels have none, since their client asks all of them."""
     if len(connection.alt) < 2 or "sentinel" in str(connection.transport_cls).lower():
         return []
     return list(dict.fromkeys(connection.alt))

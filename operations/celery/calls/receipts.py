@@ -33,8 +33,8 @@ _memory = _Memory()
 
 
 def note(ticket: Ticket) -> None:
-    """This worker has received a message. It makes no query."""
-    key = str(ticket.deployment), str(ticket.line)
+    """Remember, without a query, that this worker has received a message."""
+    key = str(ticket.deployment), str(ticket.route)
     if ticket.sent >= _memory.taken.get(key, ticket).sent:
         _memory.taken[key] = ticket
 

@@ -58,7 +58,7 @@ class _Overdue(NamedTuple):
 
 
 def _delay_in_broker(headers: dict[str, Any], options: dict[str, Any]) -> float:
-    """That of SQS, or of RabbitMQ's plug-in. Meanwhile the message is in no queue's count."""
+    """The seconds for which SQS or RabbitMQ's plug-in holds a message, which no queue counts."""
     with suppress(TypeError, ValueError):
         seconds = options.get("delay_seconds") or options.get("DelaySeconds")
         milliseconds = 1000 * float(seconds) if seconds else float(headers.get("x-delay") or 0)
@@ -104,10 +104,10 @@ def _is_overtaken(call: _Overdue, queue: QueueState, earlier: _Receipts, latest:
         return True
     # What workers have received from its queue since the last search.
     received = [
-        queue.precedence(int(priority))
+        queue.precedence(priority)
         for (receiver, route), sent in latest.items()
-        for name, _, priority in [route.rpartition(" ")]
-        if receiver in receivers and name == call.queue and priority.isdigit()
+        for name, priority in [publishing.split_route(route)]
+        if receiver in receivers and name == call.queue and priority is not None
         if sent > earlier.get((receiver, route), 0)
     ]
     return bool(received) and min(received) < queue.precedence(call.priority)
@@ -124,7 +124,7 @@ def _mark(calls: list[_Overdue]) -> list[uuid.UUID]:
 
 
 def _states_of_queues(calls: list[_Overdue]) -> dict[tuple[Any, str], QueueState]:
-    """Without those that cannot be asked now. A queue whose name is not known counts as empty."""
+    """The states of the calls' queues that can be asked now. An unknown queue counts as empty."""
     states = {}
     with publisher.Producers() as producers:
         for (app, queue), task in {(call.app, call.queue): call.task for call in calls}.items():

@@ -25,7 +25,7 @@ def confirming(app: Any) -> AbstractContextManager[Any]:
 
 
 class Producers(ExitStack):
-    """One for each application, connected at its first use."""
+    """A producer for each application, connected at its first use."""
 
     def __init__(self, connect: Connect = connections.kept_producer) -> None:
         super().__init__()
@@ -33,7 +33,7 @@ class Producers(ExitStack):
         self._producers: dict[Any, Any] = {}
 
     def of(self, app: Any) -> Any:
-        """None while its broker is down."""
+        """Return the application's producer, or None while its broker is down."""
         if publishing.breaker_of(app).is_open:
             return None
         try:
@@ -59,7 +59,7 @@ class Producers(ExitStack):
 def publish(
     ids: list[uuid.UUID], connect: Connect = connections.kept_producer, *, is_resent: bool = False
 ) -> None:
-    """Each call is published, is unsent again, or becomes a dead letter."""
+    """Publish these calls. One that fails is marked as unsent, or becomes a dead letter."""
     unsent: dict[uuid.UUID, str] = {}
     with Producers(connect) as producers:
         for row in delivery.read_for_publishing(ids):
@@ -79,7 +79,7 @@ def publish(
 
 
 def _try(app: Any, producers: Producers, message: Message, ticket: Ticket) -> bool:
-    """Return False if the message is still unsent, and keeps its place."""
+    """Try to publish a message. Return False if it is still unsent, and keeps its place."""
     if message.queue in publishing.paused_queues(app) or not (producer := producers.of(app)):
         return False
     try:
@@ -124,7 +124,7 @@ def message_of(task: Any, row: Row, *, is_resent: bool) -> tuple[Message, Ticket
         row["id"],
         sent=row["sent_at"].timestamp(),
         epoch=row["epoch"] or 0,
-        line=publishing.route_of(message.queue, message.options.get("priority")),
+        route=publishing.route_of(message.queue, message.options.get("priority")),
         is_resent=is_resent,
         is_replay=row["is_replay"],
         kind=row["kind"],
@@ -140,7 +140,7 @@ def missing_route(task: Any, queue: str, route: dict[str, Any]) -> dict[str, Any
 
 
 def app_of(task: Any, name: str, deployment: str | None) -> Any:
-    """A ``shared_task`` is in every application, and each may have another broker."""
+    """The application whose broker gets a call, since a ``shared_task`` is in all of them."""
     own = selection.app_of(task)
     if not (others := [app for app in list(selection.applications) if app is not own]):
         return own

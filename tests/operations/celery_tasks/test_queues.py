@@ -250,3 +250,11 @@ def test_doctor_names_the_projects_broker_when_it_is_down(app):
     assert "secret" not in finding.problem
     app.conf.task_always_eager = True
     connections.ping_all()  # such a project needs no broker
+
+
+def test_a_message_names_its_route_as_workers_of_earlier_releases_read_it(app, echo):
+    echo.apply_async(priority=3)
+    (message,) = take(app)
+    assert message.headers["sekali"]["line"] == "celery 3"
+    ticket = publishing.Ticket.read(message.headers)
+    assert (ticket.queue, ticket.priority) == ("celery", 3)
