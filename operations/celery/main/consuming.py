@@ -28,7 +28,7 @@ _POLL = 0.5
 
 
 class Claims(bootsteps.Step):
-    """Celery makes new strategies and tracers whenever its consumer connects."""
+    """Wraps the strategies and tracers that Celery makes anew whenever its consumer connects."""
 
     def __init__(self, parent: Any, **options: Any) -> None:
         super().__init__(parent, **options)
@@ -87,7 +87,7 @@ def _judging(task: Any, strategy: Callable[..., Any], consumer: Any) -> Callable
 def _on_unknown_task(
     consumer: Any, as_celery: Callable[..., Any], body: Any, message: Any, error: Any
 ) -> Any:
-    """A stored call waits for a worker that knows its task, so it has not failed."""
+    """Let a stored call wait for a worker that knows its task, where Celery would fail it."""
     if (ticket := Ticket.read(message.headers)) is None:
         return as_celery(body, message, error)
     task = message.headers.get("task")
@@ -105,7 +105,7 @@ def _on_unknown_task(
 
 
 def _postpone(ticket: Ticket, headers: Any) -> bool:
-    """Return False if the call has no operation."""
+    """Postpone the call of an unknown task. Return False if it has no operation."""
     if delivery.find(ticket.id) is None:
         return False
     unknown_kinds.postpone(ticket.id, requests.kind_of_message(ticket, headers))

@@ -41,7 +41,7 @@ log = logs.get_logger(__name__)
 
 
 class StoredRequest:
-    """Stands before the ``Request`` class of each task."""
+    """A mixin for each task's ``Request`` class, which stores the endings that Celery reports."""
 
     request_dict: dict[str, Any]
     hostname: str
@@ -92,7 +92,7 @@ class StoredRequest:
         assert ticket is not None
         is_unclaimed = left in (NotRun.NO_RESPONSE, NotRun.OUTAGE)
         if isinstance(left, Unstored):
-            writes.later(task.name, left.store, ticket, is_ending=True)
+            writes.end_later(task.name, left.store, ticket)
         elif is_unclaimed:
             requeueing.note_failed_claim(
                 task.name, ticket, has_timed_out=left is NotRun.NO_RESPONSE
@@ -114,7 +114,7 @@ class StoredRequest:
         return result
 
     def _callers_context(self) -> AbstractContextManager[None]:
-        """For the ``link_error`` that Celery sends from here, where no middleware runs."""
+        """The caller's context, for a ``link_error`` that Celery sends here without middleware."""
         if self.ticket and chain.installed():
             find = partial(delivery.find, self.ticket.id)
             if call := writes.if_possible(self.task.name, find, otherwise=None):
@@ -122,7 +122,7 @@ class StoredRequest:
         return nullcontext()
 
     def _report_retry(self, error: BaseException) -> Any:
-        """Celery would call ``link_error`` and fail the chord, although the task runs again."""
+        """Report that the task runs again. Celery would call ``link_error`` and fail its chord."""
         state.task_ready(self)
         self._celery.acknowledge()
         return self._celery.send_event("task-retried", exception=repr(error), traceback="")
@@ -140,7 +140,7 @@ class StoredRequest:
         return self._celery.reject(requeue=requeue)
 
     def cancel(self, *args: Any, **options: Any) -> None:
-        """The worker is shutting down at once, or has lost its broker."""
+        """Give back the claim when the worker shuts down at once, or has lost its broker."""
         self._celery.cancel(*args, **options)
         if self.ticket:
             self._store(partial(_take_back, self.ticket, rescue.return_claims_of))
@@ -159,7 +159,7 @@ class StoredRequest:
         self._already_revoked = True
 
     def _rescue(self) -> bool:
-        """Return False if the call has no operation."""
+        """End the claim of this request's lost child. Return False if the call has no operation."""
         assert self.ticket is not None
         end = rescue.return_claims_of if state.should_terminate else rescue.rescue_claims_of
         return self._store(partial(_take_back, self.ticket, end)) is not False
@@ -220,7 +220,7 @@ def _take_back(ticket: Ticket, end: Callable[[str], tuple[Any, Any]]) -> bool:
 
 
 def _cancel(ticket: Ticket, expired: bool) -> bool:
-    """Return whether it is for this worker to announce that."""
+    """Cancel a revoked or expired call. Return whether this worker is to announce that."""
     if delivery.find(ticket.id) is None:
         return True
     revoked = announcements.revoke(
@@ -250,7 +250,7 @@ def _free(resource: str, id: uuid.UUID, claimed_by: str) -> None:
 
 
 def end_unreadable(consumer: Any, message: Any, ticket: Ticket, error: Exception) -> None:
-    """Celery drops the message. Without a dead letter, the dispatcher would send it for ever."""
+    """Make a dead letter of a call that Celery cannot read, or it would be sent again for ever."""
     task = consumer.app.tasks[message.headers["task"]]
     if not endings.is_backend_up(task):
         return  # the dispatcher sends it again, so that the caller can learn of the error then
@@ -278,7 +278,7 @@ def _claim_unread(task: Any, ticket: Ticket) -> Claim | None:
 
 
 def kind_of_message(ticket: Ticket, headers: dict[str, Any]) -> str:
-    """A renamed task may have been called by its old name."""
+    """The kind of a message's row. A renamed task may have been called by its old name."""
     return ticket.kind or declaration.kind_name(str(headers.get("task")))
 
 

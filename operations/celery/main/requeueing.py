@@ -36,13 +36,9 @@ def can_claim() -> bool:
 
 def note_failed_claim(task: str, ticket: Ticket, *, has_timed_out: bool) -> None:
     """Give back the claim of a child, which may have committed although it has failed."""
-    release = partial(_release, ticket)
     if has_timed_out:  # remembered here, since each child may run only one task
         own_connection.server.note_slowness(ticket.slowness)
-    if has_timed_out or not can_claim():
-        writes.later(task, release, ticket, is_ending=False)
-    else:
-        writes.now_or_later(task, release, ticket, is_ending=False)
+    writes.release_claim(task, partial(_release, ticket), ticket, has_timed_out=has_timed_out)
 
 
 def _release(ticket: Ticket) -> None:
@@ -78,6 +74,6 @@ def put_back(app: Any, received: Any, ticket: Ticket, *, yields: bool = False) -
 
 
 def restore_priority(received: Any, ticket: Ticket) -> None:
-    """The task and its retries see the call's own priority, also if its message has yielded."""
+    """Give a message that was put back its call's priority, which the task and its retries see."""
     if ticket.requeued and ticket.priority != (received.properties.get("priority") or 0):
         received.properties["priority"] = ticket.priority

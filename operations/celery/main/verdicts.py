@@ -96,7 +96,7 @@ def _rejections(headers: Any) -> int:
 
 
 def _reopen(ticket: Ticket, headers: Any, rejections: int) -> Verdict:
-    """Some projects retry through that exchange. Each return replays the call's dead letter."""
+    """Replay a call that a dead letter exchange has returned. Some projects retry that way."""
     call = fetch_one(_LETTERS, {"id": ticket.id, "reason": _RETURNED})
     if call is None or call["state"] == "pending":
         return Verdict.RUN
@@ -112,7 +112,10 @@ def _reopen(ticket: Ticket, headers: Any, rejections: int) -> Verdict:
 
 
 def _is_in_this_worker(message: Any, ticket: Ticket) -> bool:
-    """Celery would announce a copy, and then lose track of the request that has the same id."""
+    """Whether this worker already holds a message for the same attempt.
+
+    Celery would announce a copy, and then lose track of the request that has the same id.
+    """
     request: Any = state.requests.get(message.headers.get("id"))
     held = getattr(request, "ticket", None)
     if not held or (held.id, held.epoch) != (ticket.id, ticket.epoch):

@@ -83,10 +83,19 @@ def now_or_later(
     return write
 
 
-def later(task: str, store: Callable[[], Any], ticket: Ticket, *, is_ending: bool) -> Write:
-    """For an attempt whose child has just tried the database in vain."""
-    waiting.append(write := Write(task, store, ticket, is_ending))
-    return write
+def end_later(task: str, store: Callable[[], Any], ticket: Ticket) -> None:
+    """Leave an ending to the thread, since its child has just tried the database in vain."""
+    waiting.append(Write(task, store, ticket, is_ending=True))
+
+
+def release_claim(
+    task: str, store: Callable[[], Any], ticket: Ticket, *, has_timed_out: bool
+) -> None:
+    """Give back a failed claim. The event loop tries only if the database is likely to respond."""
+    if has_timed_out or unreleased_claims():
+        waiting.append(Write(task, store, ticket))
+    else:
+        now_or_later(task, store, ticket)
 
 
 def unstored_endings() -> list[Write]:
@@ -99,7 +108,7 @@ def unreleased_claims() -> list[Write]:
 
 
 def tickets() -> list[Ticket]:
-    """Those of the attempts that wait for a write."""
+    """The tickets of the attempts that wait for a write."""
     return [write.ticket for write in waiting.copy() if write.ticket]
 
 
