@@ -51,7 +51,7 @@ def reasons(operation: Operation) -> list[Reason]:
     if operation.not_before > timezone.now():
         found.append(Reason("its next attempt is not due yet"))
     if operation.parked and not found:
-        found.append(Reason("it is in line for its resource"))
+        found.append(Reason("it waits for its resource"))
     if not found and backlog.waits_for_batch(operation.pk, kind):
         found.append(Reason(f"its batch may take {duration(kind.batch_wait)} to fill"))
     # A limit holds back only an operation that could start otherwise.

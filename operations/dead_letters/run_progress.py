@@ -34,7 +34,7 @@ log = logs.get_logger(__name__)
 
 #: Seconds that one round spends on runs. The others have their turn in the next one.
 SECONDS = 0.5
-#: Seconds between two looks at the operations that a paused or cancelled run has left behind.
+#: Seconds between two checks of the operations that a paused or cancelled run has left behind.
 REST = 5
 #: Items that one step adds to a run.
 COLLECTED_AT_ONCE = 10_000

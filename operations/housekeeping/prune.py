@@ -66,7 +66,7 @@ ON CONFLICT (kind) DO UPDATE SET retention = excluded.retention
 WHERE old.retention IS DISTINCT FROM excluded.retention
 """
 _RETENTIONS = "SELECT kind, retention FROM operations_kindcontrol WHERE retention IS NOT NULL"
-# One look into the index for each kind.
+# One index lookup for each kind.
 _KINDS_DONE = """
 WITH RECURSIVE found (kind) AS (
     SELECT ''::varchar

@@ -17,7 +17,7 @@ from sekali.one_line import one_line
 
 #: Exit code of a command that has waited: the run is not done, or some operations are dead again.
 INCOMPLETE = 3
-#: Seconds between two looks at a run.
+#: Seconds between two checks of a run.
 INTERVAL = 0.5
 #: Seconds between two steps of a command that helps. Others can change the run only between them.
 HELPING_INTERVAL = 0.02

@@ -150,7 +150,7 @@ class Stored(Locked):
         execute(_RECORD, columns)
 
 
-#: One look into the index for each kind.
+#: One index lookup for each kind.
 KINDS_WITH_TICKS = """
 SELECT known.kind FROM unnest(%(kinds)s::text[]) AS known (kind), LATERAL (
     SELECT FROM operations_storedschedule

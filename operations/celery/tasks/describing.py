@@ -26,7 +26,7 @@ class Call:
 
     @classmethod
     def of(cls, operation: Operation | None) -> "Call | None":
-        """None unless the operation is the call of a Celery task."""
+        """Describe the operation, or return None unless it is the call of a Celery task."""
         return cls(operation) if operation and kind_names.is_task(operation.kind) else None
 
     @property

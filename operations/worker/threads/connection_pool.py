@@ -37,7 +37,7 @@ Connection = psycopg.Connection[Any]
 
 #: Seconds after which a connection that cannot be opened counts as an outage.
 CONNECT_PATIENCE = 10.0
-#: Seconds between two looks at the threads that wait.
+#: Seconds between two checks of the threads that wait.
 TICK = 0.1
 #: Seconds for which an additional connection may serve single queries without another wait.
 LINGER = 10.0
