@@ -91,7 +91,10 @@ def _times(**options: Any) -> dict[str, Any]:
 
 
 def _install(chosen: Selection, app: Any) -> None:
-    """Nothing here may read the configuration, which would then be fixed."""
+    """Add Sekali's hooks to the application.
+
+    Nothing here may read the configuration, which would then be fixed.
+    """
     app = getattr(app, "_get_current_object", lambda: app)()
     is_installed = app in selection.applications
     selection.applications[app] = chosen
@@ -129,7 +132,10 @@ def _on_worker_init(sender: Any, **_: Any) -> None:
         make_durable(app, only=[])
 
     def after_setup(**_: Any) -> None:
-        """The worker now has its logging and its consumer, and has not taken a message yet."""
+        """Log the warnings and check the consumer.
+
+        The worker now has its logging and its consumer, and has not taken a message yet.
+        """
         for each in warnings:
             if not each.is_silenced():
                 about = {"check": each.id, "reason": each.msg, "hint": each.hint}

@@ -211,7 +211,10 @@ class CallForm(forms.Form):
         return errors
 
     def _digest(self, token: uuid.UUID, given: dict[str, Any]) -> str:
-        """The key is shown, so nobody must be able to test a guess of a hidden value against it."""
+        """Return a salted hash of the token and the input, for the call's key.
+
+        The key is shown, so nobody must be able to test a guess of a hidden value against it.
+        """
         typed = repr((token, given, self.cleaned_data.get("owner")))
         return salted_hmac("sekali.by_hand", typed).hexdigest()
 

@@ -19,7 +19,10 @@ def check_selection(**_: Any) -> list[checks.CheckMessage]:
 
 
 def _unmatched_patterns(app: Any, tasks: dict[str, Any]) -> Iterator[checks.CheckMessage]:
-    """A misspelt pattern would silently store what was meant to be left out, or the reverse."""
+    """Warn of each pattern that matches no task.
+
+    A misspelt pattern would silently store what was meant to be left out, or the reverse.
+    """
     for option, pattern, nearest in discovery.unmatched_patterns(app, tasks):
         hint = f"The nearest task is {nearest!r}." if nearest else "See 'manage.py sekali_tasks'."
         message = f"make_durable(): no task matches {pattern!r} in {option}=."
@@ -27,7 +30,10 @@ def _unmatched_patterns(app: Any, tasks: dict[str, Any]) -> Iterator[checks.Chec
 
 
 def _ignored_options(tasks: dict[str, Any]) -> Iterator[checks.CheckMessage]:
-    """An ``atomic`` task that is left to Celery would silently commit half of its changes."""
+    """Warn of each task whose options have no effect, because it is left to Celery.
+
+    An ``atomic`` task would then silently commit half of its changes.
+    """
     for name, task in sorted(tasks.items()):
         if ignored := selection.ignored_options(task):
             yield checks.Warning(
@@ -65,7 +71,10 @@ def check_applications(**_: Any) -> list[checks.CheckMessage]:
 
 
 def check_store(**_: Any) -> list[checks.CheckMessage]:
-    """Only a warning, since the project may run its own tests on another engine."""
+    """Warn if the settings provide no database in which calls can be stored.
+
+    This is no error, since the project may run its own tests on another engine.
+    """
     if not (selection.applications and (why := left_out.why_no_database())):
         return []
     message = f"make_durable() has no effect, and no task is durable: {why}."
@@ -74,6 +83,6 @@ def check_store(**_: Any) -> list[checks.CheckMessage]:
 
 
 def register() -> None:
-    """For ``manage.py check``, and for the checks that a Celery worker runs when it starts."""
+    """Register the checks, for ``manage.py check`` and for the start of a Celery worker."""
     for check in (check_selection, check_applications, check_store):
         checks.register(check, checks.Tags.compatibility)

@@ -32,7 +32,8 @@ ORDER BY last_at NULLS FIRST
 
 @dataclass(frozen=True)
 class Entry:
-    """
+    """An entry of beat's schedule, with its last and its next call.
+
     :param due_at: its next call; None if there is none, or only its scheduler knows it
     :param error: the exception with which beat has failed to make its latest call
     """
@@ -53,7 +54,7 @@ class Entry:
 
 
 def entries() -> list[Entry]:
-    """Those in the settings, those that beat has recorded, and those of django-celery-beat."""
+    """Return the entries from the settings, from beat's records and from django-celery-beat."""
     if not selection.applications:
         return []  # only under make_durable() does beat tell us anything
     found = {entry.name: entry for entry in _configured()}
@@ -101,7 +102,7 @@ def _interval(seconds: float) -> str:
 
 
 def next_run(schedule: Any, since: datetime) -> datetime | None:
-    """None for a project's own class of schedule that cannot tell."""
+    """Return when the schedule is next due, or None for a custom class that cannot tell."""
     with suppress(Exception):
         left: timedelta = schedule.remaining_estimate(since.astimezone(schedule.tz))
         return datetime.now(UTC) + left
@@ -116,7 +117,10 @@ def _configured() -> Iterator[Entry]:
 
 
 def _periodic_tasks(recorded: dict[str, Entry]) -> Iterator[Entry]:
-    """Their scheduler saves ``last_run_at`` only every few minutes, so our record is newer."""
+    """Yield the entries of django-celery-beat, combined with their recorded calls.
+
+    Their scheduler saves ``last_run_at`` only every few minutes, so our record is newer.
+    """
     config: Any = apps.get_app_config("django_celery_beat")
     latest_edit = config.get_model("PeriodicTasks").last_change()
     rows = config.get_model("PeriodicTask").objects.all()

@@ -135,7 +135,7 @@ class Diary:
         self._last_compared = names[-1] if len(names) == BATCH else ""
 
     def _reserve(self, reserve: Callable[[Any], Any], entry: Any) -> Any:
-        """The scheduler notes a new last run here, and then calls the entry."""
+        """Let the scheduler note a new last run, and compute the key of the call that follows."""
         following = reserve(entry)
         try:
             key = ticks.key_of(self._app, entry, following.last_run_at, self._owner["deployment"])

@@ -65,7 +65,10 @@ def _latest_minute(crontab: Any, last: datetime, now: datetime) -> datetime | No
 
 
 def _next_minute(crontab: Any, since: datetime) -> datetime | None:
-    """Celery gives the time that remains, so the sum is off by a moment and must be rounded."""
+    """Return the crontab's first tick after a time.
+
+    Celery gives the time that remains, so the sum is off by a moment and must be rounded.
+    """
     tick = next_run(crontab, since)
     return tick and (tick + _MINUTE / 2).replace(second=0, microsecond=0)
 

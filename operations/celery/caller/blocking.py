@@ -1,4 +1,7 @@
-"""Celery lets async code call ``delay()`` and read results, but Django refuses its queries."""
+"""Runs queries for a caller that may be in an event loop.
+
+Celery lets async code call ``delay()`` and read results, but Django refuses its queries.
+"""
 
 import time
 from collections.abc import Callable
@@ -37,7 +40,10 @@ def _on_new_thread(function: Callable[[], T]) -> T:
 
 
 def _on_own_thread(function: Callable[[], T]) -> T:
-    """The thread of an ``async def`` handler's attempt has its transaction and its tenant."""
+    """Call the function on the thread of an ``async def`` handler's attempt, if possible.
+
+    That thread has the attempt's transaction and its tenant.
+    """
     future, attempt = event_loop.submit(function), awaiting.current.get()
     until = time.monotonic() + PATIENCE
     while not wait([future], 0.01).done:

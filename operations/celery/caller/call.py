@@ -113,7 +113,10 @@ class OutgoingCall:
             )
 
     def _automatic_key(self) -> str | None:
-        """A follow-up gets a key, so that it is stored once even if a lost worker has sent it."""
+        """Return the key that Sekali itself gives the call, if any.
+
+        A follow-up gets a key, so that it is stored once even if a lost worker has sent it.
+        """
         if key := places.key_of_body(self.kind.name):
             return key
         run = running.current.get()
@@ -132,7 +135,10 @@ class OutgoingCall:
         )
 
     def _begins_new_work(self) -> bool:
-        """A task that is not durable has no run, so only the message shows what it continues."""
+        """Whether the call continues no earlier call.
+
+        A task that is not durable has no run, so only the message shows what it continues.
+        """
         if origin := places.origin.get():
             return origin.is_new_work
         counters = map(self.message.headers.get, ("retries", "replaced_task_nesting"))
@@ -147,7 +153,10 @@ class OutgoingCall:
         return json.dumps(links, default=repr, skipkeys=True) if any(links) else ""
 
     def _is_awaited(self) -> bool:
-        """Whoever has started a canvas holds the id of each part, and may wait for its result."""
+        """Whether the call is a part of a canvas whose result may be awaited.
+
+        Whoever has started a canvas holds the id of each part.
+        """
         canvas, is_in_group = self.message.canvas(), bool(self.message.headers.get("group"))
         if canvas.get("chain") is not None or canvas.get("chord"):
             return True

@@ -27,7 +27,10 @@ class Cause(Enum):
 
 
 def cause_of(headers: Mapping[str, Any], options: Mapping[str, Any]) -> Cause:
-    """:param options: those of ``send_task()``"""
+    """Return why the call with these headers is made.
+
+    :param options: those of ``send_task()``
+    """
     run, origin = running.current.get(), places.origin.get()
     if run and _is_retry(run, headers):
         return Cause.RETRY
@@ -43,7 +46,10 @@ def cause_of(headers: Mapping[str, Any], options: Mapping[str, Any]) -> Cause:
 
 
 def key_of_follow_up(run: running.Run, kind: str) -> str:
-    """The same on the attempt after a lost worker, and another one after a retry or a replay."""
+    """Return the key of the running task's next follow-up of this kind.
+
+    The key stays the same after a lost worker, and changes after a retry or a replay.
+    """
     claim = run.claim
     run.follow_ups[kind] += 1
     place = running.replays(claim), run.request.get("retries"), run.follow_ups[kind]
@@ -65,7 +71,7 @@ def _is_chord_body(run: running.Run, options: Mapping[str, Any]) -> bool:
 
 
 def _as_text(signature: Any) -> str:
-    """The ``repr()`` of a signature leaves out its options."""
+    """Return all values of a signature as text. Its ``repr()`` leaves out its options."""
     if isinstance(signature, dict):
         signature = list(signature.values())
     if isinstance(signature, list | tuple):

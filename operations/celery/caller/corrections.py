@@ -44,7 +44,7 @@ def correct(call: OutgoingCall) -> None:
 
 
 def _read_again(call: OutgoingCall) -> bool:
-    """Return whether the message has changed."""
+    """Rebuild the message from the current arguments, and return whether it has changed."""
     sender = call.sender
     assert sender.message is not None
     assert sender.on_commit is not None

@@ -65,7 +65,10 @@ def write(
 
 
 def _outside_transaction(statements: Callable[[], T]) -> T:
-    """An error does no harm here, so the statements are tried without a question before them."""
+    """Run the statements in autocommit mode, on a separate connection if necessary.
+
+    An error does no harm here, so they are tried without checking privileges first.
+    """
     if not (_is_in_transaction() or _is_unusable(_default())):
         with forks.avoiding_full_pool(PATIENCE):
             try:
@@ -98,7 +101,7 @@ def _connect_to_write() -> bool:
 
 @contextmanager
 def _bounded(app: Any, *, needs_row: bool) -> Iterator[None]:
-    """Don't wait for a database that hangs, and don't try one that has just done so."""
+    """Limit the block's waits for the database, and fail at once if it has just hung."""
     breaker = _breakers.get(app) or _breakers.setdefault(app, Breaker(lambda: PAUSE))
     if not breaker.may_ask():
         raise DatabaseUnavailable("It did not respond a moment ago.")
@@ -114,9 +117,10 @@ def _bounded(app: Any, *, needs_row: bool) -> Iterator[None]:
 
 
 def _workers_own() -> AbstractContextManager[object]:
-    """Celery closes the project's connection after each task, and a new one is expensive.
+    """Return a context in which a running task writes on Sekali's own connection.
 
-    But where connections are scarce, a task that has one must not need a second.
+    Celery closes the project's connection after each task, and a new one is expensive. But where
+    connections are scarce, a task that has one must not need a second.
     """
     has_its_share = own_connection.server.is_nearly_full and _default().connection is not None
     return nullcontext() if has_its_share else running.own_connection()
@@ -130,7 +134,10 @@ def transaction_takes_calls() -> bool:
 
 
 def _may_insert() -> bool:
-    """Ask the server, because a failed INSERT would end the caller's transaction."""
+    """Whether the caller's transaction can insert a call.
+
+    The server is asked, because a failed INSERT would end that transaction.
+    """
     if _is_unusable(db := _default()):
         return False
     if hasattr(db, "is_sekalis"):
@@ -170,14 +177,14 @@ def transaction_key() -> object:
 
 
 def _is_in_transaction() -> bool:
-    """Also true of one that the project has begun in SQL, of which Django knows nothing."""
+    """Whether the caller is in a transaction, even one begun in SQL and unknown to Django."""
     raw = _default().connection
     has_begun = raw is not None and raw.pgconn.transaction_status == TransactionStatus.INTRANS
     return has_begun or not commits_at_once()
 
 
 def _is_unusable(db: Any) -> bool:
-    """It belongs to the parent of this fork, or is in the middle of a COPY or a stream."""
+    """Whether the connection is broken, inherited by this fork, or busy with a COPY or stream."""
     if db.connection is None:
         return bool(db.in_atomic_block and db.needs_rollback) or forks.is_inherited(db)
     session = db.connection.pgconn

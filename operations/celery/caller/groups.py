@@ -83,7 +83,10 @@ class Group:
         self._added_at = time.monotonic()  # the time to store them is not the generator's
 
     def _leave_to_dispatcher(self) -> None:
-        """On the timer's thread, which must not use the caller's connections to the broker."""
+        """Store the held calls, and leave their publishing to the dispatcher.
+
+        This runs on the timer's thread, which must not use the caller's connections to the broker.
+        """
         self._is_overdue = True
         calls = self._held.copy()
 
@@ -106,7 +109,10 @@ _current: ContextVar[Group | None] = ContextVar("group_of_calls", default=None)
 
 
 def current() -> Group | None:
-    """None also on another thread, and in a transaction that the group's generator has begun."""
+    """Return the group that is being sent, or None.
+
+    The group does not extend to another thread, or to a transaction that its generator has begun.
+    """
     group = _current.get()
     return group if group and group.transaction == database.transaction_key() else None
 

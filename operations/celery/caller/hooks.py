@@ -116,7 +116,10 @@ def _has_container(args: Any, kwargs: Any) -> bool:
 
 
 def _is_patched(task: Any) -> bool:
-    """A test that has replaced a way of sending expects it to be called only after the commit."""
+    """Whether a test has replaced a method that sends the task.
+
+    Such a test expects the method to be called only after the commit.
+    """
     app = selection.app_of(task)
     ways = task.delay, task.apply_async, Task.apply_async, app.send_task, type(app).send_task
     is_mocked = any(hasattr(way, "mock_calls") for way in ways)

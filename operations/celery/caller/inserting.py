@@ -25,7 +25,7 @@ _LATEST = datetime(9999, 1, 1, tzinfo=UTC)
 
 
 def insert(calls: Sequence[OutgoingCall], *, can_send: bool) -> None:
-    """Set the ``task_id`` of each call, and the ``ticket`` of those that are to be published.
+    """Store the calls, and set each one's ``task_id`` and, if it is to be published, ``ticket``.
 
     It can be repeated after any error.
 
@@ -69,7 +69,10 @@ def _is_refusal(error: BaseException) -> bool:
 
 
 def _was_stored(call: OutgoingCall) -> bool:
-    """An earlier try may have committed, with only its response lost."""
+    """Return whether an earlier try has stored the call, and note that on the call.
+
+    That try may have committed, with only its response lost.
+    """
     if row := call.may_be_stored and acceptance.find_new(call.id):
         call.note_stored(row["created_at"], is_due=call.submission.send and row["sent"])
     return bool(row)
@@ -103,7 +106,7 @@ def _row_of(call: OutgoingCall) -> Row:
 
 
 def _durations(call: OutgoingCall) -> tuple[timedelta | None, timedelta | None]:
-    """From now until ``eta`` and ``expires``. The database may have another clock."""
+    """Return the time until ``eta`` and ``expires``. The database may have another clock."""
     now = datetime.now(UTC)
     eta, expires = (call.message.time(name, call.task.app) for name in ("eta", "expires"))
     return (
@@ -145,6 +148,9 @@ def update(call: OutgoingCall) -> None:
 
 
 def _set_input(submission: Submission) -> None:
-    """No limit applies to its size, since the broker would have taken the message."""
+    """Make the payload the submission's input.
+
+    No limit applies to its size, since the broker would have taken the message.
+    """
     data = submission.sent or {}
     submission.input = Input(data, json.dumps(data), "", data)

@@ -85,9 +85,10 @@ def why_no_database() -> str:
 
 
 def _routed_to() -> str | None:
-    """A refusal alone proves nothing: a router for tenants refuses while a tenant is active.
+    """Return the alias of another database in which a router puts Sekali's tables, or None.
 
-    Nor does an alias of the same database, which a project may have for its migrations.
+    A refusal alone proves nothing: a router for tenants refuses while a tenant is active. Nor does
+    an alias of the same database, which a project may have for its migrations.
     """
     name, table = connection.settings_dict["NAME"], apps.get_model("operations", "Operation")
     others = [alias for alias, each in connections.settings.items() if each["NAME"] != name]
@@ -98,7 +99,9 @@ def _routed_to() -> str | None:
 
 
 def require_tables() -> None:
-    """A data migration may call a task. A missing table must not break its transaction.
+    """Check that Sekali's tables exist.
+
+    A data migration may call a task. A missing table must not break its transaction.
 
     :raises DatabaseUnavailable: Sekali's migrations are not applied yet
     """
@@ -126,7 +129,7 @@ def watch(name: str) -> None:
 
 @contextmanager
 def accounted_for() -> Iterator[None]:
-    """The message of this block is stored, or has been reported."""
+    """Suppress the warning for this block's message, which is stored or already reported."""
     token = _is_accounted_for.set(True)
     try:
         yield

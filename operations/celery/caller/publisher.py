@@ -40,7 +40,7 @@ def allow_time(calls: Sequence[OutgoingCall]) -> None:
 
 
 def publish(calls: Sequence[OutgoingCall], producer: Any, *, can_raise: bool = False) -> None:
-    """The calls are safe, so their caller must not notice a failure of the broker.
+    """Publish committed calls. They are safe, so their caller must not notice a broker failure.
 
     :param can_raise: it learns of a message that the broker will never take, as from Celery
     """
@@ -62,7 +62,7 @@ def _needs_broker(call: OutgoingCall) -> bool:
 
 
 def _publish_by_queue(app: Any, waiting: deque[OutgoingCall], given: Any, can_raise: bool) -> None:
-    """After an error, go on with the calls for other queues."""
+    """Publish the waiting calls. After an error, go on with those for other queues."""
     breaker, refused = publishing.breaker_of(app), []
     try:
         while waiting and breaker.may_ask():
@@ -90,7 +90,10 @@ def _publish_by_queue(app: Any, waiting: deque[OutgoingCall], given: Any, can_ra
 
 
 def _withdraw(app: Any, calls: deque[OutgoingCall]) -> bool:
-    """Delete their rows. If the first one stays, the dispatcher makes it a dead letter."""
+    """Delete the rows of the calls, and return whether the first one was deleted.
+
+    If it stays, the dispatcher makes it a dead letter.
+    """
     if calls[0].cause.is_follow_up:
         return False
     ids = [call.id for call in calls]

@@ -73,7 +73,10 @@ def erase_copies(result: Any) -> None:
 
 
 def _erase_copies(app: Any, task_id: str) -> None:
-    """Celery needs no database for this, so an outage is only logged."""
+    """Erase a task's result from its operations and its chords.
+
+    Celery needs no database for this, so an outage is only logged.
+    """
 
     def erase() -> None:
         task_results.forget(ids_of(task_id), also_running=True)
@@ -99,7 +102,7 @@ class Operations(DisabledBackend):
         super().__init__(app, **options | {"serializer": "json"})
 
     def store_result(self, task_id: str, result: Any, state: str, *_: Any, **options: Any) -> None:
-        """``update_state()`` comes here. The attempt itself records how it ends."""
+        """Report ``update_state()`` as progress. The attempt itself records how it ends."""
         run = running.run_of(task_id)
         if run and state not in (states.STARTED, states.SUCCESS) and "traceback" not in options:
             run.report(state, result)
@@ -180,7 +183,10 @@ _backend_of = lru_cache(maxsize=8)(Operations)
 
 
 class _BeforeBackend(Operations):
-    """Stands before the project's result backend, which learns of some endings only later."""
+    """A backend that reads the operation first, and then the project's result backend.
+
+    The project's backend learns of some endings only later.
+    """
 
     def __init__(self, app: Any, projects: Any) -> None:
         self.__dict__.update(vars(_backend_of(app)))  # without reading the settings again
@@ -274,7 +280,10 @@ class DurableResult(AsyncResult):
 
     @property
     def supports_native_join(self) -> bool:
-        """A group would wait for ever in a backend that gets no result. The row tells the end."""
+        """Whether a group can wait for this result in the project's backend.
+
+        It would wait for ever in a backend that gets no result. The row shows the ending then.
+        """
         task = self.app.tasks.get(self._task_name) if self._task_name else None
         return bool(self.backend.supports_native_join and not (task and task.ignore_result))
 

@@ -31,7 +31,10 @@ def cancel(task_id: Any, *, spare_replays: bool = False) -> bool:
 
 
 def _cancel_all(app: Any, task_ids: Any) -> None:
-    """During an outage, only the workers learn of the revocation, as with plain Celery."""
+    """Cancel the operations of these tasks.
+
+    During an outage, only the workers learn of the revocation, as with plain Celery.
+    """
 
     def cancel_each() -> None:
         for id in task_ids:
@@ -44,7 +47,7 @@ def _cancel_all(app: Any, task_ids: Any) -> None:
 
 
 class Cancelling:
-    """Stands before the application's ``Control`` class."""
+    """A mixin for the application's ``Control`` class, whose ``revoke()`` cancels operations."""
 
     app: Any
 
@@ -75,7 +78,10 @@ def _make_control(base: Any, app: Any) -> Any:
 
 
 def extend_control(app: Any) -> None:
-    """The factory can be pickled with the application, which a class made here could not."""
+    """Add :class:`Cancelling` to the application's ``Control`` class, through a factory.
+
+    The factory can be pickled with the application, which a class made here could not.
+    """
     if getattr(app.control_cls, "func", None) is not _make_control:
         app.control_cls = partial(_make_control, app.control_cls)
         vars(app).pop("control", None)  # Celery caches the instance

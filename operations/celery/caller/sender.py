@@ -38,7 +38,10 @@ class Sender:
         _postpone_subscriptions(self.backend)
 
     def must_subscribe(self) -> bool:
-        """Celery unsubscribes when the result is freed, which may have happened by now."""
+        """Whether the subscription to the result is still needed.
+
+        Celery unsubscribes when the result is freed, which may have happened by now.
+        """
         is_freed = self.result is not None and self.result() is None
         return bool(self.subscription) and (not is_freed or isinstance(self.backend, RPCBackend))
 
@@ -48,7 +51,10 @@ class Sender:
         self.subscription = None
 
     def announce(self, event: Any, options: dict[str, Any], producer: Any) -> None:
-        """An event waits for the commit, or Flower would show a call that was rolled back."""
+        """Publish an event, or keep it until the call has committed.
+
+        Otherwise Flower would show a call that was rolled back.
+        """
         if not (self.is_left or self.is_committed):
             self.events.append((event, options))
         elif self.is_left or not publishing.breaker_of(self.app).is_open:
@@ -73,7 +79,10 @@ class Sender:
 
 
 def _postpone_subscriptions(backend: Any) -> None:
-    """Celery subscribes to the result first. If that fails, the call must still be stored."""
+    """Make the backend leave its subscription to a result to the :class:`Sender`.
+
+    Celery subscribes to the result first. If that fails, the call must still be stored.
+    """
     subscribes = type(backend).on_task_call is not Backend.on_task_call
     if subscribes and "on_task_call" not in vars(backend):
 

@@ -52,7 +52,10 @@ def take_own_options(options: dict[str, Any]) -> dict[str, Any]:
 
 
 def strip_ticket(options: dict[str, Any]) -> None:
-    """A retry inherits the headers of its task, and must not name that one's operation."""
+    """Remove the ticket from the headers of a call.
+
+    A retry inherits the headers of its task, and must not name that one's operation.
+    """
     if OWN in (options.get("headers") or ()):
         options["headers"] = {
             name: each for name, each in options["headers"].items() if name != OWN
@@ -93,11 +96,11 @@ class StandIn(Sender):
 
     @property
     def connection(self) -> Any:
-        """Celery only asks it which errors are worth a retry."""
+        """The application's broker connection. Celery only asks it which errors to retry."""
         return self.app.producer_pool.connections.connection
 
     def revive(self, _connection: Any) -> None:
-        """Celery calls this before it publishes a callback again."""
+        """Revive the given producer. Celery calls this before it publishes a callback again."""
         if self._given:
             self._given.revive(self._given.connection)
 
@@ -200,7 +203,10 @@ def _store_group(group: groups.Group, producer: Any) -> None:
 
 
 def _store(calls: Sequence[OutgoingCall], producer: Any, *, has_returned: bool = False) -> None:
-    """:param has_returned: the code that has made the calls can no longer get an error"""
+    """Insert the calls, and publish them once they are committed.
+
+    :param has_returned: the code that has made the calls can no longer get an error
+    """
     if database.is_doomed():
         for call in calls:  # an error here would hide the one that has broken the transaction
             reason = "its transaction has failed"
@@ -208,7 +214,7 @@ def _store(calls: Sequence[OutgoingCall], producer: Any, *, has_returned: bool =
         return
 
     def insert() -> list[OutgoingCall]:
-        """Return the calls that are committed by now."""
+        """Insert the calls, and return those that can be published now."""
         # Django has no hook for a commit that the project makes by hand.
         is_atomic, is_committed = connection.in_atomic_block, database.commits_at_once()
         inserting.insert(calls, can_send=is_atomic or is_committed)

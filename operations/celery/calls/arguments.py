@@ -50,7 +50,10 @@ def positions(task: Any) -> tuple[tuple[str, ...], str]:
 
 
 def by_name(task: Any, payload: dict[str, Any]) -> dict[str, Any] | None:
-    """It also names those of a call that no longer fits its task. None: as for :func:`read`."""
+    """Return a call's arguments by name, or None if :func:`read` cannot read them.
+
+    This also works for a call that no longer fits its task.
+    """
     if (call := read(payload)) is None:
         return None
     (args, kwargs), (names, rest) = call, positions(task)

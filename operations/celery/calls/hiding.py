@@ -85,7 +85,10 @@ def _without_hidden(
 def _of_celerys_own(
     name: str, args: Sequence[Any], kwargs: dict[str, Any], with_personal: bool
 ) -> dict[str, Any]:
-    """Celery's own tasks carry other calls. Those of ``map()`` and ``chunks()`` can be read."""
+    """Hide the arguments of one of Celery's own tasks, which carry other calls.
+
+    The calls of ``map()`` and ``chunks()`` can be read, so they follow the rule of their task.
+    """
     seen: dict[str, Any] = dict.fromkeys(kwargs, HIDDEN)
     match name, kwargs:
         case "celery.map" | "celery.starmap" | "celery.chunks", {

@@ -58,7 +58,7 @@ class Message:
 
     @classmethod
     def of(cls, app: Any, body: Any, published: dict[str, Any], queue: str) -> "Message":
-        """From the arguments of ``Producer.publish()``.
+        """Build a message from the arguments of ``Producer.publish()``.
 
         :raises kombu.exceptions.EncodeError: the serializer does not know a type
         """
@@ -94,7 +94,7 @@ class Message:
 
     @classmethod
     def received(cls, app: Any, received: Any, queue: str) -> "Message":
-        """From kombu's message, in a worker. Its ticket is left out."""
+        """Build a message from the one that a worker has received, without its ticket."""
         headers = {name: each for name, each in received.headers.items() if name != OWN}
         known = (received.properties or {}) | (received.delivery_info or {})
         options = {name: known[name] for name in _REPEATED if known.get(name) is not None}
@@ -111,7 +111,7 @@ class Message:
 
     @classmethod
     def stored(cls, task: Any, payload: dict[str, Any]) -> "Message":
-        """From a payload of this release, or of an earlier one."""
+        """Build a message from a payload of this release, or of an earlier one."""
         request = payload.get("celery")
         request = dict(request) if isinstance(request, dict) else {}
         own = request.pop(OWN, {})
@@ -205,7 +205,7 @@ class Message:
         return dict(serialization.loads(body, self.content_type, self.encoding, accept=accept)[2])
 
     def time(self, header: str, app: Any) -> datetime | None:
-        """``eta`` or ``expires``."""
+        """Return the header ``eta`` or ``expires`` as an aware datetime, or None."""
         moment = maybe_iso8601(self.headers.get(header))
         return maybe_make_aware(moment, app.timezone) if moment else None
 
@@ -216,7 +216,7 @@ def arguments_in(body: Any) -> tuple[Any, Any]:
 
 
 def _reprs(app: Any, args: Any, kwargs: Any) -> dict[str, str]:
-    """Celery's defaults for these headers."""
+    """Return Celery's defaults for the headers ``argsrepr`` and ``kwargsrepr``."""
     levels = app.conf.get("task_repr_maxlevels", 3)
     return {
         "argsrepr": saferepr(args, app.amqp.argsrepr_maxsize, maxlevels=levels),
@@ -225,7 +225,10 @@ def _reprs(app: Any, args: Any, kwargs: Any) -> dict[str, str]:
 
 
 def _storable_options(options: dict[str, Any]) -> dict[str, Any]:
-    """Celery passes on any option that it does not know. RabbitMQ's client ignores those."""
+    """Return the publishing options that can be stored as JSON.
+
+    Celery passes on any option that it does not know. RabbitMQ's client ignores those.
+    """
     storable = {}
     for name, value in options.items():
         with suppress(EncodeError):
@@ -243,9 +246,9 @@ def erased(payload: dict[str, Any]) -> dict[str, Any]:
 
 
 def request_id_of(task_id: str) -> str:
-    """A task id that the caller chose is no operation's id, since it may be any text, and repeat.
+    """Return the request id by which the operation of a task id is found.
 
-    The operation is found by its request id instead.
+    A task id that the caller chose is no operation's id, since it may be any text, and repeat.
     """
     if re.fullmatch(r"[\w.:-]{1,128}", task_id, re.ASCII):
         return task_id

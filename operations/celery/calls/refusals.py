@@ -69,7 +69,7 @@ def reason(error: BaseException) -> str:
 
 
 def _causes(error: BaseException | None) -> Iterator[BaseException]:
-    """kombu wraps some errors of a client in its own."""
+    """Yield the error and its causes, since kombu wraps some errors of a client in its own."""
     while error is not None:
         yield error
         error = error.__cause__

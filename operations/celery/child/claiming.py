@@ -28,7 +28,7 @@ log = logs.get_logger(__name__)
 
 
 def prepare_child(**_: Any) -> None:
-    """A child of the pool has just built its tracers."""
+    """Wrap the tracers that a child of the pool has just built."""
     for app in list(selection.applications):
         wrap_tracers(app)
 
@@ -78,7 +78,10 @@ def _execute(attempt: ProjectExecutor, delivery: running.Delivery) -> DeliveryOu
 def _left_undone(
     attempt: ProjectExecutor, delivery: running.Delivery, error: Exception
 ) -> Unstored | NotRun | None:
-    """With None, a call that has not run counts as lost, and is sent less and less often."""
+    """Log an attempt's error, and return what is left for the main process to do.
+
+    With None, a call that has not run counts as lost, and is sent less and less often.
+    """
     will_pass = is_outage(error) or isinstance(error, SoftTimeLimitExceeded)
     event = "attempt_not_settled" if attempt.unstored else "attempt_interrupted"
     about = {"task": delivery.task.name, "operation_id": str(delivery.ticket.id)}

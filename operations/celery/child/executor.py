@@ -31,7 +31,10 @@ FAILED_CLAIM = 0.25
 
 
 class _Heartbeat(Heartbeat):
-    """Keeps no connection where those are scarce. The main process renews the claim too."""
+    """A heartbeat that keeps no connection open where connections are scarce.
+
+    The main process renews the claim too.
+    """
 
     def tend(self) -> None:
         # The settlement waits for a report of progress that is being stored.
@@ -43,7 +46,7 @@ class _Heartbeat(Heartbeat):
 
 
 class ProjectExecutor(Executor):
-    """Uses Sekali's own connection for everything but the task."""
+    """An executor that uses Sekali's own connection for everything but the task."""
 
     def __init__(self, delivery: running.Delivery) -> None:
         super().__init__("", session.ProjectSession(), delivery.ticket.claimed_by)
@@ -69,7 +72,10 @@ class ProjectExecutor(Executor):
             own_connection.time_limits.reset(token)
 
     def rest(self) -> None:
-        """A child that is refused at once would take most messages from those that can connect."""
+        """Pause briefly after a claim has failed.
+
+        A child that is refused at once would take most messages from those that can connect.
+        """
         time.sleep(max(self._rest_until - time.monotonic(), 0))
 
     def heartbeat(self, claim: Claim) -> AbstractContextManager[None]:
@@ -84,7 +90,10 @@ class ProjectExecutor(Executor):
             self._database.enter_context(own_connection.borrowed())
 
     def _final(self, claim: Claim, ending: AnyEnding) -> AnyEnding:
-        """Middleware or a soft time limit may have raised since the task has ended."""
+        """Return the ending to store, taking into account how the task itself has ended.
+
+        Middleware or a soft time limit may have raised since then.
+        """
         if own := self._delivery.ending:
             if isinstance(own, Done):
                 ending = own

@@ -33,7 +33,7 @@ class Unstored:
     details: dict[str, Any]
 
     def store(self) -> None:
-        """If the database will never take all of it, store at least that the task has ended."""
+        """Store the ending, or a minimal one if the database will never take all of it."""
         claim = Claim(self.row, registry.get(self.row.kind), ProjectSession())
         with suppress(ClaimLost):  # an earlier try has committed after all, for example
             try:

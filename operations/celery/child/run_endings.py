@@ -43,7 +43,7 @@ log = logs.get_logger(__name__)
 
 
 def ending_of_run(run: Run, value: Any = None) -> Done:
-    """Note what has happened in the attempt's details.
+    """Return the ending of a run, and note what has happened in the attempt's details.
 
     :raises Decided: it failed, or asked for a retry
     """
@@ -83,7 +83,10 @@ def _full_ending(run: Run, value: Any) -> Done | Decided:
 
 
 def _minimal_ending(run: Run, problem: Exception) -> Done | Decided:
-    """The task has returned or raised, so our own problem is no reason to run it again."""
+    """Return an ending without details, for a run whose full ending could not be built.
+
+    The task has returned or raised, so our own problem is no reason to run it again.
+    """
     cause = run.error if isinstance(run.error, BaseException) else problem
     if run.postponed:  # a call of the task is not stored, which an operator must see
         return Decided(problem)
@@ -102,7 +105,10 @@ def _is_done(run: Run) -> bool:
 
 
 def _is_requeued(run: Run) -> bool:
-    """Celery cannot requeue a message that it has acknowledged."""
+    """Whether the task has raised ``Reject(requeue=True)``, and that takes effect.
+
+    Celery cannot requeue a message that it has acknowledged.
+    """
     is_possible = run.task.acks_late or not run.claim.kind.relayed
     return bool(run.state == states.REJECTED and run.error.requeue and is_possible)
 

@@ -64,7 +64,7 @@ def run(task: Any, claim: Claim) -> Done:
 
 
 def _run_in_transaction(this: Run, args: Any, kwargs: Any) -> Done:
-    """On ``sekali_worker``, the transaction of an atomic task also holds its hooks."""
+    """Run an atomic task on ``sekali_worker``, where its transaction also holds its hooks."""
     claim, task = this.claim, this.task
     if returned := _kept_returned(this):
         request = Context(this.request, args=args, kwargs=kwargs)
@@ -95,7 +95,10 @@ def _run_in_transaction(this: Run, args: Any, kwargs: Any) -> Done:
 
 
 def _postpone_success(backend: Any) -> None:
-    """The backend must not show a success before its changes are visible."""
+    """Make the backend record the success of an atomic task only after the commit.
+
+    The backend must not show a success before its changes are visible.
+    """
     if hasattr(backend.mark_as_done, "postpones"):
         return
     original = backend.mark_as_done
@@ -179,7 +182,10 @@ _kept_tracer = cache(_tracer)
 
 
 def _on_error(state: str, error: BaseException) -> Any:
-    """The tracer calls this before the hooks and ``link_error``, whose effects must stay."""
+    """Note the task's exception, and roll back its savepoint unless that is ``Ignore``.
+
+    The tracer calls this before the hooks and ``link_error``, whose effects must stay.
+    """
     this = current.get()
     assert this is not None
     if state != states.IGNORED:
@@ -196,7 +202,10 @@ def _roll_back(this: Run) -> None:
 
 
 def _committing(task: Any, function: Callable[..., Any]) -> Callable[..., Any]:
-    """Celery closes connections around a task, so the transaction must be inside the tracer."""
+    """Wrap the function of an atomic task in its transaction.
+
+    Celery closes connections around a task, so the transaction must be inside the tracer.
+    """
 
     def run(*args: Any, **kwargs: Any) -> Any:
         this = current.get()
@@ -234,12 +243,15 @@ def _commit_once(this: Run, function: Callable[[], Any]) -> Any:
 
 
 def _keep_returned(this: Run, returned: list[Any]) -> None:
-    """:param returned: the task's value, or nothing if it has raised ``Ignore``"""
+    """Store the task's return value in its transaction, so that it does not run again.
+
+    :param returned: the task's value, or nothing if it has raised ``Ignore``
+    """
     text = json.dumps([as_data(this.task, value) for value in returned])
     task_payloads.keep_returned(this.claim.id, text)
 
 
 def _kept_returned(this: Run) -> list[Any] | None:
-    """None unless an earlier attempt has committed."""
+    """Return the list that an earlier attempt has committed as its result, or None."""
     text = this.claim.payload["celery"].get("sekali_returned")
     return [codec.decode(data, this.task.serializer) for data in json.loads(text)] if text else None

@@ -35,7 +35,7 @@ _memory = _Memory()
 
 
 def step() -> None:
-    """One round.
+    """Run one round: publish due and lost calls, and report endings to Celery.
 
     :raises BrokerUnavailable: at its end, if this process cannot reach a broker
     """
@@ -72,7 +72,10 @@ def _send_due(kinds: set[str]) -> None:
 
 
 def send_woken(woken: Sequence[Envelope]) -> None:
-    """A worker has freed a resource. What has waited for it need not wait for the next round."""
+    """Publish the calls that waited for a resource which a worker has just freed.
+
+    They need not wait for the dispatcher's next round.
+    """
     for kind, count in Counter(envelope.kind for envelope in woken).items():
         if kind in declaration.tasks and registry.get(kind).relayed:
             ids = [envelope.id for envelope in outbox.enqueue_due([kind], count)]

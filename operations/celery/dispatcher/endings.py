@@ -65,7 +65,7 @@ def is_backend_up(task: Any) -> bool:
 
 
 def _try_to_tell(row: Row) -> bool:
-    """Return False if the result backend is down."""
+    """Report an ending to Celery. Return False if the result backend is down."""
     task = declaration.tasks[row["kind"]]
     if not is_backend_up(task):
         return False
@@ -96,7 +96,10 @@ def _responds(task: Any, row: Row) -> bool:
 
 
 def _tell_backend(task: Any, row: Row) -> Callable[[], None]:
-    """That also tells the chord and ``link_error``. Returns what sends Celery's signal."""
+    """Report an ending to the result backend, and return a function that sends Celery's signal.
+
+    The backend also tells the chord and ``link_error``.
+    """
     message = Message.stored(task, running.next_call(row["payload"], row["note"]))
     args, kwargs, headers = message.request(task.app)
     request = Context(

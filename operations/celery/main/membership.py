@@ -50,7 +50,10 @@ class Membership(bootsteps.StartStopStep):
         self._dispatching.enter_context(in_background("sekali-dispatcher", turns))
 
     def stop(self, _parent: Any) -> None:
-        """Celery stops the pool later, and its tasks still need their claims."""
+        """Stop dispatching, but go on renewing claims.
+
+        Celery stops the pool later, and its tasks still need their claims.
+        """
         self._is_stopping = True
         self._dispatching.close()
 
@@ -78,7 +81,10 @@ def renew_claims() -> None:
 
 
 def _start_native_thread(target: Callable[[], None]) -> None:
-    """Under gevent a thread is a greenlet, which a task's blocking C call would hold up."""
+    """Start a thread of the operating system.
+
+    Under gevent a thread is a greenlet, which a task's blocking C call would hold up.
+    """
     if detect_environment() == "gevent":
         import_module("gevent.monkey").get_original("_thread", "start_new_thread")(target, ())
     else:
@@ -119,6 +125,6 @@ class SignOfLife(bootsteps.StartStopStep):
 
 
 def _name_of(pool: Any) -> str:
-    """As ``--pool`` spells it."""
+    """Return the name of a pool as ``--pool`` spells it."""
     name = type(pool).__module__.removeprefix("celery.concurrency.")
     return "threads" if name == "thread" else name

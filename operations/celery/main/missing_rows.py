@@ -78,7 +78,7 @@ def _retention(kind: Kind) -> timedelta:
 
 
 def _columns(task: Any, kind: Kind, id: uuid.UUID, received: Any, queue: str) -> Row:
-    """Those that its caller would have stored, but for its key and its context."""
+    """Return the columns that the caller would have stored, except for its key and context."""
     message = Message.received(task.app, received, queue)
     args, kwargs, request = message.request(task.app)
     payload = declaration.named_arguments(task, args, kwargs) | message.payload()

@@ -76,14 +76,17 @@ class Upkeep(bootsteps.StartStopStep):
         self._thread.start()
 
     def stop(self, _parent: Any) -> None:
-        """Celery stops the pool later, and its tasks still need the thread."""
+        """Do nothing. Celery stops the pool later, and its tasks still need the thread."""
 
     def terminate(self, parent: Any) -> None:
         self._has_stopped = True
         running.workers.discard(parent.app)
 
     def _finish(self, **_: Any) -> None:
-        """The pool has stopped. A task whose ending is not stored now would run again."""
+        """Wait for the remaining endings to be stored, and stop the thread.
+
+        The pool has stopped. A task whose ending is not stored now would run again.
+        """
         give_up_at = time.monotonic() + SHUTDOWN_PATIENCE
         if count := len(writes.unstored_endings()):
             reason = "The worker exits when the database has taken the endings of its last tasks."
@@ -108,7 +111,10 @@ class Upkeep(bootsteps.StartStopStep):
         own_connection.close_idle()
 
     def step(self) -> str:
-        """Return what has failed, if anything. A locked row in one part does not stop the other."""
+        """Run pending writes, store the worker's state, and return what has failed, if anything.
+
+        A locked row in one part does not stop the other.
+        """
         problems = [_try(writes.catch_up), _try(self._store_state)]
         return next(filter(None, problems), "")
 
@@ -131,7 +137,10 @@ class Upkeep(bootsteps.StartStopStep):
             delivery.hold([ticket.id for ticket in staying])
 
     def _store_revocations(self) -> None:
-        """Flower and ``celery control`` only tell the workers."""
+        """Cancel the operations of the tasks that were revoked on this worker.
+
+        Flower and ``celery control`` only tell the workers.
+        """
         revoked = set(snapshot(state.revoked._data))
         for id in list(revoked - self._revoked)[:200]:
             revoking.cancel(id, spare_replays=True)
@@ -140,7 +149,7 @@ class Upkeep(bootsteps.StartStopStep):
 
 
 def _try(step: Callable[[], None]) -> str:
-    """Return why it has failed; empty if it has not."""
+    """Run a step on Sekali's connection, and return why it has failed; empty if it has not."""
     with own_connection.borrowed():
         try:
             step()
@@ -152,10 +161,11 @@ def _try(step: Callable[[], None]) -> str:
 
 @cache
 def unlock_in_forks() -> None:
-    """The pool may replace a child while the dispatcher is reading a cached property.
+    """Give the cached properties of Celery and kombu new locks in each forked child.
 
-    Such a property has one lock for all objects of its class, so that child would hang when it
-    publishes. Plain Celery has no other thread in this process.
+    The pool may replace a child while the dispatcher is reading a cached property. Such a property
+    has one lock for all objects of its class, so that child would hang when it publishes. Plain
+    Celery has no other thread in this process.
     """
 
     def renew_locks() -> None:

@@ -167,7 +167,10 @@ def problems_with(task: Any) -> Iterator[str]:
 
 
 def time_limits(task: Any) -> tuple[float | None, float | None]:
-    """The hard and the soft one. Celery 5.6 does not copy the settings to the task."""
+    """Return the task's hard and soft time limits.
+
+    Celery 5.6 does not copy the settings to the task.
+    """
     conf = task.app.conf
     return (
         task.time_limit or conf.task_time_limit,
@@ -176,7 +179,7 @@ def time_limits(task: Any) -> tuple[float | None, float | None]:
 
 
 def time_limits_of_call(task: Any, request: Mapping[str, Any]) -> list[float | None]:
-    """Those that its caller has given, or else those of its task."""
+    """Return the time limits that the caller has given, or else those of the task."""
     given = request.get("timelimit") or (None, None)
     return [own or usual for own, usual in zip(given, time_limits(task), strict=False)]
 
@@ -192,7 +195,10 @@ def named_arguments(task: Any, args: Any, kwargs: Any) -> dict[str, Any]:
 
 
 def _with_copies(task: Any, payload: dict[str, Any]) -> dict[str, Any]:
-    """The copies must follow the arguments, or the task would hold another call's resource."""
+    """Check an edited payload, and return it with new copies of the arguments for templates.
+
+    The copies must follow the arguments, or the task would hold another call's resource.
+    """
     arguments.check(task, payload)
     if not _copied(task) or payload["celery"].get(OWN, {}).get("opaque"):
         return payload

@@ -28,7 +28,10 @@ _searched: WeakSet[Any] = WeakSet()
 
 
 def add(app: Any) -> None:
-    """For an application of ``make_durable()``, which may be made after Django has started."""
+    """Register an application, so that its tasks are declared later and their retention applies.
+
+    An application of ``make_durable()`` may be made after Django has started.
+    """
     discovery.postponed.append(partial(_declare_all, app))
     prune.further.add("operations.celery.dispatcher.retention.enforce")
 
@@ -90,7 +93,10 @@ def all_tasks(app: Any = None) -> dict[str, Any]:
 
 @contextmanager
 def _without_django_fixup(app: Any) -> Iterator[None]:
-    """It would set Django up again, which resets logging, and run the system checks again."""
+    """Disconnect Celery's Django fixup from ``import_modules`` inside the block.
+
+    It would set Django up again, which resets logging, and run the system checks again.
+    """
     removed = [
         (fixup.on_import_modules, sender)
         for each in list(_state._get_active_apps())
@@ -107,7 +113,10 @@ def _without_django_fixup(app: Any) -> Iterator[None]:
 
 
 def _listed_tasks(app: Any) -> dict[str, Any]:
-    """Those of ``autodiscover_tasks()``, ``imports`` and ``include``. No hook of a worker runs."""
+    """Import and return the tasks of ``autodiscover_tasks()``, ``imports`` and ``include``.
+
+    No hook of a worker runs.
+    """
     _searched.add(app)
     _autodiscover(app)
     for module in app.loader.default_modules:
@@ -153,7 +162,10 @@ def unmatched_patterns(app: Any, tasks: Iterable[str]) -> list[tuple[str, str, s
 
 
 def _nearest(pattern: str, names: list[str]) -> str:
-    """A wildcard stands for any length, so only the end that the pattern spells is compared."""
+    """Return the task name that is most similar to a pattern; empty if none is close.
+
+    A wildcard stands for any length, so only the end that the pattern spells is compared.
+    """
     spelled = pattern.strip("*")
     part = slice(None)
     if pattern.startswith("*") != pattern.endswith("*"):

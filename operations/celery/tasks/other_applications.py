@@ -16,13 +16,13 @@ from operations.celery.tasks import selection
 
 
 def without_make_durable() -> list[Any]:
-    """The project's applications that lack it, if another one has it."""
+    """Return the project's applications that lack ``make_durable()``, if another one has it."""
     found = list(_state._get_active_apps()) if selection.applications else []
     return [app for app in found if app not in selection.applications and _is_of_project(app)]
 
 
 def _is_of_project(app: Any) -> bool:
-    """Sekali has an application of its own, and Celery makes one as a fallback."""
+    """Whether the application is the project's, and neither Sekali's nor Celery's fallback."""
     is_fallback = app is _state.default_app and app.main == "default"
     return not is_fallback and getattr(app, "has_project_tasks", True)
 
@@ -58,7 +58,7 @@ def _declaring(task: Any) -> Any:
 
 
 def name_of(app: Any) -> str:
-    """Its name, and a variable that holds it, since two applications may have one name."""
+    """Return the application's name and a variable that holds it, since names may repeat."""
     holders = (
         f"{name}.{variable}"
         for name, module in list(sys.modules.items())

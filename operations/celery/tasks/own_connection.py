@@ -115,7 +115,10 @@ def reraise(error: DatabaseUnavailable) -> NoReturn:
 
 
 def seconds_left() -> float:
-    """Until the task's next time limit. One that has passed is not enforced, or was caught."""
+    """Return the seconds until the task's next time limit.
+
+    A limit that has passed is not enforced, or was caught.
+    """
     now = time.monotonic()
     return min((limit - now for limit in time_limits.get() if limit > now), default=math.inf)
 
@@ -131,14 +134,17 @@ def brief_wait(limits: Sequence[float | None]) -> float:
 
 
 def extended(limits: Sequence[float | None], slowness: int) -> list[float | None]:
-    """Celery's limits also run during the claim. A slow one must not use up the task's time."""
+    """Return the time limits, extended by the time that a slow database gets for the claim.
+
+    Celery's limits also run during the claim. A slow one must not use up the task's time.
+    """
     more = brief_wait(limits) * slowness if slowness > 1 else 0
     return [limit and limit + more for limit in limits]
 
 
 @contextmanager
 def borrowed(seconds: float | None = None) -> Iterator[None]:
-    """In this block, the thread's default connection is one of Sekali's.
+    """Make one of Sekali's connections the thread's default connection inside the block.
 
     :param seconds: the longest wait for a response, if not a third of the task's time
     """

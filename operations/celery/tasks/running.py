@@ -177,12 +177,18 @@ def query(statements: Callable[[], T], *, in_outage: Callable[[DatabaseUnavailab
 
 
 def own_connection() -> AbstractContextManager[object]:
-    """For a call that the running task makes, which has deadlines of its own."""
+    """Return a context that uses Sekali's connection, if this is the project's worker.
+
+    It is for a call that the running task makes, which has deadlines of its own.
+    """
     return borrowed() if delivered.get() else nullcontext()
 
 
 def as_data(task: Any, value: Any) -> Any:
-    """Without a result backend, Celery lets a task return anything."""
+    """Return the value as JSON data, or None if it cannot be encoded.
+
+    Without a result backend, Celery lets a task return anything.
+    """
     try:
         return None if value is None else codec.encode(value, task.serializer)
     except EncodeError:

@@ -63,7 +63,7 @@ def can_be_claimed(task: Any) -> bool:
 
 
 def has_own_strategy(task: Any) -> bool:
-    """Such a task reads its messages by itself, as one of celery-batches does."""
+    """Whether the task reads its messages by itself, as one of celery-batches does."""
     return bool(task.Strategy != "celery.worker.strategy:default")
 
 
@@ -91,19 +91,25 @@ def wants_to_be_durable(task: Any) -> bool:
 
 
 def should_be_durable(task: Any) -> bool:
-    """For a ``DurableTask`` on ``sekali_worker``."""
+    """Whether a ``DurableTask`` is meant to be stored and run on ``sekali_worker``."""
     return wants_to_be_durable(task) and is_of_project(task) and not has_own_strategy(task)
 
 
 def is_incompatible_library(task: Any) -> bool:
-    """A project can't change such a task, so it is left to Celery and not refused."""
+    """Whether the task belongs to an installed library, and its serializer is not JSON.
+
+    A project can't change such a task, so it is left to Celery and not refused.
+    """
     if codec.is_json(task.serializer):
         return False
     return is_installed(getattr(sys.modules.get(task.__module__), "__file__", None) or "")
 
 
 def is_of_project(task: Any) -> bool:
-    """The tasks of Celery and Sekali are in every application, and inherit its base class."""
+    """Whether the task is neither Celery's nor Sekali's own.
+
+    Their tasks are in every application, and inherit its base class.
+    """
     return not (_is_sekalis(task) or task.name.startswith("celery."))
 
 
@@ -127,7 +133,7 @@ def options_needing_row(task: Any) -> set[str]:
 
 
 def ignored_options(task: Any) -> str:
-    """Those of a task that ``only=`` or ``exclude=`` leaves to Celery, as a list for people."""
+    """Return as text the options that have no effect because the task is left to Celery."""
     is_left_out = is_relayed(task) and not is_durable(task)
     return ", ".join(sorted(options_needing_row(task))) if is_left_out else ""
 
