@@ -36,7 +36,7 @@ class WakeUps:
         self._fronts = Fronts()
 
     def wanted(self, envelopes: Iterable[Envelope]) -> list[Envelope]:
-        """Those of these wake-ups for which their queues have room."""
+        """Return the wake-ups for which their queues have room."""
         queues: dict[str, list[Envelope]] = defaultdict(list)
         for envelope in envelopes:
             if kind := registry.find_pulled(envelope.kind):

@@ -203,7 +203,7 @@ def _run_prepared(
 
 
 def _plans_of(database: BaseDatabaseWrapper) -> Plans | None:
-    """None: statements cannot be prepared on this connection, or not now."""
+    """Return the connection's prepared statements, or None if it cannot use any now."""
     is_own = conf.SEKALI_ROLE in ("worker", "dispatcher") or hasattr(database, "is_sekalis")
     # The project may reset its session at any time. Only outside a transaction is that harmless,
     # since the statement is then repeated. With an age of 0, a session serves one request.
@@ -306,7 +306,10 @@ def close_if_in_transaction(connection: BaseDatabaseWrapper) -> None:
 
 
 def is_alive(raw: psycopg.Connection[Any]) -> bool:
-    """Without a round trip: a server that ends a session sends a message, and then closes it."""
+    """Whether the session is still open, as far as that is known without a round trip.
+
+    A server that ends a session sends a message, and then closes it.
+    """
     try:
         raw.pgconn.consume_input()
         raw.pgconn.consume_input()

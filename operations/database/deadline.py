@@ -151,7 +151,10 @@ def _watched(raw: psycopg.Connection[Any], exchange: PQGen[Any], limits: _Limits
 
 
 def _is_ready(raw: psycopg.Connection[Any], events: int) -> bool:
-    """Most releases of psycopg 3.2 call the socket ready whenever they wake up."""
+    """Whether the socket is really ready for these events.
+
+    Most releases of psycopg 3.2 call the socket ready whenever they wake up.
+    """
     with selectors.DefaultSelector() as selector:
         selector.register(raw.pgconn.socket, events)
         return bool(selector.select(0))
@@ -192,7 +195,7 @@ def _take_within(pool: Any, timeout: float | None = None) -> Any:
 
 
 def _install() -> None:
-    """Neither psycopg nor Django has a hook for this."""
+    """Patch psycopg and Django to enforce the deadlines, since neither has a hook for this."""
     wait, connect = psycopg.Connection.wait, DatabaseWrapper.get_new_connection
 
     @wraps(wait)

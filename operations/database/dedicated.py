@@ -37,7 +37,10 @@ def new_connection() -> Any:
 
 
 def accepts_connections() -> bool:
-    """False at ``max_connections`` or after a change of password, while open ones still work."""
+    """Whether the database accepts a new connection.
+
+    At ``max_connections`` or after a change of password it does not, while open ones still work.
+    """
     db = new_connection()
     try:
         db.ensure_connection()
@@ -49,7 +52,7 @@ def accepts_connections() -> bool:
 
 @contextmanager
 def dedicated() -> Iterator[None]:
-    """For a thread of Sekali: its default connection is a new one, outside the project's pool."""
+    """Give a thread of Sekali a new default connection, outside the project's pool."""
     db = connections[DEFAULT_DB_ALIAS] = new_connection()
     try:
         yield
@@ -60,6 +63,9 @@ def dedicated() -> Iterator[None]:
 
 
 def without_pool() -> AbstractContextManager[None]:
-    """For a thread beside the project's tasks. Their pool is sized for them, and forks close it."""
+    """Return a context that gives the thread its own connection if the project has a pool.
+
+    That pool is sized for the project's tasks, and forks close it.
+    """
     has_pool = connections[DEFAULT_DB_ALIAS].settings_dict["OPTIONS"].get("pool")
     return dedicated() if has_pool else nullcontext()

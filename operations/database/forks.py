@@ -1,6 +1,7 @@
-"""A fork, such as a child of ``multiprocessing``, shares the sockets of its parent's connections.
+"""Keeps a forked process from using its parent's database connections.
 
-If both used one, each would read responses that are meant for the other, or wait for ever.
+A fork, such as a child of ``multiprocessing``, shares the sockets of its parent's connections. If
+both used one, each would read responses that are meant for the other, or wait for ever.
 """
 
 import os
@@ -20,7 +21,7 @@ _inherited: list[Any] = []
 
 
 def avoiding_inherited() -> AbstractContextManager[None]:
-    """In this block, the default connection is none that this process shares with its parent."""
+    """Return a context whose default connection is not shared with the parent process."""
     return separate_connection() if is_inherited(connections[DEFAULT_DB_ALIAS]) else nullcontext()
 
 
@@ -41,7 +42,7 @@ def avoiding_full_pool(seconds: float) -> AbstractContextManager[None]:
 
 @contextmanager
 def separate_connection() -> Iterator[None]:
-    """In this block, the default connection is a new one."""
+    """Use a new connection as the default one inside the block."""
     projects, own = connections[DEFAULT_DB_ALIAS], new_connection()
     connections[DEFAULT_DB_ALIAS] = own
     try:
@@ -52,7 +53,10 @@ def separate_connection() -> Iterator[None]:
 
 
 def is_inherited(db: Any) -> bool:
-    """A fork that begins a transaction of its own has taken the connection over."""
+    """Whether the connection or its pool still belongs to the parent of this process.
+
+    A fork that begins a transaction of its own has taken the connection over.
+    """
     if not _inherited or not (_was_open(db.connection) or _was_open(_pool_of(db))):
         return False
     return not db.in_atomic_block or _was_open(commit_hooks(db))
@@ -63,7 +67,7 @@ def _was_open(thing: object) -> bool:
 
 
 def _pool_of(db: Any) -> Any:
-    """Reading ``db.pool`` would create one."""
+    """Return the connection's open pool, or None. Reading ``db.pool`` would create one."""
     if not db.settings_dict["OPTIONS"].get("pool"):
         return None
     pool = getattr(db, "_connection_pools", {}).get(db.alias)

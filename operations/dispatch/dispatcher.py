@@ -154,7 +154,10 @@ class Dispatcher:
                 step()
 
     def _rescue(self) -> None:
-        """After an outage, the workers that are alive get a claim's length to renew theirs."""
+        """Rescue the operations whose claims have expired.
+
+        After an outage, the workers that are alive get a claim's length to renew theirs.
+        """
         if (self._presence and not self._presence.is_steady) or not rescue.any_expired():
             return
         if self._presence and not accepts_connections():
@@ -192,7 +195,10 @@ class Dispatcher:
             self._waker.wake(only_limited=True)
 
     def _sweep(self) -> None:
-        """This rarely finds anything, so it gets a hundredth of the time at most."""
+        """Wake resources that have parked operations, if a sweep is due.
+
+        This rarely finds anything, so it gets a hundredth of the time at most.
+        """
         if (started := time.monotonic()) >= self._next_sweep:
             self._swept_to = next_up.sweep(self._swept_to)
             pause = min(30, 100 * (time.monotonic() - started))

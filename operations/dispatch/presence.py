@@ -166,7 +166,7 @@ class Presence:
             self._abilities, self._renew_at = tuple, -math.inf
 
     def note_dispatcher(self) -> None:
-        """The thread that would dispatch is not held up."""
+        """Note that the thread that would dispatch is not held up."""
         self._dispatcher_seen_at = time.monotonic()
 
     def renew_if_due(self) -> None:
@@ -204,7 +204,7 @@ class Presence:
         self._outages += 1
 
     def sign_off(self) -> None:
-        """The next node then takes over without waiting."""
+        """Mark this node as stopped, so that the next one takes over without waiting."""
         with suppress(Error, DatabaseUnavailable), deadline.within(1):
             execute(_SIGN_OFF, {"id": self.id})
 
@@ -248,7 +248,7 @@ class Presence:
 
 
 def name_for(program: str) -> str:
-    """For a node that Celery has not named."""
+    """Return a name for a node that Celery has not named."""
     return f"{program}-{os.getpid()}@{socket.gethostname()}"
 
 

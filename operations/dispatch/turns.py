@@ -1,4 +1,7 @@
-"""Every node can dispatch, but only one does at a time. ``presence`` decides which."""
+"""Runs a node's dispatcher during its turn.
+
+Every node can dispatch, but only one does at a time. ``presence`` decides which.
+"""
 
 import hashlib
 import math
@@ -61,7 +64,10 @@ def take_turns(
 
 
 def _abilities(presence: Presence, broker: Broker | None) -> Iterator[str]:
-    """Another node can dispatch for this one only if it has all of these."""
+    """Yield what this node's dispatcher can do.
+
+    Another node can dispatch for this one only if it has all of these.
+    """
     yield "rules of 0.7"  # earlier ones end calls for waiting, and know no runs over calls
     yield "kinds " + _digest(sorted(str(_DEFINITION(kind)) for kind in registry.kinds()))
     yield "duties " + _digest(sorted(duties.names()))

@@ -46,7 +46,8 @@ class _Backlog:
 
 
 class Waker:
-    """
+    """Sends the dispatcher's wake-ups, and tracks the backlog of each kind between rounds.
+
     :param guard: surrounds the work for one kind, so that a failure does not stop the others
     """
 

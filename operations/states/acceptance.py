@@ -308,7 +308,10 @@ def _debounce(parameters: dict[str, Any]) -> dict[str, Any] | None:
 
 
 def _key_parameters(owner: Any, scope: str, key: str | None) -> dict[str, Any]:
-    """Earlier releases need the constraint on (owner, kind, key), so other keys have their own."""
+    """Return the parameters that identify the record of an idempotency key.
+
+    Earlier releases need the constraint on (owner, kind, key), so other keys have their own.
+    """
     if owner is not None and not scope:
         return {"key": key, "key_owner": owner, "key_scope": ""}
     return {"key": key, "key_owner": None, "key_scope": f"{'' if owner is None else owner}:{scope}"}
@@ -338,7 +341,10 @@ def find_new(id: uuid.UUID) -> dict[str, Any] | None:
 
 
 def _insert_items(caller: str) -> str:
-    """:param caller: the owner, scope, priority, context, unique key and parent of an item"""
+    """Return the SQL that inserts an operation for each element of ``items``.
+
+    :param caller: the owner, scope, priority, context, unique key and parent of an item
+    """
     return f"""
 INSERT INTO operations_operation
     (id, payload, validated, resource, rate_key,

@@ -14,7 +14,8 @@ from operations.states.claims import ClaimRequest
 
 
 class BatchCandidates(Candidates):
-    """
+    """The candidates of one kind, which are found and claimed as whole batches.
+
     :param wake_at: asks for a wake-up that names an item, at a time of the monotonic clock
     """
 
@@ -31,10 +32,10 @@ class BatchCandidates(Candidates):
             return bool(self._rows) or self._find_batches(FEW)
 
     def add(self, row: Row) -> None:
-        """Only a search can tell whether a new item has filled its batch."""
+        """Do nothing, since only a search can tell whether a new item has filled its batch."""
 
     def claim_early(self, request: ClaimRequest) -> None:
-        """One more round trip hardly matters for a whole batch."""
+        """Do nothing, since one more round trip hardly matters for a whole batch."""
 
     def claim(self, request: ClaimRequest, early: Early | None = None) -> ClaimedRow | None:  # noqa: ARG002
         """Claim the next batch that can start, if there is one."""

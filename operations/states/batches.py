@@ -118,7 +118,7 @@ FOR NO KEY UPDATE SKIP LOCKED
 
 
 def free(ids: list[uuid.UUID]) -> set[uuid.UUID]:
-    """Those that nobody has taken or locked. This is cheaper than a claim for each."""
+    """Return the ids that nobody has taken or locked. This is cheaper than a claim for each."""
     return {row["id"] for row in fetch_all(_FREE, {"ids": ids}, indexed=True)} if ids else set()
 
 

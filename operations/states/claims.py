@@ -105,7 +105,7 @@ class ClaimRequest:
             return ids[0], None  # another operation took the resource at the same moment
 
     def parameters(self) -> Row:
-        """Those of ``claim_parts``, for a try without locks."""
+        """Return the parameters of ``claim_parts``, for a try without locks."""
         known = registry.find(self.kind)
         return rates.rate_parameters(known if self.limited else None) | {
             "kind": self.kind,
@@ -179,7 +179,7 @@ CLOSE_UNIQUE_KEY = f"UPDATE operations_operation SET unique_key = id::text WHERE
 
 
 def drop_unique_key(claim: ClaimedRow) -> bool:
-    """From now on the same ``unique`` value makes a new operation. Call it before the handler.
+    """Release the ``unique`` value, so that it makes a new operation. Call it before the handler.
 
     :returns: False while a transaction that has joined this operation is open. The handler must
         not start yet, since it would not see what that transaction changes. No further one can

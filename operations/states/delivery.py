@@ -58,7 +58,10 @@ END"""
 
 
 def _among_ids(condition: str) -> str:
-    """Those of ``ids`` that meet the condition. Whoever has locked a row is changing it anyway."""
+    """Return an SQL condition for the unlocked rows among ``ids`` that meet this condition.
+
+    Whoever has locked a row is changing it anyway.
+    """
     return f"""id = ANY(ARRAY(
         SELECT id FROM operations_operation
         WHERE id = ANY(%(ids)s::uuid[]) AND ({condition}) IS TRUE FOR NO KEY UPDATE SKIP LOCKED
@@ -147,7 +150,7 @@ WHERE ({HAS_MESSAGE}) IS TRUE ORDER BY place
 
 
 def read_for_publishing(ids: Sequence[uuid.UUID]) -> list[Row]:
-    """Those of these calls that are still marked as sent, in the same order."""
+    """Return the rows of the calls that are still marked as sent, in the order of ``ids``."""
     return fetch_all(_TO_PUBLISH, {"ids": ids}, indexed=True) if ids else []
 
 

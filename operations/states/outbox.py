@@ -213,7 +213,10 @@ FROM LEAST(%(starts)s::int, (
 
 
 def _most_messages(kind: Kind, otherwise: int) -> int:
-    """More messages than a limit allows at once would only be refused, and sent again."""
+    """Return how many more messages the kind's limits allow, or ``otherwise`` if it has none.
+
+    More messages than a limit allows at once would only be refused, and sent again.
+    """
     starts = kind.parsed_rate.starts if kind.parsed_rate and not kind.rate_key else None
     parameters = {"kind": kind.name, "starts": starts, **deployments.parameters()}
     rows = fetch_all(_MOST_MESSAGES, parameters, indexed=True)

@@ -85,7 +85,10 @@ def accept(calls: Sequence[Row]) -> datetime | None:
 
 
 def times(run_after: timedelta | None, expires: timedelta | None, *, can_send: bool) -> Row:
-    """Both count from now. In the result, ``send`` tells the caller to publish the call."""
+    """Return the time columns of a call, with ``send`` if its caller is to publish it.
+
+    ``run_after`` and ``expires`` both count from now.
+    """
     start = max(run_after or timedelta(0), timedelta(0))
     send = can_send and not start
     due = timedelta(seconds=conf.SEKALI_LOST_MESSAGE_AGE) if send else start

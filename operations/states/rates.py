@@ -267,7 +267,7 @@ WHERE id = ANY(ARRAY(
 
 
 def _first_due(kinds: Iterable[Kind]) -> list[tuple[Kind, float]]:
-    """Those of these kinds that have throttled keys, with the seconds until the first is due."""
+    """Return the kinds that have throttled keys, with the seconds until the first is due."""
     names = [kind.name for kind in kinds]
     rows = fetch_all(_FIRST_DUE, {"kinds": names}, indexed=True) if names else []
     return [(registry.get(row["name"]), row["wait"]) for row in rows]

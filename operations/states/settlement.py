@@ -136,7 +136,7 @@ def settle(
 def _settle_batch(
     claim: ClaimedRow, ending: Done | Refusal | Retry | Dead, statement: str, shared: dict[str, Any]
 ) -> None:
-    """All items end in the same way, each with its own result."""
+    """End all items of a batch in the same way, each with its own result."""
     results = [ending, *ending.others] if isinstance(ending, Done) else []
     own = batch_parameters(
         claim,

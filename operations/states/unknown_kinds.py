@@ -190,7 +190,7 @@ def remedy(kind: str) -> str:
 
 
 def report_and_expire() -> None:
-    """Say why they wait, and make dead letters of those that have waited too long."""
+    """Log the unknown kinds, and make dead letters of operations that have waited too long."""
     expire()
     for kind, number in waiting().items():
         log.warning("kind_unknown", extra={"kind": kind, "waiting": number, "remedy": remedy(kind)})

@@ -157,7 +157,10 @@ def check_schedules() -> Iterator[Finding]:
 
 
 def _check_task_names(entries: list[beat.Entry]) -> Iterator[Finding]:
-    """Only advice, since the workers of another service may have the task."""
+    """Report beat's entries that call a task which the project does not have.
+
+    This is only advice, since the workers of another service may have the task.
+    """
     apps = list(selection.applications)
     for task, name in {entry.task: entry.name for entry in entries if entry.enabled}.items():
         if not any(discovery.find(app, task) for app in apps):

@@ -21,7 +21,8 @@ FAILING = 0.1
 
 @dataclass(frozen=True)
 class KindHealth:
-    """
+    """The state of one kind, from which its symptoms and findings are derived.
+
     :param recent: the attempts of the last five minutes
     :param breakers: the state of each dependency's circuit breaker
     :param has_worker: False if it has work for a queue that nobody consumes

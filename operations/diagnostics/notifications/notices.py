@@ -121,7 +121,7 @@ def any_undecided(receivers: Sequence[Receiver], patience: Mapping[str, float]) 
 
 
 def mark_sent(rows: Sequence[Row], alert_ids: AlertIds | None) -> None:
-    """For the rows of one message, which are all beginnings or all ends."""
+    """Record that a message was sent. Its rows are all beginnings or all ends of problems."""
     message = {"ids": [row["id"] for row in rows], "is_end": rows[0]["told"]}
     execute(_SENT, message | {"alert_ids": json.dumps(alert_ids) if alert_ids else None})
 

@@ -74,7 +74,7 @@ def _record(report: Iterable[tuple[str, Sequence[Finding]]]) -> None:
 
 
 def _send(receiver: Receiver, taken: list[Row]) -> str:
-    """Return why a message was not delivered, or nothing."""
+    """Send the notices to the receiver. Return why that has failed; empty if it has not."""
     unsent = list(wording.messages(taken, receiver))
     while unsent:
         message, rows = unsent[0]
