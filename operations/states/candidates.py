@@ -105,7 +105,7 @@ class Candidates:
         self._last_search, self._demand = LastSearch(), Demand()
         self._cutoff = Cutoff(margin=0.1)
         self._last_claimed: Row | None = None
-        #: The first guards the rows. The second lets only one thread look at a time.
+        #: The first guards the rows. The second lets only one thread search at a time.
         self._lock, self._searching = threading.Lock(), threading.Lock()
 
     @property
@@ -214,7 +214,7 @@ class Candidates:
         """Replace the rows. Return whether there are any besides ``passed``."""
         with self._searching:
             if self._has_enough() and not passed:
-                return True  # another thread has just looked
+                return True  # another thread has just searched
             if self.kind.rate_key:  # or new operations would get the room before the dispatcher
                 rates.unthrottle([self.kind])
             # After an incomplete search, the workers that it has woken wake the next ones.
