@@ -117,6 +117,8 @@ class OutgoingCall:
 
         A follow-up gets a key, so that it is stored once even if a lost worker has sent it.
         """
+        if self.kind.unique and self._begins_new_work():
+            return None  # beat's key would keep it from joining the call that waits
         if key := places.key_of_body(self.kind.name):
             return key
         run = running.current.get()

@@ -32,9 +32,9 @@ def app(mail_task):
     return mail_task.app
 
 
-def start_beat(app, when, ago, names=("report",), *, is_wrapped=True):
+def start_beat(app, when, ago, names=("report",), *, is_wrapped=True, task="shop.mail"):
     """A beat that has made its calls, which it had last made some time ago."""
-    entry = {"task": "shop.mail", "schedule": when, "last_run_at": datetime.now(UTC) - ago}
+    entry = {"task": task, "schedule": when, "last_run_at": datetime.now(UTC) - ago}
     app.conf.beat_schedule = dict.fromkeys(names, entry)
     with TemporaryDirectory() as directory:  # Celery's default scheduler keeps a file
         scheduler = beat.PersistentScheduler(app, schedule_filename=f"{directory}/schedule")
@@ -58,6 +58,15 @@ def test_the_second_beat_records_the_call_of_the_first(app):
     start_beat(app, YEARLY, YEAR)
     start_beat(app, YEARLY, YEAR).write()
     assert BeatEntry.objects.get().last_task_id == Operation.objects.get().payload["celery"]["id"]
+
+
+def test_the_calls_of_a_unique_task_do_not_pile_up(app):
+    @app.task(name="shop.sync", sekali={"unique": "all"}, shared=False)
+    def sync():
+        pass
+
+    start_beat(app, YEARLY, YEAR, ("first", "second"), task=sync.name)
+    assert Operation.objects.count() == 1
 
 
 def test_an_operator_can_refuse_the_calls_of_beat(app, monkeypatch):
