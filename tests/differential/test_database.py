@@ -185,6 +185,18 @@ def test_a_task_that_returns_just_in_time_is_done_although_the_database_hangs(sh
     assert "Hard time limit" not in worker.output()
 
 
+def test_an_ending_respects_the_time_limit_of_the_command_line(shop, is_durable):
+    shop.call("return_after.delay(6.2)")
+    worker = shop.worker("-c 1 --time-limit 8")
+    shop.runs(1)
+    shop.proxy.black_hole()
+    lines = "Hard time limit", "attempt_not_settled" if is_durable else "succeeded"
+    wait_until(lambda: any(line in worker.output() for line in lines))
+    shop.proxy.heal()
+    assert shop.endings() == ["done"] * is_durable
+    assert "Hard time limit" not in worker.output()
+
+
 def test_several_slow_responses_do_not_use_up_the_time_limit_of_a_task_that_has_returned(
     shop, is_durable
 ):

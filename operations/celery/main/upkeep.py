@@ -64,6 +64,8 @@ class Upkeep(bootsteps.StartStopStep):
             report("tasks_not_durable", extra={"reason": why})
             return False
         declaration.declare_all(app.tasks)
+        # Here, because the pool forks before this step starts.
+        declaration.worker_limits[app] = parent.time_limit, parent.soft_time_limit
         log.info("tasks_durable", extra={"count": len(selected), "of": len(tasks)})
         return True
 

@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from celery.utils.time import rate
 from django.core.exceptions import ImproperlyConfigured
@@ -31,6 +32,8 @@ OPTIONS = frozenset(
 
 #: The task of each kind, by the kind's name.
 tasks: dict[str, Any] = {}
+#: The hard and soft time limits of each application's worker, which its command line may set.
+worker_limits: WeakKeyDictionary[Any, tuple[float | None, float | None]] = WeakKeyDictionary()
 
 
 def kind_of(task: Any, queue: str | None = None) -> Kind | None:
@@ -172,10 +175,8 @@ def time_limits(task: Any) -> tuple[float | None, float | None]:
     Celery 5.6 does not copy the settings to the task.
     """
     conf = task.app.conf
-    return (
-        task.time_limit or conf.task_time_limit,
-        task.soft_time_limit or conf.task_soft_time_limit,
-    )
+    hard, soft = worker_limits.get(task.app) or (conf.task_time_limit, conf.task_soft_time_limit)
+    return task.time_limit or hard, task.soft_time_limit or soft
 
 
 def time_limits_of_call(task: Any, request: Mapping[str, Any]) -> list[float | None]:
