@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from locks.cache import counters
-from locks.cache.definition import EntryDefinition, definition_of
+from locks.cache.definition import EntryDefinition, definition_of, definitions
 from locks.cache.errors import CacheUnavailable
 from locks.cache.read_through import read_fresh
 from locks.cache.server import CacheServer
@@ -43,6 +43,8 @@ def audit(sample: int = 100) -> Audit:
 
     :param sample: number of random keys from the cache server; not all hold cached values
     """
+    if not definitions:  # the project may have no cache server
+        return Audit({}, {})
     compared: Counter[str] = Counter()
     mismatched: Counter[str] = Counter()
     try:

@@ -1,0 +1,15 @@
+"""The dispatcher audits caches in every project, also in one that has no Redis."""
+
+from unittest import mock
+
+from locks.cache import consistency_audit
+from locks.cache.definition import definitions
+
+
+def test_the_audit_asks_no_server_if_nothing_is_cached():
+    with (
+        mock.patch.dict(definitions, clear=True),
+        mock.patch.object(consistency_audit, "CacheServer") as server,
+    ):
+        assert consistency_audit.audit() == consistency_audit.Audit({}, {})
+    server.assert_not_called()
