@@ -321,3 +321,12 @@ def test_a_redelivered_call_runs_although_each_response_is_slow(shop, broker):
         shop.proxy.delay(2.3)
         redis.lpush("celery", json.dumps(message))
     assert shop.runs(2) == [("shop", "first"), ("shop", "redelivered")]
+
+
+def test_greenlets_do_not_time_out_while_they_wait_for_a_connection(shop, is_durable):
+    shop.call("for n in range(200): return_after.apply_async([3], time_limit=5)")
+    shop.proxy.delay(0.05)
+    worker = shop.worker("-P gevent -c 200")
+    wait_until(lambda: "Hard time" in worker.output() or worker.output().count("succeeded") == 200)
+    shop.proxy.heal()
+    assert shop.endings() == ["done"] * 200 * is_durable
