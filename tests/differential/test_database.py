@@ -330,3 +330,20 @@ def test_greenlets_do_not_time_out_while_they_wait_for_a_connection(shop, is_dur
     wait_until(lambda: "Hard time" in worker.output() or worker.output().count("succeeded") == 200)
     shop.proxy.heal()
     assert shop.endings() == ["done"] * 200 * is_durable
+
+
+def test_a_stored_call_of_a_lower_priority_does_not_hide_the_backlog(shop, broker, is_durable):
+    """An autoscaler watches the list that has the queue's name."""
+    shop.call("for n in range(50): wait.delay(str(n))", "wait.apply_async(['low'], priority=6)")
+    cut_off(shop)
+    with Redis.from_url(broker.url) as redis:
+
+        def published():
+            return redis.info("commandstats")["cmdstat_lpush"]["calls"]
+
+        before = published()
+        shop.worker("-c 1")
+        wait_until(lambda: published() >= before + 200 * is_durable)  # four passes
+        visible = redis.llen("celery")
+    shop.open_gate()
+    assert visible >= 30
