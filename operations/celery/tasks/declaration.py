@@ -18,7 +18,7 @@ from operations.celery.calls.message import MEMBERS, OWN, Message
 from operations.celery.tasks import selection
 from operations.celery.tasks.selection import options_of
 from operations.errors import UnknownKind
-from operations.kinds import Kind, registry
+from operations.kinds import Kind, option_types, registry
 from operations.kinds.kind import names_in
 from sekali.celery_kinds import CELERY_PREFIX, NO_LIMIT
 
@@ -29,6 +29,8 @@ OPTIONS = frozenset(
     | {"key_retention", "retention", "critical", "cancellable", "keep_arguments"}
     | {"dead_letter_retention"}
 )
+#: The options that can name a task's parameters.
+_NAMING = frozenset({"personal", "resource", "unique", "rate_key", "invalidates"})
 
 #: The task of each kind, by the kind's name.
 tasks: dict[str, Any] = {}
@@ -162,6 +164,13 @@ def problems_with(task: Any) -> Iterator[str]:
     yield from selection.problems_with_keeping(options_of(task))
     if isinstance(options_of(task).get("queues"), str):
         yield "queues takes a list."
+    try:
+        for option, value in options_of(task).items():
+            if option in _NAMING and value != "":
+                option_types.read(option, value)
+    except TypeError as error:
+        yield str(error)
+        return
     if copied := _copied(task):
         for name in sorted(
             copied - (arguments.parameters(task).parameters.keys() - {"claim", *MEMBERS})

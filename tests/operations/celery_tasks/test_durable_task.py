@@ -342,6 +342,9 @@ def test_eager_mode_and_direct_calls_need_no_database(app, add, django_assert_nu
         ({"serializer": "pickle"}, "sekali=False"),
         ({"sekali": {"max_retries": 1}}, "no option 'max_retries'"),
         ({"sekali": {"resource": "{z}"}}, "names 'z'"),
+        ({"sekali": {"unique": True}}, "unique takes a string"),
+        ({"sekali": {"resource": "{x"}}, "resource takes a string"),
+        ({"sekali": {"personal": 1}}, "personal takes a list"),
     ],
 )
 def test_what_cannot_work_is_refused(task, options, message):
