@@ -139,4 +139,5 @@ def check_unknown_kinds() -> Iterator[Finding]:
     for kind, number in unknown_kinds.waiting().items():
         backlog = f"{number:,}" + " or more" * (number >= unknown_kinds.MOST_COUNTED)
         problem = f"The workers do not know the kind {kind}. Backlog: {backlog}."
-        yield Finding(problem, unknown_kinds.remedy(kind), subject=kind)
+        runbook = "unclaimed-calls" if kind.startswith(CELERY_PREFIX) else ""
+        yield Finding(problem, unknown_kinds.remedy(kind), runbook, subject=kind)

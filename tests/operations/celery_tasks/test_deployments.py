@@ -15,6 +15,7 @@ from django.db.models.functions import Now
 from operations.celery.calls import addresses, receipts
 from operations.celery.calls.publishing import Ticket
 from operations.celery.dispatcher import dispatching
+from operations.diagnostics.doctor.kinds import check_unknown_kinds
 from operations.models import AuditEntry, Node, Operation
 from operations.states import deployments, expiry, outbox, rescue, unknown_kinds
 from tests.operations.celery_tasks.test_make_durable import app, echo, make_overdue, resend, take
@@ -64,6 +65,7 @@ def test_each_step_leaves_the_calls_of_others_alone(app, echo, settings, deploym
     rows.update(sent_at=None)
     assert unknown_kinds.expire() + unknown_kinds.expire() == 0
     assert len(unknown_kinds.waiting()) == count
+    assert [each.runbook for each in check_unknown_kinds()] == ["unclaimed-calls"] * count
 
 
 @pytest.mark.parametrize(("deployment", "count"), [("theirs", 0), ("ours", 1)])
