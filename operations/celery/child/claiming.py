@@ -88,6 +88,8 @@ def _left_undone(
     log.warning(event, extra=about | {"reason": str(error)}, exc_info=not will_pass)
     if attempt.unstored or not (will_pass and delivery.outcome is None):
         return attempt.unstored
+    if not attempt.had_connection:
+        return NotRun.NO_CONNECTION
     return NotRun.NO_RESPONSE if deadline.has_expired(error) else NotRun.OUTAGE
 
 

@@ -4,6 +4,7 @@ A task's slot must not wait for the database: other tasks may not need it, and C
 runs meanwhile. What is left undone goes to the main process; see ``handing_over``.
 """
 
+import math
 import time
 from contextlib import AbstractContextManager, ExitStack
 from typing import Any
@@ -30,6 +31,10 @@ TOO_CLOSE = 0.6
 FAILED_CLAIM = 0.25
 
 
+def _seconds_to_spare() -> float:
+    return own_connection.seconds_left() - TOO_CLOSE
+
+
 class _Heartbeat(Heartbeat):
     """A heartbeat that keeps no connection open where connections are scarce.
 
@@ -38,7 +43,8 @@ class _Heartbeat(Heartbeat):
 
     def tend(self) -> None:
         # The settlement waits for a report of progress that is being stored.
-        with own_connection.borrowed(own_connection.brief_wait([own_connection.seconds_left()])):
+        seconds = own_connection.brief_wait([own_connection.seconds_left()])
+        with own_connection.borrowed(seconds, by=math.inf):
             super().tend()
         if own_connection.server.is_nearly_full:
             self.renewed = time.monotonic()
@@ -52,6 +58,8 @@ class ProjectExecutor(Executor):
         super().__init__("", session.ProjectSession(), delivery.ticket.claimed_by)
         #: Set from the end of the task until its ending is stored.
         self.unstored: Unstored | None = None
+        #: While this is False, it has sent no claim that would have to be given back.
+        self.had_connection = False
         self._delivery, self._database = delivery, ExitStack()
         self._rest_until = 0.0
 
@@ -64,7 +72,8 @@ class ProjectExecutor(Executor):
         token = own_connection.time_limits.set(ends)
         try:
             with self._database:
-                self._database.enter_context(own_connection.borrowed(seconds))
+                self._database.enter_context(own_connection.borrowed_for_claim(seconds))
+                self.had_connection = True
                 self._database.enter_context(own_connection.briefly(seconds))
                 own_connection.check_for_room()
                 return super().execute(id, kind, sent_at)
@@ -87,7 +96,9 @@ class ProjectExecutor(Executor):
             with session.kept_for_middleware():
                 return self._final(claim, super().run(claim))
         finally:
-            self._database.enter_context(own_connection.borrowed())
+            # Half of the time is left for the statements of the ending.
+            by = time.monotonic() + _seconds_to_spare() / 2 if self.unstored else math.inf
+            self._database.enter_context(own_connection.borrowed(by=by))
 
     def _final(self, claim: Claim, ending: AnyEnding) -> AnyEnding:
         """Return the ending to store, taking into account how the task itself has ended.
@@ -111,7 +122,7 @@ class ProjectExecutor(Executor):
         return has_not_begun or not isinstance(error, Exception)
 
     def settle(self, claim: Claim, ending: AnyEnding) -> AnyEnding:
-        to_spare = own_connection.seconds_left() - TOO_CLOSE
+        to_spare = _seconds_to_spare()
         if self.unstored and to_spare < 0:
             raise DatabaseUnavailable("The task's time limit is too close to wait for it.")
         self._database.enter_context(own_connection.briefly(in_all=to_spare))

@@ -55,6 +55,8 @@ class NotRun(enum.Enum):
     NO_RESPONSE = enum.auto()
     #: It has failed in another way before the task began.
     OUTAGE = enum.auto()
+    #: No connection was free in time, so it has not tried to claim.
+    NO_CONNECTION = enum.auto()
     NO_ROW = enum.auto()
 
 

@@ -90,14 +90,14 @@ class StoredRequest:
         """Finish what the child has left undone, and let Celery see the task's own outcome."""
         ticket, task, left = self.ticket, self.task, handover.left
         assert ticket is not None
-        is_unclaimed = left in (NotRun.NO_RESPONSE, NotRun.OUTAGE)
+        is_unclaimed = left in (NotRun.NO_RESPONSE, NotRun.OUTAGE, NotRun.NO_CONNECTION)
         if isinstance(left, Unstored):
             writes.end_later(task.name, left.store, ticket)
-        elif is_unclaimed:
+        elif left in (NotRun.NO_RESPONSE, NotRun.OUTAGE):
             requeueing.note_failed_claim(
                 task.name, ticket, has_timed_out=left is NotRun.NO_RESPONSE
             )
-        else:
+        elif left is NotRun.NO_ROW:
             self._store(partial(missing_rows.store, task, self.message, ticket, is_sent=False))
         if isinstance(handover.outcome, tuple):
             self.on_success(handover.outcome)

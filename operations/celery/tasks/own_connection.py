@@ -85,6 +85,8 @@ server = _Server()
 time_limits: ContextVar[Sequence[float]] = ContextVar("time_limits", default=())
 _idle: list[Any] = []
 _room = threading.Semaphore(MOST)
+#: Only so many claims may ask for a connection, so tasks that have begun never wait behind many.
+_claims = threading.Semaphore(MOST)
 #: A fork must neither use nor close those of its parent.
 _inherited: list[Any] = []
 
@@ -143,18 +145,41 @@ def extended(limits: Sequence[float | None], slowness: int) -> list[float | None
 
 
 @contextmanager
-def borrowed(seconds: float | None = None) -> Iterator[None]:
+def _acquired(semaphore: threading.Semaphore, by: float) -> Iterator[None]:
+    if not semaphore.acquire(timeout=None if by == math.inf else max(by - time.monotonic(), 0)):
+        raise DatabaseUnavailable("None of this worker's connections was free in time.")
+    try:
+        yield
+    finally:
+        semaphore.release()
+
+
+@contextmanager
+def borrowed_for_claim(seconds: float) -> Iterator[None]:
+    """Like :func:`borrowed`, but wait for at most a tenth of the task's time for a connection.
+
+    A task that has not begun can start later instead, when it has nearly all its time.
+    """
+    by = time.monotonic() + seconds_left() / 10
+    with _acquired(_claims, by), borrowed(seconds, by=by):
+        yield
+
+
+@contextmanager
+def borrowed(seconds: float | None = None, *, by: float | None = None) -> Iterator[None]:
     """Make one of Sekali's connections the thread's default connection inside the block.
 
     :param seconds: the longest wait for a response, if not a third of the task's time
+    :param by: when to stop waiting for a free connection, on the monotonic clock. By default
+        that wait also gets a third of the task's time
+    :raises DatabaseUnavailable: no connection was free by then
     """
-    projects = connections[DEFAULT_DB_ALIAS]
-    with deadline.within(seconds or _share_of(seconds_left())), deadline.unless_busy():
+    projects, share = connections[DEFAULT_DB_ALIAS], _share_of(seconds_left())
+    with deadline.within(seconds or share), deadline.unless_busy():
         if hasattr(projects, "is_sekalis"):
             yield
             return
-        room = _room  # the task may fork
-        with room:
+        with _acquired(_room, by or time.monotonic() + share):
             try:
                 own = _idle.pop()
             except IndexError:
