@@ -323,17 +323,22 @@ def test_a_redelivered_call_runs_although_each_response_is_slow(shop, broker):
     assert shop.runs(2) == [("shop", "first"), ("shop", "redelivered")]
 
 
-def test_greenlets_do_not_time_out_while_they_wait_for_a_connection(shop, is_durable):
-    shop.call("for n in range(200): return_after.apply_async([3], time_limit=5)")
-    shop.proxy.delay(0.05)
-    worker = shop.worker("-P gevent -c 200")
-    wait_until(lambda: "Hard time" in worker.output() or worker.output().count("succeeded") == 200)
+@pytest.mark.parametrize("links", [0, 1])
+def test_greenlets_do_not_time_out_while_they_wait_for_a_connection(shop, is_durable, links):
+    options = f"time_limit=8, link=[note.si('link')] * {links}"
+    shop.call(f"for n in range(200): return_after.apply_async([4], {options})")
+    shop.proxy.delay(0.1)
+    log = shop.worker("-P gevent -c 200").output
+    wait_until(lambda: "Hard time" in log() or log().count("succeeded") >= 200, every=0.2)
     shop.proxy.heal()
-    assert shop.endings() == ["done"] * 200 * is_durable
+    assert shop.endings()[:200] == ["done"] * 200 * is_durable
+    runs = [("shop", "link")] * 200 * links + [("shop", "return_after")] * 200
+    assert shop.runs(len(runs)) == runs
+    assert "Hard time" not in log()
 
 
-def test_a_stored_call_of_a_lower_priority_does_not_hide_the_backlog(shop, broker, is_durable):
-    """An autoscaler watches the list that has the queue's name."""
+def test_a_backlog_with_priorities_stays_in_the_lists_of_its_queue(shop, broker, is_durable):
+    """Redis has a list for each priority, and a message that is put back may change its list."""
     shop.call("for n in range(50): wait.delay(str(n))", "wait.apply_async(['low'], priority=6)")
     cut_off(shop)
     with Redis.from_url(broker.url) as redis:
@@ -344,6 +349,9 @@ def test_a_stored_call_of_a_lower_priority_does_not_hide_the_backlog(shop, broke
         before = published()
         shop.worker("-c 1")
         wait_until(lambda: published() >= before + 200 * is_durable)  # four passes
-        visible = redis.llen("celery")
+        with redis.pipeline() as lengths:
+            for name in ("celery", *(f"celery\x06\x16{step}" for step in (3, 6, 9))):
+                lengths.llen(name)
+            visible = sum(lengths.execute())
     shop.open_gate()
     assert visible >= 30
