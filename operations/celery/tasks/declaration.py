@@ -164,6 +164,11 @@ def problems_with(task: Any) -> Iterator[str]:
     yield from selection.problems_with_keeping(options_of(task))
     if isinstance(options_of(task).get("queues"), str):
         yield "queues takes a list."
+    yield from _problems_with_parameters(task)
+
+
+def _problems_with_parameters(task: Any) -> Iterator[str]:
+    """What is wrong with the options that name the task's parameters."""
     try:
         for option, value in options_of(task).items():
             if option in _NAMING and value != "":
