@@ -2,23 +2,19 @@
 
 import argparse
 import json
-import uuid
 from typing import Any
 
 from django.core.management.base import CommandError
 from django.db import transaction
 
 from locks.management.base import ReportCommand
-from operations.celery import by_hand
 from operations.celery.caller import left_out
 from operations.celery.tasks import differences, discovery, selection
-from operations.controls import audit, kind_names, workers
+from operations.controls import audit, workers
 from operations.dead_letters.letter_filter import InvalidFilter
-from operations.kinds import Kind
-from operations.management import bulk_actions, finding
+from operations.management import bulk_actions, finding, running
 from operations.management.author import add_author_arguments, author_of
 from operations.states import deployments
-from sekali.task_ids import task_id_of
 
 _BULK = ("waiting", "cancel", "run-again")
 #: The actions that take each option. Ignoring a filter could act on the wrong calls.
@@ -53,10 +49,7 @@ class Command(ReportCommand):
             "operations. With find: the value. With adopt: the deployment's name.",
         )
         bulk_actions.add_arguments(parser)
-        parser.add_argument(
-            "--set", action="append", metavar="NAME=VALUE", help="With run: an argument."
-        )
-        parser.add_argument("--owner", help="With run: the username of an operation's owner.")
+        running.add_arguments(parser)
         finding.add_arguments(parser)
         parser.set_defaults(limit=100)
         parser.add_argument("--json", action="store_true", help="Write JSON.")
@@ -74,7 +67,7 @@ class Command(ReportCommand):
         if action in _BULK:
             self._in_bulk(options)
         elif action == "run":
-            self._run(options)
+            running.run(self, options)
         elif action == "find":
             finding.write(self, options["pattern"], options)
         elif action == "adopt":
@@ -113,27 +106,6 @@ class Command(ReportCommand):
             self.stdout.write("Tasks on sekali_worker lose these, which make_durable(app) keeps:")
             for line in differences.lost_on_sekali_worker(own[0].app):
                 self.stdout.write(f"  - {line}")
-
-    def _run(self, options: dict[str, Any]) -> None:
-        kinds = {kind.name: kind for kind in by_hand.runnable_kinds()}
-        if (kind := kinds.get(kind_names.resolved(options["pattern"] or ""))) is None:
-            raise CommandError("Give the whole name of a durable task, or of an operation.")
-        form = by_hand.CallForm(kind, _typed_for(kind, options))
-        id = None
-        if form.is_valid():
-            id = form.start(_author(options), options["reason"], uuid.uuid4())
-        if id is None:
-            labels = {name: f"{form[name].label}: " for name in form.fields} | {
-                "owner": "--owner: "
-            }
-            errors = (
-                labels.get(name, "") + " ".join(map(str, texts))
-                for name, texts in form.errors.items()
-            )
-            raise CommandError(" ".join(errors))
-        task_id = task_id_of(id) if kind_names.is_task(kind.name) else None
-        report = json.dumps({"id": str(id), "task_id": task_id})
-        self.stdout.write(report if options["json"] else f"It runs as {task_id or id}.")
 
     def _adopt(self, options: dict[str, Any]) -> None:
         author, name = _author(options), _deployment_to_adopt(options["pattern"])
@@ -180,22 +152,3 @@ def _deployment_to_adopt(given: str | None) -> str:
         return abandoned[0]
     choices = (repr(name) + " (it is running)" * (name in alive) for name in others)
     raise CommandError(f"Name the deployment to adopt. Choose from: {', '.join(choices)}.")
-
-
-def _typed_for(kind: Kind, options: dict[str, Any]) -> dict[str, str]:
-    """The options of ``run`` as the data of its form."""
-    fields, data = by_hand.CallForm(kind).fields, {}
-    for text in options["set"] or ():
-        name, equals, value = text.partition("=")
-        if not (name and equals and value):
-            raise CommandError(f"--set {name}: Enter a name and a value, such as customer_id=4711.")
-        if (field := by_hand.PREFIX + name) not in fields:
-            raise CommandError(f"--set: {kind_names.label(kind.name)} has no argument {name!r}.")
-        if field in data:
-            raise CommandError(f"--set: {name} is given twice.")
-        data[field] = value
-    if options["owner"] is not None:
-        if "owner" not in fields:
-            raise CommandError("--owner: Only an operation takes an owner.")
-        data["owner"] = options["owner"]
-    return data

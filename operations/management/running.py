@@ -1,0 +1,65 @@
+"""``manage.py sekali_tasks run``: a new call whose arguments an operator has typed."""
+
+import argparse
+import json
+import uuid
+from typing import Any
+
+from django.core.management.base import BaseCommand, CommandError
+
+from operations.celery import by_hand
+from operations.controls import audit, kind_names
+from operations.kinds import Kind
+from operations.management.author import author_of
+from sekali.task_ids import task_id_of
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--set", action="append", metavar="NAME=VALUE", help="With run: an argument."
+    )
+    parser.add_argument("--owner", help="With run: the username of an operation's owner.")
+
+
+def run(command: BaseCommand, options: dict[str, Any]) -> None:
+    kinds = {kind.name: kind for kind in by_hand.runnable_kinds()}
+    if (kind := kinds.get(kind_names.resolved(options["pattern"] or ""))) is None:
+        raise CommandError("Give the whole name of a durable task, or of an operation.")
+    form = by_hand.CallForm(kind, _typed_for(kind, options))
+    id = None
+    if form.is_valid():
+        id = form.start(_author(options), options["reason"], uuid.uuid4())
+    if id is None:
+        labels = {name: f"{form[name].label}: " for name in form.fields} | {"owner": "--owner: "}
+        errors = (
+            labels.get(name, "") + " ".join(map(str, texts)) for name, texts in form.errors.items()
+        )
+        raise CommandError(" ".join(errors))
+    task_id = task_id_of(id) if kind_names.is_task(kind.name) else None
+    report = json.dumps({"id": str(id), "task_id": task_id})
+    command.stdout.write(report if options["json"] else f"It runs as {task_id or id}.")
+
+
+def _author(options: dict[str, Any]) -> audit.Author:
+    if not options["reason"].strip():
+        raise CommandError("Give a --reason for the audit log.")
+    return author_of(options["by"])
+
+
+def _typed_for(kind: Kind, options: dict[str, Any]) -> dict[str, str]:
+    """The options of ``run`` as the data of its form."""
+    fields, data = by_hand.CallForm(kind).fields, {}
+    for text in options["set"] or ():
+        name, equals, value = text.partition("=")
+        if not (name and equals and value):
+            raise CommandError(f"--set {name}: Enter a name and a value, such as customer_id=4711.")
+        if (field := by_hand.PREFIX + name) not in fields:
+            raise CommandError(f"--set: {kind_names.label(kind.name)} has no argument {name!r}.")
+        if field in data:
+            raise CommandError(f"--set: {name} is given twice.")
+        data[field] = value
+    if options["owner"] is not None:
+        if "owner" not in fields:
+            raise CommandError("--owner: Only an operation takes an owner.")
+        data["owner"] = options["owner"]
+    return data
