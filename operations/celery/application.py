@@ -10,7 +10,7 @@ from celery import Celery, signals
 
 from operations.celery import checks
 from operations.celery.beat import on_beat_init
-from operations.celery.caller import groups, hooks, left_out, revoking, sending
+from operations.celery.caller import call_path, groups, hooks, left_out, revoking
 from operations.celery.calls import addresses
 from operations.celery.canvas import chords
 from operations.celery.child import claiming
@@ -158,10 +158,10 @@ def _send_task(
     # The class is asked at each call, since Sentry and tests replace its method later.
     call = partial(patched or partial(type(app).send_task, app), name, args, kwargs)
     options |= zip(_POSITIONAL, more, strict=False)
-    if isinstance(options.get("producer"), sending.StandIn):
+    if isinstance(options.get("producer"), call_path.StandIn):
         return call(**options)  # a ``DurableTask`` that is not selected
-    own = sending.take_own_options(options)
-    sending.strip_ticket(options)
+    own = call_path.take_own_options(options)
+    call_path.strip_ticket(options)
     if not (why := groups.once(left_out.why_without_store, app)):
         task = options.get("task_type") or discovery.find(app, name)
         why = _why_left_to_celery(app, task, kwargs, options)
@@ -170,7 +170,7 @@ def _send_task(
         return call(**options)
     kind = groups.once(declaration.kind_of, task)
     assert kind is not None
-    return sending.send(task, kind, own, options, call)
+    return call_path.send(task, kind, own, options, call)
 
 
 def _why_left_to_celery(app: Any, task: Any, kwargs: Any, options: dict[str, Any]) -> str:

@@ -7,7 +7,7 @@ from typing import Any
 from celery.contrib.django.task import DjangoTask
 from django.db import connection
 
-from operations.celery.caller import hooks, left_out, revoking, sending
+from operations.celery.caller import call_path, hooks, left_out, revoking
 from operations.celery.caller.results import DurableResult
 from operations.celery.calls import routes
 from operations.celery.tasks import declaration, running, selection
@@ -52,17 +52,17 @@ class DurableTask(DjangoTask):
         call = partial(super().apply_async, args, kwargs)
         if selection.is_relayed(self):
             return call(**options)
-        own = sending.take_own_options(options)
+        own = call_path.take_own_options(options)
         publishing: AbstractContextManager[None] = nullcontext()
         if selection.should_be_durable(self) and not self.app.conf.task_always_eager:
             run = running.run_of(task_id)
             if run and options.get("retries", 0) > run.request.get("retries", 0):
-                return sending.send(self, run.claim.kind, own, options, call)
+                return call_path.send(self, run.claim.kind, own, options, call)
             routed = routes.of_call(self, options, args, kwargs)
             if not (why := left_out.why_not_on_sekali_worker(self, routed)):
                 kind = declaration.kind_of(self, routed["queue"])
                 assert kind is not None
-                return sending.send(self, kind, own, options, call)
+                return call_path.send(self, kind, own, options, call)
             left_out.refuse_key(self.name, own, why)
             left_out.report(self.name, why)
             publishing = left_out.accounted_for()

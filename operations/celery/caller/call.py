@@ -8,7 +8,7 @@ from typing import Any
 
 from operations.celery.caller import causes
 from operations.celery.caller.causes import Cause
-from operations.celery.caller.sender import Sender
+from operations.celery.caller.kept_messages import KeptMessages
 from operations.celery.calls import addresses, publishing
 from operations.celery.calls.message import OWN, Message, request_id_of
 from operations.celery.calls.publishing import Ticket
@@ -38,7 +38,7 @@ class OutgoingCall:
     own: dict[str, Any]
     #: What the caller has passed to Celery.
     options: dict[str, Any]
-    sender: Sender
+    kept: KeptMessages
 
     cause: Cause = field(init=False)
     submission: Submission = field(init=False)

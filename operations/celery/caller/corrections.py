@@ -26,7 +26,7 @@ BAD_ARGUMENTS = (EncodeError, TypeError, ValueError)
 
 def correct(call: OutgoingCall) -> None:
     """Read the arguments again. If they make no call any more, delete its row and raise."""
-    if not call.sender.on_commit:
+    if not call.kept.on_commit:
         return
 
     def warn(error: DatabaseUnavailable) -> None:
@@ -45,23 +45,23 @@ def correct(call: OutgoingCall) -> None:
 
 def _read_again(call: OutgoingCall) -> bool:
     """Rebuild the message from the current arguments, and return whether it has changed."""
-    sender = call.sender
-    assert sender.message is not None
-    assert sender.on_commit is not None
-    body, options = sender.message
+    kept = call.kept
+    assert kept.message is not None
+    assert kept.on_commit is not None
+    body, options = kept.message
     # The body has the caller's own objects, unless they were empty.
     args, kwargs = (
         given if given and not taken else taken
-        for taken, given in zip(arguments_in(body), sender.on_commit, strict=True)
+        for taken, given in zip(arguments_in(body), kept.on_commit, strict=True)
     )
     is_protocol_1 = isinstance(body, dict)
     body = body | {"args": args, "kwargs": kwargs} if is_protocol_1 else (args, kwargs, *body[2:])
     if serialization.dumps(body, options["serializer"])[2] == call.message.body:
         return False
-    message = call.message.with_body(sender.app, body, options)
+    message = call.message.with_body(kept.app, body, options)
     if message.body == call.message.body:  # that of protocol 1 is converted
         return False
     call.named, call.message = declaration.named_arguments(call.task, args, kwargs), message
-    for event, _ in sender.events:
+    for event, _ in kept.events:
         event.update({name: message.headers.get(f"{name}repr") for name in ("args", "kwargs")})
     return True

@@ -15,7 +15,7 @@ from celery.result import AsyncResult
 from django.db.backends.base.base import BaseDatabaseWrapper
 from kombu.exceptions import EncodeError
 
-from operations.celery.caller import database, left_out, results, sending
+from operations.celery.caller import call_path, database, left_out, results
 from operations.celery.calls import routes
 from operations.celery.tasks import running, selection
 from operations.errors import KeyReused
@@ -45,7 +45,7 @@ def _apply_group(original: Callable[[], Any], members: Any, _args: Any, options:
     if left_out.why_no_database():
         return original()
     is_lazy = not isinstance(members.tasks, tuple) and type(members.tasks) is not list
-    with sending.as_group(options.get("producer"), is_lazy=is_lazy):
+    with call_path.as_group(options.get("producer"), is_lazy=is_lazy):
         return original()
 
 
@@ -82,13 +82,13 @@ def _apply_async_on_commit(
         arguments = named.get("args"), named.get("kwargs")
         # Arguments that are wrong now may be right at the commit, where Celery would judge them.
         with suppress(EncodeError, TypeError, KeyReused):
-            task.apply_async(*given, **options | {sending.ON_COMMIT: arguments})
+            task.apply_async(*given, **options | {call_path.ON_COMMIT: arguments})
             return
     original()
 
 
 def _commit(original: Callable[[], Any], db: Any, _args: Any, _kwargs: Any) -> None:
-    sending.before_commit(db)
+    call_path.before_commit(db)
     original()
 
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 
 from operations.broker import BrokerUnavailable
 from operations.celery.calls import addresses, connections, publishing
-from operations.celery.dispatcher import endings, lost_calls, publisher
+from operations.celery.dispatcher import endings, lost_calls, stored_calls
 from operations.celery.tasks import declaration, selection
 from operations.kinds import registry
 from operations.states import deployments, outbox, task_results
@@ -66,7 +66,7 @@ def _send_due(kinds: set[str]) -> None:
                 due.remove(kind)
                 continue
             marked = outbox.enqueue_due([kind], BATCH, paused_queues=publishing.paused_queues(app))
-            publisher.publish([envelope.id for envelope in marked])
+            stored_calls.publish([envelope.id for envelope in marked])
             if len(marked) < BATCH or time.monotonic() > until:
                 due.remove(kind)
 
@@ -79,7 +79,7 @@ def send_woken(woken: Sequence[Envelope]) -> None:
     for kind, count in Counter(envelope.kind for envelope in woken).items():
         if kind in declaration.tasks and registry.get(kind).relayed:
             ids = [envelope.id for envelope in outbox.enqueue_due([kind], count)]
-            publisher.publish(ids, lambda app: app.producer_or_acquire())
+            stored_calls.publish(ids, lambda app: app.producer_or_acquire())
 
 
 def resend_lost(kinds: list[str]) -> int:

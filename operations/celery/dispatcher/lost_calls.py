@@ -17,7 +17,7 @@ from operations.broker import lost_messages
 from operations.celery.calls import addresses, connections, publishing
 from operations.celery.calls.connections import QueueState
 from operations.celery.calls.message import OWN
-from operations.celery.dispatcher import publisher
+from operations.celery.dispatcher import stored_calls
 from operations.celery.tasks import declaration, running
 from operations.database import Row
 from operations.observability import logs
@@ -49,9 +49,9 @@ class _Overdue(NamedTuple):
         request = running.next_call({"celery": first}, row["note"])["celery"]
         own, route = request.get(OWN) or {}, request.get("delivery_info") or {}
         task, queue = declaration.tasks[row["kind"]], own.get("queue", route.get("routing_key", ""))
-        if usual := publisher.missing_route(task, queue, route):
+        if usual := stored_calls.missing_route(task, queue, route):
             queue, route = usual["routing_key"], usual
-        app = publisher.app_of(task, own.get("app", ""), row["deployment"])
+        app = stored_calls.app_of(task, own.get("app", ""), row["deployment"])
         priority = int(route.get("priority") or 0)
         held = _delay_in_broker(request, own.get("options", {}))
         return cls(row, task.name, app, queue, priority, held if held >= row["delay"] else 0)
@@ -91,7 +91,7 @@ class Search:
         ]
         self._receipts = latest
         ids = _mark(lost) if lost else []
-        publisher.publish(ids, publisher.confirming, is_resent=True)
+        stored_calls.publish(ids, stored_calls.confirming, is_resent=True)
         return len(ids)
 
 
@@ -126,7 +126,7 @@ def _mark(calls: list[_Overdue]) -> list[uuid.UUID]:
 def _states_of_queues(calls: list[_Overdue]) -> dict[tuple[Any, str], QueueState]:
     """The states of the calls' queues that can be asked now. An unknown queue counts as empty."""
     states = {}
-    with publisher.Producers() as producers:
+    with stored_calls.Producers() as producers:
         for (app, queue), task in {(call.app, call.queue): call.task for call in calls}.items():
             if not (producer := producers.of(app)):
                 continue
@@ -135,7 +135,7 @@ def _states_of_queues(calls: list[_Overdue]) -> dict[tuple[Any, str], QueueState
                     connections.state_of(app, producer, queue) if queue else QueueState(True)
                 )
             except Exception as error:  # noqa: BLE001  (each transport has its own)
-                publisher.report_failure(app, task, queue, error)
+                stored_calls.report_failure(app, task, queue, error)
     return states
 
 

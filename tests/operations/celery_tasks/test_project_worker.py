@@ -14,7 +14,7 @@ from django.utils import translation
 
 from operations import states
 from operations.celery.calls import publishing
-from operations.celery.dispatcher import publisher
+from operations.celery.dispatcher import stored_calls
 from operations.controls.audit import Author
 from operations.dead_letters.run_again import run_again
 from operations.models import DeadLetter, Operation
@@ -203,7 +203,7 @@ def test_a_duplicate_sends_no_signal_and_terminate_still_finds_the_task(app, tas
     row = Operation.objects.filter(pk=result.id).values().get()
     row |= {"note": None, "epoch": None, "is_replay": False}
     for is_resent in (False, True):
-        message, ticket = publisher.message_of(tasks.wait, row, is_resent=is_resent)
+        message, ticket = stored_calls.message_of(tasks.wait, row, is_resent=is_resent)
         with app.producer_or_acquire() as producer:
             publishing.publish(app, producer, message, ticket)
     get(tasks.echo.delay(1))  # the worker has read the duplicates

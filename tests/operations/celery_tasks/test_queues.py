@@ -13,7 +13,7 @@ from kombu import Queue
 from kombu.transport.redis import Transport
 
 from operations import testing
-from operations.celery.caller import publisher
+from operations.celery.caller import after_commit
 from operations.celery.calls import connections, publishing, receipts
 from operations.celery.dispatcher import dispatching
 from operations.diagnostics.doctor.examination import examine
@@ -85,7 +85,9 @@ def test_a_long_transaction_gives_one_message_for_each_call(app, echo, monkeypat
         transaction.on_commit(search)
         results += [echo.delay() for _ in range(3)]
         Operation.objects.update(due_at=Now())
-        monkeypatch.setattr(publisher, "time", mock.Mock(monotonic=lambda: time.monotonic() + 600))
+        monkeypatch.setattr(
+            after_commit, "time", mock.Mock(monotonic=lambda: time.monotonic() + 600)
+        )
     assert ids(messages + take(app)) == [each.id for each in results]
 
 
@@ -95,7 +97,7 @@ def test_a_message_that_its_caller_publishes_late_says_that_it_may_be_a_second_o
 ):
     clock = mock.Mock(**{"monotonic.return_value": time.monotonic() + 600 * is_late})
     with transaction.atomic():
-        transaction.on_commit(lambda: monkeypatch.setattr(publisher, "time", clock))
+        transaction.on_commit(lambda: monkeypatch.setattr(after_commit, "time", clock))
         echo.delay()
     assert [each.headers["sekali"]["is_resent"] for each in take(app)] == [is_late]
 

@@ -18,17 +18,17 @@ from django.db import connection, transaction
 
 from locks.transactions import commit_hooks
 from operations.celery.caller import (
+    after_commit,
     blocking,
     corrections,
     database,
     groups,
     inserting,
     left_out,
-    publisher,
 )
 from operations.celery.caller.call import OutgoingCall
 from operations.celery.caller.causes import Cause
-from operations.celery.caller.sender import Sender
+from operations.celery.caller.kept_messages import KeptMessages
 from operations.celery.calls import addresses, publishing, routes
 from operations.celery.calls.message import MEMBERS, OWN, Message, arguments_in
 from operations.celery.tasks import declaration, running
@@ -82,7 +82,7 @@ def send(
     return earlier
 
 
-class StandIn(Sender):
+class StandIn(KeptMessages):
     """The producer that Celery gets for one call."""
 
     def __init__(self, task: Any, kind: Kind, own: dict[str, Any], options: dict[str, Any]) -> None:
@@ -135,7 +135,7 @@ class StandIn(Sender):
 def _take(call: OutgoingCall, group: groups.Group | None, producer: Any) -> None:
     if run := running.current.get():
         if call.cause is Cause.RETRY and _becomes_next_attempt(call, run):
-            publisher.publish([call], producer)
+            after_commit.publish([call], producer)
             return
         if call.cause in (Cause.RETRY, Cause.REPLACEMENT) and run.claim.session.in_transaction:
             # Celery raises next, which would roll the call back.
@@ -194,7 +194,7 @@ def as_group(producer: Any, *, is_lazy: bool) -> Iterator[None]:
 def _store_group(group: groups.Group, producer: Any) -> None:
     with group.releasing() as (stored, calls):
         if stored:
-            blocking.query(partial(publisher.publish, stored, producer))
+            blocking.query(partial(after_commit.publish, stored, producer))
         if calls:
             broker = calls[0].task.app.producer_pool.connections.connection
             # As ``send_task()`` does, which may have returned by now.
@@ -229,7 +229,7 @@ def _store(calls: Sequence[OutgoingCall], producer: Any, *, has_returned: bool =
                 raise error
             left_out.report(call.task.name, f"the database is unavailable: {error}")
             headers = publishing.unconfirmed(call.id) if call.may_be_stored else {}
-            call.sender.as_before(producer, headers)
+            call.kept.as_before(producer, headers)
         return []
 
     committed = database.write(
@@ -237,13 +237,13 @@ def _store(calls: Sequence[OutgoingCall], producer: Any, *, has_returned: bool =
         insert,
         in_outage=send_unstored,
         needs_row=any(call.needs_row for call in calls),
-        is_checked=all(call.sender.on_commit for call in calls),
+        is_checked=all(call.kept.on_commit for call in calls),
     )
-    publisher.publish(committed, producer, can_raise=not has_returned)
+    after_commit.publish(committed, producer, can_raise=not has_returned)
 
 
 def _has_work_after_commit(call: OutgoingCall) -> bool:
-    return bool(call.kind.relayed or call.sender.on_commit or running.has_backend(call.task))
+    return bool(call.kind.relayed or call.kept.on_commit or running.has_backend(call.task))
 
 
 def before_commit(db: Any) -> None:
@@ -257,7 +257,7 @@ def before_commit(db: Any) -> None:
     for call in calls:
         with suppress(*corrections.BAD_ARGUMENTS):  # Celery raises after the commit
             corrections.correct(call)
-    publisher.allow_time(calls)
+    after_commit.allow_time(calls)
 
 
 @dataclass
@@ -271,4 +271,4 @@ class _Uncommitted:
     def __call__(self) -> None:
         for call in self.calls:
             corrections.correct(call)  # an earlier hook may have changed its arguments
-        publisher.publish(self.calls, None)  # by now, the producer of the call may be released
+        after_commit.publish(self.calls, None)  # by now, the producer of the call may be released

@@ -16,7 +16,7 @@ from operations.celery.calls import publishing, refusals
 Publication = tuple[Any, dict[str, Any]]
 
 
-class Sender:
+class KeptMessages:
     """The subscription to a call's result, its message, and its events.
 
     :param is_drained: ``testing.drain()`` is running the caller, and will run this call too
@@ -79,7 +79,7 @@ class Sender:
 
 
 def _postpone_subscriptions(backend: Any) -> None:
-    """Make the backend leave its subscription to a result to the :class:`Sender`.
+    """Make the backend leave its subscription to a result to the :class:`KeptMessages`.
 
     Celery subscribes to the result first. If that fails, the call must still be stored.
     """
@@ -88,7 +88,7 @@ def _postpone_subscriptions(backend: Any) -> None:
 
         def on_task_call(producer: Any, task_id: str) -> Any:
             subscribe = partial(type(backend).on_task_call, backend, task_id=task_id)
-            if not isinstance(producer, Sender):
+            if not isinstance(producer, KeptMessages):
                 return subscribe(producer)
             if not task_join_will_block():
                 producer.subscription = subscribe

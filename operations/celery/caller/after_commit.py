@@ -45,20 +45,20 @@ def publish(calls: Sequence[OutgoingCall], producer: Any, *, can_raise: bool = F
     :param can_raise: it learns of a message that the broker will never take, as from Celery
     """
     for call in calls:
-        call.sender.is_committed = True
+        call.kept.is_committed = True
     for app, same in groupby(calls, lambda call: call.task.app):
         if waiting := deque(call for call in same if _needs_broker(call)):
             _publish_by_queue(app, waiting, producer, can_raise)
 
 
 def _needs_broker(call: OutgoingCall) -> bool:
-    sender, app = call.sender, call.task.app
-    if sender.is_drained:
+    kept, app = call.kept, call.task.app
+    if kept.is_drained:
         return False
     if call.is_new and call.submission.queue and not call.ticket:
         ask = partial(receipts.needs_probe, app)
         call.needs_probe = database.write(app, ask, in_outage=lambda _: False)
-    return bool(call.ticket or call.needs_probe or sender.subscription or sender.events)
+    return bool(call.ticket or call.needs_probe or kept.subscription or kept.events)
 
 
 def _publish_by_queue(app: Any, waiting: deque[OutgoingCall], given: Any, can_raise: bool) -> None:
@@ -122,19 +122,19 @@ def _publish_all(app: Any, producer: Any, waiting: deque[OutgoingCall]) -> None:
 
 
 def _publish(app: Any, producer: Any, call: OutgoingCall, message: Message) -> None:
-    sender = call.sender
-    if sender.must_subscribe():
-        if isinstance(sender.backend, RPCBackend):  # it uses the broker
+    kept = call.kept
+    if kept.must_subscribe():
+        if isinstance(kept.backend, RPCBackend):  # it uses the broker
             publishing.connect(producer)
-        publishing.check_backend(sender.backend)
-        sender.subscribe(producer)
+        publishing.check_backend(kept.backend)
+        kept.subscribe(producer)
     if ticket := call.ticket:
         if time.monotonic() > call.publish_by:  # the dispatcher may have sent one too
             ticket = replace(ticket, is_resent=True)
         publishing.publish(app, producer, message, ticket)
     elif call.needs_probe:
         receipts.send_probe(app, producer, call.message, call.id)
-    while sender.events:
-        event, options = sender.events.pop(0)
+    while kept.events:
+        event, options = kept.events.pop(0)
         with suppress(KombuError):
             publishing.send(producer, event, **options)
