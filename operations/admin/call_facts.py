@@ -10,7 +10,7 @@ from operations.admin.pages import local_text, payload_text
 from operations.celery.calls.arguments import request_of
 from operations.celery.tasks.describing import HOW_TO_KEEP, Call, as_text
 from operations.choices import State
-from operations.controls import history, queues
+from operations.diagnostics.figures import history, queues
 from operations.kinds.hidden import Filter
 from operations.models import Attempt, Operation
 from operations.observability.durations import duration

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from django.utils import timezone
 
-from operations.controls import kind_history
+from operations.diagnostics.figures import kind_history
 from operations.observability.durations import duration
 
 

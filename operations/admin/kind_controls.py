@@ -36,9 +36,7 @@ COUNTED = 1_000
 
 def in_use(kinds: list[KindHealth]) -> list[KindHealth]:
     return [
-        kind
-        for kind in kinds
-        if kind_names.is_listed(kind.status) or kind.has_letters or kind.recent.errors
+        kind for kind in kinds if kind.status.is_listed or kind.has_letters or kind.recent.errors
     ]
 
 

@@ -6,9 +6,9 @@ from django.contrib import admin
 from django.core.exceptions import PermissionDenied
 from django.http import HttpRequest, JsonResponse
 
-from operations.controls.kind_status import list_kinds
 from operations.dead_letters import groups, unfinished_runs
 from operations.diagnostics.doctor import examine
+from operations.diagnostics.figures.kind_status import list_kinds
 
 
 def live_numbers(request: HttpRequest) -> JsonResponse:

@@ -39,7 +39,10 @@ from operations.celery.calls.finding import in_canvas_with
 from operations.celery.tasks.describing import HOW_TO_KEEP, Call, erases_arguments
 from operations.choices import BulkAction, Outcome, State
 from operations.controls import kind_names
-from operations.controls.history import (
+from operations.controls.operation_conditions import STATES, UNFINISHED
+from operations.dead_letters import bulk_runs, call_filter, effects, interventions, run_again
+from operations.dead_letters.access import CANCEL, RUN_AGAIN, VIEW_SENSITIVE
+from operations.diagnostics.figures.history import (
     find,
     links,
     local_log,
@@ -48,10 +51,7 @@ from operations.controls.history import (
     stored_logs,
     waiting_text,
 )
-from operations.controls.operation_conditions import STATES, UNFINISHED
-from operations.controls.waiting import blocked_by
-from operations.dead_letters import bulk_runs, call_filter, effects, interventions, run_again
-from operations.dead_letters.access import CANCEL, RUN_AGAIN, VIEW_SENSITIVE
+from operations.diagnostics.figures.waiting import blocked_by
 from operations.kinds import registry
 from operations.kinds.hidden import Filter
 from operations.models import Attempt, IdempotencyRecord, Operation

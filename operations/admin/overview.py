@@ -18,10 +18,11 @@ from operations.admin.read_only import bounded_count, bounded_queries
 from operations.admin.search import STATES, matching
 from operations.admin.worker_time import ORDERS, compared
 from operations.choices import State
-from operations.controls import backlog, hanging, pauses, queues, workers
+from operations.controls import backlog, pauses, workers
 from operations.diagnostics.doctor import examine
 from operations.diagnostics.doctor.finding import RUNBOOK, Finding
 from operations.diagnostics.doctor.kinds import examine_kinds
+from operations.diagnostics.figures import hanging, queues
 from operations.models import Operation, Overview, Queue, Worker
 
 #: Operations that the overview counts in each state.

@@ -8,8 +8,8 @@ from typing import Any
 from operations.admin.pages import address, relative
 from operations.celery import terminating
 from operations.choices import UNSETTLED, State
-from operations.controls import hanging, history
 from operations.dead_letters import interventions, run_again
+from operations.diagnostics.figures import hanging, history
 from operations.kinds.hidden import Filter
 from operations.models import DeadLetter, Operation
 from operations.observability.durations import duration

@@ -18,8 +18,9 @@ from django.utils import timezone
 from operations.admin.pages import address
 from operations.admin.time_axis import TimeAxis
 from operations.choices import Outcome, State
-from operations.controls import history, kind_names
-from operations.controls.event_text import as_texts
+from operations.controls import kind_names
+from operations.diagnostics.figures import history
+from operations.diagnostics.figures.event_text import as_texts
 from operations.kinds.hidden import Filter
 from operations.models import Attempt, Operation, Step
 from operations.observability.durations import duration

@@ -11,10 +11,11 @@ from rest_framework.request import Request
 from rest_framework.response import Response
 
 from operations.api.request_validation import body_of, refuse_query, validate
-from operations.controls import kind_controls, kind_names, kind_status
+from operations.controls import kind_controls, kind_names
 from operations.controls.audit import Author
-from operations.controls.kind_status import KindStatus
 from operations.dead_letters import access
+from operations.diagnostics.figures import kind_status
+from operations.diagnostics.figures.kind_status import KindStatus
 from operations.http import schema
 from operations.http.api_view import ApiView
 from operations.http.problem import ApiProblem

@@ -1,6 +1,5 @@
 """The names of kinds as people write them. They know a Celery task without ``celery:``."""
 
-from operations.controls.kind_status import KindStatus
 from operations.kinds import registry
 from operations.models import DeadLetter
 from sekali.celery_kinds import CELERY_PREFIX
@@ -27,12 +26,6 @@ def is_task(kind: str) -> bool:
 def is_built_in(kind: str) -> bool:
     """Every application has Celery's own tasks."""
     return kind.startswith(f"{CELERY_PREFIX}celery.")
-
-
-def is_listed(status: KindStatus) -> bool:
-    """A built-in task is listed only while it has calls, or an operator has restricted it."""
-    untouched = KindStatus(status.kind, status.queue, status.critical)
-    return not is_built_in(status.kind) or status != untouched
 
 
 def choices(kinds: set[str], chosen: str) -> list[tuple[str, str]]:

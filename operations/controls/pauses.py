@@ -12,14 +12,14 @@ from collections.abc import Collection, Iterable
 from datetime import timedelta
 from difflib import get_close_matches
 from fnmatch import fnmatchcase
+from typing import Any
 
 from django.db import transaction
 from django.db.models import Q, QuerySet
 from django.db.models.functions import Now
 
-from operations.controls import kind_controls, kind_names, queues
+from operations.controls import backlog, kind_controls, kind_names, workers
 from operations.controls.audit import Author
-from operations.controls.kind_status import KindStatus
 from operations.database import execute, fetch_all
 from operations.kinds import Kind, registry
 from operations.kinds.fingerprint import digest
@@ -75,8 +75,10 @@ def _guess(name: str, known: Iterable[str]) -> str:
 def known_queues() -> list[str]:
     """The queues that have a kind, a call, a worker or a control."""
     controls = KindControl.objects.filter(kind__startswith=QUEUE_CONTROL)
-    names = {queue.name for queue in queues.statuses()} | {row.queue for row in controls}
-    return sorted(names)
+    names = {kind.queue for kind in registry.kinds()} | {row.queue for row in controls}
+    names |= {group.queue or "" for group in backlog.count() if group.reason != "deployment"}
+    names |= {name for each in workers.running() if not each.is_foreign for name in each.queues}
+    return sorted(names - {""})
 
 
 def current() -> QuerySet[KindControl]:
@@ -239,7 +241,7 @@ def _has_piled_up(row: KindControl) -> bool:
     return bool(execute(_ANY_PILED_UP, parameters, indexed=True))
 
 
-def describe(row: KindControl | KindStatus) -> str:
+def describe(row: Any) -> str:
     """How a pause ends, in words that follow its name; empty if there is none."""
     if not row.paused:
         limit = f"limited to {row.resume_rate:g}/s" if row.resume_rate else ""

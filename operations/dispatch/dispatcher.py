@@ -16,7 +16,7 @@ from django.db import connection
 from locks.cache import invalidation_records
 from operations.attempts import complete_rescue
 from operations.broker import Broker, BrokerUnavailable
-from operations.controls import backlog, kind_history
+from operations.controls import backlog
 from operations.controls.load_shedding import LoadShedding
 from operations.controls.needed_servers import needs_redis
 from operations.database import Row, execute, is_outage, is_read_only
@@ -27,6 +27,7 @@ from operations.dead_letters.run_progress import advance_runs
 from operations.dispatch import duties
 from operations.dispatch.presence import Presence
 from operations.dispatch.wake_ups import Waker
+from operations.housekeeping import ledger_totals
 from operations.housekeeping.statistics import analyze_outgrown_tables
 from operations.kinds import registry
 from operations.observability import logs, process_counts
@@ -102,7 +103,7 @@ class Dispatcher:
             # After the round: what is new has been sent before anything is replayed.
             self._every(0, advance_runs)
             self._every(0, groups.count_changes)
-            self._every(kind_history.INTERVAL, kind_history.record)
+            self._every(ledger_totals.INTERVAL, ledger_totals.add_newest)
             interval = min(unknown_kinds.INTERVAL, conf.SEKALI_DEFER_LIMIT / 4)
             self._every(interval, unknown_kinds.report_and_expire)
 

@@ -29,6 +29,8 @@ BOUNDS = tuple(
 BATCH = 50_000
 #: Batches after the last one that was added, which :func:`totals` reads at most.
 UNCOUNTED = 4
+#: Seconds between two updates by a dispatcher.
+INTERVAL = 5.0
 
 Totals = dict[str, dict[tuple[str, ...], float]]
 
@@ -74,6 +76,11 @@ FROM operations_deadletter WHERE id > %(after)s AND id <= %(up_to)s GROUP BY nam
 
 class NotCountedYet(Exception):
     """Many rows are not in the totals yet. Counters without them would seem to jump later."""
+
+
+def add_newest() -> None:
+    """The dispatcher's duty: add one batch of each ledger, which takes little of its time."""
+    update(batches=1)
 
 
 def update(batches: int = sys.maxsize) -> None:

@@ -17,7 +17,7 @@ from tornado.web import HTTPError
 
 from operations.broker import BrokerUnavailable, get_broker
 from operations.broker.queue_names import DEAD_LETTER, HOUSEKEEPING
-from operations.controls.kind_status import list_kinds
+from operations.diagnostics.figures.kind_status import list_kinds
 from operations.kinds import registry
 from sekali import env
 

@@ -8,8 +8,8 @@ from pytest_django import Settings
 from locks.models import InvalidationRecord
 from operations import states
 from operations.attempts import execute
-from operations.controls.history import history
 from operations.dead_letters import review
+from operations.diagnostics.figures.history import history
 from operations.models import Operation
 from operations.states.ending_types import Defer
 from tests.lab.accepting import accept, operator, owner

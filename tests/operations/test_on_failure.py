@@ -13,9 +13,9 @@ from rest_framework import serializers
 
 from operations import NotReady, Refused, operation, states, testing
 from operations.choices import Category
-from operations.controls import history
 from operations.controls.audit import Author
 from operations.dead_letters import review
+from operations.diagnostics.figures import history
 from operations.models import DeadLetter, Operation
 from operations.states.ending_types import Failure, Refusal
 from tests.operations.attempts.running import failures, row, write, written

@@ -1,7 +1,7 @@
 """The history of purchases, with what only they have: calls, invalidations, a compensation."""
 
-from operations.controls.history import Event, history
 from operations.dead_letters import review
+from operations.diagnostics.figures.history import Event, history
 from operations.models import DeadLetter, Operation
 from tests.lab.accepting import operator
 from tests.purchases.market import Market

@@ -11,10 +11,11 @@ from django.template.defaultfilters import pluralize
 
 from operations.celery.beat import entries as beat
 from operations.celery.tasks import discovery, selection
-from operations.controls import hanging, queues, workers
+from operations.controls import workers
 from operations.controls.workers import COMMANDS, Role
 from operations.diagnostics.doctor.finding import Finding
 from operations.diagnostics.doctor.kinds import START_TIME
+from operations.diagnostics.figures import hanging, queues
 from operations.kinds import registry
 from operations.observability.durations import duration
 from operations.schedules.overdue import overdue

@@ -4,9 +4,9 @@ from collections.abc import Iterator
 
 from operations.celery.tasks import declaration
 from operations.celery.tasks.selection import options_of
-from operations.controls import kind_history
 from operations.database import Row, fetch_all
 from operations.diagnostics.doctor.finding import Finding
+from operations.diagnostics.figures import kind_history
 from operations.kinds import registry
 from sekali.conf import conf
 

@@ -3,10 +3,11 @@
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from operations.controls import backlog, kind_history, kind_status, pauses, queues
+from operations.controls import backlog, pauses
 from operations.dead_letters import groups
 from operations.dependencies import registered
 from operations.diagnostics.doctor.finding import Finding
+from operations.diagnostics.figures import kind_history, kind_status, queues
 from operations.kinds import registry
 from operations.models import LetterGroup
 from operations.observability.durations import duration

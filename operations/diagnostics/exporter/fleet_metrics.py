@@ -4,9 +4,10 @@ from collections import Counter
 
 from operations.broker.queue_names import HOUSEKEEPING
 from operations.celery.beat import entries as beat
-from operations.controls import hanging, queues, workers
+from operations.controls import workers
 from operations.controls.workers import Role
 from operations.diagnostics.exporter.sample import Sample, Samples
+from operations.diagnostics.figures import hanging, queues
 from operations.kinds import registry
 from operations.observability import metrics
 from operations.schedules.overdue import overdue

@@ -4,9 +4,9 @@ from collections import defaultdict
 from collections.abc import Iterator
 
 from operations.choices import Category, Outcome
-from operations.controls import kind_status
 from operations.dead_letters import unfinished_runs
 from operations.diagnostics.exporter.sample import Distribution, Sample, Samples
+from operations.diagnostics.figures import kind_status
 from operations.housekeeping import ledger_totals
 from operations.kinds import registry
 from operations.observability import metrics

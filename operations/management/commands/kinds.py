@@ -11,8 +11,9 @@ from rest_framework import serializers
 from rest_framework.exceptions import ValidationError
 
 from locks.management.base import ReportCommand
-from operations.controls import kind_controls, kind_names, kind_status, pauses
+from operations.controls import kind_controls, kind_names, pauses
 from operations.controls.interval_field import IntervalField
+from operations.diagnostics.figures import kind_status
 from operations.kinds import registry
 from operations.kinds.fields import IntegerField, NumberField
 from operations.management.author import add_author_arguments, author_of
@@ -138,7 +139,7 @@ class Command(ReportCommand):
         if as_json:
             self.stdout.write(json.dumps([asdict(kind) for kind in found], default=str))
             return
-        for kind in found if names else filter(kind_names.is_listed, found):
+        for kind in found if names else (kind for kind in found if kind.is_listed):
             words = ["accepting" if kind.accepting else "refused"]
             words += [pauses.describe(kind)] if kind.paused or kind.resume_rate else []
             words += ["shedding"] if kind.shedding else []

@@ -14,9 +14,16 @@ from operations.celery.calls.finding import in_canvas_with
 from operations.celery.canvas import prospects
 from operations.celery.tasks.describing import Call
 from operations.choices import State
-from operations.controls.history import Event, find, history, links, local_log, stored_logs
 from operations.dead_letters import interventions
 from operations.dead_letters.run_again import run_again
+from operations.diagnostics.figures.history import (
+    Event,
+    find,
+    history,
+    links,
+    local_log,
+    stored_logs,
+)
 from operations.http import json_parser
 from operations.management.author import add_author_arguments, author_of
 from operations.models import Operation

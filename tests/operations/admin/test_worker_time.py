@@ -6,7 +6,8 @@ import pytest
 from django.utils import timezone
 
 from operations import operation
-from operations.controls import kind_history
+from operations.diagnostics.figures import kind_history
+from operations.housekeeping import ledger_totals
 from operations.models import Attempt, AttemptTotal
 from tests.lab.waiting import wait_until
 
@@ -49,7 +50,7 @@ def test_the_table_compares_and_sorts(chief, period, earlier):
     first = [table(order)[0][0] for order in ("run_time", "slowdown", "share", "growth")]
     assert first == ["t.long", "t.slower", "t.busy", "t.growing"]
     expected = pytest.approx((2, 4, 0.08, 2, 1, 0.04), rel=0.1)
-    wait_until(lambda: kind_history.record() or AttemptTotal.objects.exists())
+    wait_until(lambda: ledger_totals.add_newest() or AttemptTotal.objects.exists())
     for _ in ("as they are added up", "as an earlier release has added them up"):
         found = table("slowdown")[0][1]
         assert (*found.now, *found.before) == expected

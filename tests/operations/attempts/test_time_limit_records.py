@@ -7,7 +7,7 @@ import pytest
 
 from operations import operation
 from operations.attempts import safe_points, soft_time_limit
-from operations.controls.history import history
+from operations.diagnostics.figures.history import history
 from operations.models import DeadLetter
 from tests.operations.attempts.running import attempt
 

@@ -24,12 +24,12 @@ from operations import Enqueuer, operation, states, testing
 from operations.celery.child import tracing
 from operations.celery.dispatcher import endings
 from operations.celery.tasks import declaration, differences
-from operations.controls import history
 from operations.controls.audit import Author
 from operations.dead_letters import payload_edit, review
 from operations.dead_letters.obstacles import CannotReplay
 from operations.dead_letters.representation import LetterDetails
 from operations.dead_letters.run_again import run_again
+from operations.diagnostics.figures import history
 from operations.models import DeadLetter, IdempotencyRecord, Operation
 from operations.observability.redaction import redact_value
 from operations.states import rescue, task_results

@@ -19,9 +19,9 @@ from django.utils import translation
 from operations import KeyReused, NotAccepting, operation, testing
 from operations.celery import DurableTask
 from operations.celery.tasks import declaration, differences
-from operations.controls import kind_history
-from operations.controls.history import progress_text
 from operations.controls.load_shedding import LoadShedding
+from operations.diagnostics.figures import kind_history
+from operations.diagnostics.figures.history import progress_text
 from operations.models import DeadLetter, Operation
 from sekali.celery_kinds import NO_LIMIT
 

@@ -4,8 +4,9 @@ import pytest
 
 from operations import testing
 from operations.celery.dispatcher import dispatching
-from operations.controls import kind_controls, kind_status, pauses, waiting
+from operations.controls import kind_controls, pauses
 from operations.diagnostics.doctor import examine
+from operations.diagnostics.figures import kind_status, waiting
 from operations.models import KindControl, Operation
 from operations.states import deferral
 from tests.operations.celery_tasks import declare

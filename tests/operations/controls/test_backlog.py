@@ -10,13 +10,14 @@ from django.test import Client
 
 from inventory.operations import SUPPLIER
 from operations import NotAccepting, operation, states
-from operations.controls import backlog, kind_controls, queues, waiting
-from operations.controls.kind_status import list_kinds
+from operations.controls import backlog, kind_controls
 from operations.controls.load_shedding import LoadShedding
 from operations.dependencies import Dependency
 from operations.dependencies.circuit_breaker import BreakerState
 from operations.diagnostics.doctor import work
 from operations.diagnostics.exporter import operation_metrics
+from operations.diagnostics.figures import queues, waiting
+from operations.diagnostics.figures.kind_status import list_kinds
 from operations.kinds import registry
 from operations.models import KindControl, Operation, RateStart
 from operations.states import next_up

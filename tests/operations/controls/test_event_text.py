@@ -1,4 +1,4 @@
-from operations.controls.event_text import in_words
+from operations.diagnostics.figures.event_text import in_words
 
 
 def test_an_event_reads_as_sentences():

@@ -8,7 +8,8 @@ import pytest
 from django.db.models import F
 from django.db.models.functions import Now
 
-from operations.controls import kind_history
+from operations.diagnostics.figures import kind_history
+from operations.housekeeping import ledger_totals
 from operations.models import Attempt, AttemptTotal
 from tests.lab.accepting import accept
 from tests.lab.waiting import wait_until
@@ -37,7 +38,7 @@ def test_each_attempt_counts_once_before_and_after_it_is_added_up_or_pruned(data
         assert totals(60, 60, "other") == (0, 0, 0, 0)
 
     check()
-    wait_until(lambda: kind_history.record() or AttemptTotal.objects.exists())
+    wait_until(lambda: ledger_totals.add_newest() or AttemptTotal.objects.exists())
     check()
     Attempt.objects.all().delete()
     check()
@@ -64,7 +65,7 @@ def test_percentiles_of_the_run_time_survive_being_added_up_in_parts(database):
 
     def add_up():
         def counted():
-            kind_history.record()
+            ledger_totals.add_newest()
             return sum(AttemptTotal.objects.filter(span=60).values_list("attempts", flat=True))
 
         wait_until(lambda: counted() == Attempt.objects.count())

@@ -13,8 +13,8 @@ from django.db import connection
 from django.db.models import F
 
 from operations.broker import get_broker
-from operations.controls.kind_status import list_kinds
 from operations.diagnostics.exporter.operation_metrics import attempts, backlog, dead_letters
+from operations.diagnostics.figures.kind_status import list_kinds
 from operations.dispatch.dispatcher import Dispatcher
 from operations.models import Operation
 from operations.states import outbox

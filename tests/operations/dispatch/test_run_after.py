@@ -9,8 +9,8 @@ from django.db.models.functions import Now
 
 from operations import operation, states
 from operations.broker import get_broker
-from operations.controls.kind_status import list_kinds
 from operations.controls.load_shedding import LoadShedding
+from operations.diagnostics.figures.kind_status import list_kinds
 from operations.dispatch.dispatcher import Dispatcher
 from operations.models import Operation
 from operations.states.ending_types import Done

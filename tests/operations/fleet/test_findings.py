@@ -16,9 +16,10 @@ from django.db.models.functions import Now
 from operations import operation, states
 from operations.celery.beat import entries
 from operations.celery.beat.process import Diary
-from operations.controls import queues, workers
+from operations.controls import workers
 from operations.diagnostics.doctor import examine
 from operations.diagnostics.exporter import fleet_metrics, operation_metrics
+from operations.diagnostics.figures import queues
 from operations.models import Attempt, BrokerMark, Node, Operation, StoredSchedule
 from operations.models.node import BeatEntry
 from operations.states.ending_types import Done

@@ -8,10 +8,11 @@ from django.db import connection
 from django.test import Client
 
 from operations.celery.tasks import declaration
-from operations.controls import backlog, queues
+from operations.controls import backlog
 from operations.controls.load_shedding import LoadShedding
 from operations.diagnostics.doctor import examine
 from operations.diagnostics.exporter.collector import SekaliCollector
+from operations.diagnostics.figures import queues
 from operations.diagnostics.notifications import rounds
 from operations.models import Operation
 from operations.states import deployments, outbox

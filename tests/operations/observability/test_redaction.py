@@ -10,8 +10,8 @@ from django.conf import settings
 from sentry_sdk.types import Event
 
 from operations.attempts import DeliveryOutcome, execute
-from operations.controls.history import history
 from operations.dead_letters.representation import LetterDetails
+from operations.diagnostics.figures.history import history
 from operations.models import Attempt, DeadLetter
 from operations.observability import sentry
 from operations.observability.logs import JSONFormatter

@@ -8,9 +8,9 @@ from django.db.models.functions import Now
 from django.test import Client
 
 from operations import states
-from operations.controls import kind_status
 from operations.controls.load_shedding import LoadShedding
 from operations.dead_letters.blocked_operations import with_blocked
+from operations.diagnostics.figures import kind_status
 from operations.kinds import registry
 from operations.models import DeadLetter, Operation
 from operations.states import next_up

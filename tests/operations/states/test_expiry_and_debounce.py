@@ -10,7 +10,8 @@ from django.utils import timezone
 
 from operations import OperationFailed, operation, states
 from operations.broker import get_broker
-from operations.controls import kind_controls, waiting
+from operations.controls import kind_controls
+from operations.diagnostics.figures import waiting
 from operations.dispatch.dispatcher import Dispatcher
 from operations.models import DeadLetter, Operation
 from operations.observability import process_counts

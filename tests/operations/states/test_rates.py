@@ -14,8 +14,9 @@ from django.test.utils import CaptureQueriesContext
 from locks import Lease
 from operations import operation, states
 from operations.broker import get_broker
-from operations.controls import kind_controls, waiting
+from operations.controls import kind_controls
 from operations.dead_letters import review
+from operations.diagnostics.figures import waiting
 from operations.dispatch import dispatcher as dispatching
 from operations.dispatch import wake_ups
 from operations.dispatch.dispatcher import Dispatcher

@@ -14,8 +14,9 @@ from locks import LeaseUnavailable
 from locks.leases.held_leases import held_leases
 from locks.models import InvalidationRecord
 from operations.choices import State
-from operations.controls import kind_names, waiting
-from operations.controls.event_text import as_texts, in_words, shown
+from operations.controls import kind_names
+from operations.diagnostics.figures import waiting
+from operations.diagnostics.figures.event_text import as_texts, in_words, shown
 from operations.kinds.compensation import COMPENSATION_SUFFIX
 from operations.kinds.hidden import Filter
 from operations.kinds.on_failure import FAILURE

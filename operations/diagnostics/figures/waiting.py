@@ -8,8 +8,9 @@ from django.db.models import Model, QuerySet
 from django.utils import timezone
 
 from operations.choices import State
-from operations.controls import backlog, pauses, queues
+from operations.controls import backlog, pauses
 from operations.dependencies import registered
+from operations.diagnostics.figures import queues
 from operations.kinds import Kind, UnknownKind, registry
 from operations.kinds.hidden import Filter
 from operations.models import KindControl, Operation

@@ -5,8 +5,8 @@ import uuid
 from collections import Counter
 from dataclasses import dataclass
 
-from operations.controls import kind_history
 from operations.database import fetch_all
+from operations.diagnostics.figures import kind_history
 from operations.states.shared_sql import CLAIM_IS_ALIVE, RUNNING
 
 #: An attempt hangs when it has taken so many times as long as 95 % of its kind did in a week.

@@ -8,9 +8,6 @@ from typing import Any, NamedTuple
 from operations.housekeeping import ledger_totals
 from sekali.database import sql_cursor
 
-#: Seconds between two calls of :func:`record` in a dispatcher.
-INTERVAL = 5.0
-
 
 class Activity(NamedTuple):
     """
@@ -35,11 +32,6 @@ class Usage(NamedTuple):
     attempts: int = 0
     run_time: float = 0
     share: float = 0
-
-
-def record() -> None:
-    """Add the newest attempts to the totals."""
-    ledger_totals.update(batches=1)
 
 
 # One statement, so that no attempt is seen both inside and outside the totals.

@@ -4,7 +4,7 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from datetime import datetime
 
-from operations.controls import backlog
+from operations.controls import backlog, kind_names
 from operations.database import Row, fetch_all
 from operations.kinds import Kind, registry
 from operations.states.shared_sql import RUNNING
@@ -45,6 +45,12 @@ class KindStatus:
     @property
     def why_held(self) -> str:
         return backlog.describe(self.held)
+
+    @property
+    def is_listed(self) -> bool:
+        """A built-in task is listed only while it has calls, or an operator has restricted it."""
+        untouched = KindStatus(self.kind, self.queue, self.critical)
+        return not kind_names.is_built_in(self.kind) or self != untouched
 
 
 _STORED = f"""

@@ -1,0 +1,11 @@
+"""Reads the figures that pages, commands, ``doctor`` and the metrics show. It changes nothing.
+
+========================  ==============================================================
+``figures.kind_status``   the control and the backlog of every kind
+``figures.kind_history``  what every kind did in the last minutes and hours
+``figures.queues``        what waits in each queue, and who consumes it
+``figures.hanging``       attempts that run for far longer than usual
+``figures.history``       everything that is stored about one operation
+``figures.waiting``       what a pending operation waits for
+========================  ==============================================================
+"""
