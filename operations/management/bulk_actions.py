@@ -73,7 +73,10 @@ class BulkActions:
         bulk_runs.check(self.action, self.calls)
 
     def _named_kinds(self) -> list[str]:
-        """A pattern means tasks, unless it fits none or ``--operations`` is given."""
+        """A pattern means tasks, unless ``--operations`` is given.
+
+        Only ``run-again`` takes a pattern that fits no task for operations, as it always has.
+        """
         names = {kind.name for kind in registry.kinds()}
         if not self.is_again:  # calls may have outlived the code of their task
             waiting = Operation.objects.filter(STATES["pending"]).order_by()
@@ -82,11 +85,13 @@ class BulkActions:
         # A ``DurableTask`` has a kind for each further queue.
         patterns = CELERY_PREFIX + pattern, f"{CELERY_PREFIX}{pattern}@*"
         tasks = [name for name in names if any(fnmatchcase(name, each) for each in patterns)]
-        if not self.options["operations"] and (tasks or not self.options["pattern"]):
-            return tasks
-        return [
+        operations = [
             name for name in names if not kind_names.is_task(name) and fnmatchcase(name, pattern)
         ]
+        self.fits_only_operations = bool(operations and not tasks)
+        if self.options["operations"] or (self.is_again and not tasks):
+            return operations
+        return tasks
 
     def _rows(self) -> QuerySet[Operation]:
         rows = self.calls.rows() if self.kinds else Operation.objects.none()
@@ -104,6 +109,8 @@ class BulkActions:
         if self.options["group_by"] is not None:
             self._write_values(self.options["group_by"])
             return
+        if not self.kinds and self.fits_only_operations:
+            self.err.write(self._no_such_kind(), str)
         waiting = self._rows()
         calls: list[dict[str, Any]] = [
             {
@@ -165,7 +172,12 @@ class BulkActions:
             self._cancel()
 
     def _no_such_kind(self) -> str:
-        return f"No task or operation has a name like {self.options['pattern'] or '*'!r}."
+        like = f"has a name like {self.options['pattern'] or '*'!r}."
+        if self.fits_only_operations:
+            return f"No task {like} For the operations that do, add --operations."
+        return (
+            f"No operation {like}" if self.options["operations"] else f"No task or operation {like}"
+        )
 
     def _pace(self) -> Pace:
         pace = _PACE

@@ -45,8 +45,8 @@ class Command(ReportCommand):
         parser.add_argument(
             "pattern",
             nargs="?",
-            help="For the task's name, such as 'billing.*'. One that fits no task is for "
-            "operations. With find: the value. With adopt: the deployment's name.",
+            help="For the task's name, such as 'billing.*'. With find: the value. With adopt: the "
+            "deployment's name.",
         )
         bulk_actions.add_arguments(parser)
         running.add_arguments(parser)

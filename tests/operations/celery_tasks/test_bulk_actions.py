@@ -181,13 +181,37 @@ def test_bad_input_names_its_field_and_changes_nothing(export, ship):
     assert AuditEntry.objects.count() == ReplayRun.objects.count() == 0
 
 
-def test_a_pattern_that_fits_tasks_spares_operations(export, ship):
+def test_a_pattern_spares_operations_unless_they_are_asked_for(export, ship):
     export.delay(1), ship.enqueue(1), ship.enqueue(2), ship.enqueue(3)
     assert command("cancel", "*", "--reason=r") == "Cancelled calls: 1.\n"
-    assert grouped("depot.*", "--group-by=order") == dict.fromkeys("123", 1)
-    command("cancel", "depot.ship", "--where=order=2", "--reason=r")
+    for pattern in ("depot.*", "depot.ship"):
+        assert command("waiting", pattern, "--json") == "[]\n"
+        with pytest.raises(CommandError, match="add --operations"):
+            command("cancel", pattern, "--reason=r")
+    assert grouped("depot.*", "--operations", "--group-by=order") == dict.fromkeys("123", 1)
+    command("cancel", "depot.ship", "--operations", "--where=order=2", "--reason=r")
     assert states() == ["cancelled", "pending", "cancelled", "pending"]
     assert command("cancel", "*", "--operations", "--reason=r") == "Cancelled calls: 2.\n"
+
+
+@pytest.mark.parametrize("reason", ["", " "])
+def test_an_empty_reason_is_an_error_in_every_command(export, reason):
+    export.delay(1)
+    for line in (
+        "sekali_tasks cancel shop.*",
+        "sekali_tasks run-again shop.*",
+        "sekali_tasks run shop.export --set=customer_id=1",
+        "dead_letters replay --all",
+        "replay_runs pause 1",
+        "kinds pause shop.export",
+        "operation 1",
+        "leases --release=a",
+        "erase_user ada",
+    ):
+        name, *arguments = line.split()
+        with pytest.raises(CommandError, match="--reason is empty"):
+            command(*arguments, "--reason", reason, name=name)
+    assert states() == ["pending"]
 
 
 def test_a_run_walks_in_windows_and_spares_what_arrives_later(export, monkeypatch):
