@@ -27,10 +27,11 @@ from operations.admin.search import PAYLOADS, PERIODS
 from operations.celery.tasks.describing import HOW_TO_KEEP
 from operations.choices import BulkAction, State
 from operations.controls import argument_values, kind_names
-from operations.dead_letters import access, bulk_runs, call_filter
-from operations.dead_letters.call_filter import CallFilter, Limits
-from operations.dead_letters.letter_filter import InvalidFilter, single_values
+from operations.dead_letters import access
 from operations.observability.redaction import HIDDEN
+from operations.selection import bulk_runs, call_filter
+from operations.selection.call_filter import CallFilter, Limits
+from operations.selection.letter_filter import InvalidFilter, single_values
 
 VIEW = "operations.view_operation"
 #: What one page reads of the arguments of operations.

@@ -18,9 +18,10 @@ from operations.celery.caller import results
 from operations.celery.canvas import prospects, stopping
 from operations.celery.canvas.outline import Outline, canvas_of, task_id_of
 from operations.choices import OPEN, State
-from operations.dead_letters import access, interventions
+from operations.dead_letters import access
 from operations.models import Operation
 from operations.models.canvas_lookups import children_of
+from operations.selection import interventions
 from operations.states.task_results import OF_TASK
 
 CANCEL = "operations.cancel_any_operation"

@@ -13,7 +13,7 @@ from operations.admin.pages import capped, show
 from operations.admin.read_only import COUNTED, bounded_count, bounded_queries
 from operations.admin.reason_field import ReasonField
 from operations.controls.audit import Author
-from operations.dead_letters.letter_filter import Instant
+from operations.selection.letter_filter import Instant
 
 
 class ConfirmationForm(forms.Form):

@@ -6,7 +6,7 @@ from django.urls import reverse
 
 from operations.admin.pages import local_text
 from operations.controls import kind_names
-from operations.dead_letters.call_filter import CallFilter
+from operations.selection.call_filter import CallFilter
 
 
 def list_address(calls: CallFilter) -> str:

@@ -18,10 +18,10 @@ from operations.admin.plain_number import PlainNumber
 from operations.admin.reason_field import ReasonField
 from operations.controls import kind_controls, kind_names
 from operations.dead_letters import access
-from operations.dead_letters.letter_filter import LetterFilter
 from operations.diagnostics.doctor.kinds import KindHealth, examine_kinds
 from operations.kinds.fields import IntegerField, NumberField
 from operations.models import KindControl
+from operations.selection.letter_filter import LetterFilter
 from sekali.celery_kinds import QUEUE_CONTROL
 
 if TYPE_CHECKING:

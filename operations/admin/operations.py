@@ -40,7 +40,7 @@ from operations.celery.tasks.describing import HOW_TO_KEEP, Call, erases_argumen
 from operations.choices import BulkAction, Outcome, State
 from operations.controls import kind_names
 from operations.controls.operation_conditions import STATES, UNFINISHED
-from operations.dead_letters import bulk_runs, call_filter, effects, interventions, run_again
+from operations.dead_letters import effects
 from operations.dead_letters.access import CANCEL, RUN_AGAIN, VIEW_SENSITIVE
 from operations.diagnostics.figures.history import (
     find,
@@ -56,6 +56,7 @@ from operations.kinds import registry
 from operations.kinds.hidden import Filter
 from operations.models import Attempt, IdempotencyRecord, Operation
 from operations.models.operation import NOT_DONE
+from operations.selection import bulk_runs, call_filter, interventions, run_again
 
 RUN_NOW = "operations.run_operation"
 VIEW_LOGS = "operations.view_attemptlog"

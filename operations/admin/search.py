@@ -17,11 +17,11 @@ from operations.choices import OPEN
 from operations.controls import kind_names, value_search
 from operations.controls.operation_conditions import STATES as STATES  # noqa: PLC0414
 from operations.controls.operation_conditions import first_id, selecting
-from operations.dead_letters.letter_filter import Instant, InvalidFilter, KindName
 from operations.kinds import registry
 from operations.models import IdempotencyRecord
 from operations.models.canvas_lookups import in_canvas, in_group
 from operations.models.operation import HAS_ENDED
+from operations.selection.letter_filter import Instant, InvalidFilter, KindName
 from sekali.celery_kinds import CELERY_PREFIX
 
 #: Payloads have no index, so one search reads at most this many.

@@ -12,8 +12,9 @@ from django.urls import reverse
 from operations.admin.pages import show
 from operations.admin.payload_field import PayloadField
 from operations.admin.reason_field import ReasonField
-from operations.dead_letters import access, interventions
+from operations.dead_letters import access
 from operations.models import Operation
+from operations.selection import interventions
 
 SIGNAL = "operations.signal_operation"
 

@@ -8,11 +8,11 @@ from typing import Any
 from operations.admin.pages import address, relative
 from operations.celery import terminating
 from operations.choices import UNSETTLED, State
-from operations.dead_letters import interventions, run_again
 from operations.diagnostics.figures import hanging, history
 from operations.kinds.hidden import Filter
 from operations.models import DeadLetter, Operation
 from operations.observability.durations import duration
+from operations.selection import interventions, run_again
 
 
 def situation(operation: Operation) -> dict[str, Any]:

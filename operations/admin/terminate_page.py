@@ -14,8 +14,8 @@ from operations.admin.reason_field import ReasonField
 from operations.celery import terminating
 from operations.controls.kind_names import label
 from operations.dead_letters import access
-from operations.dead_letters.interventions import NotPossible
 from operations.models import Operation
+from operations.selection.interventions import NotPossible
 
 TERMINATE = "operations.terminate_operation"
 

@@ -13,8 +13,7 @@ from rest_framework.response import Response
 from operations.api.operator_access import MaySeeLetters
 from operations.api.request_validation import refuse_query
 from operations.choices import LetterState
-from operations.dead_letters import access, groups, letter_filter
-from operations.dead_letters.letter_filter import FilterForm, InvalidFilter, LetterFilter
+from operations.dead_letters import access, groups
 from operations.dead_letters.representation import (
     GroupRepresentation,
     LetterDetails,
@@ -25,6 +24,8 @@ from operations.http.api_view import ApiView
 from operations.http.problem import ApiProblem
 from operations.kinds.fields import TextField
 from operations.models import DeadLetter
+from operations.selection import letter_filter
+from operations.selection.letter_filter import FilterForm, InvalidFilter, LetterFilter
 
 #: Rows of one page.
 PAGE_SIZE = 100

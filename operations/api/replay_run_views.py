@@ -21,12 +21,8 @@ from operations.api.dead_letter_views import (
 from operations.api.operator_access import MaySeeLetters, MaySeeRuns
 from operations.api.request_validation import body_of, refuse_query, validate
 from operations.choices import LetterState, RunAction
-from operations.dead_letters import access, payload_edit, replay_runs
-from operations.dead_letters.letter_filter import LetterFilter
+from operations.dead_letters import access, payload_edit
 from operations.dead_letters.obstacles import CannotReplay
-from operations.dead_letters.replay_runs import KeyReused, Pace, WrongState
-from operations.dead_letters.representation import RunDetails, RunRepresentation
-from operations.dead_letters.run_preview import COUNTED, preview
 from operations.errors import InvalidKey
 from operations.http import schema
 from operations.http.api_view import ApiView
@@ -34,6 +30,11 @@ from operations.http.problem import ApiProblem
 from operations.kinds import Payload
 from operations.kinds.fields import BooleanField, IntegerField, NumberField, TextField
 from operations.models import ReplayRun
+from operations.selection import replay_runs
+from operations.selection.letter_filter import LetterFilter
+from operations.selection.replay_runs import KeyReused, Pace, WrongState
+from operations.selection.representation import RunDetails, RunRepresentation
+from operations.selection.run_preview import COUNTED, preview
 
 _DEFAULT = Pace()
 

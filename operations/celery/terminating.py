@@ -13,10 +13,10 @@ from operations.celery.tasks.describing import Call
 from operations.choices import State
 from operations.controls import workers
 from operations.controls.audit import Author
-from operations.dead_letters import interventions
 from operations.kinds import registry
 from operations.models import Node, Operation
 from operations.observability.redaction import redact
+from operations.selection import interventions
 from sekali.conf import conf
 
 #: Seconds to wait for the worker's reply.

@@ -1,4 +1,4 @@
-"""How programs see dead letters and replay runs: in the API, and with ``--json`` in commands."""
+"""How programs see dead letters: in the API, and with ``--json`` in commands."""
 
 import json
 from typing import Any
@@ -7,11 +7,10 @@ from django.db.models import QuerySet
 from drf_spectacular.utils import extend_schema_field
 from rest_framework import serializers
 
-from operations.choices import Category, LetterState, RunAction, RunState
+from operations.choices import Category, LetterState
 from operations.dead_letters import effects
-from operations.dead_letters.run_results import not_succeeded
 from operations.kinds.hidden import Filter
-from operations.models import Attempt, DeadLetter, LetterGroup, ReplayRun
+from operations.models import Attempt, DeadLetter, LetterGroup
 from operations.observability.redaction import HIDDEN
 
 #: Bytes that are shown of a message that nobody can read.
@@ -21,11 +20,6 @@ BODY_LIMIT = 4_000
 # Named here, or drf-spectacular would ask every project to tell the ``state`` fields apart.
 @extend_schema_field(serializers.ChoiceField(LetterState.choices), component_name="LetterStateEnum")
 class _LetterStateField(serializers.CharField):
-    pass
-
-
-@extend_schema_field(serializers.ChoiceField(RunState.choices), component_name="RunStateEnum")
-class _RunStateField(serializers.CharField):
     pass
 
 
@@ -188,49 +182,3 @@ class GroupRepresentation(serializers.ModelSerializer[LetterGroup]):
             "note",
             "muted_until",
         )
-
-
-class RunRepresentation(serializers.Serializer[Any]):
-    """A replay run with its progress."""
-
-    id = serializers.IntegerField()
-    action = serializers.ChoiceField(RunAction.choices)
-    state = _RunStateField()
-    pause_reason = serializers.CharField(help_text="Why the run is paused.")
-    filter = serializers.DictField(child=serializers.CharField())
-    author = serializers.CharField(source="author_name")
-    reason = serializers.CharField()
-    force = serializers.BooleanField()
-    canary = serializers.IntegerField()
-    rate = serializers.FloatField(help_text="Maximum dead letters per second.")
-    failure_limit = serializers.FloatField()
-    collected = serializers.BooleanField(help_text="The total is known.")
-    total = serializers.IntegerField()
-    waiting = serializers.IntegerField()
-    in_progress = serializers.IntegerField()
-    succeeded = serializers.IntegerField()
-    failed = serializers.IntegerField(help_text="Failed again, and have a new dead letter.")
-    skipped = serializers.IntegerField()
-    created_at = serializers.DateTimeField()
-    starts_at = serializers.DateTimeField(help_text="Until then, cancelling undoes the decision.")
-    finished_at = serializers.DateTimeField(allow_null=True)
-
-
-class ResultRepresentation(serializers.Serializer[Any]):
-    """Dead letters of a run that have not succeeded, for one reason."""
-
-    state = serializers.CharField(help_text="``failed`` or ``skipped``.")
-    why = serializers.CharField(help_text="The new error, or why they were skipped.")
-    number = serializers.IntegerField()
-    example = serializers.IntegerField(help_text="One of these dead letters.")
-    group = serializers.CharField(help_text="The signature of the new ones.")
-
-
-class RunDetails(RunRepresentation):
-    """One run, with the causes of what has not succeeded."""
-
-    not_succeeded = serializers.SerializerMethodField(help_text="The most frequent causes.")
-
-    @extend_schema_field(ResultRepresentation(many=True))
-    def get_not_succeeded(self, run: ReplayRun) -> Any:
-        return [result._asdict() for result in not_succeeded(run)]

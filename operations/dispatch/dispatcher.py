@@ -23,7 +23,6 @@ from operations.database import Row, execute, is_outage, is_read_only
 from operations.database.dedicated import accepts_connections
 from operations.dead_letters import groups
 from operations.dead_letters.recorder import Recorder
-from operations.dead_letters.run_progress import advance_runs
 from operations.dispatch import duties
 from operations.dispatch.presence import Presence
 from operations.dispatch.wake_ups import Waker
@@ -33,6 +32,7 @@ from operations.kinds import registry
 from operations.observability import logs, process_counts
 from operations.observability.metrics import ROUNDS
 from operations.schedules import Scheduler
+from operations.selection.run_progress import advance_runs
 from operations.states import expiry, next_up, outbox, rates, rescue, unknown_kinds
 from operations.states.steps import deliver_signals, wake_parents
 from sekali.conf import conf

@@ -15,14 +15,14 @@ from operations.celery.tasks.describing import HOW_TO_KEEP
 from operations.choices import BulkAction, RunState
 from operations.controls import argument_values, kind_names
 from operations.controls.operation_conditions import STATES
-from operations.dead_letters import bulk_runs, call_filter, interventions
-from operations.dead_letters.call_filter import Limits
-from operations.dead_letters.replay_runs import Pace
 from operations.kinds import registry
 from operations.management import run_output
 from operations.management.author import author_of
 from operations.models import Operation, ReplayRun
 from operations.observability.durations import local
+from operations.selection import bulk_runs, call_filter, interventions
+from operations.selection.call_filter import Limits
+from operations.selection.replay_runs import Pace
 from sekali.celery_kinds import CELERY_PREFIX
 from sekali.one_line import one_line
 

@@ -9,10 +9,10 @@ from django.core.management.base import OutputWrapper
 from tqdm import tqdm
 
 from operations.choices import RunState
-from operations.dead_letters.representation import RunDetails, RunRepresentation
-from operations.dead_letters.run_progress import advance_run, uncollected
-from operations.dead_letters.run_results import not_succeeded
 from operations.models import ReplayRun
+from operations.selection.representation import RunDetails, RunRepresentation
+from operations.selection.run_progress import advance_run, uncollected
+from operations.selection.run_results import not_succeeded
 from sekali.one_line import one_line
 
 #: Exit code of a command that has waited: the run is not done, or some operations are dead again.

@@ -13,7 +13,7 @@ from sekali.pinned_model import PinnedModel
 
 
 class ReplayRun(PinnedModel):
-    """A run. ``operations.dead_letters`` writes these rows."""
+    """A run. ``operations.selection`` writes these rows."""
 
     action = models.CharField(max_length=10, choices=[*RunAction.choices, *BulkAction.choices])
     filter = models.JSONField(help_text="Which dead letters, as in the URL of their list.")

@@ -14,9 +14,10 @@ from django.db import connection
 from deploy.local import TREE
 from operations import operation, testing
 from operations.controls import audit
-from operations.dead_letters import groups, replay_runs
-from operations.dead_letters.letter_filter import LetterFilter
+from operations.dead_letters import groups
 from operations.models import Attempt, AuditEntry, DeadLetter
+from operations.selection import replay_runs
+from operations.selection.letter_filter import LetterFilter
 from tests.lab.waiting import PATIENCE
 
 SETTINGS = """

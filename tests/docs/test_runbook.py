@@ -11,7 +11,7 @@ from django.db import connection
 
 from deploy.local import TREE
 from locks import Lease
-from operations.dead_letters import replay_runs
+from operations.selection import replay_runs
 from tests.lab import promql
 from tests.lab.accepting import operator
 from tests.lab.processes import Stack

@@ -18,9 +18,9 @@ from inventory.models import Product
 from operations.choices import RunAction
 from operations.controls import kind_controls
 from operations.database import persistently
-from operations.dead_letters import replay_runs
-from operations.dead_letters.letter_filter import LetterFilter
 from operations.housekeeping.prune import prune
+from operations.selection import replay_runs
+from operations.selection.letter_filter import LetterFilter
 from tests.lab.accepting import backlog, operator
 from tests.lab.proxy import Proxy
 from tests.lab.rabbitmq import RabbitServer

@@ -7,9 +7,9 @@ from django.db import transaction
 from django.utils import timezone
 
 from operations.choices import RunAction
-from operations.dead_letters import replay_runs
-from operations.dead_letters.letter_filter import LetterFilter
 from operations.models import Operation
+from operations.selection import replay_runs
+from operations.selection.letter_filter import LetterFilter
 from purchases.reconciliation.repair_operation import submit_repair
 from sekali.crashpoints import POINTS
 from tests.lab.accepting import accept, backlog, operator, owner

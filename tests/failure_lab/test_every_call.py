@@ -17,11 +17,11 @@ from operations import database, states
 from operations.attempts import complete_rescue, execute
 from operations.broker import get_broker
 from operations.choices import RunAction
-from operations.dead_letters import replay_runs
-from operations.dead_letters.letter_filter import LetterFilter
 from operations.dispatch.dispatcher import Dispatcher
 from operations.kinds.compensation import COMPENSATION_SUFFIX
 from operations.models import Operation, ReplayRun, Step
+from operations.selection import replay_runs
+from operations.selection.letter_filter import LetterFilter
 from operations.states import steps
 from operations.submission import submit
 from sekali import crashpoints

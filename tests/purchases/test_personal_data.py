@@ -15,9 +15,10 @@ from inventory.supplier import Snapshot
 from inventory.user_inventory import apply_snapshot
 from operations.choices import RunAction
 from operations.controls.audit import Author
-from operations.dead_letters import groups, replay_runs, review
-from operations.dead_letters.letter_filter import LetterFilter
+from operations.dead_letters import groups, review
 from operations.models import AuditEntry, DeadLetter
+from operations.selection import replay_runs
+from operations.selection.letter_filter import LetterFilter
 from tests.lab.accepting import accept
 from tests.purchases.market import Market
 

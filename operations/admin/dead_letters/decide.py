@@ -18,11 +18,12 @@ from operations.admin.pages import refuse, show
 from operations.admin.reason_field import ReasonField
 from operations.celery.canvas import prospects
 from operations.choices import RunAction
-from operations.dead_letters import access, effects, letter_filter, replay_runs
-from operations.dead_letters.letter_filter import InvalidFilter, LetterFilter
-from operations.dead_letters.replay_runs import Pace
-from operations.dead_letters.run_preview import preview
+from operations.dead_letters import access, effects
 from operations.models import ReplayRun
+from operations.selection import letter_filter, replay_runs
+from operations.selection.letter_filter import InvalidFilter, LetterFilter
+from operations.selection.replay_runs import Pace
+from operations.selection.run_preview import preview
 
 _DEFAULT = Pace()
 

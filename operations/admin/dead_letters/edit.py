@@ -23,7 +23,7 @@ from operations.celery.calls import arguments, codec
 from operations.celery.canvas import prospects
 from operations.celery.tasks import declaration, describing
 from operations.choices import LetterState, RunAction
-from operations.dead_letters import access, effects, payload_edit, replay_runs
+from operations.dead_letters import access, effects, payload_edit
 from operations.dead_letters.obstacles import CannotReplay
 from operations.kinds import Payload, UnknownKind, registry
 from operations.kinds.compensation import COMPENSATION_SUFFIX
@@ -31,6 +31,7 @@ from operations.kinds.hidden import Filter, restored
 from operations.kinds.serializer_fields import fields_of, shape_of
 from operations.models import DeadLetter
 from operations.observability.redaction import HIDDEN
+from operations.selection import replay_runs
 
 #: The names of the form's own fields. No field of a payload can have them: they hold a hyphen.
 REASON, SHOWN = "decision-reason", "decision-shown"

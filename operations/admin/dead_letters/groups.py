@@ -19,10 +19,10 @@ from operations.admin.timeline import timeline
 from operations.celery.tasks.describing import Call
 from operations.controls import kind_names
 from operations.dead_letters import access, groups
-from operations.dead_letters.letter_filter import KindName, LetterFilter
 from operations.dead_letters.representation import LetterSummary
 from operations.diagnostics.figures.history import links, redacted
 from operations.models import DeadLetter, LetterGroup
+from operations.selection.letter_filter import KindName, LetterFilter
 
 #: Dead letters that the page of a group shows.
 SAMPLES = 5

@@ -20,13 +20,14 @@ from operations.admin.timeline import timeline
 from operations.celery.tasks.describing import Call
 from operations.choices import LetterState
 from operations.controls import kind_names
-from operations.dead_letters import access, effects, letter_filter
+from operations.dead_letters import access, effects
 from operations.dead_letters.blocked_operations import with_blocked
-from operations.dead_letters.letter_filter import FilterForm, InvalidFilter, LetterFilter
 from operations.dead_letters.representation import LetterDetails, LetterSummary
 from operations.diagnostics.figures.history import links, redacted
 from operations.kinds.compensation import COMPENSATION_SUFFIX
 from operations.models import DeadLetter, Operation
+from operations.selection import letter_filter
+from operations.selection.letter_filter import FilterForm, InvalidFilter, LetterFilter
 
 
 class LetterSearchForm(FilterForm):

@@ -20,12 +20,13 @@ from operations.admin.pages import badge, decisions, show, two_lines
 from operations.admin.read_only import ReadOnlyAdmin
 from operations.admin.reason_field import ReasonField
 from operations.choices import BulkAction, RunState
-from operations.dead_letters import access, replay_runs
-from operations.dead_letters.call_filter import CallFilter
-from operations.dead_letters.replay_runs import WrongState
-from operations.dead_letters.representation import RunDetails
+from operations.dead_letters import access
 from operations.models import AuditEntry, ReplayRun
 from operations.observability.durations import duration
+from operations.selection import replay_runs
+from operations.selection.call_filter import CallFilter
+from operations.selection.replay_runs import WrongState
+from operations.selection.representation import RunDetails
 
 #: Seconds without a step after which the page says that no dispatcher works on the run.
 STALLED = 15

@@ -4,13 +4,13 @@ from collections import defaultdict
 from collections.abc import Iterator
 
 from operations.choices import Category, Outcome
-from operations.dead_letters import unfinished_runs
 from operations.diagnostics.exporter.sample import Distribution, Sample, Samples
 from operations.diagnostics.figures import kind_status
 from operations.housekeeping import ledger_totals
 from operations.kinds import registry
 from operations.observability import metrics
 from operations.observability.metrics import Metric
+from operations.selection import unfinished_runs
 from sekali.database import sql_cursor
 
 #: Batches of attempts that one scrape adds to the totals, at most. Each takes about 0.2 s.

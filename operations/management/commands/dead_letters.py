@@ -17,22 +17,23 @@ from operations.celery.tasks import declaration
 from operations.celery.tasks.describing import Call
 from operations.choices import RunAction
 from operations.controls.users import find_user
-from operations.dead_letters import groups, letter_filter, payload_edit, replay_runs
-from operations.dead_letters.letter_filter import FilterForm, LetterFilter
+from operations.dead_letters import groups, payload_edit
 from operations.dead_letters.obstacles import CannotReplay
-from operations.dead_letters.replay_runs import Pace
 from operations.dead_letters.representation import (
     GroupRepresentation,
     LetterDetails,
     LetterSummary,
 )
-from operations.dead_letters.run_preview import preview
 from operations.kinds import Payload, registry
 from operations.kinds.hidden import Filter
 from operations.management.author import add_author_arguments, author_of
 from operations.management.names import check_name
 from operations.management.run_output import exit_unless_complete, wait_for_end, write_run
 from operations.models import DeadLetter
+from operations.selection import letter_filter, replay_runs
+from operations.selection.letter_filter import FilterForm, LetterFilter
+from operations.selection.replay_runs import Pace
+from operations.selection.run_preview import preview
 from sekali.one_line import one_line, quoted
 
 _PACE = Pace()

@@ -14,8 +14,6 @@ from operations.celery.calls.finding import in_canvas_with
 from operations.celery.canvas import prospects
 from operations.celery.tasks.describing import Call
 from operations.choices import State
-from operations.dead_letters import interventions
-from operations.dead_letters.run_again import run_again
 from operations.diagnostics.figures.history import (
     Event,
     find,
@@ -28,6 +26,8 @@ from operations.http import json_parser
 from operations.management.author import add_author_arguments, author_of
 from operations.models import Operation
 from operations.observability.durations import local
+from operations.selection import interventions
+from operations.selection.run_again import run_again
 from sekali.one_line import one_line, quoted
 
 _ACTIONS = {

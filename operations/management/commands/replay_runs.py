@@ -6,8 +6,6 @@ from typing import Any
 from django.core.management.base import CommandError
 
 from locks.management.base import ReportCommand
-from operations.dead_letters import replay_runs
-from operations.dead_letters.replay_runs import WrongState
 from operations.management.author import add_author_arguments, author_of
 from operations.management.run_output import (
     exit_unless_complete,
@@ -16,6 +14,8 @@ from operations.management.run_output import (
     write_runs,
 )
 from operations.models import ReplayRun
+from operations.selection import replay_runs
+from operations.selection.replay_runs import WrongState
 
 _HELP = {
     "pause": "Pause a run.",

@@ -11,9 +11,9 @@ from locks.management.base import ReportCommand
 from operations.celery.caller import left_out
 from operations.celery.tasks import differences, discovery, selection
 from operations.controls import audit, workers
-from operations.dead_letters.letter_filter import InvalidFilter
 from operations.management import bulk_actions, finding, running
 from operations.management.author import add_author_arguments, author_of
+from operations.selection.letter_filter import InvalidFilter
 from operations.states import deployments
 
 _BULK = ("waiting", "cancel", "run-again")

@@ -28,10 +28,10 @@ from operations.controls.audit import Author
 from operations.dead_letters import payload_edit, review
 from operations.dead_letters.obstacles import CannotReplay
 from operations.dead_letters.representation import LetterDetails
-from operations.dead_letters.run_again import run_again
 from operations.diagnostics.figures import history
 from operations.models import DeadLetter, IdempotencyRecord, Operation
 from operations.observability.redaction import redact_value
+from operations.selection.run_again import run_again
 from operations.states import rescue, task_results
 from tests.lab.accepting import operator
 from tests.lab.waiting import PATIENCE

@@ -22,9 +22,9 @@ from operations.admin import operations as pages
 from operations.celery.tasks import declaration
 from operations.controls import argument_values, kind_controls
 from operations.controls.audit import Author
-from operations.dead_letters import bulk_runs, bulk_steps, call_filter, replay_runs, run_again
 from operations.kinds import registry
 from operations.models import AuditEntry, Operation, ReplayRun
+from operations.selection import bulk_runs, bulk_steps, call_filter, replay_runs, run_again
 from operations.states import acceptance
 from tests.operations.admin.conftest import chief, staff
 from tests.operations.admin.test_operations import LIST, confirmation, found

@@ -16,8 +16,8 @@ from operations import states
 from operations.celery.calls import publishing
 from operations.celery.dispatcher import stored_calls
 from operations.controls.audit import Author
-from operations.dead_letters.run_again import run_again
 from operations.models import DeadLetter, Operation
+from operations.selection.run_again import run_again
 from sekali.task_ids import task_id_of
 from tests.lab.waiting import PATIENCE, wait_until
 

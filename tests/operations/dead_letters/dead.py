@@ -8,8 +8,8 @@ from django.db import connection
 
 from operations import states
 from operations.choices import Category
-from operations.dead_letters import run_progress
 from operations.models import DeadLetter, ReplayRun
+from operations.selection import run_progress
 from operations.states.ending_types import Dead, Done, Failure
 from tests.lab.accepting import accept
 from tests.operations.states.steps import RETENTION, claim

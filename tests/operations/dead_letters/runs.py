@@ -3,12 +3,12 @@
 from typing import Any
 
 from operations.choices import RunAction
-from operations.dead_letters import replay_runs
-from operations.dead_letters.letter_filter import LetterFilter
-from operations.dead_letters.replay_runs import Pace
 from operations.models import (
     ReplayRun,
 )
+from operations.selection import replay_runs
+from operations.selection.letter_filter import LetterFilter
+from operations.selection.replay_runs import Pace
 from tests.lab.accepting import operator
 
 FAST = Pace(canary=0, rate=1_000, failure_limit=1)

@@ -3,8 +3,8 @@
 import pytest
 
 from operations.dead_letters import review
-from operations.dead_letters.letter_filter import InvalidFilter, LetterFilter, parse
 from operations.models import DeadLetter
+from operations.selection.letter_filter import InvalidFilter, LetterFilter, parse
 from tests.lab.accepting import operator
 from tests.operations.dead_letters.dead import dead_letter, failure
 

@@ -7,11 +7,12 @@ import pytest
 from rest_framework.exceptions import ValidationError
 
 from operations.choices import RunAction
-from operations.dead_letters import payload_edit, replay_runs, review
-from operations.dead_letters.letter_filter import LetterFilter
+from operations.dead_letters import payload_edit, review
 from operations.dead_letters.obstacles import CannotReplay
 from operations.housekeeping import personal_data
 from operations.models import AuditEntry, DeadLetter, IdempotencyRecord, Operation, ReplayRun
+from operations.selection import replay_runs
+from operations.selection.letter_filter import LetterFilter
 from operations.submission import submit
 from tests.lab.accepting import accept, operator, owner
 from tests.operations.dead_letters.dead import KIND, advance, dead_letter, die, failure

@@ -13,9 +13,7 @@ from django.test.utils import CaptureQueriesContext
 from operations import states
 from operations.choices import RunAction
 from operations.controls import kind_controls
-from operations.dead_letters import replay_runs, review, run_progress
-from operations.dead_letters.letter_filter import parse
-from operations.dead_letters.replay_runs import Pace
+from operations.dead_letters import review
 from operations.models import (
     AuditEntry,
     DeadLetter,
@@ -23,6 +21,9 @@ from operations.models import (
     Operation,
     ReplayRun,
 )
+from operations.selection import replay_runs, run_progress
+from operations.selection.letter_filter import parse
+from operations.selection.replay_runs import Pace
 from tests.lab.accepting import accept, operator, owner
 from tests.lab.waiting import wait_until
 from tests.operations.dead_letters.dead import (

@@ -10,9 +10,6 @@ from django.db.models.functions import Now
 from inventory.operations import SUPPLIER
 from operations.choices import RunAction
 from operations.controls import kind_controls
-from operations.dead_letters import replay_runs, run_progress
-from operations.dead_letters.letter_filter import LetterFilter, parse
-from operations.dead_letters.replay_runs import KeyReused, Pace, WrongState
 from operations.models import (
     AuditEntry,
     DeadLetter,
@@ -20,6 +17,9 @@ from operations.models import (
     ReplayItem,
     ReplayRun,
 )
+from operations.selection import replay_runs, run_progress
+from operations.selection.letter_filter import LetterFilter, parse
+from operations.selection.replay_runs import KeyReused, Pace, WrongState
 from tests.lab.accepting import operator, owner
 from tests.operations.dead_letters.dead import (
     KIND,

@@ -15,9 +15,7 @@ from hypothesis.stateful import (
 from hypothesis.strategies import booleans, integers, sampled_from
 
 from operations.choices import ItemState, RunAction, RunState
-from operations.dead_letters import replay_runs, review
-from operations.dead_letters.replay_runs import Pace, WrongState
-from operations.dead_letters.run_progress import advance_runs
+from operations.dead_letters import review
 from operations.models import (
     Attempt,
     DeadLetter,
@@ -26,6 +24,9 @@ from operations.models import (
     ReplayItem,
     ReplayRun,
 )
+from operations.selection import replay_runs
+from operations.selection.replay_runs import Pace, WrongState
+from operations.selection.run_progress import advance_runs
 from tests.lab.accepting import operator
 from tests.operations.dead_letters.dead import dead_letter, die, succeed
 from tests.operations.dead_letters.runs import start

@@ -16,7 +16,6 @@ from redis import Redis
 from inventory.operations import SUPPLIER
 from locks import Lease
 from operations import DependencyError, states
-from operations.dead_letters.replay_runs import pause
 from operations.dependencies import calling
 from operations.diagnostics.doctor import examine, servers, work
 from operations.diagnostics.doctor.finding import Check
@@ -25,6 +24,7 @@ from operations.kinds import registry
 from operations.models import Attempt, DeadLetter, Operation
 from operations.observability.running_workers import Capacity, announce
 from operations.python_api.handles import Handle
+from operations.selection.replay_runs import pause
 from tests.lab.accepting import accept, operator
 from tests.operations.attempts.running import attempt
 from tests.operations.dead_letters.dead import dead_letter

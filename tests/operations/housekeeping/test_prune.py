@@ -19,8 +19,7 @@ from locks.models import LeaseRow
 from operations import states
 from operations.attempts.claim import Claim
 from operations.choices import Category, RunAction
-from operations.dead_letters import groups, replay_runs
-from operations.dead_letters.letter_filter import LetterFilter
+from operations.dead_letters import groups
 from operations.housekeeping import prune
 from operations.kinds import registry
 from operations.models import (
@@ -34,6 +33,8 @@ from operations.models import (
     ReplayItem,
     ReplayRun,
 )
+from operations.selection import replay_runs
+from operations.selection.letter_filter import LetterFilter
 from operations.states.ending_types import Dead, Done, Failure
 from operations.states.shared_sql import EXTRA_RETENTION
 from tests.lab.accepting import accept, operator, owner

@@ -14,12 +14,12 @@ from django.db.models.functions import Cast, Concat
 from operations.choices import State
 from operations.controls import audit, kind_names
 from operations.controls.audit import Author
-from operations.dead_letters.interventions import NotPossible
 from operations.errors import BadPayload, NotAccepting, NotReady
 from operations.kinds import UnknownKind, drf, registry
 from operations.kinds.payload import Input
 from operations.models import AuditEntry, Operation
 from operations.schedules.stored import repetition_of
+from operations.selection.interventions import NotPossible
 from operations.submission import Submission
 from sekali import task_ids
 from sekali.celery_kinds import CELERY_PREFIX, as_new_task, is_erased, is_opaque, on_its_own

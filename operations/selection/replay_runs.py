@@ -19,10 +19,10 @@ from operations.choices import LetterState, RunAction, RunState
 from operations.controls import audit
 from operations.controls.audit import Author
 from operations.controls.users import find_user
-from operations.dead_letters.letter_filter import LetterFilter
 from operations.kinds import Payload
 from operations.models import DeadLetter, ReplayRun, ReplayRunKey
 from operations.models.run_state_field import stored_state
+from operations.selection.letter_filter import LetterFilter
 from sekali.conf import conf
 
 #: Bounds of the rate, in dead letters a second.

@@ -14,11 +14,11 @@ from operations.choices import BulkAction, ItemState
 from operations.controls import argument_values
 from operations.controls.audit import Author
 from operations.controls.operation_conditions import STATES, UNFINISHED
-from operations.dead_letters import bulk_runs, interventions, run_again
-from operations.dead_letters.call_filter import CallFilter
 from operations.errors import NotAccepting
 from operations.models import Operation, ReplayItem, ReplayRun
 from operations.observability import logs
+from operations.selection import bulk_runs, interventions, run_again
+from operations.selection.call_filter import CallFilter
 from sekali.database import sql_cursor
 
 log = logs.get_logger(__name__)

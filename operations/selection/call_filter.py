@@ -14,11 +14,11 @@ from django.db.models.expressions import RawSQL
 
 from operations.controls import argument_values, kind_names
 from operations.controls.operation_conditions import STATES, selecting
-from operations.dead_letters.letter_filter import Instant, InvalidFilter
 from operations.kinds import Kind, registry
 from operations.models import Operation, ReplayRun
 from operations.observability.redaction import redact_value
 from operations.observability.stored_text import storable
+from operations.selection.letter_filter import Instant, InvalidFilter
 
 #: Operations whose arguments are compared between two readings of the clock.
 COMPARED_AT_ONCE = 1_000

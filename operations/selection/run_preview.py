@@ -5,9 +5,9 @@ from dataclasses import dataclass
 
 from operations.choices import LetterState
 from operations.dead_letters import effects
-from operations.dead_letters.holds import find_holds
-from operations.dead_letters.letter_filter import LetterFilter
 from operations.dead_letters.obstacles import find_obstacles
+from operations.selection.holds import find_holds
+from operations.selection.letter_filter import LetterFilter
 from sekali.database import sql_cursor
 
 #: Dead letters that are counted at most.

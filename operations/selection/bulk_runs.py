@@ -18,13 +18,13 @@ from operations.choices import BulkAction, State
 from operations.controls import bounded
 from operations.controls.audit import Author
 from operations.controls.operation_conditions import STATES, UNFINISHED
-from operations.dead_letters import call_filter, replay_runs, run_again
-from operations.dead_letters.call_filter import CallFilter, Limits
-from operations.dead_letters.letter_filter import InvalidFilter
-from operations.dead_letters.replay_runs import Pace
 from operations.kinds import registry
 from operations.models import Operation, ReplayRun
 from operations.models.operation import NOT_DONE
+from operations.selection import call_filter, replay_runs, run_again
+from operations.selection.call_filter import CallFilter, Limits
+from operations.selection.letter_filter import InvalidFilter
+from operations.selection.replay_runs import Pace
 
 #: Operations that a preview shows.
 EXAMPLES = 5

@@ -17,16 +17,17 @@ from uuid_utils.compat import uuid7
 
 from operations.choices import BulkAction, ItemState, LetterState, RunAction, RunState
 from operations.controls.audit import Author
-from operations.dead_letters import bulk_steps, letter_filter, review
-from operations.dead_letters.call_filter import CallFilter
-from operations.dead_letters.followed_operations import follow
-from operations.dead_letters.holds import hold_of
+from operations.dead_letters import review
 from operations.dead_letters.obstacles import CannotReplay, find_obstacles
 from operations.kinds import registry
 from operations.kinds.rate import refilled
 from operations.models import DeadLetter, Operation, ReplayItem, ReplayRun
 from operations.models.run_state_field import stored_state
 from operations.observability import logs
+from operations.selection import bulk_steps, letter_filter
+from operations.selection.call_filter import CallFilter
+from operations.selection.followed_operations import follow
+from operations.selection.holds import hold_of
 from sekali.crashpoints import crash_point
 from sekali.database import sql_cursor
 
