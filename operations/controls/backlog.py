@@ -59,7 +59,7 @@ _OWN_REASON = f"""CASE
     WHEN NOT {IS_OURS} THEN 'deployment'
     WHEN {BLOCKED_BY_DEAD} THEN 'blocked'
     WHEN not_before > statement_timestamp() THEN 'retry'
-    WHEN queue = ANY(%(paused_queues)s::text[]) THEN 'paused'
+    WHEN queue = ANY(%(paused_queues)s::text[]) OR {rates.IS_PAUSED_LOOP} THEN 'paused'
     WHEN throttled THEN 'limit'
     WHEN parked THEN 'resource'
     WHEN epoch IS NULL AND not_before + {_BATCH_WAIT} > statement_timestamp() THEN 'batch'

@@ -12,7 +12,7 @@ from operations.database import Pipelined, Row, array, execute, fetch_all, fetch
 from operations.database.prepared import Statement
 from operations.errors import ClaimLost
 from operations.kinds import registry
-from operations.states import next_up, rates
+from operations.states import loops, next_up, rates
 from operations.states.claimed_row import ClaimedRow
 from operations.states.shared_sql import (
     CLAIM_IS_ALIVE,
@@ -116,6 +116,7 @@ class ClaimRequest:
             "limited": self.limited,
             "controlled": False,
             "own_queue": known.queue if known and known.relayed else None,
+            "is_loop": self.kind in loops.KINDS,
             "on_failure": True if known and known.on_failure else None,
             "debounced": bool(known and known.debounce),
             "shares": bool(known and known.concurrency > 1),

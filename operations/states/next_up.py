@@ -24,7 +24,7 @@ from django.db import transaction
 from operations.database import Row, array, fetch_all, persistently
 from operations.database.prepared import Statement
 from operations.kinds import Kind, registry
-from operations.states import bookmarks, rates
+from operations.states import bookmarks, loops, rates
 from operations.states import claim_parts as part
 from operations.states.admission import ADMITTED
 from operations.states.bookmarks import FIRST_SEQ
@@ -82,6 +82,7 @@ WITH next AS MATERIALIZED (
     WHERE {part.IS_IN_TIME}
       AND {part.OPERATOR_ALLOWS}
       AND {rates.QUEUE_IS_OPEN}
+      AND {rates.LOOP_IS_OPEN}
       AND {part.RATES_HAVE_ROOM}
       AND (o.resource = '' OR (%(checks_resource)s AND o.id IN ({ADMITTED})))
 ), claimed AS (
@@ -211,7 +212,8 @@ _IS_WANTED = f"""{IS_WITHIN}
     AND (%(deployments)s::text[] IS NULL OR deployment IS NULL
         OR deployment = ANY(%(deployments)s::text[]))
     AND (%(paused_queues)s::text[] IS NULL OR queue IS NULL
-        OR queue <> ALL(%(paused_queues)s::text[]))"""
+        OR queue <> ALL(%(paused_queues)s::text[]))
+    AND NOT (%(is_loop)s AND {rates.IS_PAUSED_LOOP})"""
 
 _PAGES_READ = "pg_stat_get_xact_blocks_fetched('operations_unsent'::regclass)"
 
@@ -222,7 +224,7 @@ SELECT first.*, {_PAGES_READ} - before.pages AS pages,
 FROM (SELECT {_PAGES_READ} AS pages, {FUTILE_VISITS} AS visits) AS before LEFT JOIN (
     SELECT id, resource, seq, due_at, priority * -1 AS rank, {TENANT} AS tenant,
         {TENANT} <= %(served)s::text AS has_had_turn
-    FROM operations_operation
+    FROM operations_operation AS o
     WHERE kind = %(kind)s AND NOT parked AND {IS_DUE} AND {_IS_WANTED}
     ORDER BY rank, tenant, seq LIMIT (SELECT %(size)s::int)
 ) AS first ON true
@@ -232,7 +234,8 @@ FROM (SELECT {_PAGES_READ} AS pages, {FUTILE_VISITS} AS visits) AS before LEFT J
 #: ``UNION`` ends it when it has come full circle.
 _IN_TURN = f"""
 WITH RECURSIVE due AS NOT MATERIALIZED (
-    SELECT id, resource, seq, priority * -1 AS rank, {TENANT} AS tenant FROM operations_operation
+    SELECT id, resource, seq, priority * -1 AS rank, {TENANT} AS tenant
+    FROM operations_operation AS o
     WHERE kind = %(kind)s AND NOT parked AND {IS_DUE} AND {_IS_WANTED}
       AND priority * -1 = %(rank)s::int
 ), circle(id, resource, seq, rank, tenant) AS (
@@ -293,6 +296,7 @@ def search(
     parameters["besides"] = array(besides) if besides else None
     parameters["deployments"] = None if deployments is None else array(deployments)
     parameters["paused_queues"] = array(paused_queues) if paused_queues else None
+    parameters["is_loop"] = kind.name in loops.KINDS
     parameters["cutoff"] = cutoff and cutoff.for_a_search()
     wanted = 1 if is_deep else size
     first = fetch_all(_FIRST, {**parameters, "size": wanted}, prepared=True)

@@ -18,6 +18,7 @@ from typing import Any
 
 from operations.database import INDEXES_ONLY, execute, fetch_all, fetch_one, read_committed
 from operations.kinds import Kind, registry
+from operations.states import loops
 from operations.states.claimed_row import ClaimedRow
 from operations.states.shared_sql import IS_DUE, RUNNING
 from sekali.celery_kinds import QUEUE_CONTROL
@@ -114,6 +115,14 @@ SELECT kind FROM operations_kindcontrol WHERE paused AND starts_with(kind, '{QUE
 QUEUE_IS_OPEN = f"""(%(own_queue)s::text IS NULL OR NOT EXISTS (
     {_PAUSED_QUEUES} AND substr(kind, {len(QUEUE_CONTROL) + 1}) = COALESCE(
         (SELECT queue FROM operations_operation WHERE id = o.id), %(own_queue)s::text)
+))"""
+
+_PAUSED = "SELECT kind FROM operations_kindcontrol WHERE paused"
+#: Whether ``o`` runs a paused task in its loop. The payload is read only during a pause.
+IS_PAUSED_LOOP = f"(EXISTS ({_PAUSED}) AND {loops.INNER_KIND} IN ({_PAUSED})) IS TRUE"
+#: For the claim of a call that ``is_loop``, whose ``next`` candidate has no payload.
+LOOP_IS_OPEN = f"""(NOT %(is_loop)s OR NOT EXISTS (
+    SELECT FROM operations_operation AS o WHERE id = (SELECT id FROM next) AND {IS_PAUSED_LOOP}
 ))"""
 
 

@@ -23,6 +23,8 @@ from kombu.exceptions import EncodeError
 
 from operations.celery.calls import codec
 from operations.errors import BadPayload
+from operations.states import loops
+from sekali.celery_kinds import CELERY_PREFIX
 from sekali.celery_kinds import is_erased as is_erased  # noqa: PLC0414
 from sekali.task_ids import operation_id_of as operation_id_of  # noqa: PLC0414
 from sekali.task_ids import task_id_of as task_id_of  # noqa: PLC0414
@@ -55,6 +57,8 @@ class Message:
     declare: list[Any] = field(default_factory=list)
     #: Those of ``argsrepr`` and ``kwargsrepr`` that nobody has replaced.
     default_reprs: tuple[str, ...] = ()
+    #: The task of ``map()``, ``starmap()`` or ``chunks()``; see ``states.loops``.
+    loops_over: str = ""
 
     @classmethod
     def of(cls, app: Any, body: Any, published: dict[str, Any], queue: str) -> "Message":
@@ -75,6 +79,7 @@ class Message:
         message = cls(
             text, content_type, encoding, headers, options, queue, app.main or "", declare
         )
+        message.loops_over = _loops_over(headers.get("task"), {"kwargs": body[1]})
         # Celery's own function is slow, and for most small arguments gives the same.
         reprs = (
             {"argsrepr": repr(body[0]), "kwargsrepr": repr(body[1])}
@@ -138,7 +143,9 @@ class Message:
                 args = tuple(args)
             headers = _reprs(task.app, args, kwargs) | headers
         queue = own.get("queue", options.get("routing_key", ""))
-        return cls(body, content_type, encoding, headers, options, queue, own.get("app", ""))
+        message = cls(body, content_type, encoding, headers, options, queue, own.get("app", ""))
+        message.loops_over = _loops_over(task.name, payload)
+        return message
 
     def payload(self) -> dict[str, Any]:
         options = dict(self.options)
@@ -153,6 +160,8 @@ class Message:
         own: dict[str, Any] = {"queue": self.queue, "app": self.app}
         own["format"] = [self.content_type, self.encoding]
         own["options"] = _storable_options(options)
+        if self.loops_over:
+            own["loops_over"] = self.loops_over
         if data := self._as_json():
             args, kwargs, canvas = data
             if str(request.get("argsrepr")).startswith("["):
@@ -215,6 +224,10 @@ def arguments_in(body: Any) -> tuple[Any, Any]:
     return (body["args"], body["kwargs"]) if isinstance(body, dict) else (body[0], body[1])
 
 
+def _loops_over(task: str | None, payload: dict[str, Any]) -> str:
+    return loops.inner_kind(f"{CELERY_PREFIX}{task}", payload).removeprefix(CELERY_PREFIX)
+
+
 def _reprs(app: Any, args: Any, kwargs: Any) -> dict[str, str]:
     """Return Celery's defaults for the headers ``argsrepr`` and ``kwargsrepr``."""
     levels = app.conf.get("task_repr_maxlevels", 3)
@@ -242,6 +255,8 @@ def erased(payload: dict[str, Any]) -> dict[str, Any]:
     """What is left of a payload after the task has succeeded."""
     request = payload["celery"]
     kept = {name: request[name] for name in ("id", "task", "parent_id") if name in request}
+    if name := _loops_over(request.get("task"), payload):
+        kept[OWN] = {"loops_over": name}
     return {"args": [], "kwargs": {}, "celery": kept}
 
 
