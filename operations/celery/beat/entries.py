@@ -102,7 +102,47 @@ def _interval(seconds: float) -> str:
 
 
 def next_run(schedule: Any, since: datetime) -> datetime | None:
-    """Return when the schedule is next due, or None for a custom class that cannot tell."""
+    """Return when the schedule is next due by the clock, or None if that is unknown.
+
+    Celery's own arithmetic skips calls when summer time ends, so it cannot tell that they are late.
+    """
+    cls = type(schedule)
+    if cls is schedules.schedule and not schedule.relative:
+        every: timedelta = schedule.run_every
+        with suppress(OverflowError):
+            return since.astimezone(UTC) + every
+    arithmetic = "remaining_estimate", "remaining_delta"
+    if all(getattr(cls, name, None) is getattr(schedules.crontab, name) for name in arithmetic):
+        return _next_minute(schedule, since.astimezone(UTC))
+    return estimated_run(schedule, since)
+
+
+def _next_minute(crontab: Any, since: datetime) -> datetime | None:
+    """Return the first minute after a time at which the clock shows what the crontab names.
+
+    A repeated hour counts twice only if the crontab goes on in the next hour. A daily call at
+    half past two is therefore due once.
+    """
+    moment = since.replace(second=0, microsecond=0) + timedelta(minutes=1)
+    while moment.year < since.year + 9:  # leap days can be eight years apart
+        local = moment.astimezone(crontab.tz)
+        if not (
+            local.month in crontab.month_of_year
+            and local.day in crontab.day_of_month
+            and local.isoweekday() % 7 in crontab.day_of_week
+        ):
+            moment += timedelta(hours=max(21 - local.hour, 0), minutes=60 - local.minute)
+        elif not {local.hour, (local.hour + local.fold) % 24} <= crontab.hour:
+            moment += timedelta(minutes=60 - local.minute)
+        elif local.minute not in crontab.minute:
+            moment += timedelta(minutes=1)
+        else:
+            return moment
+    return None
+
+
+def estimated_run(schedule: Any, since: datetime) -> datetime | None:
+    """Return when Celery expects the next run, or None for a custom class that cannot tell."""
     with suppress(Exception):
         left: timedelta = schedule.remaining_estimate(since.astimezone(schedule.tz))
         return datetime.now(UTC) + left
@@ -133,8 +173,10 @@ def _periodic_tasks(recorded: dict[str, Entry]) -> Iterator[Entry]:
         except (AttributeError, ValueError) as error:  # beat passes over such a row too
             yield replace(entry, task=row.task, enabled=row.enabled, error=type(error).__name__)
             continue
-        # An edit of the crontab itself leaves its time only in a row that all entries share.
-        edited_at = latest_edit if describe(schedule) != entry.schedule else None
+        # Beat saves the row too, so its time counts only if the schedule is another one. An edit
+        # of the crontab itself leaves its time only in a row that all entries share.
+        is_edited = describe(schedule) != entry.schedule
+        edited_at = _latest(row.date_changed, latest_edit) if is_edited else None
         yield replace(
             entry,
             task=row.task,
@@ -154,7 +196,7 @@ def _next_run_of(
     changed_at = None if row.last_run_at else row.date_changed
     if isinstance(schedule, schedules.crontab):
         # If it is moved to an hour that is already past, beat waits for the next day.
-        changed_at = _latest(row.date_changed, edited_at)
+        changed_at = _latest(changed_at, edited_at)
     since = _latest(last_at, changed_at) or datetime.now(UTC)
     if row.start_time and not last_at:
         since = _latest(since, row.start_time) or since

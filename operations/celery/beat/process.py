@@ -7,6 +7,7 @@ the key of its tick, so that several beats can run.
 
 import atexit
 import time
+from collections import deque
 from collections.abc import Callable
 from contextlib import ExitStack, nullcontext
 from datetime import UTC, datetime, timedelta
@@ -19,7 +20,6 @@ from django.db import connections
 from operations.celery.beat import ticks
 from operations.celery.beat.entries import describe, next_run
 from operations.celery.tasks import declaration, selection
-from operations.celery.tasks.places import Origin
 from operations.database import Row, execute, fetch_all
 from operations.dispatch.presence import Presence, in_background, name_for
 from operations.dispatch.turns import take_turns
@@ -35,15 +35,23 @@ REMEMBERED = timedelta(days=35)
 PRUNE_INTERVAL = 20.0
 #: How many rows one search compares with django-celery-beat's table.
 BATCH = 1000
+#: How many of its own latest keys a beat remembers.
+OWN_KEYS = 2000
 
+#: Only a call or another schedule moves the due time. A restart does not, or a beat that loses its
+#: file each time could put off a call for ever without being overdue.
 _RECORD = """
 INSERT INTO operations_beatentry AS old
     (deployment, app, name, task, schedule, due_at, last_at, last_task_id, error)
 VALUES (%(deployment)s, %(app)s, %(name)s, %(task)s, %(schedule)s, %(due_at)s, %(last_at)s,
     %(last_task_id)s, %(error)s)
 ON CONFLICT (deployment, app, name) DO UPDATE
-SET task = excluded.task, schedule = excluded.schedule, due_at = excluded.due_at,
-    error = excluded.error, last_at = GREATEST(excluded.last_at, old.last_at),
+SET task = excluded.task, schedule = excluded.schedule, error = excluded.error,
+    due_at = CASE
+        WHEN excluded.last_at > COALESCE(old.last_at, '-infinity')
+          OR excluded.schedule <> old.schedule OR excluded.due_at IS NULL THEN excluded.due_at
+        ELSE LEAST(old.due_at, excluded.due_at) END,
+    last_at = GREATEST(excluded.last_at, old.last_at),
     last_task_id = COALESCE(NULLIF(excluded.last_task_id, ''), old.last_task_id)
 """
 _IS_OURS = "deployment = %(deployment)s AND app = %(app)s"
@@ -99,6 +107,7 @@ class Diary:
         self._last_compared = ""
         #: The entry that has just become due, and the key of its tick.
         self._due: tuple[Any, str | None] = None, None
+        self._own_keys: deque[str | None] = deque(maxlen=OWN_KEYS)
         for entry in scheduler.schedule.values() if self._is_fixed else ():
             last_at = entry.last_run_at if entry.total_run_count else None
             self._note(entry, entry.last_run_at, last_at=last_at)
@@ -139,7 +148,9 @@ class Diary:
         following = reserve(entry)
         try:
             key = ticks.key_of(self._app, entry, following.last_run_at, self._owner["deployment"])
-            self._due = entry, key
+            # This beat makes a tick again only because somebody has reset the entry's last run.
+            self._due = entry, None if key in self._own_keys else key
+            self._own_keys.append(key)
         except Exception as error:  # a project's own class of entry must not end its beat
             log.exception("beat_call_without_key", extra={"reason": str(error)})
         return following
@@ -147,14 +158,16 @@ class Diary:
     def _apply(self, apply_async: Callable[..., Any], entry: Any, *args: Any, **kwargs: Any) -> Any:
         now = datetime.now(UTC)
         (due, key), self._due = self._due, (None, None)
-        sender = Origin(None, keys=key, is_new_work=True) if key and due is entry else None
+        tick = ticks.Tick(None, keys=key) if key and due is entry else None
         try:
-            with sender.entered() if sender else nullcontext():
+            with tick.entered() if tick else nullcontext():
                 result = apply_async(entry, *args, **kwargs)
         except Exception as error:
             # Only its type, since the message may quote arguments.
             self._note(entry, now, error=type(error.__context__ or error).__name__)
             raise
+        if tick:
+            tick.log_joined(entry)
         self._note(entry, now, last_at=now, last_task_id=str(getattr(result, "id", "")))
         return result
 

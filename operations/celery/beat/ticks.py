@@ -1,22 +1,54 @@
 """Gives each call of beat a key on which all beats agree, so that the call is stored once.
 
 A *tick* is a time at which an entry is due. Each beat has its own idea of an entry's last run, so
-a call stands for the latest tick that has passed. That tick must be later than the beat's own last
-run. Therefore the keys never hold back a call when there is only one beat.
+a call stands for the latest tick that has passed. Two calls join only if their entry, tick, task,
+arguments and route agree. In any doubt the keys differ, and the call is repeated as in Celery.
 """
 
 import uuid
+from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from celery import schedules
 from celery.utils.time import maybe_make_aware
 
-from operations.celery.beat.entries import next_run
+from operations.celery.beat.entries import estimated_run
+from operations.celery.tasks.places import Origin
+from operations.observability import logs
+
+log = logs.get_logger(__name__)
 
 _NAMESPACE = uuid.UUID("6f0c1d52-7a3e-4b8f-9c41-2e5d8a90b7c3")
 _EPOCH = datetime.fromtimestamp(0, UTC)
 _MINUTE = timedelta(minutes=1)
+#: django-celery-beat moves the last run of a new entry back by this much if it has a start time.
+_BEFORE_START = timedelta(days=365 * 30)
+
+
+@dataclass
+class Tick(Origin):
+    """The sender of the calls that a scheduler makes for one tick of an entry."""
+
+    is_new_work: bool = True
+    made: list[Any] = field(default_factory=list)
+
+    def key_of(self, call: Any) -> str | None:
+        self.made.append(call)
+        if call.kind.unique:
+            return None  # a key would keep it from joining the call that waits
+        message = call.message
+        route = [message.options.get(name) for name in ("exchange", "routing_key", "priority")]
+        content = repr((message.headers["task"], message.body, message.queue, route))
+        self.calls[content] += 1  # a scheduler may repeat the call for each of its tenants
+        return f"{uuid.uuid5(uuid.UUID(self.keys), content)}:{self.calls[content]:012x}"
+
+    def log_joined(self, entry: Any) -> None:
+        """Log each call that has joined an earlier call, since Celery logs it as sent."""
+        for call in self.made:
+            if call.task_id != call.message.headers["id"]:
+                fields = {"entry": str(entry.name), "task": entry.task, "joined": call.task_id}
+                log.info("beat_call_joined", extra=fields)
 
 
 def key_of(app: Any, entry: Any, now: datetime, deployment: str) -> str | None:
@@ -27,7 +59,24 @@ def key_of(app: Any, entry: Any, now: datetime, deployment: str) -> str | None:
     """
     if (tick := _name_of_tick(app, entry, _in_utc(entry.last_run_at), _in_utc(now))) is None:
         return None
-    return str(uuid.uuid5(_NAMESPACE, repr((deployment, app.main, entry.name, tick))))
+    identity = deployment, app.main, entry.name, tick, _beginning(entry), _options(entry)
+    return str(uuid.uuid5(_NAMESPACE, repr(identity)))
+
+
+def _beginning(entry: Any) -> str | None:
+    """Return when an entry of django-celery-beat was saved, if it has not run since it was new.
+
+    Such an entry may start at once, although a predecessor of its name has had this tick's call.
+    """
+    saved_at = getattr(getattr(entry, "model", None), "date_changed", None)
+    is_new = saved_at and entry.last_run_at in (saved_at, saved_at - _BEFORE_START)
+    return str(saved_at) if is_new else None
+
+
+def _options(entry: Any) -> list[tuple[str, Any]]:
+    """Return the entry's options, without the header that Celery adds to them at its first call."""
+    headers = {**(entry.options.get("headers") or {}), "celery_beat_task": True}
+    return sorted({**entry.options, "headers": headers}.items())
 
 
 def _name_of_tick(app: Any, entry: Any, last: datetime, now: datetime) -> str | None:
@@ -69,7 +118,7 @@ def _next_minute(crontab: Any, since: datetime) -> datetime | None:
 
     Celery gives the time that remains, so the sum is off by a moment and must be rounded.
     """
-    tick = next_run(crontab, since)
+    tick = estimated_run(crontab, since)
     return tick and (tick + _MINUTE / 2).replace(second=0, microsecond=0)
 
 

@@ -117,10 +117,8 @@ class OutgoingCall:
 
         A follow-up gets a key, so that it is stored once even if a lost worker has sent it.
         """
-        if self.kind.unique and self._begins_new_work():
-            return None  # beat's key would keep it from joining the call that waits
-        if key := places.key_of_body(self.kind.name):
-            return key
+        if origin := places.origin.get():
+            return origin.key_of(self)
         run = running.current.get()
         if run and self.cause.is_follow_up and not (self.kind.unique or self.has_own_key):
             return causes.key_of_follow_up(run, self.kind.name)

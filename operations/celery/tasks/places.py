@@ -43,6 +43,11 @@ class Origin:
     is_new_work: bool = False
     calls: Counter[str] = field(default_factory=Counter)
 
+    def key_of(self, call: Any) -> str | None:
+        """Return the key of the next ``OutgoingCall`` that is made for this sender."""
+        self.calls[call.kind.name] += 1
+        return f"{self.keys}:{self.calls[call.kind.name]:012x}"
+
     @contextmanager
     def entered(self) -> Iterator[None]:
         token = origin.set(self)
@@ -89,14 +94,6 @@ def canvas_id(root: Any, options: Mapping[str, Any]) -> str | None:
         root = inherited or run.request.get("root_id") or run.request["id"]
     id = root or signatures.last_group(options)
     return request_id_of(str(id)) if id else None
-
-
-def key_of_body(kind: str) -> str | None:
-    """Return the key of the next call if an :class:`Origin` sends it, and otherwise None."""
-    if (sender := origin.get()) is None:
-        return None
-    sender.calls[kind] += 1
-    return f"{sender.keys}:{sender.calls[kind]:012x}"
 
 
 def follows_stopped(claim: Claim, request: Mapping[str, Any]) -> bool:

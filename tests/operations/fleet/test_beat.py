@@ -32,10 +32,10 @@ def app(mail_task):
     return mail_task.app
 
 
-def start_beat(app, when, ago, names=("report",), *, is_wrapped=True, task="shop.mail"):
+def start_beat(app, when, ago, names=("report",), *, is_wrapped=True, task="shop.mail", **more):
     """A beat that has made its calls, which it had last made some time ago."""
     entry = {"task": task, "schedule": when, "last_run_at": datetime.now(UTC) - ago}
-    app.conf.beat_schedule = dict.fromkeys(names, entry)
+    app.conf.beat_schedule = dict.fromkeys(names, entry | more)
     with TemporaryDirectory() as directory:  # Celery's default scheduler keeps a file
         scheduler = beat.PersistentScheduler(app, schedule_filename=f"{directory}/schedule")
         diary = process.Diary(scheduler) if is_wrapped else None
@@ -58,6 +58,82 @@ def test_the_second_beat_records_the_call_of_the_first(app):
     start_beat(app, YEARLY, YEAR)
     start_beat(app, YEARLY, YEAR).write()
     assert BeatEntry.objects.get().last_task_id == Operation.objects.get().payload["celery"]["id"]
+
+
+@pytest.mark.parametrize(
+    "difference",
+    [
+        {"args": ["other"]},
+        {"args": [beat.BeatLazyFunc(str, "other")]},
+        {"options": {"queue": "other"}},
+        {"options": {"priority": 3}},
+        {"options": {"headers": {"tenant": "other"}}},
+    ],
+)
+def test_entries_of_one_name_join_only_if_their_calls_agree(app, difference):
+    for more in ({}, difference, {}):
+        start_beat(app, YEARLY, YEAR, **more)
+    assert Operation.objects.count() == 2
+
+
+def test_a_route_from_the_settings_tells_two_calls_apart(app):
+    for host in ("one", "two", "one"):
+        app.conf.task_routes = {"shop.mail": {"queue": host}}
+        app.amqp.flush_routes()
+        app.amqp.router = app.amqp.Router()
+        start_beat(app, YEARLY, YEAR)
+    assert sorted(Operation.objects.values_list("queue", flat=True)) == ["one", "two"]
+
+
+def test_a_call_that_joins_another_is_logged(app, caplog):
+    caplog.set_level("INFO")
+    for _ in range(2):
+        start_beat(app, YEARLY, YEAR)
+    [line] = [each for each in caplog.records if each.msg.startswith("beat_call_joined")]
+    assert (line.entry, line.joined) == ("report", Operation.objects.get().task_id)
+
+
+def test_a_beat_never_joins_its_own_call(app):
+    app.conf.beat_schedule = {"report": {"task": "shop.mail", "schedule": YEARLY}}
+    process.Diary(scheduler := beat.Scheduler(app))
+    for _ in range(2):
+        scheduler.schedule["report"].last_run_at = datetime.now(UTC) - YEAR
+        scheduler.populate_heap()
+        scheduler.tick()
+    scheduler.connection.release()
+    assert Operation.objects.count() == 2
+
+
+@pytest.mark.parametrize(
+    ("when", "since", "due"),
+    [
+        # The clocks go from 03:00 back to 02:00 at 01:00 UTC.
+        (crontab(), "10-25T00:59:00.2", "10-25T01:00"),
+        (crontab(minute=15), "10-25T00:15", "10-25T01:15"),
+        (crontab(minute=30, hour=2), "10-25T00:30", "10-26T01:30"),
+        (schedule(3600), "10-25T00:30", "10-25T01:30"),
+        # They skip from 02:00 to 03:00 at 01:00 UTC.
+        (crontab(), "03-29T00:59", "03-29T01:00"),
+        (crontab(minute=30, hour=2), "03-28T01:30", "03-30T00:30"),
+        (crontab(0, 0, day_of_week="mon"), "03-27T23:00", "03-29T22:00"),
+        (crontab(0, 0, day_of_week="fri", day_of_month=13), "03-13T12:00", "11-12T23:00"),
+        (crontab(0, 0, day_of_month=29, month_of_year=2, day_of_week="mon"), "01-01T00:00", None),
+    ],
+)
+def test_the_next_call_is_due_by_the_clock(when, since, due):
+    when.tz = ZoneInfo("Europe/Berlin")
+    since, due = (each and datetime.fromisoformat(f"2026-{each}Z") for each in (since, due))
+    assert entries.next_run(when, since) == due
+
+
+def test_a_restart_without_beats_file_does_not_put_off_the_due_time(app):
+    hour = timedelta(hours=1)
+    start_beat(app, hour, timedelta(0)).write()
+    BeatEntry.objects.update(due_at=Now() - hour)
+    start_beat(app, hour, timedelta(0)).write()
+    assert [each.is_overdue for each in entries.entries()] == [True]
+    start_beat(app, hour, 2 * hour).write()
+    assert [each.is_overdue for each in entries.entries()] == [False]
 
 
 def test_the_calls_of_a_unique_task_do_not_pile_up(app):
@@ -131,7 +207,8 @@ TWO_BEATS = f"""
 import json, {SITE}.worker
 from celery import current_app
 from django.core.management import call_command
-from django_celery_beat.models import ClockedSchedule, CrontabSchedule, PeriodicTask
+from django_celery_beat.models import ClockedSchedule, CrontabSchedule, IntervalSchedule
+from django_celery_beat.models import PeriodicTask
 from django_celery_beat.schedulers import DatabaseScheduler
 from operations.celery.beat import process
 from operations.controls import kind_controls
@@ -163,6 +240,11 @@ run_beat()
 run_beat()
 once.save()
 diary = run_beat()
+daily = IntervalSchedule.objects.create(every=1000, period="days")
+for _ in range(2):
+    anew = create(name="anew", task="echo", queue="anew", interval=daily, start_time=long_ago)
+    run_beat(), run_beat()
+    anew.delete()
 once.delete()
 PeriodicTask.objects.update(enabled=False)
 diary.write()
@@ -174,6 +256,7 @@ print(json.dumps([*seen, list(BeatEntry.objects.values_list("name", flat=True))]
 def test_django_celery_beat_repeats_no_call_after_a_kill_and_deleted_entries_are_pruned(site):
     site.env["DJANGO_SETTINGS_MODULE"] = f"{__package__}.settings"
     output = site.run("-m", "django", "shell", "-v0", "-c", TWO_BEATS)
-    first, second, saved_again, recorded = json.loads(output.splitlines()[-1])
+    first, second, saved_again, *made_anew, recorded = json.loads(output.splitlines()[-1])
     assert first == second == ["once", "yearly"]
     assert (saved_again, recorded) == (["once", "once", "yearly"], ["yearly"])
+    assert [queues.count("anew") for queues in made_anew] == [1, 1, 2, 2]
