@@ -159,13 +159,14 @@ class Dispatcher:
 
         After an outage, the workers that are alive get a claim's length to renew theirs.
         """
+        # Read first, because a renewal during this step may find an outage and move it ahead.
+        until = self._presence.steady_until if self._presence else None
         if (self._presence and not self._presence.is_steady) or not rescue.any_expired():
             return
         if self._presence and not accepts_connections():
             # The heartbeat of ``sekali_worker`` connects when it is first needed.
             self._presence.note_outage()
             return
-        until = self._presence.steady_until if self._presence else None
         complete_rescue(*rescue.rescue_expired(until), lambda _: None)  # this round wakes workers
 
     def _end_delays(self) -> None:

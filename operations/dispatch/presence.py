@@ -60,8 +60,13 @@ _AGO = "statement_timestamp() - interval '1 second' *"
 #:
 #: A new node learns from the live ones since when the database is steady. If there are only workers
 #: that have fallen silent, they may be about to reconnect.
+#:
+#: A migration that locks the tables of the claims holds up their renewals. ``unlocked`` makes this
+#: statement wait for the same locks, so that a node without claims also notices that outage.
 _RENEW = f"""
-WITH live AS (
+WITH unlocked AS (
+    SELECT FROM operations_operation, operations_heartbeat
+), live AS (
     SELECT id, abilities, in_line_since, steady_since FROM operations_node
     WHERE id <> %(id)s AND NOT stopped AND seen_at > {_AGO} %(silence)s
 ), own AS (
@@ -188,8 +193,9 @@ class Presence:
             if row["dispatches"] != self.dispatches:
                 event = "dispatching_started" if row["dispatches"] else "dispatching_handed_over"
                 log.info(event, extra={"node": self.name})
-            self.steady_until, self._last_failure = row["steady_until"], ""
+            # The dispatcher reads these in the reverse order, from another thread.
             self._is_steady, self._recorded_outages = row["is_steady"], outages
+            self.steady_until, self._last_failure = row["steady_until"], ""
             self.dispatches, self._steps_back = row["dispatches"], False
             if row["ahead"] >= FRONT or not abilities:
                 interval = SELDOM

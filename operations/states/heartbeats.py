@@ -1,4 +1,7 @@
-"""Heartbeats: a worker keeps its claims, without touching the rows of their operations."""
+"""Heartbeats: a worker keeps its claims, without touching the rows of their operations.
+
+A renewal counts from ``clock_timestamp()``, because its statement may have waited for a migration.
+"""
 
 import uuid
 from collections.abc import Mapping, Sequence
@@ -13,7 +16,7 @@ _IS_HELD = CLAIM_IS_HELD % {"id": "operation", "epoch": "token", "claimed_by": "
 #: ``LIMIT`` keeps the planner on the primary key.
 RENEW = f"""
 INSERT INTO operations_heartbeat (operation, claimed_by, expires_at)
-SELECT DISTINCT ON (id) id, claimed_by, statement_timestamp() + %(ttl)s * interval '1 second'
+SELECT DISTINCT ON (id) id, claimed_by, clock_timestamp() + %(ttl)s * interval '1 second'
 FROM unnest(%(ids)s::uuid[], %(epochs)s::bigint[], %(holders)s::text[])
         AS claim(operation, token, holder),
     LATERAL (SELECT id, claimed_by FROM operations_operation WHERE {_IS_HELD} LIMIT 1) AS held
@@ -36,7 +39,7 @@ def renew_all(claims: Sequence[ClaimedRow]) -> set[str]:
 
 _RENEW_BY_HOLDER = """
 INSERT INTO operations_heartbeat (operation, claimed_by, expires_at)
-SELECT id, claimed_by, statement_timestamp() + %(ttl)s * interval '1 second'
+SELECT id, claimed_by, clock_timestamp() + %(ttl)s * interval '1 second'
 FROM operations_operation
 WHERE id = ANY(%(ids)s::uuid[]) AND (claimed_by = ANY(%(holders)s::text[])) IS TRUE
 ON CONFLICT (operation) DO UPDATE

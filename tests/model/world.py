@@ -17,7 +17,7 @@ from operations.database.deadline import NoResponse
 
 #: Time passes in the model's steps. The real time adds only enough to keep events in order.
 _PACE = 0.01
-#: It stands before PostgreSQL's own function in the search path.
+#: They stand before PostgreSQL's own functions in the search path.
 _CLOCK = f"""
 CREATE SCHEMA clock;
 CREATE TABLE clock.state AS SELECT now() AS start, 0::float8 AS ahead;
@@ -29,6 +29,7 @@ BEGIN
         FROM clock.state
     );
 END $$;
+CREATE FUNCTION clock.clock_timestamp() RETURNS timestamptz RETURN clock.statement_timestamp();
 """
 _TABLES = """
 heartbeat node receipt kindcontrol chordpart chord attemptlog attempt idempotencyrecord deadletter

@@ -1,22 +1,26 @@
 """Who dispatches, and when a dispatcher may rescue."""
 
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from functools import partial
 
 import pytest
-from django.db import connection
+from django.db import connection, transaction
 from django.db.models import F
 from django.db.models.functions import Now
 from django.utils import timezone
 
 from operations.broker import BrokerUnavailable
 from operations.database import execute
+from operations.database.dedicated import dedicated
 from operations.dispatch import duties, presence, turns
 from operations.dispatch.dispatcher import Dispatcher
 from operations.dispatch.presence import Presence, in_background
-from operations.models import Node, Operation
+from operations.models import Heartbeat, Node, Operation
+from operations.states import heartbeats, rescue
 from operations.states.rescue import rescue_expired
+from sekali.conf import conf
 from tests.lab.accepting import accept
 from tests.lab.nodes import add_node
 from tests.lab.waiting import PATIENCE, wait_until
@@ -202,6 +206,58 @@ def test_nobody_is_rescued_while_heartbeats_cannot_connect(expired, postgres):
 def test_a_rescue_that_the_outage_has_held_up_does_nothing(expired):
     assert rescue_expired(until=timezone.now() - MINUTE) == ([], [])
     assert rescue_expired(until=timezone.now() + MINUTE)[0]
+
+
+def behind_a_migration(table, renew, *, seconds):
+    """Keep renewing while a migration locks the table. Return when it has ended."""
+    has_ended = threading.Event()
+
+    def keep_renewing():
+        with dedicated():
+            while not has_ended.wait(0.02):
+                renew()
+
+    with ThreadPoolExecutor() as pool, transaction.atomic(), connection.cursor() as cursor:
+        cursor.execute(f"LOCK TABLE {table}")
+        pool.submit(keep_renewing)
+        try:
+            waits = "SELECT FROM pg_locks WHERE relation = %s::regclass AND NOT granted"
+            wait_until(lambda: execute(waits, [table]), message="The renewal ignores the lock.")
+        finally:
+            has_ended.set()
+        cursor.execute("SELECT clock_timestamp() FROM pg_sleep(%s)", [seconds])
+        return cursor.fetchone()[0]
+
+
+@pytest.mark.parametrize("table", ["operations_operation", "operations_heartbeat"])
+def test_a_migration_that_holds_up_renewals_is_an_outage_for_a_node_without_claims(
+    expired, monkeypatch, table
+):
+    node = joined()
+    behind_a_migration(table, partial(node.renew, "a"), seconds=0.5)
+    monkeypatch.setattr(presence, "GAP", 0.5)
+    node.renew("a")
+    monkeypatch.setattr(presence, "GAP", 50)
+    node.renew("a")
+    assert not is_rescued_by(node)
+
+
+@pytest.mark.parametrize("by_holder", [True, False])
+def test_a_renewal_that_has_waited_for_a_migration_lasts_as_long_as_any(by_holder):
+    row = claim(accept(publish=False)).row
+    renew = partial(heartbeats.renew, row)
+    if by_holder:
+        renew = partial(heartbeats.renew_by_holder, {row.claimed_by: row.id})
+    unlocked = behind_a_migration("operations_operation", renew, seconds=0)
+    assert Heartbeat.objects.get().expires_at > unlocked + timedelta(seconds=conf.SEKALI_CLAIM_TTL)
+
+
+def test_a_round_does_not_rescue_if_its_node_learns_of_an_outage_meanwhile(expired, monkeypatch):
+    node = joined()
+    node.steady_until -= 2 * MINUTE
+    fall_silent(node)
+    monkeypatch.setattr(rescue, "any_expired", lambda: node.renew("a") or True)
+    assert not is_rescued_by(node)
 
 
 def test_nodes_that_are_long_gone_are_forgotten():
