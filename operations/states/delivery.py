@@ -31,7 +31,7 @@ from operations.states.task_payloads import IS_REPLAY, NOTE
 from sekali.conf import conf
 
 
-class Delivery(enum.StrEnum):
+class Stage(enum.StrEnum):
     #: It waits in the table for its countdown or its retry.
     DELAYED = "delayed"
     #: It has no message, and the dispatcher will publish one.
@@ -47,13 +47,13 @@ class Delivery(enum.StrEnum):
 #: ``sent`` or ``overdue``. Statements add ``IS TRUE`` to keep the planner on the primary key.
 HAS_MESSAGE = "state = 'pending' AND sent_at IS NOT NULL"
 _IS_OVERDUE = f"{HAS_MESSAGE} AND due_at <= statement_timestamp()"
-_STATE = f"""CASE
-    WHEN state = 'running' THEN '{Delivery.CLAIMED}'
-    WHEN state <> 'pending' THEN '{Delivery.ENDED}'
-    WHEN {_IS_OVERDUE} THEN '{Delivery.OVERDUE}'
-    WHEN {HAS_MESSAGE} THEN '{Delivery.SENT}'
-    WHEN GREATEST(due_at, not_before) > statement_timestamp() THEN '{Delivery.DELAYED}'
-    ELSE '{Delivery.UNSENT}'
+_STAGE = f"""CASE
+    WHEN state = 'running' THEN '{Stage.CLAIMED}'
+    WHEN state <> 'pending' THEN '{Stage.ENDED}'
+    WHEN {_IS_OVERDUE} THEN '{Stage.OVERDUE}'
+    WHEN {HAS_MESSAGE} THEN '{Stage.SENT}'
+    WHEN GREATEST(due_at, not_before) > statement_timestamp() THEN '{Stage.DELAYED}'
+    ELSE '{Stage.UNSENT}'
 END"""
 
 
@@ -76,7 +76,7 @@ _SECONDS = "* interval '1 second'"
 class Found(NamedTuple):
     """A call, as a worker that has one of its messages needs it."""
 
-    delivery: Delivery
+    stage: Stage
     #: That of its last claim, or 0.
     epoch: int
     #: When its latest message was sent, as a timestamp. It is 0 while it has none.
@@ -87,11 +87,11 @@ class Found(NamedTuple):
 
     def awaits(self, epoch: int) -> bool:
         """Whether a message of this epoch can start it. Each attempt gets its own messages."""
-        return self.epoch == epoch and self.delivery not in (Delivery.CLAIMED, Delivery.ENDED)
+        return self.epoch == epoch and self.stage not in (Stage.CLAIMED, Stage.ENDED)
 
 
 _FIND = f"""
-SELECT {_STATE} AS delivery, COALESCE(epoch, 0) AS epoch, sent_at, queue, captured, scope
+SELECT {_STAGE} AS stage, COALESCE(epoch, 0) AS epoch, sent_at, queue, captured, scope
 FROM operations_operation WHERE id = %(id)s
 """
 
@@ -101,7 +101,7 @@ def find(id: uuid.UUID) -> Found | None:
     if (row := fetch_one(_FIND, {"id": id}, prepared=True)) is None:
         return None
     sent_at = row.pop("sent_at")
-    return Found(Delivery(row.pop("delivery")), sent=sent_at.timestamp() if sent_at else 0, **row)
+    return Found(Stage(row.pop("stage")), sent=sent_at.timestamp() if sent_at else 0, **row)
 
 
 def wait_for_commit(id: uuid.UUID) -> None:

@@ -49,7 +49,7 @@ class _Tracer:
             return self.tracer(id, args, kwargs, request)
         request = request.copy()
         del request[OWN]
-        delivery = running.Delivery(self.task, self.tracer, ticket, args, kwargs, request)
+        delivery = running.DeliveredMessage(self.task, self.tracer, ticket, args, kwargs, request)
         attempt = ProjectExecutor(delivery)
         left: Unstored | NotRun | None
         try:
@@ -66,7 +66,7 @@ class _Tracer:
         return delivery.outcome or _ignored()
 
 
-def _execute(attempt: ProjectExecutor, delivery: running.Delivery) -> DeliveryOutcome:
+def _execute(attempt: ProjectExecutor, delivery: running.DeliveredMessage) -> DeliveryOutcome:
     token, ticket = running.delivered.set(delivery), delivery.ticket
     try:
         _collect_logs(os.getpid())
@@ -76,7 +76,7 @@ def _execute(attempt: ProjectExecutor, delivery: running.Delivery) -> DeliveryOu
 
 
 def _left_undone(
-    attempt: ProjectExecutor, delivery: running.Delivery, error: Exception
+    attempt: ProjectExecutor, delivery: running.DeliveredMessage, error: Exception
 ) -> Unstored | NotRun | None:
     """Log an attempt's error, and return what is left for the main process to do.
 
@@ -93,7 +93,7 @@ def _left_undone(
     return NotRun.NO_RESPONSE if deadline.has_expired(error) else NotRun.OUTAGE
 
 
-def _as_the_pool_delivers(delivery: running.Delivery) -> Any:
+def _as_the_pool_delivers(delivery: running.DeliveredMessage) -> Any:
     if isinstance(raised := delivery.outcome, BaseException):
         return ExceptionInfo((type(raised), raised, raised.__traceback__))
     retval, failure, runtime, text = delivery.outcome or _ignored()

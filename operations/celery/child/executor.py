@@ -54,7 +54,7 @@ class _Heartbeat(Heartbeat):
 class ProjectExecutor(Executor):
     """An executor that uses Sekali's own connection for everything but the task."""
 
-    def __init__(self, delivery: running.Delivery) -> None:
+    def __init__(self, delivery: running.DeliveredMessage) -> None:
         super().__init__("", session.ProjectSession(), delivery.ticket.claimed_by)
         #: Set from the end of the task until its ending is stored.
         self.unstored: Unstored | None = None

@@ -21,7 +21,7 @@ from operations.celery.calls.message import Message
 from operations.celery.child.run_endings import ending_of_run
 from operations.celery.tasks import places
 from operations.celery.tasks.running import (
-    Delivery,
+    DeliveredMessage,
     Run,
     as_data,
     current,
@@ -127,7 +127,9 @@ def _report_success(this: Run) -> None:
         raise Decided(error, retry_in=conf.SEKALI_CLAIM_TTL) from error
 
 
-def _read(task: Any, claim: Claim, delivery: Delivery | None) -> tuple[Any, Any, dict[str, Any]]:
+def _read(
+    task: Any, claim: Claim, delivery: DeliveredMessage | None
+) -> tuple[Any, Any, dict[str, Any]]:
     row = claim.row
     # An older message may have other arguments than the operation has now.
     is_latest = delivery and row.queued_at and row.queued_at.timestamp() == delivery.ticket.sent
@@ -148,7 +150,7 @@ def _read(task: Any, claim: Claim, delivery: Delivery | None) -> tuple[Any, Any,
     return args, kwargs, request
 
 
-def _trace(this: Run, args: Any, kwargs: Any, delivery: Delivery | None) -> Any:
+def _trace(this: Run, args: Any, kwargs: Any, delivery: DeliveredMessage | None) -> Any:
     if delivery and not this.awaits_function:
         tracer = delivery.tracer
     else:

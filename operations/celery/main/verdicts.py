@@ -20,7 +20,7 @@ from operations.celery.calls.publishing import Ticket
 from operations.celery.main import missing_rows, requeueing, writes
 from operations.database import fetch_one
 from operations.states import dead_letters, delivery
-from operations.states.delivery import Delivery
+from operations.states.delivery import Stage
 
 _RETURNED = "The broker has returned its rejected message."
 _LETTERS = """
@@ -80,7 +80,7 @@ def _confirm(task: Any, message: Any, id: uuid.UUID) -> Verdict:
     can_have_ticket = "task" in message.headers  # Celery ignores the headers of protocol 1
     missing_rows.store_unconfirmed(task, message, id, is_sent=can_have_ticket)
     call = delivery.find(id)
-    if not (can_have_ticket and call and call.awaits(0)) or call.delivery is Delivery.DELAYED:
+    if not (can_have_ticket and call and call.awaits(0)) or call.stage is Stage.DELAYED:
         return Verdict.DROP
     route = publishing.route_of(call.queue or "", message.properties.get("priority"))
     ticket = Ticket(id, call.sent, 0, route, deployment=addresses.deployment_of(task.app))

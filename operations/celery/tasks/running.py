@@ -32,7 +32,7 @@ U = TypeVar("U")
 
 
 @dataclass
-class Delivery:
+class DeliveredMessage:
     """A message that the project's own worker has passed to a task's tracer."""
 
     task: Any
@@ -99,7 +99,7 @@ class Run:
 
 
 current: ContextVar[Run | None] = ContextVar("durable_task", default=None)
-delivered: ContextVar[Delivery | None] = ContextVar("delivered_task", default=None)
+delivered: ContextVar[DeliveredMessage | None] = ContextVar("delivered_task", default=None)
 #: The applications whose own worker has its main process here.
 workers: set[Any] = set()
 
