@@ -26,7 +26,7 @@ def _p95(metric: str, label: str = "kind") -> str:
 DASHBOARDS: dict[str, list[Panel]] = {
     "overview": [
         Panel("Backlog", "sum(sekali_operations_pending)"),
-        Panel("Oldest waiting operation", "max(sekali_operations_oldest_seconds)", unit="s"),
+        Panel("Oldest waiting operation", "max(sekali_operations_worker_wait_seconds)", unit="s"),
         Panel(
             "Attempts per second",
             "sum by (outcome) (rate(sekali_attempts_total[5m]))",
@@ -54,7 +54,7 @@ DASHBOARDS: dict[str, list[Panel]] = {
     "kinds": [
         Panel("Backlog", "sekali_operations_pending", "{{kind}}"),
         Panel("Running", "sekali_operations_running", "{{kind}}"),
-        Panel("Oldest", "sekali_operations_oldest_seconds", "{{kind}}", "s"),
+        Panel("Oldest", "sekali_operations_worker_wait_seconds", "{{kind}}", "s"),
         Panel("Messages in the broker", "sekali_queue_messages", "{{queue}}"),
         Panel("Workers for each queue", "sekali_consumers", "{{queue}}"),
         Panel(
@@ -95,7 +95,7 @@ DASHBOARDS: dict[str, list[Panel]] = {
         Panel("Processes", "sekali_nodes", "{{role}}"),
         Panel("Workers for each queue", "sekali_consumers", "{{queue}}"),
         Panel("Waiting in each queue", "sekali_queue_waiting", "{{queue}}"),
-        Panel("Longest wait", "sekali_queue_oldest_seconds", "{{queue}}", "s"),
+        Panel("Longest wait", "sekali_queue_worker_wait_seconds", "{{queue}}", "s"),
         Panel("Hanging tasks", "sekali_attempts_hanging", "{{kind}}"),
         Panel("Overdue schedules", "sekali_schedules_overdue"),
         Panel("Calls of a deployment that is not running", "sekali_calls_stranded"),

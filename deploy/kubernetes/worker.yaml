@@ -53,7 +53,7 @@ spec:
   metrics:
     - type: External
       external:
-        metric: {name: sekali_operations_oldest_seconds}
+        metric: {name: sekali_operations_worker_wait_seconds}
         target: {type: Value, value: "30"}
   behavior:
     # A worker that ends hands its operations back, so do not end them too eagerly.

@@ -51,7 +51,12 @@ class KindRepresentation(serializers.Serializer[Any]):
     rate = serializers.FloatField(allow_null=True, help_text="Maximum attempts started per second.")
     max_running = serializers.IntegerField(allow_null=True, help_text="Maximum running at once.")
     pending = serializers.IntegerField(help_text="Excludes scheduled and waiting operations.")
-    ready = serializers.IntegerField(help_text="Pending operations that more workers would start.")
+    ready = serializers.IntegerField(
+        help_text="Pending operations that wait for no retry, deferral or decision."
+    )
+    startable = serializers.IntegerField(
+        help_text="Pending operations that more workers would start."
+    )
     held = serializers.DictField(
         child=serializers.IntegerField(),
         help_text="The other pending operations, counted by what they wait for.",
@@ -62,7 +67,10 @@ class KindRepresentation(serializers.Serializer[Any]):
     )
     running = serializers.IntegerField()
     oldest = serializers.FloatField(
-        help_text="The longest time for which an operation has been ready, in seconds."
+        help_text="Seconds since the oldest operation became due that has never started."
+    )
+    worker_wait = serializers.FloatField(
+        help_text="The longest time for which an operation has been startable, in seconds."
     )
     shedding = serializers.BooleanField(
         help_text="New operations are refused, because too many are waiting. Refused first are "

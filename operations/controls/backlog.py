@@ -1,8 +1,9 @@
 """The rule that tells work which more workers would start from work that waits by design.
 
-The backlog is every pending operation that is not scheduled or suspended. One of them is *ready* if
-it lacks only a free worker. Any other is *held*, for one of the :data:`REASONS`. Alerts,
-``doctor``, notifications and load shedding count only what is ready, and only since it has been.
+The backlog is every pending operation that is not scheduled or suspended. One of them is
+*startable* if it lacks only a free worker. Any other is *held*, for one of the :data:`REASONS`.
+Alerts, ``doctor``, notifications and load shedding count only what is startable, and only since it
+has been.
 """
 
 import json
@@ -47,7 +48,7 @@ REASONS = {
 #: Seconds between two calls of :func:`record_held_kinds` in a dispatcher.
 INTERVAL = 2.0
 #: A limit that was reached within so many seconds still holds its kind. It has room for a moment
-#: before each start, and that must not make the whole backlog ready.
+#: before each start, and that must not make the whole backlog startable.
 LIMIT_LASTS = 15
 
 # --- The rule -------------------------------------------------------------------------
@@ -66,7 +67,7 @@ _OWN_REASON = f"""CASE
 END"""
 
 #: When its own wait ended. Whoever gives it a resource or room in its rate sets ``due_at``.
-_READY_SINCE = f"""GREATEST(
+_STARTABLE_SINCE = f"""GREATEST(
     not_before,
     CASE WHEN resource <> '' OR rate_key IS NOT NULL THEN COALESCE(sent_at, due_at) END,
     CASE WHEN epoch IS NULL AND not_before + {_BATCH_WAIT} <= statement_timestamp()
@@ -88,20 +89,25 @@ def classified(source: str) -> str:
     """Return a query that applies the rule to the operations in ``source``, reading each once.
 
     It takes :func:`parameters`. Each of its rows stands for a ``number`` of similar operations. Of
-    these, ``ready`` ones have ``waited`` for up to so many seconds, and the rest has a ``reason``.
+    these, ``startable`` ones have ``waited`` for up to so many seconds, and the rest has a
+    ``reason``. :class:`Group` describes the other columns.
     """
     return f"""(
 WITH item AS (
     SELECT kind, {QUEUE} AS queue, owner_id, resource, attempts, priority, seq,
         CASE WHEN %(batch_waits)s::jsonb ? kind THEN scope END AS scope, {_OWN_REASON} AS reason,
-        date_part('epoch', statement_timestamp() - {_READY_SINCE}) AS waited
+        date_part('epoch', statement_timestamp() - {_STARTABLE_SINCE}) AS waited,
+        not_before, not_before <= statement_timestamp() AND deferred_since IS NULL AS is_due,
+        CASE WHEN epoch IS NULL THEN GREATEST(created_at, run_after) END AS new_since
     FROM {source} AS o OFFSET 0
 ), alike AS (
     SELECT kind, queue, owner_id, resource,
         CASE WHEN reason IN ('deployment', 'blocked', 'retry', 'paused') THEN reason
             ELSE COALESCE(%(held_kinds)s::jsonb ->> kind, reason) END AS reason,
         count(*) AS number, count(*) FILTER (WHERE attempts > 0) AS retried,
-        max(waited) AS longest, min(waited) AS shortest,
+        count(*) FILTER (WHERE is_due AND item.reason IS DISTINCT FROM 'blocked') AS ready,
+        min(new_since) FILTER (WHERE item.reason IS DISTINCT FROM 'blocked') AS new_since,
+        min(not_before) AS due_since, max(waited) AS longest, min(waited) AS shortest,
         min(ARRAY[priority * -1, seq, waited]) FILTER (WHERE resource <> '') AS first
     FROM item GROUP BY kind, queue, owner_id, scope, resource, item.reason
 ), placed AS (
@@ -115,14 +121,14 @@ WITH item AS (
             COALESCE((%(concurrencies)s::jsonb ->> kind)::int, 1)
             - COALESCE(({_PLACES_TAKEN} ->> resource)::numeric, 0)
             - COALESCE(sum(number) FILTER (WHERE reason IS NULL) OVER ahead, 0)))
-    END::bigint AS ready
+    END::bigint AS startable
     FROM alike WINDOW ahead AS (
         PARTITION BY resource ORDER BY first ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING
     )
 )
-SELECT kind, queue, owner_id, number, retried, ready,
-    CASE WHEN ready < number THEN COALESCE(reason, 'resource') END AS reason,
-    CASE WHEN ready = 0 THEN 0 ELSE GREATEST(0, LEAST(
+SELECT kind, queue, owner_id, number, retried, startable, ready, new_since, due_since,
+    CASE WHEN startable < number THEN COALESCE(reason, 'resource') END AS reason,
+    CASE WHEN startable = 0 THEN 0 ELSE GREATEST(0, LEAST(
         CASE WHEN reason = 'batch' THEN shortest ELSE COALESCE(first[3], longest) END,
         (%(held_ago)s::jsonb ->> kind)::float8
     )) END AS waited
@@ -208,7 +214,10 @@ class Group(NamedTuple):
 
     :param queue: the one that is stored with a Celery call
     :param retried: how many have had an attempt
-    :param waited: the longest time for which one has been ready, in seconds
+    :param waited: the longest time for which one has been startable, in seconds
+    :param ready: how many are due, and neither deferred nor blocked. They may still be held
+    :param oldest: the longest time for which one has waited for its first start, unless blocked
+    :param due_for: the longest time for which one has been due
     """
 
     kind: str
@@ -216,15 +225,18 @@ class Group(NamedTuple):
     reason: str | None
     number: int
     retried: int
-    ready: int
+    startable: int
     waited: float
+    ready: int
+    oldest: float
+    due_for: float
 
 
 def held(groups: Iterable[Group]) -> dict[str, int]:
     """How many operations of these groups are held, by reason."""
     counts = Counter[str | None]()
     for group in groups:
-        counts[group.reason] += group.number - group.ready
+        counts[group.reason] += group.number - group.startable
     return {reason: counts[reason] for reason in REASONS if counts[reason]}
 
 
@@ -237,7 +249,9 @@ def _grouped(source: str) -> str:
     """Return a query for the :class:`Group` objects of the operations in ``source``."""
     return f"""
     SELECT kind, queue, reason, sum(number)::bigint AS number, sum(retried)::bigint AS retried,
-        sum(ready)::bigint AS ready, max(waited) AS waited
+        sum(startable)::bigint AS startable, max(waited) AS waited, sum(ready)::bigint AS ready,
+        GREATEST(0, date_part('epoch', statement_timestamp() - min(new_since))) AS oldest,
+        date_part('epoch', statement_timestamp() - min(due_since)) AS due_for
     FROM {classified(source)} AS part GROUP BY kind, queue, reason
     """
 
@@ -321,7 +335,7 @@ SELECT oldest.* FROM unnest(%(pulled)s::text[]) AS name, LATERAL (
 def sample() -> list[Group]:
     """The oldest few operations of each queue and kind, at a cost that no backlog raises.
 
-    The result tells where work is ready and for how long, but not how much.
+    The result tells where work is startable and for how long, but not how much.
     """
     names = {
         "kinds": array(kind.name for kind in registry.kinds()),
@@ -348,4 +362,4 @@ def waits_for_batch(item: uuid.UUID, kind: Kind) -> bool:
         return False
     own = {"id": item, "kind": kind.name, "size": kind.batch}
     rows = fetch_in_index_order(_grouped(_ITEMS_BESIDE), parameters() | own)
-    return bool(rows) and all(row["reason"] == "batch" and not row["ready"] for row in rows)
+    return bool(rows) and all(row["reason"] == "batch" and not row["startable"] for row in rows)

@@ -60,7 +60,7 @@ FROM {_COUNTED} AS o WHERE (SELECT visits FROM before) IS NOT NULL
 
 _UPDATE = f"""
 WITH of_owner AS (
-    SELECT kind, owner_id, sum(ready)::bigint AS depth, max(waited) AS oldest
+    SELECT kind, owner_id, sum(startable)::bigint AS depth, max(waited) AS oldest
     FROM {backlog.classified(_COUNTED)} AS part GROUP BY kind, owner_id
     UNION ALL  -- a kind of which nothing waits
     SELECT kind, NULL, 0, 0 FROM unnest(%(kinds)s::text[]) AS kind

@@ -38,8 +38,9 @@ PENDING = _metric(
     "The backlog, without scheduled and sleeping operations.",
     "kind",
 )
-READY = _metric(
-    "sekali_operations_ready", "gauge", "Of these, those that more workers would start.", "kind"
+READY = _metric("sekali_operations_ready", "gauge", "Of these, those that are due now.", "kind")
+STARTABLE = _metric(
+    "sekali_operations_startable", "gauge", "Pending ones that more workers would start.", "kind"
 )
 HELD = _metric(
     "sekali_operations_held", "gauge", "The others, by what they wait for.", "kind", "reason"
@@ -50,6 +51,12 @@ BLOCKED = _metric(
 RUNNING = _metric("sekali_operations_running", "gauge", "Operations that run.", "kind")
 OLDEST = _metric(
     "sekali_operations_oldest_seconds",
+    "gauge",
+    "Age of the oldest operation that never started, without blocked ones.",
+    "kind",
+)
+WORKER_WAIT = _metric(
+    "sekali_operations_worker_wait_seconds",
     "gauge",
     "The longest time for which an operation has lacked only a worker.",
     "kind",
@@ -122,7 +129,10 @@ QUEUE_WAITING = _metric(
     *("queue", "role"),
 )
 QUEUE_OLDEST = _metric(
-    "sekali_queue_oldest_seconds",
+    "sekali_queue_oldest_seconds", "gauge", "The longest wait among them.", "queue", "role"
+)
+QUEUE_WORKER_WAIT = _metric(
+    "sekali_queue_worker_wait_seconds",
     "gauge",
     "The longest time for which one of them has lacked only a worker.",
     "queue",

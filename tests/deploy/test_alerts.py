@@ -39,10 +39,10 @@ def _histogram(name: str, *, slow: str) -> dict[str, str]:
 
 RUNNING = 'sekali_attempts_total{kind="k",outcome="done",dependency=""}'
 PENDING = 'sekali_operations_pending{kind="k"}'
-READY = 'sekali_operations_ready{kind="k"}'
+READY = 'sekali_operations_startable{kind="k"}'
 PAUSED = 'sekali_kind_paused{kind="k"}'
 CONSUMERS = 'sekali_consumers{queue="k"}'
-OLDEST = 'sekali_operations_oldest_seconds{kind="k"}'
+OLDEST = 'sekali_operations_worker_wait_seconds{kind="k"}'
 RETRIES = 'sekali_attempts_total{kind="k",outcome="retry",dependency="gateway"}'
 OTHERS = 'sekali_attempts_total{kind="busy",outcome="done",dependency=""}'
 FEW_RETRIES = 'sekali_attempts_total{kind="rare",outcome="retry",dependency="mail"}'

@@ -40,8 +40,8 @@ class KindHealth:
         return f"{self.recent.errors / self.recent.attempts:.1%}" if self.recent.attempts else "-"
 
     @property
-    def oldest(self) -> str:
-        return duration(self.status.oldest) if self.status.oldest else "-"
+    def worker_wait(self) -> str:
+        return duration(self.status.worker_wait) if self.status.worker_wait else "-"
 
     @property
     def symptoms(self) -> list[str]:
@@ -52,7 +52,7 @@ class KindHealth:
             "dependency down": {"open", "half-open"} & set(self.breakers.values()),
             "failing": self.recent.errors > FAILING * self.recent.attempts,
             "overloaded": status.shedding,
-            "delayed": status.oldest > START_TIME,
+            "delayed": status.worker_wait > START_TIME,
             "paused": status.paused,
             "not accepting": not status.accepting,
             "recovering": "recovering" in self.breakers.values(),
@@ -78,7 +78,7 @@ class KindHealth:
             ),
             "overloaded": Finding(f"{name} is shedding load. {waiting}", "Add workers.", "backlog"),
             "delayed": Finding(
-                f"An operation of {name} has waited for {self.oldest}. {waiting}",
+                f"An operation of {name} has waited for {self.worker_wait}. {waiting}",
                 "Nothing holds it back but the lack of a free worker. Add workers for its queue.",
                 "backlog",
             ),

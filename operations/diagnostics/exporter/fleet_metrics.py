@@ -23,6 +23,7 @@ def consumers() -> Samples:
     for queue in queues.statuses(running):
         yield Sample(metrics.QUEUE_WAITING, queue.waiting, (queue.name, queue.role.value))
         yield Sample(metrics.QUEUE_OLDEST, queue.oldest, (queue.name, queue.role.value))
+        yield Sample(metrics.QUEUE_WORKER_WAIT, queue.worker_wait, (queue.name, queue.role.value))
         if queue.workers or queue.is_unserved:
             # Of two with one name, the first is the one that lacks a worker.
             served.setdefault(queue.name, (len(queue.workers), queue.capacity))

@@ -39,14 +39,18 @@ def backlog() -> Samples:
     for kind in kind_status.list_kinds():
         labels = (kind.kind,)
         yield Sample(metrics.PENDING, kind.pending, labels)
-        yield Sample(metrics.READY, kind.ready, labels)
+        # Items that wait for their batch to fill must neither alert nor scale up the workers.
+        batch_wait = registry.get(kind.kind).batch_wait
+        yield Sample(metrics.READY, 0 if 0 < kind.oldest < batch_wait else kind.ready, labels)
+        yield Sample(metrics.STARTABLE, kind.startable, labels)
         for reason, number in kind.held.items():
             yield Sample(metrics.HELD, number, (kind.kind, reason))
         for dependency in registry.get(kind.kind).dependencies:
             yield Sample(metrics.KIND_DEPENDENCY, 1, (kind.kind, dependency))
         yield Sample(metrics.BLOCKED, kind.blocked, labels)
         yield Sample(metrics.RUNNING, kind.running, labels)
-        yield Sample(metrics.OLDEST, kind.oldest, labels)
+        yield Sample(metrics.OLDEST, max(0, kind.oldest - batch_wait), labels)
+        yield Sample(metrics.WORKER_WAIT, kind.worker_wait, labels)
         yield Sample(metrics.ACCEPTING, kind.accepting and not kind.shedding, labels)
         yield Sample(metrics.PAUSED, kind.paused, labels)
         yield Sample(metrics.LIMITED, bool(kind.rate or kind.max_running), labels)

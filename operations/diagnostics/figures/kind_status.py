@@ -15,11 +15,14 @@ class KindStatus:
     """A kind, its control, and its operations that have not ended.
 
     :param pending: without those that are scheduled for later, or suspended
-    :param ready: pending operations that more workers would start
+    :param ready: pending operations that wait for no retry, deferral or decision
+    :param startable: pending operations that more workers would start
     :param held: how many of the others wait for each of ``backlog.REASONS``
     :param behind_dead: the deprecated name of ``blocked``
     :param blocked: pending operations that wait behind a dead one until a person decides
-    :param oldest: the longest time for which an operation has been ready, in seconds
+    :param oldest: seconds since the oldest operation became due that has never started, without
+        the blocked ones
+    :param worker_wait: the longest time for which an operation has been startable, in seconds
     :param shedding: new operations are refused, since too many wait; at least those of the
         owners who have the most waiting
     """
@@ -41,6 +44,8 @@ class KindStatus:
     held: dict[str, int] = field(default_factory=dict, hash=False)
     paused_until: datetime | None = None
     resume_rate: float | None = None
+    startable: int = 0
+    worker_wait: float = 0.0
 
     @property
     def why_held(self) -> str:
@@ -86,9 +91,11 @@ def _status(kind: Kind, groups: list[backlog.Group], stored: Row) -> KindStatus:
         kind.critical,
         pending=sum(group.number for group in groups),
         ready=sum(group.ready for group in groups),
+        startable=sum(group.startable for group in groups),
         held=held,
         blocked=held.get("blocked", 0),
         behind_dead=held.get("blocked", 0),
-        oldest=round(max((group.waited for group in groups), default=0.0), 3),
+        oldest=round(max((group.oldest for group in groups), default=0.0), 3),
+        worker_wait=round(max((group.waited for group in groups), default=0.0), 3),
         **stored,
     )

@@ -50,12 +50,13 @@ class Queue:
     """
     :param role: the sort of worker that it needs. The two sorts share no queue, whatever its name
     :param waiting: the calls or operations that are due and have not started
-    :param ready: those of them that more workers would start
+    :param startable: those of them that more workers would start
     :param held: how many of the others wait for each of ``backlog.REASONS``
-    :param oldest: the longest time for which one has been ready, in seconds
+    :param oldest: the longest time for which one has been due, in seconds
+    :param worker_wait: the longest time for which one has been startable, in seconds
     :param rate: the attempts that end in a minute
     :param capacity: how many tasks its workers can run at once, from this queue or others
-    :param kinds: those that depend on it: operations always, and tasks while they have ready calls
+    :param kinds: those that depend on it: its operations, and the tasks with startable calls
     """
 
     name: str
@@ -67,7 +68,8 @@ class Queue:
     workers: tuple[str, ...]
     capacity: int
     kinds: frozenset[str] = frozenset()
-    ready: int = 0
+    startable: int = 0
+    worker_wait: float = 0
     held: dict[str, int] = field(default_factory=dict, hash=False)
 
     @property
@@ -76,8 +78,8 @@ class Queue:
 
     @property
     def is_unserved(self) -> bool:
-        """A Celery queue may well have no worker while nothing is ready, as with an autoscaler."""
-        return not self.workers and (self.ready > 0 or self.role == Role.SEKALI_WORKER)
+        """A Celery queue may have no worker while nothing is startable, as with an autoscaler."""
+        return not self.workers and (self.startable > 0 or self.role == Role.SEKALI_WORKER)
 
     @property
     def start_command(self) -> str:
@@ -100,16 +102,17 @@ def statuses(running: list[Worker] | None = None) -> list[Queue]:
         role, name = place
         serving = [worker for worker in running if worker.serves(role, name)]
         names = {worker.name for worker in serving} | _unlisted(role, ended[place])
-        kinds = {group.kind for group in waiting[place] if group.ready}
+        kinds = {group.kind for group in waiting[place] if group.startable}
         if role == Role.SEKALI_WORKER:
             kinds |= {kind.name for kind in registry.pulled_kinds() if kind.queue == name}
         queue = Queue(
             name,
             role,
             waiting=sum(group.number for group in waiting[place]),
-            ready=sum(group.ready for group in waiting[place]),
+            startable=sum(group.startable for group in waiting[place]),
             held=backlog.held(waiting[place]),
-            oldest=max((group.waited for group in waiting[place]), default=0.0),
+            oldest=max((group.due_for for group in waiting[place]), default=0.0),
+            worker_wait=max((group.waited for group in waiting[place]), default=0.0),
             running=sum(row["number"] for row in busy[place]),
             rate=sum(row["rate"] for row in ended[place]),
             workers=tuple(sorted(names)),
@@ -125,7 +128,7 @@ def statuses(running: list[Worker] | None = None) -> list[Queue]:
 class Delay:
     """A queue with work that more workers would start.
 
-    :param seconds: the longest time for which a call or operation has been ready there
+    :param seconds: the longest time for which a call or operation has been startable there
     """
 
     name: str
@@ -139,7 +142,7 @@ class Delay:
 
 
 def delays(running: list[Worker] | None = None) -> list[Delay]:
-    """The queues with ready work, the longest wait first. No backlog makes this more costly.
+    """The queues with startable work, the longest wait first. No backlog makes this costlier.
 
     :param running: the result of ``workers.running()``, if the caller has it
     """
@@ -147,7 +150,7 @@ def delays(running: list[Worker] | None = None) -> list[Delay]:
     ended = cache(lambda: _by_queue(_ENDED))
     found = []
     for (role, name), groups in _due(backlog.sample()).items():
-        if name and any(group.ready for group in groups):
+        if name and any(group.startable for group in groups):
             names = {worker.name for worker in running if worker.serves(role, name)}
             names = names or _unlisted(role, ended()[role, name])
             seconds = max(group.waited for group in groups)

@@ -6,7 +6,7 @@ groups:
       # Not for retries that are not due, a long attempt, or an outage that has its own alert.
       - alert: SekaliQueueNotDraining
         expr: |
-          sekali_operations_ready > 0
+          sekali_operations_startable > 0
           and on (kind) sum by (kind) (increase(sekali_attempts_total[10m])) == 0
           and on (kind) sekali_kind_paused == 0
           unless on (kind) max_over_time(sekali_operations_running[10m]) > 0
@@ -27,14 +27,14 @@ groups:
           summary: "No worker takes messages from {{ $labels.queue }}."
           runbook_url: "{{ $externalLabels.runbook }}/no-worker.md"
       - alert: SekaliOldestOperation
-        expr: sekali_operations_oldest_seconds > 300 and on (kind) sekali_kind_paused == 0
+        expr: sekali_operations_worker_wait_seconds > 300 and on (kind) sekali_kind_paused == 0
         for: 5m
         labels: {severity: critical}
         annotations:
           summary: "An operation of {{ $labels.kind }} has waited for {{ $value | humanizeDuration }}."
           runbook_url: "{{ $externalLabels.runbook }}/backlog.md"
       - alert: SekaliBacklogGrowing
-        expr: sekali_operations_ready > 1000 and deriv(sekali_operations_ready[15m]) > 0
+        expr: sekali_operations_startable > 1000 and deriv(sekali_operations_startable[15m]) > 0
         for: 10m
         labels: {severity: warning}
         annotations:

@@ -1,11 +1,13 @@
 """Alarms and load shedding count only the work that more workers would start."""
 
+import json
 from datetime import timedelta
 
 import pytest
 from django.contrib.auth.models import User
 from django.core.management import call_command
 from django.db.models import F
+from django.db.models.functions import Now
 from django.test import Client
 
 from inventory.operations import SUPPLIER
@@ -66,8 +68,8 @@ def alarms():
     LoadShedding().update()
     raised = {
         "doctor": any("has waited" in each.problem for each in work.check_operations()),
-        "gauge": gauges("sekali_operations_oldest_seconds")[()] > 300,
-        "queue": any(each.oldest > 300 for each in queues.statuses()),
+        "gauge": gauges("sekali_operations_worker_wait_seconds")[()] > 300,
+        "queue": any(each.worker_wait > 300 for each in queues.statuses()),
         "notification": any(each.seconds > 300 for each in queues.delays()),
         "shedding": status().shedding,
     }
@@ -87,9 +89,9 @@ def test_one_tenants_exports_raise_no_alarm_and_refuse_nobody(are_parked, settin
     assert Operation.objects.filter(parked=True).count() == 59 * are_parked
     time_passes()
     assert alarms() == set()
-    assert (status().pending, status().ready, status().held) == (59, 0, {"resource": 59})
+    assert (status().pending, status().startable, status().held) == (59, 0, {"resource": 59})
     job.using(scope="b").enqueue("b")
-    assert (status().ready, alarms()) == (1, set())
+    assert (status().startable, alarms()) == (1, set())
     time_passes()
     assert alarms() == ALL
     with pytest.raises(NotAccepting):
@@ -102,7 +104,7 @@ def test_the_next_one_on_a_resource_waits_for_a_worker_only_since_its_release():
     next_up.choose(job.kind, 100)
     time_passes()
     states.settle(first, Done(None), retention=RETENTION)
-    assert (status().ready, status().held, alarms()) == (1, {"resource": 3}, set())
+    assert (status().startable, status().held, alarms()) == (1, {"resource": 3}, set())
     time_passes()
     assert alarms() == ALL
 
@@ -110,9 +112,9 @@ def test_the_next_one_on_a_resource_waits_for_a_worker_only_since_its_release():
 @pytest.mark.parametrize(("options", "ready"), [({}, 1), ({"concurrency": 3}, 3)])
 def test_as_many_are_ready_as_a_resource_has_free_places(options, ready):
     exports(5, resource="{tenant}", **options)
-    assert status().ready == ready
+    assert status().startable == ready
     assert pull(KIND)
-    assert status().ready == ready - 1
+    assert status().startable == ready - 1
 
 
 @pytest.mark.parametrize(("options", "ready"), [({}, 1), ({"order": "fifo"}, 0)])
@@ -120,7 +122,7 @@ def test_an_operation_may_have_to_wait_for_an_earlier_ones_retry(options, ready)
     exports(3, resource="{tenant}", **options)
     first = Operation.objects.filter(pk=Operation.objects.earliest("seq").pk)
     first.update(not_before=F("not_before") + HOURS, due_at=F("due_at") + HOURS)
-    assert (status().ready, status().held) == (ready, {"retry": 1, "resource": 2 - ready})
+    assert (status().startable, status().held) == (ready, {"retry": 1, "resource": 2 - ready})
 
 
 def test_a_pause_is_no_wait_for_a_worker_even_after_it_has_ended():
@@ -130,7 +132,7 @@ def test_a_pause_is_no_wait_for_a_worker_even_after_it_has_ended():
     assert (status().held, alarms()) == ({"paused": 3}, set())
     backlog.record_held_kinds()
     kind_controls.change(KIND, operator(), "a test", paused=False)
-    assert (status().ready, alarms()) == (3, set())
+    assert (status().startable, alarms()) == (3, set())
     time_passes()
     assert alarms() == ALL
 
@@ -179,10 +181,30 @@ def test_only_the_items_of_a_batch_that_is_full_or_due_are_ready():
     assert (status().held, alarms()) == ({"batch": 3}, set())
     assert "its batch may take" in reason()
     count.enqueue(4)
-    assert (status().ready, status().held, alarms()) == (3, {"batch": 1}, set())
+    assert (status().startable, status().held, alarms()) == (3, {"batch": 1}, set())
     assert "worker" in reason()
     time_passes(3 * HOURS)
-    assert (status().ready, alarms()) == (4, ALL)
+    assert (status().startable, alarms()) == (4, ALL)
+
+
+@pytest.mark.parametrize("hold", ["rate", "resource", "pause"])
+def test_ready_and_oldest_count_what_is_due_even_while_it_is_held(hold, capsys):
+    """Scripts wait until nothing is ``ready``, and projects have alerts on ``oldest``."""
+    exports(6, **{"rate": {"rate": "1/d"}, "resource": {"resource": "{tenant}"}}.get(hold, {}))
+    assert pull(KIND)
+    kind_controls.change(KIND, operator(), "a test", paused=hold == "pause")
+    time_passes()
+    retry, deferred, *_ = Operation.objects.filter(state="pending").values_list("pk", flat=True)
+    Operation.objects.filter(pk=retry).update(not_before=Now() + HOURS)
+    Operation.objects.filter(pk=deferred).update(deferred_since=Now())
+    call_command("kinds", "list", "--json")
+    (shown,) = json.loads(capsys.readouterr().out)
+    assert (shown["ready"], shown["startable"], shown["worker_wait"]) == (3, 0, 0)
+    assert gauges("sekali_operations_ready") == {(): 3}
+    ages = shown["oldest"], gauges("sekali_operations_oldest_seconds")[()]
+    assert min(*ages, queues.statuses()[0].oldest) >= HOURS.total_seconds()
+    Operation.objects.filter(state="pending").update(epoch=1)
+    assert status().oldest == 0
 
 
 def test_pages_commands_and_metrics_give_the_reason(capsys):
@@ -194,4 +216,4 @@ def test_pages_commands_and_metrics_give_the_reason(capsys):
     for text in (capsys.readouterr().out, *pages):
         assert "59 waiting for a resource" in text
     assert gauges("sekali_operations_held") == {("resource",): 59}
-    assert gauges("sekali_operations_ready") == {(): 1}
+    assert gauges("sekali_operations_startable") == {(): 1}

@@ -285,7 +285,8 @@ def test_an_item_that_waits_for_its_batch_is_not_late(mail_task):
         pass
 
     def is_late():
-        ages = [each.value for each in operation_metrics.backlog() if "oldest" in each.metric.name]
+        samples = [each for each in operation_metrics.backlog() if count.kind.name in each.labels]
+        ages = [each.value for each in samples if each.metric.name.endswith("_seconds")]
         return bool(found("operations")), any(ages)
 
     count.enqueue(1)
