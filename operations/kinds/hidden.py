@@ -52,7 +52,7 @@ class Filter:
         """
         shown = self._masked(personal=True) if personal else self._for_viewers
         values = [*self._hidden_in(shown), *self._secrets] if personal else self.values
-        with redaction.hiding(redaction.quoted_in(shown, values)):
+        with redaction.hiding(values):
             return redaction.redact_value(shown, limit)
 
     def text(self, text: str) -> str:
@@ -63,6 +63,9 @@ class Filter:
     def data(self, value: Any) -> Any:
         """Filter JSON data, such as a result."""
         with self.applied():
+            match self._payload:
+                case {"celery": {"quoted": [*places]}}:  # the arguments are erased
+                    redaction.hide_too(redaction.texts_at(value, places))
             return redaction.redact_value(value)
 
     def key(self, key: str) -> str:

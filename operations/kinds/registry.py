@@ -19,6 +19,7 @@ from operations.kinds.kind import Backoff, Handler, Kind, Precondition
 from operations.kinds.on_failure import on_failure_of
 from operations.kinds.option_checks import problems_with
 from operations.kinds.signature import Signature
+from operations.observability import redaction
 from sekali.conf import conf
 
 _kinds: dict[str, Kind] = {}
@@ -225,5 +226,6 @@ def _add(kind: Kind, again: bool) -> None:
     if problem:
         raise ImproperlyConfigured(f"Operation kind {kind.name!r}: {problem}")
     _kinds[kind.name] = kind
+    redaction.never_hide(kind.name)
     for target in kind.invalidates:
         target.declared_by(kind.name)

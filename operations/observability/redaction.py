@@ -7,10 +7,13 @@ value that a library refused.
 import dataclasses
 import json
 import re
+import sys
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from functools import cache, lru_cache
+from decimal import Decimal
+from functools import cache, cached_property, lru_cache
+from itertools import accumulate
 from typing import Any
 from urllib.parse import quote, unquote, urlsplit
 from uuid import UUID
@@ -161,8 +164,65 @@ _LONGEST_PLAIN_NAME = 20
 #: Characters by which a long value is recognized in a key that has been cut.
 _START = 32
 
-#: The longest first. A list, because a handler adds to it from its own copy of the context.
-_personal: ContextVar[list[str]] = ContextVar("sekali_personal")
+#: Up to this many values, one search for each costs less than an index of all.
+_FEW = 32
+#: The last characters of a value in a text, in which the index looks for the start of another.
+_OVERLAP = 64
+
+#: A frame of a traceback, a name with dots, or another word that may be the name of a task.
+_NAME_OF_CODE = re.compile(
+    r'(?P<frame>File "[^"\n]{1,1000}", line \d{1,9}, in [\w<>]+)|[\w-]+(?:\.[\w-]+)*'
+)
+#: The names of tasks and kinds, and the words in them.
+_task_names: set[str] = set()
+
+
+class _Values:
+    """Texts to hide. Finding them takes time in proportion to their size plus that of the text."""
+
+    def __init__(self, texts: Iterable[str] = ()) -> None:
+        self.texts = set(texts)
+
+    @cached_property
+    def forms(self) -> set[str]:
+        return {form for text in self.texts for form in _forms(text)}
+
+    @cached_property
+    def _lengths(self) -> dict[str, set[int]]:
+        """Map the first 4, 8, 16 ... characters of each value to the lengths that can end there."""
+        lengths: dict[str, set[int]] = {}
+        for form in self.forms:
+            size = SHORTEST
+            while size <= len(form):
+                ending = lengths.setdefault(form[:size], set())
+                size *= 2
+                if len(form) < size:
+                    ending.add(len(form))
+        return lengths
+
+    def places_in(self, text: str) -> Iterator[tuple[int, int]]:
+        """Yield the start and the end of each value in the text, in any order."""
+        forms = self.forms
+        if len(forms) <= _FEW:
+            for form in forms:
+                end = 0
+                while len(form) >= SHORTEST and (start := text.find(form, end)) >= 0:
+                    yield start, (end := start + len(form))
+            return
+        index, end = self._lengths, 0
+        for start in range(len(text)):
+            size, longest = SHORTEST, 0
+            while start + _OVERLAP >= end and start + size <= len(text):
+                if (lengths := index.get(text[start : start + size])) is None:
+                    break
+                found = (each for each in lengths if text[start : start + each] in forms)
+                size, longest = size * 2, max(found, default=longest)
+            if longest and start + longest > end:
+                yield start, (end := start + longest)
+
+
+#: A list, because a handler replaces its one item from its own copy of the context.
+_personal: ContextVar[list[_Values]] = ContextVar("sekali_personal")
 
 
 @contextmanager
@@ -181,16 +241,43 @@ def hiding(values: Iterable[Any]) -> Iterator[None]:
 
 def hide_too(values: Iterable[Any]) -> None:
     """Add values to those of the surrounding :func:`hiding`."""
-    if found := {form for value in values for text in _texts(value) for form in _forms(text)}:
-        # The longest first, since one value may contain another.
+    if found := {text for value in values for text in _texts(value)}:
         hidden = _personal.get([])
-        hidden[:] = sorted(found.union(hidden), key=len, reverse=True)
+        hidden[:] = [_Values(found.union(*(each.texts for each in hidden)))]
 
 
-def quoted_in(data: Any, values: list[Any]) -> list[str]:
-    """The texts of those values that occur in the data. This spares a search for each in each."""
-    whole = "\0".join(_texts(data)) if values else ""
-    return [text for text in set(_texts(values)) if any(form in whole for form in _forms(text))]
+def never_hide(name: str) -> None:
+    """Declare the name of a task or a kind. Hiding a part of it would only give that part away."""
+    _task_names.update({name}, (word[0] for word in _NAME_OF_CODE.finditer(name)))
+
+
+def places_in(data: Any) -> list[tuple[int, int]]:
+    """Return where JSON data quotes the values of :func:`hiding`, once for each value.
+
+    With these places, :func:`texts_at` finds the values again after their own copy is erased.
+    """
+    hidden = _personal.get(())
+    whole = _flattened(data) if hidden and data is not None else ""
+    places = (place for values in hidden for place in values.places_in(whole))
+    return list({whole[start:end]: (start, end) for start, end in places}.values())
+
+
+def texts_at(data: Any, places: Iterable[tuple[int, int]]) -> list[str]:
+    """Return the texts at the result of :func:`places_in`."""
+    whole = _flattened(data)
+    return [whole[start:end] for start, end in places]
+
+
+def _flattened(data: Any) -> str:
+    """Join the names and values of JSON data, in a way that PostgreSQL's jsonb does not change."""
+    match data:
+        case dict():
+            return "\0".join(f"{name}\0{_flattened(data[name])}" for name in sorted(data))
+        case list():
+            return "\0".join(map(_flattened, data))
+        case float():
+            return f"{Decimal(repr(data or 0.0)):f}"
+    return str(data)
 
 
 def is_secret(name: Any, value: Any) -> bool:
@@ -271,6 +358,8 @@ def redact(text: str, limit: int | None = None) -> str:
     :param limit: of a much longer text, keep only about so many characters. The patterns need a
         second for every few megabytes
     """
+    if text in _task_names:
+        return text
     text = _without_values(text)  # before the cut, since a part of a value would not be found
     if limit is None or len(text) <= limit + _MARGIN:
         return _without_patterns(text)
@@ -284,7 +373,7 @@ def redact_key(key: str) -> str:
     Unlike in a sentence, a short value is recognized there, and so is the start of a long one.
     """
     key = _without_values(key)
-    for value in _personal.get(()):
+    for value in (form for values in _personal.get(()) for form in values.forms):
         if len(value) < SHORTEST and value in key:
             key = re.sub(rf"(?<![^\W_])(?<!@){re.escape(value)}(?![^\W_])", HIDDEN, key)
         elif len(value) > _START and value[:_START] in key:
@@ -293,10 +382,30 @@ def redact_key(key: str) -> str:
 
 
 def _without_values(text: str) -> str:
-    for value in (*_own_secrets(), *_personal.get(())):
-        if len(value) >= SHORTEST:
-            text = text.replace(value, HIDDEN)
-    return text
+    hidden = _own_secrets(), *_personal.get(())
+    if not (places := sorted(place for values in hidden for place in values.places_in(text))):
+        return text
+    names, name = _names_in(text), (0, 0)
+    parts, done = [], 0
+    for start, end in places:
+        while name[1] <= start:
+            name = next(names, (len(text), len(text)))
+        if start < name[0] or end > name[1]:
+            parts += [text[done:start], HIDDEN] if start >= done else []
+            done = max(done, end)
+    return "".join([*parts, text[done:]])
+
+
+def _names_in(text: str) -> Iterator[tuple[int, int]]:
+    """Yield the start and the end of each name of a task, a module or a file, in their order."""
+    for word in _NAME_OF_CODE.finditer(text):
+        if word["frame"] or word[0] in _task_names:
+            yield word.span()
+        elif "." in word[0]:
+            packages = accumulate(word[0].split(".")[:20], lambda start, part: f"{start}.{part}")
+            # An ordinary word, such as "email", may be a module by chance. A longer name may not.
+            if modules := [each for each in packages if "." in each and each in sys.modules]:
+                yield word.start(), word.start() + len(modules[-1])
 
 
 def _without_patterns(text: str) -> str:
@@ -332,7 +441,7 @@ def redact_value(value: Any, limit: int | None = None) -> Any:
             return [redact_value(item, limit) for item in value]
         case int() | float():
             hidden = _personal.get(None)
-            return HIDDEN if hidden and _is_long(value) and str(value) in hidden else value
+            return HIDDEN if hidden and _is_long(value) and str(value) in hidden[0].texts else value
         case None:
             return value
         case _:
@@ -407,8 +516,8 @@ def _texts(value: Any, around: tuple[int, ...] = ()) -> Iterator[str]:
 
 
 @cache
-def _own_secrets() -> tuple[str, ...]:
-    """The secrets in the platform's settings."""
+def _own_secrets() -> _Values:
+    """The secrets in the platform's settings. One that is the name of a package is no secret."""
     read = conf.variables()
     urls = [each.value for each in read if each.type == env.URL]
     passwords = (unquote(urlsplit(part).password or "") for url in urls for part in url.split(";"))
@@ -421,7 +530,7 @@ def _own_secrets() -> tuple[str, ...]:
         *(database.get("PASSWORD") or "" for database in settings.DATABASES.values()),
         *passwords,
     }
-    return tuple(sorted((s for s in secrets if len(s) >= 8), key=len, reverse=True))
+    return _Values(each for each in secrets if len(each) >= 8 and each not in sys.modules)
 
 
 def _hide_card(match: re.Match[str]) -> str:

@@ -23,6 +23,8 @@ from operations.observability.traces import Span
 from sekali.celery_kinds import CELERY_PREFIX
 
 _IS_VERSION_2 = sentry_sdk.VERSION.startswith("2.")
+#: The members of a frame that name its code, and are never filtered.
+_NAMES = {"filename", "abs_path", "module", "function"}
 #: The scope that was current before :func:`leave_out`.
 _outside: ContextVar[sentry_sdk.Scope | None] = ContextVar("sekali_sentry_scope", default=None)
 
@@ -135,8 +137,11 @@ def prepare(event: Any, hint: dict[str, Any]) -> Any:
     ids = {name: str(value) for name, value in logs.current_fields().items()}
     event["tags"] = {**event.get("tags", {}), **ids}
     event.setdefault("fingerprint", _fingerprint(record, hint.get("exc_info")))
+    names = [{name: frame[name] for name in frame.keys() & _NAMES} for frame in _frames(event)]
     for part in event.keys() & {"exception", "threads", "message", "extra", "request", "tags"}:
         event[part] = redact_value(event[part], TEXT_LIMIT)
+    for frame, unfiltered in zip(_frames(event), names, strict=True):
+        frame.update(unfiltered)
     for name in event.get("contexts", {}).keys() - {"trace"}:
         event["contexts"][name] = redact_value(event["contexts"][name], TEXT_LIMIT)
     for crumb in event.get("breadcrumbs", {}).get("values", ()):
@@ -150,6 +155,12 @@ def prepare(event: Any, hint: dict[str, Any]) -> Any:
         # As one text: a secret may be known by the words before it, and parameters have none.
         event["logentry"] = {"message": logs.event_of(record)}
     return event
+
+
+def _frames(event: Any) -> Iterator[dict[str, Any]]:
+    for part in ("exception", "threads"):
+        for each in event.get(part, {}).get("values", ()):
+            yield from (each.get("stacktrace") or {}).get("frames", ())
 
 
 def _prepare_if_ours(event: Any, hint: dict[str, Any]) -> Any:

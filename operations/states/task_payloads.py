@@ -78,7 +78,7 @@ def erase_retries(claim: ClaimedRow, last_call: Row) -> None:
 
 #: Spelled as in the index ``operations_kept_arguments``.
 _KEPT_TOO_LONG = """
-SELECT id, payload, finished_at FROM operations_operation
+SELECT id, payload, result, finished_at FROM operations_operation
 WHERE payload -> 'celery' ? 'delivery_info' AND state IN ('done', 'failed') AND kind = %(kind)s
   AND finished_at >= %(after)s AND finished_at < statement_timestamp() - %(age)s
 ORDER BY finished_at LIMIT %(limit)s

@@ -17,7 +17,7 @@ from celery.exceptions import Retry
 
 from operations.attempts.claim import Claim
 from operations.attempts.endings import Decided
-from operations.celery.calls import message
+from operations.celery.calls import hiding, message
 from operations.celery.tasks.running import (
     Run,
     as_data,
@@ -131,20 +131,20 @@ def _note(run: Run) -> str:
     return json.dumps(note)
 
 
-def _erased(run: Run) -> str | None:
+def _erased(run: Run, result: Any = None) -> str | None:
     """The payload of a task that nobody will replay; None if it keeps its arguments."""
     if options_of(run.task).get("keep_arguments"):
         return None
     if not delivered.get():  # the project's worker does that under the deadline of its settlement
         with suppress(DatabaseUnavailable):
             erase_retries(run.claim)
-    return json.dumps(message.erased(run.claim.payload))
+    return json.dumps(hiding.erased(run.claim.payload, result))
 
 
 def _done(run: Run, value: Any) -> Done:
-    task, payload = run.task, _erased(run)
+    task = run.task
     if value is None or ignores_result(task, run.request):
-        return Done(None, payload=payload)
+        return Done(None, payload=_erased(run))
     data = as_data(task, value)
     if data is None and not has_backend(task):
         log.warning("task_result_not_stored", extra={"task": task.name})
@@ -152,6 +152,7 @@ def _done(run: Run, value: Any) -> Done:
         result, returned = invocation.store_result(data)
     except BadResult:  # too large to show, or with NaN or NUL. Only the caller needs it.
         result, returned = None, None if has_backend(task) else json.dumps(json.dumps(data))
+    payload = _erased(run, result)
     return Done(result, returned, payload=payload, keep_result=_lifetime_of_result(run))
 
 

@@ -6,11 +6,13 @@ from datetime import UTC, datetime, timedelta
 
 from django.db import transaction
 
-from operations.celery.calls import message
+from operations.celery.calls import hiding
 from operations.celery.tasks import declaration
 from operations.celery.tasks.selection import options_of
 from operations.controls import audit
+from operations.database import Row
 from operations.kinds import registry
+from operations.kinds.hidden import Filter
 from operations.states import aged_letters, task_payloads
 
 #: How many payloads are in memory at once.
@@ -36,8 +38,13 @@ def _ages(option: str) -> dict[str, timedelta]:
 def _erase_arguments(kind: str, age: timedelta) -> None:
     after = datetime.fromtimestamp(0, UTC)
     while rows := task_payloads.find_kept_too_long(kind, age, after=after, limit=BATCH):
-        task_payloads.erase_arguments({row["id"]: message.erased(row["payload"]) for row in rows})
+        task_payloads.erase_arguments({row["id"]: _erased(kind, row) for row in rows})
         after = rows[-1]["finished_at"]
+
+
+def _erased(kind: str, row: Row) -> Row:
+    with Filter(registry.find(kind), row["payload"]).applied():
+        return hiding.erased(row["payload"], row["result"])
 
 
 def _discard_letters(ages: dict[str, timedelta]) -> None:

@@ -13,6 +13,7 @@ from rest_framework.test import APIClient
 
 from operations import operation, testing
 from operations.celery.calls import finding
+from operations.celery.dispatcher import retention
 from operations.django_tasks import base
 from operations.kinds.hidden import Filter
 from operations.models import (
@@ -244,6 +245,21 @@ def test_keys_that_are_made_of_a_personal_value_hide_it(sort, task, staff, cache
         for text in (read(viewer, f"{LIST}{id}/change/"), command("operation", id)):
             assert key in text
             assert WORD not in text
+
+
+@pytest.mark.parametrize("kept", [False, timedelta(microseconds=1), True])
+@pytest.mark.parametrize("is_secret", [True, False])
+def test_a_result_hides_a_secret_also_after_the_arguments_are_erased(task, chief, kept, is_secret):
+    value = {"zz": [1e20, -0.0, 1e-7, f"with {SECRET}"], SECRET: 1, "a": quote(SECRET, safe="")}
+    function = (lambda api_key: value) if is_secret else (lambda word: value)  # noqa: ARG005
+    result = task(sekali={"keep_arguments": kept})(function).delay(SECRET)
+    testing.drain()
+    retention.enforce()
+    row = Operation.objects.get()
+    page = read(chief, f"{LIST}{row.pk}/change/")
+    assert (f"with {HIDDEN}" in page, WORD in page) == (is_secret, not is_secret)
+    assert (WORD in json.dumps(row.payload)) == (kept is True)
+    assert result.get() == value
 
 
 def test_a_key_hides_a_short_value_and_the_start_of_a_long_one():

@@ -3,6 +3,7 @@
 import io
 import json
 import logging
+import random
 import sys
 
 import pytest
@@ -13,7 +14,7 @@ from operations.attempts import DeliveryOutcome, execute
 from operations.dead_letters.representation import LetterDetails
 from operations.diagnostics.figures.history import history
 from operations.models import Attempt, DeadLetter
-from operations.observability import sentry
+from operations.observability import redaction, sentry
 from operations.observability.logs import JSONFormatter
 from operations.observability.redaction import HIDDEN, hiding, redact, redact_value
 from operations.observability.signature import normalised
@@ -173,3 +174,83 @@ def test_no_text_takes_long(evil: str) -> None:
     text = f"{evil * 10}\npassword=hunter22"
     assert "hunter22" not in redact(text)
     assert normalised(text)
+
+
+@pytest.fixture
+def password(settings):
+    """Makes a text the password of the database."""
+
+    def choose(text):
+        settings.SECRET_KEY = text  # like a password, it is one of the platform's own secrets
+        redaction._own_secrets.cache_clear()
+
+    yield choose
+    redaction._own_secrets.cache_clear()
+
+
+def test_a_password_that_is_the_name_of_a_package_is_not_given_away(password):
+    text = "No module named 'purchases' in /app/purchases/mail.py, as role purchasing"
+    password("purchases")
+    assert redact(text) == text
+    assert redact("password=purchases") == f"password={HIDDEN}"
+    password("purchasing")
+    assert redact(text) == text.replace("purchasing", HIDDEN)
+
+
+@pytest.mark.parametrize(
+    ("value", "name"),
+    [
+        ("scripted", "Task scripted.local[1] failed"),
+        ("local", "kind=scripted.local"),
+        ("observability", "operations.observability.logs.Error"),
+        ("shelf", '  File "/app/book shelf/mail.py", line 3, in fill_shelf'),
+    ],
+)
+def test_names_of_tasks_modules_and_files_are_never_filtered(value, name):
+    others = f"{value} at https://x.test/{value}/run.py, json.{value}"
+    with hiding([value]):
+        assert redact(f"{name}\n{others}") == f"{name}\n{others.replace(value, HIDDEN)}"
+
+
+def test_sentry_gets_the_names_of_frames():
+    frame = {"filename": "shelf/mail.py", "module": "shelf", "vars": {"to": "shelf"}}
+    event = {"exception": {"values": [{"stacktrace": {"frames": [dict(frame)]}}]}}
+    with hiding(["shelf"]):
+        [error] = sentry.prepare(event, {})["exception"]["values"]
+    assert error["stacktrace"]["frames"] == [frame | {"vars": {"to": HIDDEN}}]
+
+
+@pytest.mark.parametrize("count", [5, 200], ids=["few", "many"])
+def test_no_character_of_a_value_is_left_however_the_values_overlap(count):
+    draw = random.Random(count)
+
+    def word(shortest, longest):
+        return "".join(draw.choices("abc", k=draw.randint(shortest, longest)))
+
+    for _ in range(50):
+        values = [word(4, 40) for _ in range(count)]
+        text = "".join(draw.choice([word(1, 9), draw.choice(values), " "]) for _ in range(12))
+        covered = {
+            at
+            for value in values
+            for start in range(len(text))
+            if text.startswith(value, start)
+            for at in range(start, start + len(value))
+        }
+        with hiding(values):
+            left = redact(text).replace(HIDDEN, "")
+        assert left == "".join(each for at, each in enumerate(text) if at not in covered)
+
+
+def test_the_work_for_a_line_does_not_grow_with_the_number_of_values():
+    def steps(count):
+        calls = []
+        with hiding([f"customer{n}@example.com" for n in range(count)]):
+            redact("The first line builds the index.")
+            sys.setprofile(lambda *_: calls.append(None))
+            line = redact("sent to customer77@example.com")
+            sys.setprofile(None)
+        assert line == f"sent to {HIDDEN}"
+        return len(calls)
+
+    assert steps(5000) < 2 * steps(100)
