@@ -1,8 +1,10 @@
 """Every use of Django's private transaction state, except for reading ``in_atomic_block``."""
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any
+
+from django.db import Error
 
 #: In a fork: the original's connections, which must be neither used nor closed.
 _inherited: list[Any] = []
@@ -40,6 +42,28 @@ def open_blocks(connection: Any) -> list[Any]:
     """The ``atomic()`` blocks that were entered and not left, outermost first."""
     blocks: list[Any] = connection.atomic_blocks
     return blocks
+
+
+def is_in_test_case(connection: Any) -> bool:
+    """Whether the open transaction is that of a ``TestCase``, which never commits."""
+    return any(block._from_testcase for block in open_blocks(connection))
+
+
+@contextmanager
+def reopened(connection: Any) -> Iterator[None]:
+    """Inside ``commit()``, go on with the ``atomic()`` block that Django has just left.
+
+    Any error rolls the transaction back. Django itself does that only for those of the database.
+    """
+    connection.in_atomic_block = True
+    try:
+        yield
+    except BaseException:
+        connection.in_atomic_block = False
+        with suppress(Error):
+            connection.rollback()
+        raise
+    connection.in_atomic_block = False
 
 
 @contextmanager

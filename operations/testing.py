@@ -51,9 +51,16 @@ def enqueued(operation: Any) -> list[dict[str, Any]]:
         )
         results = (operation.get_result(row.pk) for row in rows.order_by("seq"))
         return [{"args": result.args, "kwargs": result.kwargs} for result in results]
+    _store_calls_on_commit()
     kinds, read = _kinds_and_reader(operation)
     rows = Operation.objects.filter(kind__in=kinds, state="pending")
     return [read(row) for row in rows.order_by("seq")]
+
+
+def _store_calls_on_commit() -> None:
+    """Store the calls of ``delay_on_commit()`` now, since the test may never commit."""
+    if hooks := sys.modules.get("operations.celery.caller.hooks"):
+        hooks.store_calls_on_commit(transaction.get_connection())
 
 
 def scheduled(operation: Any) -> dict[str, dict[str, Any]]:
@@ -127,6 +134,7 @@ def drain(
     :raises AssertionError: with ``crash``, a handler takes another path on a later run
     :raises RuntimeError: there is still work after ``max_rounds``
     """
+    _store_calls_on_commit()
     crashed = _Crashes() if crash else None
     with (
         mock.patch.multiple(Broker, publish=mock.DEFAULT, wake=mock.DEFAULT),

@@ -111,6 +111,7 @@ MODULES = {
     "operations.api.problem": ["operations.http.problem", "operations.http.error_handlers"],
     "operations.broker.bursts": ["operations.broker.after_commit"],
     "operations.broker.redis_transport": ["operations.broker.transport"],
+    "operations.celery.caller.corrections": [],
     "operations.claim": ["operations"],
     "operations.controls.kind_limits": [],
     "operations.intake": ["operations", "operations.submission"],

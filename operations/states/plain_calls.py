@@ -10,7 +10,7 @@ import uuid
 from collections.abc import Iterable, Sequence
 from datetime import datetime, timedelta
 
-from operations.database import Row, array, execute, fetch_all
+from operations.database import Row, array, fetch_all
 from sekali.conf import conf
 
 #: The columns of a call that are named as in its ``Submission``.
@@ -98,25 +98,6 @@ def times(run_after: timedelta | None, expires: timedelta | None, *, can_send: b
         for name, each in durations.items()
         if each is not None
     }
-
-
-#: A call must not be joined for arguments that it no longer has.
-_CORRECT = """
-WITH corrected AS (
-    UPDATE operations_operation
-    SET payload = %(payload)s::jsonb, resource = %(resource)s, rate_key = %(rate_key)s::text,
-        unique_key = CASE WHEN unique_key <> %(unique_key)s::text THEN id::text ELSE unique_key END
-    WHERE id = %(id)s AND (state = 'pending' AND epoch IS NULL) IS TRUE
-    RETURNING id
-)
-UPDATE operations_idempotencyrecord SET fingerprint = %(fingerprint)s
-WHERE operation_id IN (SELECT id FROM corrected)
-"""
-
-
-def correct(columns: Row) -> None:
-    """Replace the arguments of a call that has not begun, and the values that follow from them."""
-    execute(_CORRECT, columns)
 
 
 #: A dispatcher that sends a call moves its ``sent_at``.

@@ -25,13 +25,19 @@ log = logs.get_logger(__name__)
 
 #: The seconds that each message of a long transaction gets, beyond the usual time.
 _EACH = 0.01
+#: How many times the usual time a call gets that waits for the project's own ``on_commit`` hooks.
+_BEHIND_HOOK = 18
 
 
-def allow_time(calls: Sequence[OutgoingCall]) -> None:
-    """Before a long transaction commits, give its calls new time, or they would count as lost."""
+def allow_time(calls: Sequence[OutgoingCall], *, is_behind_hook: bool = False) -> None:
+    """Before the commit, give calls the time to be published, or they would count as lost.
+
+    :param is_behind_hook: an earlier hook may take minutes to upload a file that the task needs
+    """
     calls, now = [call for call in calls if call.ticket], time.monotonic()
-    usual, more = conf.SEKALI_LOST_MESSAGE_AGE, _EACH * len(calls)
-    if calls and calls[0].publish_by < now + usual / 2:
+    usual = conf.SEKALI_LOST_MESSAGE_AGE * (_BEHIND_HOOK if is_behind_hook else 1)
+    if any(call.publish_by < now + usual / 2 for call in calls):
+        more = _EACH * len(calls)
         extend = partial(plain_calls.extend, [call.id for call in calls], usual + more)
         extended = database.write(calls[0].task.app, extend, in_outage=lambda _: set())
         for call in calls:

@@ -80,14 +80,10 @@ class OutgoingCall:
             variant=self._variant() if self.kind.unique else "",
             can_be_refused=self._begins_new_work(),
         )
-        submission.sent = self.payload()
+        submission.sent = self.named | self.message.payload()
+        if canvas := submission.canvas:
+            submission.sent["celery"][OWN]["canvas"] = canvas["id"]
         self.needs_row = self._needs_row()
-
-    def payload(self) -> dict[str, Any]:
-        payload = self.message.payload()
-        if canvas := self.submission.canvas:
-            payload["celery"][OWN]["canvas"] = canvas["id"]
-        return self.named | payload
 
     @property
     def has_own_key(self) -> bool:
@@ -96,7 +92,7 @@ class OutgoingCall:
     def can_be_held(self) -> bool:
         """Whether its caller can go on before it is stored, since it gets no other call's id."""
         may_join = self.has_own_key or (self.kind.unique and not self._is_awaited())
-        return self.kind.relayed and not may_join
+        return self.kind.relayed and not (may_join or self.kept.on_commit)
 
     def note_stored(self, created_at: datetime, *, is_due: bool) -> None:
         self.is_new, self.ticket = True, None

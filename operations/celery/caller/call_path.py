@@ -16,11 +16,9 @@ from typing import Any
 
 from django.db import connection, transaction
 
-from locks.transactions import commit_hooks
 from operations.celery.caller import (
     after_commit,
     blocking,
-    corrections,
     database,
     groups,
     inserting,
@@ -39,7 +37,7 @@ from sekali import task_ids
 
 log = logs.get_logger(__name__)
 
-#: The option by which ``delay_on_commit()`` passes on its ``args`` and ``kwargs``.
+#: The option by which ``delay_on_commit()`` passes :attr:`KeptMessages.on_commit`.
 ON_COMMIT = "sekali_on_commit"
 _OWN_OPTIONS = ("key", "scope", "owner", ON_COMMIT)
 
@@ -220,7 +218,7 @@ def _store(calls: Sequence[OutgoingCall], producer: Any, *, has_returned: bool =
         inserting.insert(calls, can_send=is_atomic or is_committed)
         new = [call for call in calls if call.is_new and _has_work_after_commit(call)]
         if new and is_atomic:
-            transaction.on_commit(_Uncommitted(new))
+            (calls[0].kept.on_commit or transaction.on_commit)(Uncommitted(new))
         return new if is_committed else []
 
     def send_unstored(error: DatabaseUnavailable) -> list[OutgoingCall]:
@@ -246,29 +244,13 @@ def _has_work_after_commit(call: OutgoingCall) -> bool:
     return bool(call.kind.relayed or call.kept.on_commit or running.has_backend(call.task))
 
 
-def before_commit(db: Any) -> None:
-    """Bring the calls of a transaction up to date, before any worker or dispatcher can see them."""
-    calls = [
-        call
-        for _, hook, _ in commit_hooks(db)  # a savepoint that rolls back removes its hooks
-        if isinstance(hook, _Uncommitted)
-        for call in hook.calls
-    ]
-    for call in calls:
-        with suppress(*corrections.BAD_ARGUMENTS):  # Celery raises after the commit
-            corrections.correct(call)
-    after_commit.allow_time(calls)
-
-
 @dataclass
-class _Uncommitted:
+class Uncommitted:
     """The ``on_commit`` hook that publishes calls."""
 
     calls: Sequence[OutgoingCall]
-    #: Tells ``sekali_worker`` to leave the COMMIT to Django, so that :func:`before_commit` runs.
+    #: Tells ``sekali_worker`` to leave the COMMIT to Django's ``commit()``, which ``hooks`` wraps.
     needs_djangos_commit = True
 
     def __call__(self) -> None:
-        for call in self.calls:
-            corrections.correct(call)  # an earlier hook may have changed its arguments
         after_commit.publish(self.calls, None)  # by now, the producer of the call may be released

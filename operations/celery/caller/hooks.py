@@ -3,22 +3,29 @@
 Each wrapper of a public method calls the original, and leaves other applications as they are.
 """
 
-from collections.abc import Callable
-from contextlib import suppress
+import json
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from contextvars import copy_context
 from functools import cache, partial, wraps
 from typing import Any
 
 from celery import Task, group
+from celery._state import pop_current_task, push_current_task
 from celery.contrib.django.task import DjangoTask
 from celery.exceptions import TaskPredicate
 from celery.result import AsyncResult
+from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
-from kombu.exceptions import EncodeError
 
-from operations.celery.caller import call_path, database, left_out, results
+from locks.transactions import commit_hooks, is_in_test_case, reopened
+from operations.celery.caller import after_commit, call_path, database, left_out, results
+from operations.celery.caller.call import OutgoingCall
+from operations.celery.caller.kept_messages import Hook
 from operations.celery.calls import routes
 from operations.celery.tasks import running, selection
-from operations.errors import KeyReused
+from operations.middleware import chain
+from operations.states import plain_calls
 
 
 @cache
@@ -76,43 +83,131 @@ def _delay_on_commit(original: Callable[[], Any], task: Any, args: Any, kwargs: 
 def _apply_async_on_commit(
     original: Callable[[], Any], task: Any, given: Any, options: Any
 ) -> None:
-    """Store the call now if that is possible. Otherwise Celery makes it after the commit."""
-    named = dict(zip(("args", "kwargs"), given, strict=False)) | options
-    if _is_stored_in_transaction(task, **named):
-        arguments = named.get("args"), named.get("kwargs")
-        # Arguments that are wrong now may be right at the commit, where Celery would judge them.
-        with suppress(EncodeError, TypeError, KeyReused):
-            task.apply_async(*given, **options | {call_path.ON_COMMIT: arguments})
-            return
-    original()
+    db = connections[DEFAULT_DB_ALIAS]
+    if not (db.in_atomic_block and _can_precede_commit(task, options)):
+        original()
+        return
+    db.on_commit(call := _CallOnCommit(task, given, options))
+    if is_in_test_case(db) and database.transaction_takes_calls():  # no commit will come
+        call.store()
 
 
 def _commit(original: Callable[[], Any], db: Any, _args: Any, _kwargs: Any) -> None:
-    call_path.before_commit(db)
+    if commit_hooks(db) and not db.in_atomic_block:
+        with reopened(db):
+            store_calls_on_commit(db)
+            _allow_time(db)
     original()
 
 
-def _is_stored_in_transaction(
-    task: Any, /, args: Any = None, kwargs: Any = None, **options: Any
-) -> bool:
-    """Whether calling the task now does nothing that a rollback would leave behind."""
+def store_calls_on_commit(db: Any) -> None:
+    """Make the calls that ``delay_on_commit()`` has registered in the open transaction."""
+    # A savepoint that rolls back removes its hooks.
+    calls = [hook for _, hook, _ in commit_hooks(db) if isinstance(hook, _CallOnCommit)]
+    if calls and database.transaction_takes_calls():
+        for call in calls:
+            call.store()
+
+
+def _allow_time(db: Any) -> None:
+    first: list[OutgoingCall] = []
+    behind: list[OutgoingCall] = []
+    is_behind = False
+    for _, hook, _ in commit_hooks(db):
+        if isinstance(hook, _CallOnCommit):
+            (behind if is_behind else first).extend(hook.stored())
+        elif isinstance(hook, call_path.Uncommitted):
+            first += hook.calls  # Celery would not have waited for any hook
+        elif not str(getattr(hook, "__module__", "")).startswith("operations."):
+            is_behind = True  # Sekali's own hooks are quick
+    after_commit.allow_time(first)
+    after_commit.allow_time(behind, is_behind_hook=True)
+
+
+class _CallOnCommit:
+    """The hook of a ``delay_on_commit()``. Its call is stored just before the commit.
+
+    So the call commits with the transaction, and its times and arguments are those of the commit,
+    as in Celery. If the transaction cannot take it, the hook makes the call as Celery's does.
+    """
+
+    needs_djangos_commit = True
+
+    def __init__(self, task: Any, given: tuple[Any, ...], options: dict[str, Any]) -> None:
+        self._task, self._given, self._options = task, given, options
+        # By the commit, the caller may have left its tenant, and its own task may have returned.
+        self._context, self._parent = copy_context(), task.app.current_worker_task
+        self._request = self._parent and self._parent.request
+        self._captured = json.loads(chain.capture() or "{}"), chain.default_scope()
+        #: The arguments with which the call was made, as text.
+        self._made_with: str | None = None
+        self._hooks: list[Hook] = []
+        self._error: Exception | None = None
+
+    def store(self) -> None:
+        """Make the call. Its error waits until after the commit, unless it prevents the commit."""
+        try:
+            if self._is_made() or _is_left_to_celery(self._task, *self._given, **self._options):
+                return
+            self._context.run(self._apply, {call_path.ON_COMMIT: self._hooks.append})
+        except Exception as error:  # noqa: BLE001
+            self._error = error
+        if database.is_doomed():  # Celery hides the errors of signal receivers
+            why = f"The call of {self._task.name} has broken the transaction."
+            raise self._error or transaction.TransactionManagementError(why)
+
+    def __call__(self) -> None:
+        if not self._is_made():
+            self._context.run(self._apply, {})
+        elif self._error:
+            raise self._error
+        for hook in self._hooks:
+            hook()
+
+    def stored(self) -> Iterator[OutgoingCall]:
+        for hook in self._hooks:
+            yield from hook.calls if isinstance(hook, call_path.Uncommitted) else ()
+
+    def _is_made(self) -> bool:
+        """Whether the call is made. It is taken back if an earlier hook has filled its list."""
+        if self._made_with and self._made_with != self._arguments():
+            ids = [call.id for call in self.stored()]
+            withdraw = partial(plain_calls.withdraw, ids)
+            if not ids or database.write(self._task.app, withdraw, in_outage=lambda _: set()):
+                self._made_with, self._hooks, self._error = None, [], None
+        return self._made_with is not None
+
+    def _arguments(self) -> str:
+        return repr((self._given[:2], self._options.get("args"), self._options.get("kwargs")))
+
+    def _apply(self, more: dict[str, Any]) -> None:
+        self._made_with = self._arguments()
+        with chain.inheriting(*self._captured), ExitStack() as stack:
+            if self._parent:
+                push_current_task(self._parent)
+                stack.callback(pop_current_task)
+                self._parent.request_stack.push(self._request)
+                stack.callback(self._parent.pop_request)
+            self._task.apply_async(*self._given, **self._options | more)
+
+
+def _can_precede_commit(task: Any, options: dict[str, Any]) -> bool:
+    """Whether calling the task does nothing that a rollback would leave behind."""
     if not selection.is_durable(task) or task.app.conf.task_always_eager:
         return False
     names_broker = options.get("connection") or options.get("producer")
-    if _is_patched(task) or names_broker or selection.wrapper_of_calls(task):
+    is_wrapped = _is_patched(task) or selection.wrapper_of_calls(task)
+    return not (names_broker or is_wrapped or left_out.why_without_store(task.app))
+
+
+def _is_left_to_celery(
+    task: Any, /, args: Any = None, kwargs: Any = None, *_: Any, **options: Any
+) -> bool:
+    """Whether a ``DurableTask`` would publish this call at once, because of its route."""
+    if selection.is_relayed(task):
         return False
-    if selection.options_of(task).get("unique") and _has_container(args, kwargs):
-        return False  # which call it joins may depend on what is added before the commit
-    if not selection.is_relayed(task):
-        routed = routes.of_call(task, options, args, kwargs)
-        if left_out.why_not_on_sekali_worker(task, routed):
-            return False
-    return not left_out.why_without_store(task.app) and database.transaction_takes_calls()
-
-
-def _has_container(args: Any, kwargs: Any) -> bool:
-    values = *(args or ()), *(kwargs or {}).values()
-    return any(isinstance(value, list | dict | set) for value in values)
+    routed = routes.of_call(task, options, args, kwargs)
+    return bool(left_out.why_not_on_sekali_worker(task, routed))
 
 
 def _is_patched(task: Any) -> bool:

@@ -12,10 +12,8 @@ from operations.celery.caller.call import OutgoingCall
 from operations.celery.calls import publishing
 from operations.database import DatabaseUnavailable, Row, fetch_one, is_outage, is_read_only
 from operations.errors import KeyReused
-from operations.kinds.fingerprint import digest, essential
 from operations.kinds.payload import Input
 from operations.states import acceptance, plain_calls
-from operations.submission import Submission
 from sekali.conf import conf
 from sekali.crashpoints import crash_point
 
@@ -120,7 +118,9 @@ def _submit(call: OutgoingCall) -> None:
     submission.run_after, submission.expires = delay, expires = _durations(call)
     if delay and expires:  # here it counts from the start
         submission.expires = (expires - max(delay, timedelta(0))) or timedelta.resolution
-    _set_input(submission)
+    data = submission.sent or {}
+    # No limit applies to its size, since the broker would have taken the message.
+    submission.input = Input(data, json.dumps(data), "", data)
     try:
         row = submission.accept(lambda: None).operation
     except KeyReused as error:
@@ -136,21 +136,3 @@ def _submit(call: OutgoingCall) -> None:
     else:
         earlier = fetch_one(_TASK_ID, {"id": row["id"]}) or {}
         call.task_id = str(earlier.get("id") or row["id"])
-
-
-def update(call: OutgoingCall) -> None:
-    """Replace the arguments in the row of a call, and what follows from them."""
-    submission = call.submission
-    submission.sent = call.payload()
-    _set_input(submission)
-    fingerprint = digest(essential(submission.kind, submission.sent))
-    plain_calls.correct(submission.input_columns() | {"fingerprint": fingerprint})
-
-
-def _set_input(submission: Submission) -> None:
-    """Make the payload the submission's input.
-
-    No limit applies to its size, since the broker would have taken the message.
-    """
-    data = submission.sent or {}
-    submission.input = Input(data, json.dumps(data), "", data)

@@ -8,22 +8,25 @@ from typing import Any
 from celery.backends.base import Backend
 from celery.backends.rpc import RPCBackend
 from celery.result import task_join_will_block
-from django.db import transaction
 
 from operations.celery.calls import publishing, refusals
 
 #: The body and the other arguments of ``Producer.publish()``.
 Publication = tuple[Any, dict[str, Any]]
+Hook = Callable[[], None]
 
 
 class KeptMessages:
     """The subscription to a call's result, its message, and its events.
 
     :param is_drained: ``testing.drain()`` is running the caller, and will run this call too
-    :param on_commit: the ``args`` and ``kwargs`` of ``delay_on_commit()``, if that makes the call
+    :param on_commit: if ``delay_on_commit()`` makes the call, this takes what must follow the
+        commit. It then runs at that call's place among Django's hooks
     """
 
-    def __init__(self, app: Any, is_drained: bool, on_commit: tuple[Any, Any] | None) -> None:
+    def __init__(
+        self, app: Any, is_drained: bool, on_commit: Callable[[Hook], None] | None
+    ) -> None:
         self.app, self.is_drained, self.on_commit = app, is_drained, on_commit
         self.backend = app.backend
         #: Subscribes to the result. It takes a producer.
@@ -63,9 +66,9 @@ class KeptMessages:
 
     def as_before(self, producer: Any, headers: dict[str, Any] | None = None) -> None:
         """Publish as Celery does, with its retries and its errors, and with these headers too."""
-        if self.on_commit:
+        if on_commit := self.on_commit:
             self.on_commit = None
-            transaction.on_commit(partial(self.as_before, None, headers))
+            on_commit(partial(self.as_before, None, headers))
             return
         self.is_left = True
         assert self.message is not None

@@ -91,12 +91,6 @@ class Message:
         message.default_reprs = tuple(name for name in reprs if headers.get(name) == reprs[name])
         return message
 
-    def with_body(self, app: Any, body: Any, published: dict[str, Any]) -> "Message":
-        """The same message with other arguments. The parameters are those of :meth:`of`."""
-        reprs = _reprs(app, *arguments_in(body))
-        headers = published["headers"] | {name: reprs[name] for name in self.default_reprs}
-        return self.of(app, body, published | {"headers": headers}, self.queue)
-
     @classmethod
     def received(cls, app: Any, received: Any, queue: str) -> "Message":
         """Build a message from the one that a worker has received, without its ticket."""

@@ -16,6 +16,7 @@ from django.db import transaction
 
 from operations.attempts.claim import Claim
 from operations.attempts.endings import Decided
+from operations.celery.caller.hooks import store_calls_on_commit
 from operations.celery.calls import codec, hiding
 from operations.celery.calls.message import Message
 from operations.celery.child.run_endings import ending_of_run
@@ -79,6 +80,7 @@ def _run_in_transaction(this: Run, args: Any, kwargs: Any) -> Done:
         with ExitStack() as this.savepoint:
             this.savepoint.enter_context(transaction.atomic())
             value = _trace(this, args, kwargs, None)
+        store_calls_on_commit(claim.session.db)  # the ending lists them as its children
         try:
             ending = ending_of_run(this, value)
         except Decided as decided:

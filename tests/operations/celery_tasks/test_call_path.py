@@ -68,7 +68,6 @@ def test_a_list_that_is_filled_before_the_commit_is_sent_whole(either, protocol)
     with transaction.atomic():
         transaction.on_commit(lambda: ids.append(2))
         either.delay_on_commit(ids)
-        assert stored() == ([[]] if either.sekali else [])
         ids.append(1)
     (message,) = take(either.app)
     body = message.payload
@@ -111,7 +110,7 @@ def test_delay_sends_the_list_as_it_was(either):
     assert sent(either.app) == [[]]
 
 
-def test_what_follows_from_the_arguments_is_corrected_too(app):
+def test_what_follows_from_the_arguments_is_that_of_the_commit(app):
     options = {"base": DjangoTask, "sekali": {"resource": "order:{order}"}}
     task = celery_tasks.declare(app, lambda order=0: order, name="ships", **options)
     for _ in range(2):

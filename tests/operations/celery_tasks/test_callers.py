@@ -1,6 +1,7 @@
 """A caller is no worse off than with plain Celery, whatever state its connection is in."""
 
 import multiprocessing
+import sys
 import uuid
 from contextlib import contextmanager, nullcontext
 from datetime import UTC, datetime, timedelta
@@ -159,9 +160,9 @@ def test_a_call_on_commit_survives_a_caller_that_dies_after_its_commit(either, c
     with transaction.atomic():
         call(either)
         transaction.set_rollback(True)
-    with transaction.atomic():
+    with pytest.raises(SystemExit), transaction.atomic():
+        transaction.on_commit(sys.exit)
         assert call(either) is None
-        connection.run_on_commit.clear()
     assert sent(either.app) == []
     assert Operation.objects.count() == (1 if either.sekali else 0)
 

@@ -1,0 +1,182 @@
+"""``delay_on_commit()`` makes its call just before the commit, with the context of its caller."""
+
+import sys
+import threading
+from contextlib import suppress
+from datetime import datetime, timedelta
+
+import pytest
+from celery import signals
+from celery.contrib.django.task import DjangoTask
+from django.contrib.auth.models import Group
+from django.db import DatabaseError, transaction
+from django.db.models import F
+from django.test import TestCase
+from django.utils import timezone
+
+from operations import NotAccepting, testing
+from operations.celery.dispatcher import dispatching
+from operations.controls import kind_controls
+from operations.models import Operation
+from tests.lab.accepting import operator
+from tests.lab.nodes import add_node
+from tests.operations import celery_tasks
+from tests.operations.celery_tasks.test_callers import app, echo, either, sent, sql
+from tests.operations.celery_tasks.test_make_durable import resend, take
+
+__all__ = ["app", "echo", "either"]
+
+
+@pytest.fixture
+def before_publish():
+    """Connects a receiver to Celery's signal, which is sent while the call is made."""
+    receivers = []
+
+    def connect(function):
+        receivers.append(lambda **_: function())
+        signals.before_task_publish.connect(receivers[-1])
+
+    yield connect
+    for receiver in receivers:
+        signals.before_task_publish.disconnect(receiver)
+
+
+def test_times_count_from_the_commit(either):
+    with transaction.atomic():
+        either.apply_async_on_commit([1], expires=60)
+        either.apply_async_on_commit([2], countdown=60)
+        earliest = timezone.now() + timedelta(seconds=60)
+    messages = take(either.app)
+    assert datetime.fromisoformat(messages[0].headers["expires"]) >= earliest
+    if either.sekali:
+        eta = Operation.objects.latest("seq").payload["celery"]["eta"]
+    else:
+        eta = messages[1].headers["eta"]
+    assert datetime.fromisoformat(eta) >= earliest
+
+
+def test_a_call_keeps_its_place_among_the_hooks(either):
+    seen = []
+    with transaction.atomic():
+        for number in (1, 2):
+            transaction.on_commit(lambda: seen.append(sent(either.app)))
+            either.delay_on_commit(number)
+        with transaction.atomic():
+            either.delay_on_commit(3)
+            transaction.set_rollback(True)
+    assert [*seen, sent(either.app)] == [[], [1], [2]]
+    assert Operation.objects.count() == (2 if either.sekali else 0)
+
+
+def test_a_unique_call_with_a_list_commits_with_its_transaction(app):
+    options = {"base": DjangoTask, "sekali": {"unique": "{order}"}}
+    task = celery_tasks.declare(app, lambda order, _fields: order, name="indexes", **options)
+    with suppress(SystemExit), transaction.atomic():
+        transaction.on_commit(sys.exit)
+        task.delay_on_commit(7, ["price"])
+    assert Operation.objects.get().payload["args"] == [7, ["price"]]
+
+
+def test_a_test_that_never_commits_finds_and_runs_its_calls(app):
+    ran = []
+    task = celery_tasks.declare(
+        app, lambda ids: ran.append(sum(ids)), name="notes", base=DjangoTask
+    )
+    with transaction.atomic():
+        task.delay_on_commit(ids := [1])
+        assert testing.enqueued(task) == [{"args": [[1]], "kwargs": {}}]
+        ids.append(2)
+        task.delay_on_commit([4])
+        testing.drain()
+        transaction.set_rollback(True)
+    assert ran == [1 + 2, 4]
+
+
+def test_a_hook_that_a_test_has_run_makes_no_second_call(echo):
+    with transaction.atomic():
+        with TestCase.captureOnCommitCallbacks(execute=True):
+            echo.delay_on_commit(1)
+        assert len(testing.enqueued(echo)) == 1
+        transaction.set_rollback(True)
+
+
+class Tenant:
+    """Like django-tenants, it keeps its state outside of context variables."""
+
+    current = threading.local()
+
+    def scope(self):
+        return getattr(self.current, "name", "")
+
+    def capture(self):
+        return self.scope()
+
+
+def test_the_call_has_the_tenant_that_its_caller_has_left(echo, settings):
+    settings.SEKALI_MIDDLEWARE = [f"{__name__}.Tenant"]
+    with transaction.atomic():
+        Tenant.current.name = "acme"
+        echo.delay_on_commit()
+        del Tenant.current.name
+    assert Operation.objects.values_list("scope", "captured").get() == ("acme", {"Tenant": "acme"})
+
+
+def test_the_call_has_the_parent_that_has_returned(either_app):
+    options = {} if issubclass(either_app.Task, DjangoTask) else {"base": DjangoTask}
+    parents = []
+    child = celery_tasks.declare(
+        either_app, lambda self, _: parents.append(self.request.parent_id), bind=True, **options
+    )
+    parent = celery_tasks.declare(
+        either_app, lambda: child.delay_on_commit(1), name="parent", sekali={"atomic": True}
+    )
+    result = parent.delay()
+    testing.drain()
+    assert (parents, len(result.children)) == ([result.id], 1)
+
+
+def test_a_refusal_comes_after_the_commit(echo):
+    echo.delay()  # the task becomes a kind
+    kind_controls.change("celery:echo", operator(), reason="test", accepting=False)
+    with pytest.raises(NotAccepting), transaction.atomic():
+        Group.objects.create(name="kept")
+        echo.delay_on_commit()
+    assert Group.objects.filter(name="kept").exists()
+
+
+@pytest.mark.parametrize(
+    ("receiver", "error"), [(lambda: sql("SELECT 1/0"), DatabaseError), (sys.exit, SystemExit)]
+)
+def test_a_call_that_prevents_the_commit_says_so(echo, before_publish, receiver, error):
+    before_publish(receiver)
+    with pytest.raises(error), transaction.atomic():
+        Group.objects.create(name="lost")
+        echo.delay_on_commit()
+    assert transaction.get_autocommit()
+    assert not Group.objects.filter(name="lost").exists()
+    assert (take(echo.app), Operation.objects.count()) == ([], 0)
+
+
+@pytest.mark.parametrize(
+    ("way", "seconds", "resent"),
+    [("delay_on_commit", 120, 0), ("delay_on_commit", 200, 1), ("delay", 20, 1)],
+)
+def test_a_call_waits_minutes_for_an_earlier_hook(echo, monkeypatch, way, seconds, resent):
+    def upload():
+        Operation.objects.update(due_at=F("due_at") - timedelta(seconds=seconds))
+        assert resend() == resent
+
+    monkeypatch.setattr(dispatching, "_memory", dispatching._Memory())
+    add_node()
+    with transaction.atomic():
+        transaction.on_commit(upload)
+        getattr(echo, way)(1)
+    assert sent(echo.app) == [1] * (1 + resent)
+
+
+def test_a_call_before_any_slow_hook_is_soon_sent_again(echo):
+    with transaction.atomic():
+        echo.delay_on_commit(1)
+        echo.delay_on_commit(2)
+        transaction.on_commit(print)
+    assert not Operation.objects.filter(due_at__gt=timezone.now() + timedelta(seconds=20))
