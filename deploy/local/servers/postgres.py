@@ -81,6 +81,8 @@ class Postgres:
     def command(self, stage: int = 0) -> Command:
         options = {**_OPTIONS, **({} if self.durable else _NOT_DURABLE), **self.options}
         options["port"] = str(self.port)
+        if "scram_iterations" in options and int(self._major()) < 16:
+            del options["scram_iterations"]  # an unknown setting would stop the server
         argv = [str(self.programs / "postgres"), "-D", str(self._cluster)]
         for name, value in options.items():
             argv += ["-c", f"{name}={value}"]
