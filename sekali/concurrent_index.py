@@ -1,31 +1,30 @@
 """Indexes that a migration builds and drops while the platform runs."""
 
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Any
 
 from django.contrib.postgres import operations
 from django.db import migrations
 from django.db.migrations.operations.base import Operation
 
-#: The first operation of a migration that alters a table. Every query of that table queues up
-#: behind a statement that waits for its lock.
+from sekali.migration import lock_wait
+
+#: Deprecated, since ``PostgresMigration`` limits the wait itself.
 SHORT_LOCK_WAIT = migrations.RunSQL("SET LOCAL lock_timeout = '5s'", migrations.RunSQL.noop)
 
 
 class _Patient(Operation):
-    """Waits for as long as other transactions need, such as that of a backup."""
+    """Waits for as long as other transactions need, such as that of a backup. It blocks nobody."""
 
     def database_forwards(
         self, app_label: str, schema_editor: Any, from_state: Any, to_state: Any
     ) -> None:
-        with _patience(schema_editor):
+        with lock_wait(schema_editor, milliseconds=0):
             super().database_forwards(app_label, schema_editor, from_state, to_state)
 
     def database_backwards(
         self, app_label: str, schema_editor: Any, from_state: Any, to_state: Any
     ) -> None:
-        with _patience(schema_editor):
+        with lock_wait(schema_editor, milliseconds=0):
             super().database_backwards(app_label, schema_editor, from_state, to_state)
 
 
@@ -67,7 +66,7 @@ class AddUniqueConcurrently(migrations.AddConstraint):
         model = to_state.apps.get_model(app_label, self.model_name)
         if self.allow_migrate_model(schema_editor.connection.alias, model):
             create = str(self.constraint.create_sql(model, schema_editor))
-            with _patience(schema_editor):
+            with lock_wait(schema_editor, milliseconds=0):
                 schema_editor.execute(f"DROP INDEX CONCURRENTLY IF EXISTS {self.constraint.name}")
                 schema_editor.execute(create.replace("INDEX", "INDEX CONCURRENTLY", 1))
 
@@ -84,7 +83,7 @@ class RemoveUniqueConcurrently(migrations.RemoveConstraint):
     ) -> None:
         model = from_state.apps.get_model(app_label, self.model_name)
         if self.allow_migrate_model(schema_editor.connection.alias, model):
-            with _patience(schema_editor):
+            with lock_wait(schema_editor, milliseconds=0):
                 schema_editor.execute(f"DROP INDEX CONCURRENTLY IF EXISTS {self.name}")
 
     def database_backwards(
@@ -93,13 +92,3 @@ class RemoveUniqueConcurrently(migrations.RemoveConstraint):
         constraint = to_state.models[app_label, self.model_name].get_constraint_by_name(self.name)
         add = AddUniqueConcurrently(self.model_name, constraint)
         add.database_forwards(app_label, schema_editor, from_state, to_state)
-
-
-@contextmanager
-def _patience(schema_editor: Any) -> Iterator[None]:
-    """Let statements wait without ``DATABASE_LOCK_TIMEOUT``. These keep nobody from working."""
-    schema_editor.execute("SET lock_timeout = 0")
-    try:
-        yield
-    finally:
-        schema_editor.execute("RESET lock_timeout")

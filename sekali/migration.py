@@ -7,6 +7,10 @@ from typing import Any
 from django.db.migrations import Migration
 from django.db.migrations.state import ProjectState
 
+#: The milliseconds after which a migration gives up waiting for a lock. Every query of a table
+#: queues up behind a statement that waits to alter the table.
+LONGEST_WAIT = 5000
+
 #: By app: a role that may update this table belongs to processes that run Sekali.
 _MAIN_TABLES = {"operations": "operations_operation", "locks": "locks_lease"}
 
@@ -23,24 +27,62 @@ WHERE oid = to_regclass(%s) AND privilege_type = 'UPDATE'
 
 
 class PostgresMigration(Migration):
-    """Leaves other databases alone. Without a router, Django migrates every app on each of them."""
+    """Gives up behind a long transaction, and leaves other databases than PostgreSQL alone.
+
+    Without a router, Django migrates every app on each database.
+    """
 
     def apply(
         self, project_state: ProjectState, schema_editor: Any, collect_sql: bool = False
     ) -> ProjectState:
         if schema_editor.connection.vendor != "postgresql":
             return self.mutate_state(project_state, preserve=False)
-        if collect_sql or self.app_label not in _MAIN_TABLES:
-            return super().apply(project_state, schema_editor, collect_sql)
-        with _granting_what_is_new(schema_editor.connection, self.app_label):
-            return super().apply(project_state, schema_editor)
+        with _giving_up(schema_editor):
+            if collect_sql or self.app_label not in _MAIN_TABLES:
+                return super().apply(project_state, schema_editor, collect_sql)
+            with _granting_what_is_new(schema_editor.connection, self.app_label):
+                return super().apply(project_state, schema_editor)
 
     def unapply(
         self, project_state: ProjectState, schema_editor: Any, collect_sql: bool = False
     ) -> ProjectState:
         if schema_editor.connection.vendor != "postgresql":
             return project_state
-        return super().unapply(project_state, schema_editor, collect_sql)
+        with _giving_up(schema_editor):
+            return super().unapply(project_state, schema_editor, collect_sql)
+
+
+@contextmanager
+def lock_wait(schema_editor: Any, milliseconds: int) -> Iterator[None]:
+    """Set ``lock_timeout`` for the block, or until the transaction ends. 0 means no limit."""
+    if schema_editor.atomic_migration:
+        schema_editor.execute(f"SET LOCAL lock_timeout = {milliseconds}")
+        yield
+        return
+    before = _lock_timeout(schema_editor.connection)
+    schema_editor.execute(f"SET lock_timeout = {milliseconds}")
+    try:
+        yield
+    finally:
+        schema_editor.execute(f"SET lock_timeout = {before}")
+
+
+def _lock_timeout(database: Any) -> int:
+    with database.cursor() as cursor:
+        cursor.execute("SELECT setting::int FROM pg_settings WHERE name = 'lock_timeout'")
+        return int(cursor.fetchone()[0])
+
+
+@contextmanager
+def _giving_up(schema_editor: Any) -> Iterator[None]:
+    """Limit each wait for a lock. A project's own limit stays in force if it is shorter."""
+    own = _lock_timeout(schema_editor.connection) or LONGEST_WAIT
+    with lock_wait(schema_editor, min(own, LONGEST_WAIT)):
+        yield
+        # Django would add indexes and foreign keys after the limit has ended. It would then also
+        # record the migration outside its transaction.
+        while schema_editor.deferred_sql:
+            schema_editor.execute(schema_editor.deferred_sql.pop(0), None)
 
 
 @contextmanager

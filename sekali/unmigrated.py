@@ -5,8 +5,6 @@ and sequences. So a stand-in takes the place of each table while Django creates 
 then Sekali's migrations run after all.
 """
 
-from collections.abc import Iterator
-from graphlib import TopologicalSorter
 from typing import Any
 
 from django.apps import apps as installed
@@ -139,9 +137,11 @@ class _Loader(MigrationLoader):
         return f"{app_label}.migrations" if app_label in _LABELS else None, True
 
 
-def _migrations() -> Iterator[Migration]:
+def _migrations() -> list[Migration]:
+    """The squashed migration comes first, and the others follow by their numbers."""
     loader = _Loader(None, load=False)
     loader.load_disk()
     found = loader.disk_migrations
-    order = TopologicalSorter({key: found[key].dependencies for key in sorted(found)})
-    return (found[key] for key in order.static_order() if key in found)
+    replaced = {key for migration in found.values() for key in migration.replaces}
+    keys = sorted(found.keys() - replaced, key=lambda key: (not found[key].replaces, key))
+    return [found[key] for key in keys]

@@ -70,6 +70,8 @@ def _missing() -> list[str]:
         finally:
             database.close()
         # Not Django's loader, which would import the migrations of the whole project.
-        names = {each.name for each in iter_modules(import_module(module).__path__)}
+        # A squashed migration is recorded under the names of those that it replaces.
+        files = iter_modules(import_module(module).__path__)
+        names = {each.name for each in files if "_squashed_" not in each.name}
         missing += [f"{app}.{name}" for name in sorted(names - applied)]
     return missing

@@ -2,7 +2,6 @@
 
 from django.db import migrations, models
 
-from sekali.concurrent_index import SHORT_LOCK_WAIT
 from sekali.migration import PostgresMigration
 
 COLUMNS = {
@@ -27,7 +26,6 @@ class Migration(PostgresMigration):
     dependencies = [("operations", "0017_list_index")]
 
     operations = [
-        SHORT_LOCK_WAIT,
         *(migrations.AddField("operation", name, field) for name, field in COLUMNS.items()),
         migrations.CreateModel(
             "Schedule",

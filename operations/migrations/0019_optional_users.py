@@ -3,7 +3,6 @@
 from django.conf import settings
 from django.db import migrations, models
 
-from sekali.concurrent_index import SHORT_LOCK_WAIT
 from sekali.migration import PostgresMigration
 
 # An entry may lose the link to its author, whose name stays. The log may be emptied only together
@@ -43,7 +42,6 @@ class Migration(PostgresMigration):
     dependencies = [("operations", "0018_scheduling")]
 
     operations = [
-        SHORT_LOCK_WAIT,
         migrations.AddField(
             "idempotencyrecord", "scope", models.TextField(blank=True, db_default="")
         ),

@@ -65,7 +65,7 @@ ONE_PER_KEY = models.UniqueConstraint(
 
 # The index with slots takes the name of the old one, by which workers recognise a busy resource.
 OLD, NEW = "operations_one_running_per_resource", "operations_one_running_per_slot"
-SWAP = f"SET LOCAL lock_timeout = '5s'; DROP INDEX {OLD}; ALTER INDEX {NEW} RENAME TO {OLD}"
+SWAP = f"DROP INDEX {OLD}; ALTER INDEX {NEW} RENAME TO {OLD}"
 SWAP_BACK = f"""
 DROP INDEX {OLD};
 CREATE UNIQUE INDEX {OLD} ON operations_operation (resource)

@@ -2,7 +2,6 @@
 
 from django.db import migrations, models
 
-from sekali.concurrent_index import SHORT_LOCK_WAIT
 from sekali.migration import PostgresMigration
 
 
@@ -10,7 +9,6 @@ class Migration(PostgresMigration):
     dependencies = [("operations", "0021_steps")]
 
     operations = [
-        SHORT_LOCK_WAIT,
         migrations.AddField(
             "attempt",
             "ready_at",

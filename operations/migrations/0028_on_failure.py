@@ -5,7 +5,6 @@ Both changes commit together, also when a process of an older version makes them
 
 from django.db import migrations
 
-from sekali.concurrent_index import SHORT_LOCK_WAIT
 from sekali.migration import PostgresMigration
 
 # The id is a UUIDv7: the time in milliseconds, the version, and the rest of a random UUID.
@@ -40,4 +39,4 @@ DROP = "DROP FUNCTION operations_follow_failure() CASCADE"
 class Migration(PostgresMigration):
     dependencies = [("operations", "0027_returned")]
 
-    operations = [SHORT_LOCK_WAIT, migrations.RunSQL(CREATE, DROP)]
+    operations = [migrations.RunSQL(CREATE, DROP)]

@@ -3,7 +3,6 @@
 from django.conf import settings
 from django.db import migrations, models
 
-from sekali.concurrent_index import SHORT_LOCK_WAIT
 from sekali.migration import PostgresMigration
 
 OWNER = models.ForeignKey(settings.AUTH_USER_MODEL, models.CASCADE, null=True, related_name="+")
@@ -17,7 +16,6 @@ class Migration(PostgresMigration):
     dependencies = [("operations", "0033_rate_indexes")]
 
     operations = [
-        SHORT_LOCK_WAIT,
         migrations.CreateModel(
             "StoredSchedule",
             [

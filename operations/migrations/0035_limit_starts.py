@@ -3,7 +3,6 @@
 from django.db import migrations, models
 
 from operations.models.array_field import ArrayField
-from sekali.concurrent_index import SHORT_LOCK_WAIT
 from sekali.migration import PostgresMigration
 
 
@@ -11,7 +10,6 @@ class Migration(PostgresMigration):
     dependencies = [("operations", "0034_stored_schedules")]
 
     operations = [
-        SHORT_LOCK_WAIT,
         migrations.AddField(
             "kindcontrol",
             "starts",

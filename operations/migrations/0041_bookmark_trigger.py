@@ -9,7 +9,6 @@ So all that runs on a resource has the same ``first_slot``, and the unique index
 
 from django.db import migrations
 
-from sekali.concurrent_index import SHORT_LOCK_WAIT
 from sekali.migration import PostgresMigration
 
 # Resources share 256 locks, so that no transaction can fill PostgreSQL's table of locks.
@@ -178,6 +177,5 @@ class Migration(PostgresMigration):
     dependencies = [("operations", "0040_bookmark_indexes")]
 
     operations = [
-        SHORT_LOCK_WAIT,
         migrations.RunSQL([MOVE_RESOURCE, DROP_RESOURCE, MOVE_KIND, TRIGGER], [DROP]),
     ]

@@ -2,7 +2,6 @@
 
 from django.db import migrations
 
-from sekali.concurrent_index import SHORT_LOCK_WAIT
 from sekali.migration import PostgresMigration
 
 GENERATED = "ALTER TABLE operations_operation ALTER COLUMN seq SET GENERATED {}"
@@ -12,6 +11,5 @@ class Migration(PostgresMigration):
     dependencies = [("operations", "0045_task_ending_indexes")]
 
     operations = [
-        SHORT_LOCK_WAIT,
         migrations.RunSQL(GENERATED.format("BY DEFAULT"), GENERATED.format("ALWAYS")),
     ]

@@ -7,7 +7,6 @@ from importlib import import_module
 
 from django.db import migrations, models
 
-from sekali.concurrent_index import SHORT_LOCK_WAIT
 from sekali.migration import PostgresMigration
 
 # Plans are kept, also those that were made while the table was empty. Comparing rows keeps the
@@ -85,7 +84,6 @@ class Migration(PostgresMigration):
     dependencies = [("operations", "0046_loadable_seq")]
 
     operations = [
-        SHORT_LOCK_WAIT,
         migrations.AddField(
             "ratestart",
             "number",

@@ -2,7 +2,6 @@
 
 from django.db import migrations, models
 
-from sekali.concurrent_index import SHORT_LOCK_WAIT
 from sekali.migration import PostgresMigration
 
 
@@ -12,7 +11,6 @@ class Migration(PostgresMigration):
     ]
 
     operations = [
-        SHORT_LOCK_WAIT,
         migrations.CreateModel(
             name="Node",
             fields=[

@@ -4,7 +4,6 @@ from importlib import import_module
 
 from django.db import migrations
 
-from sekali.concurrent_index import SHORT_LOCK_WAIT
 from sekali.migration import PostgresMigration
 
 first = import_module("operations.migrations.0041_bookmark_trigger")
@@ -21,7 +20,6 @@ class Migration(PostgresMigration):
 
     # A running claim may still call the function for kinds, so that goes with the table.
     operations = [
-        SHORT_LOCK_WAIT,
         migrations.RunSQL(
             [AS_BEFORE.replace(FOR_KINDS, ""), "DELETE FROM operations_kindbookmark"], [AS_BEFORE]
         ),

@@ -6,7 +6,6 @@ from django.contrib.postgres.operations import AddConstraintNotValid
 from django.db import migrations, models
 from django.db.models import Q
 
-from sekali.concurrent_index import SHORT_LOCK_WAIT
 from sekali.migration import PostgresMigration
 
 _FUNCTION = import_module("operations.migrations.0015_columns_fit_state")._FUNCTION
@@ -24,7 +23,6 @@ class Migration(PostgresMigration):
     dependencies = [("operations", "0061_no_kind_bookmarks")]
 
     operations = [
-        SHORT_LOCK_WAIT,
         migrations.RemoveConstraint("operation", "operations_columns_fit_state"),
         AddConstraintNotValid(
             "operation",

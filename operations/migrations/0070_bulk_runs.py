@@ -4,7 +4,6 @@ from django.db import migrations, models
 from django.db.models import Q
 
 from operations.models.run_state_field import RunStateField
-from sekali.concurrent_index import SHORT_LOCK_WAIT
 from sekali.migration import PostgresMigration
 
 ACTIONS = [
@@ -41,7 +40,6 @@ class Migration(PostgresMigration):
 
     # The constraint on the state is made anew, to allow for the suffix of bulk runs.
     operations = [
-        SHORT_LOCK_WAIT,
         migrations.AlterModelOptions("operation", {"permissions": PERMISSIONS}),
         migrations.RemoveConstraint("replayrun", "operations_run_state_is_known"),
         migrations.AlterField("replayrun", "state", RunStateField(max_length=10, choices=STATES)),

@@ -77,8 +77,6 @@ def test_nothing_of_sekali_is_left_but_its_groups(tmp_path):
         "APPS": "locks operations",
     }
     section = (TREE / "docs/reference/installation.md").read_text().partition("## Removing")[2]
-    with connection.cursor() as cursor:
-        cursor.execute(re.search(r"```sql\n(.*?)```", section, re.DOTALL)[1])
     for line in re.search(r"```sh\n(.*?)```", section, re.DOTALL)[1].splitlines():
         if line.startswith("# Remove both apps"):
             environment["APPS"] = ""

@@ -23,12 +23,14 @@ pytestmark = pytest.mark.usefixtures("database")  # as AddIndexConcurrently dema
 APPS = ["operations", "locks", "inventory", "purchases"]
 #: New ones must not be here. They are of 0.1 or before, when no version was in use, except for two
 #: that lock only tables of operators: 0007 the dead letters while it indexes them, 0009 the groups.
+#: The squashed one runs only in a new database.
 BEFORE_USE = [
     "0001_initial",
     "0003_messages",
     "0005_behind_dead",
     "0007_dead_letter_runs",
     "0009_operator_roles",
+    "initial_squashed_0074",
 ]
 #: These have their own test.
 UNIQUE_INDEXES = ["0020_scheduling_indexes", "0030_parking_indexes", "0071_bulk_run_indexes"]
@@ -157,7 +159,9 @@ def test_an_index_is_built_beside_a_backup_and_after_an_aborted_try(database: st
         call_command("migrate", verbosity=0)
     assert is_valid("operations_list")  # has replaced the other one
     # Other statements have their time-out again.
-    test_a_migration_does_not_wait_for_a_lock_for_long()
+    with connection.cursor() as cursor:
+        cursor.execute("SHOW lock_timeout")
+        assert cursor.fetchone() == ("100ms",)
 
 
 def test_each_index_is_built_like_that() -> None:

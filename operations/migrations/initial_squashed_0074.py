@@ -1,0 +1,93 @@
+"""Gives a new database the result of the migrations 0001 to 0074 in one step.
+
+After each operation, Django rebuilds all of a project's models that are related to its users. So a
+single operation creates all tables here. It takes their models from the replaced migrations, which
+stay for the databases of earlier releases.
+
+To roll back to a replaced migration, Django loads this one beside the others. Two rules follow:
+
+- The next migration depends on 0074, and not on this one. Otherwise it would stay applied.
+- This name sorts after the numbers, so that the replaced migrations describe the models first.
+"""
+
+from importlib import import_module
+from pkgutil import iter_modules
+from typing import Any
+
+from django.db import migrations
+from django.db.migrations.operations.base import Operation
+from django.db.migrations.state import ProjectState
+
+from sekali.migration import PostgresMigration
+
+FILES = iter_modules(import_module(__package__).__path__)
+NAMES = sorted(file.name for file in FILES if "0001" <= file.name < "0075")
+MODULE = {int(name[:4]): import_module(f"{__package__}.{name}") for name in NAMES}
+
+
+def operations_of(*numbers: int) -> list[Operation]:
+    return [each for number in numbers for each in MODULE[number].Migration.operations]
+
+
+def sql_of(*numbers: int) -> list[Operation]:
+    return [each for each in operations_of(*numbers) if isinstance(each, migrations.RunSQL)]
+
+
+class CreateModels(Operation):
+    """Creates each model as the replaced migrations leave it."""
+
+    def state_forwards(self, app_label: str, state: ProjectState) -> None:
+        if (app_label, "operation") in state.models:  # a rollback has loaded the replaced ones
+            return
+        ours = ProjectState()
+        for operation in operations_of(*MODULE):
+            operation.state_forwards(app_label, ours)
+        vars(state).pop("apps", None)  # Django builds the models once, when they are next needed
+        for model in ours.models.values():
+            state.add_model(model)
+
+    def database_forwards(
+        self, app_label: str, schema_editor: Any, _from_state: Any, to_state: Any
+    ) -> None:
+        for model in self._tables(app_label, schema_editor, to_state):
+            schema_editor.create_model(model)
+
+    def database_backwards(
+        self, app_label: str, schema_editor: Any, from_state: Any, _to_state: Any
+    ) -> None:
+        for model in self._tables(app_label, schema_editor, from_state):
+            schema_editor.delete_model(model)
+
+    def describe(self) -> str:
+        return "Create the models of Sekali 0.7.0"
+
+    def _tables(self, app_label: str, schema_editor: Any, state: Any) -> list[Any]:
+        models = state.apps.get_app_config(app_label).get_models()
+        alias = schema_editor.connection.alias
+        return [model for model in models if self.allow_migrate_model(alias, model)]
+
+
+#: The latest text of the functions whose first migration is not repeated here.
+FUNCTIONS = [MODULE[19].AUDIT_TRIGGER, MODULE[47].NUMBER_NEXT, MODULE[47].COUNT]
+NO_FUNCTIONS = "DROP FUNCTION operations_number_start, operations_starts CASCADE"
+
+
+class Migration(PostgresMigration):
+    initial = True
+
+    replaces = [("operations", name) for name in NAMES]
+
+    # The users, and the groups and permissions if the project has Django's.
+    dependencies = [
+        dependency
+        for dependency in (*MODULE[1].Migration.dependencies, *MODULE[9].Migration.dependencies)
+        if dependency[0] != "operations"
+    ]
+
+    operations = [
+        CreateModels(),
+        # What models cannot say: sequences, triggers, cascading deletes and options for vacuum.
+        *sql_of(2, 4, 8, 10, 21, 28, 31, 41, 46, 48, 49, 52, 61),
+        migrations.RunSQL(FUNCTIONS, NO_FUNCTIONS),
+        *operations_of(9),  # the groups
+    ]
