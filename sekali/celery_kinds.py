@@ -80,9 +80,12 @@ def on_its_own(payload: dict[str, Any]) -> dict[str, Any]:
     return payload | {"celery": request}
 
 
-def as_new_task(payload: dict[str, Any], id: str) -> dict[str, Any]:
-    """The same call under another task id, since workers discard one that was revoked."""
-    left_out = ("eta", "expires", "chord", "group", "group_index", "sekali_returned")
+def as_new_task(payload: dict[str, Any], id: str, *, without: list[str]) -> dict[str, Any]:
+    """The same call under another task id, since workers discard one that was revoked.
+
+    :param without: further headers to leave out
+    """
+    left_out = (*without, "chord", "group", "group_index", "sekali_returned")
     request = {name: value for name, value in payload["celery"].items() if name not in left_out}
     if request.get("root_id") == request.get("id"):
         request["root_id"] = id

@@ -41,10 +41,13 @@ def record_each(
     author: Author, action: str, subjects: Iterable[str], *, reason: str, **change: Any
 ) -> None:
     """:func:`record` for several subjects, in one statement."""
+    entries = ({"action": action, "subject": subject, **change} for subject in subjects)
+    record_all(author, entries, reason=reason)
+
+
+def record_all(author: Author, entries: Iterable[dict[str, Any]], *, reason: str) -> None:
+    """Add entries that differ in more than their subject. Each has the arguments of a record."""
     if not reason.strip():
         raise ValueError("A decision needs a reason.")
-    by = {"author_id": author.user, "author_name": author.name[:200]}
-    AuditEntry.objects.bulk_create(
-        AuditEntry(**by, **change, action=action, subject=subject, reason=reason.strip())
-        for subject in subjects
-    )
+    by = {"author_id": author.user, "author_name": author.name[:200], "reason": reason.strip()}
+    AuditEntry.objects.bulk_create(AuditEntry(**by, **entry) for entry in entries)

@@ -92,16 +92,18 @@ class Dispatcher:
             self._every(backlog.INTERVAL, backlog.record_held_kinds)
             if self._presence:
                 self._every(TIDY_INTERVAL, self._presence.forget_others)
+            # Before the round, which then sends at once what a run has started.
+            next_step = math.inf
+            with self._errors_logged():
+                next_step = advance_runs()
             with self._errors_logged():
                 full = self.round() >= conf.SEKALI_DISPATCH_BATCH or self._has_more_sleepers
                 full = full or self._scheduler.has_more
-                pause, failed = 0 if full else conf.SEKALI_DISPATCH_INTERVAL, 0
+                pause, failed = 0 if full else min(conf.SEKALI_DISPATCH_INTERVAL, next_step), 0
             if self._presence and failed > 1:
                 self._presence.step_back()  # the cause may lie in this process
             if self._dead_letter_recorder:
                 self._every(0, self._dead_letter_recorder.record_if_due)
-            # After the round: what is new has been sent before anything is replayed.
-            self._every(0, advance_runs)
             self._every(0, groups.count_changes)
             self._every(ledger_totals.INTERVAL, ledger_totals.add_newest)
             interval = min(unknown_kinds.INTERVAL, conf.SEKALI_DEFER_LIMIT / 4)

@@ -11,7 +11,7 @@ from tqdm import tqdm
 from operations.choices import RunState
 from operations.models import ReplayRun
 from operations.selection.representation import RunDetails, RunRepresentation
-from operations.selection.run_progress import advance_run, uncollected
+from operations.selection.run_progress import advance_run, shortfall, uncollected
 from operations.selection.run_results import not_succeeded
 from sekali.one_line import one_line
 
@@ -58,6 +58,8 @@ def write_run(out: OutputWrapper, run: ReplayRun, *, as_json: bool) -> None:
         out.write(json.dumps([_as_json(RunDetails, run)]))
         return
     write_runs(out, [run], as_json=False)
+    if why := shortfall(run):
+        out.write(f"\t{why}")
     for result in not_succeeded(run):
         why = one_line(result.why.replace("\n", " "))
         out.write(f"\t{result.number} {result.state}, e.g. {result.example}: {why}")
@@ -69,6 +71,7 @@ def wait_for_end(run: ReplayRun, *, helping: bool = False) -> ReplayRun:
     :param helping: make steps of the run in this process too
     """
     step, since = run.advanced_at, time.monotonic()
+    has_told = False
     total = run.total + _uncollected(run)
     unit = "call" if run.is_bulk else "letter"
     with tqdm(desc=str(run), total=total, unit=unit, disable=None) as bar:  # terminals only
@@ -80,6 +83,9 @@ def wait_for_end(run: ReplayRun, *, helping: bool = False) -> ReplayRun:
             bar.total = max(run.total, 0 if run.collected else total)
             bar.n = run.succeeded + run.failed + run.skipped
             bar.set_postfix(failed=run.failed, skipped=run.skipped)
+            if not has_told and (why := shortfall(run)):
+                bar.write(why, sys.stderr)
+                has_told = True
             if run.advanced_at != step:
                 step, since = run.advanced_at, time.monotonic()
             elif time.monotonic() - since > STALLED:

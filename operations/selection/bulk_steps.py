@@ -7,7 +7,6 @@ operation to its last, a window at a time, and no statement takes long however m
 import time
 from uuid import UUID
 
-from django.db import InterfaceError, OperationalError
 from django.db.models import Q
 
 from operations.choices import BulkAction, ItemState
@@ -110,23 +109,22 @@ def cancel_next(run: ReplayRun, deadline: float) -> None:
 def repeat(run: ReplayRun, items: list[ReplayItem]) -> str:
     """Run the operations of these items again, and note in each item what has become of it.
 
-    :returns: why the run must pause, with the remaining items still waiting; or nothing
+    :returns: why the run must pause, with the refused items still waiting; or nothing
     :raises OperationalError: the database does not answer, or a row is locked
     """
     author = Author(run.author_name, run.author_id)
-    for item in items:
-        assert item.operation is not None
-        try:
-            item.operation = run_again.run_again(item.operation, author, run.reason, successes=True)
-            item.state = ItemState.IN_PROGRESS
-        except interventions.NotPossible as refusal:
-            if isinstance(refusal.__cause__, NotAccepting):
-                return str(refusal)
-            item.state, item.note = ItemState.SKIPPED, refusal.in_general
-        except (OperationalError, InterfaceError):
-            raise
-        except Exception as error:  # one that always fails must not stop the others
-            log.exception("not_run_again", extra={"operation_id": item.operation, "run": run.pk})
+    ids = [item.operation for item in items if item.operation]
+    outcomes, hold = run_again.run_all_again(ids, author, run.reason, successes=True), ""
+    for item, outcome in zip(items, outcomes, strict=True):
+        if isinstance(outcome, UUID):
+            item.operation, item.state = outcome, ItemState.IN_PROGRESS
+        elif isinstance(outcome.__cause__, NotAccepting):
+            hold = str(outcome)
+        elif isinstance(outcome, interventions.NotPossible):
+            item.state, item.note = ItemState.SKIPPED, outcome.in_general
+        else:
+            about = {"operation_id": item.operation, "run": run.pk}
+            log.error("not_run_again", exc_info=outcome, extra=about)
             item.state = ItemState.SKIPPED
-            item.note = f"Unexpected error (see the log): {type(error).__name__}"
-    return ""
+            item.note = f"Unexpected error (see the log): {type(outcome).__name__}"
+    return hold

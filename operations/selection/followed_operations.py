@@ -29,7 +29,7 @@ class Progress:
 #: Ending as ``failed`` settles a dead letter, but is no success for what has been run again.
 _FOLLOW = f"""
 WITH seen AS (
-    SELECT item.id, o.asleep,
+    SELECT item.id, o.asleep, o.state = 'cancelled' AS is_cancelled,
         o.state = 'pending' AND NOT o.parked AND (
             o.sent_at IS NOT NULL OR o.throttled IS TRUE
             OR GREATEST(o.due_at, o.not_before) <= statement_timestamp()
@@ -43,8 +43,9 @@ WITH seen AS (
             WHEN EXISTS (SELECT 1 FROM operations_deadletter AS later
                          WHERE later.operation_id = item.operation AND later.id > item.letter)
                 THEN 'failed'
-            WHEN o.state = 'failed' AND %(is_bulk)s THEN 'failed'
-            WHEN o.id IS NULL OR o.state IN ('done', 'failed', 'cancelled') THEN 'succeeded'
+            WHEN o.state IN ('failed', 'cancelled') AND %(is_bulk)s THEN 'failed'
+            WHEN o.state = 'cancelled' THEN 'skipped'
+            WHEN o.id IS NULL OR o.state IN ('done', 'failed') THEN 'succeeded'
             WHEN o.state = 'pending' AND {BLOCKED_BY_DEAD} THEN 'skipped'
             WHEN o.asleep AND o.not_before > statement_timestamp() + interval '10 minutes'
                 THEN 'skipped'
@@ -53,9 +54,11 @@ WITH seen AS (
     WHERE item.run_id = %(run)s AND item.state = 'in_progress'
 ), ended AS (
     UPDATE operations_replayitem AS item
-    SET state = seen.state, note = CASE WHEN seen.state <> 'skipped' THEN ''
-        WHEN seen.asleep THEN 'It is replayed, and now in a long wait that the run does not follow.'
-        ELSE 'It is replayed, but waits for a decision about an earlier dead operation.' END
+    SET state = seen.state, note = CASE
+        WHEN seen.is_cancelled THEN %(it_is)s || ', but has then expired or been cancelled.'
+        WHEN seen.state <> 'skipped' THEN ''
+        WHEN seen.asleep THEN %(it_is)s || ', and now in a long wait that the run does not follow.'
+        ELSE %(it_is)s || ', but waits for a decision about an earlier dead operation.' END
     FROM seen WHERE item.id = seen.id AND seen.state IS NOT NULL
 )
 SELECT coalesce(state, ''), count(*), count(*) FILTER (WHERE queued), count(*) FILTER (WHERE begun)
@@ -70,6 +73,7 @@ def follow(run: ReplayRun) -> Progress:
     parameters: dict[str, Any] = {
         "run": run.pk,
         "is_bulk": run.is_bulk,
+        "it_is": "It is enqueued again" if run.is_bulk else "It is replayed",
         "last_step": run.advanced_at,
         "blockable_kinds": registry.blockable(),
     }

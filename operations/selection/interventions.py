@@ -15,7 +15,7 @@ from operations.controls import audit
 from operations.controls.audit import Author
 from operations.models import Operation
 from operations.states import outbox, steps
-from operations.states.cancellation import request_cancel
+from operations.states.cancellation import cancel_for_operator
 
 
 class NotPossible(Exception):
@@ -36,7 +36,7 @@ def _run_now(ids: list[uuid.UUID]) -> Collection[uuid.UUID]:
 
 
 def _cancel(ids: list[uuid.UUID]) -> Collection[uuid.UUID]:
-    cancelled, woken = request_cancel(ids)
+    cancelled, woken = cancel_for_operator(ids)
     publish_on_commit(woken)
     return cancelled
 

@@ -6,10 +6,13 @@ link between the two is in the audit log, which has an entry for each.
 
 import json
 import uuid
+from collections.abc import Sequence
+from typing import Any
 
-from django.db import transaction
+from django.db import InterfaceError, OperationalError, transaction
 from django.db.models import CharField, Exists, OuterRef, Q, Value
 from django.db.models.functions import Cast, Concat
+from django.utils import timezone
 
 from operations.choices import State
 from operations.controls import audit, kind_names
@@ -64,14 +67,18 @@ def obstacle(operation: Operation, *, successes: bool = False) -> str:
 
     :param successes: the operator has asked for operations that have succeeded
     """
+    return _obstacle(operation, successor(operation), successes)
+
+
+def _obstacle(operation: Operation, successor: str, successes: bool) -> str:
     has_succeeded = operation.state == State.DONE
     if operation.state == State.DEAD:
         return "It is dead. Replay its dead letter instead."
     if operation.state not in STATES and not (successes and has_succeeded):
         return f"It is {operation.state}. Only a failed, cancelled or expired one can run again."
     # Once only, so that two operators or a double click do not repeat the work twice.
-    if new := successor(operation):
-        return f"It has been run again already, as {new}."
+    if successor:
+        return f"It has been run again already, as {successor}."
     if (operation.validated is None and not operation.payload) or _is_erased_call(operation):
         return ERASED
     if has_succeeded and operation.canvas and is_opaque(operation.payload):
@@ -94,19 +101,54 @@ def _is_erased_call(operation: Operation) -> bool:
     return operation.kind.startswith(CELERY_PREFIX) and is_erased(operation.payload)
 
 
-@transaction.atomic
 def run_again(id: uuid.UUID, author: Author, reason: str, *, successes: bool = False) -> uuid.UUID:
     """Enqueue the new operation, and return its id. It counts towards no quota of its owner.
 
     :param successes: as for :func:`obstacle`
     :raises NotPossible: the text says why
     """
-    id = task_ids.resolved(id)
-    old = Operation.objects.select_for_update(no_key=True).filter(pk=id).first()
+    (outcome,) = run_all_again([task_ids.resolved(id)], author, reason, successes=successes)
+    if isinstance(outcome, Exception):
+        raise outcome
+    return outcome
+
+
+@transaction.atomic
+def run_all_again(
+    ids: Sequence[uuid.UUID], author: Author, reason: str, *, successes: bool
+) -> list[uuid.UUID | Exception]:
+    """:func:`run_again` for several. Return for each the new id, or the error that it has raised.
+
+    :raises OperationalError: the database does not answer, or a row is locked
+    """
+    olds = Operation.objects.select_for_update(no_key=True).order_by("pk").in_bulk(ids)
+    links = _LINKS.filter(subject__in=[f"operation:{id}" for id in ids])
+    successors = dict(links.values_list("subject", "after__operation"))
+    outcomes: list[uuid.UUID | Exception] = []
+    entries: list[dict[str, Any]] = []
+    for id in ids:
+        try:
+            new = _repeat(olds.get(id), successors.get(f"operation:{id}", ""), successes)
+        except (OperationalError, InterfaceError):
+            raise
+        except Exception as error:  # noqa: BLE001  (one that always fails must not stop the others)
+            outcomes.append(error)
+            continue
+        outcomes.append(new)
+        entries += [
+            {"action": RUN_AGAIN, "subject": f"operation:{id}", "after": {"operation": str(new)}},
+            {"action": REPEAT, "subject": f"operation:{new}", "before": {"operation": str(id)}},
+        ]
+    audit.record_all(author, entries, reason=reason)
+    return outcomes
+
+
+@transaction.atomic
+def _repeat(old: Operation | None, successor: str, successes: bool) -> uuid.UUID:
     if old is None:
         raise NotPossible("It has been pruned.")
-    if why := obstacle(old, successes=successes):
-        raise NotPossible(why, REPEATED if successor(old) else why)
+    if why := _obstacle(old, successor, successes):
+        raise NotPossible(why, REPEATED if successor else why)
     try:
         submission = _submission(old)
         new: uuid.UUID = submission.accept(lambda: None).operation["id"]
@@ -121,21 +163,31 @@ def run_again(id: uuid.UUID, author: Author, reason: str, *, successes: bool = F
         # The rollback matters: with `debounce`, the old arguments have replaced newer ones.
         why = "has the same unique value, and is still waiting."
         raise NotPossible(f"Operation {new} {why}", f"Another operation {why}")
-    audit.record(author, RUN_AGAIN, f"operation:{id}", reason=reason, after={"operation": str(new)})
-    audit.record(author, REPEAT, f"operation:{new}", reason=reason, before={"operation": str(id)})
     return new
 
 
 def _submission(old: Operation) -> Submission:
+    """The caller's start and deadline still hold while they lie ahead."""
     submission = repetition_of(old, json.dumps(old.captured) if old.captured else None)
     submission.precondition, submission.request_id = old.precondition, old.request_id
     submission.has_quota = submission.send = False
-    if old.kind.startswith(CELERY_PREFIX):
+    now = timezone.now()
+    # One that has started early, by "Run now", no longer waits for its time.
+    if old.run_after and old.run_after > now and old.started_at is None:
+        submission.run_after = old.run_after
+    is_task = kind_names.is_task(old.kind)
+    # The option ``expires`` of a kind begins anew.
+    is_callers = old.payload["celery"].get("expires") if is_task else not submission.kind.expires
+    if old.expires_at and old.expires_at > now and is_callers:
+        submission.expires = old.expires_at
+    if is_task:
         submission.id = task_ids.new_operation_id()
         submission.deployment, submission.queue = old.deployment, old.queue
         # What follows a call has run if the call has succeeded, and otherwise has yet to.
         payload = on_its_own(old.payload) if old.state == State.DONE else old.payload
-        call = as_new_task(payload, task_ids.task_id_of(submission.id))
+        times = {"eta": submission.run_after, "expires": submission.expires}
+        passed = [name for name, at in times.items() if at is None]
+        call = as_new_task(payload, task_ids.task_id_of(submission.id), without=passed)
         if submission.kind.edited:  # the task may have gained an option such as ``resource``
             call = submission.kind.edited(call)
         submission.input = Input(call, json.dumps(call), "", call)

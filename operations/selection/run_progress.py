@@ -5,6 +5,7 @@ operations that have ended, decide about the next dead letters. A process that d
 whole step done or not done. So nothing is decided twice, and nothing is forgotten.
 """
 
+import math
 import time
 from collections import Counter
 from collections.abc import Iterable
@@ -28,6 +29,7 @@ from operations.selection import bulk_steps, letter_filter
 from operations.selection.call_filter import CallFilter
 from operations.selection.followed_operations import follow
 from operations.selection.holds import hold_of
+from sekali.conf import conf
 from sekali.crashpoints import crash_point
 from sekali.database import sql_cursor
 
@@ -35,6 +37,8 @@ log = logs.get_logger(__name__)
 
 #: Seconds that one round spends on runs. The others have their turn in the next one.
 SECONDS = 0.5
+#: Seconds until the next step of a run that cancels, or whose rate needs more steps than usual.
+HURRIED = 0.1
 #: Seconds between two checks of the operations that a paused or cancelled run has left behind.
 REST = 5
 #: Items that one step adds to a run.
@@ -66,26 +70,29 @@ class _NeedsNewerVersion(Exception):
     """This version of the code does not know a kind, or a payload, of the run."""
 
 
-def advance_runs() -> None:
-    """Make one step of each run that goes on.
+def advance_runs() -> float:
+    """Make one step of each run that goes on. Return the seconds after which one needs the next.
 
     A step that fails is made again in the next round. If the cause is not the database, the run
     pauses.
     """
     has_left = Q(in_progress__gt=0, advanced_at__lt=Now() - timedelta(seconds=REST))
     active = ReplayRun.objects.filter(Q(state=RunState.RUNNING) | has_left)
-    deadline = time.monotonic() + SECONDS
+    deadline, wait = time.monotonic() + SECONDS, math.inf
     for id, action in active.order_by("advanced_at").values_list("pk", "action")[:100]:
         if time.monotonic() > deadline:
-            return
-        advance_run(id, action)
+            break
+        if advance_run(id, action):
+            wait = HURRIED
+    return wait
 
 
-def advance_run(id: int, action: str) -> None:
-    """Make one step of one run, unless another process is making one."""
+def advance_run(id: int, action: str) -> bool:
+    """Make one step of one run, unless another process is making one. Return whether to hurry."""
+    is_hurried = False
     try:
         with transaction.atomic():
-            _make_step(id)
+            is_hurried = _make_step(id)
             crash_point("run.decided")
     except _NeedsNewerVersion as error:
         log.info("replay_run_needs_newer_version", extra={"run": id, "reason": str(error)})
@@ -97,16 +104,21 @@ def advance_run(id: int, action: str) -> None:
         running = ReplayRun.objects.filter(pk=id, state=RunState.RUNNING)
         running.update(state=stored_state(action, RunState.PAUSED), pause_reason=reason)
     crash_point("run.committed")
+    return is_hurried
 
 
-def _make_step(id: int) -> None:
+def _make_step(id: int) -> bool:
     # Another dispatcher may be making a step of this run.
     locked = ReplayRun.objects.select_for_update(skip_locked=True).filter(pk=id)
     run = locked.annotate(now=Now()).first()
-    if run is not None:
-        _advance(run, run.now)
-        run.advanced_at = run.now
-        run.save()
+    if run is None:
+        return False
+    before = run.waiting, run.in_progress, run.next_operation
+    _advance(run, run.now)
+    run.advanced_at = run.now
+    run.save()
+    is_quick = run.action == BulkAction.CANCEL or run.rate * conf.SEKALI_DISPATCH_INTERVAL > QUEUED
+    return is_quick and before != (run.waiting, run.in_progress, run.next_operation)
 
 
 def _advance(run: ReplayRun, now: datetime) -> None:
@@ -176,6 +188,18 @@ def _recent(run: ReplayRun) -> tuple[int, int]:
     return run.succeeded - run.succeeded_before, run.failed - run.failed_before
 
 
+def shortfall(run: ReplayRun) -> str:
+    """A sentence for people if the run has been unable to use its rate lately; otherwise empty."""
+    is_past_canary = sum(_recent(run)) >= max(1, run.canary)
+    is_paced = run.state == RunState.RUNNING and run.action != BulkAction.CANCEL
+    if is_paced and is_past_canary and run.waiting and run.tokens >= max(1, 0.9 * run.rate):
+        return (
+            f"It cannot keep its rate of {run.rate:g} a second. A run goes no faster than the "
+            "workers end its calls, and gives way to other work."
+        )
+    return ""
+
+
 def _too_many_fail(run: ReplayRun) -> bool:
     succeeded, failed = _recent(run)
     ended = succeeded + failed
@@ -225,6 +249,15 @@ def _decide_next(run: ReplayRun, queue: int, is_fresh: bool) -> bool:
     return newer
 
 
+#: ``bulk_update()`` would cost as much as the decisions themselves.
+_STORE_ITEMS = """
+UPDATE operations_replayitem AS item
+SET state = new.state, note = new.note, operation = new.operation
+FROM unnest(%s::bigint[], %s::text[], %s::text[], %s::uuid[]) AS new(id, state, note, operation)
+WHERE item.id = new.id
+"""
+
+
 def _decide(run: ReplayRun, limit: int, is_fresh: bool) -> bool:
     """Decide about the next dead letters, in the order in which their operations were accepted.
 
@@ -237,7 +270,9 @@ def _decide(run: ReplayRun, limit: int, is_fresh: bool) -> bool:
         run.waiting = 0  # They have been pruned.
         return False
     newer = (_repeat if run.is_bulk else _decide_letters)(run, items, is_fresh)
-    ReplayItem.objects.bulk_update(items, ["state", "note", "operation"])
+    changes = [[item.pk, str(item.state), item.note, item.operation] for item in items]
+    with sql_cursor() as cursor:
+        cursor.execute(_STORE_ITEMS, list(map(list, zip(*changes, strict=True))))
     states = Counter(item.state for item in items)
     run.tokens -= states[ItemState.IN_PROGRESS] + states[ItemState.SUCCEEDED]
     run.waiting -= len(items) - states[ItemState.WAITING]

@@ -27,7 +27,7 @@ class Result(NamedTuple):
 
 # A new dead letter may be of an operation, or of the compensation that was to undo it.
 _RESULTS = """
-SELECT item.state, CASE WHEN item.state = 'skipped' THEN item.note
+SELECT item.state, CASE WHEN item.note <> '' AND letter.id IS NULL THEN item.note
         ELSE concat_ws(': ', nullif(letter.error_type, ''), letter.message) END,
     item.count, item.example, coalesce(letter.signature, ''), item.operation
 FROM (

@@ -84,6 +84,22 @@ def revoke(id: uuid.UUID) -> list[Envelope] | None:
     return wake_on_commit([rows[0]["resource"]]) if rows else None
 
 
+#: It waits for another attempt, and a worker would find nothing to stop or to undo.
+_IS_BETWEEN_ATTEMPTS = """o.state IS NOT DISTINCT FROM 'pending' AND NOT o.effects_began
+    AND NOT EXISTS (SELECT FROM operations_step WHERE operation_id = o.id)"""
+
+
+def cancel_for_operator(ids: Sequence[uuid.UUID]) -> tuple[list[uuid.UUID], list[Envelope]]:
+    """Like :func:`request_cancel`, but what waits for a retry ends at once too.
+
+    Otherwise it would need a worker, which it does not get while its kind is paused.
+    """
+    rows = cancel_where(_CHOSEN, _IS_BETWEEN_ATTEMPTS, ids=list(ids))
+    ended, freed = [row["id"] for row in rows], {row["resource"] for row in rows}
+    others = list(set(ids).difference(ended))
+    return ended + (_request_cancel(others, False, freed) if others else []), wake_on_commit(freed)
+
+
 ASK = f"""
 UPDATE operations_operation AS o
 SET cancel_requested = true, version = version + (NOT cancel_requested)::int,

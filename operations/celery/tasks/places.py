@@ -3,6 +3,7 @@
 Celery's root id cannot name a canvas, because each member of a leading group is its own root.
 """
 
+import re
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -15,11 +16,20 @@ from operations.celery.calls import signatures
 from operations.celery.calls.message import OWN, request_id_of
 from operations.celery.tasks import running
 from operations.database import fetch_one
+from sekali.celery_kinds import FOLLOW_UP_KEY
 from sekali.task_ids import operation_id_of
 
-#: A replacement has the task id of its parent.
+#: A replacement has the task id of its parent. The body of a chord follows each of its parts.
 _IS_STOPPED = """
-SELECT canvas ? 'stopped' AS is_stopped FROM operations_operation
+SELECT canvas ? 'stopped' OR %(is_next)s AND CASE
+    WHEN canvas ? 'part_of' AND (
+        SELECT canvas ? 'body_of' FROM operations_operation WHERE id = %(own)s
+    ) THEN EXISTS (
+        SELECT FROM operations_operation
+        WHERE canvas IS NOT NULL AND canvas ->> 'group' = parent.canvas ->> 'group'
+          AND cancel_requested
+    ) ELSE cancel_requested END AS is_stopped
+FROM operations_operation AS parent
 WHERE (id = %(id)s OR request_id = %(request_id)s AND request_id <> '')
   AND payload #>> '{celery,id}' = %(task_id)s AND id <> %(own)s
 ORDER BY seq DESC LIMIT 1
@@ -97,11 +107,16 @@ def canvas_id(root: Any, options: Mapping[str, Any]) -> str | None:
 
 
 def follows_stopped(claim: Claim, request: Mapping[str, Any]) -> bool:
-    """Whether an operator has cancelled the canvas while the task before this link was running."""
-    is_link = claim.row.idempotency_key or request.get("chain") is not None
-    if is_link and (parent := str(request.get("parent_id") or "")):
+    """Whether an operator has cancelled the running task before this link, or its whole canvas.
+
+    A call that such a task has made in its own code is stopped only with the whole canvas.
+    """
+    key, is_in_chain = claim.row.idempotency_key, request.get("chain") is not None
+    if (key or is_in_chain) and (parent := str(request.get("parent_id") or "")):
         ids = {"id": operation_id_of(parent), "request_id": request_id_of(parent)}
-        parameters = {"task_id": parent, "own": claim.id, **ids}
+        # The links of a ``unique`` task get no key.
+        is_next = re.fullmatch(FOLLOW_UP_KEY, key) if key else claim.kind.unique
+        parameters = {"task_id": parent, "own": claim.id, "is_next": bool(is_next), **ids}
         row = running.query(lambda: fetch_one(_IS_STOPPED, parameters), in_outage=lambda _: None)
         return bool(row and row["is_stopped"])
     return False

@@ -2,6 +2,7 @@
 
 import io
 import json
+import math
 import re
 import uuid
 from datetime import UTC, date, datetime, timedelta
@@ -24,7 +25,15 @@ from operations.controls import argument_values, kind_controls
 from operations.controls.audit import Author
 from operations.kinds import registry
 from operations.models import AuditEntry, Operation, ReplayRun
-from operations.selection import bulk_runs, bulk_steps, call_filter, replay_runs, run_again
+from operations.selection import (
+    bulk_runs,
+    bulk_steps,
+    call_filter,
+    interventions,
+    replay_runs,
+    run_again,
+    run_progress,
+)
 from operations.states import acceptance
 from tests.operations.admin.conftest import chief, staff
 from tests.operations.admin.test_operations import LIST, confirmation, found
@@ -287,6 +296,56 @@ def test_successes_run_again_carefully_and_once(export, ran, chief):
     assert (run_again.predecessor(new), new.task_id != old[0].task_id) == (str(old[0].pk), True)
     assert str(new.pk) in read(chief, f"{LIST}{old[0].pk}/change/")
     assert "4 would be skipped: It has been run again already." in command(*again)
+
+
+def test_a_call_that_waits_for_its_retry_is_cancelled_without_a_worker(task):
+    @task("sync", bind=True)
+    def sync(self):
+        raise self.retry(countdown=3600)
+
+    sync.delay()
+    testing.drain()
+    assert Operation.objects.get().attempts == 1
+    assert command("cancel", "shop.sync", "--reason=r") == "Cancelled calls: 1.\n"
+    assert states() == ["cancelled"]
+
+
+def test_a_repeat_keeps_the_start_and_the_deadline_that_lie_ahead(export, ship, ran):
+    week, month = (datetime.now(UTC) + timedelta(days=days) for days in (7, 30))
+    export.apply_async([1], eta=week, expires=month), export.apply_async([2], expires=-1)
+    ship.using(run_after=week, expires=month).enqueue(3)
+    for id in Operation.objects.values_list("pk", flat=True):
+        interventions.apply("cancel", [id], ADA, "r")
+        run_again.run_again(id, ADA, "r")
+    testing.drain()
+    waiting = Operation.objects.filter(state="pending")
+    assert (ran, len(waiting)) == ([2], 2)
+    for new in waiting:
+        old = Operation.objects.get(pk=run_again.predecessor(new))
+        assert (new.not_before, new.expires_at) == (old.run_after, old.expires_at)
+
+
+def test_a_repeat_that_is_cancelled_is_no_success(export):
+    export.delay(1)
+    command("cancel", "shop.*", "--reason=r")
+    command("run-again", "shop.*", *FAST)
+    run = advance(ReplayRun.objects.latest("pk"))
+    interventions.apply("cancel", [Operation.objects.get(state="pending").pk], ADA, "r")
+    assert (advance(run).succeeded, run.failed) == (0, 1)
+    assert "expired or been cancelled" in command("show", run.pk, name="replay_runs")
+
+
+def test_a_quick_run_hurries_the_dispatcher_and_says_when_workers_hold_it_up(export):
+    for customer in range(25):
+        export.delay(customer)
+    command("cancel", "shop.*", "--reason=r")
+    command("run-again", "shop.*", "--canary=1", *FAST)
+    run, slow = advance(ReplayRun.objects.latest("pk")), "cannot keep its rate of 1000"
+    assert slow not in command("show", run.pk, name="replay_runs")
+    testing.drain()
+    assert [run_progress.advance_runs() for _ in "12"] == [run_progress.HURRIED, math.inf]
+    assert advance(run).waiting
+    assert slow in command("show", run.pk, name="replay_runs")
 
 
 def test_erased_calls_are_counted_and_explained(task, chief):

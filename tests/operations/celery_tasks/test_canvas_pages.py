@@ -190,3 +190,25 @@ def test_a_damaged_chain_still_has_a_page(tasks, page, rest):
     payload["celery"]["chain"] = rest
     Operation.objects.update(payload=payload)
     assert "<b>" not in page()
+
+
+@pytest.mark.parametrize("cancels", [True, False])
+@pytest.mark.parametrize("shape", ["chain", "link", "group", "chord"])
+def test_cancelling_a_running_link_stops_what_follows_it(tasks, shape, cancels):
+    def running():
+        tasks.part.apply_async(["its own"], key="made-by-its-code")
+        if cancels:
+            call_command("operation", str(first(state="running").pk), "--cancel", "--reason=r")
+
+    slow, after = declare(tasks.app, running).si(), tasks.part.si("next")
+    match shape:
+        case "chain":
+            (slow | after | tasks.part.si("next")).delay()
+        case "link":
+            slow.apply_async(link=after)
+        case "group":
+            (slow | group(after, after.clone()) | after.clone()).delay()
+        case "chord":  # another part is the last to end
+            chord([slow, tasks.part.si("its own")], after).delay()
+    tasks.work()
+    assert set(tasks.runs) == {"its own"} | (set() if cancels else {"next"})
