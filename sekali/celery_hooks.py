@@ -63,6 +63,13 @@ CELERY_WORKER = (
     *_names("<consumer>:", "strategies task_buckets"),
 )
 
+#: What ``make_durable()`` needs to keep a task's database session.
+KEPT_SESSIONS = (
+    "django.db.backends.postgresql.base:DatabaseWrapper.get_new_connection(conn_params)",
+    "psycopg:Connection._connect_gen(conninfo)",
+    "psycopg.generators:execute",
+)
+
 #: What ``manage.py sekali_worker`` needs.
 SEKALI_WORKER = (
     *_DISCOVERY,
@@ -93,17 +100,21 @@ SEKALI_WORKER = (
 )
 
 
+def missing(hooks: Iterable[str], **instances: Any) -> list[str]:
+    return [hook.replace(":", ".") for hook in hooks if not _exists(hook, instances)]
+
+
 def refusal(hooks: Iterable[str], **instances: Any) -> str:
     """Return why Sekali cannot work with the installed Celery, or "" if no hook is missing.
 
     :param instances: the ``app`` and the ``consumer``. The hooks of one that is not given are not
         checked
     """
-    if not (missing := [hook for hook in hooks if not _exists(hook, instances)]):
+    if not (names := missing(hooks, **instances)):
         return ""
     oldest, newest = TESTED
     return (
-        f"Sekali uses {', '.join(hook.replace(':', '.') for hook in missing)}, which Celery "
+        f"Sekali uses {', '.join(names)}, which Celery "
         f"{metadata.version('celery')} with kombu {metadata.version('kombu')} does not have. "
         f"It was tested with their versions {oldest} to {newest}. "
         f"Install 'celery=={newest}.*' and 'kombu=={newest}.*', or upgrade Sekali."

@@ -1,4 +1,4 @@
-"""The tables and views that may change a session, through a trigger or a function in the view.
+"""The tables and views that may change a session, through a trigger, a policy or a function.
 
 Most triggers only write rows. Counting them all would make every job that touches an audited table
 keep its connection, so their source decides, with that of everything that it names.
@@ -11,18 +11,31 @@ import psycopg
 
 #: Whether it is a table or view, its name, and its source or the names of what it uses. A view's
 #: definition could be read only with a lock, and ``pg_depend`` leaves out built-in functions.
+#: A table also uses its partitions, and the tables to which its changes cascade.
 _DEFINITIONS = r"""
-SELECT false, proname::text, prosrc FROM pg_proc JOIN pg_language ON pg_language.oid = prolang
-WHERE (lanispl OR lanname = 'sql') AND pronamespace::regnamespace::text <> ALL(%(built_in)s)
+WITH own AS (SELECT oid FROM pg_namespace WHERE nspname <> ALL(%(built_in)s)), trees AS (
+    SELECT ev_class AS relation, ev_action::text AS tree FROM pg_rewrite
+    UNION ALL SELECT polrelid, concat(polqual, polwithcheck) FROM pg_policy
+    UNION ALL SELECT adrelid, adbin::text FROM pg_attrdef
+    UNION ALL SELECT conrelid, conbin::text FROM pg_constraint WHERE contype = 'c'
+    UNION ALL SELECT inhparent, ':relid ' || inhrelid FROM pg_inherits
+    UNION ALL SELECT confrelid, ':relid ' || conrelid FROM pg_constraint
+    WHERE confdeltype IN ('c', 'n', 'd') OR confupdtype IN ('c', 'n', 'd')
+), parts AS (
+    SELECT true AS is_relation, relname AS name, tree FROM trees JOIN pg_class ON oid = relation
+    WHERE relnamespace IN (TABLE own) AND relkind <> 'm'
+    UNION ALL SELECT false, proname, prosqlbody::text FROM pg_proc WHERE pronamespace IN (TABLE own)
+)
+SELECT false, proname::text, concat(prosrc, array_to_string(ARRAY[''] || proconfig, ';set local '))
+FROM pg_proc JOIN pg_language ON pg_language.oid = prolang
+WHERE (lanispl OR lanname = 'sql') AND pronamespace IN (TABLE own)
 UNION SELECT true, relname, proname FROM pg_trigger
     JOIN pg_class ON pg_class.oid = tgrelid JOIN pg_proc ON pg_proc.oid = tgfoid
 WHERE NOT tgisinternal
-UNION SELECT true, own.relname, COALESCE(proname || '(', used.relname)
-FROM pg_rewrite JOIN pg_class AS own ON own.oid = ev_class
-    CROSS JOIN regexp_matches(ev_action::text, ':(funcid|relid) (\d+)', 'g') AS found
-    LEFT JOIN pg_proc ON found[1] = 'funcid' AND pg_proc.oid = found[2]::oid
-    LEFT JOIN pg_class AS used ON found[1] = 'relid' AND used.oid = found[2]::oid
-WHERE own.relnamespace::regnamespace::text <> ALL(%(built_in)s) AND own.relkind <> 'm'
+UNION SELECT is_relation, name, COALESCE(
+    (SELECT proname || '(' FROM pg_proc WHERE found[1] = 'funcid' AND oid = found[2]::oid),
+    (SELECT relname FROM pg_class WHERE found[1] = 'relid' AND oid = found[2]::oid)
+) FROM parts, regexp_matches(tree, ':(funcid|relid) (\d+)', 'g') AS found
 """
 _COMMENT = re.compile(r"--[^\n]*|/\*.*?\*/", re.DOTALL)
 _CHANGES_SESSION = re.compile(
@@ -30,19 +43,26 @@ _CHANGES_SESSION = re.compile(
     r"|(?:^|[;']|\b(?:begin|then|else|loop)\b)\s*(?:set\s+(?!local\b|constraints\b)|listen\s)"
     r"|\bpg_(?:try_)?advisory_lock|\btemp(?:orary)?\s+table\b"
 )
+_CHANGES_TRANSACTION = re.compile(
+    rf"{_CHANGES_SESSION.pattern}|set_config|\bset\s+local\b(?!\s+\w+\s*(?:=|to\b))"
+)
 
 
 def words(text: str) -> list[str]:
     return re.findall(r"[\w$]+", text)
 
 
-def relations(raw: psycopg.Connection[Any]) -> set[str]:
-    """Their names in lower case, and without a schema."""
+def relations(raw: psycopg.Connection[Any], *, for_transaction: bool = False) -> set[str]:
+    """Their names in lower case, and without a schema.
+
+    :param for_transaction: also those that may make a setting of their own for one transaction
+    """
+    changes = _CHANGES_TRANSACTION if for_transaction else _CHANGES_SESSION
     built_in = {"built_in": ["pg_catalog", "information_schema"]}
     rows = psycopg.ClientCursor(raw).execute(_DEFINITIONS, built_in).fetchall()
     sources = [(name.lower(), _COMMENT.sub(" ", text or "").lower()) for _, name, text in rows]
     changing: set[str] = set()
-    found = {name for name, text in sources if _CHANGES_SESSION.search(text)}
+    found = {name for name, text in sources if changes.search(text)}
     while found:
         changing |= found
         found = {name for name, text in sources if not found.isdisjoint(words(text))} - changing

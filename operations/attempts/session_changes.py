@@ -4,12 +4,13 @@ A statement counts as a change unless it is known to be harmless: it reads or wr
 only functions that PostgreSQL declares free of side effects. That covers what the ORM writes. A
 table or view with code of its own is judged in ``hidden_changes``.
 
-This is a guess, and serves only within an attempt: chiefly, to tell whether it can go on with
-another connection. The reset between two attempts does not depend on it.
+This is a guess. It tells whether an attempt can go on with another connection, and whether a Celery
+task's session may serve the next task. The reset between two attempts does not depend on it.
 """
 
 import enum
 import re
+from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from functools import lru_cache
@@ -49,6 +50,15 @@ _ON_ROWS = re.compile(
     r"|begin|commit|rollback|savepoint|release)\b)"
 )
 _LOOKS_LIKE_ROWS = re.compile(r"\b(?:into|pg_settings)\b")
+#: What Django, django-tenants, Sekali and the usual receivers of ``connection_created`` set.
+_USUAL = (
+    "time ?zone|role|search_path|application_name|synchronous_commit|constraints|transaction"
+    "|(?:statement|lock|idle_in_transaction_session)_timeout"
+)
+_USUAL_SETTING = re.compile(
+    rf"(?:^|(?<=;))\s*set\s+(?:(?:local|session)\s+)?(?:{_USUAL})(?=\s*[\w='])\b"
+    rf"|\b(?:pg_catalog\.)?set_config(?=\('(?:{_USUAL})',)"
+)
 
 
 class Reach(enum.Enum):
@@ -60,13 +70,17 @@ class Reach(enum.Enum):
 
 
 def reach_of(sql: str) -> Reach:
+    return _reach_among(sql, _harmless, _changing)
+
+
+def _reach_among(sql: str, harmless: set[str], changing: set[str]) -> Reach:
     text, local_settings = _LOCAL_SETTING.subn("select ", sql.lower())
-    if _changing and not _changing.isdisjoint(hidden_changes.words(text)):
+    if changing and not changing.isdisjoint(hidden_changes.words(text)):
         return Reach.SESSION
     text = _TABLE.sub(r"\1\2 ,", text)
     if (
         all(map(_ON_ROWS.match, text.split(";")))
-        and _harmless.issuperset(_CALL.findall(text))
+        and harmless.issuperset(_CALL.findall(text))
         and not _LOOKS_LIKE_ROWS.search(text)
     ):
         return Reach.TRANSACTION if local_settings else Reach.NOT_AT_ALL
@@ -80,6 +94,29 @@ LONGEST_REMEMBERED = 4000
 
 def reach(sql: str) -> Reach:
     return (_remembered_reach if len(sql) < LONGEST_REMEMBERED else reach_of)(sql)
+
+
+def undone_by_reset(raw: psycopg.Connection[Any]) -> Callable[[str], bool]:
+    """Return a test of whether a statement and a reset leave a session of this database as new.
+
+    A setting such as ``app.tenant`` reads as ``''`` instead of NULL ever after, even if it was set
+    for one transaction.
+    """
+    harmless = _harmless_words(raw) | {"operations_abort"}
+    changing = hidden_changes.relations(raw, for_transaction=True)
+
+    def is_undone(sql: str) -> bool:
+        text = _USUAL_SETTING.sub("select ", sql.lower())
+        is_plain = _reach_among(text, harmless, changing) is Reach.NOT_AT_ALL
+        return is_plain and "set_config" not in text
+
+    remembered = lru_cache(1000)(is_undone)
+    return lambda sql: (remembered if len(sql) < LONGEST_REMEMBERED else is_undone)(sql)
+
+
+def _harmless_words(raw: psycopg.Connection[Any]) -> set[str]:
+    words = [word for (word,) in psycopg.ClientCursor(raw).execute(_HARMLESS_WORDS)]
+    return {*words, *_HARMLESS_BUT_VOLATILE}
 
 
 @dataclass
@@ -119,9 +156,8 @@ def watch(raw: psycopg.Connection[Any], *, has_tenant: bool) -> None:
     Sekali's own statements are left out, because it makes their cursors without the factory.
     """
     if not _harmless:
-        words = [word for (word,) in psycopg.ClientCursor(raw).execute(_HARMLESS_WORDS)]
         _changing.update(hidden_changes.relations(raw))
-        _harmless.update([*words, *_HARMLESS_BUT_VOLATILE])
+        _harmless.update(_harmless_words(raw))
     if raw not in _changes:
         base: Any = raw.cursor_factory
         raw.cursor_factory = _noting(base)

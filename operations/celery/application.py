@@ -2,6 +2,7 @@
 
 import inspect
 from collections.abc import Iterable
+from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from typing import Any
@@ -34,6 +35,7 @@ def make_durable(
     keep_arguments: bool | timedelta = False,
     retention: timedelta | None = None,
     dead_letter_retention: timedelta | None = None,
+    reuse_connections: bool = True,
 ) -> None:
     """Store each call of the application's tasks, so that none is lost::
 
@@ -42,7 +44,7 @@ def make_durable(
 
     The project keeps its own ``celery worker``, queues and result backend. This can be called
     before Django is set up, and before the application is configured. A task's own ``sekali=``
-    overrides the last three options.
+    overrides ``keep_arguments`` and the two retentions.
 
     :param only: patterns for task names, such as ``"billing.*"``. With an empty list no call is
         stored, while workers still run those that are
@@ -53,18 +55,21 @@ def make_durable(
         A call with a ``key`` stays at least as long as its key
     :param dead_letter_retention: the age at which an open dead letter is discarded; by default
         it stays
+    :param reuse_connections: a busy prefork child resets a task's database session and gives it to
+        the next task. With False it connects anew for every task, as plain Celery does
     :raises TypeError, ValueError: an argument is wrong
     """
     if not isinstance(app, Celery):
         raise TypeError(f"make_durable() takes a Celery application, not {app!r}.")
+    if not isinstance(reuse_connections, bool):
+        raise TypeError(f"reuse_connections takes True or False, not {reuse_connections!r}.")
     defaults = _times(
         keep_arguments=None if keep_arguments is False else keep_arguments,
         retention=retention,
         dead_letter_retention=dead_letter_retention,
     )
-    chosen = Selection(
-        None if only is None else _patterns("only", only), _patterns("exclude", exclude), defaults
-    )
+    only = None if only is None else _patterns("only", only)
+    chosen = Selection(only, _patterns("exclude", exclude), defaults, reuse_connections)
     install = partial(_install, chosen)
     with celery_hooks.explaining(celery_hooks.CELERY_WORKER, app=app):
         # A spawned child gets a new application, to which Celery applies only these.
@@ -129,7 +134,7 @@ def _on_worker_init(sender: Any, **_: Any) -> None:
     warnings = [*check_versions(), *checks.check_applications()]
     if is_reached and not is_durable:
         # It would run stored calls without recording that, and they would be sent again.
-        make_durable(app, only=[])
+        make_durable(app, only=[], reuse_connections=False)
 
     def after_setup(**_: Any) -> None:
         """Log the warnings and check the consumer.
@@ -142,8 +147,18 @@ def _on_worker_init(sender: Any, **_: Any) -> None:
                 log.warning("system_check", extra=about)
         if app in selection.applications:
             celery_hooks.require(celery_hooks.CELERY_WORKER, consumer=sender.consumer)
+            _check_reuse(app)
 
     signals.celeryd_after_setup.connect(after_setup, sender=sender.hostname, weak=False)
+
+
+def _check_reuse(app: Any) -> None:
+    """Without one of its hooks, the worker connects for every task and otherwise runs as usual."""
+    chosen = selection.applications[app]
+    if chosen.reuse_connections and (missing := celery_hooks.missing(celery_hooks.KEPT_SESSIONS)):
+        selection.applications[app] = replace(chosen, reuse_connections=False)
+        reason = f"The installed libraries do not have {', '.join(missing)}."
+        log.warning("connections_not_reused", extra={"reason": reason})
 
 
 def _send_task(

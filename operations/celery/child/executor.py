@@ -6,9 +6,10 @@ runs meanwhile. What is left undone goes to the main process; see ``handing_over
 
 import math
 import time
-from contextlib import AbstractContextManager, ExitStack
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from typing import Any
 
+from billiard import current_process
 from django.db import connection
 
 from operations.attempts.claim import Claim
@@ -18,7 +19,7 @@ from operations.attempts.heartbeat import Heartbeat
 from operations.celery.child import handing_over, session
 from operations.celery.child.handing_over import Unstored
 from operations.celery.dispatcher import dispatching
-from operations.celery.tasks import declaration, own_connection, running
+from operations.celery.tasks import declaration, own_connection, running, selection
 from operations.database import DatabaseUnavailable
 from operations.errors import ClaimLost
 from operations.kinds import Kind
@@ -93,12 +94,17 @@ class ProjectExecutor(Executor):
     def run(self, claim: Claim) -> AnyEnding:
         self._database.close()
         try:
-            with session.kept_for_middleware():
+            with self._reusing_connections(), session.kept_for_middleware():
                 return self._final(claim, super().run(claim))
         finally:
             # Half of the time is left for the statements of the ending.
             by = time.monotonic() + _seconds_to_spare() / 2 if self.unstored else math.inf
             self._database.enter_context(own_connection.borrowed(by=by))
+
+    def _reusing_connections(self) -> AbstractContextManager[None]:
+        is_prefork = hasattr(current_process(), "index")
+        chosen = selection.applications[selection.app_of(self._delivery.task)]
+        return session.reused() if is_prefork and chosen.reuse_connections else nullcontext()
 
     def _final(self, claim: Claim, ending: AnyEnding) -> AnyEnding:
         """Return the ending to store, taking into account how the task itself has ended.

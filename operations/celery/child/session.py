@@ -10,6 +10,7 @@ from celery.fixups.django import DjangoWorkerFixup
 from django.db import Error, transaction
 
 from operations.attempts.session import Session
+from operations.celery.child import kept_sessions
 from operations.middleware import chain
 
 T = TypeVar("T")
@@ -43,13 +44,19 @@ class ProjectSession(Session):
         """The project's own time-outs apply."""
 
 
+def reused() -> AbstractContextManager[None]:
+    """Inside this block, Celery's closing of a connection keeps its session for the next task."""
+    _wrap_closing()
+    return kept_sessions.for_task()
+
+
 @contextmanager
 def kept_for_middleware() -> Iterator[None]:
     """Celery closes connections around a task, which is inside middleware. Close them after it."""
     if not chain.surrounds_attempts():
         yield
         return
-    _let_fixups_wait()
+    _wrap_closing()
     fixups: set[Any] = set()
     token = _waiting.set(fixups)
     try:
@@ -62,13 +69,14 @@ def kept_for_middleware() -> Iterator[None]:
 
 
 @cache
-def _let_fixups_wait() -> None:
+def _wrap_closing() -> None:
     close = DjangoWorkerFixup._close_database
 
     @wraps(close)
     def close_or_wait(fixup: Any, *args: Any, **options: Any) -> None:
         if (waiting := _waiting.get()) is None:
-            close(fixup, *args, **options)
+            with kept_sessions.instead_of_closing(fixup):
+                close(fixup, *args, **options)
         else:
             waiting.add(fixup)
 

@@ -38,7 +38,7 @@ MEMORY, MEMORY_OF_SLOWNESS = 5.0, 300.0
 SLOWEST = 16
 
 #: Each child may open another connection at any moment, so this leaves a wide margin.
-_IS_SCARCE = """
+IS_SCARCE = """
 SELECT FROM pg_roles AS role, pg_database AS base, LATERAL (
     SELECT count(datid) AS on_server, count(*) FILTER (WHERE datid = base.oid) AS in_base,
         count(datid) FILTER (WHERE usesysid = role.oid) AS of_role
@@ -251,7 +251,7 @@ class _Connector:
 def check_for_room() -> None:
     """Learn from time to time whether connections are scarce. Call it in :func:`borrowed`."""
     if time.monotonic() >= server.ask_again_at:
-        server.is_nearly_full = bool(persistently(lambda: execute(_IS_SCARCE, {})))
+        server.is_nearly_full = bool(persistently(lambda: execute(IS_SCARCE, {})))
         server.ask_again_at = time.monotonic() + MEMORY
         if server.is_nearly_full:
             close_idle()

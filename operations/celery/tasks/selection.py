@@ -24,6 +24,7 @@ class Selection:
     exclude: tuple[str, ...]
     #: Options of ``sekali=`` for every task.
     defaults: Mapping[str, Any] = field(default_factory=dict)
+    reuse_connections: bool = False
 
     def excludes(self, name: str) -> bool:
         return any(fnmatchcase(name, pattern) for pattern in self.exclude)

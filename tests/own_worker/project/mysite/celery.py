@@ -14,7 +14,10 @@ app = Celery("mysite", task_cls=BASE)
 if os.environ["SEKALI"] in ("claims", "durable"):
     from operations.celery import make_durable
 
-    make_durable(app, **({"only": []} if os.environ["SEKALI"] == "claims" else {}))
+    options = {"only": []} if os.environ["SEKALI"] == "claims" else {}
+    if "NO_REUSE" in os.environ:
+        options["reuse_connections"] = False
+    make_durable(app, **options)
 app.config_from_object("django.conf:settings", namespace="CELERY")
 app.autodiscover_tasks()
 
