@@ -3,6 +3,7 @@
 import re
 from importlib import metadata
 
+import psycopg
 import pytest
 from celery import Celery
 from celery.app import trace
@@ -10,7 +11,9 @@ from celery.worker.request import Request
 from django.core.exceptions import ImproperlyConfigured
 
 from deploy.local import TREE
-from operations.celery import make_durable
+from operations.celery import application, make_durable
+from operations.celery.tasks import selection
+from operations.celery.tasks.selection import Selection
 from sekali import celery_hooks
 from sekali.celery_hooks import CELERY_WORKER, SEKALI_WORKER
 
@@ -67,3 +70,19 @@ def test_make_durable_names_the_hook_that_it_fails_without(monkeypatch):
 def test_another_error_is_left_as_it_is():
     with pytest.raises(ImportError, match="mine"), celery_hooks.explaining(HOOKS):
         raise ImportError("mine")
+
+
+def test_without_a_hook_of_psycopg_a_worker_only_stops_reusing_connections(monkeypatch, caplog):
+    app = Celery(set_as_current=False, fixups=[])
+    monkeypatch.setattr(selection, "applications", {app: Selection(None, (), {}, True)})
+    application._check_reuse(app)
+    assert selection.applications[app].reuse_connections
+    monkeypatch.setattr(psycopg.Connection, "_connect_gen", lambda _renamed: None)
+    application._check_reuse(app)
+    assert not selection.applications[app].reuse_connections
+    assert "psycopg.Connection._connect_gen" in caplog.records[-1].reason
+
+
+def test_reuse_connections_is_true_or_false():
+    with pytest.raises(TypeError, match="takes True or False, not 'no'"):
+        make_durable(Celery(set_as_current=False, fixups=[]), reuse_connections="no")
