@@ -1,8 +1,5 @@
 """What the rest of Sekali must know about the kinds of ``operations.celery``."""
 
-import json
-import uuid
-from contextlib import suppress
 from typing import Any
 
 #: Begins their names, which therefore never replace the task itself in a worker's registry.
@@ -46,24 +43,6 @@ def is_opaque(payload: dict[str, Any]) -> bool:
     request = payload.get("celery")
     own = request.get("sekali") if isinstance(request, dict) else None
     return isinstance(own, dict) and bool(own.get("opaque"))
-
-
-def without_types(data: Any) -> Any:
-    """JSON data in which a date, a decimal or a UUID is its text, and not Celery's object for it.
-
-    Decoding Celery's JSON could run the project's code, and the stored text is readable.
-    """
-    return json.loads(json.dumps(data), object_hook=_without_type)
-
-
-def _without_type(value: dict[str, Any]) -> Any:
-    match value:
-        case {"__type__": "uuid", "__value__": {"hex": str() as digits}}:
-            with suppress(ValueError):
-                return str(uuid.UUID(digits))
-        case {"__type__": str(), "__value__": str() as text}:
-            return text
-    return value
 
 
 def on_its_own(payload: dict[str, Any]) -> dict[str, Any]:

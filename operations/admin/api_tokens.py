@@ -8,6 +8,7 @@ from django.contrib import admin, messages
 from django.db.models import QuerySet
 from django.http import HttpRequest
 
+from operations.admin.plain_number import WholeNumber
 from operations.admin.read_only import ReadOnlyAdmin
 from operations.controls import audit
 from operations.http import tokens
@@ -16,7 +17,7 @@ from operations.models.api_token import digest
 
 
 class TokenForm(forms.ModelForm):  # type: ignore[type-arg]
-    days = forms.IntegerField(min_value=1, max_value=3650, initial=90, help_text="Its lifetime.")
+    days = WholeNumber(min_value=1, max_value=3650, initial=90, help_text="Its lifetime.")
 
     class Meta:
         model = ApiToken

@@ -1,105 +1,104 @@
-"""One form field for each argument of a task's call."""
+"""One form field for each argument of a dead call or operation."""
 
-import json
+from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from django import forms
 
-from operations.admin.payload_field import PayloadField
-from operations.celery.calls import arguments, codec
-from operations.celery.tasks.declaration import kind_name
-from operations.kinds import registry
+from operations.celery.calls import arguments
+from operations.celery.tasks import declaration
+from operations.kinds import Payload, drf, registry
 from operations.kinds.hidden import Filter, restored
+from operations.kinds.serializer_fields import fields_of, shape_of
+from operations.kinds.value_fields import LEFT_OUT, ValueField, help_for, read_for, with_type
+from operations.kinds.value_text import loaded
+from operations.models import Operation
 from operations.observability.redaction import HIDDEN
 
 #: The field that adds keyword arguments to a task that takes any.
 _FURTHER = "**"
-KEEPS_HIDDEN = f"{HIDDEN} keeps its value unless you replace it."
-_NO_JSON = 'Enter JSON, such as 7, true, null, "text" or ["a", "b"].'
 
 
 class ArgumentFields:
-    def __init__(self, task: Any, payload: dict[str, Any]) -> None:
-        self.task, self.payload = task, payload
-        self.old = arguments.by_name(task, payload) or {}
-        self.shown = shown_arguments(task, payload)
-        self.declared = {
+    def __init__(self, operation: Operation) -> None:
+        self.operation, self.task = operation, declaration.tasks.get(operation.kind)
+        self.old, self.shown = self._named(operation.payload), self._shown(operation.payload)
+        self.fields: dict[str, ValueField] = {}
+        #: The arguments for which an emptied field means the empty text.
+        self._texts: set[str] = set()
+        self._of_serializer: dict[str, Any] = {}
+        if self.task:
+            self._add_of_task()
+        elif kind := registry.find(operation.kind):
+            self._of_serializer = fields_of(shape_of(kind.serializer))
+            self._add_of_operation()
+
+    def _named(self, payload: Payload) -> Payload:
+        return (arguments.by_name(self.task, payload) or {}) if self.task else payload
+
+    def _shown(self, payload: Payload) -> Payload:
+        """The arguments as an editor sees them: with personal values, but without secrets."""
+        shown = self._named(Filter.of(self.operation, payload).payload(personal=True))
+        return {name: shown.get(name, HIDDEN) for name in self._named(payload)}
+
+    def _add_of_task(self) -> None:
+        declared = {
             {one.VAR_POSITIONAL: f"*{name}", one.VAR_KEYWORD: _FURTHER}.get(one.kind, name): one  # type: ignore[call-overload]
-            for name, one in arguments.parameters(task).parameters.items()
+            for name, one in arguments.parameters(self.task).parameters.items()
         }
-        self.fields = {name: self._field(name) for name in {**self.declared, **self.old}}
-        for name, shown in self.shown.items():
-            if HIDDEN in repr(shown):
-                self.fields[name].help_text += f" {KEEPS_HIDDEN}"
+        for name in {**declared, **self.old}:
+            reader = arguments.reader(self.task, name).or_like(loaded(self.shown.get(name)))
+            text = reader.help_text
+            if name not in declared and _FURTHER not in declared:
+                text = "The task has no such parameter. Clear this field to remove the argument."
+            elif name in declared and name in self.old and str in reader.types:
+                self._texts.add(name)
+            elif name not in declared or declared[name].default is not declared[name].empty:
+                text += " An empty field leaves the argument out."
+            self._add(name, reader.read, text)
 
-    def new_payload(self, form: forms.Form) -> dict[str, Any]:
+    def _add_of_operation(self) -> None:
+        for name, field in self._of_serializer.items():
+            if isinstance(field, drf.serializers.CharField | drf.serializers.ChoiceField):
+                self._texts |= {name} & self.old.keys()
+            if not isinstance(field, drf.serializers.HiddenField):
+                self._add(name, partial(read_for, field, old=self.shown.get(name)), help_for(field))
+
+    def _add(self, name: str, read: Callable[[str], Any], text: str) -> None:
+        label = "Further keyword arguments" if name == _FURTHER else name
+        if HIDDEN in repr(self.shown.get(name)):
+            text += f" {HIDDEN} keeps its value unless you replace it."
+        self.fields[name] = ValueField(read, label=label, required=False, help_text=text)
+        if name in self.shown:
+            self.fields[name].show(loaded(self.shown[name]))
+
+    def new_payload(self, form: forms.Form) -> Payload:
         """:raises TypeError: what was typed does not fit the task"""
-        named = {}
-        for name, field in self.fields.items():
-            typed = _lines(form.data.get(name, ""))
-            if name in self.old and typed == _lines(field.initial):
+        named, payload = {}, self.operation.payload
+        for name in self.fields:
+            if (value := form.cleaned_data[name]) is not LEFT_OUT:
+                data = arguments.as_stored(self.task, payload, value) if self.task else value
+                named[name] = restored(data, self.shown.get(name), self.old.get(name))
+            elif form.data.get(name):
                 named[name] = self.old[name]
-            elif not isinstance(field, _JsonField):
-                if typed or name in self.old:
-                    named[name] = typed
-            elif typed.strip():
-                named[name] = form.cleaned_data[name]
-            if name in self.old and named.get(name, self.old[name]) is not self.old[name]:
-                named[name] = restored(named[name], self.shown[name], self.old[name])
-        if not isinstance(further := named.pop(_FURTHER, {}), dict):
-            raise TypeError("further keyword arguments must be a JSON object.")
-        return arguments.replaced(self.task, self.payload, named | further)
+            elif name in self._texts:
+                named[name] = None if self.old[name] is None else ""
+        if not self.task:
+            return named
+        further = named.pop(_FURTHER, {})
+        return arguments.replaced(self.task, payload, named | further)
 
-    def _field(self, name: str) -> forms.Field:
-        expected, value = arguments.type_of(self.task, name), self.old.get(name, "")
-        parameter = self.declared.get(name)
-        # Without an annotation, "7" may be the very mistake that the operator wants to correct.
-        is_text = expected is str or (
-            expected is None and parameter and name in self.old and not _reads_as_json(value)
-        )
-        options: dict[str, Any] = {
-            "label": "Further keyword arguments" if name == _FURTHER else name,
-            "required": False,
-            "widget": forms.Textarea(attrs={"rows": 1, "class": "vLargeTextField"}),
-        }
-        shown = self.shown.get(name, "")
-        if is_text and isinstance(value, str) and codec.is_storable(value):
-            return forms.CharField(initial=shown, strip=False, help_text="Text.", **options)
-        text = "JSON."
-        if parameter is None and _FURTHER not in self.declared:
-            text = "The task has no such parameter. Clear this field to remove the argument."
-        elif parameter is None or parameter.default is not parameter.empty:
-            text = "JSON. An empty field leaves the argument out."
-        if shown != HIDDEN:
-            shown = json.dumps(shown, ensure_ascii=not codec.is_storable(shown))
-        return _JsonField(initial=shown if name in self.old else "", help_text=text, **options)
+    def differences(self, payload: Payload) -> list[tuple[str, str, str]]:
+        """The name, the old and the new value of each argument that this payload changes."""
+        new, shown = self._named(payload), self._shown(payload)
 
+        def text(name: str, values: Payload) -> str:
+            field = self._of_serializer.get(name)
+            return with_type(loaded(values[name]), field) if name in values else "(left out)"
 
-class _JsonField(PayloadField):
-    """Its initial value is JSON text, so that ``null`` differs from a missing argument."""
-
-    default_error_messages = {"invalid": _NO_JSON}
-
-    def prepare_value(self, value: Any) -> Any:
-        return value
-
-    def to_python(self, value: Any) -> Any:
-        # A call may hold values that nobody may type, such as NaN.
-        return None if value == self.initial else super().to_python(value)
-
-
-def shown_arguments(task: Any, payload: dict[str, Any]) -> dict[str, Any]:
-    """Each argument by name, without its secrets."""
-    named = arguments.by_name(task, payload) or {}
-    hidden = Filter(registry.find(kind_name(task.name)), payload)
-    shown = arguments.by_name(task, hidden.payload(personal=True)) or {}
-    return {name: shown.get(name, HIDDEN) for name in named}
-
-
-def _reads_as_json(value: Any) -> bool:
-    return not isinstance(value, str) or codec.unpacked(value) != value
-
-
-def _lines(text: str) -> str:
-    """Browsers change the line ends of a text area."""
-    return text.replace("\r\n", "\n").replace("\r", "\n")
+        return [
+            (name, text(name, self.shown), text(name, shown))
+            for name in {**self.old, **new}
+            if repr(self.old.get(name, LEFT_OUT)) != repr(new.get(name, LEFT_OUT))
+        ]

@@ -23,7 +23,7 @@ class DecisionForm(forms.Form):
 
 
 def by_hand_page(request: HttpRequest) -> HttpResponse:
-    """GET shows the form of the chosen kind, and POST makes the call."""
+    """GET shows the form of the chosen kind, and POST shows its values and then makes the call."""
     kinds = {kind.name: kind for kind in by_hand.runnable_kinds()}
     chosen = request.GET.get("kind", "")
     kind, author = kinds.get(kind_names.resolved(chosen)), None
@@ -34,9 +34,14 @@ def by_hand_page(request: HttpRequest) -> HttpResponse:
         raise PermissionDenied
     data = request.POST if author else None
     call, decision = kind and by_hand.CallForm(kind, data), DecisionForm(data)
+    preview, shown = None, ""
     if call and author and call.is_valid() and decision.is_valid():
         values = decision.cleaned_data
-        if id := call.start(author, values["reason"], values["token"]):
+        shown = call.digest(values["token"])
+        # The page always sends this field. A program that posts without it needs no confirmation.
+        if request.POST.get("shown", shown) != shown:
+            preview = call.preview()
+        elif id := call.start(author, values["reason"], values["token"]):
             if request.user.has_perm("operations.view_operation"):
                 return redirect("admin:operations_operation_change", id)
             messages.success(request, f"It runs as {id}.")
@@ -52,4 +57,6 @@ def by_hand_page(request: HttpRequest) -> HttpResponse:
         is_unknown=chosen and not kind,
         call=call,
         decision=decision,
+        preview=list((preview or {}).items()),
+        shown="" if preview is None else shown,
     )

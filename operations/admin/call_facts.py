@@ -8,10 +8,11 @@ from django.utils import timezone
 from operations.admin import canvas
 from operations.admin.pages import local_text, payload_text
 from operations.celery.calls.arguments import request_of
-from operations.celery.tasks.describing import HOW_TO_KEEP, Call, as_text
+from operations.celery.tasks.describing import HOW_TO_KEEP, Call
 from operations.choices import State
 from operations.diagnostics.figures import history, queues
 from operations.kinds.hidden import Filter
+from operations.kinds.value_text import printed
 from operations.models import Attempt, Operation
 from operations.observability.durations import duration
 
@@ -61,7 +62,7 @@ def call_facts(call: Call, *, sensitive: bool) -> dict[str, Any]:
     }
     hidden = Filter.of(operation)
     traceback = "" if operation.state == State.DONE else hidden.text(_traceback(operation, last))
-    result = as_text(hidden.data(operation.result)) if sensitive else ""
+    result = printed(hidden.data(operation.result)) if sensitive else ""
     return {
         "call": call,
         "canvas": canvas.context(operation),

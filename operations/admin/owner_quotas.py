@@ -8,6 +8,7 @@ from django.contrib.auth import get_user_model
 from django.http import HttpRequest
 
 from operations.admin.late_form import LateForm
+from operations.admin.plain_number import WholeNumber
 from operations.admin.read_only import ListAdmin, SearchForm
 from operations.admin.reason_field import ReasonField
 from operations.controls import audit, quotas
@@ -30,6 +31,8 @@ class QuotaForm(LateForm, _QuotaForm):
     class Meta:
         model = OwnerQuota
         fields = ("owner", "kind", *_LIMITS)
+        field_classes = dict.fromkeys(_LIMITS, WholeNumber)
+        widgets = dict.fromkeys(_LIMITS, forms.TextInput)
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)

@@ -1,4 +1,4 @@
-"""The field for a rate or a limit."""
+"""The fields for numbers, such as a rate or a limit."""
 
 from typing import Any
 
@@ -6,8 +6,28 @@ from django import forms
 from rest_framework import serializers
 from rest_framework.exceptions import ValidationError
 
+from operations.kinds.value_reader import refuse_ambiguous
 
-class PlainNumber(forms.CharField):
+
+class _AsTyped(forms.Field):
+    """A text input. In a number input a browser may drop a comma, so that 0,5 becomes 5."""
+
+    widget = forms.TextInput
+
+    def clean(self, value: Any) -> Any:
+        refuse_ambiguous(value)
+        return super().clean(value)
+
+
+class Number(_AsTyped, forms.FloatField):
+    pass
+
+
+class WholeNumber(_AsTyped, forms.IntegerField):
+    pass
+
+
+class PlainNumber(_AsTyped, forms.CharField):
     """A number by the same rules as in the API and on the command line. Empty: None."""
 
     def __init__(self, field: serializers.Field[Any, Any, Any, Any], **options: Any) -> None:

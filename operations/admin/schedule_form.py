@@ -13,6 +13,7 @@ from rest_framework.exceptions import ValidationError
 
 from operations.admin.late_form import LateForm
 from operations.admin.payload_field import PayloadField
+from operations.admin.plain_number import WholeNumber
 from operations.admin.reason_field import ReasonField
 from operations.celery.calls import arguments as task_arguments
 from operations.celery.calls import codec
@@ -75,7 +76,7 @@ class ScheduleForm(LateForm, forms.Form):
     )
     owner = forms.CharField(required=False, max_length=255, help_text="A username.")
     scope = forms.CharField(required=False, max_length=255, strip=False)
-    priority = forms.IntegerField(min_value=-(2**15), max_value=2**15 - 1, initial=0)
+    priority = WholeNumber(min_value=-(2**15), max_value=2**15 - 1, initial=0)
     overlap = forms.ChoiceField(
         required=False,
         choices=[("", "As the kind declares"), ("allow", "Allow"), ("skip", "Skip")],

@@ -7,12 +7,13 @@ import inspect
 import json
 import uuid
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
-from typing import Any, NoReturn
+from functools import partial
+from typing import Any
 
 from django import forms
 from django.db import transaction
 from django.utils.crypto import salted_hmac
+from kombu.exceptions import EncodeError
 
 from operations.celery.calls import arguments
 from operations.celery.tasks import declaration, selection
@@ -21,32 +22,19 @@ from operations.controls.audit import Author
 from operations.controls.users import find_user
 from operations.errors import NotAccepting
 from operations.kinds import Kind, drf, payload, registry
-from operations.kinds.serializer_fields import MISMATCH, fields_of, shape_of
+from operations.kinds.hidden import Filter
+from operations.kinds.serializer_fields import fields_of, shape_of
+from operations.kinds.value_fields import LEFT_OUT, ValueField, help_for, read_for, with_type
+from operations.kinds.value_reader import FROM_TEXT
+from operations.kinds.value_text import plain, printed
 from operations.models import AuditEntry
-from operations.observability.redaction import is_secret
-from operations.observability.stored_text import storable
+from operations.observability.redaction import HIDDEN
 from operations.submission import Submission
 from sekali.task_ids import operation_id_of
 
 #: Begins the name of an argument's field, since an argument may be called ``reason``.
 PREFIX = "argument-"
 ACTION = "operation.start"
-
-#: The fields for annotations whose values Celery's JSON keeps, by the name of the type.
-_TYPED: dict[str, type[forms.Field]] = {
-    "Decimal": forms.DecimalField,
-    "UUID": forms.UUIDField,
-    "date": forms.DateField,
-    "datetime": forms.DateTimeField,
-}
-_EXAMPLES = {
-    int: "A whole number",
-    float: "A number",
-    bool: "true or false",
-    list: 'A list in JSON, such as [1, "a"]',
-    dict: 'An object in JSON, such as {"a": 1}',
-}
-_ANYTHING = 'Text or JSON: 7 is a number, and "7" is a string'
 
 
 def runnable_kinds() -> Iterator[Kind]:
@@ -59,46 +47,6 @@ def runnable_kinds() -> Iterator[Kind]:
             selection.is_durable(task) and kind.name == declaration.kind_name(task.name)
         ):
             yield kind
-
-
-class _Text(forms.CharField):
-    """An argument as it was typed."""
-
-    def __init__(self, **options: Any) -> None:
-        widget = forms.Textarea(attrs={"rows": 1})
-        super().__init__(strip=False, widget=widget, **options)
-
-    def clean(self, value: Any) -> Any:
-        text = super().clean(value).replace("\r\n", "\n")  # browsers change the line ends
-        if storable(text) != text:
-            raise forms.ValidationError("Enter valid text.")
-        return text
-
-
-class _Json(_Text):
-    """JSON of one type. Without a type, what is not JSON is text."""
-
-    def __init__(self, expected: Any = None, *, or_none: bool = False, **options: Any) -> None:
-        super().__init__(**options)
-        self.expected, self.or_none = expected, or_none
-
-    def clean(self, value: Any) -> Any:
-        read = _json_or_text(super().clean(value))
-        is_none = read is None and self.or_none
-        if value and self.expected and not (is_none or arguments.fits(self.expected, read)):
-            text = _EXAMPLES[self.expected]
-            raise forms.ValidationError(f"Enter {text[0].lower()}{text[1:]}.")
-        return read
-
-
-def _json_or_text(text: str) -> Any:
-    def refuse(_constant: str) -> NoReturn:
-        raise ValueError
-
-    try:
-        return json.loads(text, parse_constant=refuse)
-    except (ValueError, RecursionError):
-        return text
 
 
 class CallForm(forms.Form):
@@ -116,33 +64,51 @@ class CallForm(forms.Form):
 
     def _of_task(self) -> Iterator[tuple[str, forms.Field]]:
         for name, parameter in arguments.parameters(self.task).parameters.items():
-            default, annotation = parameter.default, parameter.annotation
-            many = {parameter.VAR_POSITIONAL: list, parameter.VAR_KEYWORD: dict}.get(parameter.kind)  # type: ignore[call-overload]
-            expected = many or arguments.type_of(self.task, name)
-            is_required = default is parameter.empty and not many
-            options: dict[str, Any] = {"label": name, "required": is_required}
-            type_name = str(getattr(annotation, "__name__", annotation)).rpartition(".")[2]
-            field: forms.Field
-            if expected is str:
-                field = _Text(help_text="Text.", **options)
-            elif type_name in _TYPED and not many:
-                field = _TYPED[type_name](help_text=f"A {type_name}.", **options)
-            else:
-                text = f"{_EXAMPLES.get(expected, _ANYTHING)}."
-                field = _Json(expected, or_none=default is None, help_text=text, **options)
-            if not field.required:
-                is_shown = type(default) in (int, float, bool, str) and not is_secret(name, default)
-                is_shown = is_shown and name not in self.kind.personal
-                field.help_text += f" Default: {default!r}." if is_shown else " Optional."
-            yield name, field
+            default, reader = parameter.default, arguments.reader(self.task, name)
+            is_many = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
+            is_required, text = default is parameter.empty and not is_many, reader.help_text
+            if not is_required:
+                is_simple = type(default) in (int, float, bool, str, *FROM_TEXT)
+                is_shown = is_simple and HIDDEN not in self._shown(name, default)
+                text += f" Default: {printed(default)}." if is_shown else " Optional."
+            yield name, ValueField(reader.read, label=name, help_text=text, required=is_required)
 
     def _of_operation(self) -> Iterator[tuple[str, forms.Field]]:
         for name, field in fields_of(shape_of(self.kind.serializer)).items():
             if not isinstance(field, drf.serializers.HiddenField):
-                text = (
-                    f"{field.help_text or 'Text or JSON.'}{'' if field.required else ' Optional.'}"
-                )
-                yield name, _Text(label=name, required=field.required, help_text=text)
+                text = f"{help_for(field)}{'' if field.required else ' Optional.'}"
+                read = partial(read_for, field)
+                yield name, ValueField(read, label=name, help_text=text, required=field.required)
+
+    @property
+    def _given(self) -> dict[str, Any]:
+        values = {name: self.cleaned_data[name] for name in self.fields if name.startswith(PREFIX)}
+        return {n.removeprefix(PREFIX): v for n, v in values.items() if v is not LEFT_OUT}
+
+    def preview(self) -> dict[str, str] | None:
+        """Each argument's value and type, as the call would get it. None: the form has an error."""
+        if not self.is_valid():
+            return None
+        fields = {}
+        if not self.task:
+            fields = fields_of(shape_of(self.kind.serializer))
+            try:
+                self._submit(self._given, None)
+            except forms.ValidationError as error:
+                self.add_error(None, error)
+                return None
+        return {n: self._shown(n, value, fields.get(n)) for n, value in self._given.items()}
+
+    def _shown(self, name: str, value: Any, field: Any = None) -> str:
+        """The output of a command may end up in a log, so it has no hidden values either."""
+        data = {name: json.loads(json.dumps(value, default=plain))}
+        is_hidden = name in self.kind.personal or Filter(None, {}).data(data) != data
+        return f"{HIDDEN} ({type(value).__name__})" if is_hidden else with_type(value, field)
+
+    def clean(self) -> None:
+        for name, value in list(self.cleaned_data.items()):
+            if HIDDEN in repr(value):
+                self.add_error(name, f"Enter the value itself instead of {HIDDEN}.")
 
     def clean_owner(self) -> Any:
         if not (name := self.cleaned_data["owner"]):
@@ -156,12 +122,7 @@ class CallForm(forms.Form):
 
         :param token: the same token with the same arguments makes one call
         """
-        given = {
-            name.removeprefix(PREFIX): self.cleaned_data[name]
-            for name in self.fields
-            if name.startswith(PREFIX) and self.data.get(name)
-        }
-        key = f"by-hand:{self._digest(token, given)}"
+        given, key = self._given, f"by-hand:{self.digest(token)}"
         try:
             with transaction.atomic():
                 id = self._call(given, key) if self.task else self._submit(given, key)
@@ -179,26 +140,25 @@ class CallForm(forms.Form):
         args, kwargs = _as_call(arguments.parameters(self.task), given)
         try:
             result = self.task.apply_async(args, kwargs, key=key)
-        except (TypeError, ValueError) as error:
+        except (TypeError, ValueError, EncodeError, RecursionError) as error:
             raise forms.ValidationError(f"The task refuses these arguments: {error}") from error
         if (id := operation_id_of(str(result.id))) is None:
             raise forms.ValidationError("The task's own apply_async() has stored no call.")
         return id
 
-    def _submit(self, given: dict[str, str], key: str) -> uuid.UUID:
-        fields = fields_of(shape_of(self.kind.serializer))
-        data = {name: _read_for(fields[name], text) for name, text in given.items()}
+    def _submit(self, data: dict[str, Any], key: str | None) -> Any:
+        """Return the operation's id. Without a key, only validate the input."""
         owner = self.cleaned_data["owner"]
         submission = Submission(self.kind, owner=owner, key=key, has_quota=False)
         try:
             payload.check_size(self.kind, data)
-            accepted = submission.accept(lambda: submission.validate(data))
+            if key is None:
+                return submission.validate(data)
+            return submission.accept(lambda: submission.validate(data)).operation["id"]
         except drf.ValidationError as error:
             raise forms.ValidationError(self._by_field(error.detail)) from error
         except ValueError as error:
             raise forms.ValidationError(str(error)) from error
-        id: uuid.UUID = accepted.operation["id"]
-        return id
 
     def _by_field(self, detail: Any) -> dict[str, list[str]]:
         errors: dict[str, list[str]] = {}
@@ -210,12 +170,12 @@ class CallForm(forms.Form):
                 )
         return errors
 
-    def _digest(self, token: uuid.UUID, given: dict[str, Any]) -> str:
+    def digest(self, token: uuid.UUID) -> str:
         """Return a salted hash of the token and the input, for the call's key.
 
         The key is shown, so nobody must be able to test a guess of a hidden value against it.
         """
-        typed = repr((token, given, self.cleaned_data.get("owner")))
+        typed = repr((token, self._given, self.cleaned_data.get("owner")))
         return salted_hmac("sekali.by_hand", typed).hexdigest()
 
 
@@ -235,16 +195,3 @@ def _as_call(signature: inspect.Signature, given: dict[str, Any]) -> tuple[list[
 
 
 _BY_POSITION = inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.VAR_POSITIONAL
-
-
-def _read_for(field: Any, text: str) -> Any:
-    """The text itself if the serializer's field takes it, and otherwise what it means as JSON."""
-    annotation = getattr(field, "annotation", None)
-    takes_all = isinstance(field, drf.serializers.JSONField) or (
-        annotation is not None and annotation.hint is Any
-    )
-    if not takes_all:
-        with suppress(drf.ValidationError, *MISMATCH):
-            field.to_internal_value(text)
-            return text
-    return _json_or_text(text)

@@ -1,29 +1,34 @@
-"""The arguments of operations and calls by name, as text, for selecting and grouping them.
+"""The arguments of operations and calls by name, for selecting and grouping them.
 
 Only what viewers see of a payload is read here, so neither a match nor a group reveals a hidden
 value. A number and the string of its digits have the same text.
 """
 
-import json
 import random
-import re
 import time
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
+from datetime import date, datetime
+from decimal import Decimal
+from functools import lru_cache
 from typing import Any
 from uuid import UUID
 
+from django import forms
 from django.db.models import Q, QuerySet
 
 from operations.controls import kind_names, value_search
 from operations.kinds import Kind, registry
 from operations.kinds.hidden import Filter
+from operations.kinds.value_reader import Ambiguous, Reader
+from operations.kinds.value_text import loaded, parsed, plain, printed
 from operations.models import Operation
 from operations.observability import redaction
 from operations.observability.redaction import HIDDEN
 from operations.observability.stored_text import storable
-from sekali.celery_kinds import CELERY_PREFIX, without_types
+from sekali.celery_kinds import CELERY_PREFIX
 
 #: How many payloads are in memory at once.
 LOADED = 200
@@ -31,9 +36,6 @@ LOADED = 200
 SAMPLE = 100_000
 #: Stands for the value of an argument that a call does not have.
 NOT_PASSED = "(not passed)"
-
-#: Texts of which PostgreSQL cannot tell whether a payload holds them.
-_NOT_COMPARABLE = re.compile(r"[\[{].*|null|NaN|-?Infinity|-?[0-9.]+e[-+][0-9]+|.*\\.*", re.DOTALL)
 
 
 def has_parameter(kind: Kind, name: str) -> bool:
@@ -50,53 +52,124 @@ def is_always_hidden(kind: Kind, name: str) -> bool:
     return name in kind.personal or redaction.is_secret(name, HIDDEN)
 
 
-def texts_of(row: Any) -> dict[str, str] | None:
-    """The text of each argument, or ``HIDDEN``. None if the arguments are hidden as a whole."""
+def named_of(row: Any, only: Collection[str] = ()) -> dict[str, Any] | None:
+    """The arguments by name, as viewers see them. None if they are hidden as a whole.
+
+    :param only: return just these, so that no other long text is searched for secrets
+    """
     if (kind := registry.find(row.kind)) is None:
         return None
-    shown = Filter.of(row).payload()
+    shown = Filter.of(row).payload(only=only)
     named = kind.by_name(shown) if kind.by_name else shown
     if not isinstance(named, dict):
         return None
-    return {storable(name): _as_text(value) for name, value in named.items()}
+    return {name: value for name, value in named.items() if name in only or not only}
 
 
 def summary(row: Any) -> str:
     """The arguments in one line."""
-    texts = texts_of(row)
-    return HIDDEN if texts is None else ", ".join(map("=".join, texts.items()))
+    return HIDDEN if (named := named_of(row)) is None else in_line(named)
 
 
-def _as_text(value: Any) -> str:
-    if isinstance(value, dict | list):
-        value = without_types(value)
-    text = value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
-    return HIDDEN if HIDDEN in text else storable(text)
+def in_line(named: Mapping[str, Any]) -> str:
+    """Write arguments as in a call of a function."""
+    return ", ".join(f"{storable(name)}={printed(value)}" for name, value in named.items())
+
+
+def _as_text(data: Any) -> str:
+    """The name of a value's group, which selects its calls when it is typed as a condition."""
+    text = plain(value := loaded(data))
+    if HIDDEN in text:
+        return HIDDEN
+    is_changed = text != text.strip() or text.startswith(("=", '"', "'")) or storable(text) != text
+    return printed(value) if is_changed else text
+
+
+def parse(text: str, kinds: Collection[str] = ()) -> tuple[str, str]:
+    """Read the condition ``NAME=VALUE``, and return the name and the text of the value.
+
+    :param kinds: those whose annotations apply; empty: all
+    :raises forms.ValidationError: it is no condition, or the value is hidden or ambiguous
+    """
+    name, equals, wanted = text.partition("=")
+    if not (equals and name.strip()) or storable(text) != text:
+        raise forms.ValidationError("Enter a name and a value, such as customer_id=4711.")
+    pair = {(name := name.strip()): wanted}
+    if redaction.redact_value(pair) != pair:  # a run's filter is shown, and is in the audit log
+        raise forms.ValidationError("This value is hidden, so calls cannot be selected by it.")
+    named = [kind for kind in registry.kinds() if kind.name in kinds or not kinds]
+    readers = [_reader(k.parameters, k.signature, name) for k in named if has_parameter(k, name)]
+    typed = wanted.removeprefix("=")
+    errors = [error for reader in readers if (error := _misspelling(reader, typed))]
+    if errors and len(errors) == len(readers):
+        raise errors[0]
+    return name, wanted
+
+
+def _misspelling(reader: Reader, text: str) -> forms.ValidationError | None:
+    """Why a text would find nothing, although the value that its author means may be there.
+
+    Other values that don't fit are allowed, since Celery lets a caller pass them.
+    """
+    try:
+        reader.read(text)
+    except forms.ValidationError as error:
+        has_spellings = reader.types.keys() & {bool, Decimal, date, datetime}
+        if text and parsed(text) is text and (has_spellings or isinstance(error, Ambiguous)):
+            return error
+    return None
+
+
+@lru_cache(maxsize=1024)
+def _reader(parameters: Any, signature: Any, name: str) -> Reader:
+    """The reader for an argument, from these two members of its kind."""
+    if parameters:
+        return Reader.of(parameters().parameters.get(name))
+    annotation = signature and signature.annotations.get(name)
+    return Reader(annotation.hint if annotation else Any)
+
+
+def matches(kind_name: str, named: Mapping[str, Any], wanted: Sequence[tuple[str, str]]) -> bool:
+    """Whether the arguments of a call of this kind fulfil all of these conditions."""
+
+    def has(name: str, text: str) -> bool:
+        value, matches = loaded(named[name]), value_search.wanted_by(text).matches
+        if matches(value):
+            return True
+        if isinstance(value, str) and (kind := registry.find(kind_name)):
+            # An operation stores a decimal or a date as text.
+            reader = _reader(kind.parameters, kind.signature, name)
+            if reader.types.keys() & {Decimal, date, datetime}:
+                with suppress(forms.ValidationError):
+                    return matches(reader.read(value))
+        return False
+
+    return all(name in named and has(name, text) for name, text in wanted)
+
+
+def may_match(wanted: Sequence[tuple[str, str]]) -> Q:
+    """The part of the conditions that PostgreSQL can check. :func:`matches` has the last word."""
+    is_task, found = Q(kind__startswith=CELERY_PREFIX), Q()
+    for _, text in wanted:
+        in_call, in_operation = (value_search.holding(text, of_tasks=one) for one in (True, False))
+        found &= Q(is_task, in_call) | Q(~is_task, in_operation)
+    return found
 
 
 def matching(ids: Sequence[UUID], wanted: Sequence[tuple[str, str]]) -> list[UUID]:
-    """Those of ``ids`` whose arguments have all of these names and texts."""
-    if any(HIDDEN in text for _, text in wanted):
-        return []
-    rows, is_task = Operation.objects.filter(pk__in=ids), Q(kind__startswith=CELERY_PREFIX)
-    for text in (text for _, text in wanted if not _NOT_COMPARABLE.fullmatch(text)):
-        rows = rows.filter(
-            Q(is_task, value_search.holding(text, of_tasks=True))
-            | Q(~is_task, value_search.holding(text, of_tasks=False))
-        )
-    candidates = list(rows.order_by().values_list("pk", flat=True))
-    return [
-        id
-        for id, texts in _read(candidates)
-        if texts and all(texts.get(name) == text for name, text in wanted)
-    ]
+    """Those of ``ids`` whose arguments fulfil all of these conditions."""
+    rows = Operation.objects.filter(may_match(wanted), pk__in=ids).order_by()
+    found = _read(list(rows.values_list("pk", flat=True)), [name for name, _ in wanted])
+    return [row.id for row, named in found if named and matches(row.kind, named, wanted)]
 
 
-def _read(ids: Sequence[UUID]) -> Iterator[tuple[UUID, dict[str, str] | None]]:
+def _read(
+    ids: Sequence[UUID], only: Collection[str]
+) -> Iterator[tuple[Any, dict[str, Any] | None]]:
     for start in range(0, len(ids), LOADED):
         rows = Operation.objects.filter(pk__in=ids[start : start + LOADED]).order_by()
         for row in rows.values_list("id", "kind", "payload", "validated", named=True):
-            yield row.id, texts_of(row)
+            yield row, named_of(row, only)
 
 
 @dataclass
@@ -134,12 +207,11 @@ def count_values(rows: QuerySet[Operation], *, seconds: float, only: str = "") -
     ids = list(rows.values_list("pk", flat=True))
     random.shuffle(ids)
     counts = ValueCounts(total)
-    for _, texts in _read(ids):
+    for _, named in _read(ids, [only] if only else []):
         counts.read += 1
-        counts.unreadable += texts is None
-        for name, text in (texts or {}).items():
-            if only in ("", name):
-                counts.by_argument[name][text] += 1
+        counts.unreadable += named is None
+        for name, value in (named or {}).items():
+            counts.by_argument[storable(name)][_as_text(value)] += 1
         if counts.read % LOADED == 0 and time.monotonic() > deadline:
             return counts
     if total <= SAMPLE:  # some may have come or gone since they were counted

@@ -6,34 +6,108 @@ match never reveals one.
 
 import json
 import re
-import uuid
+from collections.abc import Callable
 from contextlib import suppress
+from datetime import date, datetime, time
+from decimal import Decimal
+from functools import lru_cache
 from typing import Any
+from uuid import UUID
 
+from django import forms
 from django.db.models import BooleanField, QuerySet
 from django.db.models.expressions import RawSQL
 
 from operations.controls.kind_names import is_task
 from operations.kinds.invocation import for_viewers
+from operations.kinds.value_reader import FROM_TEXT
+from operations.kinds.value_text import loaded, parsed, plain
 from operations.observability.redaction import HIDDEN
+from operations.observability.stored_text import storable
 
 #: A task's arguments are one JSON text if PostgreSQL cannot store them as they are.
 _IN_CALL = (
     "strict $ ? (exists(@.args.** ? ({same})) || exists(@.kwargs.** ? ({same})) "
-    '|| @.args like_regex {part} flag "q" || @.kwargs like_regex {part} flag "q")'
+    '|| @.args starts with "[" || @.kwargs starts with "{{")'
 )
+_UUID = re.compile(r"[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12}", re.IGNORECASE)
 
 
-def containing(
-    rows: QuerySet[Any], text: str, *, of_tasks: bool, limit: int = 0
-) -> list[uuid.UUID]:
+class Wanted:
+    """The values that a person may mean by a text.
+
+    ``4711`` finds the number and the string of its digits, while ``"4711"`` finds only the string.
+    A UUID, a decimal or a time is found in any spelling.
+    """
+
+    def __init__(self, text: str) -> None:
+        bare = text.removeprefix("=").strip() or text  # as in customer_id == 4711
+        value = parsed(bare)
+        self.is_quoted = value is not bare and isinstance(value, str)
+        self.texts = {value} if self.is_quoted else {text, bare}
+        self.values = [] if isinstance(value, str) else [value]
+        if isinstance(value, (bytes, *FROM_TEXT)):
+            self.texts = {plain(value)}
+        for cls, field in FROM_TEXT.items():
+            with suppress(forms.ValidationError):
+                reading = field.clean(each := min(self.texts, key=len))
+                if (cls is not datetime or ":" in each) and not (self.is_quoted and cls is Decimal):
+                    self.values.append(reading)
+
+    def matches(self, value: Any) -> bool:
+        """Whether this is the value, which is given as ``loaded()`` returns it."""
+        text = plain(value)
+        if HIDDEN in text or (self.is_quoted and not isinstance(value, (str, bytes, *FROM_TEXT))):
+            return False
+        if isinstance(value, str) and _UUID.fullmatch(value):
+            value = UUID(value)
+        return storable(text) in self.texts or _key(value) in map(_key, self.values)
+
+    @property
+    def condition(self) -> str:
+        """A filter for a JSON path that each matching value passes."""
+        tests = [f"@ == {json.dumps(text)}" for text in self.texts if storable(text) == text]
+        for value in self.values:
+            if isinstance(value, list | dict):
+                tests.append('@.type() == "array" || @.type() == "object"')
+            elif value is None or isinstance(value, bool):
+                tests.append(f"@ == {json.dumps(value)}")
+            elif isinstance(value, UUID):
+                tests.append(f'@ like_regex "^{str(value).replace("-", "-?")}$" flag "i"')
+            elif isinstance(value, datetime | time):
+                tests.append('@ like_regex "^([-0-9]{10}[T ])?[0-9]{2}:[0-9]{2}"')
+            elif isinstance(value, date):
+                tests.append(f'@ == "{value}"')
+            elif isinstance(value, Decimal) and value.is_finite() and abs(value.adjusted()) < 999:
+                whole, _, fraction = f"{value:f}"[:2000].partition(".")
+                start = f"{whole}.{fraction.rstrip('0')}"
+                tests.append(
+                    f'@ == {whole}.{fraction}0 || @ == "{whole}" || @ starts with "{start}"'
+                )
+        return " || ".join(tests) or "@ == null"
+
+
+#: Reading a text takes far longer than comparing one value with it.
+wanted_by: Callable[[str], Wanted] = lru_cache(maxsize=64)(Wanted)
+
+
+def _key(value: Any) -> Any:
+    """Return what is equal for equal values. Python itself takes True for 1."""
+    if isinstance(value, list | dict):
+        return list, json.dumps(value, sort_keys=True, default=plain)
+    if isinstance(value, float | Decimal) and not Decimal(value).is_finite():
+        return float, str(value)
+    return isinstance(value, bool), value
+
+
+def containing(rows: QuerySet[Any], text: str, *, of_tasks: bool, limit: int = 0) -> list[UUID]:
     """The ids of those operations that show this value, newest first. It reads all ``rows``.
 
     :param limit: stop after so many; 0: find all
     """
     rows = rows.filter(holding(text, of_tasks=of_tasks))
     candidates = sorted(rows.order_by().values_list("pk", flat=True), reverse=True)
-    wanted, found = [json.loads(literal) for literal in _readings(text)], []
+    wanted, found = wanted_by(text), []
     for start in range(0, len(candidates), 200):  # payloads may be large
         some = rows.model.objects.filter(pk__in=candidates[start : start + 200]).order_by("-pk")
         found += [
@@ -48,9 +122,8 @@ def containing(
 
 def holding(text: str, *, of_tasks: bool) -> RawSQL:
     """The condition that a payload may have this value, whether it is hidden or not."""
-    same = " || ".join(f"@ == {literal}" for literal in _readings(text))
-    part = json.dumps(json.dumps(text)[1:-1])
-    return at(_IN_CALL.format(same=same, part=part) if of_tasks else f"strict $.** ? ({same})")
+    same = wanted_by(text).condition
+    return at(_IN_CALL.format(same=same) if of_tasks else f"strict $.** ? ({same})")
 
 
 def at(path: str) -> RawSQL:
@@ -58,26 +131,15 @@ def at(path: str) -> RawSQL:
     return RawSQL("operations_operation.payload @? %s::jsonpath", (path,), BooleanField())
 
 
-def _readings(text: str) -> list[str]:
-    """The JSON values that a person may mean."""
-    values = [json.dumps(text)]
-    if re.fullmatch(r"-?(0|[1-9][0-9]{0,999})(\.[0-9]{1,999})?|true|false", text):
-        values.append(text)
-    with suppress(ValueError):
-        values.append(json.dumps(uuid.UUID(text).hex))  # as Celery stores a UUID
-    return values
+def _searched(kind: str, payload: dict[str, Any]) -> list[Any]:
+    shown = loaded(for_viewers(kind, payload))
+    parts = [shown.get("args"), shown.get("kwargs")] if is_task(kind) else [shown]
+    return [item for part in parts for item in _items(part)]
 
 
-def _searched(kind: str, payload: dict[str, Any]) -> Any:
-    shown = for_viewers(kind, payload)
-    return [shown.get("args"), shown.get("kwargs")] if is_task(kind) else shown
+def _items(data: Any) -> list[Any]:
+    return list(data.values()) if isinstance(data, dict) else data if isinstance(data, list) else []
 
 
-def _has(data: Any, wanted: list[Any]) -> bool:
-    if isinstance(data, dict | list):
-        return any(
-            _has(item, wanted) for item in (data.values() if isinstance(data, dict) else data)
-        )
-    return data != HIDDEN and any(
-        data == value and isinstance(data, bool) == isinstance(value, bool) for value in wanted
-    )
+def _has(values: list[Any], wanted: Wanted) -> bool:
+    return any(wanted.matches(value) or _has(_items(value), wanted) for value in values)

@@ -6,6 +6,7 @@ any other text. A value is hidden if it is named like a secret, has a secret typ
 """
 
 import json
+from collections.abc import Collection
 from contextlib import AbstractContextManager, suppress
 from typing import Any
 
@@ -16,6 +17,9 @@ from operations.kinds.kind import Kind
 from operations.kinds.serializer_fields import shape_of, value_of
 from operations.observability import redaction
 from operations.observability.redaction import HIDDEN
+
+#: What is nested more deeply is hidden, since looking for secrets in it would exhaust the stack.
+DEEPEST = 64
 
 
 class Filter:
@@ -44,14 +48,21 @@ class Filter:
         """The hidden values, as they were sent and as validation has left them."""
         return [*self._hidden_in(self._for_viewers), *self._secrets, *self._validated_personal()]
 
-    def payload(self, *, personal: bool = False, limit: int | None = None) -> Any:
+    def payload(
+        self, *, personal: bool = False, limit: int | None = None, only: Collection[str] = ()
+    ) -> Any:
         """Return the payload without its hidden values, even where another argument repeats one.
 
         :param personal: show the personal values. Nobody needs to see the secrets
         :param limit: read only about so many characters of each text
+        :param only: the arguments of interest. Others may be hidden, which saves reading them
         """
         shown = self._masked(personal=True) if personal else self._for_viewers
         values = [*self._hidden_in(shown), *self._secrets] if personal else self.values
+        by_name = self._kind and self._kind.by_name
+        named = (by_name(shown) if by_name else shown) if only else None
+        others = named.items() if isinstance(named, dict) else ()
+        shown = _pruned(shown, {id(v) for name, v in others if name not in only and _is_large(v)})
         with redaction.hiding(values):
             return redaction.redact_value(shown, limit)
 
@@ -66,7 +77,7 @@ class Filter:
             match self._payload:
                 case {"celery": {"quoted": [*places]}}:  # the arguments are erased
                     redaction.hide_too(redaction.texts_at(value, places))
-            return redaction.redact_value(value)
+            return redaction.redact_value(_pruned(value))
 
     def key(self, key: str) -> str:
         """Filter a key that a template such as ``rate_key`` has made from the arguments."""
@@ -122,6 +133,19 @@ class Filter:
         data, fields = json.loads(self._validated).get("data"), shape_of(kind.serializer).fields
         values = (value_of(fields[name], data) for name in kind.personal if name in fields)
         return [value for value in values if value is not drf.empty]
+
+
+def _is_large(value: Any) -> bool:
+    return isinstance(value, dict | list) or (isinstance(value, str) and len(value) > 200)
+
+
+def _pruned(data: Any, unread: Collection[int] = (), depth: int = 0) -> Any:
+    """Hide what is too deep, and the parts whose ``id()`` is in ``unread``."""
+    if depth > DEEPEST or id(data) in unread:
+        return HIDDEN
+    if isinstance(data, dict):
+        return {name: _pruned(item, unread, depth + 1) for name, item in data.items()}
+    return [_pruned(item, unread, depth + 1) for item in data] if isinstance(data, list) else data
 
 
 def restored(typed: Any, shown: Any, old: Any) -> Any:

@@ -8,9 +8,10 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandError
 
 from operations.celery import by_hand
-from operations.controls import audit, kind_names
+from operations.controls import kind_names
 from operations.kinds import Kind
 from operations.management.author import author_of
+from sekali.one_line import one_line
 from sekali.task_ids import task_id_of
 
 
@@ -26,9 +27,16 @@ def run(command: BaseCommand, options: dict[str, Any]) -> None:
     if (kind := kinds.get(kind_names.resolved(options["pattern"] or ""))) is None:
         raise CommandError("Give the whole name of a durable task, or of an operation.")
     form = by_hand.CallForm(kind, _typed_for(kind, options))
-    id = None
+    values, id = None if options["reason"] else form.preview(), None
+    if values is not None:
+        lines = (one_line(f"{name} = {text}") + "\n" for name, text in values.items())
+        command.stdout.write(
+            json.dumps({"arguments": values}) if options["json"] else "".join(lines)
+        )
+        # It fails, so that a script which lacks the reason does not seem to have made its call.
+        raise CommandError("No call was made. To make it, add a --reason for the audit log.")
     if form.is_valid():
-        id = form.start(_author(options), options["reason"], uuid.uuid4())
+        id = form.start(author_of(options["by"]), options["reason"], uuid.uuid4())
     if id is None:
         labels = {name: f"{form[name].label}: " for name in form.fields} | {"owner": "--owner: "}
         errors = (
@@ -40,18 +48,12 @@ def run(command: BaseCommand, options: dict[str, Any]) -> None:
     command.stdout.write(report if options["json"] else f"It runs as {task_id or id}.")
 
 
-def _author(options: dict[str, Any]) -> audit.Author:
-    if not options["reason"].strip():
-        raise CommandError("Give a --reason for the audit log.")
-    return author_of(options["by"])
-
-
 def _typed_for(kind: Kind, options: dict[str, Any]) -> dict[str, str]:
     """The options of ``run`` as the data of its form."""
     fields, data = by_hand.CallForm(kind).fields, {}
     for text in options["set"] or ():
         name, equals, value = text.partition("=")
-        if not (name and equals and value):
+        if not ((name := name.strip()) and equals and value):
             raise CommandError(f"--set {name}: Enter a name and a value, such as customer_id=4711.")
         if (field := by_hand.PREFIX + name) not in fields:
             raise CommandError(f"--set: {kind_names.label(kind.name)} has no argument {name!r}.")

@@ -114,10 +114,12 @@ def test_a_task_must_run_now(shop, page):
     typed = {"customer_id": "x", "email": "ada@example.org", "Reason": "Asked by support"}
     for label, text in typed.items():
         page.get_by_label(label).fill(text)
-    click(page, "Run it now")
+    click(page, "Check the values")
     expect(page.locator(".form-row", has_text="customer_id")).to_contain_text("Enter a whole")
     look(page, "by-hand")
     page.get_by_label("customer_id").fill("4711")
+    click(page, "Check the values")
+    expect(page.get_by_role("row", name="customer_id")).to_contain_text("4711 (int)")
     # A browser may drop the first of two quick submissions, so both are sent here.
     first, second = page.locator(".form-card").evaluate(
         """form => Promise.all([1, 2].map(async () =>

@@ -15,6 +15,7 @@ from django.urls import reverse
 from operations.admin.dead_letters import way_back
 from operations.admin.dead_letters.conditions import conditions
 from operations.admin.pages import refuse, show
+from operations.admin.plain_number import Number, WholeNumber
 from operations.admin.reason_field import ReasonField
 from operations.celery.canvas import prospects
 from operations.choices import RunAction
@@ -32,13 +33,13 @@ class DecisionForm(forms.Form):
     """The reason for a run, and how carefully it proceeds."""
 
     reason = ReasonField()
-    canary = forms.IntegerField(
+    canary = WholeNumber(
         initial=_DEFAULT.canary,
         min_value=0,
         help_text="Try this many before the rest.",
     )
-    rate = forms.FloatField(initial=_DEFAULT.rate, help_text="Maximum dead letters per second.")
-    failure_limit = forms.FloatField(
+    rate = Number(initial=_DEFAULT.rate, help_text="Maximum dead letters per second.")
+    failure_limit = Number(
         initial=_DEFAULT.failure_limit,
         help_text="Pause when more than this fraction fails again (0 to 1).",
     )

@@ -17,6 +17,7 @@ from operations.admin.dead_letters import way_back
 from operations.admin.dead_letters.conditions import conditions
 from operations.admin.filter_texts import call_conditions, list_address
 from operations.admin.pages import badge, decisions, show, two_lines
+from operations.admin.plain_number import Number
 from operations.admin.read_only import ReadOnlyAdmin
 from operations.admin.reason_field import ReasonField
 from operations.choices import BulkAction, RunState
@@ -96,7 +97,7 @@ class ControlForm(forms.Form):
     """What people type for an action. One that needs no rate does not look at it."""
 
     reason = ReasonField(required=False)
-    rate = forms.FloatField(required=False)
+    rate = Number(required=False)
 
     def __init__(self, action: str, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)

@@ -4,19 +4,19 @@ Further positional arguments are one list, whose name begins with a star.
 """
 
 import inspect
-from functools import cache
+from functools import cache, lru_cache
 from itertools import takewhile
-from typing import Any, get_origin
+from typing import Any
+
+from kombu.exceptions import EncodeError
+from kombu.serialization import registry
 
 from operations.celery.calls import codec
+from operations.kinds.value_reader import Reader
 from sekali.annotations import signature_of
 from sekali.celery_kinds import is_opaque as is_opaque  # noqa: PLC0414
 
-#: The annotations that a JSON value can be checked against, with the types that fit each.
-_FITTING: dict[Any, tuple[type, ...]] = {
-    **{each: (each,) for each in (str, int, bool, list, dict)},
-    float: (float, int),
-}
+_JSON_TYPES = {str, int, float, bool, list, dict, type(None)}
 
 
 @cache
@@ -108,19 +108,26 @@ def check(task: Any, payload: dict[str, Any]) -> None:
         signature.bind(*call[0], **call[1])
 
 
-def type_of(task: Any, name: str) -> Any:
-    """The JSON type that a parameter's annotation asks for; None if it does not say."""
-    parameter = parameters(task).parameters.get(name)
-    annotation = parameter.annotation if parameter else None
-    if isinstance(annotation, str):
-        word = "" if "|" in annotation else annotation.partition("[")[0]
-        return next((each for each in _FITTING if each.__name__ == word), None)
-    return next((each for each in _FITTING if each is (get_origin(annotation) or annotation)), None)
+@lru_cache(maxsize=1024)
+def reader(task: Any, name: str) -> Reader:
+    """Return the reader for an argument by its name, in which stars may mark ``*args``."""
+    declared = parameters(task).parameters
+    parameter = declared.get(name.lstrip("*"))
+    if name == "**":
+        parameter = next((one for one in declared.values() if one.kind == one.VAR_KEYWORD), None)
+    return Reader.of(parameter, function_of(task))
 
 
-def fits(expected: Any, value: Any) -> bool:
-    """Whether a JSON value has a type that :func:`type_of` has returned."""
-    return type(value) in _FITTING[expected]
+def as_stored(task: Any, payload: dict[str, Any], value: Any) -> Any:
+    """Return a value as the serializer of this call writes it.
+
+    :raises TypeError: the serializer does not know its type
+    """
+    content_type = request_of(payload).get("sekali", {}).get("format", [None])[0]
+    try:
+        return codec.encode(value, registry.type_to_name.get(content_type, task.serializer))
+    except EncodeError as error:
+        raise TypeError(f"{error}.") from error
 
 
 def _check_type(task: Any, name: str, value: Any) -> None:
@@ -130,6 +137,9 @@ def _check_type(task: Any, name: str, value: Any) -> None:
         if task.typing and not takes_any and name != positions(task)[1]:
             raise TypeError(f"there is no parameter {name!r}. It has: {', '.join(declared)}.")
         return
-    expected = type_of(task, name)
-    if expected and value is not declared[name].default and not fits(expected, value):
-        raise TypeError(f"{name} must be {expected.__name__}, not {type(value).__name__}.")
+    expected = reader(task, name)
+    if expected.is_strict and expected.types and expected.types.keys() <= _JSON_TYPES:
+        fitting = {*expected.types, int} if float in expected.types else expected.types
+        if type(value) not in fitting and value is not declared[name].default:
+            names = " or ".join(each.__name__ for each in expected.types)
+            raise TypeError(f"{name} must be {names}, not {type(value).__name__}.")

@@ -1,6 +1,5 @@
 """A stored call in Celery's words, for pages and commands. Hidden arguments stay hidden."""
 
-import json
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
@@ -8,12 +7,12 @@ from typing import Any
 from operations.celery.calls import arguments, message
 from operations.celery.tasks import declaration, selection
 from operations.choices import State
-from operations.controls import kind_names
+from operations.controls import argument_values, kind_names
 from operations.kinds.hidden import Filter
+from operations.kinds.value_text import printed
 from operations.models import Operation
 from operations.observability.redaction import HIDDEN
 from operations.observability.stored_text import storable
-from sekali.celery_kinds import without_types
 
 HOW_TO_KEEP = "make_durable(app, keep_arguments=timedelta(days=7))"
 #: Characters that are read of one text. A list would otherwise search megabytes for secrets.
@@ -52,20 +51,14 @@ class Call:
 
     @property
     def texts(self) -> list[tuple[str, str]]:
-        return [(storable(name), as_text(value)) for name, value in (self.named or {}).items()]
+        return [(storable(name), printed(value)) for name, value in (self.named or {}).items()]
 
     @property
     def line(self) -> str:
         """Its arguments as in a call of a function."""
         if self.named is None:
             return "(erased)" if self.is_erased else HIDDEN
-        return ", ".join(f"{name}={text}" for name, text in self.texts)
-
-
-def as_text(value: Any) -> str:
-    if value == HIDDEN:
-        return HIDDEN
-    return storable(json.dumps(without_types(value), ensure_ascii=False))
+        return argument_values.in_line(self.named)
 
 
 def erases_arguments() -> bool:

@@ -6,6 +6,7 @@ import re
 from dataclasses import asdict
 from typing import Any
 
+from django import forms
 from django.core.management.base import CommandError
 from rest_framework.exceptions import ValidationError
 
@@ -26,6 +27,10 @@ from operations.dead_letters.representation import (
 )
 from operations.kinds import Payload, registry
 from operations.kinds.hidden import Filter
+from operations.kinds.serializer_fields import fields_of, shape_of
+from operations.kinds.value_fields import read_for
+from operations.kinds.value_reader import FROM_TEXT
+from operations.kinds.value_text import loaded, printed
 from operations.management.author import add_author_arguments, author_of
 from operations.management.names import check_name
 from operations.management.run_output import exit_unless_complete, wait_for_end, write_run
@@ -85,9 +90,8 @@ class Command(ReportCommand):
             "--set",
             action="append",
             default=[],
-            metavar="NAME=JSON",
-            help="Set a payload field, or an argument of a task. A value that is not valid JSON is "
-            "used as a string.",
+            metavar="NAME=VALUE",
+            help="Set a payload field, or an argument of a task.",
         )
         edit.add_argument(
             "--unset", action="append", default=[], metavar="NAME", help="Leave one out."
@@ -189,7 +193,7 @@ class Command(ReportCommand):
             self.stdout.write(json.dumps(changes))
             return
         for name, before, after in found:
-            self.stdout.write(one_line(f"{name}: {json.dumps(before)} -> {json.dumps(after)}"))
+            self.stdout.write(one_line(f"{name}: {printed(before)} -> {printed(after)}"))
 
     def _decide(self, action: RunAction, options: dict[str, Any]) -> None:
         letters = _filter(options)
@@ -309,17 +313,10 @@ def _letter(id: int) -> DeadLetter:
     return letter
 
 
-def _members(texts: list[str]) -> Payload:
-    members: Payload = {}
-    for text in texts:
-        name, separator, value = text.partition("=")
-        if not separator:
-            raise CommandError(f"{text!r} is not NAME=JSON.")
-        try:
-            members[name] = json.loads(value)
-        except ValueError:
-            members[name] = value
-    return members
+def _members(texts: list[str]) -> dict[str, str]:
+    if wrong := [text for text in texts if "=" not in text]:
+        raise CommandError(f"{wrong[0]!r} is not NAME=VALUE.")
+    return {text.partition("=")[0].strip(): text.partition("=")[2] for text in texts}
 
 
 def _task_for(letter: DeadLetter, names: set[str]) -> Any:
@@ -332,10 +329,10 @@ def _task_for(letter: DeadLetter, names: set[str]) -> Any:
     return None if names & (set(MEMBERS) - own) else task
 
 
-def _changed(letter: DeadLetter, members: Payload, unset: set[str]) -> Payload:
+def _changed(letter: DeadLetter, members: dict[str, str], unset: set[str]) -> Payload:
     if not (members or unset):
         raise CommandError("Use --set at least once.")
-    payload_edit.editable_kind(letter)
+    fields = fields_of(shape_of(payload_edit.editable_kind(letter).serializer))
     assert letter.operation is not None
     payload, task = letter.operation.payload, _task_for(letter, {*members, *unset})
     if task and arguments.is_opaque(payload):
@@ -343,8 +340,19 @@ def _changed(letter: DeadLetter, members: Payload, unset: set[str]) -> Payload:
     old = (arguments.by_name(task, payload) or {}) if task else payload
     if missing := unset - old.keys():
         raise CommandError(f"--unset: it has no {min(missing)!r}.")
-    new = {name: value for name, value in old.items() if name not in unset} | members
+    new = {name: value for name, value in old.items() if name not in unset}
     with payload_edit.fitting():
+        for name, text in members.items():
+            # Other old values give no type, since --set to=7 has always been a number.
+            like = value if type(value := loaded(old.get(name))) in FROM_TEXT else None
+            try:
+                if task:
+                    value = arguments.reader(task, name).or_like(like).read(text)
+                    new[name] = arguments.as_stored(task, payload, value)
+                else:
+                    new[name] = read_for(fields.get(name), text)
+            except forms.ValidationError as error:
+                raise CommandError(f"--set {name}: {' '.join(error.messages)}") from error
         return arguments.replaced(task, payload, new) if task else new
 
 

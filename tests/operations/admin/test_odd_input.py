@@ -80,7 +80,7 @@ def test_json_that_cannot_be_stored_is_refused_by_its_field(chief: Client) -> No
     page = f"{OPERATIONS}/deadletter/{dead_letter().pk}/edit/"
     form = {"script": '["ok"]', "number": "0", "decision-reason": "x"}
     assert 'name="decision-shown"' in chief.post(page, {**form, "extra": '["é"]'}).text
-    for odd in (r'"\u0000"', r'["\u0000"]', r'"\ud800"', "NaN", "9" * 5_000, "[" * 100_000):
+    for odd in (r'"\u0000"', r'["\u0000"]', r'"\ud800"', "[NaN]", "9" * 5_000, "[" * 100_000):
         answer = chief.post(page, {**form, "extra": odd})
         assert answer.status_code == 200, odd[:10]
         assert 'id="id_extra_error"' in answer.text, odd[:10]

@@ -116,7 +116,7 @@ def test_one_customers_calls_are_counted_and_exactly_those_cancelled(export):
     assert grouped("shop.*", "--group-by=page") == {"(not passed)": 5, "4711": 1}
     assert re.search(r"4711 +3 +50%", command("waiting", "shop.*", "--group-by=customer_id"))
     cancel = "cancel", "shop.*", "--where=customer_id=4711"
-    assert command(*cancel).count("shop.export(customer_id=4711)") == 3
+    assert len(re.findall(r'shop.export\(customer_id="?4711"?\)', command(*cancel))) == 3
     assert set(states()) == {"pending"}
     assert not AuditEntry.objects.exists()
     assert command(*cancel, "--reason=Sent by mistake") == "Cancelled calls: 3.\n"

@@ -189,12 +189,12 @@ def test_an_edit_must_fit_the_task(mail):
         "--set=args=a@b.de": "args must be a list",
         "--set=args=[1]": "missing a required argument: 'to'",
         "--set=too=a": "no parameter 'too'",
-        "--set=customer=ada": "customer must be int",
+        "--set=customer=ada": "customer: Enter a whole number",
         "--unset=to": "to needs a value",
     }.items():
         with pytest.raises(CommandError, match=error):
             edit(option)
-    assert edit("--set=token=new", "--dry-run") == 'token: "[hidden]" -> "[hidden]"\n'
+    assert edit("--set=token=new", "--dry-run") == "token: [hidden] -> [hidden]\n"
     edit("--set=to=a@b.de", "--set=copies=[1]", "--unset=token")
     payload = ReplayRun.objects.get().payload
     assert (payload["args"], payload["kwargs"]) == ([4711, "a@b.de"], {"copies": [1]})
@@ -207,7 +207,7 @@ def test_the_form_changes_only_what_was_typed(task, chief):
     typed = {field.name: field.value() for field in chief.get(url).context["form"]}
     assert list(typed)[:-1] == ["text", "code", "nothing", "*more", "later", "gone"]
     typed |= {"code": "7", "gone": "", "decision-reason": "test"}
-    assert "must be a list" in chief.post(url, typed | {"*more": "4"}).text
+    assert "Enter a list" in chief.post(url, typed | {"*more": "4"}).text
     chief.post(url, typed | {"decision-shown": chief.post(url, typed).context["shown"]})
     payload = ReplayRun.objects.get().payload
     assert (payload["args"], payload["kwargs"]) == (["a\r\nb", 7, None, 4], {})

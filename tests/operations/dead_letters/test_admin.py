@@ -224,12 +224,12 @@ def test_a_payload_is_edited_in_two_steps(admin: Client) -> None:
     assert ">wrong</textarea>" in read(admin, page).replace("\n", "")
     form = {"script": '["ok"]', "label": "right", "on": "r", "number": "0", "decision-reason": "x"}
     shown = admin.post(page, form).content.decode()
-    assert "<del>wrong</del>" in shown
-    assert "<ins>right</ins>" in shown
+    assert "<del>&quot;wrong&quot; (str)</del>" in shown
+    assert "<ins>&quot;right&quot; (str)</ins>" in shown
     digest = re.search(r'name="decision-shown" value="(\w+)"', shown)
     assert digest is not None
     form["decision-shown"] = digest[1]
-    assert "<ins>other</ins>" in admin.post(page, {**form, "label": "other"}).content.decode()
+    assert "<ins>&quot;other&quot; (str)</ins>" in admin.post(page, form | {"label": "other"}).text
     assert not ReplayRun.objects.exists()
     assert admin.post(page, form).status_code == 302
     advance(ReplayRun.objects.get(), 2)

@@ -1,0 +1,203 @@
+"""Reads what an operator has typed for an argument, in every form and command.
+
+The parameter's annotation decides the type, and then the type of its default. Without either, the
+text means what it means in the notation of :mod:`~operations.kinds.value_text`.
+"""
+
+import builtins
+import inspect
+import re
+import typing
+from collections import abc
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import date, datetime, time
+from decimal import Decimal
+from types import NoneType
+from typing import Any
+from uuid import UUID
+
+from django import forms
+
+from operations.kinds.signature import alternatives
+from operations.kinds.value_text import parsed, plain, printed
+from operations.observability.redaction import HIDDEN
+from sekali.annotations import resolve
+
+#: The types that a call can carry, as help texts and errors name them.
+_NAMES: dict[Any, str] = {
+    str: "text",
+    int: "a whole number",
+    float: "a number such as 2.5",
+    bool: "True or False",
+    list: 'a list such as [1, "a"]',
+    dict: 'a dict such as {"a": 1}',
+    Decimal: "a decimal number such as 19.90",
+    UUID: "a UUID",
+    date: "a date such as 2026-12-27",
+    datetime: "a date and time such as 2026-12-27 08:00",
+    time: "a time such as 08:00",
+    NoneType: "None",
+}
+#: The fields that make a value of each type from plain text.
+FROM_TEXT: dict[Any, forms.Field] = {
+    Decimal: forms.DecimalField(),
+    UUID: forms.UUIDField(),
+    date: forms.DateField(),
+    datetime: forms.DateTimeField(),
+    time: forms.TimeField(),
+}
+_STORED_AS: dict[Any, type] = {
+    **dict.fromkeys((tuple, set, frozenset, abc.Sequence, abc.Collection, abc.Iterable), list),
+    **dict.fromkeys((abc.Mapping, abc.MutableMapping), dict),
+}
+#: How a list, a dict, a typed value or a huge number begins. Such a text has a typo.
+_BROKEN = re.compile(
+    r"""\s*+([\[{]++\s*+(["']|[-0-9., ]*+$)|(Decimal|UUID|date|datetime)[(.]|[0-9]{4301})"""
+)
+_KNOWN = vars(builtins) | vars(typing) | {each.__name__: each for each in FROM_TEXT}
+
+
+class Ambiguous(forms.ValidationError):
+    def __init__(self, text: str, *readings: str) -> None:
+        super().__init__(f"{text.strip()} could mean {' or '.join(readings)}. Enter one of these.")
+
+
+def refuse_ambiguous(text: Any) -> None:
+    """Refuse a number or a date that people in different countries read differently."""
+    text = str(text).strip()
+    if re.fullmatch(r"[-+]?[0-9][0-9.]*,[0-9]+", text):
+        raise Ambiguous(text, text.replace(".", "").replace(",", "."), text.replace(",", ""))
+    if found := re.match(r"(0?[1-9]|1[0-2])([-/])(0?[1-9]|1[0-2])\2([0-9]{4}|[0-9]{2})\b", text):
+        one, other, year = found[1].zfill(2), found[3].zfill(2), f"20{found[4]}"[-4:]
+        if one != other:
+            raise Ambiguous(found[0], f"{year}-{other}-{one}", f"{year}-{one}-{other}")
+
+
+@dataclass(frozen=True)
+class Reader:
+    """Reads the values of one parameter.
+
+    :param is_strict: the type is an annotation. A default only says how to read plain text, so
+        ``limit=10`` may still get ``None`` or ``"all"``
+    """
+
+    hint: Any = Any
+    is_strict: bool = True
+
+    @classmethod
+    def of(cls, parameter: inspect.Parameter | None, function: Any = None) -> "Reader":
+        """The reader for a parameter of this function. For ``*args``, it reads the whole list."""
+        if parameter is None:
+            return cls()
+        hint = _resolved(parameter.annotation, function)
+        if parameter.kind == parameter.VAR_POSITIONAL:
+            return cls(list[hint])  # type: ignore[valid-type]
+        if parameter.kind == parameter.VAR_KEYWORD:
+            return cls(dict[str, hint])  # type: ignore[valid-type]
+        if cls(hint).types:
+            return cls(typing.Optional[hint] if parameter.default is None else hint)  # noqa: UP045
+        return cls.like(parameter.default)
+
+    @classmethod
+    def like(cls, value: Any) -> "Reader":
+        """The reader for a parameter of which only one value is known."""
+        return cls(Any if value is None else type(value), is_strict=False)
+
+    def or_like(self, old: Any) -> "Reader":
+        """The reader for an edit, in which the old value gives the type if nothing else does."""
+        if self.types or old == HIDDEN:
+            return self
+        if isinstance(old, str):  # a text such as "7" may be the very mistake to correct
+            return Reader(str | bool if parsed(old) is old else Any, is_strict=False)
+        return self.like(old)
+
+    @property
+    def types(self) -> dict[Any, Any]:
+        """Each allowed type, with the annotation of its items. Empty if it allows any value."""
+        found: dict[Any, Any] = {}
+        for each in alternatives(self.hint):
+            origin, inner = typing.get_origin(each) or each, typing.get_args(each)
+            if origin is typing.Literal:
+                found |= dict.fromkeys(map(type, inner), Any)
+            elif hasattr(each, "__supertype__"):  # a NewType
+                found |= Reader(each.__supertype__).types or {Any: Any}
+            else:
+                cls = _STORED_AS.get(origin, origin) if isinstance(origin, type) else Any
+                items = [item for item in inner[cls is dict :] if item is not ...]
+                found[cls] = items[0] if len(items) == 1 and cls not in found else Any
+        return found if found.keys() <= _NAMES.keys() else {}
+
+    @property
+    def help_text(self) -> str:
+        names = " or ".join(_NAMES[each] for each in self.types)
+        return f"Enter {names}." if names else 'Any value: 7 is a number, and "7" is text.'
+
+    def read(self, text: str) -> Any:
+        """
+        :raises forms.ValidationError: the text is no value of this type, or is ambiguous
+        """
+        value = parsed(text)
+        if value is text and self.types and str not in self.types:
+            return self._converted(text)
+        if value is text:
+            if list(self.types) not in ([str], [str, NoneType]) and _BROKEN.match(text):
+                raise forms.ValidationError("Correct this value, or put a text in quotes.")
+            return text
+        is_scalar = type(value) in (int, float, bool)
+        if self.is_strict:
+            digits = text.strip() if is_scalar else parsed(text, as_digits=True)
+            return self._fitted(value, digits, text)
+        if is_scalar and self.types.keys() & {str, Decimal}:
+            with suppress(forms.ValidationError):
+                return self._fitted(value, text.strip(), text)
+        return value
+
+    def _fitted(self, value: Any, digits: Any, typed: str | None = None) -> Any:
+        """
+        :param digits: the same value, with its fractions as text
+        :param typed: the text of the whole value. An item of a list has none
+        """
+        types, cls = self.types, type(value)
+        if not types or value == HIDDEN:
+            return value
+        if cls is list and cls in types:
+            return list(map(Reader(types[cls])._fitted, value, digits))
+        if cls is dict and cls in types:
+            items = map(Reader(types[cls])._fitted, value.values(), digits.values())
+            return dict(zip(value, items, strict=True))
+        if cls in types or (cls is int and float in types):
+            return value
+        if typed is None or str not in types:
+            return self._converted(str(digits) if cls is float else plain(value))
+        if cls in (int, float) and Decimal in types:
+            raise Ambiguous(typed, printed(Decimal(digits)), printed(typed))
+        return plain(value) if cls in FROM_TEXT else typed
+
+    def _converted(self, text: str) -> Any:
+        if text == HIDDEN:
+            return text
+        if bool in self.types and text.strip().lower() in ("true", "false"):
+            return text.strip().lower() == "true"
+        if self.types.keys() & {int, float, Decimal, date, datetime}:
+            refuse_ambiguous(text)
+        readings = []
+        for cls in filter(FROM_TEXT.__contains__, self.types):
+            with suppress(forms.ValidationError):
+                readings.append(FROM_TEXT[cls].clean(text))
+        if len(readings) > 1:
+            raise Ambiguous(text, *map(printed, readings))
+        if not readings:
+            way_out = "" if self.is_strict else " For a text, use quotes."
+            raise forms.ValidationError(self.help_text + way_out)
+        return readings[0]
+
+
+def _resolved(written: Any, function: Any) -> Any:
+    """The type of an annotation, also of one whose names are imported under ``TYPE_CHECKING``."""
+    with suppress(Exception):  # an annotation may be any text
+        return resolve(written, getattr(inspect.unwrap(function), "__globals__", {}))
+    with suppress(Exception):
+        text = re.sub(r"\w+\.", "", getattr(written, "__forward_arg__", written))
+        return resolve(text, {name: _KNOWN.get(name, Any) for name in re.findall(r"\w+", text)})
+    return Any

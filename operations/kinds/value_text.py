@@ -1,0 +1,131 @@
+"""How pages and commands write a value, so that an operator can type it back.
+
+The notation is JSON with Python's words: ``[True, None, "a", Decimal("19.90")]``. JSON's own
+words and Python's single quotes are read too.
+"""
+
+import ast
+import base64
+import json
+import re
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import date, datetime, time
+from decimal import Decimal
+from typing import Any
+from uuid import UUID
+
+from operations.observability.redaction import HIDDEN
+
+#: The types that Celery's JSON stores in an object with ``__type__``, by their written names.
+_TYPES: dict[str, Callable[[str], Any]] = {
+    "datetime": datetime.fromisoformat,
+    "date": lambda text: datetime.fromisoformat(text).date(),
+    "time": time.fromisoformat,
+    "Decimal": Decimal,
+    "UUID": UUID,
+    "bytes": str.encode,
+    "base64": base64.b64decode,
+    "float": float,
+}
+_NAMES = {name.lower(): name for name in _TYPES}
+_WORDS = {"true": "True", "false": "False", "null": "None"}
+_JSON_WORDS = {python: word for word, python in _WORDS.items()}
+
+_QUOTED = r'"(?:[^"\\]++|\\.)*+"'
+_STRING = rf"{_QUOTED}|'(?:[^'\\]++|\\.)*+'"
+_IN_JSON = re.compile(
+    rf'\{{"__type__": "({"|".join(_NAMES)})", "__value__": ({_QUOTED})\}}'
+    rf"|{_QUOTED}|true|false|null|NaN|-?Infinity"
+)
+# A quote that is never closed takes the rest, so that a text is scanned only once.
+_IN_TEXT = re.compile(rf"""({"|".join(_TYPES)})\(({_STRING})\)|({_STRING})|["'].*|\w+""", re.DOTALL)
+_UNREADABLE = ValueError, ArithmeticError, SyntaxError, RecursionError
+
+
+def printed(value: Any) -> str:
+    """Write a value, or the JSON data in which a call stores it."""
+    if value == HIDDEN:
+        return HIDDEN
+
+    def in_python(token: re.Match[str]) -> str:
+        if token[1]:
+            return f"{_NAMES[token[1]]}({token[2]})"
+        if token[0].endswith(("NaN", "Infinity")):
+            return f'float("{token[0]}")'
+        return _WORDS.get(token[0], token[0])
+
+    text = json.dumps(loaded(value), ensure_ascii=False, default=_marked)
+    # A page would hide or refuse these characters, and show several spaces as one.
+    text = _IN_JSON.sub(in_python, text).replace("  ", " \\u0020")
+    if text.isprintable():
+        return text
+    return "".join(each if each.isprintable() else json.dumps(each)[1:-1] for each in text)
+
+
+def plain(value: Any) -> str:
+    """Write a value without its type: a text has no quotes, and a date is ``2026-12-27``."""
+    if isinstance(value, date | time | Decimal | UUID | bytes):
+        value = _marked(value)["__value__"]
+    if isinstance(value, str):
+        return value
+    return json.dumps(value, ensure_ascii=False, default=plain)
+
+
+def parsed(text: str, *, as_digits: bool = False) -> Any:
+    """Return the value that :func:`printed` writes like this, or else the very same ``text``.
+
+    :param as_digits: leave each number with a fraction as text, which a float would round
+    """
+
+    def in_json(token: re.Match[str]) -> str:
+        if not (string := token[2] or token[3]):
+            return _JSON_WORDS.get(token[0], token[0])
+        if string[0] == "'":
+            string = json.dumps(ast.literal_eval(string))
+        return (
+            f'{{"__type__": "{token[1].lower()}", "__value__": {string}}}' if token[1] else string
+        )
+
+    if text.strip() not in ("NaN", "Infinity", "-Infinity"):
+        with suppress(*_UNREADABLE):
+            source = _IN_TEXT.sub(in_json, text)
+            return json.loads(source, object_hook=_typed, parse_float=str if as_digits else None)
+    return text
+
+
+def loaded(data: Any) -> Any:
+    """Return the value that a call stores as this JSON data.
+
+    An object for a type that the project has registered stays as it is, since decoding it would
+    run the project's code.
+    """
+
+    def leniently(item: dict[str, Any]) -> Any:
+        with suppress(*_UNREADABLE):
+            return _typed(item)
+        return item
+
+    if not isinstance(data, dict | list):
+        return data
+    return json.loads(json.dumps(data, default=_marked), object_hook=leniently)
+
+
+def _typed(item: dict[str, Any]) -> Any:
+    match item:
+        case {"__type__": str() as name, "__value__": {"hex": str() as text} | (str() as text)} if (
+            name in _NAMES and len(item) == 2
+        ):
+            return _TYPES[_NAMES[name]](text)
+    return item
+
+
+def _marked(value: Any) -> dict[str, str]:
+    name = type(value).__name__.lower()
+    if not isinstance(value, bytes):
+        text = value.isoformat() if isinstance(value, date | time) else str(value)
+    elif value.decode(errors="ignore").encode() == value:
+        text = value.decode()
+    else:
+        name, text = "base64", base64.b64encode(value).decode()
+    return {"__type__": name, "__value__": text}
