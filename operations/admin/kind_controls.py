@@ -3,7 +3,7 @@
 from typing import TYPE_CHECKING, Any
 
 from django import forms
-from django.contrib import admin
+from django.contrib import admin, messages
 from django.core.exceptions import PermissionDenied
 from django.http import HttpRequest, HttpResponse
 from django.urls import URLPattern, path
@@ -19,6 +19,7 @@ from operations.admin.reason_field import ReasonField
 from operations.controls import kind_controls, kind_names
 from operations.dead_letters import access
 from operations.diagnostics.doctor.kinds import KindHealth, examine_kinds
+from operations.diagnostics.figures import kind_status, pause_notes
 from operations.kinds.fields import IntegerField, NumberField
 from operations.models import KindControl
 from operations.selection.letter_filter import LetterFilter
@@ -146,6 +147,10 @@ class KindControlAdmin(GuardedAdmin):
         values = {name: form.cleaned_data[name] for name in form.compared}
         changed = {name: value for name, value in values.items() if value != form.initial[name]}
         kind_controls.change(obj.kind, author_of(request), form.cleaned_data["reason"], **changed)
+        if changed.get("paused") is False:
+            kinds = pause_notes.concerned([obj.kind], kind_status.list_kinds())
+            for note in pause_notes.holders(kinds):
+                messages.warning(request, note)
 
     def has_add_permission(self, request: HttpRequest) -> bool:  # noqa: ARG002
         return False

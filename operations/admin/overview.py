@@ -156,6 +156,6 @@ class WorkerAdmin(PageAdmin):
 class QueueAdmin(PageAdmin):
     def page(self, request: HttpRequest) -> HttpResponse:
         found = sorted(queues.statuses(), key=lambda one: (not one.is_unserved, -one.waiting))
-        paused = {row.queue: pauses.describe(row) for row in pauses.current() if row.queue}
+        paused = {name: pauses.describe(pause) for name, pause in pauses.of_queues().items()}
         rows = [(queue, paused.get(queue.name)) for queue in found]
         return show(request, self.admin_site, "queues", "Queues", queues=found, rows=rows)

@@ -1,6 +1,7 @@
 """The page on which an operator pauses or resumes a queue, or the kinds that match a pattern."""
 
 from typing import Any
+from urllib.parse import urlencode
 
 from django import forms
 from django.contrib import admin, messages
@@ -16,8 +17,12 @@ from operations.admin.plain_number import PlainNumber
 from operations.admin.reason_field import ReasonField
 from operations.controls import kind_names, pauses
 from operations.controls.interval_field import IntervalField
+from operations.controls.pause_set import ALL, PauseSet
 from operations.dead_letters import access
+from operations.diagnostics.figures import kind_status, pause_notes
 from operations.kinds.fields import NumberField
+from operations.models import Pause
+from sekali.celery_kinds import QUEUE_CONTROL
 
 
 class PauseForm(forms.Form):
@@ -25,18 +30,22 @@ class PauseForm(forms.Form):
         label="Tasks or operations",
         required=False,
         max_length=2_000,
-        help_text="Names or patterns, such as shop.mail.*, with spaces between them.",
+        help_text="Names or patterns, such as shop.mail.*, with spaces between them. "
+        f"{ALL} stands for all that are not critical.",
     )
     queue = forms.ChoiceField(
         label="Or a queue", required=False, help_text="All stored calls that are routed there."
     )
     length = IntervalField(
-        label="For", required=False, help_text="Such as 90 min or 1 h. Empty: until you resume."
+        label="For",
+        required=False,
+        needs_unit=True,
+        help_text="Such as 90 min or 1 h. Empty: until you resume.",
     )
     resume_rate = PlainNumber(
         NumberField(),
         help_text="Afterwards, start at most so many per second, until what has piled up has "
-        "started. Empty: no limit.",
+        "started. Empty: no limit, or the rate that this pause has already.",
     )
     reason = ReasonField()
 
@@ -56,10 +65,11 @@ def pause_page(request: HttpRequest) -> HttpResponse:
     form = PauseForm(request.POST if is_sent else None, initial=chosen)
     if form.is_valid():
         try:
-            messages.success(request, _act(request, **form.cleaned_data))
+            _act(request, **form.cleaned_data)
             return redirect(request.path)
         except pauses.Invalid as error:
             form.add_error(error.field, str(error))
+    found = [each for each in PauseSet.read().pauses.values() if each.holds or each.slows]
     return show(
         request,
         admin.site,
@@ -67,17 +77,38 @@ def pause_page(request: HttpRequest) -> HttpResponse:
         "Pause or resume",
         parents=[(reverse("admin:operations_kindcontrol_changelist"), "Kinds")],
         form=form,
-        pauses=[(row, pauses.describe(row)) for row in pauses.current()],
+        pauses=[(each, pauses.name_of(each), pauses.describe(each), _link(each)) for each in found],
+        notes=list(pause_notes.fed_by_beat(kind_status.list_kinds())) if found else [],
     )
 
 
-def _act(request: HttpRequest, *, kinds: str, queue: str, reason: str, **ending: Any) -> str:
+def _link(pause: Pause) -> str:
+    """The query that fills the form with what the pause was made as.
+
+    Release 0.7 has not stored that, but its kinds end the pause as well.
+    """
+    if pause.key.startswith(QUEUE_CONTROL):
+        return urlencode({"queue": pause.key.removeprefix(QUEUE_CONTROL)})
+    return urlencode({"kinds": " ".join(pause.patterns or map(kind_names.label, pause.holds))})
+
+
+def _act(request: HttpRequest, *, kinds: str, queue: str, reason: str, **ending: Any) -> None:
     chosen: dict[str, Any] = {"kinds": kinds.split(), "queue": queue}
+    ending = {field: value for field, value in ending.items() if value is not None}
     if "resume" in request.POST:
-        for field, value in ending.items():
-            if value is not None:
-                raise pauses.Invalid(field, "This belongs to a pause. Leave it empty to resume.")
-        done, names = "Resumed", pauses.resume(author_of(request), reason, **chosen)
+        for field in ending:
+            raise pauses.Invalid(field, "This belongs to a pause. Leave it empty to resume.")
+        names = pauses.resume(author_of(request), reason, **chosen)
+        statuses = kind_status.list_kinds()
+        held = {kind.kind for kind in statuses if kind.paused_by}
+        _tell(request, "Resumed", [name for name in names if name not in held])
+        for note in pause_notes.holders(pause_notes.concerned(names, statuses)):
+            messages.warning(request, note)
     else:
-        done, names = "Paused", pauses.pause(author_of(request), reason, **chosen, **ending)
-    return Truncator(f"{done}: {', '.join(map(kind_names.label, names))}.").chars(500)
+        _tell(request, "Paused", pauses.pause(author_of(request), reason, **chosen, **ending))
+
+
+def _tell(request: HttpRequest, done: str, names: list[str]) -> None:
+    if names:
+        text = f"{done}: {', '.join(map(kind_names.label, names))}."
+        messages.success(request, Truncator(text).chars(500))

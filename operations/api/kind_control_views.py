@@ -44,7 +44,11 @@ class KindRepresentation(serializers.Serializer[Any]):
     critical = serializers.BooleanField(help_text="Load shedding never refuses this kind.")
     accepting = serializers.BooleanField(help_text="New operations are accepted.")
     paused = serializers.BooleanField(help_text="No attempt begins.")
-    paused_until = serializers.DateTimeField(allow_null=True, help_text="When its pause ends.")
+    paused_by = serializers.ListField(
+        child=serializers.CharField(),
+        help_text="The names of the pauses that hold it, or a queue to which its calls go.",
+    )
+    paused_until = serializers.DateTimeField(allow_null=True, help_text="When its last pause ends.")
     resume_rate = serializers.FloatField(
         allow_null=True, help_text="The rate after its pause, until what has piled up has started."
     )
@@ -82,7 +86,9 @@ class KindChange(serializers.Serializer[Any]):
     """Omitted fields are unchanged. Null removes a limit."""
 
     accepting = BooleanField(required=False)
-    paused = BooleanField(required=False)
+    paused = BooleanField(
+        required=False, help_text="The same as `kinds pause` or `kinds resume` with its name."
+    )
     rate = NumberField(
         required=False,
         allow_null=True,

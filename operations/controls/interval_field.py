@@ -16,9 +16,13 @@ _COMPLETE = r"([0-9]+ (days?,? )?)?[0-9]+:[0-5][0-9]:[0-5][0-9](\.[0-9]+)?|P[0-9
 
 
 class IntervalField(forms.DurationField):
-    """Django's own field reads ``01:00`` as a minute, and ``3,600`` as 3.6 seconds."""
+    """Django's own field reads ``01:00`` as a minute, and ``3,600`` as 3.6 seconds.
 
-    def __init__(self, **options: Any) -> None:
+    :param needs_unit: refuse a bare number, which otherwise is seconds
+    """
+
+    def __init__(self, *, needs_unit: bool = False, **options: Any) -> None:
+        self.needs_unit = needs_unit
         help_text = f"Instead of cron: a length of time, {_EXAMPLES}. A bare number is seconds."
         super().__init__(**{"help_text": help_text, **options})
 
@@ -49,5 +53,7 @@ class IntervalField(forms.DurationField):
         is_unclear = not units <= _UNITS.keys() or ("" in units and len(parts) > 1)
         if is_unclear or re.sub(_PART, "", text):
             raise forms.ValidationError(f"Enter a length of time, {_EXAMPLES}.")
+        if self.needs_unit and "" in units:
+            raise forms.ValidationError(f"Add a unit, such as {text} min or {text} h.")
         seconds = sum(float(number) * _UNITS[unit] for number, unit in parts)
         return super().to_python(f"{seconds:f}")

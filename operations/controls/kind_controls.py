@@ -4,21 +4,22 @@ A change takes effect when it is committed: the statements that accept, claim an
 operations read the control themselves. No process keeps a copy.
 """
 
-import math
-from collections.abc import Iterable
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
+from copy import copy
 from dataclasses import asdict, dataclass
-from datetime import datetime
 from typing import Any
 
-from django.db import transaction
 from django.db.models.functions import Now
 
-from operations.controls import audit
+from operations.controls import audit, kind_names, pause_set, piles
 from operations.controls.audit import Author
-from operations.database import fetch_all
+from operations.controls.pause_set import PauseSet, key_of
+from operations.database import execute, fetch_all, read_committed
 from operations.kinds import registry
-from operations.models import KindControl
+from operations.models import KindControl, Pause
 from operations.states import outbox
+from sekali.celery_kinds import QUEUE_CONTROL
 
 #: Bounds of a rate limit, in operations a second. To start none, an operator pauses the kind.
 MIN_RATE, MAX_RATE = 0.001, 1_000_000
@@ -52,82 +53,95 @@ class Control:
 def change(kind_name: str, author: Author, reason: str, **values: Any) -> Control:
     """Set ``accepting``, ``paused``, ``rate`` or ``max_running`` of a kind, and log the change.
 
+    ``paused`` makes or ends a pause under the name of the kind, so another pause may still hold it.
+
     :param reason: why; not empty
     :returns: the control after the change
     :raises UnknownKind: the kind is not registered in this process
     :raises ValueError: a limit is out of bounds, or the reason is empty
     """
     registry.get(kind_name)
-    with transaction.atomic():
-        (row,) = lock([kind_name])
-        before = control_of(row)
-        apply(row, author, reason, **values)
-    after = control_of(row)
-    if after != before and (before.held or after.held):
-        requeue([kind_name])
-    return after
+    with changing([kind_name], author, reason) as pauses:
+        row, own = pauses.rows[kind_name], [kind_names.label(kind_name)]
+        paused = values.pop("paused", None)
+        if paused:
+            pause = pauses.hold(key_of(own), own, [kind_name])
+            pause.paused_until, pause.reason = None, reason.strip()
+        elif paused is not None:
+            pauses.resume(key_of(own), [kind_name])
+        if "rate" in values and row.resumed_at:
+            pauses.lift(kind_name)
+            row.resumed_at = None
+        for name, value in values.items():
+            setattr(row, KindControl._meta.get_field(name).name, value)
+        check_limits(rate=row.rate, max_running=row.max_running)
+    return control_of(row)
 
 
-def lock(names: Iterable[str]) -> list[KindControl]:
-    """In a transaction: lock the controls with these names, and create those that are missing."""
-    ordered = sorted(names)
-    KindControl.objects.bulk_create([KindControl(kind=n) for n in ordered], ignore_conflicts=True)
-    return list(KindControl.objects.select_for_update().filter(kind__in=ordered).order_by("kind"))
+@contextmanager
+def changing(names: Collection[str], author: Author, reason: str) -> Iterator[PauseSet]:
+    """Let the block change the pauses and these controls. Then save and log what follows from it.
 
+    One pause may concern any control, so such blocks take turns. Earlier releases lock only rows.
 
-def apply(row: KindControl, author: Author, reason: str, **values: Any) -> None:
-    """Change a locked control, and log the change. ``controls.pauses`` explains how a pause ends.
-
-    :raises ValueError: a limit is out of bounds, or the reason is empty
+    :raises ValueError: the reason is empty
     """
-    before = _logged(row)
-    is_new_pause = values.get("paused") or "resume_rate" in values
-    if is_new_pause or ("rate" in values and row.resumed_at):
-        _forget_pause(row)
-    for name, value in values.items():
-        setattr(row, KindControl._meta.get_field(name).name, value)
-    check_limits(rate=row.rate, max_running=row.max_running)
-    if not (row.paused or row.resumed_at):
-        _end_pause(row)
-    if _logged(row) != before:
+    with read_committed():
+        execute("SELECT pg_advisory_xact_lock(hashtext('sekali.pauses'))", {})
+        pauses = PauseSet(_locked(names), Pause.objects.order_by("pk"))
+        before = {name: copy(row) for name, row in pauses.rows.items()}
+        yield pauses
+        waiting = _release_waiting_calls(pauses)
+        for row in _locked(waiting):
+            if row.kind not in before:
+                pauses.rows[row.kind], before[row.kind] = row, copy(row)
+        for name, row in pauses.rows.items():
+            pauses.sum_up(row)
+            if name in waiting:
+                row.held_at = pauses.now  # their wait for a worker begins now; see ``backlog``
+            _save(row, before[name], author, reason, is_named=name in names)
+        needed = [pause for pause in pauses.pauses.values() if pause.holds or pause.slows]
+        for pause in needed:
+            pause.save()
+        Pause.objects.exclude(key__in=[pause.key for pause in needed]).delete()
+    for name, row in pauses.rows.items():
+        old, new = control_of(before[name]), control_of(row)
+        if name in waiting or (new != old and (old.held or new.held)):
+            while outbox.requeue(name, BATCH) == BATCH:  # so that workers decide anew
+                pass
+
+
+def _locked(names: Collection[str]) -> list[KindControl]:
+    missing = [KindControl(kind=name) for name in sorted(names)]
+    KindControl.objects.bulk_create(missing, ignore_conflicts=True)
+    return list(pause_set.controls(*names).select_for_update())
+
+
+def _release_waiting_calls(pauses: PauseSet) -> set[str]:
+    """Pass the release of queues and tasks on to the kinds whose calls have waited for them."""
+    waiting = piles.kinds_waiting_for(pauses.released)
+    for pause in pauses.pauses.values():
+        pauses.slow(pause, [kind for name in pause.slows for kind in waiting.get(name, ())])
+        pause.slows = [name for name in pause.slows if not name.startswith(QUEUE_CONTROL)]
+    kinds = set().union(*waiting.values())
+    pauses.released |= kinds
+    return kinds
+
+
+def _save(row: KindControl, old: KindControl, by: Author, reason: str, *, is_named: bool) -> None:
+    before, after = _logged(old), _logged(row)
+    if after != before:
         row.tokens, row.refilled_at = 0, Now()
-    row.save()
-    audit.record(author, "kind.control", row.kind, reason=reason, before=before, after=_logged(row))
-
-
-def _end_pause(row: KindControl) -> None:
-    """Put its rate in force, unless it has none or the usual one is lower."""
-    if row.resume_rate and not row.queue and row.resume_rate < (row.rate or math.inf):
-        row.usual_rate, row.rate = row.rate, row.resume_rate
-        row.paused_until, row.resumed_at = None, now()
-    else:
-        _forget_pause(row)
-
-
-def _forget_pause(row: KindControl) -> None:
-    if row.resumed_at:
-        row.rate = row.usual_rate
-    row.paused_until = row.resume_rate = row.resumed_at = row.usual_rate = None
-    row.pause_name = ""
+    if vars(row) | {"_state": None} != vars(old) | {"_state": None}:
+        row.save()
+    if is_named or after != before:
+        audit.record(by, "kind.control", row.kind, reason=reason, before=before, after=after)
 
 
 def _logged(row: KindControl) -> dict[str, Any]:
     until = row.paused_until and row.paused_until.isoformat()
     ending = {"paused_until": until, "resume_rate": row.resume_rate}
     return asdict(control_of(row)) | {name: value for name, value in ending.items() if value}
-
-
-def now() -> datetime:
-    """The time of the database, in the form of a control's own times. A control must exist."""
-    moment: datetime = KindControl.objects.values_list(Now(), flat=True)[0]
-    return moment
-
-
-def requeue(kind_names: Iterable[str]) -> None:
-    """After a commit that has paused, limited or freed these kinds, workers decide anew."""
-    for name in kind_names:
-        while outbox.requeue(name, BATCH) == BATCH:
-            pass
 
 
 def create_missing_rows() -> None:

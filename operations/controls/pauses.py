@@ -1,31 +1,25 @@
 """Pauses of several kinds or of a queue, which may end by themselves and resume at a rate.
 
-A pause is stored in the controls that claims read anyway, so it survives any restart. An operation
-always runs in the queue of its kind, and so pausing that queue pauses the kind. A Celery call may
-be routed anywhere. Therefore a queue has a control of its own, which the claim of a call reads too.
-
-The rate after a pause is an ordinary limit of each kind that has waited. They count their starts
-together, under the name of the pause.
+A call waits while any pause covers it, and each pause has its own end. An operation always runs in
+the queue of its kind, and so pausing that queue pauses the kind. A Celery call may be routed
+anywhere. Therefore a queue has a control of its own, which the claim of a call reads too.
 """
 
 from collections.abc import Collection, Iterable
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from difflib import get_close_matches
 from fnmatch import fnmatchcase
-from typing import Any
+from types import EllipsisType
+from typing import Protocol
 
-from django.db import transaction
-from django.db.models import Q, QuerySet
-from django.db.models.functions import Now
+from django.utils.text import Truncator
 
-from operations.controls import backlog, kind_controls, kind_names, workers
+from operations.controls import backlog, kind_controls, kind_names, piles, workers
 from operations.controls.audit import Author
-from operations.database import execute, fetch_all
-from operations.kinds import Kind, registry
-from operations.kinds.fingerprint import digest
-from operations.models import KindControl
-from operations.observability.durations import local
-from operations.states.shared_sql import BACKLOG, QUEUE
+from operations.controls.pause_set import ALL, PauseSet, all_kinds, key_of
+from operations.kinds import registry
+from operations.models import KindControl, Pause
+from operations.observability.durations import duration, local
 from sekali.celery_kinds import QUEUE_CONTROL
 
 SHORTEST, LONGEST = timedelta(seconds=1), timedelta(days=365)
@@ -81,9 +75,13 @@ def known_queues() -> list[str]:
     return sorted(names - {""})
 
 
-def current() -> QuerySet[KindControl]:
-    """The controls that are paused, or still limited after a pause."""
-    return KindControl.objects.filter(Q(paused=True) | Q(resumed_at__isnull=False)).order_by("kind")
+def of_queues() -> dict[str, Pause]:
+    """The pauses of queues that have not ended, by queue."""
+    return {
+        key.removeprefix(QUEUE_CONTROL): pause
+        for key, pause in PauseSet.read().pauses.items()
+        if key.startswith(QUEUE_CONTROL) and pause.paused
+    }
 
 
 def pause(
@@ -93,59 +91,63 @@ def pause(
     kinds: Collection[str] = (),
     queue: str = "",
     length: timedelta | None = None,
-    resume_rate: float | None = None,
+    resume_rate: float | EllipsisType | None = ...,
 ) -> list[str]:
     """Pause kinds or a queue. Return the names of the controls that are now paused.
 
-    It replaces an earlier pause of the same queue, patterns or single kind. Any other pause that
-    lasts longer stays as it is.
+    If the same queue or patterns are paused already, that pause gets the new end.
 
-    :param kinds: names or patterns
+    :param kinds: names, patterns or ``ALL``
     :param length: None pauses until somebody resumes
-    :param resume_rate: starts per second, of all together, until what has piled up has started
+    :param resume_rate: starts per second, of all together, until what has piled up has started.
+        By default, a pause keeps the rate that it has
     :raises Invalid: nothing was changed
     """
     if length is not None and not SHORTEST <= length <= LONGEST:
         raise Invalid("length", f"A pause must last from one second to {LONGEST.days} days.")
     try:
-        kind_controls.check_limits(rate=resume_rate, max_running=None)
+        rate = None if resume_rate is ... else resume_rate
+        kind_controls.check_limits(rate=rate, max_running=None)
     except ValueError as error:
         raise Invalid("resume_rate", str(error).partition(" To start")[0]) from error
-    names = _chosen(kinds, queue, reason)
-    name = QUEUE_CONTROL + queue if queue else f"pause {digest(sorted(kinds))[:16]}"
-    named = {name, *map(kind_names.resolved, kinds if len(kinds) == 1 else ())}
-    with transaction.atomic():
-        rows = kind_controls.lock(names)
-        until = kind_controls.now() + length if length else None
-        values = {"paused_until": until, "resume_rate": resume_rate, "pause_name": name}
-        newly_paused = [row.kind for row in rows if not (row.paused or row.queue)]
-        for row in rows:
-            ends_earlier = row.paused_until and (until is None or row.paused_until < until)
-            if not row.paused or ends_earlier or named & {row.kind, row.pause_name}:
-                kind_controls.apply(row, author, reason, paused=True, **values)
-            else:
-                kind_controls.apply(row, author, reason)
-    kind_controls.requeue(newly_paused)
+    names, patterns = _chosen(kinds, queue, reason), _patterns(kinds)
+    with kind_controls.changing(names, author, reason) as found:
+        made = found.hold(QUEUE_CONTROL + queue if queue else key_of(patterns), patterns, names)
+        made.paused_until, made.reason = found.now + length if length else None, reason.strip()
+        if resume_rate is not ...:
+            made.resume_rate = resume_rate
     return names
 
 
 def resume(
     author: Author, reason: str, *, kinds: Collection[str] = (), queue: str = ""
 ) -> list[str]:
-    """End a pause now, at its rate if it has one. Return the names of the chosen controls.
+    """End the pause of this queue or these patterns. Return the names of the chosen controls.
 
-    A queue leaves those of its kinds paused that have a pause of their own.
+    If the patterns were not paused together, each ends its own pause. A pattern that has none
+    frees its kinds from every pause, except that Celery calls still wait in a paused queue.
 
     :raises Invalid: nothing was changed
     """
-    names = _chosen(kinds, queue, reason)
-    with transaction.atomic():
-        rows = kind_controls.lock(names)
-        if queue:
-            rows = [row for row in rows if row.queue or row.pause_name == QUEUE_CONTROL + queue]
-        resumed = _resume(rows, author, reason)
-    kind_controls.requeue(resumed)
+    names, patterns = _chosen(kinds, queue, reason), _patterns(kinds)
+    with kind_controls.changing(names, author, reason) as found:
+        key = QUEUE_CONTROL + queue if queue else key_of(patterns)
+        if queue or found.has(key):
+            found.resume(key, ())
+        else:
+            # Those with a pause come first, because freeing kinds may leave a pause with none.
+            for pattern in sorted(patterns, key=lambda each: not found.has(key_of([each]))):
+                found.resume(key_of([pattern]), _named_by([pattern]))
     return names
+
+
+def _patterns(kinds: Iterable[str]) -> list[str]:
+    """In one spelling, since a task may be named with or without its prefix."""
+    return sorted({kind_names.label(each) if registry.find(each) else each for each in kinds})
+
+
+def _named_by(patterns: Collection[str]) -> list[str]:
+    return all_kinds() if list(patterns) == [ALL] else matching(patterns)
 
 
 def _chosen(kinds: Collection[str], queue: str, reason: str) -> list[str]:
@@ -154,97 +156,73 @@ def _chosen(kinds: Collection[str], queue: str, reason: str) -> list[str]:
     if not reason.strip():
         raise Invalid("reason", "A decision needs a reason.")
     if kinds:
-        return matching(kinds)
+        return _named_by(kinds)
     if queue not in (known := known_queues()):
         raise Invalid("queue", f"There is no queue {queue!r}.{_guess(queue, known)}")
     if len(queue) > _LONGEST_QUEUE:
         raise Invalid("queue", f"Its name has over {_LONGEST_QUEUE} characters. Pause its tasks.")
-    return [QUEUE_CONTROL + queue, *(kind.name for kind in _kinds_in(queue) if not kind.relayed)]
-
-
-def _kinds_in(queue: str) -> list[Kind]:
-    return [kind for kind in registry.kinds() if kind.queue == queue]
-
-
-def _resume(rows: Iterable[KindControl], author: Author, reason: str) -> set[str]:
-    """Return the kinds that may start again."""
-    resumed: set[str] = set()
-    for row in rows:
-        was_paused, rate = row.paused, row.resume_rate
-        kind_controls.apply(row, author, reason, paused=False)
-        if was_paused and row.queue:
-            resumed |= _resume_calls(row, rate, author, reason)
-        elif was_paused:
-            resumed.add(row.kind)
-    return resumed
-
-
-#: If no dispatcher ran during the pause, delayed calls whose time has come are still asleep.
-_PILED_UP = f"""(
-    SELECT * FROM {BACKLOG} AS backlog
-    UNION ALL
-    SELECT * FROM operations_operation
-    WHERE asleep AND finished_at IS NULL AND due_at <= statement_timestamp()
-) AS o"""
-_TASKS_IN_QUEUE = f"""
-SELECT DISTINCT kind FROM {_PILED_UP}
-WHERE {QUEUE} = %(queue)s OR {QUEUE} IS NULL AND kind = ANY(%(own)s::text[])
-"""
-_ANY_PILED_UP = f"""
-SELECT FROM {_PILED_UP} WHERE kind = %(kind)s AND not_before <= %(resumed_at)s LIMIT 1
-"""
-
-
-def _resume_calls(queue: KindControl, rate: float | None, author: Author, reason: str) -> set[str]:
-    """Pass the end of a queue's pause on to the tasks whose calls have waited in it."""
-    own = [kind.name for kind in _kinds_in(queue.queue) if kind.relayed]
-    waiting = fetch_all(_TASKS_IN_QUEUE, {"queue": queue.queue, "own": own})
-    rows = [row for row in kind_controls.lock(each["kind"] for each in waiting) if not row.paused]
-    for row in rows if rate else ():
-        kind_controls.apply(row, author, reason, resume_rate=rate, pause_name=queue.kind)
-    names = {row.kind for row in rows}
-    # Their wait for a worker begins now; see ``backlog``.
-    KindControl.objects.filter(kind__in=names).update(held_at=Now())
-    return names
+    pulled = [kind.name for kind in registry.kinds() if kind.queue == queue and not kind.relayed]
+    return [QUEUE_CONTROL + queue, *pulled]
 
 
 def end_due() -> None:
-    """The dispatcher's duty: end the pauses whose time is over."""
-    due = KindControl.objects.filter(paused_until__lte=Now())
-    if not due.exists():
-        return
-    with transaction.atomic():
-        rows = list(due.select_for_update().order_by("kind"))
-        resumed = _resume(rows, _SEKALI, "The time of the pause is over.")
-    kind_controls.requeue(resumed)
+    """The dispatcher's duty: end the pauses whose time is over, and store the adopted ones."""
+    seen = PauseSet.read()
+    if seen.due() or seen.has_adopted:
+        reason = "The time of the pause is over." if seen.due() else "Another pause applies too."
+        with kind_controls.changing([], _SEKALI, reason) as found:
+            for each in found.due():
+                found.resume(each.key, ())
 
 
 def lift_rates() -> None:
-    """The dispatcher's duty: end the rate of a pause once all that had piled up has started."""
-    limited = KindControl.objects.filter(resumed_at__isnull=False)
-    rows = list(limited)
-    for name in {row.pause_name for row in rows}:
-        group = [row for row in rows if row.pause_name == name]
-        if any(map(_has_piled_up, group)):
-            continue
-        latest = max(row.resumed_at for row in group if row.resumed_at)
-        with transaction.atomic():
-            unchanged = limited.filter(pause_name=name, resumed_at__lte=latest)
-            for row in unchanged.select_for_update().order_by("kind"):
-                reason = "All that had piled up during the pause has started."
-                kind_controls.apply(row, _SEKALI, reason, rate=row.usual_rate)
-        kind_controls.requeue(row.kind for row in group)
+    """The dispatcher's duty: end the rate of each kind whose pile has started.
+
+    If another pause holds the rest of the pile, the rate comes back when that pause ends.
+    """
+    seen = PauseSet.read()
+    is_needed_later = {}
+    for name in {name for each in seen.pauses.values() for name in each.slows}:
+        since = seen.slowed.get(name)
+        if not (seen.holding(name) or (since and piles.exists(name, since, paused=False))):
+            is_needed_later[name] = piles.exists(name, seen.now, paused=True)
+    if all(is_needed and name not in seen.slowed for name, is_needed in is_needed_later.items()):
+        return
+    reason = "All that had piled up during the pause has started."
+    with kind_controls.changing([], _SEKALI, reason) as found:
+        for name, is_needed in is_needed_later.items():
+            if found.slowed.get(name) == seen.slowed.get(name) and not found.holding(name):
+                found.slowed.pop(name, None)
+                if not is_needed:
+                    found.lift(name)
 
 
-def _has_piled_up(row: KindControl) -> bool:
-    parameters = {"kind": row.kind, "resumed_at": row.resumed_at}
-    return bool(execute(_ANY_PILED_UP, parameters, indexed=True))
+def name_of(pause: Pause) -> str:
+    """What it was made as, such as ``shop.mail.*`` or ``queue mail``."""
+    if pause.key.startswith(QUEUE_CONTROL):
+        return pause.key
+    kinds = " ".join(map(kind_names.label, pause.holds or pause.slows))
+    return " ".join(pause.patterns) or Truncator(kinds).words(5)
 
 
-def describe(row: Any) -> str:
+class Pausable(Protocol):
+    """A pause, a control or the status of a kind."""
+
+    @property
+    def paused(self) -> bool: ...
+    @property
+    def paused_until(self) -> datetime | None: ...
+    @property
+    def resume_rate(self) -> float | None: ...
+
+
+def describe(row: Pausable) -> str:
     """How a pause ends, in words that follow its name; empty if there is none."""
+    until, rate = row.paused_until, row.resume_rate
     if not row.paused:
-        limit = f"limited to {row.resume_rate:g}/s" if row.resume_rate else ""
-        return limit and f"{limit} until what has piled up has started"
-    until = f" until {local(row.paused_until):%Y-%m-%d %H:%M:%S %Z}" if row.paused_until else ""
-    return f"paused{until}" + (f", then at most {row.resume_rate:g}/s" if row.resume_rate else "")
+        return f"limited to {rate:g}/s until what has piled up has started" if rate else ""
+    words = "paused"
+    if until:
+        left = (local(until) - datetime.now(UTC)).total_seconds()
+        words += f" until {local(until):%Y-%m-%d %H:%M:%S %Z} ({duration(left)} from now)"
+    return words + (f", then at most {rate:g}/s" if rate else "")

@@ -20,6 +20,7 @@ from operations.models.letter_group import LetterGroup, LetterGroupChange, Lette
 from operations.models.node import Node as Node
 from operations.models.operation import Heartbeat, Operation
 from operations.models.owner_quota import OwnerQuota
+from operations.models.pause import Pause as Pause
 from operations.models.rate import RateStart as RateStart
 from operations.models.rate import ThrottledKey as ThrottledKey
 from operations.models.receipt import Receipt as Receipt

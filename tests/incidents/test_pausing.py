@@ -68,7 +68,7 @@ def test_a_pattern_holds_a_task_that_was_never_called(shop, page):
     shop.do("price_order.delay(1)")
     held = "Operation.objects.filter(state='pending', epoch=None, sent_at=None)"
     wait_until(lambda: number(shop, held) == 1, every=0.2)
-    click(page, "shop.tasks.price_order")
+    click(page, "shop.tasks.*_order")
     page.get_by_label("Reason").fill("The prices are right")
     click(page, "Resume now")
     count(shop, 1, "price_order", "done")

@@ -53,7 +53,7 @@ class KindHealth:
             "failing": self.recent.errors > FAILING * self.recent.attempts,
             "overloaded": status.shedding,
             "delayed": status.worker_wait > START_TIME,
-            "paused": status.paused,
+            "paused": status.paused or status.paused_by or "paused" in status.held,
             "not accepting": not status.accepting,
             "recovering": "recovering" in self.breakers.values(),
             "retrying": self.recent.errors and "retry" in status.held,
@@ -84,7 +84,10 @@ class KindHealth:
             ),
             "paused": Finding(
                 f"{name} is {pauses.describe(self.status)}. {waiting}",
-                f"To resume it: manage.py kinds resume {name} --reason '...'",
+                f"To resume it: manage.py kinds resume {name} --reason '...'"
+                if self.status.paused_by in ([], [name])
+                else f"The pause of {' and of '.join(self.status.paused_by)} holds it. To end a "
+                "pause, repeat its command with `resume`, or use the admin's page of pauses.",
                 "backlog",
                 advice=self.status.paused_until is not None,
             ),
@@ -94,6 +97,8 @@ class KindHealth:
                 "backlog",
             ),
         }
+        if not self.status.paused:  # the paused queue or task has a finding of its own
+            del findings["paused"]
         return (findings[symptom] for symptom in self.symptoms if symptom in findings)
 
 
@@ -125,14 +130,13 @@ def examine_kinds() -> list[KindHealth]:
 
 def check_paused_queues() -> Iterator[Finding]:
     """No queue is paused. A pause that ends by itself is only mentioned."""
-    for control in pauses.current():
-        if control.queue:
-            yield Finding(
-                f"The queue {control.queue} is {pauses.describe(control)}.",
-                f"To resume it: manage.py kinds resume --queue {control.queue} --reason '...'",
-                "pause",
-                advice=control.paused_until is not None,
-            )
+    for queue, pause in pauses.of_queues().items():
+        yield Finding(
+            f"The queue {queue} is {pauses.describe(pause)}.",
+            f"To resume it: manage.py kinds resume --queue {queue} --reason '...'",
+            "pause",
+            advice=pause.paused_until is not None,
+        )
 
 
 def check_unknown_kinds() -> Iterator[Finding]:

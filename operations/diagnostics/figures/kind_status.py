@@ -4,10 +4,12 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from datetime import datetime
 
-from operations.controls import backlog, kind_names
+from operations.controls import backlog, kind_names, pauses, workers
+from operations.controls.pause_set import PauseSet
 from operations.database import Row, fetch_all
 from operations.kinds import Kind, registry
 from operations.states.shared_sql import RUNNING
+from sekali.celery_kinds import QUEUE_CONTROL
 
 
 @dataclass(frozen=True)
@@ -25,6 +27,7 @@ class KindStatus:
     :param worker_wait: the longest time for which an operation has been startable, in seconds
     :param shedding: new operations are refused, since too many wait; at least those of the
         owners who have the most waiting
+    :param paused_by: the names of the pauses that hold it, or a queue to which its calls go
     """
 
     kind: str
@@ -46,6 +49,7 @@ class KindStatus:
     resume_rate: float | None = None
     startable: int = 0
     worker_wait: float = 0.0
+    paused_by: list[str] = field(default_factory=list, compare=False)
 
     @property
     def why_held(self) -> str:
@@ -78,13 +82,18 @@ def list_kinds() -> list[KindStatus]:
     groups = defaultdict(list)
     for group in backlog.count():
         groups[group.kind].append(group)
+    found = PauseSet.read()
     return [
-        _status(kind, groups[kind.name], stored.get(kind.name, {})) for kind in registry.kinds()
+        _status(kind, groups[kind.name], stored.get(kind.name, {}), found)
+        for kind in registry.kinds()
     ]
 
 
-def _status(kind: Kind, groups: list[backlog.Group], stored: Row) -> KindStatus:
-    held = backlog.held(groups)
+def _status(kind: Kind, groups: list[backlog.Group], stored: Row, found: PauseSet) -> KindStatus:
+    held, controls = backlog.held(groups), [kind.name]
+    if kind.relayed:
+        queues = {kind.queue, *(workers.place_of(kind.name, each.queue)[1] for each in groups)}
+        controls += [QUEUE_CONTROL + queue for queue in queues]
     return KindStatus(
         kind.name,
         kind.queue,
@@ -97,5 +106,6 @@ def _status(kind: Kind, groups: list[backlog.Group], stored: Row) -> KindStatus:
         behind_dead=held.get("blocked", 0),
         oldest=round(max((group.oldest for group in groups), default=0.0), 3),
         worker_wait=round(max((group.waited for group in groups), default=0.0), 3),
+        paused_by=[pauses.name_of(pause) for pause in found.holding(*controls)],
         **stored,
     )

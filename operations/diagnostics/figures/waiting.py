@@ -8,14 +8,14 @@ from django.db.models import Model, QuerySet
 from django.utils import timezone
 
 from operations.choices import State
-from operations.controls import backlog, pauses
+from operations.controls import backlog, kind_names, pauses
 from operations.dependencies import registered
 from operations.diagnostics.figures import queues
 from operations.kinds import Kind, UnknownKind, registry
 from operations.kinds.hidden import Filter
 from operations.models import KindControl, Operation
 from operations.observability.durations import duration
-from operations.states import deployments, rates
+from operations.states import deployments, loops, rates
 from sekali.celery_kinds import QUEUE_CONTROL
 
 
@@ -46,9 +46,13 @@ def reasons(operation: Operation) -> list[Reason]:
     if operation.epoch is None and operation.expires_at and operation.expires_at < timezone.now():
         return [Reason("it has expired, and the dispatcher will cancel it")]
     queue = QUEUE_CONTROL + (queues.of(operation) if kind.relayed else "")
-    controls = KindControl.objects.in_bulk([kind.name, queue], field_name="kind")
+    inner = loops.inner_kind(kind.name, operation.payload) if kind.name in loops.KINDS else ""
+    controls = KindControl.objects.in_bulk([kind.name, queue, inner], field_name="kind")
     control = controls.get(kind.name, KindControl())
-    found = [*_stopped(kind, control, controls.get(queue)), *_on_resource(operation, kind)]
+    found = [
+        *_stopped(kind, control, controls.get(queue), controls.get(inner)),
+        *_on_resource(operation, kind),
+    ]
     if operation.not_before > timezone.now():
         found.append(Reason("its next attempt is not due yet"))
     if operation.parked and not found:
@@ -67,9 +71,14 @@ def blocked_by(operation: Operation) -> Operation | None:
     return dead if dead and dead.seq < operation.seq else None
 
 
-def _stopped(kind: Kind, control: KindControl, of_queue: KindControl | None) -> Iterator[Reason]:
+def _stopped(
+    kind: Kind, control: KindControl, of_queue: KindControl | None, of_task: KindControl | None
+) -> Iterator[Reason]:
     if of_queue and of_queue.paused:
         yield Reason(f"its queue {of_queue.queue} is {pauses.describe(of_queue)}")
+    if of_task and of_task.paused:
+        name = kind_names.label(of_task.kind)
+        yield Reason(f"its task {name} is {pauses.describe(of_task)}", of_task)
     if control.paused:
         yield Reason(f"its kind is {pauses.describe(control)}", control)
     for dependency in registered(kind.dependencies):

@@ -13,7 +13,8 @@ from rest_framework.exceptions import ValidationError
 from locks.management.base import ReportCommand
 from operations.controls import kind_controls, kind_names, pauses
 from operations.controls.interval_field import IntervalField
-from operations.diagnostics.figures import kind_status
+from operations.controls.pause_set import ALL, all_kinds
+from operations.diagnostics.figures import kind_status, pause_notes
 from operations.kinds import registry
 from operations.kinds.fields import IntegerField, NumberField
 from operations.management.author import add_author_arguments, author_of
@@ -35,7 +36,8 @@ _OPTIONS = {
 }
 _HELP = {
     "pause": "Stop starting operations. Running ones finish; new operations wait.",
-    "resume": "End a pause now, at its --resume-rate if it has one.",
+    "resume": "End the pause that was made with the same names, at its --resume-rate. If there is "
+    "none, free the named kinds from every pause.",
     "accept": "Accept new operations again.",
     "refuse": "Refuse new operations. Repeated requests still get their response.",
 }
@@ -52,12 +54,16 @@ class Command(ReportCommand):
         for each in (pause, resume):
             each.add_argument("--queue", default="", help="All that is routed to this queue.")
         pause.add_argument(
-            "--for", dest="length", default="", help="Resume after this time, such as 90min or 1h."
+            "--for",
+            dest="length",
+            help="Resume after this time, such as 90min or 1h. A bare number is seconds.",
         )
         pause.add_argument(
             "--resume-rate",
             type=_or_none(NumberField()),
-            help="Then start at most so many per second, until what has piled up has started.",
+            default=...,
+            help="Then start at most so many per second, until what has piled up has started. "
+            "Pausing again keeps the rate, and 'none' removes it.",
         )
         for action in _CHANGES:
             self._add_change(actions, action, _HELP[action])
@@ -91,18 +97,28 @@ class Command(ReportCommand):
         elif action != "list":
             names = self._names(options)
             self._change(names, _values(options), options)
-        self._show(names, as_json=options["json"])
+        kinds = kind_status.list_kinds()
+        found = [kind for kind in kinds if not names or kind.kind in names]
+        if options["json"]:
+            self.stdout.write(json.dumps([asdict(kind) for kind in found], default=str))
+        else:
+            self._show(found, names)
+        if action in ("pause", "resume"):
+            kinds = pause_notes.concerned(names, kinds)
+            for note in (*pause_notes.holders(kinds), *pause_notes.fed_by_beat(kinds)):
+                (self.stderr if options["json"] else self.stdout).write(note)
 
     def _pause_or_resume(self, options: dict[str, Any]) -> list[str]:
-        has_kinds = options["kinds"] or options["all"] or not options["queue"]
-        chosen = {"kinds": self._names(options) if has_kinds else [], "queue": options["queue"]}
-        if not options["all"]:  # the same patterns again replace their earlier pause
-            chosen["kinds"] = options["kinds"]
+        if options["kinds"] or options["all"] or not options["queue"]:
+            self._names(options)
+        chosen = {"kinds": [ALL] if options["all"] else options["kinds"], "queue": options["queue"]}
         decision = author_of(options["by"]), options["reason"]
         try:
             if options["action"] == "resume":
                 return pauses.resume(*decision, **chosen)
             length = IntervalField(required=False).clean(options["length"])
+            if length is None and options["length"] is not None:
+                raise CommandError("--for is empty. To pause until somebody resumes, leave it out.")
             return pauses.pause(
                 *decision, **chosen, length=length, resume_rate=options["resume_rate"]
             )
@@ -122,9 +138,7 @@ class Command(ReportCommand):
             named = pauses.matching(options["kinds"])
         except pauses.Invalid as error:
             raise CommandError(str(error)) from error
-        return named or [
-            kind.name for kind in registry.kinds() if not kind.critical and not kind.compensates
-        ]
+        return named or all_kinds()
 
     def _change(self, names: list[str], values: dict[str, Any], options: dict[str, Any]) -> None:
         author = author_of(options["by"])
@@ -134,14 +148,12 @@ class Command(ReportCommand):
         except ValueError as error:
             raise CommandError(str(error)) from error
 
-    def _show(self, names: list[str], *, as_json: bool) -> None:
-        found = [kind for kind in kind_status.list_kinds() if not names or kind.kind in names]
-        if as_json:
-            self.stdout.write(json.dumps([asdict(kind) for kind in found], default=str))
-            return
+    def _show(self, found: list[kind_status.KindStatus], names: list[str]) -> None:
         for kind in found if names else (kind for kind in found if kind.is_listed):
             words = ["accepting" if kind.accepting else "refused"]
             words += [pauses.describe(kind)] if kind.paused or kind.resume_rate else []
+            others = [name for name in kind.paused_by if name != kind_names.label(kind.kind)]
+            words += [f"held by the pause of {name}" for name in others]
             words += ["shedding"] if kind.shedding else []
             words += [f"at most {kind.rate:g}/s"] if kind.rate is not None else []
             words += [f"at most {kind.max_running} at once"] if kind.max_running else []

@@ -7,7 +7,7 @@ from django.db.models.expressions import RawSQL
 
 from operations import testing
 from operations.celery.dispatcher import dispatching
-from operations.diagnostics.figures import kind_status
+from operations.diagnostics.figures import kind_status, waiting
 from operations.models import Operation
 from operations.states import claims, deferral, loops
 from tests.operations.celery_tasks import declare
@@ -57,7 +57,7 @@ def test_python_sql_and_filters_name_the_same_task(tasks, sort):
 def test_a_pause_holds_the_loops_of_its_task_and_no_others(tasks):
     for task in tasks:
         call_in_loops(task)
-    kinds("pause", "shop.ma*", "--reason=It is down")
+    kinds("pause", "shop.ma*", "--resume-rate=0.001", "--reason=It is down")
     rows = list(Operation.objects.order_by("seq"))
     assert [starts(row) for row in rows] == [False] * 4 + [True] * 4
 
@@ -65,9 +65,10 @@ def test_a_pause_holds_the_loops_of_its_task_and_no_others(tasks):
         deferral.set_aside(row.pk, row.kind)
     dispatching.step()
     assert not Operation.objects.filter(state="pending").exclude(sent_at=None).exists()
+    assert waiting.reasons(rows[0])[0].text.startswith("its task shop.mail is paused")
     assert sum(each.held.get("paused", 0) for each in kind_status.list_kinds()) == 4
 
     kinds("resume", "shop.ma*", "--reason=It is back")
     dispatching.step()
-    assert not Operation.objects.filter(sent_at=None).exists()
-    assert all(map(starts, rows[:4]))
+    assert Operation.objects.filter(state="pending").exclude(sent_at=None).count() == 2
+    assert [starts(row) for row in rows[:4]] == [True, False, False, False]  # at the pause's rate

@@ -1,16 +1,22 @@
 """A paused queue holds exactly the calls that are routed to it."""
 
+from datetime import timedelta
+
 import pytest
+from django.db.models.functions import Now
 
 from operations import testing
 from operations.celery.dispatcher import dispatching
 from operations.controls import kind_controls, pauses
 from operations.diagnostics.doctor import examine
+from operations.diagnostics.doctor.kinds import examine_kinds
 from operations.diagnostics.figures import kind_status, waiting
 from operations.models import KindControl, Operation
 from operations.states import deferral
 from tests.operations.celery_tasks import declare
-from tests.operations.controls.test_pauses import kinds, starts, time_passes
+from tests.operations.controls.test_pauses import PAGE, chief, kinds, staff, starts, time_passes
+
+__all__ = ["chief", "staff"]
 
 pytestmark = pytest.mark.usefixtures("database")
 
@@ -68,3 +74,65 @@ def test_a_retry_that_is_routed_there_waits_too(durable_app, tasks):
     testing.drain(once=True)
     dispatching.step()
     assert (Operation.objects.get().attempts, starts(call)) == (1, False)
+
+
+def limited():
+    return {name for name, control in kind_controls.held_kinds().items() if control.rate}
+
+
+def test_a_call_in_a_paused_queue_keeps_no_rate_until_it_can_start(tasks):
+    mail, export = tasks
+    kinds("pause", "--queue=mail", "--reason=It is not approved")
+    kinds("pause", "shop.*", "--for=1h", "--resume-rate=1", "--reason=It is down")
+    mail.delay()
+    piled_up = export.delay()
+    time_passes()
+    pauses.lift_rates()
+    assert limited() == {"celery:shop.export"}
+    assert starts(piled_up)
+    for _ in range(2):
+        pauses.lift_rates()
+        assert limited() == set()
+    kinds("resume", "--queue=mail", "--reason=It is approved")
+    pauses.lift_rates()
+    assert limited() == {"celery:shop.mail"}
+
+
+@pytest.mark.parametrize(
+    "stuck", [{"sent_at": Now() - timedelta(minutes=1)}, {"deployment": "one that is gone"}]
+)
+def test_a_call_that_nobody_takes_keeps_no_rate(tasks, stuck):
+    kinds("pause", "shop.*", "--for=1h", "--resume-rate=1", "--reason=It is down")
+    tasks[0].delay()
+    time_passes()
+    dispatching.step()
+    Operation.objects.update(sent_at=Now() + timedelta(hours=1))
+    pauses.lift_rates()
+    assert limited() == {"celery:shop.mail"}
+    Operation.objects.update(**stuck)
+    pauses.lift_rates()
+    assert limited() == set()
+
+
+@pytest.mark.usefixtures("locks")
+def test_a_task_that_its_queue_holds_is_not_healthy(tasks):
+    def held():
+        return {each.status.kind for each in examine_kinds() if "paused" in each.symptoms}
+
+    kinds("pause", "--queue=mail", "--reason=It is down")
+    assert held() == {"celery:shop.mail"}
+    tasks[1].apply_async(queue="mail")
+    assert held() == {"celery:shop.mail", "celery:shop.export"}
+    said = kinds("resume", "shop.mail", "--reason=r")
+    assert "The pause of queue mail holds shop.mail until somebody ends it" in said
+
+
+@pytest.mark.parametrize("which", ["shop.mail", "--queue=mail"])
+def test_the_operator_learns_that_beat_feeds_a_paused_task(durable_app, tasks, chief, which):
+    durable_app.conf.beat_schedule = {
+        name: {"task": f"shop.{name}", "schedule": 60} for name in ("mail", "export")
+    }
+    for said in kinds("pause", which, "--reason=r"), chief.get(PAGE).text:
+        assert "Beat calls shop.mail (mail, every minute). Its ticks pile up" in said
+        assert "Beat calls shop.export" not in said
+    assert "Beat" not in kinds("resume", which, "--reason=r")

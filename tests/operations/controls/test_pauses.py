@@ -2,15 +2,22 @@
 
 import io
 import json
+import math
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from datetime import timedelta
 
 import pytest
 from django.core.management import CommandError, call_command
+from django.db import connection
+from django.db.models import F
 from django.db.models.functions import Now
+from django.utils import timezone
 
 from operations import operation
 from operations.controls import kind_controls, pauses
-from operations.models import AuditEntry, KindControl, Operation
+from operations.controls.pause_set import all_kinds, key_of
+from operations.models import AuditEntry, KindControl, Operation, Pause
 from operations.states import claims, rates
 from tests.lab.accepting import operator
 from tests.operations.admin.conftest import chief, staff
@@ -31,8 +38,10 @@ def starts(handle):
     return claims.claim(row.pk, row.kind, claimed_by="test", fifo=False) is not None
 
 
-def time_passes():
-    KindControl.objects.exclude(paused_until=None).update(paused_until=Now())
+def time_passes(time=timedelta(hours=1)):
+    past = F("paused_until") - time
+    for model in (Pause, KindControl):
+        model.objects.exclude(paused_until=None).update(paused_until=past)
     pauses.end_due()
 
 
@@ -106,6 +115,132 @@ def test_a_pause_without_an_end_replaces_one_that_has(shop):
     kind_controls.change("shop.ship", operator(), "It takes longer", paused=True)
     time_passes()
     assert paused() == {"shop.ship"}
+
+
+def ending(name="shop.mail.invoice"):
+    """The minutes for which a kind stays paused, and its rate afterwards. None if it is free."""
+    row = KindControl.objects.get(kind=name)
+    until = row.paused_until
+    minutes = round((until - timezone.now()).total_seconds() / 60) if until else math.inf
+    return (minutes, row.resume_rate) if row.paused else None
+
+
+def pause_mail():
+    return kinds("pause", "shop.mail.*", "--for=1h", "--resume-rate=10", "--reason=It is down")
+
+
+@pytest.mark.parametrize("other", ["--all", "--queue=mail", "shop.mail.invoice", "shop.*"])
+def test_another_pause_comes_and_goes_without_changing_it(shop, other):
+    pause_mail()
+    kinds("pause", other, "--for=5min", "--reason=A migration")
+    assert ending() == (60, 10)
+    kinds("pause", other, "--reason=It takes longer")
+    assert ending() == (math.inf, 10)
+    said = kinds("resume", other, "--reason=It is done")
+    assert ending() == (60, 10)
+    assert "The pause of shop.mail.* holds shop.mail.invoice" in said
+    assert "(60 min from now), then at most 10/s. Reason: It is down" in said
+    assert paused() == {"shop.mail.invoice", "shop.mail.news"}
+
+
+def test_a_name_without_a_pause_is_freed_from_all(shop):
+    pause_mail()
+    kinds("pause", "--all", "--reason=A migration")
+    kinds("pause", "shop.ship", "--reason=It has a bug")
+    shown = json.loads(kinds("resume", "shop.mail.news", "shop.ship", "--reason=r", "--json"))
+    assert [(each["paused_by"], each["rate"]) for each in shown] == [([], 10), (["--all"], None)]
+    assert ending() == (math.inf, 10)
+
+
+def test_pausing_again_changes_the_end_and_keeps_the_rate(shop):
+    pause_mail()
+    kinds("pause", "shop.mail.*", "--for=600", "--reason=r")
+    assert ending() == (10, 10)
+    kinds("pause", "shop.mail.*", "--for=2h", "--resume-rate=none", "--reason=r")
+    assert (ending(), Pause.objects.count()) == ((120, None), 1)
+
+
+@pytest.mark.parametrize("is_over_first", [True, False])
+def test_its_rate_outlasts_another_pause(shop, is_over_first):
+    pause_mail()
+    shop[0].enqueue()
+    if is_over_first:
+        time_passes()
+    kinds("pause", "--all", "--reason=A migration")
+    time_passes()
+    pauses.lift_rates()
+    kinds("resume", "--all", "--reason=It is done")
+    pauses.lift_rates()
+    assert kind_controls.held_kinds() == {"shop.mail.invoice": kind_controls.Control(rate=10)}
+    Operation.objects.all().delete()
+    pauses.lift_rates()
+    assert (kind_controls.held_kinds(), Pause.objects.count()) == ({}, 0)
+
+
+def pause_as_release_0_7(patterns, minutes, rate=None):
+    names = all_kinds() if patterns == ["--all"] else pauses.matching(patterns)
+    kind_controls.create_missing_rows()
+    KindControl.objects.filter(kind__in=names).update(
+        paused=True,
+        paused_until=minutes and timezone.now() + timedelta(minutes=minutes),
+        resume_rate=rate,
+        pause_name=key_of(names if patterns == ["--all"] else patterns),
+    )
+
+
+@pytest.mark.parametrize("has_dispatched", [True, False])
+@pytest.mark.parametrize("made_as", ["shop.mail.*", "shop.mail.invoice", "--all"])
+def test_a_pause_of_an_earlier_release_becomes_a_row(shop, made_as, has_dispatched):
+    kinds("pause", "shop.*", "--for=5min", "--reason=A migration")
+    pause_as_release_0_7([made_as], 60, rate=10)
+    if has_dispatched:
+        pauses.end_due()
+        assert Pause.objects.count() == 2
+    kinds("resume", "shop.*", "--reason=It is done")
+    assert ending() == (60, 10)
+    kinds("pause", "shop.m*", "--for=30min", "--reason=r")
+    kinds("resume", made_as, "--reason=It is back")
+    assert ending() == (30, 10)
+
+
+def test_a_resume_of_an_earlier_release_is_kept(shop):
+    pause_mail()
+    shop[0].enqueue()
+    resumed = {"paused": False, "paused_until": None, "resumed_at": Now(), "rate": 10}
+    KindControl.objects.filter(kind="shop.mail.invoice").update(**resumed)
+    kinds("pause", "shop.ship", "--reason=r")
+    pauses.lift_rates()
+    assert (ending(), ending("shop.mail.news")) == (None, (60, 10))
+    assert kind_controls.held_kinds()["shop.mail.invoice"].rate == 10
+    Pause.objects.all().delete()  # as if that release had made the pause too
+    Operation.objects.all().delete()
+    pauses.lift_rates()
+    assert set(kind_controls.held_kinds()) == {"shop.mail.news", "shop.ship"}
+
+
+def test_simultaneous_pauses_all_hold(shop):
+    patterns = ["shop.*", "shop.m*", "shop.mail.*", "shop.mail.news"]
+
+    author = operator()
+
+    def pause(pattern):
+        with closing(connection):
+            pauses.pause(author, "r", kinds=[pattern])
+
+    with ThreadPoolExecutor(4) as threads:
+        list(threads.map(pause, patterns))
+    (shown,) = (each for each in json.loads(kinds("list", "--json")) if "news" in each["kind"])
+    assert sorted(shown["paused_by"]) == patterns
+
+
+def test_a_length_that_may_be_a_mistake_is_refused(shop, chief):
+    sent = chief.post(PAGE, {"kinds": "shop.ship", "length": "60", "reason": "r"})
+    assert sent.context["form"].errors == {"length": ["Add a unit, such as 60 min or 60 h."]}
+    for empty in ("", " "):
+        with pytest.raises(CommandError, match="--for is empty"):
+            kinds("pause", "shop.ship", f"--for={empty}", "--reason=r")
+    assert paused() == set()
+    assert "(3 h from now)" in kinds("pause", "shop.ship", "--for=10800", "--reason=r")
 
 
 def test_the_pause_does_not_count_as_deferral(shop):
