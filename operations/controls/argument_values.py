@@ -22,7 +22,7 @@ from django.db.models import Q, QuerySet
 from operations.controls import kind_names, value_search
 from operations.kinds import Kind, registry
 from operations.kinds.hidden import Filter
-from operations.kinds.value_reader import Ambiguous, Reader
+from operations.kinds.value_reader import FROM_TEXT, Ambiguous, Reader
 from operations.kinds.value_text import loaded, parsed, plain, printed
 from operations.models import Operation
 from operations.observability import redaction
@@ -112,11 +112,14 @@ def _misspelling(reader: Reader, text: str) -> forms.ValidationError | None:
     Other values that don't fit are allowed, since Celery lets a caller pass them.
     """
     try:
-        reader.read(text)
+        value = reader.read(text)
     except forms.ValidationError as error:
         has_spellings = reader.types.keys() & {bool, Decimal, date, datetime}
         if text and parsed(text) is text and (has_spellings or isinstance(error, Ambiguous)):
             return error
+        return None
+    if type(value) in (*FROM_TEXT, bool) and not value_search.wanted_by(text).matches(value):
+        return forms.ValidationError(f"Write this value as {plain(value)}.")
     return None
 
 

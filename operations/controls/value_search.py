@@ -8,15 +8,15 @@ import json
 import re
 from collections.abc import Callable
 from contextlib import suppress
-from datetime import date, datetime, time
+from datetime import datetime, time
 from decimal import Decimal
 from functools import lru_cache
 from typing import Any
 from uuid import UUID
 
-from django import forms
 from django.db.models import BooleanField, QuerySet
 from django.db.models.expressions import RawSQL
+from django.utils.timezone import get_default_timezone
 
 from operations.controls.kind_names import is_task
 from operations.kinds.invocation import for_viewers
@@ -46,13 +46,20 @@ class Wanted:
         self.is_quoted = value is not bare and isinstance(value, str)
         self.texts = {value} if self.is_quoted else {text, bare}
         self.values = [] if isinstance(value, str) else [value]
-        if isinstance(value, (bytes, *FROM_TEXT)):
-            self.texts = {plain(value)}
-        for cls, field in FROM_TEXT.items():
-            with suppress(forms.ValidationError):
-                reading = field.clean(each := min(self.texts, key=len))
-                if (cls is not datetime or ":" in each) and not (self.is_quoted and cls is Decimal):
-                    self.values.append(reading)
+        if type(value) in (int, float):
+            with suppress(ArithmeticError):
+                self.values.append(Decimal(bare))
+        elif isinstance(value, (str, bytes, *FROM_TEXT)):
+            self.texts.add(bare := plain(value))
+            # Only ISO forms, so that a run selects what its preview did in another language.
+            if _UUID.fullmatch(bare):
+                self.values.append(UUID(bare))
+            with suppress(ValueError):
+                if re.match("[0-9]{2}:", bare):
+                    self.values.append(time.fromisoformat(bare))
+                elif ":" in bare:
+                    at = datetime.fromisoformat(bare)
+                    self.values += [at, at.replace(tzinfo=at.tzinfo or get_default_timezone())]
 
     def matches(self, value: Any) -> bool:
         """Whether this is the value, which is given as ``loaded()`` returns it."""
@@ -61,7 +68,8 @@ class Wanted:
             return False
         if isinstance(value, str) and _UUID.fullmatch(value):
             value = UUID(value)
-        return storable(text) in self.texts or _key(value) in map(_key, self.values)
+        is_named = not self.texts.isdisjoint([text, storable(text)])
+        return is_named or _key(value) in map(_key, self.values)
 
     @property
     def condition(self) -> str:
@@ -76,8 +84,6 @@ class Wanted:
                 tests.append(f'@ like_regex "^{str(value).replace("-", "-?")}$" flag "i"')
             elif isinstance(value, datetime | time):
                 tests.append('@ like_regex "^([-0-9]{10}[T ])?[0-9]{2}:[0-9]{2}"')
-            elif isinstance(value, date):
-                tests.append(f'@ == "{value}"')
             elif isinstance(value, Decimal) and value.is_finite() and abs(value.adjusted()) < 999:
                 whole, _, fraction = f"{value:f}"[:2000].partition(".")
                 start = f"{whole}.{fraction.rstrip('0')}"

@@ -16,6 +16,9 @@
 ``serializer_fields``  reads the fields of a serializer
 ``fields``             strict fields for serializers
 ``own_serializers``    those of kinds that declare none
+``value_text``         how pages write a value, and how it is read back
+``value_reader``       reads a typed value by its parameter's annotation or default
+``value_fields``       the form field for a typed value
 ``drf``                imports REST framework on first use
 ``backoff``            how long to wait before a retry
 ``compensation``       the kind that undoes the effects of another one

@@ -13,6 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import date, datetime, time
 from decimal import Decimal
+from functools import cached_property
 from types import NoneType
 from typing import Any
 from uuid import UUID
@@ -51,9 +52,10 @@ _STORED_AS: dict[Any, type] = {
     **dict.fromkeys((tuple, set, frozenset, abc.Sequence, abc.Collection, abc.Iterable), list),
     **dict.fromkeys((abc.Mapping, abc.MutableMapping), dict),
 }
-#: How a list, a dict, a typed value or a huge number begins. Such a text has a typo.
+#: How a list, a dict, a typed value or a huge number begins. If it cannot be read, it has a typo.
 _BROKEN = re.compile(
-    r"""\s*+([\[{]++\s*+(["']|[-0-9., ]*+$)|(Decimal|UUID|date|datetime)[(.]|[0-9]{4301})"""
+    r"""\s*+([\[{]++\s*+(["']|[-0-9., ]*+$)|(Decimal|UUID|date|datetime)[(.]"""
+    r"|[0-9]{4301}|\[{500})"
 )
 _KNOWN = vars(builtins) | vars(typing) | {each.__name__: each for each in FROM_TEXT}
 
@@ -66,8 +68,8 @@ class Ambiguous(forms.ValidationError):
 def refuse_ambiguous(text: Any) -> None:
     """Refuse a number or a date that people in different countries read differently."""
     text = str(text).strip()
-    if re.fullmatch(r"[-+]?[0-9][0-9.]*,[0-9]+", text):
-        raise Ambiguous(text, text.replace(".", "").replace(",", "."), text.replace(",", ""))
+    if re.fullmatch(r"[-+]?[0-9]+,[0-9]+", text):
+        raise Ambiguous(text, text.replace(",", "."), text.replace(",", ""))
     if found := re.match(r"(0?[1-9]|1[0-2])([-/])(0?[1-9]|1[0-2])\2([0-9]{4}|[0-9]{2})\b", text):
         one, other, year = found[1].zfill(2), found[3].zfill(2), f"20{found[4]}"[-4:]
         if one != other:
@@ -112,7 +114,7 @@ class Reader:
             return Reader(str | bool if parsed(old) is old else Any, is_strict=False)
         return self.like(old)
 
-    @property
+    @cached_property
     def types(self) -> dict[Any, Any]:
         """Each allowed type, with the annotation of its items. Empty if it allows any value."""
         found: dict[Any, Any] = {}

@@ -39,7 +39,12 @@ _IN_JSON = re.compile(
     rf"|{_QUOTED}|true|false|null|NaN|-?Infinity"
 )
 # A quote that is never closed takes the rest, so that a text is scanned only once.
-_IN_TEXT = re.compile(rf"""({"|".join(_TYPES)})\(({_STRING})\)|({_STRING})|["'].*|\w+""", re.DOTALL)
+_IN_TEXT = re.compile(
+    rf"""({"|".join(_TYPES)})\(({_STRING})\)|({_STRING})|["'].*|\w+|[][{{}}]""", re.DOTALL
+)
+#: A deeper value could exhaust the stack of whoever copies or prints it.
+_DEEPEST = 500
+_STEPS = {"[": 1, "{": 1, "]": -1, "}": -1}
 _UNREADABLE = ValueError, ArithmeticError, SyntaxError, RecursionError
 
 
@@ -79,6 +84,9 @@ def parsed(text: str, *, as_digits: bool = False) -> Any:
     """
 
     def in_json(token: re.Match[str]) -> str:
+        nonlocal depth
+        if (depth := depth + _STEPS.get(token[0], 0)) >= _DEEPEST:
+            raise RecursionError
         if not (string := token[2] or token[3]):
             return _JSON_WORDS.get(token[0], token[0])
         if string[0] == "'":
@@ -87,6 +95,7 @@ def parsed(text: str, *, as_digits: bool = False) -> Any:
             f'{{"__type__": "{token[1].lower()}", "__value__": {string}}}' if token[1] else string
         )
 
+    depth = 0
     if text.strip() not in ("NaN", "Infinity", "-Infinity"):
         with suppress(*_UNREADABLE):
             source = _IN_TEXT.sub(in_json, text)

@@ -29,7 +29,7 @@ from operations.kinds import Payload, registry
 from operations.kinds.hidden import Filter
 from operations.kinds.serializer_fields import fields_of, shape_of
 from operations.kinds.value_fields import read_for
-from operations.kinds.value_reader import FROM_TEXT
+from operations.kinds.value_reader import FROM_TEXT, Reader
 from operations.kinds.value_text import loaded, printed
 from operations.management.author import add_author_arguments, author_of
 from operations.management.names import check_name
@@ -346,9 +346,9 @@ def _changed(letter: DeadLetter, members: dict[str, str], unset: set[str]) -> Pa
             # Other old values give no type, since --set to=7 has always been a number.
             like = value if type(value := loaded(old.get(name))) in FROM_TEXT else None
             try:
-                if task:
-                    value = arguments.reader(task, name).or_like(like).read(text)
-                    new[name] = arguments.as_stored(task, payload, value)
+                if of_call := declaration.tasks.get(letter.kind):
+                    reader = arguments.reader(task, name).or_like(like) if task else Reader()
+                    new[name] = arguments.as_stored(of_call, payload, reader.read(text))
                 else:
                     new[name] = read_for(fields.get(name), text)
             except forms.ValidationError as error:
