@@ -104,9 +104,13 @@ def find(id: uuid.UUID) -> Found | None:
     return Found(Stage(row.pop("stage")), sent=sent_at.timestamp() if sent_at else 0, **row)
 
 
-def wait_for_commit(id: uuid.UUID) -> None:
-    """Return once no transaction is changing the call, such as a claim whose commit stalls."""
-    execute("SELECT FROM operations_operation WHERE id = %(id)s FOR SHARE", {"id": id})
+def wait_for_commit(id: uuid.UUID, seconds: float | None = None) -> None:
+    """Return once no transaction is changing the call, such as a claim whose commit stalls.
+
+    :param seconds: the longest wait, after which PostgreSQL raises ``LockNotAvailable``
+    """
+    limit = f"SET LOCAL lock_timeout = '{seconds}s'; " if seconds else ""
+    execute(f"{limit}SELECT FROM operations_operation WHERE id = %(id)s FOR SHARE", {"id": id})
 
 
 _INSERT_MISSING = f"""
@@ -191,7 +195,9 @@ def mark_sent(id: uuid.UUID) -> None:
 
 
 _IS_SOON_OVERDUE = f"{HAS_MESSAGE} AND due_at < statement_timestamp() + %(age)s / 2.0 {_SECONDS}"
+#: A claim may be waiting for the row, so the commit does not wait for the disk or a standby.
 _HOLD = f"""
+SET LOCAL synchronous_commit = off;
 UPDATE operations_operation
 SET unclaimed = NULL, due_at = statement_timestamp() + %(age)s {_SECONDS}
 WHERE {_among_ids(_IS_SOON_OVERDUE)}

@@ -71,6 +71,11 @@ class Service(Project):
         for process in self.started:
             print(process.output()[-12000:])  # noqa: T201  (shown if the test fails)
 
+    def order(self, at_least):
+        """The calls that have run, from the first."""
+        self.runs(at_least)
+        return [text for _, text in read(self.path.parent / "runs")]
+
     def open_gate(self):
         (self.path.parent / "gate").touch()
 
@@ -122,7 +127,7 @@ def new_service(lab, postgres, migrated_template, tmp_path, is_durable):
 def rabbit(rabbit_server):
     rabbit_server.recover()
     with rabbit_server.connect() as connection:
-        for queue in ("celery", "full", "replicated", "picky", "parking", "other"):
+        for queue in ("celery", "full", "replicated", "picky", "parking", "other", "audit"):
             connection.channel().queue_delete(queue)
     return rabbit_server
 

@@ -3,17 +3,18 @@
 import json
 import os
 import signal
+import time
 from functools import partial
 from urllib.parse import urlsplit
 
 import psycopg
 import pytest
-from kombu import Connection
+from kombu import Connection, Exchange, Queue
 from redis import Redis
 
 from tests.lab.closed_port import CLOSED_PORT
 from tests.lab.proxy import Proxy
-from tests.lab.waiting import wait_until
+from tests.lab.waiting import PATIENCE, wait_until
 
 pytestmark = pytest.mark.full
 
@@ -56,10 +57,9 @@ def cut_off(shop):
 
 
 @pytest.mark.parametrize("pool", POOLS)
-def test_neither_an_ending_nor_a_claim_keeps_a_slot_while_the_database_is_down(
-    shop, is_durable, pool
-):
+def test_neither_an_ending_nor_a_claim_keeps_a_slot_in_a_long_outage(shop, is_durable, pool):
     shop.call("wait.apply_async(['first'], link=note.si('link'), time_limit=60)")
+    shop.env["PATIENCE"] = "1"
     worker = shop.worker(f"-P {pool} -c 1")
     shop.runs(1)
     shop.call("note.delay('stored')")
@@ -143,6 +143,7 @@ def test_the_backlog_holds_up_no_plain_call_of_a_lower_priority(
     request, new_service, is_durable, server, urgent, later, settings
 ):
     shop = new_service("shop", request.getfixturevalue(server).url, **settings)
+    shop.env["PATIENCE"] = "1"
     shop.call(f"for n in range(30): note_priority.apply_async(['stored'], **{urgent})")
     port, shop.env["PGPORT"] = shop.env["PGPORT"], str(CLOSED_PORT)
     shop.call(f"note.apply_async(['not stored'], **{later})")
@@ -157,10 +158,98 @@ def test_the_backlog_holds_up_no_plain_call_of_a_lower_priority(
     assert shop.runs(31) == [("shop", "not stored"), *[stored] * 30]
 
 
+LOCK_WAITS = """
+SELECT query FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'
+"""
+
+
+@pytest.mark.parametrize("is_durable", [True])
+@pytest.mark.parametrize(
+    ("pool", "limit"),
+    [
+        ("prefork", None),
+        ("prefork", 3),
+        ("threads", 3),
+        pytest.param("solo", 3, marks=pytest.mark.release),
+        pytest.param("gevent", None, marks=pytest.mark.release),
+    ],
+)
+def test_a_short_outage_changes_neither_order_nor_queue_nor_time_limits(shop, broker, pool, limit):
+    shop.call(
+        "wait.delay('first')",
+        f"for n in range(20): note.apply_async([str(n)], soft_time_limit={limit})",
+        f"return_after.apply_async([{600 if pool == 'prefork' else 0}], soft_time_limit=2)",
+    )
+    shop.env["SEKALI_LOST_MESSAGE_AGE"] = "600"
+    worker = shop.worker(f"-P {pool} -c 1")
+    shop.runs(1)
+    with Redis.from_url(broker.url) as redis:
+        redis.config_resetstat()
+        cut_off(shop)
+        shop.open_gate()
+        wait_until(lambda: "attempt_interrupted" in worker.output())
+        time.sleep(1)  # several tries
+        shop.proxy.lead_to(shop.database)
+        assert shop.order(22) == ["first", *map(str, range(20)), "return_after"]
+        assert "cmdstat_lpush" not in redis.info("commandstats")
+    assert shop.endings() == ["done"] * 21 + ["dead" if pool == "prefork" else "done"]
+    assert ("Soft time limit (2s)" in worker.output()) is (pool == "prefork")
+    assert set(shop.column("SELECT attempts FROM operations_operation")) == {1}
+
+
+@pytest.mark.parametrize("is_durable", [True])
+def test_a_claim_waits_a_moment_for_a_locked_row_and_then_goes_on(new_service, broker):
+    shop = new_service("shop", broker.url)
+    shop.call("for n in range(4): note.apply_async([str(n)], queue='other' if n > 1 else None)")
+    shop.env["SEKALI_LOST_MESSAGE_AGE"] = "600"
+    with psycopg.connect(shop.database) as session:
+        session.execute("SELECT FROM operations_operation WHERE seq IN (1, 3) FOR NO KEY UPDATE")
+        shop.worker("-P solo -Q other")
+        assert shop.order(1) == ["3"]
+        shop.env["LOCKED_ROW"] = "600"
+        shop.worker()
+        wait_until(lambda: any("FOR SHARE" in query for query in shop.column(LOCK_WAITS)))
+    assert [text for text in shop.order(3) if text != "2"][:3] == ["3", "0", "1"]
+
+
+TOPIC = {"task_default_exchange": "tasks", "task_default_exchange_type": "topic"}
+
+
+@pytest.mark.parametrize("is_durable", [True])
+@pytest.mark.parametrize("is_stored", [True, False], ids=["stored", "unconfirmed"])
+def test_a_message_goes_back_to_its_queue_alone_and_keeps_its_route(new_service, rabbit, is_stored):
+    """The worker keeps none for long, since RabbitMQ would end it at ``consumer_timeout``."""
+    shop = new_service("shop", rabbit.url, **TOPIC)
+    shop.env |= {"PATIENCE": "1", "SEKALI_LOST_MESSAGE_AGE": "600"}
+    with Connection(rabbit.url) as broker, psycopg.connect(shop.database) as session:
+        audit = Queue("audit", Exchange("tasks", "topic"), "#")(broker.default_channel)
+        audit.declare()
+        worker = shop.worker("-c 1 -Q other")
+        lock = partial(session.execute, "LOCK TABLE operations_operation")
+        call = partial(shop.call, "note_route.delay()")
+        for step in (call, lock) if is_stored else (lock, call):
+            step()
+        shop.call("app.control.add_consumer('celery', 'tasks', 'topic', 'celery')")
+        # With its higher priority, this consumer gets the next message instead of the worker.
+        tasks = Queue("celery", consumer_arguments={"x-priority": 1}, no_declare=True)
+        size = partial(broker.default_channel.queue_declare, "celery", passive=True)
+        wait_until(lambda: size().consumer_count and not size().message_count)
+        with broker.SimpleQueue(tasks) as queue:
+            copy = queue.get(timeout=PATIENCE)
+            assert ("unconfirmed" in copy.headers["sekali"]) is not is_stored
+            session.rollback()
+            queue.consumer.cancel()
+            copy.requeue()
+        assert shop.endings() == ["done"]
+        assert shop.runs(1) == [("shop", "tasks celery")]
+        assert audit.queue_declare(passive=True).message_count == 1
+        assert worker.is_running
+
+
 def test_a_child_that_cannot_connect_does_not_stop_the_others(new_service, broker, is_durable):
     shop = new_service("shop", broker.url)
     shop.call("for n in range(200): note.delay(str(n))")
-    shop.env["REFUSED_PORT"] = str(CLOSED_PORT)
+    shop.env |= {"REFUSED_PORT": str(CLOSED_PORT), "PATIENCE": "1"}
     shop.allow(CLOSED_PORT)
     worker = shop.worker("-c 3")
     assert shop.endings() == ["done"] * 200 * is_durable
@@ -340,6 +429,7 @@ def test_greenlets_do_not_time_out_while_they_wait_for_a_connection(shop, is_dur
 def test_a_backlog_with_priorities_stays_in_the_lists_of_its_queue(shop, broker, is_durable):
     """Redis has a list for each priority, and a message that is put back may change its list."""
     shop.call("for n in range(50): wait.delay(str(n))", "wait.apply_async(['low'], priority=6)")
+    shop.env["PATIENCE"] = "1"
     cut_off(shop)
     with Redis.from_url(broker.url) as redis:
 

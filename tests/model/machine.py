@@ -79,12 +79,16 @@ class Machine:
 
     # --- Callers
 
-    @step(6)
-    def call(self, retries=None, stall=None):
+    @step(4)
+    def call(self, retries=None, stall=None, limit=None):
         retries = self.chance.choice([0, 0, 1]) if retries is None else retries
         self.world.next_stall = stall
-        work.apply_async(kwargs={"retries": retries}, ignore_result=True)
+        work.apply_async(kwargs={"retries": retries}, ignore_result=True, time_limit=limit)
         self.world.next_stall = None
+
+    @step(3)
+    def call_with_a_time_limit(self):
+        self.call(limit=600)
 
     @step(3)
     def call_while_commits_stall(self):
@@ -135,9 +139,9 @@ class Machine:
             self.worker.receive(self.world.take(message), knows_task=False)
 
     @step(30)
-    def go_on(self, *, stalls=False):
+    def go_on(self, child=None, *, stalls=False):
         """A child claims and begins its task, or returns from it, or stores its ending."""
-        if child := self._pick(self.worker.children):
+        if child := child or self._pick(self.worker.children):
             self.world.next_stall = "in its commit" if stalls else None
             self.worker.go_on(child)
             self.world.next_stall = None
@@ -277,12 +281,14 @@ class Machine:
             is_lost = cause == "WorkerLost" and in_a_row >= conf.SEKALI_MAX_LOSSES
             self.require(is_lost or cause == "MayHaveRun", "waiting kills nothing", cause)
 
-    def work_off(self):
-        """Let the worker run what is in the queue."""
-        for _ in self.world.queue():
+    def work_off(self, *, receives=True):
+        """Let the worker run what is in the queue, except for calls that wait for the database."""
+        for _ in self.world.queue() if receives else ():
             self.receive()
-        while self.worker.children:
-            self.go_on()
+        for child in self.worker.children.copy():
+            self.go_on(child)
+        while ready := [child for child in self.worker.children if not child.is_waiting]:
+            self.go_on(self._pick(ready))
 
     def finish(self):
         """Once the faults are over, every stored call ends, and every chord gets its body."""

@@ -13,6 +13,7 @@ from unittest import mock
 
 from billiard.einfo import ExceptionInfo
 from celery import Celery, signals
+from celery.bootsteps import RUN
 from celery.exceptions import WorkerLostError
 from celery.worker import state
 from celery.worker.consumer import Consumer
@@ -40,7 +41,8 @@ else:
     from operations.celery.child import executor
     from operations.celery.main import writes
 
-    executor.FAILED_CLAIM = 0  # sleeping takes real time
+    executor.LOCKED_ROW = 0.005  # this wait takes real time
+    own_connection._pause = lambda: _thread.child.wait()  # noqa: PLW0108
 
 app = Celery("model", fixups=[])
 make_durable(app)
@@ -79,7 +81,10 @@ class Child:
         self.task_id, self.callbacks = args[1], SimpleNamespace(**callbacks)
         self._orders, self._reports = queue.SimpleQueue(), queue.SimpleQueue()
         self._thread = threading.Thread(target=self._run, args=[target, args], daemon=True)
-        self.has_begun = False
+        self.has_begun = self.is_waiting = False
+
+    def __repr__(self):  # in the history of a violation
+        return self.task_id
 
     def _run(self, target, args):
         _thread.child, outcome = self, Killed
@@ -96,6 +101,12 @@ class Child:
             self._orders.get()
         if not self._is_alive:
             raise Killed
+
+    def wait(self):
+        """Pause between two tries of its claim."""
+        self.is_waiting = True
+        self.pause()
+        self.is_waiting = False
 
     def go_on(self):
         """Return whether the task has ended, which the main process then learns."""
@@ -165,7 +176,7 @@ class Worker(Node):
         super().__init__(world, "worker")
         self.children, self.unacknowledged, self._timers = [], [], []
         self._forget_earlier_process()
-        pool = mock.Mock(num_processes=2)
+        pool = mock.Mock(num_processes=2, _pool=None)
         pool.apply_async = lambda *args, **more: self.children.append(Child(*args, **more))
         timer = mock.Mock(call_after=lambda s, f: self._timers.append((time.monotonic() + s, f)))
         timer.call_at = lambda _, f, args, **__: timer.call_after(0, lambda: f(*args))
@@ -178,6 +189,7 @@ class Worker(Node):
             controller=SimpleNamespace(state=state, use_eventloop=True),
             worker_options={"without_gossip": True, "without_mingle": True},
         )
+        self.consumer.blueprint.state = RUN
         self.consumer.qos = QoS(lambda **_: None, 4)
         self.consumer.update_strategies()
         parent = mock.Mock(app=app, hostname="worker", consumer=self.consumer, max_concurrency=2)

@@ -17,15 +17,31 @@ def a_busy_worker_holds_each_message(m):
 
 
 def a_worker_cannot_reach_the_database(m):
-    """It also leaves the backlog in the queue."""
+    """Once the outage is long, it also leaves the backlog in the queue."""
     for _ in range(6):
         m.call(retries=0)
     m.cut_worker_off()
+    m.work_off()
+    m.advance(16)
     for seconds in (16, 24, 48, 88, 168):
+        m.work_off()
         m.work_off()
         m.advance(seconds)
         m.require(len(m.world.queue()) >= 6, "the backlog stays in its queue", m.world.queue())
         m.other.dispatch()
+
+
+def an_outage_is_short(m):
+    for limit in (None, 600, None, 600):
+        m.call(retries=0, limit=limit)
+    backlog = m.world.queue()
+    m.cut_worker_off()
+    for _ in range(2):
+        m.receive()
+        m.go_on(m.worker.children[-1])
+    m.advance(8)
+    m.work_off(receives=False)
+    m.require(m.world.queue() == backlog[2:], "a short outage leaves the queue alone", "")
 
 
 def a_commit_stalls(m):

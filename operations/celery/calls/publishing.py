@@ -49,8 +49,6 @@ class Ticket:
     deployment: str = ""
     #: The timestamp at which a worker has put the message back into its queue.
     requeued: str = ""
-    #: Added by the worker: how many times longer than usual the claim may take.
-    slowness: int = 1
 
     @property
     def queue(self) -> str:

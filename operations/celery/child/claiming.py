@@ -18,10 +18,11 @@ from operations.attempts import executor, stored_log
 from operations.attempts.endings import DeliveryOutcome
 from operations.celery.calls.message import OWN
 from operations.celery.calls.publishing import Ticket
-from operations.celery.child.executor import ProjectExecutor
-from operations.celery.child.handing_over import Handover, NotRun, Unstored
-from operations.celery.tasks import declaration, running, selection
-from operations.database import deadline, is_outage
+from operations.celery.child.executor import Claimed, ProjectExecutor
+from operations.celery.child.handing_over import START, Handover, NotRun, Unstored
+from operations.celery.tasks import declaration, own_connection, running, selection
+from operations.celery.tasks.running import Start
+from operations.database import is_outage
 from operations.observability import logs
 
 log = logs.get_logger(__name__)
@@ -49,48 +50,68 @@ class _Tracer:
             return self.tracer(id, args, kwargs, request)
         request = request.copy()
         del request[OWN]
-        delivery = running.DeliveredMessage(self.task, self.tracer, ticket, args, kwargs, request)
-        attempt = ProjectExecutor(delivery)
-        left: Unstored | NotRun | None
-        try:
-            has_row = _execute(attempt, delivery) is not DeliveryOutcome.UNKNOWN
-            left = None if has_row else NotRun.NO_ROW
-        except Exception as error:  # noqa: BLE001  (it is no failure of the task)
-            left = _left_undone(attempt, delivery, error)
-        if left is NotRun.OUTAGE:
-            attempt.rest()
-        if left:
+        start = request.pop(START, None) or Start(own_connection.server.end_of_patience())
+        delivery = running.DeliveredMessage(
+            self.task, self.tracer, ticket, args, kwargs, request, start
+        )
+        if left := _deliver(delivery):
             return _ignored()._replace(retval=Handover(_as_the_pool_delivers(delivery), left))
         if isinstance(delivery.outcome, BaseException):
             raise delivery.outcome
         return delivery.outcome or _ignored()
 
 
-def _execute(attempt: ProjectExecutor, delivery: running.DeliveredMessage) -> DeliveryOutcome:
+def _deliver(delivery: running.DeliveredMessage) -> Unstored | Start | NotRun | None:
+    """Claim and run a call, and return what is left for the main process to do.
+
+    The call keeps its place in the pool during a short outage, so that none overtakes it.
+    """
+    start = delivery.start
+    only_claims = start.has_failed and start.row is None
+    limits = [] if only_claims else declaration.enforced_limits(delivery.task, delivery.request)
+    while True:
+        left = _attempt(ProjectExecutor(delivery, limits, only_claims=only_claims), delivery)
+        if left is not NotRun.OUTAGE:
+            return left
+        has_only_lacked_time = limits and not start.has_failed
+        start.has_failed, start.row = True, None
+        if not (has_only_lacked_time or own_connection.may_claim_again(start.until)):
+            return left
+        if limits:
+            return start
+
+
+def _attempt(
+    attempt: ProjectExecutor, delivery: running.DeliveredMessage
+) -> Unstored | Start | NotRun | None:
     token, ticket = running.delivered.set(delivery), delivery.ticket
     try:
         _collect_logs(os.getpid())
-        return attempt.execute(ticket.id, declaration.stored_kind(delivery.task, ticket.kind), None)
+        kind = declaration.stored_kind(delivery.task, ticket.kind)
+        has_row = attempt.execute(ticket.id, kind, None) is not DeliveryOutcome.UNKNOWN
+    except Claimed:
+        return delivery.start
+    except Exception as error:  # noqa: BLE001  (it is no failure of the task)
+        return _left_undone(attempt, delivery, error)
     finally:
         running.delivered.reset(token)
+    return None if has_row else NotRun.NO_ROW
 
 
 def _left_undone(
     attempt: ProjectExecutor, delivery: running.DeliveredMessage, error: Exception
 ) -> Unstored | NotRun | None:
-    """Log an attempt's error, and return what is left for the main process to do.
+    """Log an attempt's error, and return what is left to do.
 
     With None, a call that has not run counts as lost, and is sent less and less often.
     """
     will_pass = is_outage(error) or isinstance(error, SoftTimeLimitExceeded)
-    event = "attempt_not_settled" if attempt.unstored else "attempt_interrupted"
-    about = {"task": delivery.task.name, "operation_id": str(delivery.ticket.id)}
-    log.warning(event, extra=about | {"reason": str(error)}, exc_info=not will_pass)
-    if attempt.unstored or not (will_pass and delivery.outcome is None):
-        return attempt.unstored
-    if not attempt.had_connection:
-        return NotRun.NO_CONNECTION
-    return NotRun.NO_RESPONSE if deadline.has_expired(error) else NotRun.OUTAGE
+    can_repeat = will_pass and delivery.outcome is None and not attempt.unstored
+    if not (can_repeat and delivery.start.has_failed):
+        event = "attempt_not_settled" if attempt.unstored else "attempt_interrupted"
+        about = {"task": delivery.task.name, "operation_id": str(delivery.ticket.id)}
+        log.warning(event, extra=about | {"reason": str(error)}, exc_info=not will_pass)
+    return NotRun.OUTAGE if can_repeat else attempt.unstored
 
 
 def _as_the_pool_delivers(delivery: running.DeliveredMessage) -> Any:

@@ -1,12 +1,14 @@
 """One attempt in the project's worker. It tries the database once for each of its two ends.
 
-A task's slot must not wait for the database: other tasks may not need it, and Celery's time limit
-runs meanwhile. What is left undone goes to the main process; see ``handing_over``.
+``claiming`` repeats an attempt whose task has not begun. An ending that is left unstored goes to
+the main process, because Celery's time limit is running; see ``handing_over``.
 """
 
 import math
 import time
-from contextlib import AbstractContextManager, ExitStack, nullcontext
+from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
+from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from billiard import current_process
@@ -19,17 +21,25 @@ from operations.attempts.heartbeat import Heartbeat
 from operations.celery.child import handing_over, session
 from operations.celery.child.handing_over import Unstored
 from operations.celery.dispatcher import dispatching
-from operations.celery.tasks import declaration, own_connection, running, selection
-from operations.database import DatabaseUnavailable
+from operations.celery.tasks import own_connection, running, selection
+from operations.database import DatabaseUnavailable, RowLocked, persistently
 from operations.errors import ClaimLost
 from operations.kinds import Kind
+from operations.states import claims, task_payloads
+from operations.states.claimed_row import ClaimedRow
+from operations.states.delivery import wait_for_commit
 from operations.states.ending_types import Defer, Done, Retry
 
 #: With fewer seconds until a time limit, the main process stores the ending. Even giving up on a
 #: database that hangs takes a moment, and the task would then be reported as timed out.
 TOO_CLOSE = 0.6
-#: A claim that fails keeps its slot for at least so many seconds.
-FAILED_CLAIM = 0.25
+#: Seconds that a claim waits for a locked row. Sekali's own statements are done sooner, but a
+#: ``revoke()`` may stay uncommitted for long.
+LOCKED_ROW = 0.25
+
+
+class Claimed(Exception):
+    """The call is claimed and may start, but its time limits are not running."""
 
 
 def _seconds_to_spare() -> float:
@@ -53,45 +63,67 @@ class _Heartbeat(Heartbeat):
 
 
 class ProjectExecutor(Executor):
-    """An executor that uses Sekali's own connection for everything but the task."""
+    """An executor that uses Sekali's own connection for everything but the task.
 
-    def __init__(self, delivery: running.DeliveredMessage) -> None:
+    :param limits: the time limits that Celery has just begun to count
+    :param only_claims: raise :class:`Claimed` instead of running the task
+    """
+
+    def __init__(
+        self, delivery: running.DeliveredMessage, limits: list[float], *, only_claims: bool
+    ) -> None:
         super().__init__("", session.ProjectSession(), delivery.ticket.claimed_by)
         #: Set from the end of the task until its ending is stored.
         self.unstored: Unstored | None = None
-        #: While this is False, it has sent no claim that would have to be given back.
-        self.had_connection = False
-        self._delivery, self._database = delivery, ExitStack()
-        self._rest_until = 0.0
+        self._delivery, self._start, self._database = delivery, delivery.start, ExitStack()
+        self._limits, self._only_claims = limits, only_claims
 
     def execute(self, id: Any, kind: Kind, sent_at: Any) -> DeliveryOutcome:
-        limits = declaration.time_limits_of_call(self._delivery.task, self._delivery.request)
-        slowness, now = self._delivery.ticket.slowness, time.monotonic()
-        seconds = own_connection.brief_wait(limits) * slowness
-        self._rest_until = now + min(seconds, FAILED_CLAIM)
-        ends = [now + limit for limit in own_connection.extended(limits, slowness) if limit]
-        token = own_connection.time_limits.set(ends)
+        now, start = time.monotonic(), self._start
+        token = own_connection.time_limits.set([now + limit for limit in self._limits])
         try:
             with self._database:
-                self._database.enter_context(own_connection.borrowed_for_claim(seconds))
-                self.had_connection = True
-                self._database.enter_context(own_connection.briefly(seconds))
-                own_connection.check_for_room()
+                self._database.enter_context(
+                    own_connection.borrowed_for_claim(start.until, is_claimed=bool(start.row))
+                )
                 return super().execute(id, kind, sent_at)
         finally:
             own_connection.time_limits.reset(token)
 
-    def rest(self) -> None:
-        """Pause briefly after a claim has failed.
+    def claim(self, which: Any, kind: Kind, sent_at: Any) -> Claim | None:
+        if (row := self._start.row) is None:
+            own_connection.check_for_room()
+            row = persistently(partial(self._claim_row, which, kind, sent_at))
+        own_connection.server.note_claim()
+        return row and Claim(row, kind, self.session)
 
-        A child that is refused at once would take most messages from those that can connect.
-        """
-        time.sleep(max(self._rest_until - time.monotonic(), 0))
+    def _claim_row(self, id: Any, kind: Kind, sent_at: Any) -> ClaimedRow | None:
+        """Claim the call, or find the claim of an earlier try."""
+        start, request = self._start, self._request(kind, sent_at)
+        was_in_doubt, start.is_in_doubt = start.is_in_doubt, True
+        claim = partial(request.first_of, [id], on_resources=bool(kind.resource))
+        found, row = claim()
+        if not found and was_in_doubt:
+            wait_for_commit(id)
+            row = claims.claim_made(id, kind.name, claimed_by=self.claimed_by) or claim()[1]
+        elif not found:
+            start.is_in_doubt = False
+            with suppress(RowLocked):
+                persistently(partial(wait_for_commit, id, LOCKED_ROW))
+            start.is_in_doubt = True
+            row = claim()[1]
+        if row and row.prior_epoch is not None:
+            start.replays = task_payloads.count_replays(id)
+            start.last_note = task_payloads.last_note(id)
+        return row
 
     def heartbeat(self, claim: Claim) -> AbstractContextManager[None]:
         return _Heartbeat(claim)
 
     def run(self, claim: Claim) -> AnyEnding:
+        if self._only_claims:
+            self._start.row = replace(claim.row, unique_key=None)  # ``admit()`` has dropped it
+            raise Claimed
         self._database.close()
         try:
             with self._reusing_connections(), session.kept_for_middleware():

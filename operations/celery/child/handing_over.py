@@ -12,6 +12,7 @@ from operations.attempts.release import publish_woken
 from operations.celery.canvas import recording
 from operations.celery.child import run_endings
 from operations.celery.child.session import ProjectSession
+from operations.celery.tasks.running import Start
 from operations.choices import Category
 from operations.database import is_outage
 from operations.errors import ClaimLost
@@ -22,6 +23,9 @@ from operations.states.claimed_row import ClaimedRow
 from operations.states.ending_types import Dead, Done, Failure, Refusal, Retry
 
 log = logs.get_logger(__name__)
+
+#: The key of the ``Start`` in a request that goes to the pool again.
+START = "sekali_start"
 
 
 @dataclass
@@ -51,12 +55,8 @@ class Unstored:
 class NotRun(enum.Enum):
     """Why a child has not run its task."""
 
-    #: The database has not responded to the claim in time.
-    NO_RESPONSE = enum.auto()
-    #: It has failed in another way before the task began.
+    #: The database has failed before the task began, for longer than the call could wait.
     OUTAGE = enum.auto()
-    #: No connection was free in time, so it has not tried to claim.
-    NO_CONNECTION = enum.auto()
     NO_ROW = enum.auto()
 
 
@@ -66,7 +66,7 @@ class Handover:
 
     #: What the pool would have delivered: a result, or the ``ExceptionInfo`` of a broken tracer.
     outcome: Any
-    left: Unstored | NotRun
+    left: Unstored | Start | NotRun
     #: Celery reads this before it passes the object on.
     exception: None = None
 

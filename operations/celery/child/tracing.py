@@ -53,8 +53,6 @@ def run(task: Any, claim: Claim) -> Done:
     hiding.hide_in_texts(task, claim, args, kwargs)
     if places.follows_stopped(claim, request):
         raise Cancelled
-    if delivery:
-        replays(claim)  # the task may need the answer during an outage
     this = Run(task, claim, request, args)
     is_atomic = bool(options_of(task).get("atomic"))
     with claim.session.without_timeouts():

@@ -19,7 +19,6 @@ from operations.celery.main.verdicts import Verdict
 from operations.celery.tasks import selection
 from operations.observability import logs
 from operations.states import delivery, unknown_kinds
-from sekali.conf import conf
 
 log = logs.get_logger(__name__)
 
@@ -59,21 +58,16 @@ def _judging(task: Any, strategy: Callable[..., Any], consumer: Any) -> Callable
     """Wrap Celery's strategy, so that it gets only the messages that are to run."""
 
     def receive(message: Any, body: Any, ack: Any, *args: Any, **options: Any) -> Any:
-        verdict = vars(message).pop("sekali_verdict", None) or verdicts.judge(task, message)
-        if isinstance(verdict, writes.Write):
-            if not verdict.is_done:
-                message.sekali_verdict = verdict
-                return _receive_later(consumer, message, _POLL)
-            verdict = verdict.result or Verdict.RUN
-        if verdict is Verdict.LATER:
-            return _receive_later(consumer, message, conf.SEKALI_LOST_MESSAGE_AGE)
+        if (verdict := _verdict(task, message, consumer)) is Verdict.LATER:
+            return _receive_later(consumer, message)
         ticket = Ticket.read(message.headers)
         if ticket and verdict is Verdict.PUT_BACK:
             if requeueing.must_wait(message, ticket):
-                return _receive_later(consumer, message, _POLL, holds_up_others=True)
+                return _receive_later(consumer, message, holds_up_others=True)
             requeueing.put_back(task.app, message, ticket, yields=bool(ticket.requeued))
         if verdict is not Verdict.RUN:
             return ack(get_logger(__name__), (Exception,))
+        message.sekali_consumer = consumer
         try:
             return strategy(message, body, ack, *args, **options)
         except (ContentDisallowed, DecodeError, InvalidTaskError) as error:
@@ -82,6 +76,23 @@ def _judging(task: Any, strategy: Callable[..., Any], consumer: Any) -> Callable
             raise
 
     return receive
+
+
+def _verdict(task: Any, message: Any, consumer: Any) -> Verdict:
+    """Judge a message, or see whether the write that it has been waiting for is done."""
+    verdict = vars(message).pop("sekali_write", None) or verdicts.judge(task, message)
+    write = None
+    if isinstance(verdict, writes.Write):
+        if verdict.is_done:
+            verdict = verdict.result or Verdict.RUN
+        else:
+            write, verdict = verdict, Verdict.LATER
+    if verdict is Verdict.LATER and requeueing.put_back_if_held_long(consumer, message):
+        if write:
+            write.is_done = True  # the copy gets its own
+        return Verdict.DROP
+    message.sekali_write = write
+    return verdict
 
 
 def _on_unknown_task(
@@ -112,9 +123,7 @@ def _postpone(ticket: Ticket, headers: Any) -> bool:
     return True
 
 
-def _receive_later(
-    consumer: Any, message: Any, seconds: float, *, holds_up_others: bool = False
-) -> None:
+def _receive_later(consumer: Any, message: Any, *, holds_up_others: bool = False) -> None:
     """Keep a message unacknowledged meanwhile, as Celery keeps its delayed ones.
 
     :param holds_up_others: it counts for the worker's limit of prefetched messages
@@ -129,4 +138,4 @@ def _receive_later(
 
     if not holds_up_others:
         qos.increment_eventually()
-    consumer.timer.call_after(seconds, receive)
+    consumer.timer.call_after(_POLL, receive)

@@ -29,6 +29,10 @@ from sekali.task_ids import timestamp_of
 
 log = logs.get_logger(__name__)
 
+_TOO_OLD = (
+    "It has no row, and its message is older than the task's retention. It has probably run and "
+    "been pruned. If the database has lost rows, such as in a failover, call the task again."
+)
 _MAY_HAVE_RUN = (
     "Its caller did not learn whether it was stored, and the broker has delivered its message "
     "again after the task's retention. It may have run and been pruned. Replay it if it has not."
@@ -47,17 +51,18 @@ def store(task: Any, received: Any, ticket: Ticket, *, is_sent: bool) -> None:
     retention = _retention(kind) if had_row else None
     # Another service never learns that its call has run here, and goes on sending new messages.
     sent = timestamp_of(ticket.id) if ticket.is_resent else ticket.sent
+    about = {"task": task.name, "operation_id": str(ticket.id)}
     if delivery.insert_missing(call, is_sent=is_sent, sent=sent, retention=retention):
         reason = "Its row was not in this database, so the worker has stored it."
-        about = {"task": task.name, "operation_id": str(ticket.id), "reason": reason}
-        log.warning("task_without_operation", extra=about)
+        log.warning("task_without_operation", extra=about | {"reason": reason})
+    elif delivery.find(ticket.id) is None:
+        log.warning("old_message_dropped", extra=about | {"reason": _TOO_OLD})
 
 
 def store_unconfirmed(task: Any, received: Any, id: uuid.UUID, *, is_sent: bool) -> None:
     """Store a call whose caller does not know whether its own INSERT has committed."""
-    kind, route = declaration.stored_kind(task, ""), received.delivery_info or {}
-    options = {"exchange": route.get("exchange") or "", "routing_key": route.get("routing_key")}
-    call = _columns(task, kind, id, received, routes.destination(task.app, options) or "")
+    kind = declaration.stored_kind(task, "")
+    call = _columns(task, kind, id, received, queue_of(task.app, received))
     if not is_redelivered(received):
         delivery.insert_missing(call, is_sent=is_sent)
         return
@@ -71,6 +76,13 @@ def store_unconfirmed(task: Any, received: Any, id: uuid.UUID, *, is_sent: bool)
                 "o.id = %(id)s", undeliverable.failure("MayHaveRun", _MAY_HAVE_RUN), id=id
             )
             announcements.take(id, State.DEAD)  # the result backend may have its success
+
+
+def queue_of(app: Any, received: Any) -> str:
+    """Return the queue of a message without a ticket; empty if only the broker knows it."""
+    route = received.delivery_info or {}
+    options = {"exchange": route.get("exchange") or "", "routing_key": route.get("routing_key")}
+    return routes.destination(app, options) or ""
 
 
 def _retention(kind: Kind) -> timedelta:

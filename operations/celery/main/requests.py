@@ -14,7 +14,14 @@ from typing import Any
 
 from celery import Task
 from celery.app.task import Context
-from celery.exceptions import Reject, Terminated, TimeLimitExceeded, WorkerLostError
+from celery.bootsteps import RUN
+from celery.exceptions import (
+    Reject,
+    TaskRevokedError,
+    Terminated,
+    TimeLimitExceeded,
+    WorkerLostError,
+)
 from celery.states import FAILURE, REJECTED
 from celery.worker import state
 
@@ -24,12 +31,12 @@ from operations.attempts.endings import Decided
 from operations.attempts.release import complete_rescue, lease_owner, logging_outage, publish_woken
 from operations.celery.calls.message import OWN
 from operations.celery.calls.publishing import Ticket
-from operations.celery.child.handing_over import Handover, NotRun, Unstored
+from operations.celery.child.handing_over import START, Handover, NotRun, Unstored
 from operations.celery.child.run_endings import ending_of_run
 from operations.celery.child.session import ProjectSession
 from operations.celery.dispatcher import endings
 from operations.celery.main import missing_rows, requeueing, writes
-from operations.celery.tasks import declaration, own_connection, running
+from operations.celery.tasks import declaration, running
 from operations.choices import Category
 from operations.middleware import chain
 from operations.observability import logs
@@ -39,18 +46,25 @@ from operations.states.next_up import wake_on_commit
 
 log = logs.get_logger(__name__)
 
+#: For a child that only claims. Without any, the pool would apply those of the task.
+_LIMITS_OF_CLAIM = (600, 600)
+
 
 class StoredRequest:
     """A mixin for each task's ``Request`` class, which stores the endings that Celery reports."""
 
     request_dict: dict[str, Any]
+    _request_dict: dict[str, Any]
+    time_limits: Any
+    time_start: float | None
     hostname: str
     task: Any
     message: Any
     on_success: Callable[..., Any]
+    execute_using_pool: Callable[..., Any]
     is_requeued = False
     _claim: Claim | None = None
-    _has_ended = False
+    _has_started = _has_ended = False
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
@@ -59,9 +73,6 @@ class StoredRequest:
             # Named here, so that this process can renew and end the claim of its child.
             self.ticket = _for_worker(self.ticket, self.request_dict, self.hostname)
             self.request_dict[OWN] = self.ticket.header()
-            if self.ticket.slowness > 1:
-                limits = declaration.time_limits_of_call(self.task, self.request_dict)
-                self.time_limits = own_connection.extended(limits, self.ticket.slowness)
 
     @property
     def _celery(self) -> Any:
@@ -90,13 +101,14 @@ class StoredRequest:
         """Finish what the child has left undone, and let Celery see the task's own outcome."""
         ticket, task, left = self.ticket, self.task, handover.left
         assert ticket is not None
-        is_unclaimed = left in (NotRun.NO_RESPONSE, NotRun.OUTAGE, NotRun.NO_CONNECTION)
+        if isinstance(left, running.Start):
+            if self._start_again(left):
+                return
+            left = NotRun.OUTAGE
         if isinstance(left, Unstored):
-            writes.end_later(task.name, left.store, ticket)
-        elif left in (NotRun.NO_RESPONSE, NotRun.OUTAGE):
-            requeueing.note_failed_claim(
-                task.name, ticket, has_timed_out=left is NotRun.NO_RESPONSE
-            )
+            writes.later(task.name, left.store, ticket, is_ending=True)
+        elif left is NotRun.OUTAGE:
+            requeueing.note_failed_claim(task.name, ticket)
         elif left is NotRun.NO_ROW:
             self._store(partial(missing_rows.store, task, self.message, ticket, is_sent=False))
         if isinstance(handover.outcome, tuple):
@@ -104,8 +116,35 @@ class StoredRequest:
         else:
             self._celery.on_failure(handover.outcome)
         # Only now that Celery has forgotten the request, or the next one would be a duplicate.
-        if is_unclaimed:
+        if left is NotRun.OUTAGE:
             requeueing.put_back(task.app, self.message, ticket)
+
+    def _start_again(self, start: running.Start) -> bool:
+        """Give the request to the pool again, with new time limits, unless the worker stops."""
+        consumer = self.message.sekali_consumer
+        if consumer.blueprint.state != RUN or state.should_stop is not None:
+            return False
+        # It waits for a child now, so that ``terminate`` does not kill the one that it had.
+        state.active_requests.discard(self)
+        self.time_start, self._has_started = None, True
+        requeueing.start_again(consumer, partial(self._submit, consumer.pool, start))
+        return True
+
+    def _submit(self, pool: Any, start: running.Start) -> Any:
+        own = self._request_dict, self.time_limits
+        self._request_dict = self._request_dict | {START: start}
+        if start.row is None:
+            self.time_limits = _LIMITS_OF_CLAIM
+        try:
+            return self.execute_using_pool(pool)
+        except TaskRevokedError:
+            return None
+        finally:
+            self._request_dict, self.time_limits = own
+
+    def send_event(self, type: str, **fields: Any) -> None:
+        if not (self._has_started and type == "task-started"):
+            self._celery.send_event(type, **fields)
 
     def _store(self, statements: Callable[[], bool | None]) -> bool | None:
         """Store an ending. Return None if that is left for later."""
@@ -285,5 +324,4 @@ def kind_of_message(ticket: Ticket, headers: dict[str, Any]) -> str:
 def _for_worker(ticket: Ticket, headers: dict[str, Any], hostname: str) -> Ticket:
     claimed_by = f"{hostname[:200]}/{os.getpid()}#{secrets.token_hex(8)}"
     kind = kind_of_message(ticket, headers)
-    slowness = own_connection.server.slowness
-    return replace(ticket, kind=kind, claimed_by=claimed_by, slowness=slowness)
+    return replace(ticket, kind=kind, claimed_by=claimed_by)

@@ -1,21 +1,26 @@
-"""A worker that cannot reach the database leaves stored calls in their queues.
+"""What the main process does with a message that could not be claimed.
 
-Autoscalers and alerts then see the backlog, and workers that do reach the database can take it.
+In a short outage, its call keeps its place in the pool; see ``child.claiming``. After that, the
+worker leaves stored calls in their queues. Autoscalers and alerts then see the backlog, and workers
+that do reach the database can take it.
+
 The worker cannot simply stop consuming, because calls that are not stored may stand behind the
 stored ones, and need no database. So it puts each stored message back at the end of its queue. When
 one comes round again within ``PAUSE``, it waits unacknowledged, which keeps this from spinning.
 """
 
 import time
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
 from operations.attempts.release import complete_rescue, publish_woken
 from operations.celery.calls import connections, publishing
-from operations.celery.calls.message import Message
+from operations.celery.calls.message import OWN, Message
 from operations.celery.calls.publishing import Ticket
 from operations.celery.main import writes
+from operations.celery.main.missing_rows import queue_of
 from operations.celery.tasks import own_connection
 from operations.observability import logs
 from operations.states import delivery, rescue
@@ -24,6 +29,27 @@ log = logs.get_logger(__name__)
 
 #: Seconds between two passes through a queue.
 PAUSE = 3.0
+#: Seconds for which RabbitMQ is left without an acknowledgement while a write waits.
+LONGEST_HOLD = 5.0
+#: The header in which a copy keeps what the broker has said about the original.
+_ORIGINAL, _KEPT = "sekali_delivery_info", ("exchange", "routing_key", "redelivered")
+
+
+def start_again(consumer: Any, submit: Callable[[], Any]) -> None:
+    """Pass a request that has just come back to the pool again, ahead of all others.
+
+    :param submit: does so in Celery's way, and returns None if the request has been revoked
+    """
+    jobs = getattr(getattr(consumer.pool, "_pool", None), "outbound_buffer", None)
+    if jobs is None:
+        # Such a pool blocks until a slot is free, and this callback may be holding the last one.
+        consumer.timer.call_after(0, submit)
+    elif submit():
+        # Prefork has already given the slot to the next request, but has not sent that to a child.
+        # So this one goes ahead of it, and the next free slot makes up for the one too many.
+        jobs.rotate(1)
+        if not (slots := consumer.controller.semaphore).acquire(lambda: None):
+            slots._waiting.rotate(1)
 
 
 def can_claim() -> bool:
@@ -34,11 +60,11 @@ def can_claim() -> bool:
     return not writes.unreleased_claims()
 
 
-def note_failed_claim(task: str, ticket: Ticket, *, has_timed_out: bool) -> None:
+def note_failed_claim(task: str, ticket: Ticket) -> None:
     """Give back the claim of a child, which may have committed although it has failed."""
-    if has_timed_out:  # remembered here, since each child may run only one task
-        own_connection.server.note_slowness(ticket.slowness)
-    writes.release_claim(task, partial(_release, ticket), ticket, has_timed_out=has_timed_out)
+    (writes.now_or_later if can_claim() else writes.later)(task, partial(_release, ticket), ticket)
+    if not can_claim():  # new children inherit this, since each may run only one task
+        own_connection.server.note_long_outage()
 
 
 def _release(ticket: Ticket) -> None:
@@ -62,18 +88,62 @@ def put_back(app: Any, received: Any, ticket: Ticket, *, yields: bool = False) -
     ticket = replace(ticket, claimed_by="", is_resent=is_resent, requeued=repr(time.time()))
     try:
         with app.producer_or_acquire() as producer:
-            message = Message.received(app, received, ticket.queue)
+            message = _copy(app, received, ticket.queue)
             if yields:
                 last = connections.last_priority(app, producer, ticket.queue, ticket.priority)
                 if last != ticket.priority:
                     message.options["priority"] = last
             publishing.publish(app, producer, message, ticket)
     except Exception as error:  # noqa: BLE001  (each transport has its own)
-        about = {"task": received.headers.get("task"), "reason": str(error)}
-        log.warning("broker_unavailable", extra=about)
+        _report(received, error)
 
 
-def restore_priority(received: Any, ticket: Ticket) -> None:
-    """Give a message that was put back its call's priority, which the task and its retries see."""
-    if ticket.requeued and ticket.priority != (received.properties.get("priority") or 0):
+def put_back_if_held_long(consumer: Any, received: Any) -> bool:
+    """Replace a message that waits for a write with a copy. Return whether that was done.
+
+    RabbitMQ ends a worker that holds a message for longer than its ``consumer_timeout``.
+    Rejecting it would not do, because a quorum queue drops a message after a few deliveries. The
+    call may have no row, so the broker must confirm the copy.
+    """
+    app, now, memory = consumer.app, time.monotonic(), vars(received)
+    is_due = now >= memory.setdefault("sekali_held_since", now) + LONGEST_HOLD
+    if not is_due or consumer.connection.transport.driver_type != "amqp":
+        return False
+    memory["sekali_held_since"], ticket = now, Ticket.read(received.headers)
+    try:
+        copy = _copy(app, received, ticket.queue if ticket else queue_of(app, received))
+        headers = copy.headers | {OWN: received.headers[OWN]}
+        format = {"content_type": copy.content_type, "content_encoding": copy.encoding}
+        with connections.new_producer(app, confirms=True) as producer:
+            publishing.send(producer, copy.body, headers=headers, **format, **copy.options)
+    except Exception as error:  # noqa: BLE001  (each transport has its own)
+        _report(received, error)
+        return False
+    return True
+
+
+def _copy(app: Any, received: Any, queue: str) -> Message:
+    """Return a copy for this queue alone. Its exchange would give one to other queues too."""
+    message, info = Message.received(app, received, queue), received.delivery_info
+    message.headers[_ORIGINAL] = {name: info[name] for name in _KEPT if info.get(name)}
+    if queue:
+        message.options |= {"exchange": "", "routing_key": queue}
+    return message
+
+
+def _report(received: Any, error: Exception) -> None:
+    about = {"task": received.headers.get("task"), "reason": str(error)}
+    log.warning("broker_unavailable", extra=about)
+
+
+def restore(received: Any, ticket: Ticket | None) -> bool:
+    """Give a copy the route and priority of its original, which the task and its retries see.
+
+    :returns: whether the message is a copy
+    """
+    if ticket and ticket.requeued and ticket.priority != (received.properties.get("priority") or 0):
         received.properties["priority"] = ticket.priority
+    if not isinstance(original := received.headers.pop(_ORIGINAL, None), dict):
+        return False
+    received.delivery_info.update({name: original[name] for name in _KEPT if name in original})
+    return True

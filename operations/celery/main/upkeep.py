@@ -35,6 +35,7 @@ log.logger.addFilter(RepeatedLines())  # the thread tries a database that is dow
 SHUTDOWN_PATIENCE = 600
 
 _LIBRARIES = ("celery.", "kombu.")
+_POOLS_WITHOUT_LIMITS = [f"celery.concurrency.{name}" for name in ("solo", "thread", "eventlet")]
 
 
 class Upkeep(bootsteps.StartStopStep):
@@ -66,6 +67,8 @@ class Upkeep(bootsteps.StartStopStep):
         declaration.declare_all(app.tasks)
         # Here, because the pool forks before this step starts.
         declaration.worker_limits[app] = parent.time_limit, parent.soft_time_limit
+        if parent.pool_cls.__module__ in _POOLS_WITHOUT_LIMITS:
+            declaration.ignoring_limits.add(app)
         log.info("tasks_durable", extra={"count": len(selected), "of": len(tasks)})
         return True
 
@@ -133,7 +136,7 @@ class Upkeep(bootsteps.StartStopStep):
         limited = [request for each in buckets for request, _ in snapshot(each.contents)]
         scheduled = getattr(state, "scheduled_requests", ())
         waiting = tickets_of(limited, state.reserved_requests, scheduled)
-        # Not those that are about to start: a claim passes over a row that is locked.
+        # Not those that are about to start: a claim must wait for a row that is locked.
         staying, self._waiting = waiting & self._waiting, waiting
         if staying:
             delivery.hold([ticket.id for ticket in staying])

@@ -43,16 +43,17 @@ class Verdict(enum.Enum):
 
 def judge(task: Any, message: Any) -> Verdict | writes.Write:
     """Return the verdict, or the write whose result it will be."""
-    if (ticket := Ticket.read(message.headers)) is None:
+    ticket = Ticket.read(message.headers)
+    write = writes.later if requeueing.restore(message, ticket) else writes.now_or_later
+    if ticket is None:
         if receipts.note_probe(message.headers):
             return Verdict.DROP
         if id := publishing.unconfirmed_id(message.headers):
-            return writes.now_or_later(task.name, partial(_confirm, task, message, id))
+            return write(task.name, partial(_confirm, task, message, id))
         return Verdict.RUN
-    requeueing.restore_priority(message, ticket)
     if rejections := _rejections(message.headers):
         receipts.note(ticket)
-        return writes.now_or_later(task.name, partial(_reopen, ticket, message.headers, rejections))
+        return write(task.name, partial(_reopen, ticket, message.headers, rejections))
     if not requeueing.can_claim():
         return Verdict.PUT_BACK
     receipts.note(ticket)

@@ -36,6 +36,7 @@ class Write:
     ticket: Ticket | None = None
     #: Its task has run, and would run again without them. So a warm shutdown waits for them.
     is_ending: bool = False
+    #: They have run, or nobody needs them any more.
     is_done: bool = False
     #: What they have returned. It stays None if they can never succeed.
     result: Any = None
@@ -83,19 +84,12 @@ def now_or_later(
     return write
 
 
-def end_later(task: str, store: Callable[[], Any], ticket: Ticket) -> None:
-    """Leave an ending to the thread, since its child has just tried the database in vain."""
-    waiting.append(Write(task, store, ticket, is_ending=True))
-
-
-def release_claim(
-    task: str, store: Callable[[], Any], ticket: Ticket, *, has_timed_out: bool
-) -> None:
-    """Give back a failed claim. The event loop tries only if the database is likely to respond."""
-    if has_timed_out or unreleased_claims():
-        waiting.append(Write(task, store, ticket))
-    else:
-        now_or_later(task, store, ticket)
+def later(
+    task: str, store: Callable[[], Any], ticket: Ticket | None = None, *, is_ending: bool = False
+) -> Write:
+    """Leave the statements to the thread, since the database has just been tried in vain."""
+    waiting.append(write := Write(task, store, ticket, is_ending))
+    return write
 
 
 def unstored_endings() -> list[Write]:
@@ -118,7 +112,8 @@ def catch_up() -> None:
         write = waiting[0]
         try:
             with deadline.within(write.seconds):
-                write.result = persistently(write.store)
+                if not write.is_done:
+                    write.result = persistently(write.store)
         except Exception as error:
             if is_outage(error):
                 if deadline.has_expired(error):

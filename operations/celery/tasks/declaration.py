@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 from celery.utils.time import rate
 from django.core.exceptions import ImproperlyConfigured
@@ -36,6 +36,8 @@ _NAMING = frozenset({"personal", "resource", "unique", "rate_key", "invalidates"
 tasks: dict[str, Any] = {}
 #: The hard and soft time limits of each application's worker, which its command line may set.
 worker_limits: WeakKeyDictionary[Any, tuple[float | None, float | None]] = WeakKeyDictionary()
+#: The applications whose worker has a pool that enforces no time limits.
+ignoring_limits: WeakSet[Any] = WeakSet()
 
 
 def kind_of(task: Any, queue: str | None = None) -> Kind | None:
@@ -193,10 +195,13 @@ def time_limits(task: Any) -> tuple[float | None, float | None]:
     return task.time_limit or hard, task.soft_time_limit or soft
 
 
-def time_limits_of_call(task: Any, request: Mapping[str, Any]) -> list[float | None]:
-    """Return the time limits that the caller has given, or else those of the task."""
+def enforced_limits(task: Any, request: Mapping[str, Any]) -> list[float]:
+    """Return the time limits that the worker enforces: the caller's, or else those of the task."""
+    if task.app in ignoring_limits:
+        return []
     given = request.get("timelimit") or (None, None)
-    return [own or usual for own, usual in zip(given, time_limits(task), strict=False)]
+    limits = (own or usual for own, usual in zip(given, time_limits(task), strict=False))
+    return [limit for limit in limits if limit]
 
 
 def named_arguments(task: Any, args: Any, kwargs: Any) -> dict[str, Any]:

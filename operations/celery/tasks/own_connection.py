@@ -14,7 +14,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, wait
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, NoReturn, TypeVar
@@ -36,6 +36,8 @@ BRIEF, SHORTEST = 2.0, 0.1
 MEMORY, MEMORY_OF_SLOWNESS = 5.0, 300.0
 #: The waits for a slow database grow up to this factor.
 SLOWEST = 16
+#: Seconds for which a call keeps its place in the pool while its claim fails, and between tries.
+PATIENCE, PAUSE = 15.0, 0.25
 
 #: Each child may open another connection at any moment, so this leaves a wide margin.
 IS_SCARCE = """
@@ -59,6 +61,8 @@ class _Server:
     is_nearly_full: bool = False
     ask_again_at: float = 0
     hangs_until: float = 0
+    #: Until then an outage is known to be long, so a claim is tried only once.
+    impatient_until: float = 0
     _slowness: int = 1
     _slow_until: float = 0
 
@@ -67,17 +71,22 @@ class _Server:
         """The factor by which waits are longer than at first."""
         return self._slowness if time.monotonic() < self._slow_until else 1
 
-    def note_slowness(self, in_vain: int) -> None:
-        """Wait twice as long from now on.
-
-        :param in_vain: the factor of a wait that has had no response
-        """
-        self._slowness = max(self.slowness, min(2 * in_vain, SLOWEST))
-        self._slow_until = time.monotonic() + MEMORY_OF_SLOWNESS
-
     def note_silence(self, seconds: float) -> None:
-        self.note_slowness(math.ceil(seconds / BRIEF))
+        """Wait twice as long from now on, since there was no response for so many seconds."""
+        self._slowness = max(self.slowness, min(2 * math.ceil(seconds / BRIEF), SLOWEST))
+        self._slow_until = time.monotonic() + MEMORY_OF_SLOWNESS
         self.hangs_until = time.monotonic() + MEMORY * min(seconds / BRIEF, 1)
+
+    def note_long_outage(self) -> None:
+        self.impatient_until = time.monotonic() + MEMORY
+
+    def note_claim(self) -> None:
+        self.hangs_until = self.impatient_until = 0
+
+    def end_of_patience(self) -> float:
+        """Return until when a call whose claim begins now may wait for the database."""
+        now = time.monotonic()
+        return now if now < self.impatient_until else now + PATIENCE
 
 
 server = _Server()
@@ -135,15 +144,6 @@ def brief_wait(limits: Sequence[float | None]) -> float:
     return min([BRIEF, *(_share_of(limit) for limit in limits if limit)])
 
 
-def extended(limits: Sequence[float | None], slowness: int) -> list[float | None]:
-    """Return the time limits, extended by the time that a slow database gets for the claim.
-
-    Celery's limits also run during the claim. A slow one must not use up the task's time.
-    """
-    more = brief_wait(limits) * slowness if slowness > 1 else 0
-    return [limit and limit + more for limit in limits]
-
-
 @contextmanager
 def _acquired(semaphore: threading.Semaphore, by: float) -> Iterator[None]:
     if not semaphore.acquire(timeout=None if by == math.inf else max(by - time.monotonic(), 0)):
@@ -155,14 +155,46 @@ def _acquired(semaphore: threading.Semaphore, by: float) -> Iterator[None]:
 
 
 @contextmanager
-def borrowed_for_claim(seconds: float) -> Iterator[None]:
-    """Like :func:`borrowed`, but wait for at most a tenth of the task's time for a connection.
+def borrowed_for_claim(until: float, *, is_claimed: bool) -> Iterator[None]:
+    """Like :func:`borrowed`, for one try at a claim.
 
-    A task that has not begun can start later instead, when it has nearly all its time.
+    Celery's time limits are already running, so the try may take at most a tenth of them.
+
+    :param until: the end of the call's patience
+    :param is_claimed: an earlier try has made the claim, so this one does not wait behind others
     """
-    by = time.monotonic() + seconds_left() / 10
-    with _acquired(_claims, by), borrowed(seconds, by=by):
-        yield
+    tenth = seconds_left() / 10
+    in_all = min(max(tenth, SHORTEST), BRIEF) if tenth < math.inf else math.inf
+    by = time.monotonic() + in_all
+    with (
+        deadline.within(in_all, in_all=in_all),
+        nullcontext() if is_claimed else _acquired(_claims, by),
+        borrowed(by=by),
+    ):
+        seconds = BRIEF * server.slowness
+        if (patience := until - time.monotonic()) > 0:
+            seconds = min(seconds, max(patience, BRIEF))
+        else:
+            _fail_if_hanging()
+        with _noting_silence(seconds) if by == math.inf else nullcontext():
+            yield
+
+
+def may_claim_again(until: float) -> bool:
+    """Pause after a claim has failed, and return whether its call has patience left.
+
+    Without the pause, a child that is refused at once would take most messages from the others.
+    """
+    is_patient = time.monotonic() < until
+    if is_patient or time.monotonic() >= server.hangs_until:
+        _pause()
+    if not is_patient:
+        server.note_long_outage()
+    return is_patient
+
+
+def _pause() -> None:
+    time.sleep(PAUSE)
 
 
 @contextmanager
@@ -203,9 +235,19 @@ def briefly(seconds: float | None = None, *, in_all: float = math.inf) -> Iterat
     :param in_all: the seconds for all of them together
     :raises DatabaseUnavailable: the database has just hung
     """
+    _fail_if_hanging()
+    seconds = seconds or min(BRIEF * server.slowness, _share_of(seconds_left()))
+    with _noting_silence(seconds, in_all):
+        yield
+
+
+def _fail_if_hanging() -> None:
     if time.monotonic() < server.hangs_until:
         raise DatabaseUnavailable("The database did not respond a moment ago.")
-    seconds = seconds or min(BRIEF * server.slowness, _share_of(seconds_left()))
+
+
+@contextmanager
+def _noting_silence(seconds: float, in_all: float = math.inf) -> Iterator[None]:
     try:
         with deadline.within(seconds, in_all=in_all):
             yield

@@ -20,15 +20,36 @@ from operations.attempts.claim import Claim
 from operations.attempts.endings import Decided
 from operations.celery.calls import codec
 from operations.celery.calls.publishing import Ticket
-from operations.celery.tasks.own_connection import borrowed, reraise
+from operations.celery.tasks.own_connection import borrowed
 from operations.celery.tasks.own_connection import query as query_briefly
 from operations.database import DatabaseUnavailable, persistently
 from operations.states import task_payloads
+from operations.states.claimed_row import ClaimedRow
 from operations.states.ending_types import Done
 from sekali.conf import conf
 
 T = TypeVar("T")
 U = TypeVar("U")
+
+
+@dataclass
+class Start:
+    """How far a call has come towards the start of its task, over all tries of its claim.
+
+    The time limits must not pay for a slow claim. So a child may hand this to the main process,
+    which passes the call to the pool twice more: without limits to be claimed, and then to run.
+    """
+
+    #: The end of its patience with the database, on the monotonic clock of the host.
+    until: float
+    has_failed: bool = False
+    #: A claim was sent, and may have committed.
+    is_in_doubt: bool = False
+    #: The claim that was made without time limits.
+    row: ClaimedRow | None = None
+    #: Read with the claim, because the task may need them during an outage.
+    replays: int = 0
+    last_note: str | None = None
 
 
 @dataclass
@@ -41,12 +62,11 @@ class DeliveredMessage:
     args: Any
     kwargs: Any
     request: dict[str, Any]
+    start: Start
     #: What the tracer has returned or raised; None if it was not called.
     outcome: Any = None
     #: How the task itself has ended. Nothing that fails afterwards changes that.
     ending: Done | Decided | None = None
-    #: The answer of :func:`replays`, once the database has given it.
-    replays: int | None = None
 
 
 @dataclass
@@ -143,24 +163,20 @@ def was_requeued(claim: Claim) -> bool:
 
 
 def replays(claim: Claim) -> int:
-    """Return how often operators have replayed the operation.
-
-    The project's worker asks once, before the task starts, so a later outage does not matter.
-    """
+    """Return how often operators have replayed the operation."""
     if claim.row.prior_epoch is None:
         return 0
-    if (delivery := delivered.get()) and delivery.replays is not None:
-        return delivery.replays
-    count = query(partial(task_payloads.count_replays, claim.id), in_outage=reraise)
-    if delivery:
-        delivery.replays = count
-    return count
+    if delivery := delivered.get():
+        return delivery.start.replays
+    return persistently(partial(task_payloads.count_replays, claim.id))
 
 
 def _last_note(claim: Claim) -> str | None:
     if claim.attempt == 1:
         return None
-    return query(partial(task_payloads.last_note, claim.id), in_outage=reraise)
+    if delivery := delivered.get():
+        return delivery.start.last_note
+    return persistently(partial(task_payloads.last_note, claim.id))
 
 
 def query(statements: Callable[[], T], *, in_outage: Callable[[DatabaseUnavailable], U]) -> T | U:

@@ -67,6 +67,11 @@ def wait(text, *, connects=False):
 
 
 @app.task(bind=True)
+def note_route(self):
+    note("{exchange} {routing_key}".format(**self.request.delivery_info))
+
+
+@app.task(bind=True)
 def note_priority(self, text):
     note(f"{text} {self.request.delivery_info['priority'] or 0}")
 
@@ -76,6 +81,17 @@ def _refuse_first_child(**_):
     """With ``REFUSED_PORT``, one child of the pool finds no database."""
     if (port := os.environ.get("REFUSED_PORT")) and current_process().index == 0:
         os.environ["PGPORT"] = port
+
+
+@signals.worker_init.connect
+def _change_waits(**_):
+    """The environment may say how long a claim waits for the database, and for a locked row."""
+    if OPTIONS["is_durable"]:
+        from operations.celery.child import executor
+        from operations.celery.tasks import own_connection
+
+        for module, name in ((own_connection, "PATIENCE"), (executor, "LOCKED_ROW")):
+            setattr(module, name, float(os.environ.get(name, getattr(module, name))))
 
 
 @app.task

@@ -29,7 +29,7 @@ from operations.celery.calls import publishing, receipts
 from operations.celery.calls.message import Message
 from operations.celery.child import claiming
 from operations.celery.dispatcher import dispatching
-from operations.celery.main import consuming, upkeep
+from operations.celery.main import consuming, upkeep, verdicts
 from operations.celery.tasks import selection
 from operations.controls import kind_controls
 from operations.kinds import registry
@@ -419,6 +419,18 @@ def announced(messages):
         receive = consuming._judging(mock.Mock(), strategy, consumer=None)
         receive(message, None, mock.Mock(), mock.Mock(), [])
     return [call.args[0] for call in strategy.mock_calls]
+
+
+@pytest.mark.parametrize("is_old", [True, False])
+def test_a_message_without_a_row_runs_unless_it_is_old_which_is_logged(app, echo, caplog, is_old):
+    echo.delay(1)
+    (message,) = take(app)
+    Operation.objects.all().delete()
+    message.delivery_info["redelivered"] = True
+    if is_old:
+        message.headers["sekali"]["sent"] = "1.0"
+    assert verdicts.judge(echo, message).name == ("DROP" if is_old else "RUN")
+    assert ("old_message_dropped" in caplog.text) is is_old
 
 
 def test_only_the_dispatchers_message_starts_a_later_attempt(app):
