@@ -5,7 +5,9 @@ import re
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, nullcontext
+from contextvars import ContextVar
 from dataclasses import dataclass
+from functools import cache
 from typing import Any, TypeVar
 from uuid import UUID
 
@@ -20,6 +22,7 @@ from django.db import (
     transaction,
 )
 from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.models import QuerySet
 from psycopg import errors as pg
 from psycopg.rows import dict_row
 
@@ -114,6 +117,36 @@ def fetch_last(sql: str, parameters: Row, pipelined: Pipelined | None = None) ->
         raise
 
 
+_is_polling: ContextVar[bool] = ContextVar("is_polling", default=False)
+
+
+@contextmanager
+def polling() -> Iterator[None]:
+    """In this block, a statement that is repeated with the same values keeps its plan.
+
+    Planning is nine tenths of what PostgreSQL does for a search that finds nothing.
+    """
+    token = _is_polling.set(True)
+    try:
+        yield
+    finally:
+        _is_polling.reset(token)
+
+
+def finds_any(query: Callable[[], QuerySet[Any]]) -> bool:
+    """Like ``query().exists()`` for a function that always makes the same query.
+
+    The query is built once, because that costs far more than a search that finds nothing.
+    """
+    return bool(execute(_sql_of(query), {}))
+
+
+@cache
+def _sql_of(query: Callable[[], QuerySet[Any]]) -> str:
+    sql, values = query().order_by().values("pk")[:1].query.sql_with_params()
+    return str(connection.ops.compose_sql(sql, values)).replace("%", "%%")  # type: ignore[attr-defined]
+
+
 def array(values: Iterable[object]) -> str:
     """A parameter that stands for a list, which psycopg takes several times as long to convert."""
     items = (
@@ -153,6 +186,12 @@ def _run(
             if pipelined or (commit and database.in_atomic_block):
                 statements.append(COMMIT)
             return _run_prepared(database, plans, statements, pipelined)
+        if _is_polling.get() and database.autocommit and (plans := _plans_of(database)):
+            try:
+                if result := plans.run_if_repeated(sql, parameters, indexed=indexed):
+                    return result
+            except _OUTDATED:
+                plans.forget()
         # Also with ``server_side_binding``, which allows only one statement at a time.
         with database.cursor() as cursor:
             raw = cursor.cursor = psycopg.ClientCursor(database.connection, row_factory=dict_row)

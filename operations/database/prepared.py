@@ -5,7 +5,9 @@ and wait at each BEGIN, which takes as long as separate round trips.
 """
 
 import re
+import time
 from collections.abc import Sequence
+from copy import copy
 from dataclasses import dataclass
 from functools import cache
 from itertools import count
@@ -29,6 +31,9 @@ LOADERS: dict[int, Any] = {
 }
 #: The most plans that one session keeps.
 MOST = 200
+#: A repeated statement is planned again after so many seconds, and after a run that took longer
+#: than ``SLOW``. Its plan may have been made before its table grew.
+PLAN_AGE, SLOW = 60.0, 0.02
 
 _numbers = count()
 
@@ -45,6 +50,7 @@ class Statement(NamedTuple):
 
 
 COMMIT = Statement("COMMIT", {})
+_INDEXES_ONLY = "SELECT set_config('enable_seqscan', 'off', true), set_config('jit', 'off', true)"
 
 
 class Result(NamedTuple):
@@ -73,12 +79,26 @@ class _Plan:
         return Result([dict(zip(self.columns, row, strict=True)) for row in rows], len(rows))
 
 
+_Command = tuple[_Plan, Sequence[Any]]
+
+
+@dataclass(slots=True)
+class _Repeated:
+    """A statement's latest values, and a plan that has them written in."""
+
+    parameters: Row
+    plan: _Plan | None = None
+    #: On the monotonic clock.
+    plan_again_at: float = 0
+
+
 class Plans:
     """The prepared statements of one connection. The project's own queries are not affected."""
 
     def __init__(self, raw: psycopg.Connection[Any]) -> None:
         self._raw, self._cursor = raw, psycopg.ClientCursor(raw)
         self._plans: dict[tuple[str, tuple[int, ...]], _Plan] = {}
+        self._repeated: dict[str, _Repeated] = {}
         adapters = self._cursor.adapters
         for oid, loader in LOADERS.items():
             adapters.register_loader(oid, loader)
@@ -98,7 +118,41 @@ class Plans:
         if raw.prepare_threshold is not None or len(self._plans) > MOST:
             self._tidy()
         begin = self._begin(statements)
-        commands = [self._command(*each) for each in (*begin, *statements)]
+        results, error = self._send([self._command(*each) for each in (*begin, *statements)])
+        return results[len(begin) :], error
+
+    def run_if_repeated(self, sql: str, parameters: Row, *, indexed: bool) -> Result | None:
+        """Run a statement if it had the same values the last time. Otherwise return None.
+
+        The plan is the one that PostgreSQL would make for these values, and not a generic one.
+        """
+        last = self._repeated.get(sql)
+        if last is None and (";" in sql or len(self._repeated) >= MOST):
+            return None
+        if last is None or last.parameters != parameters:
+            values = {name: copy(value) for name, value in parameters.items()}
+            self._repeated[sql] = _Repeated(values)
+            self._drop(last)
+            return None
+        if last.plan is None or time.monotonic() >= last.plan_again_at:
+            self._drop(last)
+            text = psycopg.ClientCursor(self._raw).mogrify(sql, parameters)
+            last.plan = _Plan(text, (), Transformer(self._cursor))
+            last.plan_again_at = time.monotonic() + PLAN_AGE
+        settings, began = [self._command(_INDEXES_ONLY, {})] if indexed else [], time.monotonic()
+        results, error = self._send([*settings, (last.plan, [])])
+        if error:
+            raise error
+        if time.monotonic() - began > SLOW:
+            last.plan_again_at = 0
+        return results[-1]
+
+    def _drop(self, repeated: _Repeated | None) -> None:
+        if repeated and repeated.plan and repeated.plan.name:
+            self._cursor.execute(f"DEALLOCATE {repeated.plan.name.decode()}", prepare=False)
+
+    def _send(self, commands: list[_Command]) -> tuple[list[Result], psycopg.Error | None]:
+        raw = self._raw
         with raw.lock:
             try:
                 answers = raw.wait(self._exchange(commands))
@@ -109,13 +163,14 @@ class Plans:
         for answer in answers:
             if answer.status == ExecStatus.FATAL_ERROR:
                 # An error behind the last result is that of this statement's own commit.
-                return results[len(begin) : len(commands) - 1], self._error(answer)
+                return results[: len(commands) - 1], self._error(answer)
             results.append(commands[len(results)][0].read(answer))
-        return results[len(begin) :], None
+        return results, None
 
     def forget(self) -> None:
         """A migration has changed the type of a column, or something has reset the session."""
         self._plans.clear()
+        self._repeated.clear()
 
     def _begin(self, statements: Sequence[Statement]) -> list[Statement]:
         """Psycopg begins a transaction only when one of its own cursors runs a query."""
@@ -128,7 +183,7 @@ class Plans:
         access = "READ ONLY" if raw.read_only else ""
         return [Statement(f"BEGIN {level.replace('_', ' ')} {access}", {})]
 
-    def _command(self, sql: str, parameters: Row) -> tuple[_Plan, Sequence[Any]]:
+    def _command(self, sql: str, parameters: Row) -> _Command:
         if not parameters and (bare := self._plans.get((sql, ()))):
             return bare, []  # the C build of psycopg 3.2 refuses a tuple
         text, values = _specialized(sql, parameters)
@@ -138,7 +193,7 @@ class Plans:
             plan = self._plans[key] = _Plan(*key, Transformer(self._cursor))
         return plan, dumped
 
-    def _exchange(self, commands: list[tuple[_Plan, Sequence[Any]]]) -> abc.PQGen[list[PGresult]]:
+    def _exchange(self, commands: list[_Command]) -> abc.PQGen[list[PGresult]]:
         pgconn = self._raw.pgconn
         for plan, _ in commands:
             if not plan.name:
@@ -178,7 +233,7 @@ class Plans:
         if len(self._plans) > MOST:
             dropped = (f"DEALLOCATE {plan.name.decode()};" for plan in self._plans.values())
             self._cursor.execute("".join(dropped))
-            self.forget()
+            self._plans.clear()
 
 
 def was_cancelled(answers: object) -> bool:

@@ -15,6 +15,7 @@ from django.utils import timezone
 
 from operations.controls import audit
 from operations.controls.audit import Author
+from operations.database import execute
 from operations.kinds import registry
 from operations.kinds.hidden import Filter
 from operations.models import DeadLetter, LetterGroup, LetterGroupHour, Operation
@@ -70,8 +71,7 @@ ON CONFLICT (signature) DO UPDATE SET
 
 def count_changes() -> None:
     """Add the latest changes to the counters of their groups. One statement."""
-    with sql_cursor() as cursor:
-        cursor.execute(_COUNT_CHANGES, {"limit": BATCH})
+    execute(_COUNT_CHANGES, {"limit": BATCH})
 
 
 def largest(limit: int) -> list[LetterGroup]:

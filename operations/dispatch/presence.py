@@ -33,6 +33,7 @@ from operations.database import (
     fetch_all,
     is_outage,
     is_read_only,
+    polling,
 )
 from operations.database.dedicated import dedicated
 from operations.observability import logs, traces
@@ -300,7 +301,7 @@ def listed(
     def keep() -> None:
         nonlocal has_ended
         try:
-            with dedicated(), traces.unrecorded():
+            with dedicated(), traces.unrecorded(), polling():
                 while presence.is_listed:
                     presence.renew_if_due()
                     time.sleep(_TICK)

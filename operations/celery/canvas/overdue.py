@@ -33,8 +33,8 @@ def finish() -> None:
     tasks = {
         task.name: task
         for task in list(declaration.tasks.values())
-        if selection.is_relayed(task)
-        and running.has_backend(task)
+        if running.has_backend(task)
+        and selection.is_relayed(task)
         and (may_unpickle or task.backend.serializer != "pickle")
     }
     for found in chords.find_overdue(list(tasks), may_unpickle=may_unpickle) if tasks else ():

@@ -10,7 +10,7 @@ from django.db.models.functions import Now
 from redis import Redis
 
 from operations.controls import workers
-from operations.models import BrokerMark, Heartbeat, Node, Operation
+from operations.models import BrokerMark, Heartbeat, KindControl, Node, Operation
 from operations.models.node import BeatEntry, Notice
 from tests.lab.proxy import Proxy
 from tests.lab.waiting import wait_until
@@ -177,8 +177,9 @@ def test_without_workers_beat_dispatches_notifies_and_records_its_calls(site, ap
 
 
 def test_a_dispatcher_whose_connection_stalls_says_so_and_goes_on(stack):
+    KindControl.objects.create(kind="scripted.strict", paused=True)
     with Proxy(stack.database_url) as wire:
-        wire.drop_reply(b'"operations_replayrun"')  # a query of the ORM
+        wire.drop_reply(b'FROM "operations_pause"')  # a query of the ORM
         dispatcher = stack.add_dispatcher(env={"DATABASE_URL": wire.url})
         wait_until(lambda: "has not responded" in dispatcher.output())
         BrokerMark.objects.all().delete()
