@@ -4,42 +4,52 @@ One shows which values of the arguments are the most frequent. The other shows w
 would do, and starts it. Their addresses hold the filter.
 """
 
-import time
 from collections.abc import Callable
-from datetime import UTC, datetime
+from dataclasses import replace
+from datetime import datetime
 from functools import wraps
+from itertools import accumulate, pairwise
 from typing import Any
 from urllib.parse import urlencode
 
 from django.contrib import admin, messages
+from django.core import signing
 from django.core.exceptions import PermissionDenied
 from django.db import OperationalError
-from django.http import Http404, HttpRequest, HttpResponse
+from django.http import Http404, HttpRequest, HttpResponse, QueryDict
 from django.shortcuts import redirect
 from django.urls import reverse
+from django.utils import timezone
 from psycopg.errors import QueryCanceled
 
-from operations.admin.dead_letters.decide import DecisionForm, redirect_to_run
+from operations.admin.dead_letters.decide import DecisionForm, decide, redirect_to_run
 from operations.admin.filter_texts import call_conditions
 from operations.admin.pages import refuse, show
 from operations.admin.read_only import bounded_queries
-from operations.admin.search import PAYLOADS, PERIODS
+from operations.admin.search import start_of
 from operations.celery.tasks.describing import HOW_TO_KEEP
-from operations.choices import BulkAction, State
+from operations.choices import BulkAction, RunAction, State
 from operations.controls import argument_values, kind_names
 from operations.dead_letters import access
 from operations.observability.redaction import HIDDEN
 from operations.selection import bulk_runs, call_filter
-from operations.selection.call_filter import CallFilter, Limits
-from operations.selection.letter_filter import InvalidFilter, single_values
+from operations.selection.call_filter import CallFilter
+from operations.selection.filter_fields import InvalidFilter, single_values
+from operations.selection.letter_filter import LetterFilter
 
 VIEW = "operations.view_operation"
 #: What one page reads of the arguments of operations.
-LIMITS = Limits(rows=PAYLOADS, seconds=8)
+LIMITS = call_filter.FOR_A_PAGE
 #: Values that are shown of each argument.
 SHOWN_VALUES = 5
 
-_FILTERS = ("kind", "state", "since", "until", "queue", "where")
+_FILTERS = ("kind", "state", "since", "until", "queue", "scope", "where")
+
+#: Running a dead call again is its replay.
+_OF_DEAD = {
+    BulkAction.RUN_AGAIN.value: RunAction.REPLAY,
+    RunAction.DISCARD.value: RunAction.DISCARD,
+}
 
 
 def query_of(values: dict[str, Any]) -> str | None:
@@ -50,16 +60,20 @@ def query_of(values: dict[str, Any]) -> str | None:
     if values["q"] or values["before"] or values["parent_step"] is not None:
         return None
     texts = {name: values[name] for name in _FILTERS}
-    if values["period"]:  # it must not move between the count and the action
-        start = datetime.fromtimestamp(int(time.time()) - PERIODS[values["period"]], UTC)
-        texts["since"] = max(start, values["since"] or start)
-    texts["where"] = "=".join(values["where"] or ())
+    # A period must not move between the count and the action.
+    texts["since"] = start_of(values["period"], values["since"])
     return urlencode({name: text for name, text in texts.items() if text})
 
 
-def _filter_of(request: HttpRequest) -> CallFilter:
+def count_dead(query: str) -> int:
+    """How many calls would match a list's filter if it asked for dead ones."""
+    with bounded_queries():
+        return bulk_runs.count_dead(_filter_of(QueryDict(query)), LIMITS)
+
+
+def _filter_of(query: QueryDict) -> CallFilter:
     """:raises InvalidFilter: the address has no valid filter"""
-    values = single_values(request.GET, besides={"action"})
+    values = single_values(query, besides={"action"})
     kinds, where = ([values.pop(name)] if name in values else [] for name in ("kind", "where"))
     if kinds and not (kinds[0] and kinds[0].isprintable()):
         raise InvalidFilter({"kind": ["Enter the name of a kind, or leave it out."]})
@@ -81,11 +95,15 @@ def _refusing(page: Callable[[HttpRequest], HttpResponse]) -> Callable[..., Http
     return view
 
 
+def _list_of(request: HttpRequest) -> str:
+    query = urlencode(single_values(request.GET, besides={"action"}))
+    return f"{reverse('admin:operations_operation_changelist')}?{query}"
+
+
 def _show(
     request: HttpRequest, template: str, title: str, calls: CallFilter, **more: Any
 ) -> HttpResponse:
-    query = urlencode(single_values(request.GET, besides={"action"}))
-    back = f"{reverse('admin:operations_operation_changelist')}?{query}"
+    back = _list_of(request)
     more |= {"parents": [(back, "Operations")], "back": back, "conditions": call_conditions(calls)}
     return show(request, admin.site, template, title, **more)
 
@@ -95,7 +113,7 @@ def values_page(request: HttpRequest) -> HttpResponse:
     """The most frequent values of each argument, each with a link to its calls."""
     if not request.user.has_perm(VIEW):
         raise PermissionDenied
-    calls = _filter_of(request)
+    calls = _filter_of(request.GET)
     if calls.where:
         raise InvalidFilter({"where": ["Leave it out to see the values of all calls."]})
     with bounded_queries():
@@ -118,20 +136,25 @@ def bulk_page(request: HttpRequest) -> HttpResponse:
     """GET shows what the action would do, and POST starts its run."""
     if request.method != "POST" and not request.user.has_perm(VIEW):
         raise PermissionDenied
-    if (action := request.GET.get("action", "")) not in BulkAction.values:
+    action = request.GET.get("action", "")
+    if request.GET.get("state") == State.DEAD and action in _OF_DEAD:
+        letters = LetterFilter(calls=_filter_of(request.GET))
+        return decide(request, _OF_DEAD[action], letters, calls_at=_list_of(request))
+    if action not in BulkAction.values:
         raise Http404
     form = _form(action, request.POST if request.method == "POST" else None)
     if request.method == "POST":
         access.require(request.user, VIEW, "run.start", "operation:matching")
         needed = access.needed_for(action)
         author = access.require(request.user, needed, "run.start", "operation:matching")
-    calls = _filter_of(request)
+    calls = _filter_of(request.GET)
     bulk_runs.check(action, calls)
     if form.is_valid():
         try:
             pace = form.pace() if action == BulkAction.RUN_AGAIN else None
             reason = form.cleaned_data["reason"]
-            run, is_new = bulk_runs.start(action, calls, author, reason, pace=pace)
+            shown, counted = _as_shown(request, calls)
+            run, is_new = bulk_runs.start(action, shown, author, reason, pace=pace, counted=counted)
         except ValueError as error:
             form.add_error(None, str(error))
         else:
@@ -139,6 +162,7 @@ def bulk_page(request: HttpRequest) -> HttpResponse:
                 return redirect_to_run(request, run, is_new=is_new)
             messages.success(request, f"Run {run.pk} carries this out in the background.")
             return redirect("admin:operations_operation_changelist")
+    began = timezone.now()
     with bounded_queries():
         found = bulk_runs.preview(action, calls, LIMITS)
     return _show(
@@ -149,7 +173,9 @@ def bulk_page(request: HttpRequest) -> HttpResponse:
         action=action,
         form=form,
         preview=found,
+        shown=_what_is_shown(request, found, began),
         kinds=found.kinds.items(),
+        scopes=found.scopes.items(),
         skipped=found.skipped.items(),
         examples=[(row, argument_values.summary(row)) for row in found.examples],
         of_successes=calls.state == State.DONE,
@@ -159,12 +185,40 @@ def bulk_page(request: HttpRequest) -> HttpResponse:
     )
 
 
+def _what_is_shown(request: HttpRequest, found: bulk_runs.Preview, began: datetime) -> str:
+    """The value of the hidden field that binds the run to this preview.
+
+    It names each call by its distance from the one before, which compresses well. If counting has
+    stopped early, it has only the time.
+    """
+    gaps = [later - earlier for earlier, later in pairwise([0, *found.counted])]
+    shown = gaps if found.is_complete else began.isoformat()
+    return signing.dumps(shown, salt=request.get_full_path(), compress=True)
+
+
+def _as_shown(request: HttpRequest, calls: CallFilter) -> tuple[CallFilter, list[int] | None]:
+    """The filter and the counted calls of the preview. A script may post without one.
+
+    :raises ValueError: the field is not that of this page
+    """
+    if "shown" not in request.POST:
+        return calls, None
+    try:
+        shown = signing.loads(request.POST["shown"], salt=request.get_full_path())
+    except signing.BadSignature as error:
+        raise ValueError("The preview was out of date. Check it, and confirm again.") from error
+    if isinstance(shown, list):
+        return calls, list(accumulate(shown))
+    began = datetime.fromisoformat(shown)
+    return replace(calls, until=min(began, calls.until or began)), None
+
+
 def _form(action: str, data: Any) -> DecisionForm:
     """The form of a replay run. Cancelling starts nothing, so it needs no pace."""
     form = DecisionForm(action, data)
     form.fields["reason"].required = True
     form.fields["rate"].help_text = "Maximum new calls per second."
-    unused = form.fields.keys() - {"reason"} if action == BulkAction.CANCEL else {"force"}
+    unused = form.fields.keys() - {"reason"} if action == BulkAction.CANCEL else {"force", "newest"}
     for name in unused:
         del form.fields[name]
     return form

@@ -13,7 +13,10 @@ from operations.admin.pages import capped, show
 from operations.admin.read_only import COUNTED, bounded_count, bounded_queries
 from operations.admin.reason_field import ReasonField
 from operations.controls.audit import Author
-from operations.selection.letter_filter import Instant
+from operations.selection.filter_fields import Instant
+
+#: Rows that the form names one by one. Django accepts 1,000 fields by default.
+LISTED = 500
 
 
 class ConfirmationForm(forms.Form):
@@ -40,9 +43,12 @@ def confirm(
     if form.is_valid():
         return act(form.cleaned_data["reason"], form.cleaned_data["shown_at"])
     with bounded_queries():
-        count = capped(sum(map(bounded_count, tables)), COUNTED)
+        total = sum(map(bounded_count, tables))
+        ids = list(map(str, tables[0].order_by().values_list("pk", flat=True)[:LISTED]))
         examples = [row for rows in tables for row in rows.order_by()[:5]]
     names = ("action", "select_across", "_selected_action")
     selection = [(name, value) for name in names for value in request.POST.getlist(name)]
-    context = {"count": count, "examples": examples, "selection": selection}
+    if ids and len(ids) == total and len(tables) == 1:  # this leaves out what matches later
+        selection = [("action", request.POST["action"]), *(("_selected_action", id) for id in ids)]
+    context = {"count": capped(total, COUNTED), "examples": examples, "selection": selection}
     return show(request, admin.site, "confirm", title, text=text, form=form, **context)

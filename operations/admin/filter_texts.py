@@ -1,7 +1,5 @@
 """A filter of calls in words for people, and as the address of its list."""
 
-from urllib.parse import urlencode
-
 from django.urls import reverse
 
 from operations.admin.pages import local_text
@@ -13,11 +11,7 @@ def list_address(calls: CallFilter) -> str:
     """The list of what a filter matches; empty if no list has such a filter."""
     if len(calls.kinds) > 1 or len(calls.where) > 1:
         return ""
-    texts = calls.as_json()
-    texts["kind"] = "".join(texts.pop("kinds", ()))
-    texts["where"] = "".join(map("=".join, calls.where))
-    query = urlencode({name: text for name, text in texts.items() if text})
-    return f"{reverse('admin:operations_operation_changelist')}?{query}"
+    return reverse("admin:operations_operation_changelist", query=calls.as_query())
 
 
 def call_conditions(calls: CallFilter) -> list[tuple[str, str]]:
@@ -28,5 +22,6 @@ def call_conditions(calls: CallFilter) -> list[tuple[str, str]]:
         ("state", calls.state),
         *((name, local_text(at)) for name, at in times.items() if at),
         ("queue", calls.queue),
+        ("tenant", calls.scope),
     ]
     return [*((name, text) for name, text in named if text), *calls.where]

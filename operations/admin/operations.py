@@ -74,6 +74,7 @@ _COUNT = "sekali.matching_operations"
 _BY_ARGUMENT = "sekali.calls_by_argument"
 _BULK_QUERY = "sekali.filter_for_bulk_pages"
 _IS_PARTIAL = "sekali.some_arguments_were_not_read"
+_HAS_MIXED = "sekali.some_loops_match_in_part"
 _COLUMNS = {
     "running": ("attempts", "claimed_by", "started", "how_far"),
     "retrying": ("attempts", "next_attempt", "last_error"),
@@ -88,14 +89,9 @@ _CALL_COLUMNS: dict[str, tuple[str, ...]] = {
 }
 
 
-class OperationFilterForm(OperationSearchForm):
-    where = call_filter.ArgumentField(label="Argument", required=False)
-    field_order = ("q", "kind", "where")
-
-
 @admin.register(Operation)
 class OperationAdmin(ReadOnlyAdmin):
-    filter_form = OperationFilterForm
+    filter_form = OperationSearchForm
     change_list_template = "operations/operations.html"
     actions = ("run_now", "run_again", "cancel")
     action_permissions: ClassVar = {"run_now": RUN_NOW, "run_again": RUN_AGAIN, "cancel": CANCEL}
@@ -152,6 +148,12 @@ class OperationAdmin(ReadOnlyAdmin):
             for action, states in bulk_runs.ALLOWED_STATES.items()
             if values["state"] in states
         ]
+        if (
+            values["state"] == State.FAILED
+            and not changelist.result_count
+            and changelist.bulk_query
+        ):
+            changelist.dead = bulk_pages.count_dead(changelist.bulk_query)
         return changelist
 
     def filter_rows(self, request: HttpRequest, rows: Any, values: dict[str, Any]) -> Any:
@@ -164,11 +166,12 @@ class OperationAdmin(ReadOnlyAdmin):
         if is_general and values["state"] in ("", "done") and "task" in _sorts():
             found = found.exclude(CHORES)
         if where:
-            kinds = [values["kind"]] if values["kind"] else []
-            found = found.filter(kind__in=call_filter.with_argument(kinds, where[0], field="where"))
-            some, is_all = call_filter.find(found, (where,), bulk_pages.LIMITS, COUNTED + 1)
-            request.META[_IS_PARTIAL] = not is_all and len(some) <= COUNTED
-            found = rows.filter(pk__in=some)
+            wanted = call_filter.parse([values["kind"]] if values["kind"] else [], {}, [where])
+            found = found.filter(wanted.conditions())
+            some = call_filter.find(found, wanted.where, bulk_pages.LIMITS, COUNTED + 1)
+            request.META[_IS_PARTIAL] = not some.is_complete and len(some.ids) <= COUNTED
+            request.META[_HAS_MIXED] = bool(some.mixed)
+            found = rows.filter(pk__in=some.ids + some.mixed)
         if values["state"] == "scheduled":  # walk the index to the first match only once
             start = found.order_by("due_at").values_list("due_at", flat=True).first()
             found = found.filter(due_at__gte=start) if start else found.none()
@@ -381,8 +384,8 @@ def _for_all(request: HttpRequest, action: BulkAction) -> HttpResponse | None:
     """An action on more than a few rows of a filter leads to the page of a bulk run."""
     across = request.POST.get("select_across")
     query, is_all = request.META[_BULK_QUERY], forms.BooleanField().to_python(across)
-    is_many = request.META[_COUNT] > FEW or request.META.get(_IS_PARTIAL)
-    if query is None or not (is_all and is_many) or "reason" in request.POST:
+    needs_run = request.META[_COUNT] > FEW or any(map(request.META.get, (_IS_PARTIAL, _HAS_MIXED)))
+    if query is None or not (is_all and needs_run) or "reason" in request.POST:
         return None
     return redirect(f"{reverse('admin:operations_operation_bulk')}?action={action}&{query}")
 

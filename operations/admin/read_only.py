@@ -20,7 +20,7 @@ from locks.admin import read_only
 from operations.admin.pages import capped, finish, refuse
 from operations.controls import bounded
 from operations.dead_letters import access
-from operations.selection.letter_filter import InvalidFilter, single_values
+from operations.selection.filter_fields import InvalidFilter, single_values
 
 #: Rows that a list counts and pages through.
 COUNTED = 10_000

@@ -4,7 +4,7 @@ import time
 import uuid
 from collections.abc import Sequence
 from contextlib import suppress
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Any
 
 from django import forms
@@ -16,12 +16,14 @@ from operations.celery.calls import finding
 from operations.choices import OPEN
 from operations.controls import kind_names, value_search
 from operations.controls.operation_conditions import STATES as STATES  # noqa: PLC0414
-from operations.controls.operation_conditions import first_id, selecting
+from operations.controls.operation_conditions import first_id
 from operations.kinds import registry
 from operations.models import IdempotencyRecord
 from operations.models.canvas_lookups import in_canvas, in_group
 from operations.models.operation import HAS_ENDED
-from operations.selection.letter_filter import Instant, InvalidFilter, KindName
+from operations.selection.call_filter import CallFilter
+from operations.selection.filter_fields import CallFields, Instant, InvalidFilter, KindName
+from operations.states import loops
 from sekali.celery_kinds import CELERY_PREFIX
 
 #: Payloads have no index, so one search reads at most this many.
@@ -41,7 +43,8 @@ CHORES = Q(
 )
 
 
-class OperationSearchForm(SearchForm):
+class OperationSearchForm(CallFields, SearchForm):
+    field_order = ("q", "kind", "where", "period", "since", "until")
     kind = KindName(required=False, max_length=100, widget=forms.Select)
     period = forms.ChoiceField(
         required=False,
@@ -55,7 +58,6 @@ class OperationSearchForm(SearchForm):
     )
     state__exact = state  # as in older bookmarks
     parent_step = forms.IntegerField(required=False, widget=forms.HiddenInput)
-    queue = forms.CharField(required=False, max_length=255, widget=forms.HiddenInput)
     before = forms.UUIDField(required=False, widget=forms.HiddenInput)
 
     def __init__(self, data: dict[str, str]) -> None:
@@ -80,11 +82,16 @@ def by_argument(rows: QuerySet[Any], values: dict[str, Any]) -> finding.Found | 
     with suppress(ValueError):
         if rows.filter(pk=uuid.UUID(text)).exists():
             return None
-    start = _start(period, values["since"]) or 0
+    start = start_of(period, values["since"])
     end = first_id(values["until"].timestamp()) if values["until"] else None
-    among = matching(rows, **values | {"q": "", "kind": ""}).filter(Q(kind=kind) if kind else Q())
+    of_kind = Q(kind=kind) | loops.over([kind]) if kind else Q()
+    among = matching(rows, **values | {"q": "", "kind": ""}).filter(of_kind)
     found = finding.find(
-        text, limit=MATCHES, among=among, before=values["before"] or end, since=first_id(start)
+        text,
+        limit=MATCHES,
+        among=among,
+        before=values["before"] or end,
+        since=first_id(start.timestamp() if start else 0),
     )
     found.ids = found.ids or finding.senders_of(text, limit=MATCHES)
     return found
@@ -101,6 +108,7 @@ def matching(
     until: datetime | None = None,
     parent_step: int | None = None,
     queue: str = "",
+    scope: str = "",
     before: uuid.UUID | None = None,
     calls: Sequence[uuid.UUID] = (),
 ) -> QuerySet[Any]:
@@ -109,9 +117,9 @@ def matching(
     :param calls: those that :func:`by_argument` has found
     :raises InvalidFilter: a search would have to read too many payloads
     """
-    start, end = _start(period, since), until.timestamp() if until else None
+    kinds = (kind,) if kind else ()
     narrowed = rows.filter(
-        selecting(state, [kind] if kind else [], start, end, queue),
+        CallFilter(kinds, state, start_of(period, since), until, queue, scope=scope).conditions(),
         Q() if parent_step is None else Q(parent_step=parent_step),
         Q(pk__lt=before) if before else Q(),
     )
@@ -130,10 +138,10 @@ def matching(
     return narrowed.filter(found)
 
 
-def _start(period: str, since: datetime | None) -> float | None:
-    """The later of the two beginnings, as a timestamp."""
-    starts = [time.time() - PERIODS[period]] if period else []
-    return max([*starts, since.timestamp()] if since else starts, default=None)
+def start_of(period: str, since: datetime | None) -> datetime | None:
+    """The later of the two beginnings."""
+    starts = [datetime.fromtimestamp(int(time.time()) - PERIODS[period], UTC)] if period else []
+    return max([*starts, since] if since else starts, default=None)
 
 
 def _identified_by(text: str) -> Q:

@@ -25,7 +25,8 @@ from operations.http.problem import ApiProblem
 from operations.kinds.fields import TextField
 from operations.models import DeadLetter
 from operations.selection import letter_filter
-from operations.selection.letter_filter import FilterForm, InvalidFilter, LetterFilter
+from operations.selection.filter_fields import InvalidFilter, single_values
+from operations.selection.letter_filter import FilterForm, LetterFilter
 
 #: Rows of one page.
 PAGE_SIZE = 100
@@ -147,7 +148,7 @@ def filter_of(request: Request, *, besides: set[str]) -> LetterFilter:
     :raises ValidationError: a value is not valid, or the endpoint has no such parameter
     """
     try:
-        return valid_filter(letter_filter.single_values(request.query_params, besides=besides))
+        return valid_filter(single_values(request.query_params, besides=besides))
     except InvalidFilter as error:
         raise ValidationError(dict(error.errors)) from error
 
@@ -157,9 +158,11 @@ def valid_filter(values: dict[str, str]) -> LetterFilter:
     :raises ValidationError: a value is empty or not valid, or there is no such filter
     """
     try:
-        return letter_filter.parse(values)
+        letters = letter_filter.parse(values)
+        letters.letters()  # it refuses to compare the arguments of too many
     except InvalidFilter as error:
         raise ValidationError(dict(error.errors)) from error
+    return letters
 
 
 def _whole(text: str) -> int:

@@ -97,6 +97,9 @@ class PreviewRepresentation(serializers.Serializer[Any]):
     )
     more = serializers.BooleanField(help_text="More match than were counted.")
     kinds = serializers.DictField(child=serializers.IntegerField())
+    scopes = serializers.DictField(
+        child=serializers.IntegerField(), help_text="How many of each tenant, if there are several."
+    )
     examined = serializers.IntegerField(help_text="The other fields are about these.")
     held = serializers.DictField(
         child=serializers.IntegerField(),

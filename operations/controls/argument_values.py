@@ -28,6 +28,7 @@ from operations.models import Operation
 from operations.observability import redaction
 from operations.observability.redaction import HIDDEN
 from operations.observability.stored_text import storable
+from operations.states import loops
 from sekali.celery_kinds import CELERY_PREFIX
 
 #: How many payloads are in memory at once.
@@ -159,27 +160,32 @@ def may_match(wanted: Sequence[tuple[str, str]]) -> Q:
     return found
 
 
-def matching(ids: Sequence[UUID], wanted: Sequence[tuple[str, str]]) -> list[UUID]:
-    """Those of ``ids`` whose arguments fulfil all of these conditions."""
-    rows = Operation.objects.filter(may_match(wanted), pk__in=ids).order_by()
-    found = _read(list(rows.values_list("pk", flat=True)), [name for name, _ in wanted])
-    return [row.id for row, named in found if named and matches(row.kind, named, wanted)]
+def calls_in(row: Any, only: Collection[str] = ()) -> list[tuple[str, dict[str, Any] | None]]:
+    """The kind of each call that a row stands for, with its arguments as from :func:`named_of`.
+
+    The row of a ``map()`` or of a chunk stands for many calls.
+    """
+    inner = registry.find(loops.inner_kind(row.kind, row.payload))
+    if not (inner and inner.by_name):
+        return [(row.kind, named_of(row, only))]
+    items, by_name = (named_of(row, ["it"]) or {}).get("it"), inner.by_name
+    if not isinstance(items, list):
+        return [(inner.name, None)]
+    calls = ([item] if row.kind.endswith(".map") else item for item in items)
+    return [(inner.name, by_name({"args": args, "kwargs": {}})) for args in calls]
 
 
-def _read(
-    ids: Sequence[UUID], only: Collection[str]
-) -> Iterator[tuple[Any, dict[str, Any] | None]]:
+def _read(ids: Sequence[UUID]) -> Iterator[Any]:
     for start in range(0, len(ids), LOADED):
         rows = Operation.objects.filter(pk__in=ids[start : start + LOADED]).order_by()
-        for row in rows.values_list("id", "kind", "payload", "validated", named=True):
-            yield row, named_of(row, only)
+        yield from rows.values_list("id", "kind", "payload", "validated", named=True)
 
 
 @dataclass
 class ValueCounts:
     """How often each argument has each value.
 
-    :param total: the number of operations
+    :param total: the number of calls
     :param read: how many of them the counts come from
     :param unreadable: of these, how many have arguments that are hidden as a whole
     """
@@ -210,12 +216,14 @@ def count_values(rows: QuerySet[Operation], *, seconds: float, only: str = "") -
     ids = list(rows.values_list("pk", flat=True))
     random.shuffle(ids)
     counts = ValueCounts(total)
-    for _, named in _read(ids, [only] if only else []):
-        counts.read += 1
-        counts.unreadable += named is None
-        for name, value in (named or {}).items():
-            counts.by_argument[storable(name)][_as_text(value)] += 1
-        if counts.read % LOADED == 0 and time.monotonic() > deadline:
+    for rows_read, row in enumerate(_read(ids), 1):
+        for _, named in calls_in(row, [only] if only else []):
+            counts.read += 1
+            counts.unreadable += named is None
+            for name, value in (named or {}).items():
+                counts.by_argument[storable(name)][_as_text(value)] += 1
+        counts.total = round(total * counts.read / rows_read)  # a loop holds many calls
+        if rows_read % LOADED == 0 and time.monotonic() > deadline:
             return counts
     if total <= SAMPLE:  # some may have come or gone since they were counted
         counts.total = counts.read

@@ -8,38 +8,41 @@ from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError
 from django.db.models import Q, QuerySet
+from django.utils import timezone
 
 from locks.management.table import aligned
 from operations.celery.calls.message import operation_id_of, request_id_of
 from operations.celery.tasks.describing import HOW_TO_KEEP
-from operations.choices import BulkAction, RunState
+from operations.choices import ENDED, BulkAction, ItemState, RunAction, RunState, State
 from operations.controls import argument_values, kind_names
-from operations.controls.operation_conditions import STATES
+from operations.controls.operation_conditions import STATES, UNFINISHED
 from operations.kinds import registry
-from operations.management import run_output
+from operations.management import finding, letter_runs, run_output, selecting
 from operations.management.author import author_of
 from operations.models import Operation, ReplayRun
 from operations.observability.durations import local
 from operations.selection import bulk_runs, call_filter, interventions
 from operations.selection.call_filter import Limits
+from operations.selection.letter_filter import LetterFilter
 from operations.selection.replay_runs import Pace
+from operations.selection.run_results import not_succeeded
 from sekali.celery_kinds import CELERY_PREFIX
 from sekali.one_line import one_line
 
 #: What a command reads of the arguments of calls before it answers.
 LIMITS = Limits(seconds=60)
 _NOT_WAITING = "No such call is waiting."
+_HOW_TO_GO_AHEAD = "Nothing was changed. To go ahead, add a --reason for the audit log."
 _PACE = Pace()
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
     add("--id", metavar="TASK_ID", help="Only the calls with this task id.")
-    add("--where", action="append", metavar="NAME=VALUE", help="Only calls with this argument.")
-    add("--state", help="Only this state of the admin's list, such as done or retrying.")
+    selecting.add_arguments(parser)
+    add("--state", help="Only this state of the admin's list, such as dead or retrying.")
     add("--since", help="Accepted at this time or later, e.g. 2026-01-31.")
     add("--until", help="Accepted before this time.")
-    add("--queue", help="Only the calls in this queue.")
     add("--operations", action="store_true", help="The pattern is for operations, not tasks.")
     add("--group-by", metavar="NAME", help="With waiting: count the values of this argument.")
     add("--rate", type=float, help=f"With run-again: calls per second (default {_PACE.rate:g}).")
@@ -59,28 +62,28 @@ class BulkActions:
     """
 
     def __init__(self, command: BaseCommand, options: dict[str, Any]) -> None:
-        self.out, self.err, self.options = command.stdout, command.stderr, options
+        self.command, self.options, self.limit = command, options, selecting.limit_of(options)
+        self.out, self.err = command.stdout, command.stderr
         self.is_again = options["action"] == "run-again"
         self.action = BulkAction.RUN_AGAIN if self.is_again else BulkAction.CANCEL
-        values = {name: options[name] for name in ("state", "since", "until", "queue")}
+        values = {name: options[name] for name in ("state", "since", "until", "queue", "scope")}
         if values["state"] is None and not self.is_again:
             values["state"] = "pending"
         if options["id"] == "":
             raise CommandError("--id: Enter a value, or leave it out.")
-        self.kinds = self._named_kinds()
+        self.kinds = self._named_kinds(values["state"])
         where = (options["where"] or ()) if self.kinds else ()
         self.calls = call_filter.parse(self.kinds, values, where)
-        bulk_runs.check(self.action, self.calls)
 
-    def _named_kinds(self) -> list[str]:
+    def _named_kinds(self, state: str | None) -> list[str]:
         """A pattern means tasks, unless ``--operations`` is given.
 
         Only ``run-again`` takes a pattern that fits no task for operations, as it always has.
         """
         names = {kind.name for kind in registry.kinds()}
-        if not self.is_again:  # calls may have outlived the code of their task
-            waiting = Operation.objects.filter(STATES["pending"]).order_by()
-            names.update(waiting.values_list("kind", flat=True).distinct())
+        if not self.is_again or state == State.DEAD:  # calls may have outlived their task's code
+            stored = Operation.objects.filter(STATES["dead" if state == State.DEAD else "pending"])
+            names.update(stored.order_by().values_list("kind", flat=True).distinct())
         pattern = self.options["pattern"] or "*"
         # A ``DurableTask`` has a kind for each further queue.
         patterns = CELERY_PREFIX + pattern, f"{CELERY_PREFIX}{pattern}@*"
@@ -93,25 +96,24 @@ class BulkActions:
             return operations
         return tasks
 
-    def _rows(self) -> QuerySet[Operation]:
+    def _rows(self, *, or_mixed: bool = False) -> QuerySet[Operation]:
         rows = self.calls.rows() if self.kinds else Operation.objects.none()
         if task_id := self.options["id"]:
             chosen = Q(request_id=request_id_of(task_id), payload__celery__id=task_id)
             rows = rows.filter(Q(pk=operation_id_of(task_id)) | chosen)
         if self.calls.where:
-            ids, _ = call_filter.find(rows, self.calls.where, Limits())
-            return call_filter.with_ids(ids)
+            found = call_filter.find(rows, self.calls.where, Limits())
+            return call_filter.with_ids(found.ids + found.mixed * or_mixed)
         return rows
 
     def waiting(self) -> None:
-        if self.options["limit"] < 1:
-            raise CommandError("--limit must be at least 1.")
+        limit = self.limit or finding.LIMIT
         if self.options["group_by"] is not None:
-            self._write_values(self.options["group_by"])
+            self._write_values(self.options["group_by"], limit)
             return
         if not self.kinds and self.fits_only_operations:
             self.err.write(self._no_such_kind(), str)
-        waiting = self._rows()
+        waiting = self._rows(or_mixed=True)
         calls: list[dict[str, Any]] = [
             {
                 "task": row.kind.removeprefix(CELERY_PREFIX),
@@ -121,7 +123,7 @@ class BulkActions:
                 "operation": str(row.pk),
                 "task_id": row.task_id,
             }
-            for row in waiting.order_by("not_before", "seq")[: self.options["limit"]].iterator(100)
+            for row in waiting.order_by("not_before", "seq")[:limit].iterator(100)
         ]
         if self.options["json"]:
             self.out.write(json.dumps(calls, default=str))
@@ -129,21 +131,29 @@ class BulkActions:
         names = "task", "id", "due", "attempts", "operation"
         shown = (call | {"due": f"{local(call['due']):%Y-%m-%d %H:%M:%S}"} for call in calls)
         self._write_table(names, [[str(call[name]) for name in names] for call in shown])
-        self.out.write(f"Waiting calls: {waiting.count()}.")
+        self._write_total(waiting.count())
 
-    def _write_values(self, name: str) -> None:
+    def _write_total(self, count: int) -> None:
+        self.out.write(f"{'Calls' if self.calls.state in ENDED else 'Waiting calls'}: {count}.")
+        if self.calls.state == State.FAILED and self.kinds and not count:
+            for note in _about_dead(bulk_runs.count_dead(self.calls, LIMITS)):
+                self.err.write(note, str)
+
+    def _write_values(self, name: str, limit: int) -> None:
         if not self.kinds:
             raise CommandError(self._no_such_kind())
         kinds = call_filter.with_argument(self.calls.kinds, name, field="group_by")
         self.calls = replace(self.calls, kinds=kinds)
-        counts = argument_values.count_values(self._rows(), seconds=LIMITS.seconds, only=name)
-        values = counts.most_common(name, self.options["limit"])
+        counts = argument_values.count_values(
+            self._rows(or_mixed=True), seconds=LIMITS.seconds, only=name
+        )
+        values = counts.most_common(name, limit)
         if self.options["json"]:
             self.out.write(json.dumps([{"value": text, "count": n} for text, n in values]))
         else:
             cells = [[text[:200], str(n), f"{n / counts.total:.0%}"] for text, n in values]
             self._write_table(("value", "calls", "share"), cells)
-            self.out.write(f"Waiting calls: {counts.total}.")
+            self._write_total(counts.total)
         if counts.is_estimate:
             self.err.write(f"These numbers are estimates from {counts.read:,} calls.", str)
 
@@ -154,7 +164,9 @@ class BulkActions:
 
     def act(self) -> None:
         """Cancel or run again. Without a reason, only show what that would do."""
-        options = self.options
+        options, is_replay = self.options, self.is_again and self.calls.state == State.DEAD
+        if not is_replay:
+            bulk_runs.check(self.action, self.calls)
         if not (options["pattern"] or options["id"]):
             by_id = "" if self.is_again else " or by --id"
             raise CommandError(f"Name the calls by a pattern{by_id}. '*' stands for all.")
@@ -164,8 +176,10 @@ class BulkActions:
         pace = self._pace()
         if options["id"]:
             self._cancel_by_id()
-        elif not options["reason"].strip():
-            self._write_preview(bulk_runs.preview(self.action, self.calls, LIMITS))
+        elif is_replay:
+            self._replay(pace)
+        elif not options["reason"]:
+            self._write_preview()
         elif self.is_again:
             self._run_again(pace)
         else:
@@ -189,7 +203,21 @@ class BulkActions:
                 raise CommandError(f"--{name.replace('_', '-')}: {error}") from error
         return pace
 
-    def _write_preview(self, found: bulk_runs.Preview) -> None:
+    def _replay(self, pace: Pace) -> None:
+        """Running a dead call again is the replay of its dead letter."""
+        letters = LetterFilter(calls=self.calls, limits=Limits())
+        letters = letters.first(self.limit) if self.limit else letters
+        if not self.options["reason"]:
+            letter_runs.write_preview(self.command, RunAction.REPLAY, letters, self.options)
+            self.err.write(_HOW_TO_GO_AHEAD, str)
+        elif letters.letters().exists():
+            letter_runs.start(self.command, RunAction.REPLAY, letters, self.options, pace)
+        else:
+            raise CommandError("No such call is dead.")
+
+    def _write_preview(self) -> None:
+        began, limits = timezone.now(), Limits() if self.limit else LIMITS
+        found = bulk_runs.preview(self.action, self.calls, limits, limit=self.limit)
         examples = [
             {
                 "task": kind_names.label(row.kind),
@@ -200,7 +228,8 @@ class BulkActions:
             for row in found.examples
         ]
         if self.options["json"]:
-            self.out.write(json.dumps(vars(found) | {"count": found.count, "examples": examples}))
+            report = {name: value for name, value in vars(found).items() if name != "counted"}
+            self.out.write(json.dumps(report | {"count": found.count, "examples": examples}))
             return
         self.out.write(f"Calls to {'run again' if self.is_again else 'cancel'}: {found.total}.")
         for each in examples:
@@ -208,10 +237,15 @@ class BulkActions:
             self.out.write(one_line(f"  {id}  {each['task']}({each['arguments']})"[:300]))
         for note in self._notes(found):
             self.out.write(note)
-        self.out.write("Nothing was changed. To go ahead, add a --reason for the audit log.")
+        self.out.write(_HOW_TO_GO_AHEAD)
+        if not (self.is_again or self.calls.until):
+            self.out.write(
+                f"To spare calls that arrive from now on, add: --until {began.isoformat()}"
+            )
 
     def _notes(self, found: bulk_runs.Preview) -> list[str]:
-        notes = [f"{count:,} would be skipped: {why}" for why, count in found.skipped.items()]
+        notes = selecting.tenants(found.scopes) + _about_dead(found.dead)
+        notes += [f"{count:,} would be skipped: {why}" for why, count in found.skipped.items()]
         if found.erased:
             unknown = " The filter by an argument could not be applied there." * bool(
                 self.calls.where
@@ -230,13 +264,21 @@ class BulkActions:
         author, reason = author_of(self.options["by"]), self.options["reason"]
         try:
             return bulk_runs.start(
-                self.action, self.calls, author, reason, pace=pace, at_once=not self.is_again
+                self.action,
+                self.calls,
+                author,
+                reason,
+                pace=pace,
+                at_once=not self.is_again,
+                limit=self.limit,
             )
         except ValueError as error:
             raise CommandError(str(error)) from error
 
     def _run_again(self, pace: Pace) -> None:
-        found = bulk_runs.preview(self.action, self.calls, Limits(rows=200_000, seconds=5))
+        found = bulk_runs.preview(
+            self.action, self.calls, Limits(rows=200_000, seconds=5), limit=self.limit
+        )
         if found.is_complete and not found.count:
             raise CommandError(" ".join(["No such call can run again.", *self._notes(found)]))
         run, is_new = self._start(pace)
@@ -244,11 +286,7 @@ class BulkActions:
             self._notes(found) if is_new else ["An identical run has already been started."]
         ):
             self.err.write(note, str)
-        if self.options["wait"]:
-            run_output.wait_for_end(run)
-        run_output.write_run(self.out, run, as_json=self.options["json"])
-        if self.options["wait"]:
-            run_output.exit_unless_complete(run)
+        run_output.report_start(self.command, run, self.options)
 
     def _cancel(self) -> None:
         """This process helps to carry the run out, so that it ends even if no worker is running."""
@@ -258,7 +296,7 @@ class BulkActions:
             return
         self.err.write(f"This is run {run.pk}. It goes on if you interrupt this command.", str)
         count = self._cancelled_by(run)
-        if not is_new and self._rows().filter(cancel_requested=False).exists():
+        if not (is_new or self.limit) and self._rows().filter(cancel_requested=False).exists():
             count += self._cancelled_by(self._start(None)[0])  # they came after the earlier run
         self._write_cancelled(count)
 
@@ -269,11 +307,16 @@ class BulkActions:
                 f"Run {run.pk} is {run.state}, after it has cancelled {run.succeeded} calls. "
                 f"{run.pause_reason}".strip()
             )
+        for result in not_succeeded(run):
+            self.err.write(f"{result.number:,} skipped: {result.why}", str)
+        cancelled = run.items.filter(state=ItemState.SUCCEEDED).values("operation")
+        if stopping := Operation.objects.filter(UNFINISHED, pk__in=cancelled).count():
+            self.err.write(f"{stopping:,} had started, and have yet to end in a worker.", str)
         return run.succeeded
 
     def _cancel_by_id(self) -> None:
-        ids, reason = list(self._rows().values_list("pk", flat=True)), self.options["reason"]
-        if not reason.strip():
+        ids = list(self._rows().order_by("seq").values_list("pk", flat=True)[: self.limit])
+        if not (reason := self.options["reason"]):
             raise CommandError("Give a --reason for the audit log.")
         self._write_cancelled(
             interventions.apply("cancel", ids, author_of(self.options["by"]), reason)
@@ -286,3 +329,8 @@ class BulkActions:
         self.out.write(
             json.dumps({"cancelled": count}) if as_json else f"Cancelled calls: {count}."
         )
+
+
+def _about_dead(count: int) -> list[str]:
+    """A user of Celery looks for a task that has raised an error among the failed ones."""
+    return [f"{count:,} dead calls match. For those, use: --state dead"] if count else []

@@ -9,6 +9,7 @@ from django.core.management.base import BaseCommand, CommandError
 
 from operations.celery.calls.finding import find
 from operations.celery.tasks.describing import HOW_TO_KEEP, Call, erases_arguments
+from operations.management.selecting import limit_of
 from operations.models import Operation
 from operations.observability.durations import local
 from operations.observability.stored_text import storable
@@ -19,7 +20,7 @@ LIMIT = 100
 
 def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument(
-        "--limit", type=int, default=LIMIT, help=f"Maximum number of calls (default {LIMIT})."
+        "--limit", type=int, help=f"Maximum number of calls. A list has {LIMIT} by default."
     )
     parser.add_argument(
         "--before", type=uuid.UUID, metavar="ID", help="Continue where a search has stopped."
@@ -29,9 +30,7 @@ def add_arguments(parser: ArgumentParser) -> None:
 def write(command: BaseCommand, value: str, options: dict[str, Any]) -> None:
     if not value or storable(value) != value:
         raise CommandError("Give the value to look for, as valid text.")
-    if options["limit"] < 1:
-        raise CommandError("--limit must be at least 1.")
-    found = find(value, limit=options["limit"], before=options["before"])
+    found = find(value, limit=limit_of(options) or LIMIT, before=options["before"])
     calls = [Call(row) for row in Operation.objects.filter(pk__in=found.ids).order_by("-pk")]
     if options.get("json"):
         report = {"calls": [_report(call) for call in calls], "before": found.before}

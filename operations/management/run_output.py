@@ -5,7 +5,7 @@ import sys
 import time
 from typing import Any
 
-from django.core.management.base import OutputWrapper
+from django.core.management.base import BaseCommand, OutputWrapper
 from tqdm import tqdm
 
 from operations.choices import RunState
@@ -63,6 +63,17 @@ def write_run(out: OutputWrapper, run: ReplayRun, *, as_json: bool) -> None:
     for result in not_succeeded(run):
         why = one_line(result.why.replace("\n", " "))
         out.write(f"\t{result.number} {result.state}, e.g. {result.example}: {why}")
+
+
+def report_start(command: BaseCommand, run: ReplayRun, options: dict[str, Any]) -> None:
+    """Write a run that a command has started, with ``--wait`` after its end."""
+    if options["wait"]:
+        wait_for_end(run)
+    write_run(command.stdout, run, as_json=options["json"])
+    if options["wait"]:
+        exit_unless_complete(run)
+    elif not options["json"]:
+        command.stderr.write(f"Follow it with: manage.py replay_runs show {run.pk} --wait", str)
 
 
 def wait_for_end(run: ReplayRun, *, helping: bool = False) -> ReplayRun:

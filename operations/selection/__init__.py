@@ -1,11 +1,13 @@
 """The calls that an operator selects, in any state, and the runs that act on them.
 
 =======================  =====================================================================
+``filter_fields``        reads the texts of a filter
 ``call_filter``          tells which calls or operations a person means
 ``letter_filter``        adds what only a dead letter has, such as its error
 ``interventions``        cancels operations, runs them now, or signals them
 ``run_again``            makes an ended call again
 ``replay_runs``          starts and controls a run
+``run_items``            adds dead letters or calls to a run
 ``run_preview``          shows what a run over dead letters would do
 ``bulk_runs``            previews and starts a run that cancels calls, or runs them again
 ``run_progress``         carries the runs out, step by step

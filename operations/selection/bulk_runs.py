@@ -6,30 +6,36 @@ and ``run_progress`` carries it out with the help of ``bulk_steps``.
 
 from collections import Counter
 from dataclasses import dataclass, replace
+from functools import cache, partial
 from typing import Any
 from uuid import UUID
 
 from django.db import OperationalError
-from django.db.models import Count, Max, Min, Q, QuerySet, TextField
+from django.db.models import BooleanField, Max, Min, Q, QuerySet, TextField, Value
+from django.db.models.expressions import RawSQL
 from django.db.models.functions import Cast, Collate
 from psycopg.errors import QueryCanceled
 
-from operations.choices import BulkAction, State
+from operations.choices import BulkAction, ItemState, RunState, State
 from operations.controls import bounded
 from operations.controls.audit import Author
 from operations.controls.operation_conditions import STATES, UNFINISHED
 from operations.kinds import registry
-from operations.models import Operation, ReplayRun
+from operations.models import Operation, ReplayItem, ReplayRun
 from operations.models.operation import NOT_DONE
-from operations.selection import call_filter, replay_runs, run_again
+from operations.selection import call_filter, replay_runs, run_again, run_items
 from operations.selection.call_filter import CallFilter, Limits
-from operations.selection.letter_filter import InvalidFilter
+from operations.selection.filter_fields import InvalidFilter
 from operations.selection.replay_runs import Pace
+from operations.states import loops
 
 #: Operations that a preview shows.
 EXAMPLES = 5
 #: Milliseconds for finding the first and the last id of a run. After that it walks the whole table.
 BOUNDS_TIME = 5_000
+#: Why a call is skipped.
+OWN_REPEAT = "It is itself a repeat, made by a run that was stopped or limited."
+BEYOND_LIMIT = "It is beyond the limit."
 
 _ENDED = (State.DONE, State.FAILED, State.CANCELLED)
 #: The states that a filter may have, by action.
@@ -61,18 +67,24 @@ class Preview:
     """What a bulk run would do.
 
     :param kinds: how many of each kind it would act on
+    :param scopes: the same by tenant, if there are several
     :param skipped: how many more match but would be skipped, by reason
     :param erased: how many have lost their arguments. No filter by an argument finds these
     :param in_chords: how many were parts of a chord that they have failed. It stays failed
     :param is_complete: otherwise counting has stopped at its limits, and there may be more
+    :param dead: how many dead calls match too. They are replayed from their dead letters
+    :param counted: the ``seq`` of each operation that it would act on, in ascending order
     """
 
     kinds: dict[str, int]
+    scopes: dict[str, int]
     skipped: dict[str, int]
     erased: int
     is_complete: bool
     examples: list[Operation]
-    in_chords: int = 0
+    in_chords: int
+    dead: int
+    counted: list[int]
 
     @property
     def count(self) -> int:
@@ -91,9 +103,10 @@ class Preview:
         return warning if self.in_chords else ""
 
 
-def preview(action: str, calls: CallFilter, limits: Limits) -> Preview:
+def preview(action: str, calls: CallFilter, limits: Limits, *, limit: int | None = None) -> Preview:
     """Count what matches now. Nothing is changed.
 
+    :param limit: take only so many, the oldest first
     :raises InvalidFilter: as :func:`check`
     """
     check(action, calls)
@@ -101,25 +114,64 @@ def preview(action: str, calls: CallFilter, limits: Limits) -> Preview:
     if is_again:
         erased = rows.filter(run_again.IS_ERASED).values("pk")[: limits.rows].count()
         rows = rows.exclude(run_again.IS_ERASED)
-    is_complete = True
-    if calls.where:
-        ids, is_complete = call_filter.find(rows, calls.where, limits)
-        rows = call_filter.with_ids(ids)
-    elif limits.rows and rows.values("pk")[: limits.rows + 1].count() > limits.rows:
-        some = rows.values("pk")[: limits.rows]
-        rows, is_complete = Operation.objects.filter(pk__in=some).order_by(), False
-    skipped: Counter[str] = Counter()
-    if is_again:
-        skipped[run_again.REPEATED] = rows.filter(run_again.IS_REPEATED).count()
-        rows = rows.exclude(run_again.IS_REPEATED)
-    kinds = dict(rows.values_list("kind").annotate(n=Count("pk")).order_by("-n", "kind"))
-    for kind in list(kinds) if is_again else ():
-        if why := run_again.obstacle_of_kind(kind, has_succeeded=calls.state == State.DONE):
-            skipped[why] += kinds.pop(kind)
-    examples = list(rows.filter(kind__in=kinds)[:EXAMPLES])
-    parts = rows.filter(NOT_DONE, kind__in=kinds, canvas__has_key="part_of")
-    in_chords = parts.count() if is_again else 0
-    return Preview(kinds, dict(+skipped), erased, is_complete, examples, in_chords)
+    found = call_filter.find(rows, calls.where, limits)
+    skipped = Counter({call_filter.MIXED: len(found.mixed)})
+    repeats = repeats_of_stopped_runs(calls, replay_runs.digest_of(_decision(action, calls)))
+    why_not = cache(partial(run_again.obstacle_of_kind, has_succeeded=calls.state == State.DONE))
+    described = call_filter.with_ids(found.ids).annotate(
+        is_repeated=run_again.IS_REPEATED if is_again else Value(False),
+        is_part=Q(NOT_DONE, canvas__has_key="part_of"),
+    )
+    taken = []
+    columns = "id", "seq", "kind", "scope", "is_repeated", "is_part"
+    for row in described.order_by("seq").values_list(*columns, named=True):
+        why = run_again.REPEATED if row.is_repeated else OWN_REPEAT * (row.id in repeats)
+        if why := why or (why_not(row.kind) if is_again else ""):
+            skipped[why] += 1
+        else:
+            taken.append(row)
+    skipped[BEYOND_LIMIT] = len(taken) - len(taken := taken[:limit])
+    scopes = Counter(row.scope for row in taken)
+    return Preview(
+        kinds=dict(Counter(row.kind for row in taken).most_common()),
+        scopes=dict(scopes.most_common()) if len(scopes) > 1 else {},
+        skipped=dict(+skipped),
+        erased=erased,
+        is_complete=found.is_complete,
+        examples=list(call_filter.with_ids([row.id for row in taken[:EXAMPLES]])),
+        in_chords=sum(bool(row.is_part) for row in taken) if is_again else 0,
+        dead=count_dead(calls, limits) if is_again and calls.state in ("", State.FAILED) else 0,
+        counted=[row.seq for row in taken],
+    )
+
+
+def count_dead(calls: CallFilter, limits: Limits) -> int:
+    """How many dead calls the filter would match. To a user of Celery, these have failed."""
+    found = call_filter.find(replace(calls, state=State.DEAD).rows(), calls.where, limits)
+    return len(found.ids) + len(found.mixed)
+
+
+def repeats_of_stopped_runs(calls: CallFilter, digest: str, before: int | None = None) -> set[UUID]:
+    """The successes that a run must leave alone, because it continues the run that has made them.
+
+    Those match the same filter as the calls that they repeat. A run that was stopped or limited
+    counts as continued until one with its filter, or with this one, has gone through all its calls.
+
+    :param digest: that of the run
+    :param before: its id, if it has started
+    """
+    if calls.state != State.DONE:
+        return set()
+    runs = ReplayRun.objects.filter(Q(pk__lt=before) if before else Q(), selection__state="done")
+    stopped: dict[int, str] = {}
+    for run in runs.order_by("pk"):
+        if run.state != RunState.DONE or "limit" in run.filter:
+            stopped[run.pk] = run.digest
+        else:
+            stopped = {id: own for id, own in stopped.items() if run.digest not in (own, digest)}
+    made = ItemState.IN_PROGRESS, ItemState.SUCCEEDED
+    items = ReplayItem.objects.filter(run__in=stopped, state__in=made)
+    return {id for id in items.values_list("operation", flat=True) if id}
 
 
 def start(
@@ -130,31 +182,48 @@ def start(
     *,
     pace: Pace | None = None,
     at_once: bool = False,
+    counted: list[int] | None = None,
+    limit: int | None = None,
 ) -> tuple[ReplayRun, bool]:
     """Start a run over the operations that exist now, or find the equal run that goes on.
 
     :param pace: counts only for running again
     :param at_once: leave no time to undo it
+    :param counted: that of a :class:`Preview`. The run touches no other operation
+    :param limit: take only so many, the oldest first
     :returns: the run, and whether it is new
     :raises ValueError: the reason is empty, the filter is invalid, or nothing matches it
     """
     check(action, calls)
     if not reason.strip():
         raise ValueError("A bulk action needs a reason. It is recorded in the audit log.")
-    if not (extent := _extent(action, calls)):
-        is_cancel = action == BulkAction.CANCEL
-        raise ValueError("No such call is waiting." if is_cancel else "No such call has ended.")
-    columns: dict[str, Any] = {
-        "filter": {},
-        "force": False,
-        "last_letter": 0,
+    columns: dict[str, Any] = {"filter": {}, "force": False, "last_letter": 0}
+    if limit is not None:
+        counted = preview(action, calls, Limits(), limit=limit).counted
+        columns["filter"] = {"limit": limit}
+    is_cancel, fill = action == BulkAction.CANCEL, None
+    if counted is not None:
+        # A call may have gone from one sort of waiting to another since it was counted.
+        rows = candidates(action, CallFilter(calls.kinds) if is_cancel else calls)
+        is_counted = RawSQL("seq = ANY(%s::bigint[])", [counted], BooleanField())
+        if ids := list(rows.filter(is_counted).values_list("pk", flat=True)):
+            fill = partial(run_items.add, ids=ids)
+    elif extent := _extent(action, calls):
         # A dispatcher must know each kind whose arguments it compares, so only those are named.
-        "selection": (replace(calls, kinds=tuple(extent)) if calls.where else calls).as_json(),
-        "next_operation": min(first for first, _ in extent.values()),
-        "last_operation": max(last for _, last in extent.values()),
-    }
-    decision = {"action": str(action), "selection": calls.as_json()}
-    return replay_runs.start_once(decision, author, reason, pace, columns=columns, at_once=at_once)
+        # The tasks inside loops are not among those of the extent.
+        if calls.where and not extent.keys() & set(loops.KINDS):
+            columns["selection"] = replace(calls, kinds=tuple(extent)).as_json()
+        columns["next_operation"] = min(first for first, _ in extent.values())
+        columns["last_operation"] = max(last for _, last in extent.values())
+    if not (fill or "next_operation" in columns):
+        raise ValueError("No such call is waiting." if is_cancel else "No such call has ended.")
+    return replay_runs.start_once(
+        _decision(action, calls), author, reason, pace, columns=columns, fill=fill, at_once=at_once
+    )
+
+
+def _decision(action: str, calls: CallFilter) -> dict[str, Any]:
+    return {"action": str(action), "selection": calls.as_json()}
 
 
 def _extent(action: str, calls: CallFilter) -> dict[str, tuple[UUID, UUID]]:

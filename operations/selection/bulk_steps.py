@@ -10,15 +10,13 @@ from uuid import UUID
 from django.db.models import Q
 
 from operations.choices import BulkAction, ItemState
-from operations.controls import argument_values
 from operations.controls.audit import Author
 from operations.controls.operation_conditions import STATES, UNFINISHED
 from operations.errors import NotAccepting
 from operations.models import Operation, ReplayItem, ReplayRun
 from operations.observability import logs
-from operations.selection import bulk_runs, interventions, run_again
+from operations.selection import bulk_runs, call_filter, interventions, run_again, run_items
 from operations.selection.call_filter import CallFilter
-from sekali.database import sql_cursor
 
 log = logs.get_logger(__name__)
 
@@ -29,12 +27,6 @@ COLLECTED_AT_ONCE = 1_000
 #: Operations that one statement cancels.
 CANCELLED_AT_ONCE = 500
 
-_ADD = """
-INSERT INTO operations_replayitem (run_id, letter, operation, seq, state, note)
-SELECT %(run)s, -seq, id, seq, %(state)s, %(note)s FROM operations_operation
-WHERE id = ANY(%(ids)s::uuid[])
-"""
-
 
 def collect(run: ReplayRun, deadline: float) -> None:
     """Add the next operations that match, and that existed when the run was confirmed.
@@ -44,6 +36,7 @@ def collect(run: ReplayRun, deadline: float) -> None:
     calls, is_again = CallFilter.of(run), run.action == BulkAction.RUN_AGAIN
     existed = Q(finished_at__lte=run.created_at) if is_again else Q(created_at__lte=run.created_at)
     candidates = bulk_runs.candidates(run.action, calls).filter(existed)
+    repeats = bulk_runs.repeats_of_stopped_runs(calls, run.digest, before=run.pk)
     assert run.next_operation is not None
     while not run.collected:
         ahead = Operation.objects.filter(pk__range=(run.next_operation, run.last_operation))
@@ -54,24 +47,21 @@ def collect(run: ReplayRun, deadline: float) -> None:
         if len(ids) == COLLECTED_AT_ONCE:
             end = ids[-1]
         if calls.where:
-            ids = argument_values.matching(ids, calls.where)
+            found, mixed, read = call_filter.compare(ids, calls.where, deadline)
+            ids, end = found, end if read == len(ids) else ids[read - 1]
+            run_items.add(run, mixed, skipped=call_filter.MIXED)
         elif is_again:
             erased = Operation.objects.filter(run_again.IS_ERASED, pk__in=ids)
             gone = list(erased.values_list("pk", flat=True))
-            run.skipped += _add(run, gone, ItemState.SKIPPED, run_again.ERASED)
+            run_items.add(run, gone, skipped=run_again.ERASED)
             ids = list(set(ids) - set(gone))
-        run.waiting += _add(run, ids, ItemState.WAITING)
+        run_items.add(run, repeats.intersection(ids), skipped=bulk_runs.OWN_REPEAT)
+        run_items.add(run, set(ids) - repeats)
         assert end is not None
         run.collected = end == run.last_operation
         run.next_operation = end if run.collected else UUID(int=end.int + 1)
         if time.monotonic() > deadline:
             return
-
-
-def _add(run: ReplayRun, ids: list[UUID], state: ItemState, note: str = "") -> int:
-    with sql_cursor() as cursor:
-        cursor.execute(_ADD, {"run": run.pk, "ids": ids, "state": state.value, "note": note})
-        return int(cursor.rowcount)
 
 
 def cancel_next(run: ReplayRun, deadline: float) -> None:

@@ -1,36 +1,43 @@
-"""Which calls or operations a bulk action means: the same filter in the admin and in commands."""
+"""Which calls or operations a person means, in any state. Every list and action uses this."""
 
 import math
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any
 from uuid import UUID
 
 from django import forms
-from django.db.models import QuerySet
+from django.db.models import Q, QuerySet
 from django.db.models.expressions import RawSQL
 
 from operations.controls import argument_values, kind_names
 from operations.controls.operation_conditions import STATES, selecting
 from operations.kinds import Kind, registry
 from operations.models import Operation, ReplayRun
-from operations.observability.redaction import redact_value
-from operations.observability.stored_text import storable
-from operations.selection.letter_filter import Instant, InvalidFilter
+from operations.selection.filter_fields import Instant, InvalidFilter
+from operations.states import loops
 
-#: Operations whose arguments are compared between two readings of the clock.
-COMPARED_AT_ONCE = 1_000
+#: The fewest and the most payloads that one statement loads for a comparison.
+LOADED = 4, 500
+#: More are loaded next time if that, with the comparison, has taken fewer seconds than these.
+QUICK = 0.1
+#: Why an action leaves a loop alone.
+MIXED = "It is a chunk or a map that also holds calls with other arguments."
+
+Where = tuple[tuple[str, str], ...]
 
 
 @dataclass(frozen=True)
 class CallFilter:
     """An operation matches when it matches every value. An empty value matches all.
 
+    :param kinds: a task stands for its calls inside ``map()`` and ``chunks()`` too
     :param state: a key of ``STATES``
     :param since: the earliest time of acceptance
     :param until: the time of acceptance must be before it
+    :param scope: the tenant
     :param where: the names of arguments, each with the text of its value
     """
 
@@ -39,13 +46,35 @@ class CallFilter:
     since: datetime | None = None
     until: datetime | None = None
     queue: str = ""
-    where: tuple[tuple[str, str], ...] = ()
+    where: Where = ()
+    scope: str = ""
 
     def rows(self) -> QuerySet[Operation]:
         """The operations that match all but ``where``, for which PostgreSQL is not enough."""
+        return Operation.objects.filter(self.conditions()).order_by()
+
+    def conditions(self) -> Q:
+        """Those of :meth:`rows`."""
         since, until = (None if at is None else at.timestamp() for at in (self.since, self.until))
-        conditions = selecting(self.state, self.kinds, since, until, self.queue)
-        return Operation.objects.filter(conditions).order_by()
+        kinds, found = self.kinds, Q(scope=self.scope) if self.scope else Q()
+        if self._may_be_in_loops():
+            found &= Q(kind__in=kinds) | loops.over(kinds)
+            kinds += loops.KINDS
+        return found & selecting(self.state, kinds, since, until, self.queue)
+
+    def _may_be_in_loops(self) -> bool:
+        """An index has the successes of one kind in order, so add no other kind needlessly."""
+        if not any(map(kind_names.is_task, self.kinds)):
+            return False
+        done = Operation.objects.filter(STATES["done"], kind__in=loops.KINDS)
+        return self.state != "done" or done.exists()
+
+    def as_query(self) -> dict[str, str]:
+        """The values that are set, as the fields of a list, which has one kind and one argument."""
+        texts = self.as_json()
+        texts["kind"] = ", ".join(texts.pop("kinds", ()))
+        texts["where"] = ", ".join(map("=".join, self.where))
+        return {name: text for name, text in texts.items() if text}
 
     def as_json(self) -> dict[str, Any]:
         """The values that are set, for a run and for the audit log."""
@@ -67,26 +96,6 @@ class CallFilter:
 _TIMES = {"since", "until"}
 
 
-class ArgumentField(forms.CharField):
-    """``name=value``, which becomes a pair of texts."""
-
-    widget = forms.TextInput(attrs={"placeholder": "customer_id=4711"})
-
-    def __init__(self, **options: Any) -> None:
-        super().__init__(max_length=2_000, strip=False, **options)
-
-    def clean(self, value: Any) -> tuple[str, str] | None:
-        if not (text := super().clean(value)) and not self.required:
-            return None
-        name, equals, wanted = text.partition("=")
-        if not (equals and name.strip()) or storable(text) != text:
-            raise forms.ValidationError("Enter a name and a value, such as customer_id=4711.")
-        pair = {name.strip(): wanted}
-        if redact_value(pair) != pair:  # the filter of a run is shown, and is in the audit log
-            raise forms.ValidationError("This value is hidden, so calls cannot be selected by it.")
-        return pair.popitem()
-
-
 _FIELDS: dict[str, forms.Field] = {
     "state": forms.ChoiceField(
         choices=[(name, name) for name in STATES],
@@ -95,6 +104,7 @@ _FIELDS: dict[str, forms.Field] = {
     "since": Instant(),
     "until": Instant(),
     "queue": forms.CharField(max_length=255),
+    "scope": forms.CharField(max_length=255),
 }
 
 
@@ -108,20 +118,25 @@ def parse(
     """
     errors = {name: ["Unknown filter."] for name in values.keys() - _FIELDS.keys()}
 
-    def cleaned(name: str, field: forms.Field, text: Any) -> Any:
+    def argument(text: str) -> tuple[str, str]:
+        return argument_values.parse(
+            forms.CharField(max_length=2_000, strip=False).clean(text), kinds
+        )
+
+    def cleaned(name: str, clean: Callable[[Any], Any], text: Any) -> Any:
         try:
-            return field.clean(text)
+            return clean(text)
         except forms.ValidationError as error:
             is_empty = any(each.code == "required" for each in error.error_list)
             errors[name] = ["Enter a value, or leave it out."] if is_empty else error.messages
             return None
 
     given = {
-        name: cleaned(name, field, values[name])
+        name: cleaned(name, field.clean, values[name])
         for name, field in _FIELDS.items()
         if values.get(name) is not None
     }
-    pairs = {cleaned("where", ArgumentField(), text) for text in where}
+    pairs = {cleaned("where", argument, text) for text in where}
     if given.get("since") and given.get("until") and given["since"] >= given["until"]:
         errors["until"] = ["The period ends before this time, which must be later than since."]
     if errors:
@@ -159,28 +174,71 @@ class Limits:
     seconds: float = math.inf
 
 
+#: What one page or REST request reads.
+FOR_A_PAGE = Limits(rows=200_000, seconds=8)
+
+
 def with_ids(ids: list[UUID]) -> QuerySet[Operation]:
     """These operations. The ids are one parameter, since there may be a million."""
     return Operation.objects.filter(pk__in=RawSQL("SELECT unnest(%s::uuid[])", [ids])).order_by()
 
 
-def find(
-    rows: QuerySet[Operation],
-    where: tuple[tuple[str, str], ...],
-    limits: Limits,
-    enough: float = math.inf,
-) -> tuple[list[UUID], bool]:
-    """The ids of the rows with these arguments, newest first, and whether all rows were read.
+@dataclass(frozen=True)
+class Found:
+    """The operations that have the wanted arguments.
 
-    :param enough: stop after so many
+    :param mixed: further ones, in whose loop only some of the calls have them
+    :param is_complete: all rows were read
+    """
+
+    ids: list[UUID]
+    mixed: list[UUID]
+    is_complete: bool
+
+
+def find(
+    rows: QuerySet[Operation], where: Where, limits: Limits, enough: float = math.inf
+) -> Found:
+    """Compare the arguments of the rows, newest first, if any are wanted.
+
+    :param enough: stop after so many matches
     """
     deadline = time.monotonic() + limits.seconds
-    ids = list(rows.order_by("-seq").values_list("pk", flat=True)[: limits.rows])
-    found: list[UUID] = []
-    for start in range(0, len(ids), COMPARED_AT_ONCE):
-        if len(found) >= enough or (start and time.monotonic() > deadline):
-            return found, False
-        part = ids[start : start + COMPARED_AT_ONCE]
-        matches = set(argument_values.matching(part, where))
-        found += [id for id in part if id in matches]
-    return found, len(ids) != limits.rows
+    ids = list(
+        (rows.order_by("-seq") if where else rows).values_list("pk", flat=True)[: limits.rows]
+    )
+    whole, mixed, read = compare(ids, where, deadline, enough) if where else (ids, [], len(ids))
+    return Found(whole, mixed, read == len(ids) != limits.rows)
+
+
+def compare(
+    ids: list[UUID], where: Where, deadline: float, enough: float = math.inf
+) -> tuple[list[UUID], list[UUID], int]:
+    """Compare the arguments of operations, in order and at least one, until a monotonic time.
+
+    A payload may have megabytes, so more are loaded at once only while that is quick.
+
+    :returns: as :class:`Found`, the ids that match and the mixed ones; and how many were read
+    """
+    whole: list[UUID] = []
+    mixed: list[UUID] = []
+    read, size = 0, LOADED[0]
+    while read < len(ids):
+        began, part = time.monotonic(), ids[read : read + size]
+        rows = with_ids(part).filter(argument_values.may_match(where))
+        columns = rows.values_list("id", "kind", "payload", "validated", named=True)
+        loaded = {row.id: row for row in columns}
+        for id in part:
+            if id in loaded and any(fits := _calls_that_match(loaded[id], where)):
+                (whole if all(fits) else mixed).append(id)
+            read += 1
+            if len(whole) >= enough or time.monotonic() > deadline:
+                return whole, mixed, read
+        is_quick = time.monotonic() - began < QUICK
+        size = min(2 * size, LOADED[1]) if is_quick else max(size // 2, LOADED[0])
+    return whole, mixed, read
+
+
+def _calls_that_match(row: Any, where: Where) -> list[bool]:
+    calls = argument_values.calls_in(row, only=[name for name, _ in where])
+    return [bool(named and argument_values.matches(kind, named, where)) for kind, named in calls]

@@ -1,18 +1,18 @@
-"""Which dead letters a person means: the same filter in the admin, the API and at the command line.
+"""Which dead letters a person means: a filter of calls, and what only a dead letter has.
 
 ``parse({"kind": "purchases.purchase", "text": "timeout"})`` reads it from texts, and
 ``LetterFilter.as_query`` gives the same texts back, for an address or a replay run.
 """
 
 import re
-from collections.abc import Container, Mapping
-from dataclasses import asdict, dataclass
-from datetime import UTC, datetime
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field, fields, replace
+from datetime import datetime
+from functools import cached_property
 from typing import Any
 
 from django import forms
-from django.db.models import QuerySet
-from django.http import QueryDict
+from django.db.models import Max, Q, QuerySet
 
 from operations.choices import Category, LetterState, State
 from operations.controls import kind_names
@@ -20,23 +20,16 @@ from operations.controls.users import find_user
 from operations.kinds import drf
 from operations.models import DeadLetter, Operation
 from operations.models.canvas_lookups import in_canvas
+from operations.selection import call_filter
+from operations.selection.call_filter import CallFilter, Found, Limits
+from operations.selection.filter_fields import CallFields, Instant, InvalidFilter, KindName
+from operations.states import loops
 
 #: Matches dead letters in every state.
 ANY_STATE = "any"
 #: Ids as a filter names them, a thousand at most.
 IDS = r"^[0-9]{1,18}(, ?[0-9]{1,18}){0,999}$"
 LARGEST_ID = 10**18 - 1
-
-
-class InvalidFilter(ValueError):
-    """Some of the values are not valid.
-
-    :param errors: sentences for people, by the name of the value
-    """
-
-    def __init__(self, errors: dict[str, list[str]]) -> None:
-        super().__init__(" ".join(f"{name}: {' '.join(texts)}" for name, texts in errors.items()))
-        self.errors = errors
 
 
 @dataclass(frozen=True)
@@ -51,6 +44,9 @@ class LetterFilter:
     :param text: a part of the message, in any case
     :param group: the signature of a group
     :param canvas: the root id of a chain, group or chord
+    :param calls: the letter's call must match this
+    :param newest: the last letter that a preview or a limit has taken in
+    :param limits: for reading the arguments of calls
     """
 
     id: tuple[int, ...] = ()
@@ -64,18 +60,57 @@ class LetterFilter:
     text: str = ""
     group: str = ""
     canvas: str = ""
+    calls: CallFilter = field(default_factory=CallFilter)
+    newest: int | None = field(default=None, compare=False)
+    limits: Limits = field(default=call_filter.FOR_A_PAGE, compare=False)
 
     def letters(self) -> QuerySet[DeadLetter]:
-        """The dead letters that match, in no order."""
+        """The dead letters that match, in no order.
+
+        :raises InvalidFilter: the limits do not allow to read the arguments of all their calls
+        """
+        if not self.calls.where:
+            return self._candidates()
+        found = call_filter.with_ids(self._compared.ids + self._compared.mixed)
+        return self._candidates().filter(operation__in=found)
+
+    def mixed(self) -> set[int]:
+        """Those of the letters whose loop also holds calls that do not match."""
+        if not (self.calls.where and self._compared.mixed):
+            return set()
+        calls = call_filter.with_ids(self._compared.mixed)
+        return set(self._candidates().filter(operation__in=calls).values_list("pk", flat=True))
+
+    def up_to_now(self) -> "LetterFilter":
+        """The same without the letters that arrive from now on."""
+        return replace(self, newest=DeadLetter.objects.aggregate(last=Max("pk"))["last"] or 0)
+
+    def first(self, count: int) -> "LetterFilter":
+        """The same with only the oldest letters."""
+        oldest = self.letters().order_by("pk").values_list("pk", flat=True)[:count]
+        return replace(self, newest=max(oldest, default=0))
+
+    @cached_property
+    def _compared(self) -> Found:
+        dead = Operation.objects.filter(pk__in=self._candidates().values("operation"))
+        found = call_filter.find(dead, self.calls.where, self.limits)
+        if not found.is_complete:
+            text = "There are too many calls to compare. Narrow the filter, or use the command."
+            raise InvalidFilter({"where": [text]})
+        return found
+
+    def _candidates(self) -> QuerySet[DeadLetter]:
         found = DeadLetter.objects.order_by()
+        if self.calls != CallFilter():
+            found = found.filter(operation__in=self.calls.rows())
+        if self.kind:
+            found = found.filter(_of_kind(self.kind))
         if self.id:
             found = found.filter(pk__in=self.id)
         if self.state != ANY_STATE:
             found = found.filter(state=self.state)
-        if self.since is not None:
-            found = found.filter(created_at__gte=self.since)
-        if self.until is not None:
-            found = found.filter(created_at__lt=self.until)
+        if self.newest is not None:
+            found = found.filter(pk__lte=self.newest)
         if self.owner:
             # Looked up before, or PostgreSQL would join all letters with their operations.
             user = find_user(self.owner)
@@ -85,8 +120,9 @@ class LetterFilter:
         if self.canvas:
             found = found.filter(operation__in=Operation.objects.filter(in_canvas(self.canvas)))
         conditions = {
+            "created_at__gte": self.since,
+            "created_at__lt": self.until,
             "category": self.category,
-            "kind": self.kind,
             "dependency": self.dependency,
             "message__icontains": self.text,
             "signature": self.group,
@@ -95,33 +131,20 @@ class LetterFilter:
 
     def as_query(self) -> dict[str, str]:
         """The values that are set, as texts that :func:`parse` reads."""
-        default = asdict(LetterFilter())
-        return {
-            name: _as_text(value) for name, value in asdict(self).items() if value != default[name]
-        }
+        own = (each for each in fields(self) if each.name in FilterForm.base_fields)
+        values = ((each, getattr(self, each.name)) for each in own)
+        texts = {each.name: _as_text(value) for each, value in values if value != each.default}
+        of_calls = self.calls.as_query().items()
+        return texts | {name: text for name, text in of_calls if name in CallFields.base_fields}
 
 
-class Instant(forms.DateTimeField):
-    """A time in UTC. PostgreSQL knows fewer time zones than Python."""
-
-    widget = forms.TextInput(attrs={"placeholder": "2026-01-31 08:00"})
-
-    def clean(self, value: Any) -> datetime | None:
-        """
-        :raises forms.ValidationError: it is no time, or one that no calendar has in UTC
-        """
-        instant = super().clean(value)
-        try:
-            return None if instant is None else instant.astimezone(UTC)
-        except OverflowError:
-            raise forms.ValidationError(self.error_messages["invalid"], "invalid") from None
-
-
-class KindName(forms.CharField):
-    """The name of a kind, or of a Celery task."""
-
-    def clean(self, value: Any) -> str:
-        return kind_names.resolved(super().clean(value))
+def _of_kind(kind: str) -> Q:
+    """Only a project with dead loops pays for reading their payloads."""
+    of_loops = DeadLetter.objects.filter(kind__in=loops.KINDS)
+    if kind_names.is_task(kind) and of_loops.exists():
+        over_it = of_loops.filter(operation__in=Operation.objects.filter(loops.over([kind])))
+        return Q(kind=kind) | Q(pk__in=over_it)
+    return Q(kind=kind)
 
 
 class Ids(forms.CharField):
@@ -141,7 +164,7 @@ _STATES = [*LetterState.choices, (ANY_STATE, "Any")]
 _CATEGORIES = [("", "Any"), *((value, value) for value in Category.values)]
 
 
-class FilterForm(forms.Form):
+class FilterForm(CallFields):
     """Validates the texts of a filter, and shows them as fields."""
 
     state = forms.ChoiceField(choices=_STATES, help_text="Only this state; default: open.")
@@ -171,9 +194,10 @@ class FilterForm(forms.Form):
     id = Ids(max_length=20_000, required=False, help_text="Only these, separated by commas.")
 
 
-def parse(values: Mapping[str, str]) -> LetterFilter:
+def parse(values: Mapping[str, str], where: Collection[str] = ()) -> LetterFilter:
     """Read a filter from texts.
 
+    :param where: further arguments, each as ``NAME=VALUE``
     :raises InvalidFilter: a name is unknown, or a value is empty or invalid. A typo or an unset
         shell variable must not select every dead letter
     """
@@ -193,19 +217,19 @@ def parse(values: Mapping[str, str]) -> LetterFilter:
                 for name, errors in form.errors.items()
             }
         )
-    return LetterFilter(**form.cleaned_data)
+    return from_cleaned(form.cleaned_data, where)
 
 
-def single_values(query: QueryDict, *, besides: Container[str] = ()) -> dict[str, str]:
-    """The parameters of a query string, except those named in ``besides``.
+def from_cleaned(data: Mapping[str, Any], where: Collection[str] = ()) -> LetterFilter:
+    """Make a filter from the values of a valid :class:`FilterForm`.
 
-    :raises InvalidFilter: a parameter is repeated, so that one of its values would be ignored
+    :raises InvalidFilter: an argument is invalid
     """
-    if repeated := [name for name, values in query.lists() if len(values) > 1]:
-        raise InvalidFilter(
-            {name: [drf.serializers.ErrorDetail("Use this filter only once.")] for name in repeated}
-        )
-    return {name: values[0] for name, values in query.lists() if name not in besides}
+    own = dict(data)
+    texts = {name: own.pop(name) or None for name in CallFields.base_fields}
+    where = [*where, *filter(None, [texts.pop("where")])]
+    kinds = [own["kind"]] if own["kind"] and where else []
+    return LetterFilter(**own, calls=call_filter.parse(kinds, texts, where))
 
 
 def _as_text(value: Any) -> str:

@@ -7,12 +7,13 @@ cancel before that undoes it. Each call here is in the audit log.
 
 import hashlib
 import json
+from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from datetime import timedelta
 from typing import Any
 
 from django.db import IntegrityError, transaction
-from django.db.models import F, Max
+from django.db.models import F
 from django.db.models.functions import Now
 
 from operations.choices import LetterState, RunAction, RunState
@@ -20,8 +21,10 @@ from operations.controls import audit
 from operations.controls.audit import Author
 from operations.controls.users import find_user
 from operations.kinds import Payload
-from operations.models import DeadLetter, ReplayRun, ReplayRunKey
+from operations.models import ReplayRun, ReplayRunKey
 from operations.models.run_state_field import stored_state
+from operations.selection import run_items
+from operations.selection.call_filter import MIXED, CallFilter
 from operations.selection.letter_filter import LetterFilter
 from sekali.conf import conf
 
@@ -101,7 +104,28 @@ def start(
         "payload": payload,
         "force": force,
     }
-    return start_once(decision, author, reason, pace, idempotency_key=idempotency_key)
+    if letters.calls.state:  # it has come from a list or a command for calls in any state
+        decision["selection"] = letters.calls.as_json()
+    newest = letters.up_to_now().newest or 0
+    columns = {"last_letter": newest if letters.newest is None else min(letters.newest, newest)}
+
+    def fill(run: ReplayRun) -> None:
+        """The texts of ``filter`` cannot hold every filter of calls."""
+        ids, mixed = letters.letters().values_list("pk", flat=True), letters.mixed()
+        run_items.add(run, mixed, skipped=MIXED)
+        run_items.add(run, set(ids) - mixed)
+
+    if has_calls := letters.calls != CallFilter():
+        letters.letters()  # reads the arguments before the transaction begins
+    return start_once(
+        decision,
+        author,
+        reason,
+        pace,
+        idempotency_key=idempotency_key,
+        columns=columns,
+        fill=fill if has_calls else None,
+    )
 
 
 def start_once(
@@ -111,18 +135,20 @@ def start_once(
     pace: Pace | None,
     *,
     idempotency_key: str = "",
-    columns: dict[str, Any] | None = None,
+    columns: dict[str, Any],
+    fill: Callable[[ReplayRun], None] | None = None,
     at_once: bool = False,
 ) -> tuple[ReplayRun, bool]:
     """Store a run unless an equal one goes on. Return the run, and whether it is new.
 
     :param decision: the columns in which equal runs agree
-    :param columns: further ones, for a bulk run
+    :param columns: further ones
+    :param fill: adds all items of a new run. Without it, the dispatcher collects them
     :param at_once: leave no time to undo it
     """
     delay = timedelta(seconds=0 if at_once else conf.SEKALI_UNDO_TIME)
-    own = asdict(pace or Pace()) | {"starts_at": Now() + delay} | (columns or {})
-    digest = hashlib.sha256(json.dumps(decision, sort_keys=True).encode()).hexdigest()
+    own = asdict(pace or Pace()) | {"starts_at": Now() + delay} | columns
+    digest = digest_of(decision)
     for _ in range(TRIES):
         try:
             with transaction.atomic():
@@ -132,12 +158,21 @@ def start_once(
                 is_new = run is None
                 if run is None:
                     run = _insert(decision, digest, author, reason, own)
+                    if fill:
+                        fill(run)
+                        run.collected = True
+                        run.save()
                 if idempotency_key and author.user is not None:
                     ReplayRunKey.objects.create(author_id=author.user, key=idempotency_key, run=run)
                 return run, is_new
         except IntegrityError:
             continue  # Somebody started the equal run, or used the key, at the same moment.
     raise WrongState("An identical run was starting or ending at the same time. Try again.")
+
+
+def digest_of(decision: dict[str, Any]) -> str:
+    """The same text for two equal runs."""
+    return hashlib.sha256(json.dumps(decision, sort_keys=True).encode()).hexdigest()
 
 
 def find_by_key(author: Author, key: str, *, digest: str = "") -> ReplayRun | None:
@@ -163,9 +198,8 @@ def _equal_run(digest: str) -> ReplayRun | None:
 def _insert(
     decision: dict[str, Any], digest: str, author: Author, reason: str, columns: dict[str, Any]
 ) -> ReplayRun:
-    newest = DeadLetter.objects.aggregate(newest=Max("pk"))["newest"]
     run = ReplayRun(
-        **{"last_letter": newest or 0, **decision, **columns},
+        **decision | columns,
         digest=digest,
         author_id=author.user,
         author_name=author.name[:200],

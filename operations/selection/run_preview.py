@@ -1,11 +1,15 @@
 """What a replay run would do, before anybody starts it."""
 
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+
+from django.db.models import Value
+from django.db.models.functions import Coalesce
 
 from operations.choices import LetterState
 from operations.dead_letters import effects
 from operations.dead_letters.obstacles import find_obstacles
+from operations.selection.call_filter import MIXED
 from operations.selection.holds import find_holds
 from operations.selection.letter_filter import LetterFilter
 from sekali.database import sql_cursor
@@ -33,6 +37,7 @@ class Preview:
     :param largest_owners: the names of those with the most operations, and how many they own
     :param with_effects: operations that have had effects, and continue with what they find
     :param unknown_effects: operations that are not atomic, and may have had effects
+    :param scopes: how many of each tenant were counted, if there are several
     """
 
     count: int
@@ -45,6 +50,7 @@ class Preview:
     largest_owners: dict[str, int]
     with_effects: int
     unknown_effects: int = 0
+    scopes: dict[str, int] = field(default_factory=dict)
 
     @property
     def total(self) -> str:
@@ -58,8 +64,9 @@ def preview(action: str, letters: LetterFilter, *, force: bool = False) -> Previ
     :param action: a :class:`operations.choices.RunAction`
     :param force: as for the start of a run
     """
-    kinds, more, ids = _count(letters)
+    kinds, scopes, more, ids = _count(letters)
     found = letters.letters().filter(state=LetterState.OPEN).order_by("pk")
+    mixed = letters.mixed()
     held: Counter[str] = Counter()
     skipped: Counter[str] = Counter()
     owners: Counter[str] = Counter()
@@ -72,7 +79,8 @@ def preview(action: str, letters: LetterFilter, *, force: bool = False) -> Previ
             .defer("traceback", "body", "headers")
         )
         held.update(find_holds(loaded, action).values())
-        skipped.update(find_obstacles(loaded, action, force=force).values())
+        obstacles = find_obstacles(loaded, action, force=force)
+        skipped.update((obstacles | dict.fromkeys(mixed.intersection(part), MIXED)).values())
         operations = [letter.operation for letter in loaded if letter.operation]
         owners.update(one.owner.get_username() for one in operations if one.owner)
         with_effects += sum(operation.effects_began for operation in operations)
@@ -89,26 +97,33 @@ def preview(action: str, letters: LetterFilter, *, force: bool = False) -> Previ
         largest_owners=dict(owners.most_common(NAMED)),
         with_effects=with_effects,
         unknown_effects=unknown_effects,
+        scopes=scopes if len(scopes) > 1 else {},
     )
 
 
 _COUNT = """
 WITH found AS ({found}), counted AS (SELECT *, row_number() OVER () AS number FROM found)
-SELECT kind, count(*), (SELECT count(*) > {counted} FROM found), array_agg(id) FILTER (
+SELECT kind, scope, count(*), (SELECT count(*) > {counted} FROM found), array_agg(id) FILTER (
     WHERE number %% (SELECT (least(count(*), {counted}) - 1) / {examined} + 1 FROM found) = 0)
-FROM counted WHERE number <= {counted} GROUP BY kind ORDER BY 2 DESC
+FROM counted WHERE number <= {counted} GROUP BY kind, scope
 """
 
 
-def _count(letters: LetterFilter) -> tuple[dict[str, int], bool, list[int]]:
-    """How many of each kind match, whether there are more, and the primary keys to look at."""
+def _count(letters: LetterFilter) -> tuple[dict[str, int], dict[str, int], bool, list[int]]:
+    """How many of each kind and tenant match, whether there are more, and which to look at."""
     open_ones = letters.letters().filter(state=LetterState.OPEN)
-    found, parameters = open_ones.values("id", "kind")[: COUNTED + 1].query.sql_with_params()
+    columns = open_ones.values("id", "kind", scope=Coalesce("operation__scope", Value("")))
+    found, parameters = columns[: COUNTED + 1].query.sql_with_params()
     with sql_cursor() as cursor:
         cursor.execute(_COUNT.format(found=found, counted=COUNTED, examined=EXAMINED), parameters)
         rows = cursor.fetchall()
+    kinds, scopes = Counter[str](), Counter[str]()
+    for kind, scope, count, *_ in rows:
+        kinds[kind] += count
+        scopes[scope] += count
     return (
-        {kind: count for kind, count, _, _ in rows},
-        any(more for _, _, more, _ in rows),
+        dict(kinds.most_common()),
+        dict(scopes.most_common()),
+        any(more for *_, more, _ in rows),
         sorted(id for *_, ids in rows for id in ids or ()),
     )

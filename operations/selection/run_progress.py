@@ -25,7 +25,7 @@ from operations.kinds.rate import refilled
 from operations.models import DeadLetter, Operation, ReplayItem, ReplayRun
 from operations.models.run_state_field import stored_state
 from operations.observability import logs
-from operations.selection import bulk_steps, letter_filter
+from operations.selection import bulk_steps, letter_filter, run_items
 from operations.selection.call_filter import CallFilter
 from operations.selection.followed_operations import follow
 from operations.selection.holds import hold_of
@@ -150,15 +150,6 @@ def _advance(run: ReplayRun, now: datetime) -> None:
                 _skipped_at[run.pk] = now
 
 
-_COLLECT = """
-INSERT INTO operations_replayitem (run_id, letter, operation, seq, state)
-SELECT %(run)s, letter.id, letter.operation_id, coalesce(o.seq, 0), 'waiting'
-FROM operations_deadletter AS letter
-LEFT JOIN operations_operation AS o ON o.id = letter.operation_id
-WHERE letter.id = ANY(%(letters)s::bigint[])
-"""
-
-
 def uncollected(run: ReplayRun) -> QuerySet[DeadLetter]:
     """The letters that have no item yet. Those that arrive after its start are not in the run."""
     letters = letter_filter.parse(run.filter).letters()
@@ -167,9 +158,7 @@ def uncollected(run: ReplayRun) -> QuerySet[DeadLetter]:
 
 def _collect(run: ReplayRun) -> None:
     page = list(uncollected(run).values_list("pk", flat=True)[:COLLECTED_AT_ONCE])
-    with sql_cursor() as cursor:
-        cursor.execute(_COLLECT, {"run": run.pk, "letters": page})
-        run.waiting += cursor.rowcount
+    run_items.add(run, page)
     run.collected_to = page[-1] if page else run.last_letter
     run.collected = len(page) < COLLECTED_AT_ONCE
 

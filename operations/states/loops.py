@@ -38,11 +38,8 @@ def inner_kind(kind: str, payload: Any) -> str:
     return ""
 
 
-def over(kinds: Iterable[str], prefix: str = "") -> Q:
-    """The condition for the operations that run one of these kinds in their loop.
-
-    :param prefix: the way from the model of the query to its operation, such as ``operation__``
-    """
+def over(kinds: Iterable[str]) -> Q:
+    """The condition for the operations that run one of these kinds in their loop."""
     names = [kind.removeprefix(CELERY_PREFIX) for kind in kinds if kind.startswith(CELERY_PREFIX)]
-    places = (KT("__".join((f"{prefix}payload", *path))) for path in _PATHS)
-    return Q(In(Coalesce(*places, output_field=TextField()), names), **{f"{prefix}kind__in": KINDS})
+    places = (KT("__".join(("payload", *path))) for path in _PATHS)
+    return Q(In(Coalesce(*places, output_field=TextField()), names), kind__in=KINDS)

@@ -3,6 +3,7 @@
 Its address holds the action and the filter. So a decision is always about everything that matches.
 """
 
+from dataclasses import replace
 from typing import Any
 from urllib.parse import urlencode
 
@@ -14,6 +15,7 @@ from django.urls import reverse
 
 from operations.admin.dead_letters import way_back
 from operations.admin.dead_letters.conditions import conditions
+from operations.admin.filter_texts import call_conditions
 from operations.admin.pages import refuse, show
 from operations.admin.plain_number import Number, WholeNumber
 from operations.admin.reason_field import ReasonField
@@ -22,7 +24,8 @@ from operations.choices import RunAction
 from operations.dead_letters import access, effects
 from operations.models import ReplayRun
 from operations.selection import letter_filter, replay_runs
-from operations.selection.letter_filter import InvalidFilter, LetterFilter
+from operations.selection.filter_fields import InvalidFilter, single_values
+from operations.selection.letter_filter import LetterFilter
 from operations.selection.replay_runs import Pace
 from operations.selection.run_preview import preview
 
@@ -43,6 +46,8 @@ class DecisionForm(forms.Form):
         initial=_DEFAULT.failure_limit,
         help_text="Pause when more than this fraction fails again (0 to 1).",
     )
+    #: The last letter that the preview has counted.
+    newest = forms.IntegerField(required=False, min_value=0, max_value=letter_filter.LARGEST_ID)
     force = forms.BooleanField(
         required=False,
         label="Replay outdated ones too",
@@ -65,17 +70,25 @@ class DecisionForm(forms.Form):
 
 def decide_page(request: HttpRequest) -> HttpResponse:
     """GET shows the preview, POST starts the run."""
-    if request.method != "POST" and not request.user.has_perm(access.VIEW):
-        raise PermissionDenied
-    action = request.GET.get("action", "")
-    if action not in RunAction.values:
+    if (action := request.GET.get("action", "")) not in RunAction.values:
         raise Http404
     try:
-        letters = letter_filter.parse(
-            letter_filter.single_values(request.GET, besides={"action", "list"})
-        )
+        letters = letter_filter.parse(single_values(request.GET, besides={"action", "list"}))
+        return decide(request, RunAction(action), letters)
     except InvalidFilter as error:
         return refuse(request, error)
+
+
+def decide(
+    request: HttpRequest, action: RunAction, letters: LetterFilter, *, calls_at: str = ""
+) -> HttpResponse:
+    """The same for a filter that has been read.
+
+    :param calls_at: the address of the list of operations, if the filter is that of its dead calls
+    :raises InvalidFilter: the arguments of too many calls would have to be read
+    """
+    if request.method != "POST" and not request.user.has_perm(access.VIEW):
+        raise PermissionDenied
     form = DecisionForm(action, request.POST or None)
     if request.method == "POST":
         subject = f"letters:{urlencode(letters.as_query())}"
@@ -84,8 +97,8 @@ def decide_page(request: HttpRequest) -> HttpResponse:
         if form.is_valid():
             try:
                 run, is_new = replay_runs.start(
-                    RunAction(action),
-                    letters,
+                    action,
+                    replace(letters, newest=form.cleaned_data["newest"]),
                     author,
                     form.cleaned_data["reason"],
                     pace=form.pace(),
@@ -95,12 +108,13 @@ def decide_page(request: HttpRequest) -> HttpResponse:
                 form.add_error(None, str(error))
             else:
                 return redirect_to_run(request, run, is_new=is_new)
+    letters = letters.up_to_now()
     found = preview(action, letters, force="force" in request.POST)
     return show(
         request,
         admin.site,
         "decide",
-        f"{RunAction(action).label} dead letters",
+        f"{action.label} dead letters",
         action=action,
         form=form,
         preview=found,
@@ -108,9 +122,14 @@ def decide_page(request: HttpRequest) -> HttpResponse:
         on_discard=[(kind, effects.on_discard(kind)) for kind in found.kinds if kind],
         prospects=prospects.after_replay(letters.letters()) if action == RunAction.REPLAY else (),
         skipped=found.skipped.items(),
-        parents=[(way_back.address(request), "Dead letters")],
-        conditions=conditions(letters.as_query()),
-        query=urlencode(letters.as_query()),
+        scopes=found.scopes.items(),
+        newest=letters.newest,
+        parents=[
+            (calls_at, "Operations") if calls_at else (way_back.address(request), "Dead letters")
+        ],
+        conditions=call_conditions(letters.calls) if calls_at else conditions(letters.as_query()),
+        list=calls_at
+        or reverse("admin:operations_deadletter_changelist", query=letters.as_query()),
         owners=found.largest_owners.items(),
         may_decide=request.user.has_perm(access.needed_for(action)),
     )

@@ -22,7 +22,8 @@ from operations.dead_letters import access, groups
 from operations.dead_letters.representation import LetterSummary
 from operations.diagnostics.figures.history import links, redacted
 from operations.models import DeadLetter, LetterGroup
-from operations.selection.letter_filter import KindName, LetterFilter
+from operations.selection.filter_fields import KindName
+from operations.selection.letter_filter import LetterFilter
 
 #: Dead letters that the page of a group shows.
 SAMPLES = 5

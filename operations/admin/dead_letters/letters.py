@@ -27,14 +27,15 @@ from operations.diagnostics.figures.history import links, redacted
 from operations.kinds.compensation import COMPENSATION_SUFFIX
 from operations.models import DeadLetter, Operation
 from operations.selection import letter_filter
-from operations.selection.letter_filter import FilterForm, InvalidFilter, LetterFilter
+from operations.selection.filter_fields import InvalidFilter, single_values
+from operations.selection.letter_filter import FilterForm, LetterFilter
 
 
 class LetterSearchForm(FilterForm):
     """The shared filter, with ``q`` as the admin's name for ``text``."""
 
     q = forms.CharField(label="Error message contains", required=False, max_length=200)
-    field_order = ("q",)
+    field_order = ("q", "state", "category", "kind")
 
     def __init__(self, data: dict[str, str]) -> None:
         if data.get("q") and data.get("text"):
@@ -47,7 +48,7 @@ class LetterSearchForm(FilterForm):
     def letter_filter(self) -> LetterFilter:
         values = dict(self.cleaned_data)
         values["text"] = values.pop("q")
-        return LetterFilter(**values)
+        return letter_filter.from_cleaned(values)
 
     def query(self) -> str:
         return urlencode(self.letter_filter().as_query())
@@ -154,7 +155,7 @@ class DeadLetterAdmin(ReadOnlyAdmin):
 
 
 def _filter(request: HttpRequest) -> LetterFilter:
-    form = LetterSearchForm(letter_filter.single_values(request.GET))
+    form = LetterSearchForm(single_values(request.GET))
     form.full_clean()  # the change list has refused an invalid one
     return form.letter_filter()
 

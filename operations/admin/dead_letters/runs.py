@@ -28,6 +28,7 @@ from operations.selection import replay_runs
 from operations.selection.call_filter import CallFilter
 from operations.selection.replay_runs import WrongState
 from operations.selection.representation import RunDetails
+from operations.selection.run_progress import shortfall
 
 #: Seconds without a step after which the page says that no dispatcher works on the run.
 STALLED = 15
@@ -68,7 +69,7 @@ class ReplayRunAdmin(ReadOnlyAdmin):
             return HttpResponseRedirect(request.get_full_path())
         now = timezone.now()
         is_active = found.state == RunState.RUNNING
-        calls = CallFilter.of(found) if found.is_bulk else None
+        calls = CallFilter.of(found) if found.is_bulk or found.selection else None
         return show(
             request,
             self.admin_site,
@@ -79,6 +80,8 @@ class ReplayRunAdmin(ReadOnlyAdmin):
             run=RunDetails(found).data,
             conditions=call_conditions(calls) if calls else conditions(found.filter),
             is_bulk=found.is_bulk,
+            is_of_calls=calls is not None,
+            shortfall=shortfall(found),
             is_paced=found.action != BulkAction.CANCEL,
             calls=list_address(calls) if calls else "",
             query=urlencode(found.filter),

@@ -3,7 +3,7 @@
 import argparse
 import json
 import re
-from dataclasses import asdict
+from dataclasses import replace
 from typing import Any
 
 from django import forms
@@ -13,7 +13,6 @@ from rest_framework.exceptions import ValidationError
 from locks.management.base import ReportCommand
 from operations.celery.calls import arguments
 from operations.celery.calls.message import MEMBERS
-from operations.celery.canvas import prospects
 from operations.celery.tasks import declaration
 from operations.celery.tasks.describing import Call
 from operations.choices import RunAction
@@ -31,14 +30,15 @@ from operations.kinds.serializer_fields import fields_of, shape_of
 from operations.kinds.value_fields import read_for
 from operations.kinds.value_reader import FROM_TEXT, Reader
 from operations.kinds.value_text import loaded, printed
-from operations.management.author import add_author_arguments, author_of
+from operations.management import letter_runs, selecting
+from operations.management.author import add_author_arguments
 from operations.management.names import check_name
-from operations.management.run_output import exit_unless_complete, wait_for_end, write_run
 from operations.models import DeadLetter
-from operations.selection import letter_filter, replay_runs
+from operations.selection import letter_filter
+from operations.selection.call_filter import Limits
+from operations.selection.filter_fields import CallFields
 from operations.selection.letter_filter import FilterForm, LetterFilter
 from operations.selection.replay_runs import Pace
-from operations.selection.run_preview import preview
 from sekali.one_line import one_line, quoted
 
 _PACE = Pace()
@@ -67,6 +67,7 @@ class Command(ReportCommand):
         for deciding in (replay, discard):
             _add_filter(deciding)
             deciding.add_argument("--all", action="store_true", help="All open dead letters.")
+            deciding.add_argument("--limit", type=int, help="Only so many, the oldest first.")
             deciding.add_argument(
                 "--rate", type=float, default=_PACE.rate, help="Maximum dead letters per second."
             )
@@ -199,35 +200,12 @@ class Command(ReportCommand):
         letters = _filter(options)
         if (letters == LetterFilter()) != options["all"]:
             raise CommandError("Use either ids and filters, or --all.")
+        if limit := selecting.limit_of(options):
+            letters = letters.first(limit)
         if options["dry_run"]:
-            self._preview(action, letters, options)
+            letter_runs.write_preview(self, action, letters, options)
         else:
             self._start(action, letters, options)
-
-    def _preview(self, action: RunAction, letters: LetterFilter, options: dict[str, Any]) -> None:
-        found = preview(action, letters, force=options.get("force", False))
-        if options["json"]:
-            self.stdout.write(json.dumps(asdict(found)))
-            return
-        least = "at least " if found.more else ""
-        kinds = ", ".join(f"{least}{count} {kind}" for kind, count in found.kinds.items())
-        self.stdout.write(one_line(f"{found.total} match: {kinds or 'none'}"))
-        owners = ", ".join(f"{name} ({count})" for name, count in found.largest_owners.items())
-        if found.examined < found.count:
-            self.stdout.write(f"{found.examined} were sampled:")
-        if found.owners:
-            self.stdout.write(one_line(f"{found.owners} users own them: {owners}"))
-        if found.with_effects or not found.unknown_effects:
-            self.stdout.write(f"{found.with_effects} have had effects")
-        if found.unknown_effects:
-            self.stdout.write(f"{found.unknown_effects} are not atomic, and may have had effects")
-        if action == RunAction.REPLAY:
-            for sentence in prospects.after_replay(letters.letters()):
-                self.stdout.write(one_line(sentence))
-        for reason, count in found.held.items():
-            self.stdout.write(f"{count} would pause the run: {reason}")
-        for reason, count in found.skipped.items():
-            self.stdout.write(f"{count} would be skipped: {one_line(reason)}")
 
     def _start(
         self,
@@ -236,46 +214,30 @@ class Command(ReportCommand):
         options: dict[str, Any],
         payload: Payload | None = None,
     ) -> None:
-        run, is_new = replay_runs.start(
-            action,
-            letters,
-            author_of(options["by"]),
-            options["reason"],
-            pace=Pace(
-                options.get("canary", 0),
-                options.get("rate", _PACE.rate),
-                options.get("failure_limit", _PACE.failure_limit),
-            ),
-            force=options.get("force", False),
-            payload=payload,
+        pace = Pace(
+            options.get("canary", 0),
+            options.get("rate", _PACE.rate),
+            options.get("failure_limit", _PACE.failure_limit),
         )
-        if not is_new:
-            self.stderr.write("An identical run has already been started.")
-        elif not letters.letters().exists():
-            self.stderr.write("Warning: no open dead letters match, so this run will do nothing.")
-        if options["wait"]:
-            wait_for_end(run)
-        write_run(self.stdout, run, as_json=options["json"])
-        if options["wait"]:
-            exit_unless_complete(run)
-        elif not options["json"]:
-            self.stderr.write(f"Follow it with: manage.py replay_runs show {run.pk} --wait", str)
+        letter_runs.start(self, action, letters, options, pace, payload)
 
 
 def _add_filter(parser: argparse.ArgumentParser) -> None:
     """Add the ids, and an option for each other value of the filter."""
     parser.add_argument("id", nargs="*", help="Only these dead letters.")
     for name, field in FilterForm.base_fields.items():
-        if name != "id":
+        if name != "id" and name not in CallFields.base_fields:
             # argparse formats the text.
             parser.add_argument(f"--{name}", help=str(field.help_text).replace("%", "%%"))
+    selecting.add_arguments(parser)
 
 
 def _filter(options: dict[str, Any]) -> LetterFilter:
     given = {**options, "id": ",".join(map(str, options["id"])) or None}
     given["group"] = given["group"] and _whole_signature(given["group"])
     names = (name for name in FilterForm.base_fields if given[name] is not None)
-    letters = letter_filter.parse({name: given[name] for name in names})
+    texts = {name: given[name] for name in names if name != "where"}
+    letters = replace(letter_filter.parse(texts, given["where"] or ()), limits=Limits())
     if letters.kind:
         kinds = [kind.name for kind in registry.kinds()]
         _check_column("kind", letters.kind, kinds, "kinds list")

@@ -11,15 +11,14 @@ from locks.management.base import ReportCommand
 from operations.celery.caller import left_out
 from operations.celery.tasks import differences, discovery, selection
 from operations.controls import audit, workers
-from operations.management import bulk_actions, finding, running
+from operations.management import bulk_actions, finding, running, selecting
 from operations.management.author import add_author_arguments, author_of
-from operations.selection.letter_filter import InvalidFilter
 from operations.states import deployments
 
 _BULK = ("waiting", "cancel", "run-again")
 #: The actions that take each option. Ignoring a filter could act on the wrong calls.
 _ONLY_FOR = {
-    **dict.fromkeys(("where", "state", "since", "until", "queue", "operations"), _BULK),
+    **dict.fromkeys(("where", "state", "since", "until", "queue", "scope", "operations"), _BULK),
     **dict.fromkeys(("rate", "canary", "failure_limit"), ("run-again",)),
     **dict.fromkeys(("set", "owner"), ("run",)),
     "id": ("waiting", "cancel"),
@@ -51,7 +50,6 @@ class Command(ReportCommand):
         bulk_actions.add_arguments(parser)
         running.add_arguments(parser)
         finding.add_arguments(parser)
-        parser.set_defaults(limit=100)
         parser.add_argument("--json", action="store_true", help="Write JSON.")
         add_author_arguments(parser, reason_required=False)
 
@@ -76,16 +74,12 @@ class Command(ReportCommand):
             self._list_tasks(as_json=options["json"])
 
     def _in_bulk(self, options: dict[str, Any]) -> None:
-        try:
+        with selecting.naming_options():
             actions = bulk_actions.BulkActions(self, options)
             if options["action"] == "waiting":
                 actions.waiting()
             else:
                 actions.act()
-        except InvalidFilter as error:
-            errors = error.errors.items()
-            texts = (f"--{name.replace('_', '-')}: {' '.join(each)}" for name, each in errors)
-            raise CommandError(" ".join(texts)) from error
 
     def _list_tasks(self, *, as_json: bool) -> None:
         apps = list(selection.applications) or [None]

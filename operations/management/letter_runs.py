@@ -1,0 +1,72 @@
+"""How commands preview and start a run over dead letters."""
+
+import json
+from dataclasses import asdict
+from typing import Any
+
+from django.core.management.base import BaseCommand
+
+from operations.celery.canvas import prospects
+from operations.choices import RunAction
+from operations.kinds import Payload
+from operations.management.author import author_of
+from operations.management.run_output import report_start
+from operations.management.selecting import tenants
+from operations.selection import replay_runs
+from operations.selection.letter_filter import LetterFilter
+from operations.selection.replay_runs import Pace
+from operations.selection.run_preview import preview
+from sekali.one_line import one_line
+
+
+def write_preview(
+    command: BaseCommand, action: RunAction, letters: LetterFilter, options: dict[str, Any]
+) -> None:
+    found = preview(action, letters, force=options.get("force", False))
+    if options["json"]:
+        command.stdout.write(json.dumps(asdict(found)))
+        return
+    least = "at least " if found.more else ""
+    kinds = ", ".join(f"{least}{count} {kind}" for kind, count in found.kinds.items())
+    command.stdout.write(one_line(f"{found.total} match: {kinds or 'none'}"))
+    command.stdout.writelines(f"{line}\n" for line in tenants(found.scopes))
+    owners = ", ".join(f"{name} ({count})" for name, count in found.largest_owners.items())
+    if found.examined < found.count:
+        command.stdout.write(f"{found.examined} were sampled:")
+    if found.owners:
+        command.stdout.write(one_line(f"{found.owners} users own them: {owners}"))
+    if found.with_effects or not found.unknown_effects:
+        command.stdout.write(f"{found.with_effects} have had effects")
+    if found.unknown_effects:
+        command.stdout.write(f"{found.unknown_effects} are not atomic, and may have had effects")
+    if action == RunAction.REPLAY:
+        for sentence in prospects.after_replay(letters.letters()):
+            command.stdout.write(one_line(sentence))
+    for reason, count in found.held.items():
+        command.stdout.write(f"{count} would pause the run: {reason}")
+    for reason, count in found.skipped.items():
+        command.stdout.write(f"{count} would be skipped: {one_line(reason)}")
+
+
+def start(
+    command: BaseCommand,
+    action: RunAction,
+    letters: LetterFilter,
+    options: dict[str, Any],
+    pace: Pace,
+    payload: Payload | None = None,
+) -> None:
+    run, is_new = replay_runs.start(
+        action,
+        letters,
+        author_of(options["by"]),
+        options["reason"],
+        pace=pace,
+        force=options.get("force", False),
+        payload=payload,
+    )
+    if not is_new:
+        command.stderr.write("An identical run has already been started.")
+    elif not letters.letters().exists():
+        command.stderr.write("Warning: no open dead letters match, so this run will do nothing.")
+    report_start(command, run, options)

@@ -1,0 +1,47 @@
+"""The options that select calls in every command, and the tenants of a preview."""
+
+import argparse
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+from django.core.management.base import CommandError
+
+from operations.selection.filter_fields import CallFields, InvalidFilter
+from sekali.one_line import one_line
+
+#: Tenants that a preview names.
+TENANTS = 20
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    for name, field in CallFields.base_fields.items():
+        many: Any = {"action": "append", "metavar": "NAME=VALUE"} if name == "where" else {}
+        parser.add_argument(f"--{name}", help=str(field.help_text), **many)
+
+
+@contextmanager
+def naming_options() -> Iterator[None]:
+    """Turn an invalid filter into the error of a command."""
+    try:
+        yield
+    except InvalidFilter as error:
+        errors = error.errors.items()
+        texts = (f"--{name.replace('_', '-')}: {' '.join(each)}" for name, each in errors)
+        raise CommandError(" ".join(texts)) from error
+
+
+def limit_of(options: Mapping[str, Any]) -> int | None:
+    """The value of ``--limit``, if it is given."""
+    limit: int | None = options["limit"]
+    if limit is not None and limit < 1:
+        raise CommandError("--limit must be at least 1.")
+    return limit
+
+
+def tenants(scopes: Mapping[str, int]) -> list[str]:
+    """The line that counts the calls of each tenant; none if there are no counts."""
+    named = [f"{scope or '(none)'} {count:,}" for scope, count in scopes.items()]
+    more = f", and {len(named) - TENANTS:,} more" * (len(named) > TENANTS)
+    line = f"By tenant: {', '.join(named[:TENANTS])}{more}. To choose one, add --scope."
+    return [one_line(line)] if named else []

@@ -1,0 +1,76 @@
+"""The texts of a filter as people type them, in a form, an address or a command."""
+
+from collections.abc import Container
+from datetime import UTC, datetime
+from typing import Any
+
+from django import forms
+from django.http import QueryDict
+
+from operations.controls import kind_names
+from operations.kinds import drf
+from operations.kinds.value_reader import refuse_ambiguous
+
+
+class InvalidFilter(ValueError):
+    """Some of the values are not valid.
+
+    :param errors: sentences for people, by the name of the value
+    """
+
+    def __init__(self, errors: dict[str, list[str]]) -> None:
+        super().__init__(" ".join(f"{name}: {' '.join(texts)}" for name, texts in errors.items()))
+        self.errors = errors
+
+
+class Instant(forms.DateTimeField):
+    """A time in UTC. PostgreSQL knows fewer time zones than Python."""
+
+    widget = forms.TextInput(attrs={"placeholder": "2026-01-31 08:00"})
+
+    def clean(self, value: Any) -> datetime | None:
+        """
+        :raises forms.ValidationError: it is no time, or one that no calendar has in UTC
+        """
+        refuse_ambiguous(value)
+        instant = super().clean(value)
+        try:
+            return None if instant is None else instant.astimezone(UTC)
+        except OverflowError:
+            raise forms.ValidationError(self.error_messages["invalid"], "invalid") from None
+
+
+class KindName(forms.CharField):
+    """The name of a kind, or of a Celery task."""
+
+    def clean(self, value: Any) -> str:
+        return kind_names.resolved(super().clean(value))
+
+
+class CallFields(forms.Form):
+    """What every list and command asks about a call in the same words."""
+
+    where = forms.CharField(
+        label="Argument",
+        max_length=2_000,
+        required=False,
+        strip=False,
+        widget=forms.TextInput(attrs={"placeholder": "customer_id=4711"}),
+        help_text="Only calls with this argument, as NAME=VALUE.",
+    )
+    scope = forms.CharField(
+        label="Tenant", max_length=255, required=False, help_text="Only calls of this tenant."
+    )
+    queue = forms.CharField(max_length=255, required=False, help_text="Only calls in this queue.")
+
+
+def single_values(query: QueryDict, *, besides: Container[str] = ()) -> dict[str, str]:
+    """The parameters of a query string, except those named in ``besides``.
+
+    :raises InvalidFilter: a parameter is repeated, so that one of its values would be ignored
+    """
+    if repeated := [name for name, values in query.lists() if len(values) > 1]:
+        raise InvalidFilter(
+            {name: [drf.serializers.ErrorDetail("Use this filter only once.")] for name in repeated}
+        )
+    return {name: values[0] for name, values in query.lists() if name not in besides}

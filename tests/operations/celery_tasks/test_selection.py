@@ -1,0 +1,243 @@
+"""One filter selects calls in any state, and an action keeps to what its preview has counted."""
+
+import json
+import re
+
+import pytest
+from django.core.management import CommandError
+from django.db.models.functions import Now
+
+from operations import testing
+from operations.admin import bulk_pages
+from operations.celery.tasks import declaration
+from operations.controls import argument_values
+from operations.models import DeadLetter, Operation, ReplayRun
+from operations.selection import bulk_steps, call_filter, letter_filter
+from operations.selection.call_filter import Limits
+from operations.selection.filter_fields import InvalidFilter
+from tests.operations.admin.conftest import chief, staff
+from tests.operations.admin.test_operations import LIST, found
+from tests.operations.celery_tasks.test_bulk_actions import (
+    FAST,
+    command,
+    export,
+    finish,
+    grouped,
+    ran,
+    states,
+    task,
+)
+from tests.operations.dead_letters.dead import advance
+from tests.operations.dead_letters.pages import CARE, LETTERS, RUNS, read
+
+__all__ = ["chief", "export", "ran", "staff", "task"]
+
+pytestmark = pytest.mark.usefixtures("database", "locks")
+
+
+@pytest.fixture
+def down():
+    return {1, 2}
+
+
+@pytest.fixture
+def deliver(task, ran, down):
+    @task("deliver")
+    def deliver(customer_id, event=0):
+        if customer_id in down:
+            raise ConnectionError
+        ran.append((customer_id, event))
+
+    declaration.declare(deliver)
+    return deliver
+
+
+@pytest.fixture
+def dead(database, locks, deliver, down):
+    """Two dead calls for each customer of each tenant. The event tells them apart."""
+    for event, (scope, customer) in enumerate([("acme", 1), ("acme", 2), ("globex", 1)] * 2):
+        deliver.apply_async([customer, event], scope=scope)
+    testing.drain()
+    down.clear()
+
+
+def hidden_fields(client, url):
+    return dict(re.findall(r'type="hidden" name="(\w+)" value="([^"]*)"', read(client, url)))
+
+
+@pytest.mark.usefixtures("dead")
+@pytest.mark.parametrize(
+    "line",
+    ["sekali_tasks run-again shop.* --state=dead", "dead_letters replay --kind=shop.deliver"],
+)
+def test_one_customers_dead_calls_run_again_by_either_command(line, ran, chief):
+    name, *arguments = *line.split(), "--where=customer_id=1"
+    preview = command(*arguments, *["--dry-run"] * (name == "dead_letters"), name=name)
+    assert "4 match" in preview
+    assert re.search(r"By tenant: (acme 2, globex 2|globex 2, acme 2)\.", preview)
+    command(*arguments, "--scope=acme", "--limit=1", *FAST, name=name)
+    assert (finish().succeeded, ran) == (1, [(1, 0)])
+    command(*arguments, "--where=event=5", *FAST, name=name)
+    assert (finish().succeeded, ran) == (1, [(1, 0), (1, 5)])
+    assert "customer_id" in read(chief, f"{RUNS}{finish().pk}/change/")
+    assert Operation.objects.count() == 6
+
+
+@pytest.mark.usefixtures("dead")
+def test_every_list_and_a_discard_take_the_same_fields(chief):
+    query = "kind=shop.deliver&scope=acme&queue=celery&where=customer_id%3D1"
+    options = "--scope=acme", "--queue=celery", "--where=customer_id=1", "--json"
+    assert len(json.loads(command("waiting", "--state=dead", *options))) == 2
+    assert len(json.loads(command("list", *options, name="dead_letters"))) == 2
+    for page in (f"{LIST}?state=dead&{query}", f"{LETTERS}?{query}"):
+        assert chief.get(page).context["cl"].result_count == 2
+        assert not chief.get(page.replace("=celery", "=other")).context["cl"].result_count
+        assert chief.get(page.replace("customer_id", "typo")).status_code == 400
+    chief.post(f"{LIST}bulk/?action=discard&state=dead&{query}", CARE)
+    assert (finish().succeeded, states()) == (2, ["cancelled", "dead", "dead"] * 2)
+
+
+@pytest.mark.usefixtures("dead")
+def test_whoever_finds_no_failed_call_is_told_of_the_dead_ones(chief, staff):
+    with pytest.raises(CommandError, match=r"2 dead calls match.*--state dead"):
+        command("run-again", "shop.*", "--state=failed", "--where=customer_id=2", *FAST)
+    query = "state=failed&where=customer_id%3D2"
+    assert "2 dead calls match" in read(chief, f"{LIST}?{query}")
+    assert "2 more match, but are dead" in read(chief, f"{LIST}bulk/?action=run_again&{query}")
+    may_not_replay = staff("view_operation", "view_deadletter", "rerun_operation")
+    assert may_not_replay.post(f"{LIST}bulk/?action=run_again&state=dead", CARE).status_code == 403
+
+
+@pytest.mark.usefixtures("dead")
+def test_a_filter_of_too_many_dead_calls_is_refused():
+    calls = letter_filter.parse({"where": "customer_id=1"}).calls
+    with pytest.raises(InvalidFilter, match="too many"):
+        letter_filter.LetterFilter(calls=calls, limits=Limits(rows=3)).letters()
+
+
+def test_a_cancel_names_the_tenants_and_keeps_to_one(export, chief):
+    for scope in ("acme", "acme", "globex"):
+        export.apply_async([7], scope=scope)
+    assert "By tenant: acme 2, globex 1." in command("cancel", "shop.*", "--where=customer_id=7")
+    assert "globex" in read(chief, f"{LIST}bulk/?action=cancel")
+    assert "tenant" not in command("cancel", "shop.*", "--scope=acme")
+    command("cancel", "shop.*", "--scope=acme", "--limit=1", "--reason=r")
+    assert states() == ["cancelled", "pending", "pending"]
+    command("cancel", "shop.*", "--scope=acme", "--reason=r")
+    assert states() == ["cancelled", "cancelled", "pending"]
+
+
+@pytest.mark.parametrize("is_bound", [True, False])
+def test_a_cancel_spares_what_has_come_to_match_since_its_preview(export, chief, is_bound):
+    export.apply_async([1], countdown=3600), export.delay(2), export.delay(3)
+    url = f"{LIST}bulk/?action=cancel&state=backlog"
+    shown = hidden_fields(chief, url)
+    Operation.objects.filter(asleep=True).update(asleep=False, not_before=Now(), due_at=Now())
+    export.delay(4)
+    assert "out of date" in chief.post(f"{url}&scope=other", CARE | shown).text
+    chief.post(url, CARE | (shown if is_bound else {}))
+    other = "pending" if is_bound else "cancelled"
+    assert (finish().skipped, states()) == (0, [other, "cancelled", "cancelled", other])
+
+
+def test_a_count_that_has_stopped_early_still_spares_later_calls(export, chief, monkeypatch):
+    monkeypatch.setattr(bulk_pages, "LIMITS", Limits(rows=1))
+    export.delay(1), export.delay(2)
+    shown = hidden_fields(chief, url := f"{LIST}bulk/?action=cancel&state=backlog")
+    export.delay(3)
+    chief.post(url, CARE | shown)
+    assert (finish().succeeded, states()) == (2, ["cancelled", "cancelled", "pending"])
+
+
+def test_an_action_on_all_rows_of_a_short_list_names_them(export, chief):
+    export.delay(1)
+    all_rows = {"action": "cancel", "_selected_action": found(chief), "select_across": 1}
+    selection = chief.post(LIST, all_rows | {"index": 0}).context["selection"]
+    assert dict(selection) == {
+        "action": "cancel",
+        "_selected_action": str(Operation.objects.get().pk),
+    }
+
+
+@pytest.mark.parametrize(
+    "url", [f"{LETTERS}decide/?action=discard", f"{LIST}bulk/?action=discard&state=dead"]
+)
+def test_a_discard_spares_what_has_died_since_its_preview(deliver, chief, url):
+    deliver.delay(1), testing.drain()
+    shown = hidden_fields(chief, url)
+    deliver.delay(2), testing.drain()
+    chief.post(url, CARE | shown)
+    assert (finish().succeeded, states()) == (1, ["cancelled", "dead"])
+
+
+@pytest.mark.parametrize("stop", ["limit", "cancel"])
+def test_a_run_that_continues_another_leaves_its_repeats_alone(export, ran, stop):
+    for customer in range(4):
+        export.delay(customer)
+    testing.drain()
+    again = "run-again", "shop.export", "--state=done"
+    if stop == "limit":
+        command(*again, *FAST, "--limit=2")
+        finish()
+    else:
+        command(*again, *FAST, "--canary=2")
+        command("cancel", advance(ReplayRun.objects.get()).pk, name="replay_runs")
+        testing.drain()
+    assert ran[4:] == [0, 1]
+    assert "2 would be skipped: It is itself a repeat" in command(*again)
+    command(*again, *FAST)
+    assert (finish().succeeded, ran[4:]) == (2, [0, 1, 2, 3])
+    command(*again, *FAST)  # as after a second bug
+    assert (finish().succeeded, sorted(ran[8:])) == (4, [0, 1, 2, 3])
+
+
+def test_a_filter_covers_the_calls_in_loops_and_spares_a_mixed_one(export, task, chief):
+    export.chunks([[1], [1], [1], [2]], 2).delay(), export.map([1]).delay(), export.delay(2)
+    task("other")(lambda customer_id: customer_id).map([1]).delay()
+    assert len(found(chief, kind="shop.export")) == 4
+    assert len(found(chief, kind="shop.export", where="customer_id=1")) == 3
+    assert grouped("shop.export", "--group-by=customer_id") == {"1": 4, "2": 2}
+    cancel = "cancel", "shop.export", "--where=customer_id=1"
+    assert "1 would be skipped: It is a chunk" in command(*cancel)
+    assert command(*cancel, "--reason=r") == "Cancelled calls: 2.\n"
+    assert states() == ["cancelled", "pending", "cancelled", "pending", "pending"]
+    assert command("cancel", "shop.export", "--reason=r") == "Cancelled calls: 2.\n"
+    assert states()[-1] == "pending"
+
+
+def test_a_discard_covers_dead_loops_and_spares_a_mixed_one(deliver):
+    deliver.starmap([[1], [1]]).delay(), deliver.starmap([[1], [2]]).delay()
+    testing.drain()
+    assert letter_filter.parse({"kind": "shop.deliver"}).letters().count() == 2
+    discard = "discard", "--kind=shop.deliver", "--where=customer_id=1", *FAST
+    assert "1 would be skipped" in command(*discard, "--dry-run", name="dead_letters")
+    command(*discard, name="dead_letters")
+    assert (finish().skipped, states()) == (1, ["cancelled", "dead"])
+    assert DeadLetter.objects.filter(state="open").count() == 1
+
+
+def test_a_step_that_is_out_of_time_compares_one_call_and_misses_none(export, monkeypatch):
+    deep = json.loads('{"a":' * 400 + "1" + "}" * 400)
+    export.delay(1), export.delay(1, deep), export.delay(2, 1), export.delay(1)
+    command("cancel", "shop.*", "--where=customer_id=1", "--no-wait", "--reason=r")
+    run, compared = ReplayRun.objects.get(), []
+    named_of = argument_values.named_of
+    monkeypatch.setattr(
+        argument_values, "named_of", lambda row, only: compared.append(row) or named_of(row, only)
+    )
+    for steps in range(1, 5):
+        bulk_steps.collect(run, deadline=0)
+        assert (len(compared), run.collected) == (steps, steps == 4)
+    assert run.waiting == 3
+
+
+def test_payloads_that_are_slow_to_read_are_loaded_few_at_a_time(
+    export, monkeypatch, django_assert_num_queries
+):
+    for _ in range(12):
+        export.delay(1)
+    ids = list(Operation.objects.values_list("pk", flat=True))
+    for quick, statements in (0, 3), (600, 2):
+        monkeypatch.setattr(call_filter, "QUICK", quick)
+        with django_assert_num_queries(statements):
+            assert call_filter.compare(ids, (("customer_id", "1"),), float("inf"))[0] == ids
