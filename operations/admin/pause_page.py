@@ -77,19 +77,28 @@ def pause_page(request: HttpRequest) -> HttpResponse:
         "Pause or resume",
         parents=[(reverse("admin:operations_kindcontrol_changelist"), "Kinds")],
         form=form,
-        pauses=[(each, pauses.name_of(each), pauses.describe(each), _link(each)) for each in found],
+        pauses=list(map(_row, found)),
         notes=list(pause_notes.fed_by_beat(kind_status.list_kinds())) if found else [],
     )
 
 
-def _link(pause: Pause) -> str:
-    """The query that fills the form with what the pause was made as.
+def _row(pause: Pause) -> dict[str, str]:
+    """Its ``query`` fills the form with what the pause was made as."""
+    name = pauses.name_of(pause)
+    queue = name.removeprefix(QUEUE_CONTROL)
+    return {
+        "name": name,
+        "query": urlencode({"kinds": name} if queue == name else {"queue": queue}),
+        "now": pauses.describe(pause),
+        "kinds": _listed(pause.holds or pause.slows),
+        "reason": pause.reason,
+    }
 
-    Release 0.7 has not stored that, but its kinds end the pause as well.
-    """
-    if pause.key.startswith(QUEUE_CONTROL):
-        return urlencode({"queue": pause.key.removeprefix(QUEUE_CONTROL)})
-    return urlencode({"kinds": " ".join(pause.patterns or map(kind_names.label, pause.holds))})
+
+def _listed(names: list[str]) -> str:
+    """Celery's own tasks are left out, unless there are no others."""
+    own = [name for name in names if not kind_names.is_built_in(name)]
+    return Truncator(", ".join(map(kind_names.label, own or names))).chars(500)
 
 
 def _act(request: HttpRequest, *, kinds: str, queue: str, reason: str, **ending: Any) -> None:
@@ -110,5 +119,4 @@ def _act(request: HttpRequest, *, kinds: str, queue: str, reason: str, **ending:
 
 def _tell(request: HttpRequest, done: str, names: list[str]) -> None:
     if names:
-        text = f"{done}: {', '.join(map(kind_names.label, names))}."
-        messages.success(request, Truncator(text).chars(500))
+        messages.success(request, f"{done}: {_listed(names)}.")

@@ -5,14 +5,13 @@ the queue of its kind, and so pausing that queue pauses the kind. A Celery call 
 anywhere. Therefore a queue has a control of its own, which the claim of a call reads too.
 """
 
+import shlex
 from collections.abc import Collection, Iterable
 from datetime import UTC, datetime, timedelta
 from difflib import get_close_matches
 from fnmatch import fnmatchcase
 from types import EllipsisType
 from typing import Protocol
-
-from django.utils.text import Truncator
 
 from operations.controls import backlog, kind_controls, kind_names, piles, workers
 from operations.controls.audit import Author
@@ -198,11 +197,20 @@ def lift_rates() -> None:
 
 
 def name_of(pause: Pause) -> str:
-    """What it was made as, such as ``shop.mail.*`` or ``queue mail``."""
+    """What it was made as, such as ``shop.mail.*`` or ``queue mail``.
+
+    Release 0.7 has not stored its patterns, so the kinds stand for them.
+    """
     if pause.key.startswith(QUEUE_CONTROL):
         return pause.key
-    kinds = " ".join(map(kind_names.label, pause.holds or pause.slows))
-    return " ".join(pause.patterns) or Truncator(kinds).words(5)
+    return " ".join(pause.patterns or map(kind_names.label, pause.holds or pause.slows))
+
+
+def resume_command(name: str) -> str:
+    """The command that ends the pause with this name."""
+    queue = name.removeprefix(QUEUE_CONTROL)
+    arguments = name.split() if queue == name else ["--queue", queue]
+    return f"manage.py kinds resume {shlex.join(arguments)} --reason '...'"
 
 
 class Pausable(Protocol):

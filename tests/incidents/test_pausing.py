@@ -81,7 +81,7 @@ def test_a_pattern_holds_a_task_that_was_never_called(shop, page):
     says(page, "The pause of shop.tasks.*_order holds", "Reason: The prices are wrong")
     look(page, "still-paused")
     go(page, "Overview")
-    says(page, "by the pause of shop.tasks.*_order")
+    says(page, "by the pause of shop.tasks.*_order", "kinds resume 'shop.tasks.*_order'")
     look(page, "paused-kinds")
     go(page, "Kinds")
     click(page, "Pause or resume")

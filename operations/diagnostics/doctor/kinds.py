@@ -84,10 +84,7 @@ class KindHealth:
             ),
             "paused": Finding(
                 f"{name} is {pauses.describe(self.status)}. {waiting}",
-                f"To resume it: manage.py kinds resume {name} --reason '...'"
-                if self.status.paused_by in ([], [name])
-                else f"The pause of {' and of '.join(self.status.paused_by)} holds it. To end a "
-                "pause, repeat its command with `resume`, or use the admin's page of pauses.",
+                f"To resume it: {'; '.join(map(pauses.resume_command, self.status.paused_by))}",
                 "backlog",
                 advice=self.status.paused_until is not None,
             ),
@@ -133,7 +130,7 @@ def check_paused_queues() -> Iterator[Finding]:
     for queue, pause in pauses.of_queues().items():
         yield Finding(
             f"The queue {queue} is {pauses.describe(pause)}.",
-            f"To resume it: manage.py kinds resume --queue {queue} --reason '...'",
+            f"To resume it: {pauses.resume_command(pause.key)}",
             "pause",
             advice=pause.paused_until is not None,
         )
