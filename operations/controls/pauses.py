@@ -15,7 +15,8 @@ from typing import Protocol
 
 from operations.controls import backlog, kind_controls, kind_names, piles, workers
 from operations.controls.audit import Author
-from operations.controls.pause_set import ALL, PauseSet, all_kinds, key_of
+from operations.controls.pause_set import ALL, PauseSet, all_kinds, controls, key_of
+from operations.database import finds_any
 from operations.kinds import registry
 from operations.models import KindControl, Pause
 from operations.observability.durations import duration, local
@@ -67,8 +68,8 @@ def _guess(name: str, known: Iterable[str]) -> str:
 
 def known_queues() -> list[str]:
     """The queues that have a kind, a call, a worker or a control."""
-    controls = KindControl.objects.filter(kind__startswith=QUEUE_CONTROL)
-    names = {kind.queue for kind in registry.kinds()} | {row.queue for row in controls}
+    rows = KindControl.objects.filter(kind__startswith=QUEUE_CONTROL)
+    names = {kind.queue for kind in registry.kinds()} | {row.queue for row in rows}
     names |= {group.queue or "" for group in backlog.count() if group.reason != "deployment"}
     names |= {name for each in workers.running() if not each.is_foreign for name in each.queues}
     return sorted(names - {""})
@@ -166,6 +167,8 @@ def _chosen(kinds: Collection[str], queue: str, reason: str) -> list[str]:
 
 def end_due() -> None:
     """The dispatcher's duty: end the pauses whose time is over, and store the adopted ones."""
+    if not finds_any(controls):
+        return
     seen = PauseSet.read()
     if seen.due() or seen.has_adopted:
         reason = "The time of the pause is over." if seen.due() else "Another pause applies too."
@@ -179,6 +182,8 @@ def lift_rates() -> None:
 
     If another pause holds the rest of the pile, the rate comes back when that pause ends.
     """
+    if not finds_any(controls):
+        return
     seen = PauseSet.read()
     is_needed_later = {}
     for name in {name for each in seen.pauses.values() for name in each.slows}:
