@@ -231,13 +231,15 @@ SELECT o.* FROM route, LATERAL (
       AND due_at <= statement_timestamp() AND (kind = ANY(%(kinds)s::text[])) IS TRUE
     ORDER BY due_at LIMIT %(limit)s
 ) AS o
-WHERE whose = '' OR whose = ANY(%(deployments)s::text[]) ORDER BY seq
+WHERE (whose = '' OR whose = ANY(%(deployments)s::text[]))
+  AND (name = ANY(%(queues)s::text[])) IS NOT FALSE
+ORDER BY seq
 """
 
 
-def find_overdue(kinds: Sequence[str], limit: int) -> list[Row]:
+def find_overdue(kinds: Sequence[str], limit: int, queues: list[str] | None = None) -> list[Row]:
     """The overdue calls of this deployment: at most ``limit`` of each queue and priority."""
-    parameters = {"kinds": kinds, "limit": limit, **deployments.parameters()}
+    parameters = {"kinds": kinds, "limit": limit, "queues": queues, **deployments.parameters()}
     return fetch_in_index_order(_OVERDUE, parameters)
 
 

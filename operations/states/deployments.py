@@ -82,7 +82,7 @@ def refresh() -> None:
 
 
 _WITH_WORKERS = """
-SELECT DISTINCT deployment FROM operations_node
+SELECT DISTINCT deployment, queues FROM operations_node
 WHERE role = 'celery_worker' AND NOT stopped
   AND seen_at > statement_timestamp() - %(ttl)s * interval '1 second'
 """
@@ -93,6 +93,12 @@ def with_workers() -> set[str]:
     refresh()
     rows = fetch_all(_WITH_WORKERS, {"ttl": conf.SEKALI_CLAIM_TTL})
     return with_synonyms({row["deployment"] for row in rows})
+
+
+def queues_with_workers() -> set[str]:
+    """The queues that a running Celery worker of this deployment reads."""
+    rows = fetch_all(_WITH_WORKERS, {"ttl": conf.SEKALI_CLAIM_TTL})
+    return {queue for row in rows if is_ours(row["deployment"]) for queue in row["queues"]}
 
 
 class Foreign(NamedTuple):

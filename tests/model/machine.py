@@ -67,6 +67,8 @@ class Machine:
         self.losses_in_a_row = Counter()
         #: The parts of each chord, by the task id of its body.
         self.chords = {}
+        #: The task ids of the calls that another service runs. They never end here.
+        self.foreign = set()
         self._has_stalled_for = 0
         self._show_life()
 
@@ -99,6 +101,16 @@ class Machine:
         self.advance(16)  # the caller has forgotten any stall, so all parts are stored
         result = chord([work.si(), work.si()], work.si()).delay()
         self.chords[result.id] = [part.id for part in result.parent]
+
+    @step(1)
+    def call_other_service(self):
+        self.foreign.add(work.apply_async(queue="theirs", ignore_result=True).id)
+
+    @step(2)
+    def let_other_service_work(self):
+        """Its worker lacks ``make_durable()``, and so runs each message."""
+        while message := self.world.redis.rpop("theirs"):
+            runs[task_id_of(message), 0] += 1
 
     # --- The broker. What it loses of a call without a row is lost, as in plain Celery.
 
@@ -301,7 +313,7 @@ class Machine:
             self.catch_up()
             self.worker.dispatch()
             self.check()
-            waiting = [id for id in self.stored if self._is_open(id)]
+            waiting = [id for id in self.stored.keys() - self.foreign if self._is_open(id)]
             missing = [body for body in self.chords if self._is_missing(body)]
             if not (waiting or missing or self.world.queue() or self.worker.unacknowledged):
                 break

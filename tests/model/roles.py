@@ -191,6 +191,8 @@ class Worker(Node):
         )
         self.consumer.blueprint.state = RUN
         self.consumer.qos = QoS(lambda **_: None, 4)
+        self.consumer.connection = mock.Mock()
+        self.consumer.task_consumer = mock.Mock(queues=[app.amqp.queues["celery"]])
         self.consumer.update_strategies()
         parent = mock.Mock(app=app, hostname="worker", consumer=self.consumer, max_concurrency=2)
         self._upkeep = upkeep.Upkeep(parent)

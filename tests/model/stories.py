@@ -44,6 +44,24 @@ def an_outage_is_short(m):
     m.require(m.world.queue() == backlog[2:], "a short outage leaves the queue alone", "")
 
 
+def another_service_runs_the_task(m):
+    m.call_other_service()
+    for seconds in (16, 24, 48):
+        m.let_other_service_work()
+        m.advance(seconds)
+        m.worker.dispatch()
+
+
+def the_broker_is_wiped_while_the_worker_is_away(m):
+    m.call(retries=0)
+    m.cut_worker_off()
+    for seconds in (40, 40):
+        for message in m.world.queue():
+            m.world.take(message)
+        m.advance(seconds)
+        m.other.dispatch()
+
+
 def a_commit_stalls(m):
     m.call(retries=0, stall="in its commit")
     m.work_off()

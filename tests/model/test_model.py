@@ -47,6 +47,7 @@ def test_release_0_6_breaks_each_rule(violations, tmp_path, tmp_path_factory):
         "a_busy_worker_holds_each_message": "waiting kills nothing",
         "a_worker_cannot_reach_the_database": "the backlog stays in its queue",
         "an_outage_is_short": "a short outage leaves the queue alone",
+        "another_service_runs_the_task": "a call runs once",
         "a_commit_stalls": "a call runs once",
         "an_insert_arrives_late": "a call runs once",
         "a_message_returns_after_its_row_was_pruned": "a call runs once",

@@ -139,7 +139,8 @@ def _publish(app: Any, producer: Any, call: OutgoingCall, message: Message) -> N
             ticket = replace(ticket, is_resent=True)
         publishing.publish(app, producer, message, ticket)
     elif call.needs_probe:
-        receipts.send_probe(app, producer, call.message, call.id)
+        about = call.id, call.submission.deployment, call.message.queue
+        receipts.send_probe(app, producer, *about, declare=call.message.declare)
     while kept.events:
         event, options = kept.events.pop(0)
         with suppress(KombuError):

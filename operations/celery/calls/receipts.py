@@ -5,6 +5,7 @@ A process that only makes delayed calls publishes nothing, so it sends a probe m
 running workers do not know its spelling of the broker.
 """
 
+import math
 import time
 import uuid
 from contextlib import suppress
@@ -12,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from operations.celery.calls import addresses, publishing
-from operations.celery.calls.message import OWN, Message
+from operations.celery.calls.message import OWN
 from operations.celery.calls.publishing import Ticket
 from operations.states import deployments, receipts
 from sekali.conf import conf
@@ -66,16 +67,19 @@ def needs_probe(app: Any) -> bool:
     return bool(alive) and name not in alive
 
 
-def send_probe(app: Any, producer: Any, message: Message, id: uuid.UUID) -> None:
-    """Tell the workers on the queue of a committed call which deployment it belongs to.
+def send_probe(
+    app: Any, producer: Any, id: uuid.UUID, deployment: str | None, queue: str, **route: Any
+) -> None:
+    """Ask the workers on the queue of a committed call for a receipt, which names its deployment.
 
     A worker that knows no probes runs a built-in task that does nothing.
     """
     headers, _, body, _ = app.amqp.as_task_v2(
         str(uuid.uuid4()), "celery.accumulate", ignore_result=True
     )
-    headers[OWN] = {"introduces": str(id), "deployment": addresses.deployment_of(app)}
-    route = {"exchange": "", "routing_key": message.queue, "declare": message.declare}
+    headers[OWN] = {"introduces": str(id), "deployment": deployment or "", "queue": queue}
+    declare = [app.amqp.queues[queue]] if queue in app.amqp.queues else []
+    route = {"exchange": "", "routing_key": queue, "declare": declare} | route
     publishing.send(producer, body, headers=headers, serializer=app.conf.task_serializer, **route)
 
 
@@ -83,6 +87,7 @@ def note_probe(headers: Any) -> bool:
     """Return whether the message is a probe, which needs only to be acknowledged."""
     with suppress(KeyError, TypeError, ValueError, AttributeError):
         id, name = uuid.UUID(headers[OWN]["introduces"]), headers[OWN]["deployment"]
-        note(Ticket(id, time.time(), 0, "", deployment=name))
+        # Without a priority it overtakes nothing. The database gives it its own time.
+        note(Ticket(id, math.inf, 0, f"{headers[OWN].get('queue', '')} ", deployment=name))
         return True
     return False

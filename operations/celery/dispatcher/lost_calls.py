@@ -4,19 +4,25 @@ Each queue and priority is judged by itself, by the rule of ``broker.lost_messag
 published before its row's ``due_at``, so only one that was sent after that time can overtake it.
 One of a lower priority overtakes it whenever it was sent.
 
+A worker without ``make_durable()`` claims nothing, and would run the task for each message. So a
+call is sent again only to a queue that one of our workers reads. Any other queue gets a probe,
+which runs nothing, but makes an autoscaler start a worker.
+
 No call is ever given up here. Its message may wait in a busy worker, or its workers may be cut off
 from the database. ``doctor`` reports the calls that keep coming back.
 """
 
-import uuid
 from collections import Counter
 from contextlib import suppress
+from functools import partial
+from itertools import filterfalse
 from typing import Any, NamedTuple
 
 from operations.broker import lost_messages
 from operations.celery.calls import addresses, connections, publishing
 from operations.celery.calls.connections import QueueState
 from operations.celery.calls.message import OWN
+from operations.celery.calls.receipts import send_probe
 from operations.celery.dispatcher import stored_calls
 from operations.celery.tasks import declaration, running
 from operations.database import Row
@@ -28,6 +34,8 @@ log = logs.get_logger(__name__)
 #: How many calls of one queue and priority a search reads.
 BATCH = 200
 
+_SENT_AGAIN = "are sent again"
+_NO_WORKER = "are sent again once a worker with make_durable() reads it"
 
 _Receipts = dict[tuple[str, str], float]
 
@@ -40,6 +48,7 @@ class _Overdue(NamedTuple):
     app: Any
     queue: str
     priority: int
+    exchange_and_key: dict[str, Any]
     #: Seconds for which the broker delays the message, if ``due_at`` does not allow for them.
     held: float
 
@@ -54,7 +63,12 @@ class _Overdue(NamedTuple):
         app = stored_calls.app_of(task, own.get("app", ""), row["deployment"])
         priority = int(route.get("priority") or 0)
         held = _delay_in_broker(request, own.get("options", {}))
-        return cls(row, task.name, app, queue, priority, held if held >= row["delay"] else 0)
+        way = {name: route.get(name) for name in ("exchange", "routing_key")}
+        return cls(row, task.name, app, queue, priority, way, held if held >= row["delay"] else 0)
+
+    @property
+    def needs_correction(self) -> bool:
+        return bool(self.held or self.queue != self.row["queue"])
 
 
 def _delay_in_broker(headers: dict[str, Any], options: dict[str, Any]) -> float:
@@ -75,24 +89,51 @@ class Search:
 
     def resend(self, kinds: list[str]) -> int:
         """Publish again what is lost. Returns how many."""
-        latest = receipts.read()
-        calls = [_Overdue.of(row) for row in delivery.find_overdue(kinds, BATCH)]
-        _correct([call for call in calls if call.held or call.queue != call.row["queue"]])
-        queues, earlier = _states_of_queues(calls), self._receipts
-        lost = [
-            call
-            for call in calls
-            if (queue := queues.get((call.app, call.queue)))
-            and lost_messages.is_lost(
-                is_overdue=not call.held,
-                queue_is_empty=queue.is_empty,
-                is_overtaken=earlier is not None and _is_overtaken(call, queue, earlier, latest),
-            )
-        ]
+        earlier, latest = self._receipts, receipts.read()
+        # A queue that still has its oldest message has the later ones too, so one row is enough.
+        calls = [_Overdue.of(row) for row in delivery.find_overdue(kinds, 1)]
+        doubtful = _find_lost(calls, earlier, latest)
+        doubtful += [call for call in calls if call.needs_correction]
+        if queues := [call.row["queue"] or "" for call in doubtful]:
+            calls = [_Overdue.of(row) for row in delivery.find_overdue(kinds, BATCH, queues)]
+            _correct([call for call in calls if call.needs_correction])
         self._receipts = latest
-        ids = _mark(lost) if lost else []
+        if not (lost := _find_lost(calls, earlier, latest) if queues else []):
+            return 0
+        with_workers = deployments.queues_with_workers()
+        is_read = partial(_has_durable_worker, with_workers, latest)
+        ids = [call.row["id"] for call in _mark([*filter(is_read, lost)], _SENT_AGAIN)]
         stored_calls.publish(ids, stored_calls.confirming, is_resent=True)
+        _send_probes(_mark([*filterfalse(is_read, lost)], _NO_WORKER))
         return len(ids)
+
+
+def _find_lost(
+    calls: list[_Overdue], earlier: _Receipts | None, latest: _Receipts
+) -> list[_Overdue]:
+    queues = _states_of_queues(calls)
+    return [
+        call
+        for call in calls
+        if (queue := queues.get((call.app, call.queue)))
+        and lost_messages.is_lost(
+            is_overdue=not call.held,
+            queue_is_empty=queue.is_empty,
+            is_overtaken=earlier is not None and _is_overtaken(call, queue, earlier, latest),
+        )
+    ]
+
+
+def _has_durable_worker(with_workers: set[str], latest: _Receipts, call: _Overdue) -> bool:
+    """Whether a worker that claims its calls reads the call's queue.
+
+    The broker may pass a queue's messages on to another queue. Only a receipt shows that.
+    """
+    sent = call.row["due_at"].timestamp() - call.row["delay"]
+    return call.queue in with_workers or any(
+        received > sent and publishing.split_route(route)[0] == call.queue
+        for (_, route), received in latest.items()
+    )
 
 
 def _is_overtaken(call: _Overdue, queue: QueueState, earlier: _Receipts, latest: _Receipts) -> bool:
@@ -113,14 +154,27 @@ def _is_overtaken(call: _Overdue, queue: QueueState, earlier: _Receipts, latest:
     return bool(received) and min(received) < queue.precedence(call.priority)
 
 
-def _mark(calls: list[_Overdue]) -> list[uuid.UUID]:
+def _mark(calls: list[_Overdue], consequence: str) -> list[_Overdue]:
+    """Give the calls a later time to be overdue, and return those that no other process took."""
     delays = {call.row["id"]: lost_messages.next_delay(call.row["delay"]) for call in calls}
-    ids = delivery.mark_resent(delays)
+    ids = delivery.mark_resent(delays) if calls else set()
     marked = [call for call in calls if call.row["id"] in ids]
     for (task, queue), count in Counter((call.task, call.queue) for call in marked).items():
-        reason = f"They have left the queue {queue} unclaimed, and are sent again."
+        reason = f"They have left the queue {queue} unclaimed, and {consequence}."
         log.warning("messages_lost", extra={"task": task, "count": count, "reason": reason})
-    return [call.row["id"] for call in marked]
+    return marked
+
+
+def _send_probes(calls: list[_Overdue]) -> None:
+    for call in {(call.app, call.queue): call for call in calls}.values():
+        about = call.row["id"], call.row["deployment"], call.queue
+        try:
+            with stored_calls.confirming(call.app) as producer:
+                send_probe(
+                    call.app, producer, *about, **{} if call.queue else call.exchange_and_key
+                )
+        except Exception as error:  # noqa: BLE001  (each transport has its own)
+            stored_calls.report_failure(call.app, call.task, call.queue, error)
 
 
 def _states_of_queues(calls: list[_Overdue]) -> dict[tuple[Any, str], QueueState]:

@@ -13,6 +13,7 @@ def check_unclaimed_calls() -> Iterator[Finding]:
     found = delivery.find_not_claimed()
     running = workers.running() if found else []
     for kind, queue, messages, why in found:
+        task = kind.removeprefix(CELERY_PREFIX)
         if why == unknown_kinds.NOT_ON_WORKER:
             cause = "A worker on that queue does not have the task."
             action = unknown_kinds.REMEDY_FOR_TASKS
@@ -24,15 +25,16 @@ def check_unclaimed_calls() -> Iterator[Finding]:
             action = "Compare the queue's consumers in the broker with the workers in the admin."
         else:
             cause = (
-                "No worker of this database is on that queue. Probably its workers cannot reach "
-                "the database, have another one, or lack make_durable()."
+                "No worker of this database is on that queue, so the calls are not sent again. "
+                "Probably its workers cannot reach the database, have another one, or lack "
+                "make_durable()."
             )
             action = (
-                "Read the log of those workers. One without make_durable() runs the task for each "
-                "message, so add that to it, or cancel the calls and use exclude=."
+                "Read the log of those workers. If another service runs the task, use "
+                f"make_durable(app, exclude=[{task!r}]), and cancel the calls that it has run."
             )
         yield Finding(
-            f"Calls of {kind.removeprefix(CELERY_PREFIX)} have left the queue {queue} "
+            f"Calls of {task} have left the queue {queue} "
             f"{messages:,} times without being claimed. {cause}",
             action,
             "unclaimed-calls",

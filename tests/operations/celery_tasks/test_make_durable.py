@@ -36,6 +36,7 @@ from operations.kinds import registry
 from operations.models import Operation
 from sekali.task_ids import task_id_of
 from tests.lab.accepting import operator
+from tests.lab.nodes import add_node
 from tests.operations import celery_tasks
 from tests.operations.admin.test_operations import confirmation
 
@@ -65,8 +66,14 @@ def make_overdue():
     Operation.objects.update(sent_at=Now() - timedelta(seconds=11), due_at=Now())
 
 
-def resend():
-    return dispatching.resend_lost(["celery:echo"])
+def resend(*, has_worker=True):
+    """One search for lost messages, by default while a worker reads the queue of each call."""
+    queues = [*Operation.objects.values_list("queue", flat=True), "celery"] if has_worker else []
+    node = add_node(queues=queues)
+    try:
+        return dispatching.resend_lost(["celery:echo"])
+    finally:
+        node.delete()
 
 
 def test_a_call_is_published_to_its_own_queue_after_the_commit(app, echo):

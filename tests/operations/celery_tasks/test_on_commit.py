@@ -19,7 +19,6 @@ from operations.celery.dispatcher import dispatching
 from operations.controls import kind_controls
 from operations.models import Operation
 from tests.lab.accepting import operator
-from tests.lab.nodes import add_node
 from tests.operations import celery_tasks
 from tests.operations.celery_tasks.test_callers import app, echo, either, sent, sql
 from tests.operations.celery_tasks.test_make_durable import resend, take
@@ -167,7 +166,6 @@ def test_a_call_waits_minutes_for_an_earlier_hook(echo, monkeypatch, way, second
         assert resend() == resent
 
     monkeypatch.setattr(dispatching, "_memory", dispatching._Memory())
-    add_node()
     with transaction.atomic():
         transaction.on_commit(upload)
         getattr(echo, way)(1)

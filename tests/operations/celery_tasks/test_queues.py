@@ -15,7 +15,7 @@ from kombu.transport.redis import Transport
 from operations import testing
 from operations.celery.caller import after_commit
 from operations.celery.calls import connections, publishing, receipts
-from operations.celery.dispatcher import dispatching
+from operations.celery.dispatcher import dispatching, lost_calls
 from operations.diagnostics.doctor.examination import examine
 from operations.models import DeadLetter, Operation
 from operations.states import deployments, unknown_kinds
@@ -123,6 +123,73 @@ def test_a_call_without_a_route_takes_that_of_its_task(app, echo):
     assert len(take(app, "reports")) == resend() == 1
 
 
+def tasks_in(messages):
+    return [each.headers["task"] for each in messages]
+
+
+@pytest.mark.parametrize(
+    ("node", "task"),
+    [
+        ({}, "echo"),
+        ({"queues": ["other"]}, "celery.accumulate"),
+        ({"deployment": "theirs"}, "celery.accumulate"),
+        ({"silent_for": 600}, "celery.accumulate"),
+        ({"stopped": True}, "celery.accumulate"),
+    ],
+)
+def test_a_call_is_sent_again_only_to_a_worker_that_claims_it(app, echo, node, task):
+    """Any other would run it again. An autoscaler still finds a message."""
+    add_node(**node)
+    echo.delay()
+    take(app)
+    make_overdue()
+    resend(has_worker=False)
+    assert tasks_in(take(app)) == [task]
+
+
+def test_doctor_says_what_to_exclude(app, echo):
+    echo.delay()
+    Operation.objects.update(unclaimed=3, not_before=Now() - timedelta(minutes=2))
+    ((_, (finding,)),) = examine(["unclaimed calls"])
+    assert "make_durable(app, exclude=['echo'])" in finding.action
+
+
+def test_the_calls_of_a_wiped_broker_wait_for_their_first_worker(app, echo, broker):
+    results = [echo.delay() for _ in range(3)]
+    broker.flush()
+    for _ in range(3):
+        make_overdue()
+        assert resend(has_worker=False) == 0
+    (probe,) = take(app)
+    assert receipts.note_probe(probe.headers)
+    assert resend() == 3
+    assert ids(take(app)) == [each.id for each in results]
+
+
+@pytest.mark.parametrize("is_received", [False, True])
+def test_a_receipt_shows_a_worker_that_reads_the_queue_under_another_name(app, echo, is_received):
+    echo.apply_async(queue="forwarded")
+    take(app, "forwarded")
+    make_overdue()
+    resend(has_worker=False)
+    (probe,) = take(app, "forwarded")
+    if is_received:
+        receipts.note_probe(probe.headers)
+        receipts.write(app)
+    Operation.objects.update(due_at=Now())
+    assert resend(has_worker=False) == is_received
+
+
+def test_a_search_reads_one_call_of_a_queue_that_has_lost_none(app, echo):
+    for queue in ("busy", "celery"):
+        group(echo.s().set(queue=queue) for _ in range(5)).delay()
+    make_overdue()
+    with mock.patch.object(lost_calls._Overdue, "of", wraps=lost_calls._Overdue.of) as read:
+        assert (resend(), read.call_count) == (0, 2)
+        take(app)
+        assert (resend(), read.call_count) == (5, 2 + 2 + 5)
+
+
 def findings():
     Operation.objects.update(not_before=Now() - timedelta(minutes=2))
     return [finding.problem for finding in dict(examine(["unclaimed calls"]))["unclaimed calls"]]
@@ -137,7 +204,7 @@ def test_a_call_that_nobody_claims_is_reported_and_never_given_up(app, echo, has
         assert len(take(app)) == 1
         assert len(findings()) == (number >= 3)
         make_overdue()
-        resend()
+        resend(has_worker=has_worker)
     (problem,) = findings()
     assert "echo have left the queue celery 20 times" in problem
     assert ("may be busy" if has_worker else "cannot reach the database") in problem
