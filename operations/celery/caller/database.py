@@ -26,6 +26,8 @@ T = TypeVar("T")
 PATIENCE, PAUSE = 3.0, 10.0
 
 _breakers: WeakKeyDictionary[Any, Breaker] = WeakKeyDictionary()
+#: The hosts and ports at which PostgreSQL itself responds.
+_without_pooler: set[tuple[bytes, bytes]] = set()
 
 #: The caller may have made its transaction read-only, or changed its role or its search path.
 _MAY_INSERT = """
@@ -95,7 +97,14 @@ def _connect_to_write() -> bool:
         close_as_lost(db)
     db.close_if_health_check_failed()
     db.ensure_connection()
-    reported = db.connection.pgconn.parameter_status
+    session = db.connection.pgconn
+    if (server := (session.host, session.port)) not in _without_pooler:
+        # A pooler lets us in while the server is down. It also invents the process id.
+        with db.wrap_database_errors:
+            (pid,) = db.connection.execute("SELECT pg_backend_pid()", prepare=False).fetchone()
+        if pid == session.backend_pid:
+            _without_pooler.add(server)
+    reported = session.parameter_status
     return b"on" not in (reported(b"default_transaction_read_only"), reported(b"in_hot_standby"))
 
 

@@ -414,7 +414,8 @@ def test_a_group_whose_response_is_lost_is_stored_once(app, echo, proxy):
 @pytest.mark.parametrize("is_connected", [True, pytest.param(False, marks=pytest.mark.full)])
 def test_callers_stop_trying_a_database_that_hangs(either, proxy, monkeypatch, is_connected):
     if is_connected:
-        sql("SELECT 1")
+        either.delay(0)
+        take(either.app)
     monkeypatch.setattr(caller_database, "PATIENCE", 0.1)
     monkeypatch.setattr(caller_database, "PAUSE", PATIENCE)
     monkeypatch.setattr(deadline, "TO_CONNECT", 1)
@@ -443,6 +444,25 @@ def test_a_call_that_may_have_been_stored_says_so(app, echo, proxy, monkeypatch)
         echo.delay(1)
     echo.delay(2)
     assert ["unconfirmed" in each.headers["sekali"] for each in take(app)] == [True, False]
+
+
+@pytest.mark.full
+@pytest.mark.new_database
+@pytest.mark.parametrize("is_connected", [True, False])
+def test_a_call_behind_a_pooler_without_a_server_is_not_in_doubt(
+    app, echo, pooler, postgres, monkeypatch, is_connected
+):
+    """The pooler still lets its clients in. An unconfirmed call would wait for the database."""
+    with connected_with(HOST="127.0.0.1", PORT=pooler(2).port, OPTIONS={}) as own:
+        echo.delay(1)
+        if not is_connected:
+            own.close()
+        postgres.kill()
+        monkeypatch.setattr(caller_database, "PATIENCE", 0.5)
+        monkeypatch.setattr(caller_database, "PAUSE", 0)
+        for number in (2, 3):
+            echo.delay(number)
+    assert ["sekali" in each.headers for each in take(app)] == [True, False, False]
 
 
 @pytest.mark.full
