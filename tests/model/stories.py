@@ -46,7 +46,7 @@ def an_outage_is_short(m):
 
 def another_service_runs_the_task(m):
     m.call_other_service()
-    for seconds in (16, 24, 48):
+    for seconds in (16, 8, 24, 8):
         m.let_other_service_work()
         m.advance(seconds)
         m.worker.dispatch()
@@ -55,7 +55,7 @@ def another_service_runs_the_task(m):
 def the_broker_is_wiped_while_the_worker_is_away(m):
     m.call(retries=0)
     m.cut_worker_off()
-    for seconds in (40, 40):
+    for seconds in (40, 8, 40, 8):
         for message in m.world.queue():
             m.world.take(message)
         m.advance(seconds)

@@ -5,6 +5,7 @@ publish it; see ``states.delivery``. An outage of the database ends the round, a
 finds the same work.
 """
 
+import math
 import time
 from collections import Counter
 from collections.abc import Sequence
@@ -29,6 +30,18 @@ ROUND = 2.0
 class _Memory:
     search: lost_calls.Search = field(default_factory=lost_calls.Search)
     next_search: float = 0
+    last_round: float = -math.inf
+    waits_until: float = 0
+
+    def has_been_away(self) -> bool:
+        """Whether an outage may have just ended, so that workers have yet to hold their calls."""
+        now = time.monotonic()
+        if now > self.last_round + conf.SEKALI_LOST_MESSAGE_AGE / 2 and not self.waits_until:
+            self.waits_until = now + conf.SEKALI_LOST_MESSAGE_INTERVAL
+        self.last_round = now
+        if now >= self.waits_until:
+            self.waits_until = 0
+        return bool(self.waits_until)
 
 
 _memory = _Memory()
@@ -44,12 +57,13 @@ def step() -> None:
         return
     if kinds := {kind.name for kind in known if kind.relayed}:
         _send_due(kinds)
+    has_been_away = _memory.has_been_away()
     if time.monotonic() >= _memory.next_search:
         _memory.next_search = time.monotonic() + conf.SEKALI_LOST_MESSAGE_INTERVAL
         deployments.refresh()
         connections.close_kept(idle_for=connections.KEPT_FOR)
         task_results.erase_expired()
-        if kinds and resend_lost(sorted(kinds)) >= BATCH:
+        if kinds and not has_been_away and resend_lost(sorted(kinds)) >= BATCH:
             _memory.next_search = 0
     endings.announce([kind.name for kind in known])
     for app in list(selection.applications):

@@ -180,6 +180,21 @@ def test_a_receipt_shows_a_worker_that_reads_the_queue_under_another_name(app, e
     assert resend(has_worker=False) == is_received
 
 
+def test_after_an_outage_workers_get_one_search_to_hold_their_calls(app, monkeypatch, echo):
+    def searches(*pauses):
+        with mock.patch.object(dispatching, "resend_lost", return_value=0) as search:
+            for seconds in pauses:
+                clock.monotonic.return_value += seconds
+                dispatching.step()
+        return search.call_count
+
+    monkeypatch.setattr(dispatching, "time", clock := mock.Mock(**{"monotonic.return_value": 1}))
+    echo.delay()
+    assert searches(0, 3, 3) == 1
+    assert (searches(3, 3), searches(60), searches(3, 3)) == (1, 0, 1)
+    assert searches(60, 60, 60, 60) == 2  # slow rounds still search
+
+
 def test_a_search_reads_one_call_of_a_queue_that_has_lost_none(app, echo):
     for queue in ("busy", "celery"):
         group(echo.s().set(queue=queue) for _ in range(5)).delay()
