@@ -180,7 +180,7 @@ def test_a_receipt_shows_a_worker_that_reads_the_queue_under_another_name(app, e
     assert resend(has_worker=False) == is_received
 
 
-def test_after_an_outage_workers_get_one_search_to_hold_their_calls(app, monkeypatch, echo):
+def test_after_an_outage_workers_get_one_search_to_hold_their_calls(echo, monkeypatch, settings):
     def searches(*pauses):
         with mock.patch.object(dispatching, "resend_lost", return_value=0) as search:
             for seconds in pauses:
@@ -189,6 +189,7 @@ def test_after_an_outage_workers_get_one_search_to_hold_their_calls(app, monkeyp
         return search.call_count
 
     monkeypatch.setattr(dispatching, "time", clock := mock.Mock(**{"monotonic.return_value": 1}))
+    settings.SEKALI_LOST_MESSAGE_AGE, settings.SEKALI_LOST_MESSAGE_INTERVAL = 10, 5
     echo.delay()
     assert searches(0, 3, 3) == 1
     assert (searches(3, 3), searches(60), searches(3, 3)) == (1, 0, 1)
