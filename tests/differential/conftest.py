@@ -111,9 +111,9 @@ def new_service(lab, postgres, migrated_template, tmp_path, is_durable):
     numbers = count()
     with ExitStack() as stack:
 
-        def make(name, broker_url, *, database=None, task="note", apps=(), **celery):
+        def make(name, broker_url, *, database=None, task="note", apps=(), durable=True, **celery):
             database = database or postgres.create(f"service_{next(numbers)}", migrated_template)
-            options = {"is_durable": is_durable, "task": task, "apps": apps}
+            options = {"is_durable": is_durable and durable, "task": task, "apps": apps}
             options["celery"] = {"broker_url": broker_url, **celery}
             service = stack.enter_context(Service(lab, tmp_path / name, database, options))
             stack.callback(service.print_logs)
