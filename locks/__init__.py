@@ -8,11 +8,19 @@ guards against it.
 The cache is in ``locks.cache``.
 """
 
-from locks.leases.decorator import leased
-from locks.leases.errors import LeaseError, LeaseHeld, LeaseLost, LeaseUnavailable
-from locks.leases.fenced_update import fenced_update
-from locks.leases.lease import Lease
-from locks.leases.release import release
+from typing import TYPE_CHECKING
+
+from sekali import lazy
+
+if TYPE_CHECKING:
+    from locks.leases.decorator import leased
+    from locks.leases.errors import LeaseError, LeaseHeld, LeaseLost, LeaseUnavailable
+    from locks.leases.fenced_update import fenced_update
+    from locks.leases.lease import Lease
+    from locks.leases.release import release
+else:
+    _HOMES = ("errors", "decorator", "fenced_update", "lease", "release")
+    __getattr__ = lazy.exports(__name__, *(f"leases.{home}" for home in _HOMES))
 
 __all__ = [
     "Lease",

@@ -1,9 +1,7 @@
 from django.apps import AppConfig
 from django.core import checks
 
-from locks.cache.checks import check_cache
-from locks.leases.checks import check_lease_server
-from sekali import query_caches, unmigrated
+from sekali import lazy, query_caches, unmigrated
 from sekali.discovery import discover
 
 
@@ -12,8 +10,8 @@ class LocksApp(AppConfig):
     default_auto_field = "django.db.models.BigAutoField"
 
     def ready(self) -> None:
-        checks.register(check_lease_server, "locks")
-        checks.register(check_cache, "locks")
+        checks.register(lazy.function("locks.leases.checks:check_lease_server"), "locks")
+        checks.register(lazy.function("locks.cache.checks:check_cache"), "locks")
         unmigrated.connect(self)
         query_caches.exempt(self)
         discover("caches")

@@ -4,30 +4,39 @@
 follows it. A handler may take a :class:`Claim`; :class:`Dependency` guards its outside calls.
 """
 
-from operations.attempts.claim import Claim
-from operations.database import DatabaseUnavailable
-from operations.dependencies import Dependency
-from operations.errors import (
-    BadPayload,
-    BadResult,
-    Cancelled,
-    ClaimLost,
-    DependencyError,
-    InvalidKey,
-    KeyReused,
-    NotAccepting,
-    NotReady,
-    OperationFailed,
-    OperationNotFound,
-    QuotaUsedUp,
-    Refused,
-    UnknownKind,
-    UnusableAnswer,
-)
-from operations.python_api.decorator import operation
-from operations.python_api.enqueueing import Enqueuer
-from operations.python_api.handles import Handle, Progress
-from operations.submission import submit
+from typing import TYPE_CHECKING
+
+from sekali import lazy
+
+if TYPE_CHECKING:
+    from operations.attempts.claim import Claim
+    from operations.database import DatabaseUnavailable
+    from operations.dependencies import Dependency
+    from operations.errors import (
+        BadPayload,
+        BadResult,
+        Cancelled,
+        ClaimLost,
+        DependencyError,
+        InvalidKey,
+        KeyReused,
+        NotAccepting,
+        NotReady,
+        OperationFailed,
+        OperationNotFound,
+        QuotaUsedUp,
+        Refused,
+        UnknownKind,
+        UnusableAnswer,
+    )
+    from operations.python_api.decorator import operation
+    from operations.python_api.enqueueing import Enqueuer
+    from operations.python_api.handles import Handle, Progress
+    from operations.submission import submit
+else:
+    _HOMES = ("errors", "database", "dependencies", "submission", "attempts.claim")
+    _API = ("python_api.decorator", "python_api.enqueueing", "python_api.handles")
+    __getattr__ = lazy.exports(__name__, *_HOMES, *_API)
 
 __all__ = [
     # registering a kind

@@ -7,11 +7,9 @@ from django.core.checks import Tags, register
 from django.utils.module_loading import import_string
 
 from locks.leases.forced_release import register_guard
-from operations.attempts.release import operation_is_running
-from operations.controls import needed_servers
 from operations.diagnostics import checks
 from operations.dispatch import duties
-from sekali import project_checks, query_caches, redis_use, unmigrated
+from sekali import lazy, project_checks, query_caches, redis_use, unmigrated
 from sekali.conf import conf
 from sekali.discovery import discover
 
@@ -26,8 +24,8 @@ class OperationsApp(AppConfig):
         register(checks.check_deployed_database, checks.TAG, deploy=True)
         for check in project_checks.ALL:
             register(check, Tags.compatibility)
-        register_guard(operation_is_running)
-        redis_use.decide_by(needed_servers.needs_redis)
+        register_guard(lazy.function("operations.attempts.release:operation_is_running"))
+        redis_use.decide_by(lazy.function("operations.controls.needed_servers:needs_redis"))
         duties.add("operations.controls.pauses.end_due", every=1)
         duties.add("operations.controls.pauses.lift_rates", every=5)
         if conf.SEKALI_NOTIFY:

@@ -16,8 +16,7 @@ from django.core import exceptions
 from django.db import Error, transaction
 from uuid_utils.compat import uuid7
 
-from operations.broker.after_commit import publish_on_commit
-from operations.controls import load_shedding, quotas
+from operations.controls import quotas
 from operations.database import DatabaseUnavailable, RowLocked, forks, persistently
 from operations.errors import InvalidKey, KeyReused, NotAccepting, QuotaUsedUp
 from operations.kinds import Kind, Payload, drf, payload, registry
@@ -29,7 +28,10 @@ from operations.observability import logs, traces
 from operations.states import acceptance
 from operations.states.acceptance import Accepted
 from operations.states.messages import Envelope
+from sekali import lazy
 from sekali.crashpoints import crash_point
+
+_publish_on_commit = lazy.function("operations.broker.after_commit:publish_on_commit")
 
 #: How often to start again when the record of a key was pruned between two statements.
 TRIES = 5
@@ -280,7 +282,7 @@ class Submission:
         if len(_refused_until) >= _REFUSED_LIMIT:
             _refused_until.clear()
         _refused_until[owner_and_kind] = time.monotonic() + REFUSAL_TTL
-        raise NotAccepting(self.kind.name, overloaded, max(wait, load_shedding.SHORTEST_WAIT))
+        raise NotAccepting(self.kind.name, overloaded, max(wait, acceptance.SHORTEST_WAIT))
 
     def columns(self) -> dict[str, Any]:
         """The values of a new row that do not depend on the input."""
@@ -359,7 +361,7 @@ class Submission:
         if self.queue is None:
             del operation["sent"]
             if is_new and operation["wait"] <= 0:
-                publish_on_commit([Envelope(self.id, self.kind.name)])
+                _publish_on_commit([Envelope(self.id, self.kind.name)])
         crash_point("accept.published")
         fingerprint = self._fingerprint() if self.key else ""
         return Accepted(operation, not is_new, fingerprint, FINGERPRINT_VERSION)

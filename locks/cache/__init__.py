@@ -6,9 +6,16 @@ stored after it. An invalidation that got lost is repeated within seconds. Witho
 server all answers are still right, only slower.
 """
 
-from locks.cache.entry import CacheEntry, entries
-from locks.cache.errors import Overloaded
-from locks.cache.invalidation import invalidate
-from locks.cache.invalidation_target import Target
+from typing import TYPE_CHECKING
+
+from sekali import lazy
+
+if TYPE_CHECKING:
+    from locks.cache.entry import CacheEntry, entries
+    from locks.cache.errors import Overloaded
+    from locks.cache.invalidation import invalidate
+    from locks.cache.invalidation_target import Target
+else:
+    __getattr__ = lazy.exports(__name__, "errors", "entry", "invalidation", "invalidation_target")
 
 __all__ = ["CacheEntry", "Overloaded", "Target", "entries", "invalidate"]

@@ -3,8 +3,8 @@
 from collections.abc import Callable
 
 from locks.leases.backends.interface import Backend, HeldLease, Release
-from locks.leases.backends.selection import backend_for
 from locks.leases.errors import LeaseError
+from sekali import lazy
 from sekali.reporting import GuardedLogger
 
 log = GuardedLogger(__name__)
@@ -51,7 +51,7 @@ def force_release(
     """
     if not reason.strip():
         raise ValueError("A forced release needs a reason.")
-    store = backend_for(backend)
+    store: Backend = lazy.function("locks.leases.backends.selection:backend_for")(backend)
     lease = next((lease for lease in store.held() if lease.key == key), None)
     if lease is None or owner not in (None, lease.owner):
         return None

@@ -19,6 +19,7 @@ from operations.controls import backlog
 from operations.database import array, execute, fetch_all
 from operations.kinds import Kind, registry
 from operations.observability import logs
+from operations.states.acceptance import SHORTEST_WAIT
 from operations.states.cutoff import FUTILE_VISITS
 from operations.states.shared_sql import BACKLOG
 from sekali.celery_kinds import CELERY_PREFIX
@@ -28,8 +29,7 @@ log = logs.get_logger(__name__)
 
 #: Seconds between two updates. A result is valid for three times as long.
 INTERVAL = 1.0
-#: Bounds of ``Retry-After`` in a refusal, in seconds.
-SHORTEST_WAIT = 10
+#: The longest ``Retry-After`` of a refusal, in seconds.
 LONGEST_WAIT = 600
 #: Operations that are assumed to end in one second, to calculate ``Retry-After``.
 OPERATIONS_PER_SECOND = 100

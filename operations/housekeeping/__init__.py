@@ -1,1 +1,4 @@
 """Deletes old rows, keeps their totals for metrics, and shows or erases the data of a person."""
+
+#: The dotted paths of functions that pruning also calls, for what only other packages know.
+further: set[str] = set()

@@ -21,7 +21,7 @@ from django.apps import apps
 from django.utils.module_loading import import_string
 
 from locks.leases.backends import postgres as leases
-from operations.housekeeping import ledger_totals
+from operations.housekeeping import further, ledger_totals
 from operations.kinds import registry
 from operations.states import removal
 from sekali.celery_kinds import CELERY_PREFIX, FOLLOW_UP_KEY
@@ -30,8 +30,6 @@ from sekali.database import sql_cursor
 
 #: Rows deleted by one statement.
 BATCH = 1_000
-#: The dotted paths of functions that each run also calls, for what only other packages know.
-further: set[str] = set()
 
 _RECORDS = """
 WITH deleted AS (

@@ -26,36 +26,12 @@ All times are the database's ``statement_timestamp()``: the clocks of two hosts 
 ``now()`` stands still within a transaction.
 """
 
-from operations.states.acceptance import Accepted, accept, find_by_key, refusal
-from operations.states.cancellation import cancel, revoke
-from operations.states.claims import claim, claim_made, fence, is_running, restore
-from operations.states.dead_letters import (
-    close_letter,
-    discard,
-    finish_discard,
-    replay,
-    replay_edited,
-)
-from operations.states.deferral import defer
-from operations.states.deprecated import (
-    OwnerOverWindow,
-    due_kinds,
-    enqueue_lost,
-    expire_waiting,
-    mark_unsent,
-    owners_over_window,
-    park,
-    postpone,
-)
-from operations.states.heartbeats import renew
-from operations.states.messages import Envelope
-from operations.states.outbox import enqueue_due, requeue, run_now, wake_sleepers
-from operations.states.reading import exists, find
-from operations.states.rescue import Rescued, rescue_claims_of, rescue_expired
-from operations.states.rescue import return_claims_of as release
-from operations.states.settlement import settle
-from operations.states.unknown_kinds import expire as expire_unknown_kinds
-from operations.states.unknown_kinds import postpone as defer_unknown_kind
+from typing import TYPE_CHECKING
+
+from sekali import lazy
+
+if not TYPE_CHECKING:
+    __getattr__ = lazy.exports(__name__, "aliases")
 
 # Deprecated aliases of what earlier releases exported. Import from the modules, and add none.
 __all__ = [

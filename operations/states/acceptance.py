@@ -22,6 +22,9 @@ from operations.states.shared_sql import (
 from sekali.celery_kinds import CELERY_PREFIX, IDENTITY
 from sekali.conf import conf
 
+#: The shortest ``Retry-After`` of a refusal, in seconds.
+SHORTEST_WAIT = 10
+
 
 @dataclass(frozen=True)
 class Accepted:

@@ -17,7 +17,6 @@ from typing import Any
 
 from celery.utils.saferepr import saferepr
 from celery.utils.time import maybe_iso8601, maybe_make_aware
-from celery.worker.strategy import hybrid_to_proto2
 from kombu import serialization
 from kombu.exceptions import EncodeError
 
@@ -70,6 +69,8 @@ class Message:
         options["exchange"] = getattr(options["exchange"], "name", options["exchange"])
         headers, declare = dict(options.pop("headers")), options.pop("declare", [])
         if isinstance(body, dict):  # protocol 1, whose workers also read protocol 2
+            from celery.worker.strategy import hybrid_to_proto2  # noqa: PLC0415
+
             body, headers, *_ = hybrid_to_proto2(SimpleNamespace(headers=headers), body)
         content_type, encoding, text = serialization.dumps(body, options.pop("serializer"))
         for name in ("retry", "retry_policy"):

@@ -14,7 +14,6 @@ from typing import Any
 
 from celery import Signature, states
 from celery.backends.base import Backend
-from celery.backends.redis import RedisBackend
 from celery.result import ResultSet
 from django.db import IntegrityError, connection, transaction
 from kombu import serialization
@@ -29,6 +28,7 @@ from operations.celery.canvas.body import Body
 from operations.celery.tasks import places, running, selection
 from operations.dispatch import duties
 from operations.states import chords
+from sekali import lazy
 
 #: The chords whose headers this thread is sending, innermost last: each one's mark and results.
 _unsized: ContextVar[tuple[tuple[dict[str, Any], Any], ...]] = ContextVar("unsized", default=())
@@ -65,7 +65,8 @@ def _begin(
         canvas = places.canvas_id(root, {"chord": body, "group_id": group})
         mark = {"id": str(_new_id(str(group))), "group": str(group), "canvas": canvas}
         body.options[signatures.MARK] = mark
-        if isinstance(backend, RedisBackend) and type(results) is not list:
+        is_redis = lazy.is_instance(backend, "celery.backends.redis:RedisBackend")
+        if is_redis and type(results) is not list:
             results = ()  # those of a generator, which this backend neither reads nor nests
         _unsized.set((*_unsized.get()[-_DEEPEST:], (mark, results)))
     if not (running.current.get() or places.origin.get()):

@@ -14,8 +14,8 @@ from celery.fixups.django import DjangoFixup
 from celery.utils.imports import symbol_by_name
 from django.apps import apps
 
+from operations import housekeeping
 from operations.celery.tasks import declaration, selection
-from operations.housekeeping import prune
 from operations.observability import logs
 from sekali import discovery
 
@@ -33,7 +33,7 @@ def add(app: Any) -> None:
     An application of ``make_durable()`` may be made after Django has started.
     """
     discovery.postponed.append(partial(_declare_all, app))
-    prune.further.add("operations.celery.dispatcher.retention.enforce")
+    housekeeping.further.add("operations.celery.dispatcher.retention.enforce")
 
 
 def declare_at_start(*, is_imported: bool) -> None:

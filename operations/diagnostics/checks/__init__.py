@@ -14,16 +14,14 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, SystemCheckError
 from django.db import DEFAULT_DB_ALIAS, connections
 
-from operations.broker.selection import broker_class
 from operations.kinds import registry
 from operations.kinds.cron import ambiguity
 from operations.middleware import chain
 from operations.observability import logs
-from sekali import discovery, env
+from sekali import discovery, env, lazy
 from sekali.celery_kinds import NO_LIMIT
 from sekali.conf import conf, environment
 from sekali.database import require_postgres
-from sekali.library_versions import check_versions
 from sekali.setting import PREFIX
 
 log = logs.get_logger(__name__)
@@ -130,7 +128,7 @@ def _check_below(
 def check_broker(**_: Any) -> list[CheckMessage]:
     """The address of the broker must be valid."""
     try:
-        broker_class(conf.BROKER_URL)
+        lazy.function("operations.broker.selection:broker_class")(conf.BROKER_URL)
     except ImproperlyConfigured as error:
         return [Error(str(error), id="operations.E010")]
     return []
@@ -277,5 +275,5 @@ ALL = (
     check_retention,
     check_cron,
     check_templates,
-    check_versions,
+    lazy.function("sekali.library_versions:check_versions"),
 )

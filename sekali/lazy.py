@@ -1,0 +1,43 @@
+"""Imports that wait for their first use.
+
+Every process of a project loads Sekali's apps, but a web process that only calls Celery tasks needs
+neither the code that runs work nor a client of Redis. A test holds the list of what it imports.
+"""
+
+import sys
+from collections.abc import Callable
+from functools import cache
+from importlib import import_module
+from importlib.util import find_spec
+from pkgutil import resolve_name
+from typing import Any
+
+
+def exports(package: str, *homes: str) -> Callable[[str], Any]:
+    """Return the ``__getattr__`` of a package, which imports its modules and its ``__all__``.
+
+    :param homes: the package's modules that have those names. They are searched in this order
+    """
+
+    def find(name: str) -> Any:
+        namespace = vars(import_module(package))
+        if name in namespace["__all__"]:
+            for home in homes:
+                if name in (names := vars(import_module(f"{package}.{home}"))):
+                    return namespace.setdefault(name, names[name])
+        elif name.isidentifier() and not name.startswith("_") and find_spec(f"{package}.{name}"):
+            return import_module(f"{package}.{name}")
+        raise AttributeError(f"module {package!r} has no attribute {name!r}")
+
+    return find
+
+
+@cache
+def function(path: str) -> Callable[..., Any]:
+    """Return a function that calls the one at ``module:name``, for a check or another callback."""
+    return lambda *args, **kwargs: resolve_name(path)(*args, **kwargs)  # noqa: PLW0108
+
+
+def is_instance(value: object, path: str) -> bool:
+    """Like ``isinstance()``, for the class at ``module:name``, whose module it does not import."""
+    return path.partition(":")[0] in sys.modules and isinstance(value, resolve_name(path))
