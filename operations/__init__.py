@@ -34,8 +34,8 @@ if TYPE_CHECKING:
     from operations.python_api.handles import Handle, Progress
     from operations.submission import submit
 else:
-    _HOMES = ("errors", "database", "dependencies", "submission", "attempts.claim")
-    _API = ("python_api.decorator", "python_api.enqueueing", "python_api.handles")
+    _HOMES = ("errors", "database", "submission", "python_api.handles", "dependencies")
+    _API = ("python_api.enqueueing", "attempts.claim", "python_api.decorator")
     __getattr__ = lazy.exports(__name__, *_HOMES, *_API)
 
 __all__ = [

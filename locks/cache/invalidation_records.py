@@ -19,10 +19,12 @@ from django.db import connections
 from locks.cache import counters
 from locks.cache.errors import CacheUnavailable
 from locks.cache.keys import name_of
-from locks.cache.server import CacheServer
 from locks.database import database_alias
+from sekali import lazy
 from sekali.conf import conf
 from sekali.database import sql_cursor
+
+_server = lazy.function("locks.cache.server:CacheServer")
 
 #: Records that are applied together, and how many such batches follow each other.
 BATCH, BATCHES = 1000, 10
@@ -73,7 +75,7 @@ def apply_due() -> int:
     """
     applied = 0
     for _ in range(BATCHES):
-        batch = 0 if CacheServer().breaker_is_open else _apply_batch()
+        batch = 0 if _server().breaker_is_open else _apply_batch()
         applied += batch
         if batch < BATCH:
             break
@@ -102,7 +104,7 @@ def _apply_batch() -> int:
             return 0
         keys = list(dict.fromkeys(due.values()))
         try:
-            CacheServer().delete(keys)
+            _server().delete(keys)
         except CacheUnavailable:
             return 0
         cursor.execute(_DELETE, [list(due)])

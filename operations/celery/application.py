@@ -14,17 +14,17 @@ from operations.celery.beat import on_beat_init
 from operations.celery.caller import call_path, groups, hooks, left_out, revoking
 from operations.celery.calls import addresses
 from operations.celery.canvas import chords
-from operations.celery.child import claiming
 from operations.celery.tasks import declaration, discovery, other_applications, selection
 from operations.celery.tasks.selection import Selection
 from operations.observability import logs
-from sekali import celery_hooks
-from sekali.library_versions import check_versions
+from sekali import celery_hooks, lazy
 
 log = logs.get_logger(__name__)
 
 #: The options that ``send_task()`` also takes by position.
 _POSITIONAL = list(inspect.signature(Celery.send_task).parameters)[4:]
+_prepare_child = lazy.function("operations.celery.child.claiming:prepare_child")
+_check_versions = lazy.function("sekali.library_versions:check_versions")
 
 
 def make_durable(
@@ -115,7 +115,7 @@ def _install(chosen: Selection, app: Any) -> None:
     app.steps["consumer"].add("operations.celery.main.membership:SignOfLife")
     signals.worker_init.connect(_on_worker_init)
     signals.beat_init.connect(on_beat_init)
-    signals.worker_process_init.connect(claiming.prepare_child)
+    signals.worker_process_init.connect(_prepare_child)
     hooks.install()
     chords.install(app)
     addresses.add(app)
@@ -131,7 +131,7 @@ def _on_worker_init(sender: Any, **_: Any) -> None:
     is_reached = not left_out.why_without_store(app) and other_applications.shares_broker(app)
     if is_durable or is_reached:
         celery_hooks.require(celery_hooks.CELERY_WORKER, app=app)
-    warnings = [*check_versions(), *checks.check_applications()]
+    warnings = [*_check_versions(), *checks.check_applications()]
     if is_reached and not is_durable:
         # It would run stored calls without recording that, and they would be sent again.
         make_durable(app, only=[], reuse_connections=False)

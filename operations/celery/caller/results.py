@@ -24,11 +24,13 @@ from operations.database import DatabaseUnavailable, Row, fetch_all, persistentl
 from operations.errors import OperationFailed
 from operations.kinds import invocation
 from operations.observability import logs
-from operations.python_api.handles import Handle
 from operations.states import chords, task_results
 from operations.states.task_payloads import LAST_NOTE
 from operations.states.task_results import OF_TASK
+from sekali import lazy
 from sekali.task_ids import operation_id_of
+
+_handle = lazy.function("operations.python_api.handles:Handle")
 
 log = logs.get_logger(__name__)
 
@@ -136,7 +138,7 @@ class Operations(DisabledBackend):
         if row := _find(task_id):
             # It raises RuntimeError where the caller's transaction keeps the task from starting.
             with suppress(TimeoutError, OperationFailed):
-                blocking.query(lambda: Handle(row["id"]).wait(0))
+                blocking.query(lambda: _handle(row["id"]).wait(0))
         started, last = time.monotonic(), None
         while True:
             meta = self.get_task_meta(task_id)

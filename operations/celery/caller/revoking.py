@@ -9,9 +9,11 @@ from operations.celery.caller import blocking, database, left_out, results
 from operations.celery.tasks import places, selection
 from operations.database import DatabaseUnavailable
 from operations.observability import logs
-from operations.python_api.handles import Handle
 from operations.states.task_payloads import IS_REPLAY
 from operations.states.task_results import OF_TASK
+from sekali import lazy
+
+_handle = lazy.function("operations.python_api.handles:Handle")
 
 log = logs.get_logger(__name__)
 
@@ -26,7 +28,7 @@ def cancel(task_id: Any, *, spare_replays: bool = False) -> bool:
     rows = [] if task_id is None else results.about_task(_CALLS, task_id)
     for row in rows:
         if row["is_open"] and not (spare_replays and row["is_replay"]):
-            blocking.query(Handle(row["id"]).cancel)
+            blocking.query(_handle(row["id"]).cancel)
     return bool(rows)
 
 

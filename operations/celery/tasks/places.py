@@ -9,15 +9,17 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from operations.attempts.claim import Claim
 from operations.celery.calls import signatures
 from operations.celery.calls.message import OWN, request_id_of
 from operations.celery.tasks import running
 from operations.database import fetch_one
 from sekali.celery_kinds import FOLLOW_UP_KEY
 from sekali.task_ids import operation_id_of
+
+if TYPE_CHECKING:
+    from operations.attempts.claim import Claim
 
 #: A replacement has the task id of its parent. The body of a chord follows each of its parts.
 _IS_STOPPED = """
@@ -106,7 +108,7 @@ def canvas_id(root: Any, options: Mapping[str, Any]) -> str | None:
     return request_id_of(str(id)) if id else None
 
 
-def follows_stopped(claim: Claim, request: Mapping[str, Any]) -> bool:
+def follows_stopped(claim: "Claim", request: Mapping[str, Any]) -> bool:
     """Whether an operator has cancelled the running task before this link, or its whole canvas.
 
     A call that such a task has made in its own code is stopped only with the whole canvas.
