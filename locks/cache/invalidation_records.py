@@ -24,7 +24,7 @@ from sekali import lazy
 from sekali.conf import conf
 from sekali.database import sql_cursor
 
-_server = lazy.function("locks.cache.server:CacheServer")
+CacheServer = lazy.function("locks.cache.server:CacheServer")
 
 #: Records that are applied together, and how many such batches follow each other.
 BATCH, BATCHES = 1000, 10
@@ -75,7 +75,7 @@ def apply_due() -> int:
     """
     applied = 0
     for _ in range(BATCHES):
-        batch = 0 if _server().breaker_is_open else _apply_batch()
+        batch = 0 if CacheServer().breaker_is_open else _apply_batch()
         applied += batch
         if batch < BATCH:
             break
@@ -104,7 +104,7 @@ def _apply_batch() -> int:
             return 0
         keys = list(dict.fromkeys(due.values()))
         try:
-            _server().delete(keys)
+            CacheServer().delete(keys)
         except CacheUnavailable:
             return 0
         cursor.execute(_DELETE, [list(due)])
