@@ -9,13 +9,13 @@ from datetime import UTC, datetime
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from celery.backends.redis import RedisBackend
 from kombu.exceptions import OperationalError
 from kombu.utils.url import url_to_parts
 
 from locks.cache.breaker import Breaker, breaker_for
 from operations.celery.calls import addresses, refusals
 from operations.celery.calls.message import OWN, Message
+from sekali import lazy
 from sekali.conf import conf
 
 #: For the further tries that replace a connection which has died since its last use.
@@ -200,7 +200,7 @@ def _is_at(connection: Any, url: str) -> bool:
 
 def check_backend(backend: Any) -> None:
     """Raise if Redis is down. Subscribing to a result would keep trying for 20 seconds."""
-    if isinstance(backend, RedisBackend):
+    if lazy.is_instance(backend, "celery.backends.redis:RedisBackend"):
         backend.client.ping()
 
 

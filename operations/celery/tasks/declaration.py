@@ -5,14 +5,13 @@ import inspect
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary, WeakSet
 
 from celery.utils.time import rate
 from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
-from operations.attempts.claim import Claim
 from operations.celery.calls import arguments, codec, hiding, routes
 from operations.celery.calls.message import MEMBERS, OWN, Message
 from operations.celery.tasks import selection
@@ -21,6 +20,9 @@ from operations.errors import UnknownKind
 from operations.kinds import Kind, option_types, registry
 from operations.kinds.kind import names_in
 from sekali.celery_kinds import CELERY_PREFIX, NO_LIMIT
+
+if TYPE_CHECKING:
+    from operations.attempts.claim import Claim
 
 #: What ``sekali=`` takes. For retries, time limits and schedules, Celery's own options apply.
 OPTIONS = frozenset(
@@ -103,7 +105,7 @@ def declare(task: Any, old_names: Sequence[str] = ()) -> Kind:
     if options.get("personal"):
         options["personal"] = [*options["personal"], *MEMBERS]
 
-    def handler(claim: Claim, **_: Any) -> Any:
+    def handler(claim: "Claim", **_: Any) -> Any:
         # By name, since ``child`` stands above this package, and callers need not import it.
         return import_string("operations.celery.child.tracing.run")(task, claim)
 

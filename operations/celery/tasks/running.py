@@ -10,14 +10,12 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, nullco
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from celery import states
 from celery.backends.base import DisabledBackend
 from kombu.exceptions import EncodeError
 
-from operations.attempts.claim import Claim
-from operations.attempts.endings import Decided
 from operations.celery.calls import codec
 from operations.celery.calls.publishing import Ticket
 from operations.celery.tasks.own_connection import borrowed
@@ -27,6 +25,10 @@ from operations.states import task_payloads
 from operations.states.claimed_row import ClaimedRow
 from operations.states.ending_types import Done
 from sekali.conf import conf
+
+if TYPE_CHECKING:
+    from operations.attempts.claim import Claim
+    from operations.attempts.endings import Decided
 
 T = TypeVar("T")
 U = TypeVar("U")
@@ -66,13 +68,13 @@ class DeliveredMessage:
     #: What the tracer has returned or raised; None if it was not called.
     outcome: Any = None
     #: How the task itself has ended. Nothing that fails afterwards changes that.
-    ending: Done | Decided | None = None
+    ending: "Done | Decided | None" = None
 
 
 @dataclass
 class Run:
     task: Any
-    claim: Claim
+    claim: "Claim"
     request: dict[str, Any]
     args: Any = ()
     state: str = states.SUCCESS
@@ -153,16 +155,16 @@ def next_call(payload: dict[str, Any], note: str | None) -> dict[str, Any]:
     return (note and json.loads(note).get("next")) or payload
 
 
-def stored_call(claim: Claim) -> dict[str, Any]:
+def stored_call(claim: "Claim") -> dict[str, Any]:
     return next_call(claim.payload, _last_note(claim))
 
 
-def was_requeued(claim: Claim) -> bool:
+def was_requeued(claim: "Claim") -> bool:
     note = _last_note(claim)
     return bool(note and json.loads(note).get("state") == states.REJECTED)
 
 
-def replays(claim: Claim) -> int:
+def replays(claim: "Claim") -> int:
     """Return how often operators have replayed the operation."""
     if claim.row.prior_epoch is None:
         return 0
@@ -171,7 +173,7 @@ def replays(claim: Claim) -> int:
     return persistently(partial(task_payloads.count_replays, claim.id))
 
 
-def _last_note(claim: Claim) -> str | None:
+def _last_note(claim: "Claim") -> str | None:
     if claim.attempt == 1:
         return None
     if delivery := delivered.get():
