@@ -5,9 +5,6 @@ from typing import Any
 from urllib.parse import parse_qsl, urlencode, urlsplit
 
 from django.conf import settings
-from redis.backoff import NoBackoff
-from redis.connection import parse_url
-from redis.retry import Retry
 
 from sekali.conf import Conf, conf
 from sekali.redis_urls import completed, uses_tls
@@ -87,6 +84,8 @@ def _rabbitmq(conf: Conf) -> dict[str, Any]:
 
 def _redis(conf: Conf, prefix: str) -> dict[str, Any]:
     """Translate a URL in redis-py's form, which leases and the cache share, into kombu's."""
+    from redis import backoff, connection, retry  # noqa: PLC0415  (see ``lazy``)
+
     full = completed(conf.BROKER_URL, conf)
     servers = [urlsplit(url) for url in full.split(";")]
     query = {name: value for each in servers for name, value in parse_qsl(each.query)}
@@ -101,7 +100,7 @@ def _redis(conf: Conf, prefix: str) -> dict[str, Any]:
         url = ";".join(start + each.netloc.rpartition("@")[2] + path for each in servers)
     tls: dict[str, Any] = {}
     if uses_tls(full):
-        typed = parse_url(f"rediss://?{urlencode(query)}")  # type: ignore[no-untyped-call]
+        typed = connection.parse_url(f"rediss://?{urlencode(query)}")  # type: ignore[no-untyped-call]
         tls = {name: value for name, value in typed.items() if name.startswith("ssl_")}
     options = {
         "visibility_timeout": conf.SEKALI_VISIBILITY_TIMEOUT,
@@ -119,7 +118,7 @@ def _redis(conf: Conf, prefix: str) -> dict[str, Any]:
             "socket_timeout": 1.0,
             "socket_connect_timeout": 1.0,
             # Otherwise redis-py retries a sentinel that is down before it asks the next one.
-            "retry": Retry(NoBackoff(), 0),
+            "retry": retry.Retry(backoff.NoBackoff(), 0),
             "ssl": bool(tls),
             **tls,
         },

@@ -8,6 +8,7 @@ from sekali import lazy
 from sekali.reporting import GuardedLogger
 
 log = GuardedLogger(__name__)
+backend_for = lazy.function("locks.leases.backends.selection:backend_for")
 
 #: Returns why a lease must not be released by force, or None if it knows no reason.
 Guard = Callable[[HeldLease], str | None]
@@ -51,7 +52,7 @@ def force_release(
     """
     if not reason.strip():
         raise ValueError("A forced release needs a reason.")
-    store: Backend = lazy.function("locks.leases.backends.selection:backend_for")(backend)
+    store: Backend = backend_for(backend)
     lease = next((lease for lease in store.held() if lease.key == key), None)
     if lease is None or owner not in (None, lease.owner):
         return None

@@ -20,7 +20,6 @@ from operations.controls import kind_controls, kind_names
 from operations.dead_letters import access
 from operations.diagnostics.doctor.kinds import KindHealth, examine_kinds
 from operations.diagnostics.figures import kind_status, pause_notes
-from operations.kinds.fields import IntegerField, NumberField
 from operations.models import KindControl
 from operations.selection.letter_filter import LetterFilter
 from sekali.celery_kinds import QUEUE_CONTROL
@@ -45,10 +44,10 @@ class ControlForm(LateForm, _ControlForm):
     compared = ("accepting", "paused", "rate", "max_running")
 
     rate = PlainNumber(
-        NumberField(), help_text="Start at most this many attempts per second. Empty: no limit."
+        "NumberField", help_text="Start at most this many attempts per second. Empty: no limit."
     )
     max_running = PlainNumber(
-        IntegerField(), help_text="Run at most this many operations at once. Empty: no limit."
+        "IntegerField", help_text="Run at most this many operations at once. Empty: no limit."
     )
     reason = ReasonField()
 

@@ -8,7 +8,6 @@ from django.contrib.admin.utils import quote
 from django.core.exceptions import PermissionDenied
 from django.http import Http404, HttpRequest, HttpResponse
 from django.urls import URLPattern, path
-from markdown_it import MarkdownIt
 
 from locks.admin.read_only import ReadOnlyAdmin
 from operations.admin.charts import PERIODS, charts
@@ -19,11 +18,14 @@ from operations.admin.search import STATES, matching
 from operations.admin.worker_time import ORDERS, compared
 from operations.choices import State
 from operations.controls import backlog, pauses, workers
-from operations.diagnostics.doctor import examine
 from operations.diagnostics.doctor.finding import RUNBOOK, Finding
 from operations.diagnostics.doctor.kinds import examine_kinds
 from operations.diagnostics.figures import hanging, queues
 from operations.models import Operation, Overview, Queue, Worker
+from sekali import lazy
+
+examine = lazy.function("operations.diagnostics.doctor:examine")
+MarkdownIt = lazy.function("markdown_it:MarkdownIt")
 
 #: Operations that the overview counts in each state.
 COUNTED = 100_000

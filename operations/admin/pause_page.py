@@ -20,7 +20,6 @@ from operations.controls.interval_field import IntervalField
 from operations.controls.pause_set import ALL, PauseSet
 from operations.dead_letters import access
 from operations.diagnostics.figures import kind_status, pause_notes
-from operations.kinds.fields import NumberField
 from operations.models import Pause
 from sekali.celery_kinds import QUEUE_CONTROL
 
@@ -43,7 +42,7 @@ class PauseForm(forms.Form):
         help_text="Such as 90 min or 1 h. Empty: until you resume.",
     )
     resume_rate = PlainNumber(
-        NumberField(),
+        "NumberField",
         help_text="Afterwards, start at most so many per second, until what has piled up has "
         "started. Empty: no limit, or the rate that this pause has already.",
     )

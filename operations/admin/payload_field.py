@@ -5,9 +5,11 @@ from typing import Any
 
 from django import forms
 from django.forms.fields import InvalidJSONInput
-from rest_framework.exceptions import ParseError
 
-from operations.http import json_parser
+from operations.kinds import drf
+from sekali import lazy
+
+_load = lazy.function("operations.http.json_parser:load")
 
 
 class PayloadField(forms.JSONField):
@@ -19,8 +21,8 @@ class PayloadField(forms.JSONField):
         """
         try:
             read = super().to_python(value)
-            json_parser.load(json.dumps({"value": read}).encode())
-        except ParseError as error:
+            _load(json.dumps({"value": read}).encode())
+        except drf.ParseError as error:
             raise forms.ValidationError(str(error.detail)) from error
         except (ValueError, RecursionError) as error:  # thousands of digits, or of brackets
             raise forms.ValidationError(self.error_messages["invalid"]) from error

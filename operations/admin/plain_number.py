@@ -3,10 +3,10 @@
 from typing import Any
 
 from django import forms
-from rest_framework import serializers
-from rest_framework.exceptions import ValidationError
 
+from operations.kinds import drf
 from operations.kinds.value_reader import refuse_ambiguous
+from sekali import lazy
 
 
 class _AsTyped(forms.Field):
@@ -28,11 +28,14 @@ class WholeNumber(_AsTyped, forms.IntegerField):
 
 
 class PlainNumber(_AsTyped, forms.CharField):
-    """A number by the same rules as in the API and on the command line. Empty: None."""
+    """A number by the same rules as in the API and on the command line. Empty: None.
 
-    def __init__(self, field: serializers.Field[Any, Any, Any, Any], **options: Any) -> None:
+    :param field: the name of the class in ``operations.kinds.fields`` that has those rules
+    """
+
+    def __init__(self, field: str, **options: Any) -> None:
         super().__init__(required=False, **options)
-        self._field = field
+        self._field = lazy.function(f"operations.kinds.fields:{field}")
 
     def clean(self, value: Any) -> Any:
         """
@@ -42,8 +45,8 @@ class PlainNumber(_AsTyped, forms.CharField):
         if not text:
             return None
         try:
-            return self._field.run_validation(text)
-        except ValidationError:
+            return self._field().run_validation(text)
+        except drf.ValidationError:
             raise forms.ValidationError(
                 "Enter a plain number, such as 0.5, or leave this empty."
             ) from None

@@ -8,13 +8,12 @@ from django.db import transaction
 from django.db.models import QuerySet
 from django.http import HttpRequest, HttpResponse
 from django.utils.html import format_html
-from rest_framework.exceptions import ValidationError
 
 from operations.admin.confirmation import author_of, confirm
 from operations.admin.pages import badge, link, relative, two_lines
 from operations.controls import audit, kind_names
 from operations.errors import BadPayload, NotAccepting, NotReady, QuotaUsedUp, UnknownKind
-from operations.kinds import registry
+from operations.kinds import drf, registry
 from operations.models import Operation, Schedule, StoredSchedule
 from operations.schedules import declared, overdue, stored, ticks
 
@@ -140,7 +139,7 @@ class ScheduleActions:
                     errors.append(f"{name}: this version of the code does not define its kind.")
                 except (NotAccepting, QuotaUsedUp) as error:
                     errors.append(f"{name}: {error}")
-                except (BadPayload, NotReady, ValidationError):
+                except (BadPayload, NotReady, drf.ValidationError):
                     errors.append(f"{name}: its arguments do not fit this version of the code.")
             for problem in errors[:10]:
                 messages.error(request, f"Schedule {problem}")

@@ -9,7 +9,6 @@ from zoneinfo import ZoneInfo
 
 from django import forms
 from django.utils.text import capfirst
-from rest_framework.exceptions import ValidationError
 
 from operations.admin.late_form import LateForm
 from operations.admin.payload_field import PayloadField
@@ -23,7 +22,7 @@ from operations.controls import kind_names
 from operations.controls.interval_field import IntervalField
 from operations.controls.users import find_user
 from operations.errors import BadPayload, NotReady
-from operations.kinds import Kind, payload, registry
+from operations.kinds import Kind, drf, payload, registry
 from operations.kinds.cron import ambiguity
 from operations.kinds.hidden import Filter, restored
 from operations.kinds.serializer_fields import MISMATCH, fields_of, shape_of
@@ -149,7 +148,7 @@ class ScheduleForm(LateForm, forms.Form):
         try:
             payload.check_size(kind, arguments)
             submission.input = self._validate(submission.kind, owner, arguments)
-        except ValidationError as error:
+        except drf.ValidationError as error:
             return [("arguments", json.dumps(error.detail, ensure_ascii=False))]
         except NotReady as error:
             return [("arguments", error.why)]

@@ -1,23 +1,18 @@
 """Selects the broker by the scheme of ``BROKER_URL``."""
 
 import os
+from pkgutil import resolve_name
 from urllib.parse import urlsplit
 
 from django.core.exceptions import ImproperlyConfigured
 
 from operations.broker.interface import Broker
-from operations.broker.rabbitmq import RabbitBroker
-from operations.broker.redis import RedisBroker
 from sekali.conf import conf
 
-_BROKERS: dict[str, type[Broker]] = {
-    "redis": RedisBroker,
-    "rediss": RedisBroker,
-    "sentinel": RedisBroker,
-    "sentinels": RedisBroker,
-    "unix": RedisBroker,
-    "amqp": RabbitBroker,
-    "amqps": RabbitBroker,
+_REDIS, _RABBIT = "operations.broker.redis:RedisBroker", "operations.broker.rabbitmq:RabbitBroker"
+_BROKERS = {
+    **dict.fromkeys(("redis", "rediss", "sentinel", "sentinels", "unix"), _REDIS),
+    **dict.fromkeys(("amqp", "amqps"), _RABBIT),
 }
 
 #: By process id and URL. A forked child keeps its parent's entry as well: if that were deleted, the
@@ -40,9 +35,10 @@ def broker_class(url: str) -> type[Broker]:
     """
     scheme = urlsplit(url).scheme
     try:
-        return _BROKERS[scheme]
+        found: type[Broker] = resolve_name(_BROKERS[scheme])
     except KeyError:
         known = ", ".join(f"{name}://" for name in _BROKERS)
         raise ImproperlyConfigured(
             f"SEKALI_BROKER_URL has the scheme {scheme!r}. Choose from: {known}."
         ) from None
+    return found

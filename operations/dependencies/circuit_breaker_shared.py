@@ -7,12 +7,8 @@ while, and each decides by its own ``circuit_breaker_local``.
 import json
 from typing import Any
 
-from redis.exceptions import RedisError
-
 from locks.cache.breaker import breaker_for
-from locks.connections import send_or_reconnect
 from locks.lua_script import LuaScript
-from locks.shared_pool import shared_pool
 from operations.dependencies.circuit_breaker import (
     BreakerPolicy,
     BreakerState,
@@ -21,7 +17,11 @@ from operations.dependencies.circuit_breaker import (
 )
 from operations.dependencies.retry_budget import RetryBudget
 from operations.observability import logs
+from sekali import lazy
 from sekali.conf import conf
+
+shared_pool = lazy.function("locks.shared_pool:shared_pool")
+send_or_reconnect = lazy.function("locks.connections:send_or_reconnect")
 
 log = logs.get_logger(__name__)
 
@@ -135,6 +135,8 @@ class SharedBreaker:
         )
 
     def _run(self, script: str, *arguments: object) -> Any:
+        from redis.exceptions import RedisError  # noqa: PLC0415
+
         url = conf.LOCKS_URL
         command = _SCRIPTS[script].command(self._keys, self._policy, *arguments)
         breaker = breaker_for(url, "dependencies", lambda: PAUSE)

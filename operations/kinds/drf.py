@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from rest_framework import serializers as serializers  # noqa: PLC0414
+    from rest_framework.exceptions import ParseError as ParseError  # noqa: PLC0414
     from rest_framework.exceptions import ValidationError as ValidationError  # noqa: PLC0414
     from rest_framework.fields import SkipField as SkipField  # noqa: PLC0414
     from rest_framework.fields import empty as empty  # noqa: PLC0414
@@ -25,6 +26,7 @@ else:
 
 _HOMES = {
     "serializers": "rest_framework.serializers",
+    "ParseError": "rest_framework.exceptions:ParseError",
     "ValidationError": "rest_framework.exceptions:ValidationError",
     "SkipField": "rest_framework.fields:SkipField",
     "empty": "rest_framework.fields:empty",

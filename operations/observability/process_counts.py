@@ -11,11 +11,12 @@ import time
 
 from locks import LeaseUnavailable
 from locks.leases import counters as lease_counters
-from locks.leases.backends.valkey.server import server_for
 from locks.unsent_counts import UnsentCounts
-from sekali import redis_use
+from sekali import lazy, redis_use
 from sekali.conf import conf
 from sekali.reporting import Guard
+
+server_for = lazy.function("locks.leases.backends.valkey.server:server_for")
 
 #: The hash with the totals of all processes. A field is the name and the labels of a series.
 KEY = "sekali:counts"

@@ -12,9 +12,10 @@ from datetime import UTC, datetime
 from typing import NamedTuple
 
 from locks import LeaseUnavailable
-from locks.connections import Command
-from locks.leases.backends.valkey.server import server_for
 from operations.observability import logs
+from sekali import lazy
+
+server_for = lazy.function("locks.leases.backends.valkey.server:server_for")
 
 log = logs.get_logger(__name__)
 
@@ -91,7 +92,7 @@ def announce(worker: str, queues: Iterable[str], capacity: Capacity | None = Non
     """
     now = _now()
     members = [part for queue in queues for part in (now, f"{worker}{_SEPARATOR}{queue}")]
-    announced: list[Command] = [("ZADD", KEY, *members)] if members else []
+    announced = [("ZADD", KEY, *members)] if members else []
     if capacity:
         text = json.dumps(capacity._asdict())
         announced.append(("SET", CAPACITY_KEY + worker, text, "PX", int(EXPIRY * 1000)))

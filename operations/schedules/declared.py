@@ -12,7 +12,6 @@ from datetime import UTC, datetime, timedelta
 
 from django.db import connections, transaction
 
-from locks.cache.consistency_audit import audit
 from operations.database import Row, execute, fetch_all, fetch_one
 from operations.database.dedicated import without_pool
 from operations.errors import UnknownKind
@@ -23,7 +22,10 @@ from operations.middleware import chain
 from operations.observability import logs
 from operations.schedules.locked import IMPATIENTLY, Locked, Outcome, kind_named, with_tick
 from operations.submission import Submission
+from sekali import lazy
 from sekali.conf import conf
+
+audit = lazy.function("locks.cache.consistency_audit:audit")
 
 log = logs.get_logger(__name__)
 

@@ -10,7 +10,6 @@ from django import forms
 from django.contrib import admin
 from django.core.exceptions import PermissionDenied
 from django.http import Http404, HttpRequest, HttpResponse
-from rest_framework.exceptions import ValidationError
 
 from operations.admin.argument_fields import ArgumentFields
 from operations.admin.dead_letters import way_back
@@ -22,7 +21,7 @@ from operations.celery.tasks import declaration
 from operations.choices import LetterState, RunAction
 from operations.dead_letters import access, effects, payload_edit
 from operations.dead_letters.obstacles import CannotReplay
-from operations.kinds import Payload
+from operations.kinds import Payload, drf
 from operations.kinds.compensation import COMPENSATION_SUFFIX
 from operations.kinds.hidden import Filter
 from operations.models import DeadLetter
@@ -126,7 +125,7 @@ def _new_payload(letter: DeadLetter, form: forms.Form, editor: ArgumentFields) -
         return payload_edit.edited(letter, payload)
     except CannotReplay as refusal:
         form.add_error(None, hidden.text(str(refusal)))
-    except ValidationError as error:
+    except drf.ValidationError as error:
         for name, texts in dict(error.detail).items():  # type: ignore[arg-type]
             form.add_error(name if name in form.fields else None, json.dumps(hidden.data(texts)))
     return None

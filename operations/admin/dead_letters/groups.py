@@ -19,11 +19,13 @@ from operations.admin.timeline import timeline
 from operations.celery.tasks.describing import Call
 from operations.controls import kind_names
 from operations.dead_letters import access, groups
-from operations.dead_letters.representation import LetterSummary
 from operations.diagnostics.figures.history import links, redacted
 from operations.models import DeadLetter, LetterGroup
 from operations.selection.filter_fields import KindName
 from operations.selection.letter_filter import LetterFilter
+from sekali import lazy
+
+summary_rows = lazy.function("operations.dead_letters.representation:LetterSummary.rows")
 
 #: Dead letters that the page of a group shows.
 SAMPLES = 5
@@ -148,7 +150,7 @@ class LetterGroupAdmin(ReadOnlyAdmin):
                 messages.success(request, "Saved.")
                 return HttpResponseRedirect(request.path)
         self.annotate_page([group])
-        letters = LetterSummary.rows(LetterFilter(group=signature).letters()).order_by("-pk")
+        letters = summary_rows(LetterFilter(group=signature).letters()).order_by("-pk")
         samples = list(letters[:SAMPLES])
         for letter in samples:
             letter.message = redacted(letter.operation, letter.message)

@@ -22,13 +22,16 @@ from operations.choices import LetterState
 from operations.controls import kind_names
 from operations.dead_letters import access, effects
 from operations.dead_letters.blocked_operations import with_blocked
-from operations.dead_letters.representation import LetterDetails, LetterSummary
 from operations.diagnostics.figures.history import links, redacted
 from operations.kinds.compensation import COMPENSATION_SUFFIX
 from operations.models import DeadLetter, Operation
 from operations.selection import letter_filter
 from operations.selection.filter_fields import InvalidFilter, single_values
 from operations.selection.letter_filter import FilterForm, LetterFilter
+from sekali import lazy
+
+summary_rows = lazy.function("operations.dead_letters.representation:LetterSummary.rows")
+LetterDetails = lazy.function("operations.dead_letters.representation:LetterDetails")
 
 
 class LetterSearchForm(FilterForm):
@@ -74,7 +77,7 @@ class DeadLetterAdmin(ReadOnlyAdmin):
         ]
 
     def filter_rows(self, request: HttpRequest, _rows: Any, _values: dict[str, Any]) -> Any:
-        return LetterSummary.rows(_filter(request).letters()).order_by("-pk")
+        return summary_rows(_filter(request).letters()).order_by("-pk")
 
     def annotate_page(self, rows: list[Any]) -> None:
         letters = with_blocked(DeadLetter.objects.filter(pk__in=[row.pk for row in rows]))

@@ -27,8 +27,10 @@ from operations.observability.durations import duration
 from operations.selection import replay_runs
 from operations.selection.call_filter import CallFilter
 from operations.selection.replay_runs import WrongState
-from operations.selection.representation import RunDetails
 from operations.selection.run_progress import shortfall
+from sekali import lazy
+
+RunDetails = lazy.function("operations.selection.representation:RunDetails")
 
 #: Seconds without a step after which the page says that no dispatcher works on the run.
 STALLED = 15

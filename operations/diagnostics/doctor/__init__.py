@@ -12,7 +12,14 @@
 ================  ==================================================================
 """
 
-from operations.diagnostics.doctor.examination import examine
+from typing import TYPE_CHECKING
+
 from operations.diagnostics.doctor.finding import Finding
+from sekali import lazy
+
+if TYPE_CHECKING:
+    from operations.diagnostics.doctor.examination import examine
+else:
+    __getattr__ = lazy.exports(__name__, "examination")
 
 __all__ = ["Finding", "examine"]
