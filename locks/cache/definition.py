@@ -4,6 +4,7 @@ import random
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, ClassVar, Generic, TypeVar
 
+from billiard.exceptions import SoftTimeLimitExceeded
 from django.core.exceptions import ImproperlyConfigured
 
 from locks.cache.keys import Keys, name_of
@@ -46,7 +47,7 @@ class EntryDefinition(Generic[T]):
     """
 
     #: Errors of a load after which no expired value is served instead, e.g. a time limit.
-    never_hides: ClassVar[tuple[type[Exception], ...]] = ()
+    never_hides: ClassVar[tuple[type[Exception], ...]] = (SoftTimeLimitExceeded,)
 
     def __init__(
         self,

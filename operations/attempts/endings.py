@@ -8,7 +8,7 @@ from dataclasses import replace
 from billiard.exceptions import SoftTimeLimitExceeded
 from django.db import InterfaceError, OperationalError
 
-from locks.cache import CacheEntry, Overloaded
+from locks.cache import Overloaded
 from operations.attempts.claim import Claim
 from operations.choices import Category
 from operations.database import DatabaseUnavailable, is_read_only, was_idle_too_long
@@ -38,9 +38,6 @@ from operations.states.steps import Suspended
 from sekali.conf import conf
 
 _DATABASES = (OperationalError, InterfaceError, DatabaseUnavailable)
-
-# A cache read returns a stale value when its loader fails. It must not hide this error.
-CacheEntry.never_hides = (*CacheEntry.never_hides, SoftTimeLimitExceeded)
 
 AnyEnding = Ending | Suspended | Cancelled
 

@@ -24,6 +24,7 @@ The kinds of such tasks are called *relayed*. With :class:`DurableTask` alone, c
 the same way, and ``sekali_worker`` runs them.
 """
 
+from operations.dispatch import duties
 from sekali import celery_hooks
 
 with celery_hooks.explaining(celery_hooks.CELERY_WORKER):
@@ -32,5 +33,6 @@ with celery_hooks.explaining(celery_hooks.CELERY_WORKER):
     from operations.celery.task import DurableTask
 
 checks.register()
+duties.add("operations.celery.dispatcher.dispatching.step")
 
 __all__ = ["DurableTask", "make_durable"]

@@ -1,0 +1,96 @@
+"""What a web process imports because of ``make_durable()``. Each module costs memory and time.
+
+If a test fails, import the module where it is first needed; see ``sekali.lazy``.
+"""
+
+import json
+import sys
+from fnmatch import fnmatchcase
+
+import pytest
+
+pytestmark = pytest.mark.full
+
+#: Enough to store a call and to read its result.
+FOR_CALLS = """
+    celery celery.app.* celery.backends* celery.contrib* celery.utils.* cronsim* django.*
+    opentelemetry.* uuid_utils*
+    sekali sekali.*
+    locks locks.apps locks.models locks.transactions
+    locks.cache locks.cache.breaker locks.cache.counters locks.cache.errors locks.cache.keys
+    locks.cache.invalidation_records locks.cache.invalidation_target locks.database
+    locks.leases locks.leases.backends locks.leases.backends.interface locks.leases.errors
+    locks.leases.forced_release locks.leases.side_thread locks.unsent_counts
+    operations operations.apps operations.choices operations.errors operations.submission
+    operations.attempts operations.attempts.awaiting operations.attempts.event_loop
+    operations.celery operations.celery.application operations.celery.beat operations.celery.checks
+    operations.celery.caller* operations.celery.calls* operations.celery.canvas*
+    operations.celery.task*
+    operations.controls operations.controls.quotas operations.database*
+    operations.diagnostics operations.diagnostics.checks operations.dispatch
+    operations.dispatch.duties operations.housekeeping operations.kinds* operations.middleware*
+    operations.models* operations.observability* operations.states*
+"""
+#: Django imports the admin's pages in every process.
+FOR_THE_ADMIN = """
+    celery.schedules locks.admin* locks.leases.counters locks.leases.held_leases locks.lua_script
+    operations.admin* operations.templatetags* operations.http operations.http.tokens
+    operations.broker operations.broker.after_commit operations.broker.deprecated
+    operations.broker.interface operations.broker.messages operations.broker.selection
+    operations.broker.wake_ups
+    operations.celery.beat.entries operations.celery.by_hand operations.celery.terminating
+    operations.controls.* operations.dead_letters* operations.dependencies*
+    operations.diagnostics.doctor operations.diagnostics.doctor.finding
+    operations.diagnostics.doctor.kinds operations.diagnostics.figures* operations.housekeeping.*
+    operations.schedules* operations.selection*
+    locks.leases.backends.postgres locks.leases.process_identity
+"""
+WEB = """
+import json, sys
+from django.conf import settings
+from django.core.wsgi import get_wsgi_application
+
+get_wsgi_application()
+if "django.contrib.admin" in settings.INSTALLED_APPS:
+    from django.contrib import admin
+    admin.site.urls
+from django.db import connection
+from mysite.celery import app
+
+@app.task(name="nothing")
+def nothing():
+    pass
+
+connection.ensure_connection()
+started = list(sys.modules)
+nothing.delay()
+print(json.dumps([started, list(sys.modules)]))
+"""
+
+
+def imported(new_shop, stage, *, admin):
+    """The modules when the process has started, and after its first call."""
+    shop = new_shop(stage)
+    if admin:
+        shop.project.append("mysite/settings.py", "INSTALLED_APPS += ['django.contrib.admin']")
+    found = json.loads(shop.python("-c", WEB).splitlines()[-1])
+    assert sum(shop.stored_calls().values()) == (stage == "durable")
+    return map(set, found)
+
+
+def beyond(modules, patterns):
+    return sorted(
+        module
+        for module in modules
+        if module.partition(".")[0] not in sys.stdlib_module_names
+        and not any(fnmatchcase(module, pattern) for pattern in patterns.split())
+    )
+
+
+@pytest.mark.parametrize("admin", [False, True])
+def test_a_web_process_imports_only_what_is_listed(new_shop, admin):
+    _, plain = imported(new_shop, "absent", admin=admin)
+    started, called = imported(new_shop, "durable", admin=admin)
+    assert beyond(called - plain, FOR_CALLS + FOR_THE_ADMIN * admin) == []
+    assert bool(beyond(called - plain, FOR_CALLS)) == admin  # the negative control
+    assert "redis" in called - started  # only Celery needs it, for this project's broker

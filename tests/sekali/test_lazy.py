@@ -1,0 +1,41 @@
+"""Packages that import their names on first use offer what they always did."""
+
+import subprocess
+import sys
+from importlib import import_module
+
+import pytest
+
+from sekali import lazy
+
+PACKAGES = ["locks", "locks.cache", "operations", "operations.attempts", "operations.states"]
+
+
+@pytest.mark.parametrize("package", [*PACKAGES, "operations.diagnostics.doctor"])
+def test_each_exported_name_is_found_and_no_other(package):
+    module = import_module(package)
+    for name in module.__all__:
+        assert module.__getattr__(name) is getattr(module, name)
+    for name in ("misspelt", "_private", "a.b"):
+        with pytest.raises(AttributeError, match=f"has no attribute '{name}'"):
+            getattr(module, name)
+
+
+def test_before_django_is_set_up_a_package_has_its_modules_and_its_hooks():
+    script = """
+import sys, operations
+assert "operations.schedules" not in sys.modules
+import operations.celery
+from operations.dispatch import duties
+assert "operations.celery.dispatcher.dispatching.step" in duties.names()
+operations.schedules.pause
+from operations import *
+assert callable(operation) and issubclass(Refused, Exception)
+"""
+    subprocess.run([sys.executable, "-c", script], check=True)
+
+
+def test_a_class_is_recognised_without_importing_it():
+    assert lazy.is_instance(pytest.mark.full, "pytest:MarkDecorator")
+    assert not lazy.is_instance(7, "pytest:MarkDecorator")
+    assert not lazy.is_instance(7, "not_installed:Class")
