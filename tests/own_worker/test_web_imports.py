@@ -14,7 +14,7 @@ pytestmark = pytest.mark.full
 #: Enough to store a call and to read its result.
 FOR_CALLS = """
     celery celery.app.* celery.backends* celery.contrib* celery.utils.* cronsim* django.*
-    opentelemetry.* uuid_utils*
+    opentelemetry.* shop.tasks uuid_utils*
     sekali sekali.*
     locks locks.apps locks.models locks.transactions
     locks.cache locks.cache.breaker locks.cache.counters locks.cache.errors locks.cache.keys
@@ -43,7 +43,7 @@ FOR_THE_ADMIN = """
     operations.diagnostics.doctor operations.diagnostics.doctor.finding
     operations.diagnostics.doctor.kinds operations.diagnostics.figures* operations.housekeeping.*
     operations.schedules* operations.selection*
-    locks.leases.backends.postgres locks.leases.process_identity
+    locks.leases.backends.postgres locks.leases.process_identity locks.leases.retry
 """
 WEB = """
 import json, sys
