@@ -64,7 +64,7 @@ def settled_by_hand(letter: DeadLetter, reference: str) -> Payload:
 def differences(old: Payload, new: Payload) -> list[tuple[str, Any, Any]]:
     """The members that differ: name, old value, new value. A missing one is None."""
     names = [*old, *(name for name in new if name not in old)]
-    return [(n, old.get(n), new.get(n)) for n in names if old.get(n) != new.get(n)]
+    return [(n, old.get(n), new.get(n)) for n in names if repr(old.get(n)) != repr(new.get(n))]
 
 
 @contextmanager

@@ -88,8 +88,9 @@ def help_for(field: Any) -> str:
 def with_type(value: Any, field: Any = None) -> str:
     """Write a value and its type. With a serializer's field, that is the type after validation."""
     received = value
-    if field and value is not None:
+    if field and value not in (None, HIDDEN):
         with suppress(drf.ValidationError, forms.ValidationError, *MISMATCH):
             received = field.to_internal_value(value)
-    text = printed(received if type(received) in FROM_TEXT else value)
-    return text if text == HIDDEN else f"{text} ({type(received).__name__})"
+    if type(received) in FROM_TEXT or value == HIDDEN:
+        return printed(received)  # which names the type
+    return f"{printed(value)} ({type(received).__name__})"

@@ -69,7 +69,7 @@ def refuse_ambiguous(text: Any) -> None:
     """Refuse a number or a date that people in different countries read differently."""
     text = str(text).strip()
     if re.fullmatch(r"[-+]?[0-9]+,[0-9]+", text):
-        raise Ambiguous(text, text.replace(",", "."), text.replace(",", ""))
+        raise Ambiguous(text, text.replace(",", "."), text.replace(",", "").lstrip("0") or "0")
     if found := re.match(r"(0?[1-9]|1[0-2])([-/])(0?[1-9]|1[0-2])\2([0-9]{4}|[0-9]{2})\b", text):
         one, other, year = found[1].zfill(2), found[3].zfill(2), f"20{found[4]}"[-4:]
         if one != other:
@@ -132,7 +132,7 @@ class Reader:
 
     @property
     def help_text(self) -> str:
-        names = " or ".join(_NAMES[each] for each in self.types)
+        names = ", or ".join(_NAMES[each] for each in self.types)
         return f"Enter {names}." if names else 'Any value: 7 is a number, and "7" is text.'
 
     def read(self, text: str) -> Any:

@@ -71,9 +71,10 @@ def printed(value: Any) -> str:
 def plain(value: Any) -> str:
     """Write a value without its type: a text has no quotes, and a date is ``2026-12-27``."""
     if isinstance(value, date | time | Decimal | UUID | bytes):
-        value = _marked(value)["__value__"]
-    if isinstance(value, str):
-        return value
+        value = _marked(value)
+    match value:
+        case (str() as text) | {"__type__": str(), "__value__": str() as text}:
+            return text
     return json.dumps(value, ensure_ascii=False, default=plain)
 
 
@@ -82,6 +83,7 @@ def parsed(text: str, *, as_digits: bool = False) -> Any:
 
     :param as_digits: leave each number with a fraction as text, which a float would round
     """
+    depth = 0
 
     def in_json(token: re.Match[str]) -> str:
         nonlocal depth
@@ -95,7 +97,6 @@ def parsed(text: str, *, as_digits: bool = False) -> Any:
             f'{{"__type__": "{token[1].lower()}", "__value__": {string}}}' if token[1] else string
         )
 
-    depth = 0
     if text.strip() not in ("NaN", "Infinity", "-Infinity"):
         with suppress(*_UNREADABLE):
             source = _IN_TEXT.sub(in_json, text)

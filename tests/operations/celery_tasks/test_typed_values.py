@@ -184,7 +184,7 @@ def test_the_annotation_decides_and_then_the_default(annotation, default, text, 
     ("annotation", "default", "text", "error"),
     [
         (Decimal, NONE, "19,90", "19.90 or 1990"),
-        (NONE, 0.5, "0,5", "0.5 or 05"),
+        (NONE, 0.5, "0,5", "0.5 or 5"),
         (date | None, NONE, "03/04/2026", "2026-04-03 or 2026-03-04"),
         (datetime, NONE, "3/4/26 08:00", "2026-04-03 or 2026-03-04"),
         (Decimal | str, NONE, "1.10", r'Decimal\("1.10"\) or "1.10"'),
@@ -245,6 +245,7 @@ def test_a_condition_takes_each_spelling_of_a_value(bill):
         (str(ID), [f"to={str(ID).upper()}"], []),
         (Decimal("19.90"), ["to=19.9", 'to="19.90"'], ["to=19.91", "to=19"]),
         (at, ["to=2026-04-03 10:00+02:00"], ["to=2026-04-03 08:00+02:00"]),
+        ({"__type__": "money", "__value__": "5 EUR"}, ["to=5 EUR"], ["to=money"]),
         (True, ["to=True", "to=true"], ["to=1"]),
         ({"b": [DAY], "a": None}, ["to={'b': ['2026-04-03'], 'a': None}"], ["to={}"]),
     ]:
@@ -320,7 +321,7 @@ def test_without_a_reason_run_prints_the_values_and_makes_no_call(bill, capsys):
         (
             "shop.refund",
             ["amount=1.10", "code=7"],
-            ['amount = Decimal("1.10") (Decimal)', "code = 7 (int)"],
+            ['amount = Decimal("1.10")', "code = 7 (int)"],
         ),
     ]:
         with pytest.raises(CommandError, match="No call was made"):
