@@ -19,7 +19,7 @@ from operations.broker import Broker, BrokerUnavailable
 from operations.controls import backlog
 from operations.controls.load_shedding import LoadShedding
 from operations.controls.needed_servers import needs_redis
-from operations.database import Row, execute, is_outage, is_read_only
+from operations.database import Row, execute, is_outage, is_read_only, polling
 from operations.database.dedicated import accepts_connections
 from operations.dead_letters import groups
 from operations.dead_letters.recorder import Recorder
@@ -75,6 +75,7 @@ class Dispatcher:
         #: When a throttled key has room, on the monotonic clock.
         self._unthrottle_at = math.inf
 
+    @polling()
     def run(self, stopping: Callable[[float], bool]) -> None:
         """Make rounds, and do the other work between them. No failure ends this.
 

@@ -12,7 +12,7 @@ from operator import attrgetter
 from django.db import connection
 
 from operations.broker import Broker
-from operations.database import deadline, polling
+from operations.database import deadline
 from operations.dispatch import duties
 from operations.dispatch.dispatcher import Dispatcher
 from operations.dispatch.migrating import wait_for_migrations
@@ -50,7 +50,7 @@ def take_turns(
             if left <= _TICK:
                 return False
 
-    with traces.unrecorded(), deadline.unless_busy(), polling():
+    with traces.unrecorded(), deadline.unless_busy():
         if not wait_for_migrations(stopping, needs_database=True):
             return
         dispatcher = Dispatcher(broker, presence)

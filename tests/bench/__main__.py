@@ -10,11 +10,13 @@ import resource
 import shutil
 import subprocess
 import sys
+import tempfile
 import time
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from datetime import UTC, datetime
 from functools import cache, partial
+from pathlib import Path
 
 from deploy.local import TREE
 from deploy.local.server_account import server_account
@@ -112,8 +114,9 @@ def _measure(section, lab, options, deadline):
         if options.rabbitmq or section.is_on_rabbitmq:
             broker = sides.enter_context(closing(rabbitmq(lab, server_account())))
 
-        def side(tool, **more):
-            return sides.enter_context(Side(lab, broker, tool, **more))
+        def side(tool, commit=None, **more):
+            source = commit and _export(commit, lab.directory)
+            return sides.enter_context(Side(lab, broker, tool, source=source, **more))
 
         cases, comparisons = section.define(side, options)
         wanted = report.main_cases(comparisons) if options.main else cases
@@ -125,9 +128,7 @@ def _measure(section, lab, options, deadline):
             and any(text.lower() in name.lower() for text in options.cases or [""])
         }
         if commit := options.against:
-            earlier, _ = section.define(
-                partial(side, source=_export(commit, lab.directory)), options
-            )
+            earlier, _ = section.define(partial(side, commit=commit), options)
             selected = _in_pairs(selected, earlier, label := f" at {commit}")
             comparisons = report.with_earlier(comparisons, label)
         if selected:
@@ -140,7 +141,7 @@ def _measure(section, lab, options, deadline):
 @cache
 def _export(commit, directory):
     """Only the library, so that both commits run the jobs of this one."""
-    (source := directory / "earlier").mkdir()
+    source = Path(tempfile.mkdtemp(prefix="earlier_", dir=directory))
     archive = ["git", "archive", commit, "operations", "locks", "sekali"]
     files = subprocess.check_output(archive, cwd=TREE)
     subprocess.run(["tar", "x"], input=files, cwd=source, check=True)
@@ -150,7 +151,7 @@ def _export(commit, directory):
 def _in_pairs(cases, earlier, label):
     pairs = {}
     for name, case in cases.items():
-        if case.side.tool == "sekali":
+        if case.side.tool == "sekali" and not case.side.source:
             pairs |= {name: case, name + label: replace(earlier[name], rounds=case.rounds)}
     return pairs
 

@@ -18,7 +18,7 @@ from tests.bench import large_tables
 from tests.bench.load import Request, send, send_orders
 from tests.bench.report import BUFFERS, CLAIMS, CPU, RATE, ROWS, Comparison
 from tests.bench.rounds import Case
-from tests.bench.shop import BATCH, BUSY_KINDS, GROUP, STARTS_PER_SECOND
+from tests.bench.shop import BATCH, BUSY_KINDS, GROUP, QUEUES, STARTS_PER_SECOND
 from tests.bench.side import CELERY, EVERY_CALL_WAKES, ORDERS, WORKERS
 from tests.lab.waiting import poll
 
@@ -28,6 +28,8 @@ _EVENTS = {"BENCH_EVENTS": "1"}
 _POOL = {"BENCH_POOL": "10"}
 #: The defaults of Django and Celery, with which each request and each task connects anew.
 _AS_INSTALLED = {"BENCH_AS_INSTALLED": "1"}
+#: The commit with which the idle cases are compared.
+RELEASE_0_7 = "b17c8f70"
 _main = partial(Comparison, is_main=True)
 
 
@@ -66,8 +68,10 @@ def baselines(side, options):
         _main("Purchases", installed, 1.8, 2.5),
         _main("Purchases", history, 1.1, 1.4),
         _main("Purchases", tuned),
-        _main("Durable purchases, as installed", installed, 0.85, 1.0),
-        _main("Durable purchases, tuned", tuned, 0.55, 0.75),
+        _main("Durable purchases, as installed", installed, 1.2, 2.0),
+        _main("Durable purchases, as installed", installed, 0.83, 0.5, unit=CPU),
+        _main("Durable purchases, as installed", installed, 0.6, 0.3, unit=f"{CPU} (PostgreSQL)"),
+        _main("Durable purchases, tuned", tuned, 0.62, 0.75),
         Comparison("Durable purchases, tuned", history),
     ]
 
@@ -233,7 +237,7 @@ def durable(side, options):
         _main("Durable purchases", "Tuned Celery's purchases"),
         Comparison("Empty durable tasks", "Tuned Celery's empty tasks"),
         Comparison("Durable `delay()`", "Celery's `delay()`", unit=per_call),
-        Comparison("Durable `delay()`", "Celery's `delay()`", unit=CPU),
+        _main("Durable `delay()`", "Celery's `delay()`", 2.5, 2.0, unit=CPU),
         Comparison("Durable purchases", None, unit=disk),
     ]
 
@@ -452,19 +456,40 @@ def scale(side, options):
     return cases, [Comparison(name, base, must) for name, must in musts.items()]
 
 
-def backlog(side, options):
+def _with_backlog(side, count, way):
     """Calls of 500 tasks wait in 20 queues, and ``SEKALI_NOTIFY`` is set."""
-    sizes = _size(options, 1_000_000), 10_000
-    per_call = "reads of each call"
 
-    def fill(count, way, side):
+    def fill(side):
         side.call("migrate")
         side.call("beside_backlog", "fill", count, way)
 
-    @cache
-    def filled(count, way):
-        env = {"BENCH_TASKS": "500", "BENCH_CONSOLE": "1"}
-        return _durable(partial(side, prepare=partial(fill, count, way)), **env)
+    return _durable(partial(side, prepare=fill), BENCH_TASKS="500", BENCH_CONSOLE="1")
+
+
+def idle(side, options):
+    """One second of a ``celery worker`` that dispatches. It consumes none of the backlog."""
+
+    def measure(side):
+        with side.broker.client() as client:
+            for queue in QUEUES:
+                client.lpush(queue, "stands for the published calls")
+        return side.idle(4 * options.seconds)
+
+    def both(name, make):
+        makers = {name: side, f"{name}, 0.7.0": partial(side, commit=RELEASE_0_7)}
+        return {title: Case(make(each), measure) for title, each in makers.items()}
+
+    alone = both("An idle worker with 100 tasks", partial(_durable, BENCH_TASKS="100"))
+    beside = both(
+        "An idle dispatcher beside a backlog", partial(_with_backlog, count=10_000, way="published")
+    )
+    return alone | beside, [_main(*alone, 0.5, 0.2, unit=CPU), _main(*beside, 0.4, 0.1, unit=CPU)]
+
+
+def backlog(side, options):
+    sizes = _size(options, 1_000_000), 10_000
+    per_call = "reads of each call"
+    filled = cache(partial(_with_backlog, side))
 
     def case(work, count, way):
         def measure(side):
@@ -500,6 +525,7 @@ class Section(NamedTuple):
 SECTIONS = {
     "baselines": Section("Purchases, beside three set-ups of Celery", baselines, 150),
     "callers": Section("What `make_durable` costs a caller", callers, 60),
+    "idle": Section("One second of an idle worker", idle, 80),
     "processes": Section("Empty jobs on few and many processes", processes, 45),
     "batches": Section("Jobs that store a row each, in batches", batches, 110),
     "waiting": Section("Jobs that wait half a second for a service", waiting, 150),

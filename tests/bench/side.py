@@ -80,6 +80,10 @@ _CLAIMS = """
 SELECT COALESCE(sum(calls), 0)::bigint FROM pg_stat_statements JOIN pg_database ON oid = dbid
 WHERE datname = current_database() AND query ~ 'UPDATE operations_operation' AND query ~ 'nextval'
 """
+_SESSIONS = """
+SELECT pid FROM pg_stat_activity
+WHERE datname = current_database() AND backend_type = 'client backend' AND pid <> pg_backend_pid()
+"""
 #: Where CPU time is spent.
 _PARTS = ("Python", "PostgreSQL", "broker")
 _numbers = numbers()
@@ -101,7 +105,7 @@ class Side(ExitStack):
     def __init__(self, lab, broker, tool, *, workers=None, prepare=None, source=None, **env):
         super().__init__()
         self.lab, self.broker, self.tool, self.prepare = lab, broker, tool, prepare
-        self.worker_lines = workers or WORKERS[tool]
+        self.source, self.worker_lines = source, workers or WORKERS[tool]
         self.name = f"{tool}_{next(_numbers)}"
         self.tally = lab.directory / f"{self.name}.tally"
         self.env = {
@@ -115,7 +119,7 @@ class Side(ExitStack):
         }
         if source:
             self.env |= {"PYTHONSAFEPATH": "1", "PYTHONPATH": f"{source}{os.pathsep}{TREE}"}
-        self._template = f"{tool}_earlier_template" if source else f"{tool}_template"
+        self._template = f"{tool}_{source.name}_template" if source else f"{tool}_template"
         self._own_env = env
         self.db, self.processes = None, []
 
@@ -311,6 +315,28 @@ class Side(ExitStack):
             raise RuntimeError(f"{count} jobs are too few to measure")
         return {RATE: jobs / (ended - began), **peaks, **_per_job(cpu, jobs)}
 
+    def idle(self, seconds):
+        """Measure one second of workers that have nothing to do. They stay for the next round.
+
+        All sides are measured at once, so of PostgreSQL only this database's sessions count.
+        """
+        if is_new := not self.processes:
+            for line in self.worker_lines:
+                self.start(line)
+        if not poll(lambda: self.count("operations_node WHERE dispatches"), 4 * PATIENCE):
+            raise RuntimeError(f"No worker dispatches:\n{self.processes[0].output()[-4000:]}")
+        settled_at = time.monotonic() + (seconds if is_new else 0)
+        yield
+        time.sleep(max(settled_at - time.monotonic(), 0))
+        yield
+        sessions = [pid for (pid,) in self.db.execute(_SESSIONS)]
+        began, before = time.monotonic(), self.cpu(sessions)
+        yield
+        time.sleep(max(began + seconds - time.monotonic(), 0))
+        used = self.cpu(sessions) - before
+        used["broker"] = 0  # the sides share it
+        return _per_job(used, time.monotonic() - began)
+
     def drain_counting_claims(self, job, count):
         """Also those that found nothing count, from the workers' start to their end."""
         with self.lab.postgres.connect(self.name) as superuser:
@@ -365,12 +391,15 @@ class Side(ExitStack):
     def postgres_pid(self):
         return int((self.lab.postgres.cluster / "postmaster.pid").read_text().split()[0])
 
-    def cpu(self):
-        """The CPU seconds used so far, by the tool's processes and by the servers."""
+    def cpu(self, sessions=None):
+        """The CPU seconds used so far, by the tool's processes and by the servers.
+
+        :param sessions: the processes of PostgreSQL that count, if not all
+        """
         own = [one.pid for one in self.processes if _SERVICE not in one.command.argv]
         brokers = {self.lab.broker.pid, self.broker.pid}
-        used = Counter()
-        for name, pids in zip(_PARTS, (own, [self.postgres_pid], brokers), strict=True):
+        used, postgres = Counter(), sessions or [self.postgres_pid]
+        for name, pids in zip(_PARTS, (own, postgres, brokers), strict=True):
             for process in (process for pid in pids for process in _family(pid)):
                 with suppress(psutil.NoSuchProcess):
                     used[name] += sum(process.cpu_times()[:4])

@@ -14,6 +14,8 @@ STEPS = 5
 BATCH = GROUP = 100
 #: The jobs named "busy" are spread over so many kinds.
 BUSY_KINDS = 100
+#: A backlog of Celery calls is spread over these.
+QUEUES = [f"queue-{number}" for number in range(20)]
 #: The limit of the kind that has a rate.
 STARTS_PER_SECOND = 100
 

@@ -18,10 +18,9 @@ from operations.diagnostics.doctor import examine
 from operations.diagnostics.exporter.collector import SekaliCollector
 from operations.dispatch.dispatcher import Dispatcher
 from tests.bench.report import BUFFERS, CPU, ROWS
-from tests.bench.shop import tool
+from tests.bench.shop import QUEUES, tool
 from tests.lab.many_calls import ORIGINAL_QUEUE, multiply_call, read_so_far
 
-QUEUES = [f"queue-{number}" for number in range(20)]
 #: Seconds of an idle dispatcher. Each of its periodic searches happens within this time.
 IDLE = 30
 #: The calls after which the measurement of sending ends.
