@@ -249,6 +249,7 @@ def hide_too(values: Iterable[Any]) -> None:
 def never_hide(name: str) -> None:
     """Declare the name of a task or a kind. Hiding a part of it would only give that part away."""
     _task_names.update({name}, (word[0] for word in _NAME_OF_CODE.finditer(name)))
+    _own_secrets.cache_clear()
 
 
 def places_in(data: Any) -> list[tuple[int, int]]:
@@ -517,7 +518,7 @@ def _texts(value: Any, around: tuple[int, ...] = ()) -> Iterator[str]:
 
 @cache
 def _own_secrets() -> _Values:
-    """The secrets in the platform's settings. One that is the name of a package is no secret."""
+    """The secrets in the platform's settings. One that names a package or a task is no secret."""
     read = conf.variables()
     urls = [each.value for each in read if each.type == env.URL]
     passwords = (unquote(urlsplit(part).password or "") for url in urls for part in url.split(";"))
@@ -530,7 +531,8 @@ def _own_secrets() -> _Values:
         *(database.get("PASSWORD") or "" for database in settings.DATABASES.values()),
         *passwords,
     }
-    return _Values(each for each in secrets if len(each) >= 8 and each not in sys.modules)
+    names = " ".join(_task_names)
+    return _Values(s for s in secrets if len(s) >= 8 and s not in sys.modules and s not in names)
 
 
 def _hide_card(match: re.Match[str]) -> str:

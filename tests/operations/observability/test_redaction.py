@@ -193,6 +193,8 @@ def test_a_password_that_is_the_name_of_a_package_is_not_given_away(password):
     password("purchases")
     assert redact(text) == text
     assert redact("password=purchases") == f"password={HIDDEN}"
+    password("scripted")  # as in the kind scripted.local
+    assert redact("/app/scripted/mail.py") == "/app/scripted/mail.py"
     password("purchasing")
     assert redact(text) == text.replace("purchasing", HIDDEN)
 
