@@ -58,6 +58,19 @@ class CaughtErrors:
         causes = {id(cause) for cause in self._causes(ending, set(), is_own=True)}
         return [row for row, error in self.stored.items() if id(error) in causes]
 
+    def drop_tracebacks(self, *more: BaseException | None) -> None:
+        """Free the frames of all errors of a run that is over, with the handler's variables.
+
+        Those frames refer to their errors again, and an idle worker collects no garbage.
+        """
+        errors, seen = [*more, *self._not_the_handlers], set()
+        while errors:
+            if (error := errors.pop()) is not None and id(error) not in seen:
+                seen.add(id(error))
+                error.__traceback__ = None
+                errors += [error.__cause__, error.__context__]
+                errors += error.exceptions if isinstance(error, BaseExceptionGroup) else ()
+
     def _causes(
         self, error: BaseException | None, seen: set[int], *, is_own: bool
     ) -> Iterator[BaseException]:

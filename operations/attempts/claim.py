@@ -284,6 +284,11 @@ class Claim(FencedClaim):
             persistently(lambda: steps.forget(self.row, rows), patience=conf.SEKALI_CLAIM_TTL)
             self._errors.is_retried = True
 
+    def drop_tracebacks(self, error: BaseException | None) -> None:
+        """Free what the handler's errors hold. Call it once they have been reported."""
+        if error is not None or self._interruption is not None or "_errors" in vars(self):
+            self._errors.drop_tracebacks(error, self._interruption)
+
     @property
     def retries_a_step(self) -> bool:
         return self._errors.is_retried or bool(self._errors.unstored)
