@@ -51,10 +51,10 @@ def served() -> list[str]:
     return sorted(with_synonyms({name(), *map(name_for, addresses())} - {""}))
 
 
-def common_name() -> str:
-    """One name on which the processes of this deployment agree, however they spell its broker."""
+def spellings() -> list[str]:
+    """All names of this process's deployment, in an order on which its processes agree."""
     refresh()
-    return min(served(), default="")
+    return served() or [""]
 
 
 def with_synonyms(names: set[str]) -> set[str]:

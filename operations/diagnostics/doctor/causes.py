@@ -25,7 +25,7 @@ COUNTED = 1000
 
 _NOTICES = """
 SELECT subject, bool_or(ended_at IS NULL) AS lasts FROM operations_notice
-WHERE deployment = %(deployment)s AND source = 'causes' GROUP BY subject
+WHERE deployment = ANY(%(names)s::text[]) AND source = 'causes' GROUP BY subject
 """
 #: Each cause in each of its kinds, with the two subjects that it can have. In a notice of
 #: release 0.6, the subject is the bare signature.
@@ -85,7 +85,7 @@ SELECT DISTINCT subject, name, error FROM wanted, LATERAL (
 def check_causes() -> Iterator[Finding]:
     """Each cause of open dead letters, without the error's message, which may quote arguments."""
     groups.count_changes()
-    notices = fetch_all(_NOTICES, {"deployment": deployments.common_name()})
+    notices = fetch_all(_NOTICES, {"names": deployments.spellings()})
     known = {"known": [notice["subject"] for notice in notices]}
     causes = fetch_all(_OPEN, known, indexed=True)
     yield from map(_finding, causes)

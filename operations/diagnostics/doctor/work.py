@@ -139,14 +139,15 @@ def check_dead_letters() -> Iterator[Finding]:
 #: No message is owed for a problem that has returned before its end could be told.
 _UNDELIVERED = """
 SELECT DISTINCT receiver FROM operations_notice
-WHERE deployment = %(deployment)s AND taken_until IS NOT NULL AND told = (ended_at IS NOT NULL)
+WHERE deployment = ANY(%(names)s::text[]) AND taken_until IS NOT NULL
+  AND told = (ended_at IS NOT NULL)
   AND COALESCE(ended_at, began_at) < statement_timestamp() - interval '5 minutes'
 """
 
 
 def check_notifications() -> Iterator[Finding]:
     """Each receiver of notifications can be reached."""
-    rows = fetch_all(_UNDELIVERED, {"deployment": deployments.common_name()})
+    rows = fetch_all(_UNDELIVERED, {"names": deployments.spellings()})
     failing = {row["receiver"]: "it has accepted no message for minutes" for row in rows}
     for receiver in receivers():
         if fault := receiver.fault() or failing.get(receiver.digest):

@@ -22,12 +22,17 @@ CALM = 20
 
 _AGO = "statement_timestamp() - interval '1 second' *"
 #: A problem that returns before its end was told has never ended. One that nobody was told of,
-#: and that was gone for long enough, begins anew.
+#: and that was gone for long enough, begins anew. It keeps the deployment's name that it began
+#: under, although the workers may have learnt another spelling since.
 _BEGIN = f"""
 INSERT INTO operations_notice AS old
     (deployment, receiver, source, subject, problem, action, link, began_at, told)
-SELECT %(deployment)s, receiver, %(source)s, subject, problem, action, link,
-    statement_timestamp(), false
+SELECT COALESCE((
+        SELECT min(deployment) FROM operations_notice
+        WHERE deployment = ANY(%(names)s::text[]) AND source = %(source)s
+          AND subject = found.subject
+    ), (%(names)s::text[])[1]),
+    receiver, %(source)s, subject, problem, action, link, statement_timestamp(), false
 FROM unnest(%(receivers)s::text[]) AS receiver,
     json_to_recordset(%(found)s) AS found (subject text, problem text, action text, link text)
 ORDER BY receiver, subject
@@ -40,7 +45,7 @@ WHERE NOT old.told OR old.ended_at IS NOT NULL
 #: Also for a receiver that was removed from the setting, whose rows would otherwise stay for ever.
 _END = """
 UPDATE operations_notice SET ended_at = statement_timestamp()
-WHERE deployment = %(deployment)s AND source = %(source)s AND ended_at IS NULL
+WHERE deployment = ANY(%(names)s::text[]) AND source = %(source)s AND ended_at IS NULL
   AND subject <> ALL(%(subjects)s::text[]) AND NOT (subject || ' ') ^@ ANY(%(hidden)s::text[])
 """
 _IS_FREE = "(taken_until IS NULL OR taken_until < statement_timestamp())"
@@ -52,7 +57,7 @@ _TAKE = f"""
 UPDATE operations_notice SET taken_until = statement_timestamp() + interval '{TAKEN_FOR} seconds'
 WHERE id IN (
     SELECT id FROM operations_notice
-    WHERE deployment = %(deployment)s AND receiver = %(receiver)s AND {_IS_FREE} AND CASE
+    WHERE deployment = ANY(%(names)s::text[]) AND receiver = %(receiver)s AND {_IS_FREE} AND CASE
         WHEN told THEN ended_at <= {_AGO} {CALM}
         ELSE ended_at IS NULL AND began_at <= {_AGO} (%(patience)s::json ->> source)::float8 END
     FOR UPDATE SKIP LOCKED
@@ -61,7 +66,7 @@ RETURNING *
 """  # noqa: S608
 _UNDECIDED = f"""
 SELECT FROM operations_notice
-WHERE deployment = %(deployment)s AND receiver = ANY(%(receivers)s::text[]) AND CASE
+WHERE deployment = ANY(%(names)s::text[]) AND receiver = ANY(%(receivers)s::text[]) AND CASE
     WHEN told THEN ended_at > {_AGO} {CALM}
     ELSE ended_at IS NULL AND began_at > {_AGO} (%(patience)s::json ->> source)::float8 END
 LIMIT 1
@@ -81,7 +86,7 @@ def record(source: str, findings: Sequence[Finding], receivers: Sequence[Receive
     """Note the problems that one check finds now. Its other problems have ended."""
     problems = {_stored(each.subject): each for each in findings if not each.advice}
     problems.pop("", None)
-    check = {"deployment": deployments.common_name(), "source": source}
+    check = {"names": deployments.spellings(), "source": source}
     if problems:
         found = [
             {
@@ -109,14 +114,14 @@ def take(receiver: Receiver, patience: Mapping[str, float]) -> list[Row]:
     :param patience: by check, the seconds for which a problem must have lasted
     """
     execute(_FORGET, {})
-    whose = {"deployment": deployments.common_name(), "receiver": receiver.digest}
+    whose = {"names": deployments.spellings(), "receiver": receiver.digest}
     rows = fetch_all(_TAKE, whose | {"patience": json.dumps(patience)})
     return sorted(rows, key=lambda row: row["id"])
 
 
 def any_undecided(receivers: Sequence[Receiver], patience: Mapping[str, float]) -> bool:
     """Whether a problem has begun or ended too recently for :func:`take`."""
-    whose = {"deployment": deployments.common_name(), "receivers": [r.digest for r in receivers]}
+    whose = {"names": deployments.spellings(), "receivers": [r.digest for r in receivers]}
     return bool(fetch_all(_UNDECIDED, whose | {"patience": json.dumps(patience)}))
 
 

@@ -313,6 +313,23 @@ def test_processes_that_spell_their_broker_differently_tell_once(
         assert len(mailoutbox) == count
 
 
+def test_a_spelling_that_is_learnt_later_repeats_no_message(
+    mail_task, mailoutbox, settings, monkeypatch
+):
+    monkeypatch.setattr(deployments, "_synonyms", [])
+    settings.SEKALI_DEPLOYMENT = "by number"
+    letter = fail(mail_task, 1)
+    Operation.objects.update(deployment=None)
+    Node.objects.update(deployment="")
+    notify()
+    Receipt.objects.create(receiver="by number", deployment="by name", line="", sent_at=Now())
+    notify()
+    assert len(mailoutbox) == 1
+    repair(letter)
+    notify()
+    assert ["Resolved" in each.subject for each in mailoutbox] == [False, True]
+
+
 def test_a_check_that_fails_ends_no_problem(mail_task, mailoutbox, monkeypatch):
     fail(mail_task, 1)
     notify()
