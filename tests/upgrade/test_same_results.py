@@ -1,0 +1,133 @@
+"""One script of commands and REST calls does the same in the previous release and in this one.
+
+It compares exit codes, statuses, JSON and rows. New members and columns are no difference.
+"""
+
+import json
+import re
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from deploy.local import TREE
+from tests.host.installation import WHEEL, Project
+from tests.lab.services import ROLE
+from tests.upgrade.releases import PREVIOUS, check_out
+
+PROJECT = Path(__file__).parent / "compared"
+
+#: The start of a scene's first line, what may differ in that scene, and the reason in the words of
+#: ``docs/upgrading.md``. What differs is written as "step: path", and matched as a pattern.
+DIFFERENCES = [
+    ("", r"json\.(ready|oldest)$", "`ready` and `oldest` count every call that is due"),
+    ("", r"json\.examples\.arguments$", "Pages and previews print a text in quotes"),
+    ("kinds list", r'^sekali_tasks waiting "billing.\*" --json', "needs `--operations`"),
+    ('sekali_tasks cancel "billing.*" --reason', "", "needs `--operations`"),
+    ('sekali_tasks cancel mail.send --reason ""', "", "An empty `--reason` or `--for` is an error"),
+    ('kinds pause mail.send --for ""', "", "An empty `--reason` or `--for` is an error"),
+    ("kinds pause mail.export --for 1h", "pause", "`resume --all` ends only the pause"),
+    (
+        "sekali_tasks run mail.export --set customer_id=7 --set since",
+        r"operation\.(payload|result)",
+        "reads a value by its parameter's annotation",
+    ),
+]
+
+_ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|\b[0-9a-f]{32,}")
+_TIME = re.compile(r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d[\d:.+Z]*")
+#: Texts for people, and what depends on the process or on the moment of a dispatcher's round.
+_UNSTABLE = {
+    *("detail", "title", "problem", "action_text", "claimed_by", "origin", "reply_to", "version"),
+    *("due_at", "sent_at", "announced", "epoch", "token_hash", "digest", "prefix", "request_id"),
+}
+
+
+def stable(value, known, path):
+    """The value without what differs between two runs of one release."""
+    if isinstance(value, float) and not path.endswith(("rate", "failure_limit")):
+        return value > 0  # it counts seconds
+    if not isinstance(value, str):
+        return value
+    return _TIME.sub("time", _ID.sub(lambda id: id[0] if id[0] in known else "new id", value))
+
+
+def by_kind(rows):
+    """Celery declares its tasks in another order in each process."""
+    names = ("kind", "subject")
+    return sorted(rows, key=lambda row: [row.get(n) or "" for n in names if isinstance(row, dict)])
+
+
+def differences(old, new, known, path=""):
+    """Yield the path and both values wherever a program would notice a change."""
+    if isinstance(old, dict) and isinstance(new, dict):
+        for name in old.keys() - _UNSTABLE:
+            yield from differences(old[name], new.get(name, "missing"), known, f"{path}.{name}")
+    elif isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
+        for pair in zip(by_kind(old), by_kind(new), strict=True):
+            yield from differences(*pair, known, path)
+    elif old is None and path == ".json":
+        return  # it printed no JSON
+    elif stable(old, known, path) != stable(new, known, path):
+        yield path.lstrip("."), *(f"{each!r:.150}" for each in (old, new))
+
+
+def test_a_changed_or_missing_member_is_a_difference_and_a_new_one_is_not():
+    old = {"ready": 50, "rows": [{"state": "done"}], "at": "2026-01-01T10:00:00Z", "gone": 1}
+    new = {"ready": 0, "rows": [{"state": "dead", "more": 1}], "at": "2026-01-02T11:00:00Z"}
+    assert {path for path, *_ in differences(old, new, "")} == {"ready", "rows.state", "gone"}
+
+
+def test_upgrading_gives_the_reason_of_each_difference():
+    page = " ".join((TREE / "docs/upgrading.md").read_text().split())
+    assert [reason for *_, reason in DIFFERENCES if reason not in page] == []
+
+
+@pytest.fixture
+def may_copy_databases(postgres):
+    postgres.create("old")  # and with it the role
+    with postgres.connect() as server:
+        server.execute(f"ALTER ROLE {ROLE} CREATEDB")
+        yield
+        server.execute(f"ALTER ROLE {ROLE} NOCREATEDB")
+
+
+@pytest.mark.release
+@pytest.mark.usefixtures("may_copy_databases")
+def test_only_the_listed_results_differ(lab, postgres, broker, tmp_path, tmp_path_factory):
+    def project(name, tree, database, number):
+        (packages := tmp_path / name).mkdir()
+        for package in WHEEL:
+            (packages / package).symlink_to(tree / package)
+        env = {"PYTHONPATH": f"{packages}:{PROJECT}", "DJANGO_SETTINGS_MODULE": "settings"}
+        redis = re.sub(r"/\d*$", f"/{number}", broker.url)
+        return Project(lab, sys.executable, packages, database, REDIS_URL=redis, **env)
+
+    def play(project):
+        project.run(PROJECT / "play.py", ids, "results")
+        return [json.loads(line) for line in (project.path / "results").read_text().splitlines()]
+
+    old = project("old", check_out(PREVIOUS, tmp_path_factory), postgres.url_of("old"), 3)
+    ids = old.run("-c", "import django; django.setup(); import fill").splitlines()[-1]
+    new = project("new", TREE, postgres.create("new", "old"), 4)
+    with ThreadPoolExecutor() as threads:
+        before, after = threads.map(play, (old, new))
+
+    known = {*json.loads(ids).values()}
+    found = {
+        (scene, f"{step}: {path}"): values
+        for (scene, step, was), (*_, now) in zip(before, after, strict=True)
+        for path, *values in differences(was, now, known)
+    }
+    listed = {
+        (start, pattern): [
+            (scene, what)
+            for scene, what in found
+            if scene.startswith(start) and re.search(pattern, what)
+        ]
+        for start, pattern, _ in DIFFERENCES
+    }
+    unlisted = sorted(found.keys() - {each for matches in listed.values() for each in matches})
+    assert not unlisted, "\n".join(f"{each}: {' -> '.join(found[each])}" for each in unlisted)
+    assert [entry for entry, matches in listed.items() if not matches] == []
