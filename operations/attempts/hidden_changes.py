@@ -12,7 +12,9 @@ import psycopg
 #: Whether it is a table or view, its name, and its source or the names of what it uses. A view's
 #: definition could be read only with a lock, and ``pg_depend`` leaves out built-in functions.
 #: A table also uses its partitions, and the tables to which its changes cascade.
+#: Compiling this query would take seconds.
 _DEFINITIONS = r"""
+SET LOCAL jit = off;
 WITH own AS (SELECT oid FROM pg_namespace WHERE nspname <> ALL(%(built_in)s)), trees AS (
     SELECT ev_class AS relation, ev_action::text AS tree FROM pg_rewrite
     UNION ALL SELECT polrelid, concat(polqual, polwithcheck) FROM pg_policy
@@ -59,7 +61,9 @@ def relations(raw: psycopg.Connection[Any], *, for_transaction: bool = False) ->
     """
     changes = _CHANGES_TRANSACTION if for_transaction else _CHANGES_SESSION
     built_in = {"built_in": ["pg_catalog", "information_schema"]}
-    rows = psycopg.ClientCursor(raw).execute(_DEFINITIONS, built_in).fetchall()
+    cursor = psycopg.ClientCursor(raw).execute(_DEFINITIONS, built_in)
+    cursor.nextset()
+    rows = cursor.fetchall()
     sources = [(name.lower(), _COMMENT.sub(" ", text or "").lower()) for _, name, text in rows]
     changing: set[str] = set()
     found = {name for name, text in sources if changes.search(text)}

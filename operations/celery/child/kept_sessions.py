@@ -97,7 +97,7 @@ def for_task() -> AbstractContextManager[None]:
 
 def instead_of_closing(fixup: Any) -> AbstractContextManager[None]:
     """In this block Celery closes connections. A task that closes its own means it."""
-    return _set(_is_keeping, _is_in_task() and not fixup.app.conf.get("CELERY_DB_REUSE_MAX"))
+    return _set(_is_keeping, _is_in_task() and not getattr(fixup, "db_reuse_max", None))
 
 
 def _is_in_task() -> bool:
@@ -140,7 +140,7 @@ def _connect(connect: Callable[..., Any], db: Any, parameters: dict[str, Any]) -
 
 def _database_of(parameters: dict[str, Any]) -> _Database:
     given = [each for each in parameters.items() if isinstance(each[1], str | int)]
-    key = (*given, *((name, os.environ[name]) for name in os.environ if name.startswith("PG")))
+    key = (*given, *[(name, os.environb[name]) for name in os.environb if name[:2] == b"PG"])
     if key not in _databases:  # a password may be new for each connection
         for old, database in list(_databases.items()):
             if database.connected_at < time.monotonic() - OLDEST:
