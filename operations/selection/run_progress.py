@@ -18,6 +18,7 @@ from uuid_utils.compat import uuid7
 
 from operations.choices import BulkAction, ItemState, LetterState, RunAction, RunState
 from operations.controls.audit import Author
+from operations.database import finds_any
 from operations.dead_letters import review
 from operations.dead_letters.obstacles import CannotReplay, find_obstacles
 from operations.kinds import registry
@@ -76,15 +77,20 @@ def advance_runs() -> float:
     A step that fails is made again in the next round. If the cause is not the database, the run
     pauses.
     """
-    has_left = Q(in_progress__gt=0, advanced_at__lt=Now() - timedelta(seconds=REST))
-    active = ReplayRun.objects.filter(Q(state=RunState.RUNNING) | has_left)
+    if not finds_any(_active_runs):
+        return math.inf
     deadline, wait = time.monotonic() + SECONDS, math.inf
-    for id, action in active.order_by("advanced_at").values_list("pk", "action")[:100]:
+    for id, action in _active_runs().order_by("advanced_at").values_list("pk", "action")[:100]:
         if time.monotonic() > deadline:
             break
         if advance_run(id, action):
             wait = HURRIED
     return wait
+
+
+def _active_runs() -> QuerySet[ReplayRun]:
+    has_left = Q(in_progress__gt=0, advanced_at__lt=Now() - timedelta(seconds=REST))
+    return ReplayRun.objects.filter(Q(state=RunState.RUNNING) | has_left)
 
 
 def advance_run(id: int, action: str) -> bool:
