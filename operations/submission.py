@@ -25,7 +25,7 @@ from operations.kinds.fingerprint import FINGERPRINT_VERSION, digest, essential,
 from operations.kinds.serializer_fields import fields_of, represent, shape_of
 from operations.middleware import chain
 from operations.observability import logs, traces
-from operations.states import acceptance
+from operations.states import acceptance, plain_calls
 from operations.states.acceptance import Accepted
 from operations.states.messages import Envelope
 from sekali import lazy
@@ -298,6 +298,23 @@ class Submission:
             "traceparent": self.traceparent or traces.current_traceparent() or "",
             "captured": self.captured,
             "on_failure": True if self.kind.on_failure else None,
+        }
+
+    @property
+    def is_plain(self) -> bool:
+        """Whether it is a task's call that :mod:`~operations.states.plain_calls` can store."""
+        kind = self.kind
+        has_rule = kind.resource or kind.unique or kind.rate or kind.rate_key or kind.expires
+        return kind.relayed and not has_rule and self.key is None and self.owner is None
+
+    def plain_row(self, run_after: timedelta | None, expires: timedelta | None) -> dict[str, Any]:
+        """Its columns for that module. Both times count from now."""
+        return {
+            "id": str(self.id),
+            "kind": self.kind.name,
+            "payload": self.sent,
+            **{name: getattr(self, name) for name in plain_calls.COPIED},
+            **plain_calls.times(run_after, expires, can_send=self.send),
         }
 
     def unique_key(self) -> str | None:

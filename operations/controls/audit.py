@@ -3,11 +3,19 @@
 Entries never change. Pruning deletes them after ``SEKALI_AUDIT_RETENTION``, a year at least.
 """
 
+import json
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
 
-from operations.models import AuditEntry
+from sekali.database import sql_cursor
+
+#: ``bulk_create()`` would be a large part of the cost of a bulk cancel.
+_INSERT = """
+INSERT INTO operations_auditentry (author_id, author_name, reason, action, subject, before, after)
+SELECT %(user)s, %(name)s, %(reason)s, entry.* FROM jsonb_to_recordset(%(entries)s::jsonb)
+    AS entry(action text, subject text, before jsonb, after jsonb)
+"""
 
 
 @dataclass(frozen=True)
@@ -49,5 +57,6 @@ def record_all(author: Author, entries: Iterable[dict[str, Any]], *, reason: str
     """Add entries that differ in more than their subject. Each has the arguments of a record."""
     if not reason.strip():
         raise ValueError("A decision needs a reason.")
-    by = {"author_id": author.user, "author_name": author.name[:200], "reason": reason.strip()}
-    AuditEntry.objects.bulk_create(AuditEntry(**by, **entry) for entry in entries)
+    by = {"user": author.user, "name": author.name[:200], "reason": reason.strip()}
+    with sql_cursor() as cursor:
+        cursor.execute(_INSERT, {**by, "entries": json.dumps(list(entries))})

@@ -7,7 +7,7 @@
 ``interventions``        cancels operations, runs them now, or signals them
 ``run_again``            makes an ended call again
 ``replay_runs``          starts and controls a run
-``run_items``            adds dead letters or calls to a run
+``run_items``            stores the dead letters or calls of a run
 ``run_preview``          shows what a run over dead letters would do
 ``bulk_runs``            previews and starts a run that cancels calls, or runs them again
 ``run_progress``         carries the runs out, step by step

@@ -76,22 +76,28 @@ def cancel_next(run: ReplayRun, deadline: float) -> None:
         .values_list("operation", "pk", "seq")[:CANCELLED_AT_ONCE]
     ):
         items, after = {id: item for id, item, _ in page if id}, page[-1][2]
-        rows = Operation.objects.filter(pk__in=items).order_by()
-        free = list(rows.select_for_update(skip_locked=True, no_key=True).values_list("pk"))
-        still = rows.annotate(applies=applies).values_list("pk", "applies", "cancel_requested")
-        due = {id for id, is_waiting, is_asked in still if is_waiting and not is_asked}
-        locked = due - {id for (id,) in free}
+        rows = call_filter.with_ids(list(items)).filter(cancel_requested=False)
+        rows = rows.annotate(applies=applies)
+        free = dict(
+            rows.select_for_update(skip_locked=True, no_key=True).values_list("pk", "applies")
+        )
+        others = (
+            rows.exclude(pk__in=free).values_list("pk", "applies") if len(free) < len(items) else ()
+        )
+        locked = {id for id, is_due in others if is_due}
+        due = [id for id, is_due in free.items() if is_due]
         author = Author(run.author_name, run.author_id)
-        cancelled = set(interventions.apply_to("cancel", list(due - locked), author, run.reason))
-        done = ReplayItem.objects.filter(pk__in=[items[id] for id in cancelled])
-        run.succeeded += done.update(state=ItemState.SUCCEEDED)
-        for ids, why in (
-            (items.keys() - due, "It has started or ended in the meantime."),
-            (due - locked - cancelled, "A compensation cannot be cancelled."),
-        ):
-            left = ReplayItem.objects.filter(pk__in=[items[id] for id in ids])
-            run.skipped += left.update(state=ItemState.SKIPPED, note=why)
-        run.waiting -= len(items) - len(locked)
+        cancelled = interventions.apply_to("cancel", due, author, run.reason)
+        notes = dict.fromkeys(items.keys() - locked, "It has started or ended in the meantime.")
+        notes |= dict.fromkeys(due, "A compensation cannot be cancelled.")
+        notes |= dict.fromkeys(cancelled, "")
+        run_items.store(
+            (items[id], ItemState.SKIPPED if why else ItemState.SUCCEEDED, why, id)
+            for id, why in notes.items()
+        )
+        run.waiting -= len(notes)
+        run.succeeded += len(cancelled)
+        run.skipped += len(notes) - len(cancelled)
         if time.monotonic() > deadline:
             return
 

@@ -14,6 +14,7 @@ from django.db.models.expressions import RawSQL
 
 from operations.controls import argument_values, kind_names
 from operations.controls.operation_conditions import STATES, selecting
+from operations.database import array
 from operations.kinds import Kind, registry
 from operations.models import Operation, ReplayRun
 from operations.selection.filter_fields import Instant, InvalidFilter
@@ -180,7 +181,9 @@ FOR_A_PAGE = Limits(rows=200_000, seconds=8)
 
 def with_ids(ids: list[UUID]) -> QuerySet[Operation]:
     """These operations. The ids are one parameter, since there may be a million."""
-    return Operation.objects.filter(pk__in=RawSQL("SELECT unnest(%s::uuid[])", [ids])).order_by()
+    return Operation.objects.filter(
+        pk__in=RawSQL("SELECT unnest(%s::uuid[])", [array(ids)])
+    ).order_by()
 
 
 @dataclass(frozen=True)

@@ -6,7 +6,8 @@ link between the two is in the audit log, which has an entry for each.
 
 import json
 import uuid
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from typing import Any
 
 from django.db import InterfaceError, OperationalError, transaction
@@ -23,6 +24,7 @@ from operations.kinds.payload import Input
 from operations.models import AuditEntry, Operation
 from operations.schedules.stored import repetition_of
 from operations.selection.interventions import NotPossible
+from operations.states import plain_calls
 from operations.submission import Submission
 from sekali import task_ids
 from sekali.celery_kinds import CELERY_PREFIX, as_new_task, is_erased, is_opaque, on_its_own
@@ -70,7 +72,7 @@ def obstacle(operation: Operation, *, successes: bool = False) -> str:
     return _obstacle(operation, successor(operation), successes)
 
 
-def _obstacle(operation: Operation, successor: str, successes: bool) -> str:
+def _obstacle(operation: Operation, successor: str | None, successes: bool) -> str:
     has_succeeded = operation.state == State.DONE
     if operation.state == State.DEAD:
         return "It is dead. Replay its dead letter instead."
@@ -122,13 +124,19 @@ def run_all_again(
     :raises OperationalError: the database does not answer, or a row is locked
     """
     olds = Operation.objects.select_for_update(no_key=True).order_by("pk").in_bulk(ids)
-    links = _LINKS.filter(subject__in=[f"operation:{id}" for id in ids])
-    successors = dict(links.values_list("subject", "after__operation"))
+    subjects = {f"operation:{id}": id for id in ids}
+    links = _LINKS.filter(subject__in=subjects).values_list("subject", "after__operation")
+    successors = {subjects[subject]: new for subject, new in links}
     outcomes: list[uuid.UUID | Exception] = []
     entries: list[dict[str, Any]] = []
+    new_ids = _repeat_plain_calls(
+        old
+        for id in ids
+        if (old := olds.get(id)) and not _obstacle(old, successors.get(id), successes)
+    )
     for id in ids:
         try:
-            new = _repeat(olds.get(id), successors.get(f"operation:{id}", ""), successes)
+            new = new_ids.get(id) or _repeat(olds.get(id), successors.get(id), successes)
         except (OperationalError, InterfaceError):
             raise
         except Exception as error:  # noqa: BLE001  (one that always fails must not stop the others)
@@ -143,8 +151,26 @@ def run_all_again(
     return outcomes
 
 
+def _repeat_plain_calls(olds: Iterable[Operation]) -> dict[uuid.UUID, uuid.UUID]:
+    """Store the repeats that need no statement of their own, and return their ids by the old ones.
+
+    :func:`_repeat` takes the others, and reports their errors.
+    """
+    plain = {}
+    for old in olds:
+        kind = registry.get(old.kind)
+        if kind.relayed and not kind.template_names:  # making its submission runs no query
+            with suppress(Exception):
+                new = _submission(old)
+                if new.is_plain and not (new.run_after or new.expires):
+                    plain[old.pk] = new
+    if plain and plain_calls.accept([new.plain_row(None, None) for new in plain.values()]):
+        return {id: new.id for id, new in plain.items()}
+    return {}
+
+
 @transaction.atomic
-def _repeat(old: Operation | None, successor: str, successes: bool) -> uuid.UUID:
+def _repeat(old: Operation | None, successor: str | None, successes: bool) -> uuid.UUID:
     if old is None:
         raise NotPossible("It has been pruned.")
     if why := _obstacle(old, successor, successes):
@@ -190,7 +216,7 @@ def _submission(old: Operation) -> Submission:
         call = as_new_task(payload, task_ids.task_id_of(submission.id), without=passed)
         if submission.kind.edited:  # the task may have gained an option such as ``resource``
             call = submission.kind.edited(call)
-        submission.input = Input(call, json.dumps(call), "", call)
+        submission.sent, submission.input = call, Input(call, json.dumps(call), "", call)
         if call["celery"].keys() & {"callbacks", "errbacks", "chain"}:
             submission.variant = str(submission.id)  # joining another call would lose them
     return submission

@@ -1,10 +1,12 @@
-"""Adds dead letters or operations to a run. The caller saves the run's counters."""
+"""Stores the dead letters or operations of a run. The caller saves its counters."""
 
+import json
 from collections.abc import Iterable
 from typing import Any
 from uuid import UUID
 
 from operations.choices import ItemState
+from operations.database import array
 from operations.models import ReplayRun
 from sekali.database import sql_cursor
 
@@ -19,6 +21,20 @@ FROM operations_deadletter AS letter
 LEFT JOIN operations_operation AS o ON o.id = letter.operation_id
 WHERE letter.id = ANY(%(ids)s::bigint[])
 """
+#: ``bulk_update()`` would cost as much as the decisions themselves.
+_STORE = """
+UPDATE operations_replayitem AS item
+SET state = new ->> 1, note = new ->> 2, operation = (new ->> 3)::uuid
+FROM jsonb_array_elements(%s::jsonb) AS new
+WHERE item.id = (new -> 0)::bigint AND item.id = ANY(%s::bigint[])
+"""
+
+
+def store(items: Iterable[tuple[int, str, str, UUID | None]]) -> None:
+    """Change items. Each is its primary key, with its new state, note and operation."""
+    listed = list(items)
+    with sql_cursor() as cursor:
+        cursor.execute(_STORE, [json.dumps(listed, default=str), array(id for id, *_ in listed)])
 
 
 def add(run: ReplayRun, ids: Iterable[int] | Iterable[UUID], *, skipped: str = "") -> None:
@@ -28,7 +44,12 @@ def add(run: ReplayRun, ids: Iterable[int] | Iterable[UUID], *, skipped: str = "
     """
     state = ItemState.SKIPPED if skipped else ItemState.WAITING
     if listed := list(ids):
-        parameters: Any = {"run": run.pk, "ids": listed, "state": state.value, "note": skipped}
+        parameters: Any = {
+            "run": run.pk,
+            "ids": array(listed),
+            "state": state.value,
+            "note": skipped,
+        }
         with sql_cursor() as cursor:
             cursor.execute(_OF_OPERATIONS if run.is_bulk else _OF_LETTERS, parameters)
             setattr(run, state.value, getattr(run, state.value) + cursor.rowcount)

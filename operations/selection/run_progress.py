@@ -32,7 +32,6 @@ from operations.selection.followed_operations import follow
 from operations.selection.holds import hold_of
 from sekali.conf import conf
 from sekali.crashpoints import crash_point
-from sekali.database import sql_cursor
 
 log = logs.get_logger(__name__)
 
@@ -244,15 +243,6 @@ def _decide_next(run: ReplayRun, queue: int, is_fresh: bool) -> bool:
     return newer
 
 
-#: ``bulk_update()`` would cost as much as the decisions themselves.
-_STORE_ITEMS = """
-UPDATE operations_replayitem AS item
-SET state = new.state, note = new.note, operation = new.operation
-FROM unnest(%s::bigint[], %s::text[], %s::text[], %s::uuid[]) AS new(id, state, note, operation)
-WHERE item.id = new.id
-"""
-
-
 def _decide(run: ReplayRun, limit: int, is_fresh: bool) -> bool:
     """Decide about the next dead letters, in the order in which their operations were accepted.
 
@@ -265,9 +255,7 @@ def _decide(run: ReplayRun, limit: int, is_fresh: bool) -> bool:
         run.waiting = 0  # They have been pruned.
         return False
     newer = (_repeat if run.is_bulk else _decide_letters)(run, items, is_fresh)
-    changes = [[item.pk, str(item.state), item.note, item.operation] for item in items]
-    with sql_cursor() as cursor:
-        cursor.execute(_STORE_ITEMS, list(map(list, zip(*changes, strict=True))))
+    run_items.store((item.pk, item.state, item.note, item.operation) for item in items)
     states = Counter(item.state for item in items)
     run.tokens -= states[ItemState.IN_PROGRESS] + states[ItemState.SUCCEEDED]
     run.waiting -= len(items) - states[ItemState.WAITING]

@@ -8,7 +8,7 @@ from typing import Any
 from django.db import transaction
 from uuid_utils.compat import uuid7
 
-from operations.database import execute, fetch_all
+from operations.database import array, execute, fetch_all
 from operations.errors import ClaimLost
 from operations.kinds import Kind
 from operations.kinds.compensation import COMPENSATION_SUFFIX
@@ -94,7 +94,7 @@ def cancel_for_operator(ids: Sequence[uuid.UUID]) -> tuple[list[uuid.UUID], list
 
     Otherwise it would need a worker, which it does not get while its kind is paused.
     """
-    rows = cancel_where(_CHOSEN, _IS_BETWEEN_ATTEMPTS, ids=list(ids))
+    rows = cancel_where(_CHOSEN, _IS_BETWEEN_ATTEMPTS, ids=array(ids))
     ended, freed = [row["id"] for row in rows], {row["resource"] for row in rows}
     others = list(set(ids).difference(ended))
     return ended + (_request_cancel(others, False, freed) if others else []), wake_on_commit(freed)

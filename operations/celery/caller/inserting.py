@@ -10,7 +10,7 @@ from django.db import IntegrityError, transaction
 
 from operations.celery.caller.call import OutgoingCall
 from operations.celery.calls import publishing
-from operations.database import DatabaseUnavailable, Row, fetch_one, is_outage, is_read_only
+from operations.database import DatabaseUnavailable, fetch_one, is_outage, is_read_only
 from operations.errors import KeyReused
 from operations.kinds.payload import Input
 from operations.states import acceptance, plain_calls
@@ -48,7 +48,7 @@ def _insert_missing(calls: Sequence[OutgoingCall], can_send: bool) -> None:
         call.submission.send = queue is not None and app in reachable and queue not in paused[app]
         call.publish_by, call.may_be_stored = publish_by, True
     try:
-        if not (all(map(_is_plain, calls)) and _insert_plain(calls)):
+        if not (all(call.submission.is_plain for call in calls) and _insert_plain(calls)):
             with transaction.atomic() if len(calls) > 1 else nullcontext():
                 for call in calls:
                     _submit(call)
@@ -76,31 +76,14 @@ def _was_stored(call: OutgoingCall) -> bool:
     return bool(row)
 
 
-def _is_plain(call: OutgoingCall) -> bool:
-    kind, submission = call.kind, call.submission
-    has_rule = kind.resource or kind.unique or kind.rate or kind.rate_key or kind.expires
-    return kind.relayed and not has_rule and submission.key is None and submission.owner is None
-
-
 def _insert_plain(calls: Sequence[OutgoingCall]) -> bool:
-    rows = [_row_of(call) for call in calls]
+    rows = [call.submission.plain_row(*_durations(call)) for call in calls]
     if (created_at := plain_calls.accept(rows)) is None:
         return False
     crash_point("accept.stored")
     for call, row in zip(calls, rows, strict=True):
         call.note_stored(created_at, is_due=row["send"])
     return True
-
-
-def _row_of(call: OutgoingCall) -> Row:
-    submission = call.submission
-    return {
-        "id": str(call.id),
-        "kind": submission.kind.name,
-        "payload": submission.sent,
-        **{name: getattr(submission, name) for name in plain_calls.COPIED},
-        **plain_calls.times(*_durations(call), can_send=submission.send),
-    }
 
 
 def _durations(call: OutgoingCall) -> tuple[timedelta | None, timedelta | None]:
