@@ -24,3 +24,11 @@ TEMPLATES = [
 ]
 ROOT_URLCONF = "mysite.console_urls"
 STATIC_URL = "static/"
+STORAGES = {
+    "default": {"BACKEND": "django.core.files.storage.FileSystemStorage"},
+    **globals().get("STORAGES", {}),
+    "staticfiles": {"BACKEND": "django.contrib.staticfiles.storage.StaticFilesStorage"},
+}
+FORM_RENDERER = "django.forms.renderers.DjangoTemplates"
+AUTHENTICATION_BACKENDS = ["mysite.console_users.Backend"]
+SESSION_COOKIE_NAME = "console_session"
