@@ -21,6 +21,8 @@ class Library(NamedTuple):
     untested: str = ""
     #: The row applies only if this is installed too, such as ``kombu>=5.7``.
     beside: str = ""
+    #: What to install instead, for a project that must keep its version.
+    instead: str = ""
 
 
 LIBRARIES = (
@@ -36,7 +38,7 @@ LIBRARIES = (
     Library("kombu", "5.6", "6"),
     Library("psycopg", "3.2", "4"),
     Library("redis", "4.5.2", "9"),
-    Library("redis", "6.1", beside="kombu>=5.7"),
+    Library("redis", "6.1", beside="kombu>=5.7", instead="'celery<5.7' 'kombu<5.7'"),
     Library("sentry-sdk", untested="4"),
 )
 
@@ -51,9 +53,12 @@ def _objections(library: Library) -> Iterator[checks.CheckMessage]:
         return
     if version < Version(library.oldest):
         beside = f" beside {library.beside}" if library.beside else ""
+        # The smallest step, since the project's other libraries may not work with the newest.
+        enough = f"{library.name}>={library.oldest},<{Version(library.oldest).major + 1}"
+        keeping = library.instead and f"\n\tTo keep {version}, run: pip install {library.instead}"
         yield checks.Error(
             f"Sekali does not work with {library.name} {version}{beside}.",
-            hint=f"Install '{library.name}>={library.oldest}'.",
+            hint=f"Run: pip install '{enough}'{keeping}",
             id="operations.E030",
         )
     elif library.untested and version >= Version(library.untested):

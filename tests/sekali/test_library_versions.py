@@ -65,4 +65,15 @@ def test_what_the_installer_accepts_is_not_too_old():
         for bound in each.specifier
     }
     for library in library_versions.LIBRARIES:
-        assert lowest.get(library.name, Version("0")) >= Version(library.oldest), library
+        if not library.beside:
+            assert lowest.get(library.name, Version("0")) >= Version(library.oldest), library
+    assert lowest["redis"] <= Version("5.0")  # projects pin it beside Celery 5.6
+
+
+def test_the_check_prints_the_commands_for_a_kombu_that_needs_a_newer_redis(monkeypatch):
+    messages(monkeypatch, redis="5.0.3", kombu="5.7.0")
+    (error,) = library_versions.check_versions()
+    assert error.hint.split("\n\t") == [
+        "Run: pip install 'redis>=6.1,<7'",
+        "To keep 5.0.3, run: pip install 'celery<5.7' 'kombu<5.7'",
+    ]
