@@ -25,7 +25,10 @@ class OperationsApp(AppConfig):
         for check in project_checks.ALL:
             register(check, Tags.compatibility)
         register_guard(lazy.function("operations.attempts.release:operation_is_running"))
-        redis_use.decide_by(lazy.function("operations.controls.needed_servers:needs_redis"))
+        redis_use.decide_by(
+            needed=lazy.function("operations.controls.needed_servers:needs_redis"),
+            used=lazy.function("operations.controls.needed_servers:uses_redis"),
+        )
         duties.add("operations.controls.pauses.end_due", every=1)
         duties.add("operations.controls.pauses.lift_rates", every=5)
         if conf.SEKALI_NOTIFY:

@@ -5,12 +5,17 @@ Only the app ``operations`` can tell, and it says so here for the layers below i
 
 from collections.abc import Callable
 
-_deciders: list[Callable[[], bool]] = []
+_deciders: dict[str, Callable[[], bool]] = {"needed": lambda: True, "used": lambda: True}
 
 
-def decide_by(decider: Callable[[], bool]) -> None:
-    _deciders[:] = [decider]
+def decide_by(*, needed: Callable[[], bool], used: Callable[[], bool]) -> None:
+    _deciders.update(needed=needed, used=used)
 
 
 def is_needed() -> bool:
-    return all(decider() for decider in _deciders)
+    return _deciders["needed"]()
+
+
+def is_used() -> bool:
+    """Whether it does more than keep counters, so that it must meet the demands of leases."""
+    return _deciders["used"]()

@@ -32,7 +32,7 @@ def check_lease_server(
     except ValueError as error:
         hint = "Set SEKALI_LOCKS_BACKEND to 'valkey' or 'postgres'."
         return [checks.Error(str(error), hint=hint, id="locks.E001")]
-    if not (isinstance(backend, ValkeyBackend) and redis_use.is_needed()):
+    if not (isinstance(backend, ValkeyBackend) and redis_use.is_used()):
         return []
     if not conf.LOCKS_URL:
         return [checks.Error("SEKALI_LOCKS_URL is not set.", id="locks.E002")]

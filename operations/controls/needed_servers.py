@@ -20,13 +20,26 @@ def needs_own_broker() -> bool:
     return not deployments.applications or bool(registry.pulled_kinds())
 
 
-def needs_redis() -> bool:
-    """Whether the project has the lease server and the cache, or a feature that uses them."""
+def uses_cache() -> bool:
+    """Whether the project has declared a cache entry."""
+    return bool(definitions)
+
+
+def uses_redis() -> bool:
+    """Whether the project has named a Redis for Sekali, or has a feature that needs one."""
     return (
         needs_own_broker()
         or any(map(conf.is_given, ("SEKALI_REDIS_URL", "LOCKS_URL", "CACHE_URL")))
+        or (conf.LOCKS_BACKEND != "postgres" and any(kind.resource for kind in registry.kinds()))
+        or uses_cache()
+        or bool(dependency.names())
+    )
+
+
+def needs_redis() -> bool:
+    """Whether a Redis may be asked. One that is there for other reasons keeps our counters."""
+    return (
+        uses_redis()
         or os.getenv("REDIS_URL") == conf.LOCKS_URL
         or any(address.startswith(_DEFAULT) for address in deployments.addresses())
-        or (conf.LOCKS_BACKEND != "postgres" and any(kind.resource for kind in registry.kinds()))
-        or bool(definitions or dependency.names())
     )

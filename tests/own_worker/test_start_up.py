@@ -134,3 +134,25 @@ def test_a_worker_warns_of_an_untested_version(new_shop):
     untested = "v.LIBRARIES = [v.Library('celery', untested='5')]"
     shop.project.append("mysite/celery.py", f"from sekali import library_versions as v; {untested}")
     assert "operations.W030" in shop.worker("-P solo").output()
+
+
+OLD_AND_FULL = """
+from locks.leases import checks
+from operations.diagnostics.doctor import examine, servers
+
+checks._server_info = lambda: {"redis_version": "6.2.0"}
+servers._memory = lambda _: {"used_memory": 9, "maxmemory": 10}
+servers._lease_server_time = lambda: 0
+
+def with_findings():
+    return [name for name, found in examine(["settings", "cache", "servers", "clocks"]) if found]
+"""
+
+
+def test_doctor_says_nothing_about_a_redis_that_is_only_the_projects_own(new_shop):
+    shop = new_shop("durable")
+    shop.project.append("advice.py", OLD_AND_FULL)
+    (shop.path / "shop/tasks.py").write_text("")  # some of its tasks have a resource
+    assert shop.evaluate("advice", "with_findings()") == ["settings", "servers", "clocks"]
+    shop.project.append("mysite/settings.py", "del SEKALI_REDIS_URL  # $REDIS_URL stays")
+    assert shop.evaluate("advice", "with_findings()") == []

@@ -18,7 +18,7 @@ from operations.broker import get_broker
 from operations.broker.queue_names import DEAD_LETTER, HOUSEKEEPING
 from operations.broker.redis import connect
 from operations.celery.calls import connections
-from operations.controls.needed_servers import needs_own_broker, needs_redis
+from operations.controls.needed_servers import needs_own_broker, uses_cache, uses_redis
 from operations.diagnostics.checks import TAGS
 from operations.diagnostics.doctor.finding import Finding
 from operations.kinds import registry
@@ -171,11 +171,15 @@ def check_broker() -> Iterator[Finding]:
 def check_layout() -> Iterator[Finding]:
     """When one Redis server stops being enough."""
     cache, *others = map(place_of, (conf.CACHE_URL, conf.BROKER_URL, conf.LOCKS_URL))
-    if cache not in others or not needs_redis():
+    if cache not in others or not uses_redis():
         return
     with client_for(conf.CACHE_URL, socket_timeout=2, socket_connect_timeout=2) as client:
         memory = _memory(client)
     used = memory["used_memory"] / memory["maxmemory"] if memory.get("maxmemory") else 0
+    if not uses_cache():
+        if used >= MOST_MEMORY:
+            yield Finding(f"The Redis server uses {used:.0%} of its memory.", "Raise maxmemory.")
+        return
     yield Finding(
         "The cache shares a Redis server with messages or leases."
         + (f" It uses {used:.0%} of its memory." if used else ""),
@@ -208,7 +212,7 @@ def check_queues() -> Iterator[Finding]:
 
 def check_cache() -> Iterator[Finding]:
     """The cache answers."""
-    if needs_redis():
+    if uses_redis():
         CacheServer().totals()
     yield from ()
 
@@ -216,7 +220,7 @@ def check_cache() -> Iterator[Finding]:
 def check_clocks() -> Iterator[Finding]:
     """The clocks of this host and of all servers agree. RabbitMQ does not tell its time."""
     clocks = {"PostgreSQL": _database_time}
-    if needs_redis():
+    if uses_redis():
         clocks["the lease server"] = _lease_server_time
     if needs_own_broker() and not _is_rabbitmq():
         clocks["the broker"] = _broker_time

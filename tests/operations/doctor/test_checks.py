@@ -16,6 +16,7 @@ from redis import Redis
 from inventory.operations import SUPPLIER
 from locks import Lease
 from operations import DependencyError, states
+from operations.controls import needed_servers
 from operations.dependencies import calling
 from operations.diagnostics.doctor import examine, servers, work
 from operations.diagnostics.doctor.finding import Check
@@ -169,6 +170,16 @@ def test_one_redis_server_gets_advice_until_it_is_nearly_full(settings):
             assert [found.advice for found in servers.check_layout()] == [False]
         finally:
             client.config_set("maxmemory", 0)
+
+
+def test_without_a_cache_entry_only_a_full_redis_is_reported(settings, monkeypatch):
+    monkeypatch.setattr(needed_servers, "definitions", {})
+    settings.CACHE_URL = settings.BROKER_URL
+    assert not list(servers.check_layout())
+    monkeypatch.setattr(servers, "_memory", lambda _: {"used_memory": 9, "maxmemory": 10})
+    (found,) = servers.check_layout()
+    assert not found.advice
+    assert "cache" not in str(found).lower()
 
 
 def test_it_works_where_redis_forbids_info_and_config(settings):
