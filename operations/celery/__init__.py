@@ -8,8 +8,9 @@ This is the life of one call under :func:`make_durable`. Each package is named f
 2. The ``main`` process of the project's worker receives it. It drops a duplicate, stores a call
    that has no row, and lets Celery pass the message to the pool. It renews the claim for as long
    as the task runs.
-3. The ``child`` claims the row, runs Celery's tracer, and stores how the task has ended. If the
-   child dies or the database is away, the main process stores the ending instead.
+3. The ``child`` claims the row, runs Celery's tracer, and stores how the task has ended. It waits
+   out a short outage before the claim. If the child dies or the database is away after the task,
+   the main process stores the ending instead.
 4. The ``dispatcher`` publishes what the caller could not: a delayed call, a retry, a replay, or a
    call whose message or worker was lost. It also tells Celery of endings that no worker has seen.
 

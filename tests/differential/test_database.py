@@ -108,6 +108,8 @@ def test_the_backlog_stays_in_its_queue_and_holds_up_no_plain_call(
 ):
     url = request.getfixturevalue(server).url
     shop = new_service("shop", url)
+    if server == "rabbit":  # one case with the default is enough
+        shop.env["PATIENCE"] = "1"
     shop.call("for n in range(200): note.apply_async([str(n)], compression='zlib', expires=9999)")
     port, shop.env["PGPORT"] = shop.env["PGPORT"], str(CLOSED_PORT)
     shop.call("note.delay('not stored')")

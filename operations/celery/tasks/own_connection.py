@@ -5,7 +5,8 @@ pay for that twice, so they use other ones, which stay open. All threads of a pr
 Where connections are scarce, none stays open, so a child holds only the one that its task opens.
 
 Each wait is brief, and never takes more than a third of the time that is left to the task. After a
-wait that was in vain the next ones are longer, so a slow database is reached in the end.
+wait that was in vain the next ones are longer, so a slow database is reached in the end. Only a
+claim is tried again and again, and then no time limit is running; see ``child.claiming``.
 """
 
 import math
@@ -173,7 +174,8 @@ def borrowed_for_claim(until: float, *, is_claimed: bool) -> Iterator[None]:
     ):
         seconds = BRIEF * server.slowness
         if (patience := until - time.monotonic()) > 0:
-            seconds = min(seconds, max(patience, BRIEF))
+            # Time is left for another try, in case this connection has silently died.
+            seconds = min(seconds, max(patience - BRIEF, BRIEF))
         else:
             _fail_if_hanging()
         with _noting_silence(seconds) if by == math.inf else nullcontext():
