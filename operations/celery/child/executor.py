@@ -95,7 +95,7 @@ class ProjectExecutor(Executor):
             own_connection.check_for_room()
             row = persistently(partial(self._claim_row, which, kind, sent_at))
         own_connection.server.note_claim()
-        return row and Claim(row, kind, self.session)
+        return None if row is None else Claim(row, kind, self.session)
 
     def _claim_row(self, id: Any, kind: Kind, sent_at: Any) -> ClaimedRow | None:
         """Claim the call, or find the claim of an earlier try."""
