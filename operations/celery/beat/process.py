@@ -7,7 +7,6 @@ the key of its tick, so that several beats can run.
 
 import atexit
 import time
-from collections import deque
 from collections.abc import Callable
 from contextlib import ExitStack, nullcontext
 from datetime import UTC, datetime, timedelta
@@ -35,8 +34,8 @@ REMEMBERED = timedelta(days=35)
 PRUNE_INTERVAL = 20.0
 #: How many rows one search compares with django-celery-beat's table.
 BATCH = 1000
-#: How many of its own latest keys a beat remembers.
-OWN_KEYS = 2000
+#: For how many entries a beat remembers its own latest keys.
+OWN_KEYS = 20_000
 
 #: Only a call or another schedule moves the due time. A restart does not, or a beat that loses its
 #: file each time could put off a call for ever without being overdue.
@@ -107,7 +106,8 @@ class Diary:
         self._last_compared = ""
         #: The entry that has just become due, and the key of its tick.
         self._due: tuple[Any, str | None] = None, None
-        self._own_keys: deque[str | None] = deque(maxlen=OWN_KEYS)
+        #: By the entry's name, so that frequent entries do not displace those of a daily one.
+        self._own_keys: dict[str, tuple[str | None, ...]] = {}
         for entry in scheduler.schedule.values() if self._is_fixed else ():
             last_at = entry.last_run_at if entry.total_run_count else None
             self._note(entry, entry.last_run_at, last_at=last_at)
@@ -148,9 +148,12 @@ class Diary:
         following = reserve(entry)
         try:
             key = ticks.key_of(self._app, entry, following.last_run_at, self._owner["deployment"])
+            earlier = self._own_keys.pop(entry.name, ())
             # This beat makes a tick again only because somebody has reset the entry's last run.
-            self._due = entry, None if key in self._own_keys else key
-            self._own_keys.append(key)
+            self._due = entry, None if key in earlier else key
+            self._own_keys[entry.name] = key, *earlier[:3]
+            if len(self._own_keys) > OWN_KEYS:
+                del self._own_keys[next(iter(self._own_keys))]
         except Exception as error:  # a project's own class of entry must not end its beat
             log.exception("beat_call_without_key", extra={"reason": str(error)})
         return following

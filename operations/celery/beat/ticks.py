@@ -59,18 +59,20 @@ def key_of(app: Any, entry: Any, now: datetime, deployment: str) -> str | None:
     """
     if (tick := _name_of_tick(app, entry, _in_utc(entry.last_run_at), _in_utc(now))) is None:
         return None
-    identity = deployment, app.main, entry.name, tick, _beginning(entry), _options(entry)
+    identity = deployment, app.main, entry.name, tick, _row(entry), _options(entry)
     return str(uuid.uuid5(_NAMESPACE, repr(identity)))
 
 
-def _beginning(entry: Any) -> str | None:
-    """Return when an entry of django-celery-beat was saved, if it has not run since it was new.
+def _row(entry: Any) -> tuple[Any, str | None]:
+    """Return the id of django-celery-beat's row, and when it was saved if it has no last run.
 
-    Such an entry may start at once, although a predecessor of its name has had this tick's call.
+    An entry that is made anew or switched on again may start at once, although its name has had
+    this tick's call.
     """
-    saved_at = getattr(getattr(entry, "model", None), "date_changed", None)
+    model = getattr(entry, "model", None)
+    saved_at = getattr(model, "date_changed", None)
     is_new = saved_at and entry.last_run_at in (saved_at, saved_at - _BEFORE_START)
-    return str(saved_at) if is_new else None
+    return getattr(model, "pk", None), str(saved_at) if is_new else None
 
 
 def _options(entry: Any) -> list[tuple[str, Any]]:

@@ -93,10 +93,13 @@ def test_a_call_that_joins_another_is_logged(app, caplog):
     assert (line.entry, line.joined) == ("report", Operation.objects.get().task_id)
 
 
-def test_a_beat_never_joins_its_own_call(app):
+def test_a_beat_never_joins_its_own_call(app, monkeypatch):
+    monkeypatch.setattr(process, "OWN_KEYS", 2)
     app.conf.beat_schedule = {"report": {"task": "shop.mail", "schedule": YEARLY}}
     process.Diary(scheduler := beat.Scheduler(app))
     for _ in range(2):
+        for _ in range(3):  # the ticks of a frequent entry
+            scheduler.reserve(beat.ScheduleEntry("often", schedule=1, app=app))
         scheduler.schedule["report"].last_run_at = datetime.now(UTC) - YEAR
         scheduler.populate_heap()
         scheduler.tick()
@@ -241,8 +244,8 @@ run_beat()
 once.save()
 diary = run_beat()
 daily = IntervalSchedule.objects.create(every=1000, period="days")
-for _ in range(2):
-    anew = create(name="anew", task="echo", queue="anew", interval=daily, start_time=long_ago)
+for at_once in ["start_time", "last_run_at"] * 2:
+    anew = create(name="anew", task="echo", queue="anew", interval=daily, **{{at_once: long_ago}})
     run_beat(), run_beat()
     anew.delete()
 once.delete()
@@ -259,4 +262,4 @@ def test_django_celery_beat_repeats_no_call_after_a_kill_and_deleted_entries_are
     first, second, saved_again, *made_anew, recorded = json.loads(output.splitlines()[-1])
     assert first == second == ["once", "yearly"]
     assert (saved_again, recorded) == (["once", "once", "yearly"], ["yearly"])
-    assert [queues.count("anew") for queues in made_anew] == [1, 1, 2, 2]
+    assert [queues.count("anew") for queues in made_anew] == [1, 1, 2, 2, 3, 3, 4, 4]
