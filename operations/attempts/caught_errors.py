@@ -25,6 +25,8 @@ class CaughtErrors:
         self.stored: dict[str, Exception] = {}
         #: A stored error has ended the attempt, and was deleted.
         self.is_retried = False
+        #: Errors that have left the handler, or a Celery task inside it.
+        self.raised: list[BaseException] = []
         self._failures = Counter[str]()
         self._not_the_handlers: list[BaseException] = []
 
@@ -63,7 +65,7 @@ class CaughtErrors:
 
         Those frames refer to their errors again, and an idle worker collects no garbage.
         """
-        errors, seen = [*more, *self._not_the_handlers], set()
+        errors, seen = [*more, *self.raised, *self._not_the_handlers], set()
         while errors:
             if (error := errors.pop()) is not None and id(error) not in seen:
                 seen.add(id(error))

@@ -284,10 +284,15 @@ class Claim(FencedClaim):
             persistently(lambda: steps.forget(self.row, rows), patience=conf.SEKALI_CLAIM_TTL)
             self._errors.is_retried = True
 
-    def drop_tracebacks(self, error: BaseException | None) -> None:
+    def note_raised(self, error: BaseException) -> None:
+        """Keep an error for :meth:`drop_tracebacks`. A project's Celery worker frees its own."""
+        if not self.kind.relayed:
+            self._errors.raised.append(error)
+
+    def drop_tracebacks(self) -> None:
         """Free what the handler's errors hold. Call it once they have been reported."""
-        if error is not None or self._interruption is not None or "_errors" in vars(self):
-            self._errors.drop_tracebacks(error, self._interruption)
+        if not self.kind.relayed and (self._interruption is not None or "_errors" in vars(self)):
+            self._errors.drop_tracebacks(self._interruption)
 
     @property
     def retries_a_step(self) -> bool:

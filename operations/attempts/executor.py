@@ -79,8 +79,6 @@ class Executor:
         #: Where the claim came from, if this process has chosen the operation.
         self.candidates: Candidates | None = None
         self._early: Early | None = None
-        #: What the handler of the current attempt has raised.
-        self._error: BaseException | None = None
 
     def execute(self, id: uuid.UUID, kind: Kind, sent_at: datetime | None) -> DeliveryOutcome:
         """Make an attempt at this operation, if it can be claimed."""
@@ -130,9 +128,7 @@ class Executor:
             if kind.batch:
                 fields["items"] = len(row.items)
             log.log(level, "attempt_finished", extra=fields)
-        if not kind.relayed:  # Celery frees its own
-            claim.drop_tracebacks(self._error)
-        self._error = None
+        claim.drop_tracebacks()
         if ending is None or isinstance(ending, Defer):  # these leave no row to count
             process_counts.add({(UNCLAIMED.name, kind.name, outcome.value): 1})
         return outcome
@@ -251,7 +247,7 @@ class Executor:
         except Suspended as interruption:
             return interruption
         except BaseException as error:
-            self._error = error
+            claim.note_raised(error)
             if isinstance(error, Cancelled) and not claim.kind.compensates:  # which must finish
                 return split_or(error, claim, error)
             if self.is_fatal(error):

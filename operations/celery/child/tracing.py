@@ -166,6 +166,8 @@ def _trace(this: Run, args: Any, kwargs: Any, delivery: DeliveredMessage | None)
     else:
         if outcome.info is not None:
             this.state, this.error = outcome.info.state, outcome.info.retval
+    if isinstance(this.error, BaseException):  # ``Retry`` and ``Ignore`` end here
+        this.claim.note_raised(this.error)
     if delivery:
         delivery.outcome = outcome
     if this.is_lost:
