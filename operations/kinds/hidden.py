@@ -77,7 +77,7 @@ class Filter:
             match self._payload:
                 case {"celery": {"quoted": [*places]}}:  # the arguments are erased
                     redaction.hide_too(redaction.texts_at(value, places))
-            return redaction.redact_value(_pruned(value))
+            return _without_hidden_names(redaction.redact_value(_pruned(value)))
 
     def key(self, key: str) -> str:
         """Filter a key that a template such as ``rate_key`` has made from the arguments."""
@@ -146,6 +146,16 @@ def _pruned(data: Any, unread: Collection[int] = (), depth: int = 0) -> Any:
     if isinstance(data, dict):
         return {name: _pruned(item, unread, depth + 1) for name, item in data.items()}
     return [_pruned(item, unread, depth + 1) for item in data] if isinstance(data, list) else data
+
+
+def _without_hidden_names(data: Any) -> Any:
+    """Hide each name of a member that is itself a hidden value, as in ``{api_key: "valid"}``."""
+    if isinstance(data, dict):
+        return {
+            HIDDEN if redaction.redact(str(name)) == HIDDEN else name: _without_hidden_names(item)
+            for name, item in data.items()
+        }
+    return [*map(_without_hidden_names, data)] if isinstance(data, list) else data
 
 
 def restored(typed: Any, shown: Any, old: Any) -> Any:

@@ -437,7 +437,7 @@ def redact_value(value: Any, limit: int | None = None) -> Any:
                 for name, item in value.items()
             }
         case [str() | bytes() as name, item] if _is_header(_text(name)):
-            return [_text(name), _redact_member(name, item, limit)]
+            return [redact(_text(name), limit), _redact_member(name, item, limit)]
         case list() | tuple() | set() | frozenset():
             return [redact_value(item, limit) for item in value]
         case int() | float():

@@ -262,6 +262,14 @@ def test_a_result_hides_a_secret_also_after_the_arguments_are_erased(task, chief
     assert result.get() == value
 
 
+@pytest.mark.parametrize("kept", [False, True])
+def test_a_result_hides_a_secret_that_names_one_of_its_members(task, chief, kept):
+    task(sekali={"keep_arguments": kept})(lambda api_key: [{api_key: "valid"}]).delay(WORD)
+    testing.drain()
+    page = read(chief, f"{LIST}{Operation.objects.get().pk}/change/")
+    assert ("valid" in page, WORD in page) == (True, False)
+
+
 def test_a_key_hides_a_short_value_and_the_start_of_a_long_one():
     with hiding([1, "x" * 300]):
         assert redact_key("profile@1:1:12") == f"profile@1:{HIDDEN}:12"

@@ -214,6 +214,12 @@ def test_names_of_tasks_modules_and_files_are_never_filtered(value, name):
         assert redact(f"{name}\n{others}") == f"{name}\n{others.replace(value, HIDDEN)}"
 
 
+def test_a_hidden_value_does_not_pass_for_the_name_of_a_header():
+    with hiding(["ada-api-token"]):
+        assert redact_value(("ada-api-token", None)) == [HIDDEN, None]
+        assert redact_value(("X-Token", "other")) == ["X-Token", HIDDEN]
+
+
 def test_sentry_gets_the_names_of_frames():
     frame = {"filename": "shelf/mail.py", "module": "shelf", "vars": {"to": "shelf"}}
     event = {"exception": {"values": [{"stacktrace": {"frames": [dict(frame)]}}]}}
