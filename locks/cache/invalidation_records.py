@@ -82,16 +82,16 @@ def apply_due() -> int:
     return applied
 
 
-_TAKE_DUE = """
-WITH due AS (
-    SELECT id FROM locks_invalidation WHERE due_at <= statement_timestamp()
-    ORDER BY due_at LIMIT %s FOR UPDATE SKIP LOCKED
-)
+_DUE = "SELECT id FROM locks_invalidation WHERE due_at <= statement_timestamp() ORDER BY due_at"
+#: For a caller that asks often, and can keep the plan.
+ANY_DUE = f"{_DUE} LIMIT 1"
+_TAKE_DUE = f"""
+WITH due AS ({_DUE} LIMIT %s FOR UPDATE SKIP LOCKED)
 UPDATE locks_invalidation AS record
 SET due_at = statement_timestamp() + %s * interval '1 second'
 FROM due WHERE record.id = due.id
 RETURNING record.id, record.key
-"""
+"""  # noqa: S608
 
 _DELETE = "DELETE FROM locks_invalidation WHERE id = ANY(%s)"
 

@@ -133,7 +133,9 @@ class Dispatcher:
         :returns: how many messages were sent
         :raises BrokerUnavailable: the broker does not answer; operations were rescued all the same
         """
-        invalidation_records.apply_due()
+        is_elsewhere = conf.LOCKS_DATABASE != connection.alias
+        if is_elsewhere or execute(invalidation_records.ANY_DUE, {}, indexed=True):
+            invalidation_records.apply_due()
         self._rescue()
         wake_parents()
         deliver_signals()

@@ -18,6 +18,7 @@ from collections import defaultdict
 
 from django.db import transaction
 
+from operations.database import fetch_all
 from sekali.celery_kinds import IS_PLANNED_RETRY
 from sekali.database import sql_cursor
 
@@ -80,7 +81,11 @@ class NotCountedYet(Exception):
 
 def add_newest() -> None:
     """The dispatcher's duty: add one batch of each ledger, which takes little of its time."""
-    update(batches=1)
+    for ledger in _SUMS:
+        (row,) = fetch_all(_COUNTED.format(ledger), {"ledger": ledger})
+        if row["counted"] < row["last"]:
+            update(batches=1)
+            return
 
 
 def update(batches: int = sys.maxsize) -> None:
@@ -198,8 +203,8 @@ def _mark_seen(ledger: str) -> None:
 
 
 _COUNTED = """
-SELECT COALESCE((SELECT counted FROM operations_ledgerposition WHERE ledger = %(ledger)s), 0),
-    COALESCE((SELECT max(id) FROM {}), 0)
+SELECT COALESCE((SELECT counted FROM operations_ledgerposition WHERE ledger = %(ledger)s), 0)
+    AS counted, COALESCE((SELECT max(id) FROM {}), 0) AS last
 """
 
 

@@ -48,7 +48,7 @@ def name() -> str:
 
 def served() -> list[str]:
     """All names whose calls are this process's. It makes no query."""
-    return sorted(with_synonyms({name(), *map(name_for, addresses())} - {""}))
+    return sorted(with_synonyms({conf.SEKALI_DEPLOYMENT, *map(name_for, addresses())} - {""}))
 
 
 def spellings() -> list[str]:
