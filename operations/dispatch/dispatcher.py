@@ -133,7 +133,7 @@ class Dispatcher:
         :returns: how many messages were sent
         :raises BrokerUnavailable: the broker does not answer; operations were rescued all the same
         """
-        is_elsewhere = conf.LOCKS_DATABASE != connection.alias
+        is_elsewhere = connection.alias != conf.LOCKS_DATABASE
         if is_elsewhere or execute(invalidation_records.ANY_DUE, {}, indexed=True):
             invalidation_records.apply_due()
         self._rescue()

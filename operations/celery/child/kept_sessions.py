@@ -17,7 +17,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import cache, wraps
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, ref
 
 import psycopg
 from celery import signals
@@ -51,7 +51,8 @@ class _Database:
 
 @dataclass
 class _Session:
-    db: Any
+    #: Weak, so that a connection which the project drops is still closed.
+    db: ref[Any]
     database: _Database
     #: As psycopg has connected, so with the address that the host's name had.
     conninfo: str
@@ -133,8 +134,8 @@ def _connect(connect: Callable[..., Any], db: Any, parameters: dict[str, Any]) -
     if raw.closed:  # the inspection has taken too long
         return connect(db, parameters)
     if database.is_harmless:
-        state = _server_state(raw)
-        _harmless[raw] = _Session(db, database, connecting.conninfo, state, database.known_until)
+        state, until = _server_state(raw), database.known_until
+        _harmless[raw] = _Session(ref(db), database, connecting.conninfo, state, until)
     return raw
 
 
@@ -188,7 +189,7 @@ def _take(alias: str, database: _Database) -> tuple[Raw, _Session] | None:
 def _keep(raw: Raw) -> None:
     """Take the session out of a connection that is being closed, unless it must end."""
     its, pgconn = _harmless.pop(raw, None), raw.pgconn
-    if its is None or its.db.connection is not raw or its.db.errors_occurred:
+    if not (its and (db := its.db()) and db.connection is raw and not db.errors_occurred):
         return
     is_idle = pgconn.transaction_status == pq.TransactionStatus.IDLE and not pgconn.pipeline_status
     if not is_idle or own_connection.server.is_nearly_full or time.monotonic() >= its.until:
@@ -198,9 +199,9 @@ def _keep(raw: Raw) -> None:
         # Whatever the task still holds, such as a cursor, now belongs to a closed connection.
         raw.pgconn, raw._closed = _ended(), True
         its.idle_since = time.monotonic()
-        if earlier := _kept.pop(its.db.alias, None):
+        if earlier := _kept.pop(db.alias, None):
             _end(earlier[0])
-        _kept[its.db.alias] = psycopg.Connection(pgconn), its
+        _kept[db.alias] = psycopg.Connection(pgconn), its
         _has_kept.set()
 
 

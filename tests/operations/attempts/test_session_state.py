@@ -291,3 +291,59 @@ def test_without_the_workers_timeouts_those_of_the_project_apply(as_worker, requ
     as_worker()
     assert attempt(task.enqueue()).result == [["77s", "0"]] * 2
     assert show()[1] == "5s"
+
+
+LOCAL_SETTER = """
+CREATE FUNCTION setter() RETURNS int LANGUAGE sql AS $$ SELECT set_config('a.a', '1', true)::int $$;
+CREATE TABLE used (n int PRIMARY KEY);
+"""
+FIRES = "CREATE TRIGGER fired BEFORE DELETE ON {} FOR EACH ROW EXECUTE FUNCTION fired()"
+FIRED = "CREATE FUNCTION fired() RETURNS trigger LANGUAGE plpgsql {} AS $$ BEGIN {}; END $$;"
+SETS = FIRED.format("", "PERFORM setter()")
+CASCADES = "CREATE TABLE child (n int REFERENCES used ON DELETE CASCADE);"
+STANDARD = "CREATE FUNCTION standard() RETURNS int RETURN setter();"
+
+
+@pytest.mark.parametrize(
+    ("definition", "is_undone"),
+    [
+        ("CREATE POLICY own ON used USING (n::text = current_setting('a.a', true))", True),
+        (FIRED.format("SET search_path = public", "NULL") + FIRES.format("used"), True),
+        (f"CREATE TABLE child (n int REFERENCES used); {SETS} {FIRES.format('child')}", True),
+        ("CREATE POLICY own ON used USING (n = setter())", False),
+        ("ALTER TABLE used ALTER n SET DEFAULT setter()", False),
+        ("ALTER TABLE used ADD CHECK (n = setter())", False),
+        (FIRED.format("SET plpgsql.check_asserts = on", "NULL") + FIRES.format("used"), False),
+        (FIRED.format("", "EXECUTE 'SET LOCAL ' || TG_NAME") + FIRES.format("used"), False),
+        (f"CREATE TABLE child () INHERITS (used); {SETS} {FIRES.format('child')}", False),
+        (f"{CASCADES} {SETS} {FIRES.format('child')}", False),
+        (f"{STANDARD} ALTER TABLE used ALTER n SET DEFAULT standard()", False),
+    ],
+)
+def test_no_reset_undoes_a_setting_that_a_table_makes_for_one_transaction(
+    db, definition, is_undone
+):
+    define(LOCAL_SETTER + definition)
+    judge = session_changes.undone_by_reset(connection.connection)
+    assert (judge("DELETE FROM used"), judge("DELETE FROM auth_group")) == (is_undone, True)
+
+
+def test_a_reset_undoes_the_usual_settings_and_perhaps_no_other(db):
+    undone = [
+        "SELECT set_config('TimeZone', %s, false)",
+        "SET ROLE 'clerk'",
+        'SET search_path = "a","public"',
+        "SET LOCAL statement_timeout TO 5; SET CONSTRAINTS ALL IMMEDIATE",
+    ]
+    others = [
+        "SET role.name = 1",
+        "SET roles.name = 1",
+        "SET seed = 0",
+        "SET lock_timeout = 1; SET LOCAL a.a = 1",
+        "SELECT set_config(%s, %s, true)",
+        "SELECT set_config /* a */ ('a.a', '1', true)",
+        "SELECT set_config('role', 'a', true), set_config('a.a', '1', true)",
+    ]
+    connection.ensure_connection()
+    judge = session_changes.undone_by_reset(connection.connection)
+    assert list(filter(judge, undone + others)) == undone
