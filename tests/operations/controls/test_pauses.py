@@ -29,7 +29,7 @@ PAGE = "/admin/operations/kindcontrol/pause/"
 
 
 def kinds(*arguments):
-    call_command("kinds", *arguments, stdout=(output := io.StringIO()))
+    call_command("kinds", *arguments, stdout=(output := io.StringIO()), stderr=io.StringIO())
     return output.getvalue()
 
 
