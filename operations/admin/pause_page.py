@@ -19,7 +19,7 @@ from operations.controls import kind_names, pauses
 from operations.controls.interval_field import IntervalField
 from operations.controls.pause_set import ALL, PauseSet
 from operations.dead_letters import access
-from operations.diagnostics.figures import kind_status, pause_notes
+from operations.diagnostics.figures import kind_status, pause_notes, queues
 from operations.models import Pause
 from sekali.celery_kinds import QUEUE_CONTROL
 
@@ -51,7 +51,7 @@ class PauseForm(forms.Form):
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
         queue: Any = self.fields["queue"]
-        queue.choices = [("", "-"), *((name, name) for name in pauses.known_queues())]
+        queue.choices = [("", "-"), *((name, name) for name in queues.known())]
 
 
 def pause_page(request: HttpRequest) -> HttpResponse:

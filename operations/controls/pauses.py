@@ -13,12 +13,12 @@ from fnmatch import fnmatchcase
 from types import EllipsisType
 from typing import Protocol
 
-from operations.controls import backlog, kind_controls, kind_names, piles, workers
+from operations.controls import kind_controls, kind_names, piles
 from operations.controls.audit import Author
 from operations.controls.pause_set import ALL, PauseSet, all_kinds, controls, key_of
 from operations.database import finds_any
 from operations.kinds import registry
-from operations.models import KindControl, Pause
+from operations.models import Pause
 from operations.observability.durations import duration, local
 from sekali.celery_kinds import QUEUE_CONTROL
 
@@ -66,13 +66,10 @@ def _guess(name: str, known: Iterable[str]) -> str:
     return "".join(f" Did you mean {each!r}?" for each in get_close_matches(name, list(known), 1))
 
 
-def known_queues() -> list[str]:
-    """The queues that have a kind, a call, a worker or a control."""
-    rows = KindControl.objects.filter(kind__startswith=QUEUE_CONTROL)
-    names = {kind.queue for kind in registry.kinds()} | {row.queue for row in rows}
-    names |= {group.queue or "" for group in backlog.count() if group.reason != "deployment"}
-    names |= {name for each in workers.running() if not each.is_foreign for name in each.queues}
-    return sorted(names - {""})
+def check_queue(queue: str, known: Collection[str]) -> None:
+    """:raises Invalid: it is not among the known queues, so its name probably has a typo"""
+    if queue not in known:
+        raise Invalid("queue", f"There is no queue {queue!r}.{_guess(queue, known)}")
 
 
 def of_queues() -> dict[str, Pause]:
@@ -157,8 +154,6 @@ def _chosen(kinds: Collection[str], queue: str, reason: str) -> list[str]:
         raise Invalid("reason", "A decision needs a reason.")
     if kinds:
         return _named_by(kinds)
-    if queue not in (known := known_queues()):
-        raise Invalid("queue", f"There is no queue {queue!r}.{_guess(queue, known)}")
     if len(queue) > _LONGEST_QUEUE:
         raise Invalid("queue", f"Its name has over {_LONGEST_QUEUE} characters. Pause its tasks.")
     pulled = [kind.name for kind in registry.kinds() if kind.queue == queue and not kind.relayed]

@@ -9,10 +9,11 @@ from operations.controls import backlog, workers
 from operations.controls.workers import Role, Worker, place_of
 from operations.database import Row, fetch_all
 from operations.kinds import registry
-from operations.models import Node, Operation
+from operations.models import KindControl, Node, Operation
 from operations.states import deployments
 from operations.states.deployments import IS_OURS
 from operations.states.shared_sql import QUEUE, RUNNING
+from sekali.celery_kinds import QUEUE_CONTROL
 
 #: The rate comes from the attempts of so many seconds, or from so many attempts if that is less.
 RATE_PERIOD, RATE_ATTEMPTS = 300, 2000
@@ -122,6 +123,12 @@ def statuses(running: list[Worker] | None = None) -> list[Queue]:
         if name:
             found.append(queue)
     return sorted(found, key=lambda each: (not each.is_unserved, each.name, each.role))
+
+
+def known() -> list[str]:
+    """The queues that have a kind, a call, a worker or a control."""
+    controls = KindControl.objects.filter(kind__startswith=QUEUE_CONTROL)
+    return sorted({queue.name for queue in statuses()} | {row.queue for row in controls})
 
 
 @dataclass(frozen=True)

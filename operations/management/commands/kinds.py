@@ -14,7 +14,7 @@ from locks.management.base import ReportCommand
 from operations.controls import kind_controls, kind_names, pauses
 from operations.controls.interval_field import IntervalField
 from operations.controls.pause_set import ALL, all_kinds
-from operations.diagnostics.figures import kind_status, pause_notes
+from operations.diagnostics.figures import kind_status, pause_notes, queues
 from operations.kinds import registry
 from operations.kinds.fields import IntegerField, NumberField
 from operations.management.author import add_author_arguments, author_of
@@ -114,6 +114,8 @@ class Command(ReportCommand):
         chosen = {"kinds": [ALL] if options["all"] else options["kinds"], "queue": options["queue"]}
         decision = author_of(options["by"]), options["reason"]
         try:
+            if options["queue"]:
+                pauses.check_queue(options["queue"], queues.known())
             if options["action"] == "resume":
                 return pauses.resume(*decision, **chosen)
             length = IntervalField(required=False).clean(options["length"])

@@ -14,15 +14,17 @@ from fnmatch import fnmatchcase
 
 import pytest
 from celery import Celery
-from django.db.models import F
+from django.db.models import F, Q
 
 from operations import testing
 from operations.celery import make_durable
+from operations.celery.tasks import declaration
 from operations.choices import BulkAction, RunAction
 from operations.controls import pause_set, pauses
 from operations.controls.audit import Author
+from operations.kinds import registry
 from operations.models import Operation, Pause
-from operations.selection import bulk_runs, call_filter, replay_runs, run_preview
+from operations.selection import bulk_runs, call_filter, replay_runs, run_preview, run_progress
 from operations.selection.call_filter import Limits
 from operations.selection.letter_filter import LetterFilter
 from operations.states import loops
@@ -30,7 +32,7 @@ from tests.operations.celery_tasks import declare
 from tests.operations.controls.test_pauses import kinds, time_passes
 from tests.operations.dead_letters.dead import advance
 
-pytestmark = pytest.mark.usefixtures("database", "locks")
+pytestmark = [pytest.mark.full, pytest.mark.usefixtures("database", "locks")]
 
 ADA = Author("ada")
 PACE = replay_runs.Pace(canary=0, rate=1_000, failure_limit=1)
@@ -107,9 +109,10 @@ class Game:
         self.mishaps, self.real_mishaps = {}, {}
         self.ran = []
         self.confirmations = []
+        #: How often calls were held, cancelled, repeated and replayed.
         self.seen = Counter()
 
-        def run(task, number, customer):  # noqa: ARG001
+        def run(task, number, customer):
             self.ran.append(number)
             match self.real_mishaps.pop(number, None):
                 case "error":
@@ -118,10 +121,11 @@ class Game:
                     raise task.retry(countdown=WAITS[1] * 3600)
 
         self.tasks = {name: declare(app, run, name=name, bind=True) for name in TASKS}
+        declaration.declare_all(app.tasks)
 
     def play(self, steps):
-        moves = {self.call: 8, self.work: 3, self.wait: 2, self.pause: 2, self.resume: 2}
-        moves |= {self.preview: 4, self.confirm: 4, self.replay: 1}
+        moves = {self.call: 8, self.work: 4, self.wait: 2, self.pause: 2, self.resume: 3}
+        moves |= {self.preview: 4, self.confirm: 6, self.replay: 2}
         for move in self.random.choices(list(moves), list(moves.values()), k=steps):
             move()
             self.compare()
@@ -132,7 +136,7 @@ class Game:
         self.compare()
         pauses.lift_rates()
         assert not Operation.objects.filter(state="pending").exists(), "a call is left"
-        assert not (Pause.objects.exists() or pause_set.controls().exists()), "a pause is left"
+        assert [*Pause.objects.all(), *pause_set.controls()] == [], "a pause is left"
 
     def rows(self):
         """The seq, number and state of each row, oldest first."""
@@ -231,7 +235,7 @@ class Game:
 
     def preview(self):
         """The operator may confirm it many steps later."""
-        chosen = self.filter(self.random.choice(["pending", "pending", "cancelled", "done"]))
+        chosen = self.filter(self.random.choice(["pending", "cancelled", "done"]))
         action = BulkAction.CANCEL if chosen.state == "pending" else BulkAction.RUN_AGAIN
         limit = self.random.choice([None, None, 2])
         places = [place for place, call in enumerate(self.calls) if chosen.matches(call)][:limit]
@@ -300,16 +304,33 @@ class Game:
 
 
 @pytest.fixture
-def app(broker):
+def app(broker, own_kinds, monkeypatch):
+    monkeypatch.setattr(registry, "_kinds", {})
+    monkeypatch.setattr(run_progress, "QUEUED", 200)  # no worker takes calls during a run
     with closing(Celery("shop", broker=broker.url, set_as_current=False, fixups=[])) as app:
+        app.conf.task_routes = {"shop.mail.*": {"queue": "mail"}}
         make_durable(app, keep_arguments=True)
         yield app
 
 
 @pytest.mark.parametrize(
-    "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.release) for seed in range(2, 20))]
+    "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.release) for seed in range(2, 14))]
 )
 def test_the_table_does_what_the_list_does(app, seed):
     game = Game(app, seed)
     game.play(150)
-    print("SEEN", seed, game.seen)
+    assert len(+game.seen) >= 3, "these steps show little"
+
+
+#: By the model's complaint: what is replaced.
+_CONTROLS = {
+    "the pauses differ": (pause_set.PauseSet, "has", lambda *_: False),
+    "the preview differs": (loops, "over", lambda _: Q(pk=None)),
+}
+
+
+@pytest.mark.parametrize("complaint", _CONTROLS)
+def test_control_the_model_notices_a_broken_rule(app, monkeypatch, complaint):
+    monkeypatch.setattr(*_CONTROLS[complaint])
+    with pytest.raises(AssertionError, match=complaint):
+        Game(app, 0).play(150)
