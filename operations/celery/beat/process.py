@@ -38,7 +38,8 @@ BATCH = 1000
 OWN_KEYS = 20_000
 
 #: Only a call or another schedule moves the due time. A restart does not, or a beat that loses its
-#: file each time could put off a call for ever without being overdue.
+#: file each time could put off a call for ever without being overdue. Nor does a restart end an
+#: error, although the file counts the failed call as a run.
 _RECORD = """
 INSERT INTO operations_beatentry AS old
     (deployment, app, name, task, schedule, due_at, last_at, last_task_id, error)
@@ -52,6 +53,8 @@ SET task = excluded.task, schedule = excluded.schedule, error = excluded.error,
         ELSE LEAST(old.due_at, excluded.due_at) END,
     last_at = GREATEST(excluded.last_at, old.last_at),
     last_task_id = COALESCE(NULLIF(excluded.last_task_id, ''), old.last_task_id)
+WHERE NOT %(is_start)s OR old.error = ''
+   OR (old.task, old.schedule) <> (excluded.task, excluded.schedule)
 """
 _IS_OURS = "deployment = %(deployment)s AND app = %(app)s"
 #: During a deploy, the other beat may have an entry that this one lacks. So after the start, such
@@ -110,7 +113,7 @@ class Diary:
         self._own_keys: dict[str, tuple[str | None, ...]] = {}
         for entry in scheduler.schedule.values() if self._is_fixed else ():
             last_at = entry.last_run_at if entry.total_run_count else None
-            self._note(entry, entry.last_run_at, last_at=last_at)
+            self._note(entry, entry.last_run_at, last_at=last_at, is_start=True)
         scheduler.reserve = partial(self._reserve, scheduler.reserve)
         scheduler.apply_async = partial(self._apply, scheduler.apply_async)
 
@@ -185,5 +188,6 @@ class Diary:
             "last_at": None,
             "last_task_id": "",
             "error": "",
+            "is_start": False,
             **call,
         }

@@ -139,6 +139,15 @@ def test_a_restart_without_beats_file_does_not_put_off_the_due_time(app):
     assert [each.is_overdue for each in entries.entries()] == [False]
 
 
+def test_a_restart_does_not_count_a_failed_call_as_made(app):
+    with mock.patch.object(Submission, "accept", side_effect=ValueError):
+        start_beat(app, YEAR, 2 * YEAR).write()
+    start_beat(app, YEAR, timedelta(0), total_run_count=1).write()  # as beat's file has it
+    assert [(each.is_overdue, each.last_at) for each in entries.entries()] == [(True, None)]
+    start_beat(app, YEAR, 2 * YEAR).write()
+    assert [each.is_overdue for each in entries.entries()] == [False]
+
+
 def test_the_calls_of_a_unique_task_do_not_pile_up(app):
     @app.task(name="shop.sync", sekali={"unique": "all"}, shared=False)
     def sync():
