@@ -266,7 +266,7 @@ def _install() -> None:
     def connect_or_take(db: Any, conn_params: dict[str, Any]) -> Any:
         return _connect(connect, db, conn_params)
 
-    def log_in_or_take(cls: Any, conninfo: str = "", **options: Any) -> Any:
+    def log_in_or_take(cls: Any, /, conninfo: str = "", **options: Any) -> Any:
         if connecting := _connecting.get():
             connecting.conninfo = conninfo
             if (offer := connecting.offer) and offer[1].conninfo == conninfo:
