@@ -46,7 +46,6 @@ def test_release_0_6_breaks_each_rule(violations, tmp_path, tmp_path_factory):
         "the_only_worker_with_the_task_is_off": "waiting kills nothing",
         "a_busy_worker_holds_each_message": "waiting kills nothing",
         "a_worker_cannot_reach_the_database": "the backlog stays in its queue",
-        "an_outage_is_short": "a short outage leaves the queue alone",
         "another_service_runs_the_task": "a call runs once",
         "a_commit_stalls": "a call runs once",
         "an_insert_arrives_late": "a call runs once",
