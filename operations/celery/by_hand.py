@@ -22,6 +22,7 @@ from operations.controls.audit import Author
 from operations.controls.users import find_user
 from operations.errors import NotAccepting
 from operations.kinds import Kind, drf, payload, registry
+from operations.kinds.encoding import MASK
 from operations.kinds.hidden import Filter
 from operations.kinds.serializer_fields import fields_of, shape_of
 from operations.kinds.value_fields import LEFT_OUT, ValueField, help_for, read_for, with_type
@@ -69,7 +70,7 @@ class CallForm(forms.Form):
             is_required, text = default is parameter.empty and not is_many, reader.help_text
             if not is_required:
                 is_simple = type(default) in (int, float, bool, str, *FROM_TEXT)
-                is_shown = is_simple and HIDDEN not in self._shown(name, default)
+                is_shown = is_simple and not self._hidden_of_task({name: default})
                 text += f" Default: {printed(default)}." if is_shown else " Optional."
             yield name, ValueField(reader.read, label=name, help_text=text, required=is_required)
 
@@ -89,21 +90,30 @@ class CallForm(forms.Form):
         """Each argument's value and type, as the call would get it. None: the form has an error."""
         if not self.is_valid():
             return None
-        fields = {}
-        if not self.task:
+        given, fields = self._given, {}
+        if self.task:
+            hidden = self._hidden_of_task(given)
+        else:
             fields = fields_of(shape_of(self.kind.serializer))
             try:
-                self._submit(self._given, None)
+                valid = self._submit(given, None)
             except forms.ValidationError as error:
                 self.add_error(None, error)
                 return None
-        return {n: self._shown(n, value, fields.get(n)) for n, value in self._given.items()}
+            seen = Filter(self.kind, json.loads(valid.payload), valid.validated).payload()
+            hidden = {name for name in given if _has_hidden_part(seen, name)}
+        # The output of a command may end up in a log, so it has no hidden values either.
+        texts = {name: with_type(value, fields.get(name)) for name, value in given.items()}
+        return texts | {name: f"{HIDDEN} ({type(given[name]).__name__})" for name in hidden}
 
-    def _shown(self, name: str, value: Any, field: Any = None) -> str:
-        """The output of a command may end up in a log, so it has no hidden values either."""
-        data = {name: json.loads(json.dumps(value, default=plain))}
-        is_hidden = name in self.kind.personal or Filter(None, {}).data(data) != data
-        return f"{HIDDEN} ({type(value).__name__})" if is_hidden else with_type(value, field)
+    def _hidden_of_task(self, given: dict[str, Any]) -> set[str]:
+        """The names of the arguments in which the call's page would hide something."""
+        data = json.loads(json.dumps(given, default=plain))
+        declared = arguments.parameters(self.task).parameters
+        further = {n: data[n] for n in data if declared[n].kind == inspect.Parameter.VAR_KEYWORD}
+        call = {"args": [], "kwargs": dict(*further.values()) | data}
+        seen = Filter(self.kind, call).payload()["kwargs"]
+        return {n for n in data for key in (n, *further.get(n, ())) if _has_hidden_part(seen, key)}
 
     def clean(self) -> None:
         for name, value in list(self.cleaned_data.items()):
@@ -177,6 +187,11 @@ class CallForm(forms.Form):
         """
         typed = repr((token, self._given, self.cleaned_data.get("owner")))
         return salted_hmac("sekali.by_hand", typed).hexdigest()
+
+
+def _has_hidden_part(seen: dict[str, Any], name: str) -> bool:
+    text = repr(seen.get(name, HIDDEN))
+    return HIDDEN in text or MASK in text
 
 
 def _as_call(signature: inspect.Signature, given: dict[str, Any]) -> tuple[list[Any], Any]:

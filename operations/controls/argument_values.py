@@ -5,6 +5,7 @@ value. A number and the string of its digits have the same text.
 """
 
 import random
+import re
 import time
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -112,15 +113,15 @@ def _misspelling(reader: Reader, text: str) -> forms.ValidationError | None:
 
     Other values that don't fit are allowed, since Celery lets a caller pass them.
     """
+    if not text or parsed(text) is not text or re.match("[-0-9]{10}T[0-9]{2}:", text):
+        return None  # as a page prints it
     try:
         value = reader.read(text)
     except forms.ValidationError as error:
         has_spellings = reader.types.keys() & {bool, Decimal, date, datetime}
-        if text and parsed(text) is text and (has_spellings or isinstance(error, Ambiguous)):
-            return error
-        return None
+        return error if has_spellings or isinstance(error, Ambiguous) else None
     if type(value) in (*FROM_TEXT, bool) and not value_search.wanted_by(text).matches(value):
-        return forms.ValidationError(f"Write this value as {plain(value)}.")
+        return forms.ValidationError(f"Write this value as {plain(value)}, or a text in quotes.")
     return None
 
 

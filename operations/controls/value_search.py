@@ -8,7 +8,7 @@ import json
 import re
 from collections.abc import Callable
 from contextlib import suppress
-from datetime import datetime, time
+from datetime import date, datetime, time
 from decimal import Decimal
 from functools import lru_cache
 from typing import Any
@@ -21,7 +21,7 @@ from django.utils.timezone import get_default_timezone
 from operations.controls.kind_names import is_task
 from operations.kinds.invocation import for_viewers
 from operations.kinds.value_reader import FROM_TEXT
-from operations.kinds.value_text import loaded, parsed, plain
+from operations.kinds.value_text import loaded, parsed, plain, printed
 from operations.observability.redaction import HIDDEN
 from operations.observability.stored_text import storable
 
@@ -77,16 +77,18 @@ class Wanted:
         tests = [f"@ == {json.dumps(text)}" for text in self.texts if storable(text) == text]
         for value in self.values:
             if isinstance(value, list | dict):
-                tests.append('@.type() == "array" || @.type() == "object"')
+                tests.append(_condition_for_items(value))
             elif value is None or isinstance(value, bool):
                 tests.append(f"@ == {json.dumps(value)}")
             elif isinstance(value, UUID):
                 tests.append(f'@ like_regex "^{str(value).replace("-", "-?")}$" flag "i"')
-            elif isinstance(value, datetime | time):
-                tests.append('@ like_regex "^([-0-9]{10}[T ])?[0-9]{2}:[0-9]{2}"')
+            elif isinstance(value, datetime):
+                tests.append(f'@ like_regex "{_in_any_zone(value)}"')
+            elif isinstance(value, time):
+                tests.append(f'@ starts with "{value:%H:%M}"')
             elif isinstance(value, Decimal) and value.is_finite() and abs(value.adjusted()) < 999:
                 whole, _, fraction = f"{value:f}"[:2000].partition(".")
-                start = f"{whole}.{fraction.rstrip('0')}"
+                start = f"{whole}.{fraction.rstrip('0') or 0}"
                 tests.append(
                     f'@ == {whole}.{fraction}0 || @ == "{whole}" || @ starts with "{start}"'
                 )
@@ -95,6 +97,23 @@ class Wanted:
 
 #: Reading a text takes far longer than comparing one value with it.
 wanted_by: Callable[[str], Wanted] = lru_cache(maxsize=64)(Wanted)
+
+
+def _condition_for_items(value: Any) -> str:
+    """A payload that has a list or a dict also has its first item."""
+    while items := _items(value):
+        value = items[0]
+    if isinstance(value, list | dict):
+        return '@.type() == "array" || @.type() == "object"'
+    return Wanted(printed(value)).condition
+
+
+def _in_any_zone(at: datetime) -> str:
+    """A pattern for the ISO texts of this instant. Time zones differ by quarters of an hour."""
+    near = range(max(1, at.toordinal() - 2), min(at.toordinal() + 2, date.max.toordinal()) + 1)
+    days = "|".join(date.fromordinal(day).isoformat() for day in near)
+    minutes = "|".join(f"{minute:02}" for minute in range(at.minute % 15, 60, 15))
+    return f"^({days})[T ]..:({minutes})" + f"{at::%S.%f}".rstrip("0.:")
 
 
 def _key(value: Any) -> Any:

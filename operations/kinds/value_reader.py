@@ -54,8 +54,8 @@ _STORED_AS: dict[Any, type] = {
 }
 #: How a list, a dict, a typed value or a huge number begins. If it cannot be read, it has a typo.
 _BROKEN = re.compile(
-    r"""\s*+([\[{]++\s*+(["']|[-0-9., ]*+$)|(Decimal|UUID|date|datetime)[(.]"""
-    r"|[0-9]{4301}|\[{500})"
+    r"""\s*+([\[{]++\s*+(["']|[-0-9., ]*+$)|[0-9]{4301}|\[{500}"""
+    r"""|(datetime\.)?(Decimal|UUID|date|datetime)\([-0-9"'])"""
 )
 _KNOWN = vars(builtins) | vars(typing) | {each.__name__: each for each in FROM_TEXT}
 
@@ -108,6 +108,8 @@ class Reader:
 
     def or_like(self, old: Any) -> "Reader":
         """The reader for an edit, in which the old value gives the type if nothing else does."""
+        if self == Reader.like("") and type(old) in (int, float, bool):
+            return Reader()  # customer="all" was called with 4711, so digits are no text
         if self.types or old == HIDDEN:
             return self
         if isinstance(old, str):  # a text such as "7" may be the very mistake to correct

@@ -305,11 +305,12 @@ def _changed(letter: DeadLetter, members: dict[str, str], unset: set[str]) -> Pa
     new = {name: value for name, value in old.items() if name not in unset}
     with payload_edit.fitting():
         for name, text in members.items():
-            # Other old values give no type, since --set to=7 has always been a number.
-            like = value if type(value := loaded(old.get(name))) in FROM_TEXT else None
             try:
                 if of_call := declaration.tasks.get(letter.kind):
-                    reader = arguments.reader(task, name).or_like(like) if task else Reader()
+                    reader = arguments.reader(task, name) if task else Reader()
+                    # Other old values give no type, since --set to=7 has always been a number.
+                    if type(value := loaded(old.get(name))) in FROM_TEXT or reader.types:
+                        reader = reader.or_like(value)
                     new[name] = arguments.as_stored(of_call, payload, reader.read(text))
                 else:
                     new[name] = read_for(fields.get(name), text)

@@ -15,6 +15,7 @@ from django import forms
 from django.core.management import CommandError, call_command
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
+from pydantic import SecretStr
 from rest_framework import serializers
 
 from operations import operation, testing
@@ -156,7 +157,7 @@ def selects(row, text):
         (NONE, DAY, "2026-04-03", DAY),
         *(
             (NONE, NONE, text, text)
-            for text in ("2026-04-03", "1,2", "007", "NaN", "[a] b", "it's")
+            for text in ("2026-04-03", "1,2", "007", "NaN", "[a] b", "it's", "date.csv", "date(at)")
         ),
         (typing.Optional[date], NONE, "2026-04-03", DAY),  # noqa: UP045
         (date, NONE, "12/27/2026", date(2026, 12, 27)),
@@ -261,6 +262,60 @@ def test_a_condition_takes_each_spelling_of_a_value(bill):
     }.items():
         with pytest.raises(forms.ValidationError, match=error):
             argument_values.parse(text, [row.kind])
+
+
+@stored
+def test_a_value_that_does_not_fit_its_parameter_is_selected_as_it_is_printed(task):
+    @task()
+    def remind(at: datetime, day: date): ...
+
+    row = Operation.objects.get(pk=remind.delay(DAY, datetime(2026, 4, 3, 8, tzinfo=UTC)).id)
+    for text in [*Call(row).line.split(", "), 'at="2026-04-03"', "day=2026-04-03T08:00:00+00:00"]:
+        assert selects(row, text), text
+
+
+@stored
+def test_the_database_rules_out_calls_with_other_times_and_lists(bill):
+    at = datetime(2026, 4, 3, 23, 50, 10, 500, tzinfo=UTC)
+    bill.delay([at, at.time(), Decimal("1.10")])
+    for text, count in {
+        "2026-04-04 05:35:10.000500+05:45": 1,
+        "2026-04-03 23:50:20+00:00": 0,
+        "2026-05-03 23:50:10.000500+00:00": 0,
+        "12:30": 0,
+        "[7]": 0,
+        "1": 0,
+    }.items():
+        assert Operation.objects.filter(argument_values.may_match([("to", text)])).count() == count
+
+
+@stored
+def test_an_edit_keeps_a_number_whose_default_is_text(task):
+    @task()
+    def export(customer="all"):
+        raise ValueError
+
+    export.delay(4711)
+    edit = "dead_letters", "edit", dead().pk, "--reason=test", "--dry-run"
+    assert command(*edit, "--set=customer=4712") == "customer: 4711 -> 4712\n"
+
+
+@stored
+def test_a_confirmation_hides_what_the_page_of_the_call_would_hide(task, capsys):
+    @task(sekali={"personal": ["email"]})
+    def mail(text, email="", **more): ...
+
+    @operation("shop.unlock")
+    def unlock(pin: SecretStr, text: str = "") -> None: ...
+
+    for kind, typed in [
+        ("shop.mail", [f"email={SECRET}", f"text=To {SECRET}"]),
+        ("shop.mail", [f'more={{"token": "{SECRET}"}}', f"text=Use {SECRET}"]),
+        ("shop.unlock", [f"pin={SECRET}", f"text=Use {SECRET}"]),
+    ]:
+        with pytest.raises(CommandError, match="No call was made"):
+            call_command("sekali_tasks", "run", kind, *(f"--set={text}" for text in typed))
+        assert capsys.readouterr().out.count(" = [hidden] (") == 2
 
 
 @stored
