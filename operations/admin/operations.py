@@ -142,6 +142,7 @@ class OperationAdmin(ReadOnlyAdmin):
         changelist.by_argument = request.META.get(_BY_ARGUMENT)
         changelist.is_partial = request.META.get(_IS_PARTIAL)
         values = changelist.form.cleaned_data
+        changelist.has_successes = values["state"] in ("", State.DONE)
         changelist.bulk_query = request.META[_BULK_QUERY] = bulk_pages.query_of(values)
         changelist.bulk_actions = [
             action
@@ -316,7 +317,8 @@ class OperationAdmin(ReadOnlyAdmin):
         )
         of_tasks = (
             "A Celery task that waits will not run. Cancelling does not stop one that is running: "
-            "it runs to its end, and is not retried. To stop it, use Terminate on its page. "
+            "it runs to its end, and is not retried. The rest of its chain does not start. "
+            "To stop it, use Terminate on its page. "
         )
         texts = [of_tasks if sort == "task" else of_operations for sort in sorted(_sorts())]
         text = f"{''.join(texts)}This cannot be undone."

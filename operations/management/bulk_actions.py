@@ -13,9 +13,9 @@ from django.utils import timezone
 from locks.management.table import aligned
 from operations.celery.calls.message import operation_id_of, request_id_of
 from operations.celery.tasks.describing import HOW_TO_KEEP
-from operations.choices import ENDED, BulkAction, ItemState, RunAction, RunState, State
+from operations.choices import ENDED, BulkAction, RunAction, RunState, State
 from operations.controls import argument_values, kind_names
-from operations.controls.operation_conditions import STATES, UNFINISHED
+from operations.controls.operation_conditions import STATES
 from operations.kinds import registry
 from operations.management import finding, letter_runs, run_output, selecting
 from operations.management.author import author_of
@@ -309,9 +309,6 @@ class BulkActions:
             )
         for result in not_succeeded(run):
             self.err.write(f"{result.number:,} skipped: {result.why}", str)
-        cancelled = run.items.filter(state=ItemState.SUCCEEDED).values("operation")
-        if stopping := Operation.objects.filter(UNFINISHED, pk__in=cancelled).count():
-            self.err.write(f"{stopping:,} had started, and have yet to end in a worker.", str)
         return run.succeeded
 
     def _cancel_by_id(self) -> None:

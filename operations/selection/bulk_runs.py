@@ -138,7 +138,7 @@ def preview(action: str, calls: CallFilter, limits: Limits, *, limit: int | None
         skipped=dict(+skipped),
         erased=erased,
         is_complete=found.is_complete,
-        examples=list(call_filter.with_ids([row.id for row in taken[:EXAMPLES]])),
+        examples=list(call_filter.with_ids([row.id for row in taken[:EXAMPLES]]).order_by("seq")),
         in_chords=sum(bool(row.is_part) for row in taken) if is_again else 0,
         dead=count_dead(calls, limits) if is_again and calls.state in ("", State.FAILED) else 0,
         counted=[row.seq for row in taken],

@@ -12,12 +12,13 @@ from collections.abc import Iterable
 from datetime import datetime, timedelta
 
 from django.db import InterfaceError, OperationalError, transaction
-from django.db.models import Q, QuerySet
+from django.db.models import Exists, OuterRef, Q, QuerySet
 from django.db.models.functions import Now
 from uuid_utils.compat import uuid7
 
 from operations.choices import BulkAction, ItemState, LetterState, RunAction, RunState
 from operations.controls.audit import Author
+from operations.controls.operation_conditions import UNFINISHED
 from operations.database import finds_any
 from operations.dead_letters import review
 from operations.dead_letters.obstacles import CannotReplay, find_obstacles
@@ -183,10 +184,14 @@ def _recent(run: ReplayRun) -> tuple[int, int]:
 
 
 def shortfall(run: ReplayRun) -> str:
-    """A sentence for people if the run has been unable to use its rate lately; otherwise empty."""
-    is_past_canary = sum(_recent(run)) >= max(1, run.canary)
-    is_paced = run.state == RunState.RUNNING and run.action != BulkAction.CANCEL
-    if is_paced and is_past_canary and run.waiting and run.tokens >= max(1, 0.9 * run.rate):
+    """A sentence for people if the run does less than its rate or its count says; or nothing."""
+    if run.action == BulkAction.CANCEL:
+        own = run.items.filter(letter=-OuterRef("seq"), state=ItemState.SUCCEEDED)
+        asked = Operation.objects.filter(UNFINISHED, Exists(own), cancel_requested=True)
+        count = asked.count() if run.finished_at else 0
+        return f"{count:,} had started, and have yet to end in a worker." if count else ""
+    is_under_way = run.state == RunState.RUNNING and sum(_recent(run)) >= max(1, run.canary)
+    if is_under_way and run.waiting and run.tokens >= max(1, 0.9 * run.rate):
         return (
             f"It cannot keep its rate of {run.rate:g} a second. A run goes no faster than the "
             "workers end its calls, and gives way to other work."

@@ -314,6 +314,20 @@ def test_a_call_that_waits_for_its_retry_is_cancelled_without_a_worker(task):
     assert states() == ["cancelled"]
 
 
+def test_a_cancel_says_how_many_calls_still_run(task):
+    said = []
+
+    @task("slow")
+    def slow():
+        command("cancel", "shop.slow", "--state=running", "--no-wait", "--reason=r")
+        said.append(command("show", finish().pk, name="replay_runs"))
+
+    slow.delay()
+    testing.drain()
+    assert "1 had started, and have yet to end" in said[0]
+    assert "yet to end" not in command("show", finish().pk, name="replay_runs")
+
+
 def test_a_repeat_keeps_the_start_and_the_deadline_that_lie_ahead(export, ship, ran):
     week, month = (datetime.now(UTC) + timedelta(days=days) for days in (7, 30))
     export.apply_async([1], eta=week, expires=month), export.apply_async([2], expires=-1)
