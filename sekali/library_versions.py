@@ -37,7 +37,7 @@ LIBRARIES = (
     Library("httpx", untested="1"),
     Library("kombu", "5.6", "6"),
     Library("psycopg", "3.2", "4"),
-    Library("redis", "4.5.2", "9"),
+    Library("redis", "5.0", "9"),
     Library("redis", "6.1", beside="kombu>=5.7", instead="'celery<5.7' 'kombu<5.7'"),
     Library("sentry-sdk", untested="4"),
 )
