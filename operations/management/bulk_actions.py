@@ -31,6 +31,8 @@ from sekali.one_line import one_line
 
 #: What a command reads of the arguments of calls before it answers.
 LIMITS = Limits(seconds=60)
+#: The options that narrow the calls of a pattern.
+FILTERS = ("where", "state", "since", "until", "queue", "scope")
 _NOT_WAITING = "No such call is waiting."
 _HOW_TO_GO_AHEAD = "Nothing was changed. To go ahead, add a --reason for the audit log."
 _PACE = Pace()
@@ -66,7 +68,7 @@ class BulkActions:
         self.out, self.err = command.stdout, command.stderr
         self.is_again = options["action"] == "run-again"
         self.action = BulkAction.RUN_AGAIN if self.is_again else BulkAction.CANCEL
-        values = {name: options[name] for name in ("state", "since", "until", "queue", "scope")}
+        values = {name: options[name] for name in FILTERS if name != "where"}
         if values["state"] is None and not self.is_again:
             values["state"] = "pending"
         if options["id"] == "":
@@ -78,7 +80,8 @@ class BulkActions:
     def _named_kinds(self, state: str | None) -> list[str]:
         """A pattern means tasks, unless ``--operations`` is given.
 
-        Only ``run-again`` takes a pattern that fits no task for operations, as it always has.
+        One that fits no task stands for operations, except in ``cancel`` and in a ``waiting``
+        without a filter. Scripts that were written when those knew only tasks rely on that.
         """
         names = {kind.name for kind in registry.kinds()}
         if not self.is_again or state == State.DEAD:  # calls may have outlived their task's code
@@ -92,7 +95,9 @@ class BulkActions:
             name for name in names if not kind_names.is_task(name) and fnmatchcase(name, pattern)
         ]
         self.fits_only_operations = bool(operations and not tasks)
-        if self.options["operations"] or (self.is_again and not tasks):
+        has_filter = any(self.options[name] is not None for name in (*FILTERS, "group_by"))
+        may_fall_back = self.is_again or (self.options["action"] == "waiting" and has_filter)
+        if self.options["operations"] or (may_fall_back and self.options["pattern"] and not tasks):
             return operations
         return tasks
 

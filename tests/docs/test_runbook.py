@@ -54,6 +54,8 @@ def test_every_command_works(stack: Stack) -> None:
     for command in commands:
         program, *arguments = [given.get(word, word) for word in shlex.split(command)]
         assert program == "manage.py"
+        if arguments[:2] == ["sekali_tasks", "cancel"]:  # as the page says for an operation
+            arguments.append("--operations")
         try:
             call_command(*arguments, stdout=StringIO(), stderr=StringIO())
         except SystemExit:

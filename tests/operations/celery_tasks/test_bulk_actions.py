@@ -201,7 +201,7 @@ def test_a_pattern_spares_operations_unless_they_are_asked_for(export, ship):
         assert command("waiting", pattern, "--json") == "[]\n"
         with pytest.raises(CommandError, match="add --operations"):
             command("cancel", pattern, "--reason=r")
-    assert grouped("depot.*", "--operations", "--group-by=order") == dict.fromkeys("123", 1)
+    assert grouped("depot.*", "--group-by=order") == dict.fromkeys("123", 1)
     command("cancel", "depot.ship", "--operations", "--where=order=2", "--reason=r")
     assert states() == ["cancelled", "pending", "cancelled", "pending"]
     assert command("cancel", "*", "--operations", "--reason=r") == "Cancelled calls: 2.\n"

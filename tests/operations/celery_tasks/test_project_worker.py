@@ -270,8 +270,9 @@ def test_a_replay_runs_although_the_worker_remembers_its_id_as_revoked(app, task
 def test_a_revoked_call_with_a_resource_runs_again_under_a_new_id(app, tasks, notes, name):
     result = tasks.in_turn.apply_async([name], countdown=600)
     app.control.revoke(result.id, reply=True, timeout=PATIENCE, limit=1)
-    new = app.AsyncResult(task_id_of(run_again(ended(result).pk, Author("test"), "test")))
-    get(new)
+    id = run_again(ended(result).pk, Author("test"), "test")
+    assert states.run_now([id])  # it has kept its countdown
+    get(new := app.AsyncResult(task_id_of(id)))
     assert (ended(new).resource, len(notes.of(name))) == (f"order:{name}", 2)
     wait_until(lambda: result.state == "REVOKED")
 
