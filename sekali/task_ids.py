@@ -9,6 +9,7 @@ no index is needed to find a call.
 import hashlib
 import secrets
 import time
+from functools import lru_cache
 from uuid import UUID
 
 _RANDOM_BITS = 50
@@ -29,6 +30,7 @@ def timestamp_of(operation_id: UUID) -> float:
     return (operation_id.int >> 80) / 1000
 
 
+@lru_cache(maxsize=16)  # a caller asks several times
 def task_id_of(operation_id: UUID) -> str:
     """For an id from :func:`new_operation_id`. Any other one is its own task id."""
     number = operation_id.int

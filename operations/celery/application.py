@@ -177,15 +177,16 @@ def _send_task(
         return call(**options)  # a ``DurableTask`` that is not selected
     own = call_path.take_own_options(options)
     call_path.strip_ticket(options)
-    if not (why := groups.once(left_out.why_without_store, app)):
-        task = options.get("task_type") or discovery.find(app, name)
-        why = _why_left_to_celery(app, task, kwargs, options)
-    if why:
-        left_out.refuse_key(name, own, why)
-        return call(**options)
-    kind = groups.once(declaration.kind_of, task)
-    assert kind is not None
-    return call_path.send(task, kind, own, options, call)
+    with addresses.knowing(app, groups.once(addresses.url_of, app)):
+        if not (why := groups.once(left_out.why_without_store, app)):
+            task = options.get("task_type") or discovery.find(app, name)
+            why = _why_left_to_celery(app, task, kwargs, options)
+        if why:
+            left_out.refuse_key(name, own, why)
+            return call(**options)
+        kind = groups.once(declaration.kind_of, task)
+        assert kind is not None
+        return call_path.send(task, kind, own, options, call)
 
 
 def _why_left_to_celery(app: Any, task: Any, kwargs: Any, options: dict[str, Any]) -> str:
@@ -193,8 +194,10 @@ def _why_left_to_celery(app: Any, task: Any, kwargs: Any, options: dict[str, Any
         task = discovery.find(app, kwargs["task"]["task"])  # the one that it calls
     if task is None:
         return "this project does not define the task"
-    if why := groups.once(_why_not_selected, app, task):
-        return why
+    if not groups.once(_is_selected, task):
+        return "the task is left to Celery"
+    if not options.get("task_type") and app.conf.task_always_eager:  # or apply_async() has asked
+        return "task_always_eager is set"
     given = options.get("connection") or getattr(options.get("producer"), "connection", None)
     if given and groups.once(_is_other_broker, app, given):
         return "it goes to another broker"
@@ -203,10 +206,8 @@ def _why_left_to_celery(app: Any, task: Any, kwargs: Any, options: dict[str, Any
     return ""
 
 
-def _why_not_selected(app: Any, task: Any) -> str:
-    if not (selection.is_relayed(task) and selection.is_durable(task)):
-        return "the task is left to Celery"
-    return "task_always_eager is set" if app.conf.task_always_eager else ""
+def _is_selected(task: Any) -> bool:
+    return selection.is_relayed(task) and selection.is_durable(task)
 
 
 def _is_other_broker(app: Any, connection: Any) -> bool:

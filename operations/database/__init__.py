@@ -22,6 +22,7 @@ from django.db import (
     transaction,
 )
 from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.backends.postgresql.base import DatabaseWrapper
 from django.db.models import QuerySet
 from psycopg import errors as pg
 from psycopg.rows import dict_row
@@ -250,7 +251,12 @@ def _plans_of(database: BaseDatabaseWrapper) -> Plans | None:
         return None
     if database.connection is None or not is_own:
         # Here Django connects, checks the health, and stops a test that may not use the database.
-        database.cursor().close()
+        if type(database) is DatabaseWrapper and "cursor" not in vars(database):
+            database.close_if_health_check_failed()  # the same without a cursor, which is slow
+            database.ensure_connection()
+            database.validate_thread_sharing()
+        else:
+            database.cursor().close()
     # Wrappers may rewrite the statement, and connecting may add one. The query log should show the
     # statement's values.
     if conf.DATABASE_POOLED or database.execute_wrappers or database.queries_logged:

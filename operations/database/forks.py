@@ -22,7 +22,8 @@ _inherited: list[Any] = []
 
 def avoiding_inherited() -> AbstractContextManager[None]:
     """Return a context whose default connection is not shared with the parent process."""
-    return separate_connection() if is_inherited(connections[DEFAULT_DB_ALIAS]) else nullcontext()
+    is_shared = _inherited and is_inherited(connections[DEFAULT_DB_ALIAS])
+    return separate_connection() if is_shared else nullcontext()
 
 
 def avoiding_full_pool(seconds: float) -> AbstractContextManager[None]:

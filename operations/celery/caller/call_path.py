@@ -14,7 +14,7 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import Any
 
-from django.db import connection, transaction
+from django.db import DEFAULT_DB_ALIAS, connections, transaction
 
 from operations.celery.caller import (
     after_commit,
@@ -214,7 +214,8 @@ def _store(calls: Sequence[OutgoingCall], producer: Any, *, has_returned: bool =
     def insert() -> list[OutgoingCall]:
         """Insert the calls, and return those that can be published now."""
         # Django has no hook for a commit that the project makes by hand.
-        is_atomic, is_committed = connection.in_atomic_block, database.commits_at_once()
+        db = connections[DEFAULT_DB_ALIAS]
+        is_atomic, is_committed = db.in_atomic_block, database.commits_at_once(db)
         inserting.insert(calls, can_send=is_atomic or is_committed)
         new = [call for call in calls if call.is_new and _has_work_after_commit(call)]
         if new and is_atomic:

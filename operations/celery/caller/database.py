@@ -54,10 +54,11 @@ def write(
         hold its key, for example
     :param is_checked: :func:`transaction_takes_calls` has just said yes
     """
-    if is_doomed():
+    db = _default()
+    if _is_doomed(db):
         return in_outage(DatabaseUnavailable("The caller's transaction has failed."))
     try:
-        if is_checked or (_is_in_transaction() and _may_insert()):
+        if is_checked or (_is_in_transaction(db) and _may_insert()):
             with deadline.unless_busy(PATIENCE):  # giving up would end the transaction
                 return statements()
         with _bounded(app, needs_row=needs_row), _workers_own():
@@ -71,7 +72,8 @@ def _outside_transaction(statements: Callable[[], T]) -> T:
 
     An error does no harm here, so they are tried without checking privileges first.
     """
-    if not (_is_in_transaction() or _is_unusable(_default())):
+    db = _default()
+    if not (_is_in_transaction(db) or _is_unusable(db)):
         with forks.avoiding_full_pool(PATIENCE):
             try:
                 if persistently(_connect_to_write):
@@ -166,7 +168,10 @@ def _may_insert() -> bool:
 
 def is_doomed() -> bool:
     """Whether the caller is in a transaction, or a savepoint, that can only be rolled back."""
-    db = _default()
+    return _is_doomed(_default())
+
+
+def _is_doomed(db: Any) -> bool:
     if db.connection is None:
         return False
     if db.in_atomic_block and (db.needs_rollback or db.connection.closed):
@@ -174,8 +179,7 @@ def is_doomed() -> bool:
     return bool(db.connection.pgconn.transaction_status == TransactionStatus.INERROR)
 
 
-def commits_at_once() -> bool:
-    db = _default()
+def commits_at_once(db: Any) -> bool:
     return bool(db.settings_dict["AUTOCOMMIT"] if db.connection is None else db.autocommit)
 
 
@@ -185,11 +189,11 @@ def transaction_key() -> object:
     return threading.get_ident(), db.in_atomic_block, *db.savepoint_ids
 
 
-def _is_in_transaction() -> bool:
+def _is_in_transaction(db: Any) -> bool:
     """Whether the caller is in a transaction, even one begun in SQL and unknown to Django."""
-    raw = _default().connection
+    raw = db.connection
     has_begun = raw is not None and raw.pgconn.transaction_status == TransactionStatus.INTRANS
-    return has_begun or not commits_at_once()
+    return has_begun or not commits_at_once(db)
 
 
 def _is_unusable(db: Any) -> bool:

@@ -11,6 +11,8 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, TypeVar
 
+from django.db import connection
+
 from operations.celery.caller import database, inserting
 from operations.celery.caller.call import OutgoingCall
 from operations.database.dedicated import dedicated
@@ -64,7 +66,7 @@ class Group:
         is_full = len(self._held) >= MOST_CALLS or self._bytes >= MOST_BYTES
         if is_slow or is_full or self._is_overdue:
             return True
-        if self._is_lazy and self._timer is None and database.commits_at_once():
+        if self._is_lazy and self._timer is None and database.commits_at_once(connection):
             self._timer = threading.Timer(LONGEST_HOLD, self._leave_to_dispatcher)
             self._timer.start()
         return False

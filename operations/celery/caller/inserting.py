@@ -88,8 +88,8 @@ def _insert_plain(calls: Sequence[OutgoingCall]) -> bool:
 
 def _durations(call: OutgoingCall) -> tuple[timedelta | None, timedelta | None]:
     """Return the time until ``eta`` and ``expires``. The database may have another clock."""
-    now = datetime.now(UTC)
-    eta, expires = (call.message.time(name, call.task.app) for name in ("eta", "expires"))
+    now, message, app = datetime.now(UTC), call.message, call.task.app
+    eta, expires = message.time("eta", app), message.time("expires", app)
     return (
         min(eta, _LATEST) - now if eta else None,
         min(expires, _LATEST) - now if expires else None,

@@ -63,9 +63,10 @@ def why_without_store(app: Any) -> str:
     if why := why_no_database():
         return why
     # Django's test cases and pytest-django replace these methods to forbid queries.
-    methods = connection.ensure_connection, connection.cursor
+    database = connections[DEFAULT_DB_ALIAS]
+    methods = database.ensure_connection, database.cursor
     places = {getattr(method, "__module__", "").partition(".")[0] for method in methods}
-    if "pytest_django" in places or type(connection.cursor).__name__ == "_DatabaseFailure":
+    if "pytest_django" in places or type(database.cursor).__name__ == "_DatabaseFailure":
         return "this test has no access to the database"
     return ""
 

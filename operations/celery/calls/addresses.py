@@ -1,6 +1,9 @@
 """Where an application's broker is, and so which deployment its calls belong to."""
 
 import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import lru_cache
 from typing import Any
 
@@ -14,6 +17,8 @@ _PORTS = {"amqp": 5672, "redis": 6379, "sentinel": 26379}
 #: The transport options that keep two projects apart behind one URL.
 _NAMESPACES = ("master_name", "global_keyprefix", "region", "queue_name_prefix")
 
+_known: ContextVar[tuple[Any, Any] | None] = ContextVar("broker_url", default=None)
+
 
 def add(app: Any) -> None:
     """This process serves the application's deployment. Its configuration is not read yet."""
@@ -24,9 +29,24 @@ def deployment_of(app: Any) -> str:
     return deployments.name_for(address_of(app))
 
 
+def url_of(app: Any) -> Any:
+    known = _known.get()
+    return known[1] if known and known[0] is app else app.conf.broker_write_url
+
+
+@contextmanager
+def knowing(app: Any, url: Any) -> Iterator[None]:
+    """Spare this block from reading the URL again, which takes a twentieth of a call's time."""
+    token = _known.set((app, url))
+    try:
+        yield
+    finally:
+        _known.reset(token)
+
+
 def urls_of(app: Any) -> list[str]:
     """Celery takes one URL, a list, or several with semicolons between them."""
-    given = app.conf.broker_write_url or "amqp://"
+    given = url_of(app) or "amqp://"
     return given.split(";") if isinstance(given, str) else list(given)
 
 

@@ -55,20 +55,18 @@ def unpacked(data: Any) -> Any:
 
 
 def is_storable(data: Any, depth: int = 0) -> bool:
-    match data:
-        case None | int():
-            return True
-        case str():
-            return "\0" not in data and (
-                data.isascii() or data.encode(errors="replace").decode() == data
-            )
-        case float():  # 1e16 would return as a whole number
-            return math.isfinite(data) and abs(data) < 1e16 and repr(data) != "-0.0"
-        case list():
-            return depth < DEEPEST and all(is_storable(item, depth + 1) for item in data)
-        case dict():
-            return is_storable([*data, *data.values()], depth)
-    return True
+    """Whether it is JSON data that PostgreSQL returns unchanged."""
+    if isinstance(data, list | dict):
+        for item in [*data, *data.values()] if isinstance(data, dict) else data:
+            is_plain = item is None or (type(item) is str and item.isascii() and "\0" not in item)
+            if not (is_plain or (depth < DEEPEST and is_storable(item, depth + 1))):
+                return False
+        return depth < DEEPEST
+    if isinstance(data, str):
+        return "\0" not in data and data.encode(errors="replace").decode() == data
+    if isinstance(data, float):  # 1e16 would return as a whole number
+        return math.isfinite(data) and abs(data) < 1e16 and repr(data) != "-0.0"
+    return data is None or isinstance(data, int)
 
 
 def key_orders(data: Any) -> Iterator[list[int]]:

@@ -151,7 +151,8 @@ class Message:
         }
         request |= {name: options.pop(name) for name in _PROPERTIES if name in options}
         request["delivery_info"] = {name: options.pop(name, None) for name in _DELIVERY}
-        request = codec.encode(request, "json")
+        if not (is_storable := codec.is_storable(request)):
+            request = codec.encode(request, "json")
         own: dict[str, Any] = {"queue": self.queue, "app": self.app}
         own["format"] = [self.content_type, self.encoding]
         own["options"] = _storable_options(options)
@@ -168,7 +169,8 @@ class Message:
         else:
             body = self.body.encode() if isinstance(self.body, str) else self.body
             args, kwargs, own["opaque"] = base64.b64encode(body).decode(), {}, True
-        if unfit := [name for name, value in request.items() if not codec.is_storable(value)]:
+        unchecked = request.keys() & _CANVAS if is_storable else request
+        if unfit := [name for name in unchecked if not codec.is_storable(request[name])]:
             own["packed"] = {name: json.dumps(request.pop(name)) for name in unfit}
         if data:
             orders = list(codec.key_orders([args, kwargs, *map(request.get, _CANVAS)]))

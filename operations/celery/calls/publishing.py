@@ -3,9 +3,10 @@
 import re
 import time
 import uuid
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -108,7 +109,7 @@ def split_route(route: str) -> tuple[str, int | None]:
 
 def breaker_of(app: Any) -> Breaker:
     """The broker's circuit breaker. While it is open, callers leave messages to the dispatcher."""
-    return breaker_for(f"celery:{app.conf.broker_write_url}")
+    return breaker_for(f"celery:{addresses.url_of(app)}")
 
 
 def paused_queues(app: Any) -> list[str]:
@@ -159,8 +160,33 @@ def publish(app: Any, producer: Any, message: Message, ticket: Ticket) -> None:
 def send(producer: Any, body: Any, **options: Any) -> None:
     """Publish a message, and fail at once if the broker is down."""
     connect(producer)
+    if producer.connection.transport.driver_type == "redis":
+        _spare_redis(producer, options)
     policy = _AT_ONCE | {"max_retries": max(1, len(_nodes(producer.connection)))}
     producer.publish(body, **options | {"retry": True, "retry_policy": policy})
+
+
+def _spare_redis(producer: Any, options: dict[str, Any]) -> None:
+    """Leave out what kombu repeats for each message, which is a third of its work.
+
+    It builds a new client, and copies a queue only to find it declared. After a reconnect, Redis
+    needs no declaration for a message that goes straight to its queue.
+    """
+    channel, declared = producer.channel, producer.connection.declared_entities
+    if type(channel).__module__ == "kombu.transport.redis":
+        vars(channel).setdefault("conn_or_acquire", partial(_kept_client, channel))
+    if options.get("exchange") == "":
+        options["declare"] = [
+            each for each in options.get("declare") or () if hash(each) not in declared
+        ]
+
+
+def _kept_client(channel: Any, client: Any = None) -> AbstractContextManager[Any]:
+    kept = vars(channel).get("sekali_client")
+    if kept is None or kept.connection_pool is not channel.pool:
+        with type(channel).conn_or_acquire(channel) as kept:
+            channel.sekali_client = kept
+    return nullcontext(client or kept)
 
 
 def connect(producer: Any) -> str | None:

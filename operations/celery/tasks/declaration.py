@@ -229,7 +229,8 @@ def _with_copies(task: Any, payload: dict[str, Any]) -> dict[str, Any]:
 
 
 def _copied(task: Any) -> set[str]:
-    options = options_of(task)
+    if not (options := options_of(task)):
+        return set()
     names = set(options.get("personal", ()))
     for option in ("resource", "unique", "rate_key"):
         names |= names_in(options.get(option, ""))
