@@ -36,8 +36,9 @@ _DISCOVERY = (
 #: What ``make_durable()`` needs in the project's own ``celery worker``.
 CELERY_WORKER = (
     *_DISCOVERY,
+    *_names("celery._state:", "push_current_task pop_current_task"),
     *_names("celery.app.base:Celery.", "send_task control_cls _get_backend _backend"),
-    *_names("celery.app.task:Task.", "retry _get_exec_options __trace__"),
+    *_names("celery.app.task:Task.", "retry _get_exec_options __trace__ request_stack"),
     *_names("celery.app.trace:", "build_tracer(Info) TraceInfo trace_ok_t"),
     *_names("celery.backends.base:Backend.", "on_task_call mark_as_done chord_error_from_stack"),
     *_names("celery.backends.base:Backend.", "apply_chord set_chord_size on_chord_part_return"),
@@ -58,7 +59,7 @@ CELERY_WORKER = (
     *_names("celery.worker.state:", "requests reserved_requests active_requests"),
     *_names("celery.worker.state:", "should_stop should_terminate revoked._data"),
     *_names("celery.worker.strategy:", "hybrid_to_proto2"),
-    *_names("kombu.connection:Connection.", "_reraise_as_library_errors"),
+    *_names("kombu.connection:Connection.", "_reraise_as_library_errors declared_entities"),
     *_names("kombu.utils.objects:", "cached_property"),
     *_names("<app>:", "fixups"),
     *_names("<consumer>:", "strategies task_buckets"),

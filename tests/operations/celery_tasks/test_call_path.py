@@ -62,6 +62,16 @@ def test_the_round_trips_of_a_call(echo, database, way, age):
     assert len(sent(echo.app)) == Operation.objects.count() == 4
 
 
+def test_a_call_builds_no_redis_client_and_survives_a_restart_of_redis(echo, broker):
+    echo.delay(1)
+    with mock.patch("redis.Redis.__init__", side_effect=AssertionError("a new client")):
+        echo.delay(2)
+    assert sent(echo.app) == [1, 2]
+    broker.restart()
+    echo.delay(3)
+    assert sent(echo.app) == [3]
+
+
 @pytest.mark.parametrize("protocol", [1, 2])
 def test_a_list_that_is_filled_before_the_commit_is_sent_whole(either, protocol):
     either.app.conf.task_protocol, ids = protocol, []
