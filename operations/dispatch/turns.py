@@ -7,6 +7,7 @@ import hashlib
 import math
 import time
 from collections.abc import Callable, Iterator
+from functools import lru_cache
 from operator import attrgetter
 
 from django.db import connection
@@ -69,13 +70,19 @@ def _abilities(presence: Presence, broker: Broker | None) -> Iterator[str]:
     Another node can dispatch for this one only if it has all of these.
     """
     yield "rules of 0.7"  # earlier ones end calls for waiting, and know no runs over calls
-    yield "kinds " + _digest(sorted(str(_DEFINITION(kind)) for kind in registry.kinds()))
+    yield "kinds " + _digest_of_kinds(tuple(map(_DEFINITION, registry.kinds())))
     yield "duties " + _digest(sorted(duties.names()))
     yield from (f"deployment {name}" for name in deployments.served())
     if broker:
         yield "broker " + _digest([conf.BROKER_URL.rpartition("@")[2], broker.prefix])
     if presence.role == Node.Role.CELERY_WORKER:
         yield "unpickling"  # which the ending of a call may need
+
+
+@lru_cache(1)
+def _digest_of_kinds(definitions: tuple[object, ...]) -> str:
+    """Each renewal of the node's row asks for it, and a project may have hundreds of tasks."""
+    return _digest(sorted(map(str, definitions)))
 
 
 def _digest(value: object) -> str:

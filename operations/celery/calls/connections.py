@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from functools import partial
 from itertools import product
 from typing import Any, NamedTuple
@@ -91,11 +91,18 @@ class QueueState(NamedTuple):
     precedence: Callable[[int], int] = lambda _: 0
 
 
-def state_of(app: Any, producer: Any, queue: str) -> QueueState:
-    """Ask the broker about a queue. One that does not exist, or can never be used, is empty."""
+def state_of(
+    app: Any, producer: Any, queue: str, shared_channel: Callable[[Any], Any] | None = None
+) -> QueueState:
+    """Ask the broker about a queue. One that does not exist, or can never be used, is empty.
+
+    :param shared_channel: gives a producer's channel for several questions. Only Redis uses it,
+        where each new channel opens two connections. RabbitMQ closes a channel after an error
+    """
     driver = producer.connection.transport.driver_type
     try:
-        with producer.connection.channel() as channel:
+        shared = driver == "redis" and shared_channel and shared_channel(producer)
+        with nullcontext(shared) if shared else producer.connection.channel() as channel:
             # On Redis, declaring creates nothing, and the passive way ignores ``global_keyprefix``.
             found = channel.queue_declare(queue, passive=driver != "redis")
     except Exception as error:

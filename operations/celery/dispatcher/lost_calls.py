@@ -13,8 +13,8 @@ from the database. ``doctor`` reports the calls that keep coming back.
 """
 
 from collections import Counter
-from contextlib import suppress
-from functools import partial
+from contextlib import ExitStack, suppress
+from functools import cache, partial
 from itertools import filterfalse
 from typing import Any, NamedTuple
 
@@ -180,14 +180,15 @@ def _send_probes(calls: list[_Overdue]) -> None:
 def _states_of_queues(calls: list[_Overdue]) -> dict[tuple[Any, str], QueueState]:
     """The states of the calls' queues that can be asked now. An unknown queue counts as empty."""
     states = {}
-    with stored_calls.Producers() as producers:
+    with stored_calls.Producers() as producers, ExitStack() as channels:
+        # A kept channel could still lead to the former server after a failover.
+        channel = cache(lambda producer: channels.enter_context(producer.connection.channel()))
         for (app, queue), task in {(call.app, call.queue): call.task for call in calls}.items():
             if not (producer := producers.of(app)):
                 continue
             try:
-                states[app, queue] = (
-                    connections.state_of(app, producer, queue) if queue else QueueState(True)
-                )
+                state = queue and connections.state_of(app, producer, queue, channel)
+                states[app, queue] = state or QueueState(True)
             except Exception as error:  # noqa: BLE001  (each transport has its own)
                 stored_calls.report_failure(app, task, queue, error)
     return states

@@ -206,6 +206,15 @@ def test_a_search_reads_one_call_of_a_queue_that_has_lost_none(app, echo):
         assert (resend(), read.call_count) == (5, 2 + 2 + 5)
 
 
+def test_a_search_does_not_connect_to_redis_for_each_queue(app, echo, broker):
+    group(echo.s().set(queue=f"queue-{number}") for number in range(20)).delay()
+    make_overdue()
+    with broker.client() as client:
+        before = client.info("stats")["total_connections_received"]
+        assert resend() == 0
+        assert client.info("stats")["total_connections_received"] - before < 10
+
+
 def findings():
     Operation.objects.update(not_before=Now() - timedelta(minutes=2))
     return [finding.problem for finding in dict(examine(["unclaimed calls"]))["unclaimed calls"]]
