@@ -148,7 +148,7 @@ class Reader:
             if list(self.types) not in ([str], [str, NoneType]) and _BROKEN.match(text):
                 raise forms.ValidationError("Correct this value, or put a text in quotes.")
             return text
-        is_scalar = type(value) in (int, float, bool)
+        is_scalar = type(value) in (int, float, bool) and "(" not in text  # int("7") says its type
         if self.is_strict:
             digits = text.strip() if is_scalar else parsed(text, as_digits=True)
             return self._fitted(value, digits, text)

@@ -27,6 +27,7 @@ _TYPES: dict[str, Callable[[str], Any]] = {
     "bytes": str.encode,
     "base64": base64.b64decode,
     "float": float,
+    "int": int,
 }
 _NAMES = {name.lower(): name for name in _TYPES}
 _WORDS = {"true": "True", "false": "False", "null": "None"}

@@ -175,6 +175,7 @@ def selects(row, text):
         ("Optional[list[date]]", NONE, '["2026-04-03"]', [DAY]),
         ("any words", NONE, "7", 7),
         (Any, False, "true", True),
+        (NONE, "all", 'int("7")', 7),
     ],
 )
 def test_the_annotation_decides_and_then_the_default(annotation, default, text, value):
