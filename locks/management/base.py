@@ -5,7 +5,7 @@ import signal
 import sys
 from typing import Any
 
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management.base import BaseCommand
 
 from sekali import discovery
 from sekali.database import is_outage
@@ -18,11 +18,6 @@ class ReportCommand(BaseCommand):
     """
 
     def execute(self, *args: Any, **options: Any) -> Any:
-        if (reason := options.get("reason")) is None:
-            options["reason"] = ""
-        elif not reason.strip():
-            # An unset shell variable must not turn an action into its preview.
-            raise CommandError("--reason is empty. Give a reason for the audit log.")
         discovery.finish_for_operators(is_command=True)
         return super().execute(*args, **options)
 

@@ -11,7 +11,9 @@ from operations.controls.users import find_user
 
 def add_author_arguments(parser: argparse.ArgumentParser, *, reason_required: bool) -> None:
     """Add ``--reason`` and ``--by``."""
-    parser.add_argument("--reason", required=reason_required, help="The reason, for the audit log.")
+    parser.add_argument(
+        "--reason", required=reason_required, default="", help="The reason, for the audit log."
+    )
     parser.add_argument(
         "--by", help="Your user name in Sekali. Default: your login on this machine."
     )

@@ -1,6 +1,5 @@
 """Loaded by schemathesis, as ``schemathesis.toml`` says."""
 
-import re
 import secrets
 from typing import Any
 
@@ -20,7 +19,11 @@ def before_call(_context: Any, case: Any, _kwargs: Any) -> None:
 def _name_an_argument(values: Any) -> None:
     """Replace a well-formed ``where``, since no schema can say which arguments a kind has."""
     where = values.get("where") if isinstance(values, dict) else None
-    if isinstance(where, str) and where.strip() and re.fullmatch("[^\0]{1,2000}", where):
+    if not isinstance(where, str):
+        return
+    if len(where) > 2000:  # in other characters, the web server would refuse the URL first
+        values["where"] = "x" * 2001
+    elif where.strip() and "\0" not in where:
         values["where"] = "sku=sku-1"
         if "kind" in values:
             del values["where"]

@@ -28,7 +28,7 @@ class Command(ReportCommand):
             "--older-than", type=float, default=0, metavar="SECONDS", help="only those held longer"
         )
         parser.add_argument("--release", metavar="KEY", help="release this key, whoever holds it")
-        parser.add_argument("--reason", help="why it is released, for the log")
+        parser.add_argument("--reason", default="", help="why it is released, for the log")
         parser.add_argument("--backend", choices=["valkey", "postgres"], default=None)
 
     def handle(self, *_args: Any, **options: Any) -> None:

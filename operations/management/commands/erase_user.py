@@ -3,18 +3,17 @@
 import argparse
 from typing import Any
 
-from django.core.management.base import CommandError
+from django.core.management.base import BaseCommand, CommandError
 from django.db import transaction
 from django.db.models import QuerySet
 
-from locks.management.base import ReportCommand
 from operations.controls import audit
 from operations.controls.users import find_user
 from operations.housekeeping import personal_data
 from operations.management.author import author_of
 
 
-class Command(ReportCommand):
+class Command(BaseCommand):
     help = "Remove a user's payloads, results, keys and tokens. The account is left to the project."
 
     def add_arguments(self, parser: argparse.ArgumentParser) -> None:

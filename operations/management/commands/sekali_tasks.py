@@ -52,9 +52,15 @@ class Command(ReportCommand):
         finding.add_arguments(parser)
         parser.add_argument("--json", action="store_true", help="Write JSON.")
         add_author_arguments(parser, reason_required=False)
+        parser.set_defaults(reason=None)
 
     def handle(self, *_: Any, **options: Any) -> None:
         action = options["action"]
+        if (reason := options["reason"]) is None:
+            options["reason"] = ""
+        elif action in ("cancel", "run-again", "run") and not reason.strip():
+            # An unset shell variable must not turn an action into its preview.
+            raise CommandError("--reason is empty. Give a reason for the audit log.")
         for name, actions in _ONLY_FOR.items():
             is_given = options[name] is not None and (options[name] is not False or name == "wait")
             if is_given and action not in actions:

@@ -208,23 +208,16 @@ def test_a_pattern_spares_operations_unless_they_are_asked_for(export, ship):
 
 
 @pytest.mark.parametrize("reason", ["", " "])
-def test_an_empty_reason_is_an_error_in_every_command(export, reason):
+def test_an_empty_reason_never_turns_an_action_into_its_preview(export, reason):
     export.delay(1)
-    for line in (
-        "sekali_tasks cancel shop.*",
-        "sekali_tasks run-again shop.*",
-        "sekali_tasks run shop.export --set=customer_id=1",
-        "dead_letters replay --all",
-        "replay_runs pause 1",
-        "kinds pause shop.export",
-        "operation 1",
-        "leases --release=a",
-        "erase_user ada",
-    ):
-        name, *arguments = line.split()
+    for line in ("cancel shop.*", "run-again shop.*", "run shop.export --set=customer_id=1"):
         with pytest.raises(CommandError, match="--reason is empty"):
-            command(*arguments, "--reason", reason, name=name)
+            command(*line.split(), "--reason", reason)
+    with pytest.raises(CommandError, match="reason"):
+        command("pause", "shop.export", "--reason", reason, name="kinds")
     assert states() == ["pending"]
+    command("replay", "--all", "--reason", reason, name="dead_letters")  # it needs none
+    assert ReplayRun.objects.count() == 1
 
 
 def test_a_run_walks_in_windows_and_spares_what_arrives_later(export, monkeypatch):
