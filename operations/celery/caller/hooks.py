@@ -180,9 +180,12 @@ class _CallOnCommit:
     def _arguments(self) -> str:
         return repr((self._given[:2], self._options.get("args"), self._options.get("kwargs")))
 
-    def _apply(self, more: dict[str, Any]) -> None:
+    def _note_arguments(self) -> None:
         self._made_with = self._arguments()
+
+    def _apply(self, more: dict[str, Any]) -> None:
         with chain.inheriting(*self._captured), ExitStack() as stack:
+            stack.callback(self._note_arguments)  # last, since a signal's receiver may change them
             if self._parent:
                 push_current_task(self._parent)
                 stack.callback(pop_current_task)

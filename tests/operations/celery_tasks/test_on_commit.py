@@ -134,6 +134,14 @@ def test_the_call_has_the_parent_that_has_returned(either_app):
     assert (parents, len(result.children)) == ([result.id], 1)
 
 
+def test_a_receiver_that_changes_the_arguments_is_called_once(either, before_publish):
+    ids = []
+    before_publish(lambda: ids.append(len(ids)))
+    with transaction.atomic():
+        either.delay_on_commit(ids)
+    assert sent(either.app) == [[0]]
+
+
 def test_a_refusal_comes_after_the_commit(echo):
     echo.delay()  # the task becomes a kind
     kind_controls.change("celery:echo", operator(), reason="test", accepting=False)
