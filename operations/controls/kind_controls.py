@@ -93,7 +93,8 @@ def changing(names: Collection[str], author: Author, reason: str) -> Iterator[Pa
         yield pauses
         waiting = _release_waiting_calls(pauses)
         for row in _locked(waiting):
-            if row.kind not in before:
+            # If an earlier release has changed it meanwhile, the next block adopts that.
+            if row.kind not in before and not (row.paused or row.resumed_at):
                 pauses.rows[row.kind], before[row.kind] = row, copy(row)
         for name, row in pauses.rows.items():
             pauses.sum_up(row)

@@ -126,9 +126,10 @@ def resume(
 
     :raises Invalid: nothing was changed
     """
-    names, patterns = _chosen(kinds, queue, reason), _patterns(kinds)
+    patterns = _patterns(kinds)
+    key = QUEUE_CONTROL + queue if queue else key_of(patterns)
+    names = _chosen(kinds, queue, reason, held=held_by(kinds))
     with kind_controls.changing(names, author, reason) as found:
-        key = QUEUE_CONTROL + queue if queue else key_of(patterns)
         if queue or found.has(key):
             found.resume(key, ())
         else:
@@ -136,6 +137,12 @@ def resume(
             for pattern in sorted(patterns, key=lambda each: not found.has(key_of([each]))):
                 found.resume(key_of([pattern]), _named_by([pattern]))
     return names
+
+
+def held_by(kinds: Iterable[str]) -> list[str]:
+    """What the pause that was made with these names holds, even if a deploy has removed it."""
+    made = PauseSet.read().pauses.get(key_of(_patterns(kinds)))
+    return made.holds if made else []
 
 
 def _patterns(kinds: Iterable[str]) -> list[str]:
@@ -147,13 +154,18 @@ def _named_by(patterns: Collection[str]) -> list[str]:
     return all_kinds() if list(patterns) == [ALL] else matching(patterns)
 
 
-def _chosen(kinds: Collection[str], queue: str, reason: str) -> list[str]:
+def _chosen(kinds: Collection[str], queue: str, reason: str, held: Iterable[str] = ()) -> list[str]:
     if bool(kinds) == bool(queue):
         raise Invalid("queue" if queue else "kinds", "Name either kinds or a queue.")
     if not reason.strip():
         raise Invalid("reason", "A decision needs a reason.")
     if kinds:
-        return _named_by(kinds)
+        try:
+            return _named_by(kinds)
+        except Invalid:
+            if not held:
+                raise
+            return list(held)
     if len(queue) > _LONGEST_QUEUE:
         raise Invalid("queue", f"Its name has over {_LONGEST_QUEUE} characters. Pause its tasks.")
     pulled = [kind.name for kind in registry.kinds() if kind.queue == queue and not kind.relayed]
@@ -180,19 +192,17 @@ def lift_rates() -> None:
     if not finds_any(controls):
         return
     seen = PauseSet.read()
-    is_needed_later = {}
-    for name in {name for each in seen.pauses.values() for name in each.slows}:
-        since = seen.slowed.get(name)
-        if not (seen.holding(name) or (since and piles.exists(name, since, paused=False))):
-            is_needed_later[name] = piles.exists(name, seen.now, paused=True)
-    if all(is_needed and name not in seen.slowed for name, is_needed in is_needed_later.items()):
+    free = {name for each in seen.pauses.values() for name in each.slows if not seen.holding(name)}
+    done = free - piles.left(seen.slowed, paused=False)
+    needed_later = piles.left(dict.fromkeys(done, seen.now), paused=True)
+    if done <= needed_later - seen.slowed.keys():
         return
     reason = "All that had piled up during the pause has started."
     with kind_controls.changing([], _SEKALI, reason) as found:
-        for name, is_needed in is_needed_later.items():
+        for name in done:
             if found.slowed.get(name) == seen.slowed.get(name) and not found.holding(name):
                 found.slowed.pop(name, None)
-                if not is_needed:
+                if name not in needed_later:
                     found.lift(name)
 
 

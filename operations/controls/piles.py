@@ -1,13 +1,13 @@
 """The calls that have piled up during a pause, and for which its rate is meant."""
 
 from collections import defaultdict
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from datetime import datetime
 
 from operations.controls import workers
-from operations.database import array, execute, fetch_all
+from operations.database import array, fetch_all
 from operations.kinds import registry
-from operations.states import deployments, loops, rates
+from operations.states import deployments, loops, outbox, rates
 from operations.states.shared_sql import BACKLOG, BLOCKED_BY_DEAD, QUEUE
 from sekali.celery_kinds import CELERY_PREFIX, QUEUE_CONTROL
 
@@ -22,16 +22,16 @@ _WAITING = f"""
 SELECT DISTINCT kind, {QUEUE} AS queue, {loops.INNER_KIND} AS inner_kind FROM {_DUE}
 WHERE kind = ANY(%(kinds)s::text[])
 """
-#: A call that no worker has taken within so many seconds of its message no longer counts. Nobody
-#: may consume its queue, and a rate lets only a second's worth of calls have a message.
-UNTAKEN = 15
 _IS_PAUSED = f"({QUEUE} = ANY(%(paused_queues)s::text[]) OR {rates.IS_PAUSED_LOOP}) IS TRUE"
-_ANY = f"""
-SELECT FROM {_DUE}
-WHERE kind = %(kind)s AND not_before <= %(since)s AND ({_IS_PAUSED}) = %(paused)s
-  AND (%(paused)s OR (sent_at < statement_timestamp() - interval '{UNTAKEN} s') IS NOT TRUE)
-  AND (deployment IS NULL OR deployment = ANY(%(alive)s::text[])) AND NOT {BLOCKED_BY_DEAD}
-LIMIT 1
+_LEFT = f"""
+SELECT name FROM unnest(%(kinds)s::text[], %(since)s::timestamptz[]) AS pile (name, since),
+LATERAL (
+    SELECT FROM {_DUE}
+    WHERE kind = name AND not_before <= since AND ({_IS_PAUSED}) = %(paused)s
+      AND (%(paused)s OR {outbox.IS_UNTAKEN} IS NOT TRUE)
+      AND (deployment IS NULL OR deployment = ANY(%(alive)s::text[])) AND NOT {BLOCKED_BY_DEAD}
+    LIMIT 1
+) AS first
 """
 
 
@@ -48,17 +48,19 @@ def kinds_waiting_for(controls: Collection[str]) -> dict[str, set[str]]:
     return found
 
 
-def exists(kind: str, since: datetime, *, paused: bool) -> bool:
-    """Whether a call that was due at that time still waits, unless it is stuck for good.
+def left(since: Mapping[str, datetime], *, paused: bool) -> set[str]:
+    """The kinds of which a call still waits that was due at their time, unless it is stuck.
 
     :param paused: ask for the calls that a pause of their queue or task holds, or for the others
     """
+    if not since:
+        return set()
     parameters = {
-        "kind": kind,
-        "since": since,
+        "kinds": array(since),
+        "since": array(since.values()),
         "paused": paused,
         "paused_queues": array(rates.paused_queues()),
         "alive": array({*deployments.served(), *workers.running_deployments()}),
         "blockable_kinds": array(registry.blockable()),
     }
-    return bool(execute(_ANY, parameters, indexed=True))
+    return {row["name"] for row in fetch_all(_LEFT, parameters, indexed=True)}

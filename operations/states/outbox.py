@@ -179,10 +179,12 @@ def enqueue_due(
     deprecated and ignored.
     """
     marked: list[Envelope] = []
-    choose = partial(next_up.choose, deployments=deployments.served(), paused_queues=paused_queues)
     for name in kinds:
         kind = registry.get(name)
-        most = min(limit, len(marked) + _most_messages(kind, limit))
+        room, stuck = _most_messages(kind, limit)
+        closed = [*paused_queues, *stuck]
+        choose = partial(next_up.choose, deployments=deployments.served(), paused_queues=closed)
+        most = min(limit, len(marked) + room)
         wanted = most - len(marked)
         while len(marked) < most and (rows := choose(kind, wanted).rows):
             tenants = {row["id"]: row["tenant"] for row in rows}
@@ -201,26 +203,35 @@ def enqueue_due(
     return marked
 
 
+#: No worker has taken the message for a while, so nobody may consume its queue.
+IS_UNTAKEN = "(sent_at < statement_timestamp() - interval '15 s')"
 _MOST_MESSAGES = f"""
-SELECT most - (
-    SELECT count(*) FROM operations_operation
-    WHERE kind = %(kind)s AND {IS_READY} AND sent_at IS NOT NULL AND {IS_OURS}
-) AS most
-FROM LEAST(%(starts)s::int, (
-    SELECT LEAST(ceil(rate)::int, max_running) FROM operations_kindcontrol WHERE kind = %(kind)s
-)) AS most WHERE most IS NOT NULL
+WITH control AS (SELECT * FROM operations_kindcontrol WHERE kind = %(kind)s), sent AS (
+    SELECT queue, count(*) AS number, count(queue) FILTER (
+        WHERE {IS_UNTAKEN} AND (SELECT resumed_at FROM control) IS NOT NULL
+    ) AS untaken
+    FROM operations_operation
+    WHERE kind = %(kind)s AND {IS_READY} AND sent_at IS NOT NULL AND {IS_OURS} GROUP BY queue
+)
+SELECT most - (SELECT COALESCE(sum(number - untaken), 0) FROM sent) AS most,
+    ARRAY(SELECT queue::text FROM sent WHERE untaken >= most) AS stuck
+FROM LEAST(%(starts)s::int, (SELECT LEAST(ceil(rate)::int, max_running) FROM control)) AS most
+WHERE most IS NOT NULL
 """
 
 
-def _most_messages(kind: Kind, otherwise: int) -> int:
-    """Return how many more messages the kind's limits allow, or ``otherwise`` if it has none.
+def _most_messages(kind: Kind, otherwise: int) -> tuple[int, list[str]]:
+    """Return how many more messages the kind's limits allow, and the queues that get none.
 
-    More messages than a limit allows at once would only be refused, and sent again.
+    More messages than a limit allows at once would only be refused, and sent again. After a pause,
+    untaken messages count only for their own queue, or the rest of the pile would never start.
+
+    :param otherwise: the number for a kind without limits
     """
     starts = kind.parsed_rate.starts if kind.parsed_rate and not kind.rate_key else None
     parameters = {"kind": kind.name, "starts": starts, **deployments.parameters()}
     rows = fetch_all(_MOST_MESSAGES, parameters, indexed=True)
-    return int(rows[0]["most"]) if rows else otherwise
+    return (int(rows[0]["most"]), rows[0]["stuck"]) if rows else (otherwise, [])
 
 
 #: ``due_at`` goes back, since the operation has waited for a worker since then.

@@ -109,7 +109,8 @@ class Command(ReportCommand):
                 (self.stderr if options["json"] else self.stdout).write(note)
 
     def _pause_or_resume(self, options: dict[str, Any]) -> list[str]:
-        if options["kinds"] or options["all"] or not options["queue"]:
+        is_made = not options["all"] and pauses.held_by(options["kinds"])
+        if not is_made and (options["kinds"] or options["all"] or not options["queue"]):
             self._names(options)
         chosen = {"kinds": [ALL] if options["all"] else options["kinds"], "queue": options["queue"]}
         decision = author_of(options["by"]), options["reason"]

@@ -114,6 +114,23 @@ def test_a_call_that_nobody_takes_keeps_no_rate(tasks, stuck):
     assert limited() == set()
 
 
+def test_a_queue_that_nobody_consumes_does_not_use_up_the_rate(tasks):
+    def sent_after_a_minute():
+        messages = Operation.objects.exclude(sent_at=None).order_by("seq")
+        messages.update(sent_at=Now() - timedelta(minutes=1))
+        dispatching.step()
+        return list(messages.values_list("queue", flat=True))
+
+    kinds("pause", "shop.mail", "--for=1h", "--resume-rate=2", "--reason=It is down")
+    for queue in ["unread"] * 3 + ["mail"] * 3:
+        tasks[0].apply_async(queue=queue)
+    Operation.objects.update(sent_at=None, due_at=Now())  # as after their refusal
+    time_passes()
+    assert sent_after_a_minute() == ["unread"] * 2
+    assert sent_after_a_minute() == ["unread"] * 2 + ["mail"] * 2
+    assert sent_after_a_minute() == ["unread"] * 2 + ["mail"] * 2
+
+
 @pytest.mark.usefixtures("locks")
 def test_a_task_that_its_queue_holds_is_not_healthy(tasks):
     def held():

@@ -12,11 +12,13 @@ from django.core.management import CommandError, call_command
 from django.db import connection
 from django.db.models import F
 from django.db.models.functions import Now
+from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
 from operations import operation
 from operations.controls import kind_controls, pauses
 from operations.controls.pause_set import all_kinds, key_of
+from operations.kinds import registry
 from operations.models import AuditEntry, KindControl, Operation, Pause
 from operations.states import claims, rates
 from tests.lab.accepting import operator
@@ -216,6 +218,36 @@ def test_a_resume_of_an_earlier_release_is_kept(shop):
     Operation.objects.all().delete()
     pauses.lift_rates()
     assert set(kind_controls.held_kinds()) == {"shop.mail.news", "shop.ship"}
+
+
+def test_a_pause_that_an_earlier_release_makes_during_a_change_is_kept(shop):
+    with kind_controls.changing([], operator(), "r"):
+        pause_as_release_0_7(["shop.ship"], 60)
+    assert ending("shop.ship") == (60, None)
+
+
+@pytest.mark.parametrize("made_as", [["shop.ship"], ["shop.sh*", "shop.mail.news"]])
+def test_it_can_be_ended_after_a_deploy_has_removed_its_kind(shop, made_as, monkeypatch):
+    kinds("pause", *made_as, "--reason=It has a bug")
+    remaining = {kind.name: kind for kind in registry.kinds() if kind.name != "shop.ship"}
+    with monkeypatch.context() as deployed:
+        deployed.setattr(registry, "kinds", remaining.values)
+        deployed.setattr(registry, "find", remaining.get)
+        kinds("resume", *made_as, "--reason=It is gone")
+    assert (paused(), Pause.objects.count()) == (set(), 0)
+
+
+def test_one_query_looks_at_the_piles_of_all_kinds(shop):
+    def queries(pattern):
+        kinds("pause", pattern, "--resume-rate=1", "--reason=r")
+        kinds("resume", pattern, "--reason=r")
+        with CaptureQueriesContext(connection) as made:
+            pauses.lift_rates()
+        return len(made)
+
+    for each in shop:
+        each.enqueue()
+    assert queries("shop.ship") == queries("shop.*")
 
 
 def test_simultaneous_pauses_all_hold(shop):
