@@ -69,6 +69,11 @@ def test_a_call_of_another_service_does_not_run_again_once_it_is_pruned(new_serv
     wait_until(lambda: not billing.column(f"{young} IS NOT TRUE"), every=0.1)
     with psycopg.connect(billing.database) as session:
         session.execute("TRUNCATE operations_operation CASCADE")
+    with psycopg.connect(shop.database) as session:  # as if its own workers read that queue too
+        session.execute(
+            "INSERT INTO operations_receipt (receiver, deployment, line, sent_at) "
+            "SELECT deployment, deployment, 'celery ', now() + '1 day' FROM operations_operation"
+        )
     shop.worker("-P solo -Q other")
     wait_until(lambda: shop.column("SELECT id FROM operations_operation WHERE unclaimed > 4"))
     assert billing.endings() == []
