@@ -116,7 +116,7 @@ class BulkActions:
         if self.options["group_by"] is not None:
             self._write_values(self.options["group_by"], limit)
             return
-        if not self.kinds and self.fits_only_operations:
+        if not (self.kinds or self.options["json"]) and self.fits_only_operations:
             self.err.write(self._no_such_kind(), str)
         waiting = self._rows(or_mixed=True)
         calls: list[dict[str, Any]] = [

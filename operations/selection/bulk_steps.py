@@ -77,13 +77,9 @@ def cancel_next(run: ReplayRun, deadline: float) -> None:
     ):
         items, after = {id: item for id, item, _ in page if id}, page[-1][2]
         rows = call_filter.with_ids(list(items)).filter(cancel_requested=False)
-        rows = rows.annotate(applies=applies)
-        free = dict(
-            rows.select_for_update(skip_locked=True, no_key=True).values_list("pk", "applies")
-        )
-        others = (
-            rows.exclude(pk__in=free).values_list("pk", "applies") if len(free) < len(items) else ()
-        )
+        pairs = rows.annotate(applies=applies).values_list("pk", "applies")
+        free = dict(pairs.select_for_update(skip_locked=True, no_key=True))
+        others = pairs.exclude(pk__in=free) if len(free) < len(items) else ()
         locked = {id for id, is_due in others if is_due}
         due = [id for id, is_due in free.items() if is_due]
         author = Author(run.author_name, run.author_id)
