@@ -56,7 +56,7 @@ def test_every_command_finds_an_author(stack: Stack) -> None:
 
 
 def _commands_with_an_author() -> set[str]:
-    names = ("author_of(", "login_name(", "getuser(")
+    names = ("author_of(", "add_author_arguments(", "login_name(", "getuser(")
     return {
         path.stem
         for path in TREE.glob("*/management/commands/*.py")

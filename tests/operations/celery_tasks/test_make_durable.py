@@ -363,6 +363,7 @@ def test_run_again_in_the_admin_publishes_a_call_that_workers_accept(app, admin_
     echo = declare(app, serializer=serializer)
     old = echo.apply_async([1], queue="urgent", task_id="old", countdown=600, expires=900)
     old.revoke()
+    Operation.objects.update(run_after=Now(), expires_at=Now())  # both times have passed
     assert "Enqueued 1 new" in confirmation(admin_client, "run_again", Operation.objects.get().pk)()
     dispatching.step()
     (message,) = take(app, "urgent")
