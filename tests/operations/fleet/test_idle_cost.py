@@ -7,11 +7,11 @@ import pytest
 from tests.operations.fleet.test_real_nodes import use_defaults
 
 SECONDS = 20
-#: ``SET LOCAL`` travels with the statement that it is for.
+#: A local setting travels with the statement that it is for.
 _USE = """
 SELECT sum(calls)::int, (SELECT count(*) FROM pg_stat_activity WHERE datname = %(name)s)
 FROM pg_stat_statements WHERE dbid = (SELECT oid FROM pg_database WHERE datname = %(name)s)
-  AND NOT starts_with(query, 'SET LOCAL')
+  AND NOT starts_with(query, 'SET LOCAL') AND NOT starts_with(query, 'SELECT set_config')
 """
 
 
