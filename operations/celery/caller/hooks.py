@@ -4,8 +4,9 @@ Each wrapper of a public method calls the original, and leaves other application
 """
 
 import json
+import pickle
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from contextvars import copy_context
 from functools import cache, partial, wraps
 from typing import Any
@@ -13,7 +14,7 @@ from typing import Any
 from celery import Task, group
 from celery._state import pop_current_task, push_current_task
 from celery.contrib.django.task import DjangoTask
-from celery.exceptions import TaskPredicate
+from celery.exceptions import SoftTimeLimitExceeded, TaskPredicate
 from celery.result import AsyncResult
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -24,6 +25,7 @@ from operations.celery.caller.call import OutgoingCall
 from operations.celery.caller.kept_messages import Hook
 from operations.celery.calls import routes
 from operations.celery.tasks import running, selection
+from operations.errors import NotAccepting, QuotaUsedUp
 from operations.middleware import chain
 from operations.states import plain_calls
 
@@ -139,8 +141,8 @@ class _CallOnCommit:
         self._context, self._parent = copy_context(), task.app.current_worker_task
         self._request = self._parent and self._parent.request
         self._captured = json.loads(chain.capture() or "{}"), chain.default_scope()
-        #: The arguments with which the call was made, as text.
-        self._made_with: str | None = None
+        #: The arguments with which the call was made.
+        self._made_with: object = None
         self._hooks: list[Hook] = []
         self._error: Exception | None = None
 
@@ -150,6 +152,8 @@ class _CallOnCommit:
             if self._is_made() or _is_left_to_celery(self._task, *self._given, **self._options):
                 return
             self._context.run(self._apply, {call_path.ON_COMMIT: self._hooks.append})
+        except (NotAccepting, QuotaUsedUp, SoftTimeLimitExceeded):
+            raise  # the transaction can be tried again, but after its commit the call would be lost
         except Exception as error:  # noqa: BLE001
             self._error = error
         if database.is_doomed():  # Celery hides the errors of signal receivers
@@ -177,8 +181,13 @@ class _CallOnCommit:
                 self._made_with, self._hooks, self._error = None, [], None
         return self._made_with is not None
 
-    def _arguments(self) -> str:
-        return repr((self._given[:2], self._options.get("args"), self._options.get("kwargs")))
+    def _arguments(self) -> object:
+        """Return a value that changes with the arguments. ``repr()`` may hide a change."""
+        arguments = self._given[:2], self._options.get("args"), self._options.get("kwargs")
+        for describe in (pickle.dumps, repr):
+            with suppress(Exception):
+                return describe(arguments)
+        return "unknown"
 
     def _note_arguments(self) -> None:
         self._made_with = self._arguments()

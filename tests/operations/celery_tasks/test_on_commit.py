@@ -1,5 +1,6 @@
 """``delay_on_commit()`` makes its call just before the commit, with the context of its caller."""
 
+import pickle
 import sys
 import threading
 from contextlib import suppress
@@ -8,13 +9,16 @@ from datetime import datetime, timedelta
 import pytest
 from celery import signals
 from celery.contrib.django.task import DjangoTask
+from celery.exceptions import SoftTimeLimitExceeded
 from django.contrib.auth.models import Group
 from django.db import DatabaseError, transaction
 from django.db.models import F
 from django.test import TestCase
 from django.utils import timezone
+from kombu.exceptions import EncodeError
 
-from operations import NotAccepting, testing
+from operations import NotAccepting, operation, testing
+from operations.attempts import executor
 from operations.celery.dispatcher import dispatching
 from operations.controls import kind_controls
 from operations.models import Operation
@@ -142,13 +146,56 @@ def test_a_receiver_that_changes_the_arguments_is_called_once(either, before_pub
     assert sent(either.app) == [[0]]
 
 
-def test_a_refusal_comes_after_the_commit(echo):
+@pytest.mark.parametrize("name", ["shown", None])
+def test_an_object_is_sent_once_as_an_earlier_hook_has_left_it(either, name):
+    group = Group(name=name)  # without a name, its repr() raises
+    with transaction.atomic():
+        transaction.on_commit(lambda: setattr(group, "id", 7))
+        either.apply_async_on_commit([group], serializer="pickle")
+    (message,) = take(either.app)
+    assert pickle.loads(message.body)[0][0].id == 7  # noqa: S301
+    assert Operation.objects.count() == (1 if either.sekali else 0)
+
+
+def test_celerys_own_error_comes_after_the_commit(either):
+    with pytest.raises(EncodeError), transaction.atomic():
+        Group.objects.create(name="kept")
+        either.delay_on_commit(lambda: None)
+    assert Group.objects.filter(name="kept").exists()
+
+
+@pytest.fixture
+def refused(echo):
     echo.delay()  # the task becomes a kind
     kind_controls.change("celery:echo", operator(), reason="test", accepting=False)
+    return echo
+
+
+def test_a_refusal_prevents_the_commit(refused):
     with pytest.raises(NotAccepting), transaction.atomic():
-        Group.objects.create(name="kept")
+        Group.objects.create(name="lost")
+        refused.delay_on_commit()
+    assert not Group.objects.filter(name="lost").exists()
+
+
+def test_a_handler_whose_call_is_refused_is_retried(refused):
+    @operation("calls")
+    def job() -> None:
+        refused.delay_on_commit()
+
+    executor.execute(job.enqueue().id, "calls", process="test/1")
+    assert Operation.objects.values_list("state", "attempts").get(kind="calls") == ("pending", 1)
+
+
+def test_a_soft_time_limit_during_the_call_prevents_the_commit(echo):
+    def interrupt(*_args, **_options):
+        raise SoftTimeLimitExceeded
+
+    echo.app.conf.task_routes = [interrupt]
+    with pytest.raises(SoftTimeLimitExceeded), transaction.atomic():
+        Group.objects.create(name="lost")
         echo.delay_on_commit()
-    assert Group.objects.filter(name="kept").exists()
+    assert not Group.objects.filter(name="lost").exists()
 
 
 @pytest.mark.parametrize(
