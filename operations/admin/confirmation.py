@@ -13,6 +13,7 @@ from operations.admin.pages import capped, show
 from operations.admin.read_only import COUNTED, bounded_count, bounded_queries
 from operations.admin.reason_field import ReasonField
 from operations.controls.audit import Author
+from operations.models import Operation
 from operations.selection.filter_fields import Instant
 
 #: Rows that the form names one by one. Django accepts 1,000 fields by default.
@@ -48,7 +49,8 @@ def confirm(
         examples = [row for rows in tables for row in rows.order_by()[:5]]
     names = ("action", "select_across", "_selected_action")
     selection = [(name, value) for name in names for value in request.POST.getlist(name)]
-    if ids and len(ids) == total and len(tables) == 1:  # this leaves out what matches later
+    # Naming the rows leaves out what matches later. Schedules are not selected by primary key.
+    if ids and len(ids) == total and tables[0].model is Operation:
         selection = [("action", request.POST["action"]), *(("_selected_action", id) for id in ids)]
     context = {"count": capped(total, COUNTED), "examples": examples, "selection": selection}
     return show(request, admin.site, "confirm", title, text=text, form=form, **context)

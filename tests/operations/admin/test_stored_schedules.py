@@ -200,3 +200,11 @@ def test_the_form_shows_why_a_timetable_is_ambiguous(chief):
         page = chief.post(f"{STORED}add/", FORM | {"cron": "", "timezone": ""} | typed).text
         assert (text in page, "Next runs" in page) == (True, False)
     assert not StoredSchedule.objects.exists()
+
+
+def test_the_form_of_the_confirmation_page_deletes_a_schedule(chief, report):
+    saved(report)
+    page = chief.post(LIST, {"action": "delete", "_selected_action": "stored weekly", "index": 0})
+    fields = re.findall(r'type="hidden" name="(\w+)" value="([^"]*)"', page.text)
+    chief.post(LIST, dict(fields) | {"reason": "obsolete"})
+    assert not StoredSchedule.objects.exists()
