@@ -213,7 +213,9 @@ def _submission(old: Operation) -> Submission:
         payload = on_its_own(old.payload) if old.state == State.DONE else old.payload
         times = {"eta": submission.run_after, "expires": submission.expires}
         passed = [name for name, at in times.items() if at is None]
-        call = as_new_task(payload, task_ids.task_id_of(submission.id), without=passed)
+        # The cancel of its parent, which may have stopped it, must not stop the repeat too.
+        without = [*passed, "parent_id"] if old.state == State.CANCELLED else passed
+        call = as_new_task(payload, task_ids.task_id_of(submission.id), without=without)
         if submission.kind.edited:  # the task may have gained an option such as ``resource``
             call = submission.kind.edited(call)
         submission.sent, submission.input = call, Input(call, json.dumps(call), "", call)

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from operations.attempts.claim import Claim
 
 #: A replacement has the task id of its parent. The body of a chord follows each of its parts.
+#: An errback still runs, and may do so before the failure of its parent is stored.
 _IS_STOPPED = """
 SELECT canvas ? 'stopped' OR %(is_next)s AND CASE
     WHEN canvas ? 'part_of' AND (
@@ -30,7 +31,9 @@ SELECT canvas ? 'stopped' OR %(is_next)s AND CASE
         SELECT FROM operations_operation
         WHERE canvas IS NOT NULL AND canvas ->> 'group' = parent.canvas ->> 'group'
           AND cancel_requested
-    ) ELSE cancel_requested END AS is_stopped
+    ) WHEN state IN ('dead', 'failed') OR state <> 'done' AND jsonb_path_exists(
+        payload, '$.celery.errbacks.**.task ? (@ == $it)', jsonb_build_object('it', %(task)s::text)
+    ) THEN false ELSE cancel_requested END AS is_stopped
 FROM operations_operation AS parent
 WHERE (id = %(id)s OR request_id = %(request_id)s AND request_id <> '')
   AND payload #>> '{celery,id}' = %(task_id)s AND id <> %(own)s
@@ -119,6 +122,7 @@ def follows_stopped(claim: "Claim", request: Mapping[str, Any]) -> bool:
         # The links of a ``unique`` task get no key.
         is_next = re.fullmatch(FOLLOW_UP_KEY, key) if key else claim.kind.unique
         parameters = {"task_id": parent, "own": claim.id, "is_next": bool(is_next), **ids}
+        parameters["task"] = claim.payload["celery"].get("task", "")
         row = running.query(lambda: fetch_one(_IS_STOPPED, parameters), in_outage=lambda _: None)
         return bool(row and row["is_stopped"])
     return False
