@@ -11,7 +11,7 @@ from typing import Any
 from uuid import UUID
 
 from django.db import OperationalError
-from django.db.models import BooleanField, Max, Min, Q, QuerySet, TextField, Value
+from django.db.models import BooleanField, Exists, Max, Min, OuterRef, Q, QuerySet, TextField, Value
 from django.db.models.expressions import RawSQL
 from django.db.models.functions import Cast, Collate
 from psycopg.errors import QueryCanceled
@@ -157,7 +157,7 @@ def repeats_of_stopped_runs(calls: CallFilter, digest: str, before: int | None =
     Those match the same filter as the calls that they repeat. A run that was stopped or limited
     counts as continued until one with its filter, or with this one, has gone through all its calls.
 
-    :param digest: that of the run
+    :param digest: that of the run, without its limit
     :param before: its id, if it has started
     """
     if calls.state != State.DONE:
@@ -165,12 +165,18 @@ def repeats_of_stopped_runs(calls: CallFilter, digest: str, before: int | None =
     runs = ReplayRun.objects.filter(Q(pk__lt=before) if before else Q(), selection__state="done")
     stopped: dict[int, str] = {}
     for run in runs.order_by("pk"):
-        if run.state != RunState.DONE or "limit" in run.filter:
+        if "limit" in run.filter:
+            stopped[run.pk] = replay_runs.digest_of(_decision(run.action, CallFilter.of(run)))
+        elif run.state != RunState.DONE:
             stopped[run.pk] = run.digest
         else:
             stopped = {id: own for id, own in stopped.items() if run.digest not in (own, digest)}
-    made = ItemState.IN_PROGRESS, ItemState.SUCCEEDED
-    items = ReplayItem.objects.filter(run__in=stopped, state__in=made)
+    # A repeat may succeed after its run has counted it as failed, or has stopped following it.
+    is_repeat = Exists(Operation.objects.filter(pk=OuterRef("operation"), seq__gt=OuterRef("seq")))
+    made = ItemState.IN_PROGRESS, ItemState.SUCCEEDED, ItemState.FAILED
+    items = ReplayItem.objects.filter(
+        Q(state__in=made) | Q(is_repeat, state=ItemState.SKIPPED), run__in=stopped
+    )
     return {id for id in items.values_list("operation", flat=True) if id}
 
 
@@ -217,8 +223,9 @@ def start(
         columns["last_operation"] = max(last for _, last in extent.values())
     if not (fill or "next_operation" in columns):
         raise ValueError("No such call is waiting." if is_cancel else "No such call has ended.")
+    decision = _decision(action, calls)
     return replay_runs.start_once(
-        _decision(action, calls), author, reason, pace, columns=columns, fill=fill, at_once=at_once
+        decision, author, reason, pace, columns=columns, fill=fill, at_once=at_once, limit=limit
     )
 
 

@@ -46,6 +46,7 @@ class LetterFilter:
     :param canvas: the root id of a chain, group or chord
     :param calls: the letter's call must match this
     :param newest: the last letter that a preview or a limit has taken in
+    :param at_most: the number of that limit
     :param limits: for reading the arguments of calls
     """
 
@@ -62,6 +63,7 @@ class LetterFilter:
     canvas: str = ""
     calls: CallFilter = field(default_factory=CallFilter)
     newest: int | None = field(default=None, compare=False)
+    at_most: int | None = field(default=None, compare=False)
     limits: Limits = field(default=call_filter.FOR_A_PAGE, compare=False)
 
     def letters(self) -> QuerySet[DeadLetter]:
@@ -87,8 +89,9 @@ class LetterFilter:
 
     def first(self, count: int) -> "LetterFilter":
         """The same with only the oldest letters."""
-        oldest = self.letters().order_by("pk").values_list("pk", flat=True)[:count]
-        return replace(self, newest=max(oldest, default=0))
+        whole = self.letters().exclude(pk__in=self.mixed())  # the others stay open after a run
+        oldest = whole.order_by("pk").values_list("pk", flat=True)[:count]
+        return replace(self, newest=max(oldest, default=0), at_most=count)
 
     @cached_property
     def _compared(self) -> Found:

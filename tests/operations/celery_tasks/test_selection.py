@@ -2,6 +2,7 @@
 
 import json
 import re
+from datetime import timedelta
 
 import pytest
 from django.core.management import CommandError
@@ -241,3 +242,93 @@ def test_payloads_that_are_slow_to_read_are_loaded_few_at_a_time(
         monkeypatch.setattr(call_filter, "QUICK", quick)
         with django_assert_num_queries(statements):
             assert call_filter.compare(ids, (("customer_id", "1"),), float("inf"))[0] == ids
+
+
+@pytest.mark.parametrize("fate", ["dies", "sleeps"])
+def test_a_repeat_that_succeeds_late_is_not_repeated_by_the_next_run(deliver, down, ran, fate):
+    down.clear(), deliver.delay(1), deliver.delay(2), testing.drain()
+    again = "run-again", "shop.deliver", "--state=done", *FAST
+    command(*again, "--limit=1")
+    if fate == "dies":
+        down.add(1)
+        assert finish().failed == 1
+        down.clear()
+        command("replay", "--all", *FAST, name="dead_letters")
+        finish()
+    else:
+        advance(ReplayRun.objects.get())
+        repeat = Operation.objects.filter(state="pending")
+        repeat.update(asleep=True, not_before=Now() + timedelta(hours=1))
+        assert advance(ReplayRun.objects.get()).skipped == 1
+        repeat.update(asleep=False, not_before=Now())
+        testing.drain()
+    command(*again)
+    finish()
+    assert [customer for customer, _ in ran] == [1, 2, 1, 2]
+
+
+@pytest.mark.parametrize("state", ["done", "dead"])
+def test_a_limited_run_does_not_stand_for_the_whole_one(deliver, down, ran, state):
+    if state == "done":
+        down.clear()
+    deliver.delay(1), deliver.delay(2), testing.drain(), down.clear(), ran.clear()
+    for limit in (["--limit=1"], ["--limit=1"], []):
+        command("run-again", "shop.deliver", f"--state={state}", *FAST, *limit)
+    assert ReplayRun.objects.count() == 2
+    finish()
+    assert sorted(ran) == [(1, 0), (2, 0)]
+
+
+def test_a_limit_of_dead_calls_gets_past_a_mixed_loop(deliver):
+    deliver.starmap([[1], [2]]).delay(), deliver.delay(1), deliver.delay(1), testing.drain()
+    command("discard", "--where=customer_id=1", "--limit=1", *FAST, name="dead_letters")
+    assert (finish().succeeded, states()) == (1, ["dead", "cancelled", "dead"])
+
+
+def test_a_confirmation_of_no_rows_cannot_be_submitted(export, chief):
+    export.delay(1)
+    all_rows = {"_selected_action": found(chief), "select_across": 1, "index": 0}
+    for action, has_rows in ("cancel", True), ("run_again", False):
+        page = chief.post(LIST, all_rows | {"action": action}).text
+        assert ('type="submit" class="default"' in page) == has_rows
+
+
+def cancel_the_running_call():
+    running = Operation.objects.get(state="running")
+    command(running.pk, "--cancel", "--reason=r", name="operation")
+
+
+@pytest.mark.parametrize("is_stored", [True, False])
+def test_a_cancelled_task_that_fails_still_has_its_errback(task, ran, is_stored):
+    @task("fail")
+    def fail():
+        cancel_the_running_call()
+        raise ConnectionError
+
+    @task("first")
+    def first():
+        Operation.objects.filter(state="dead").update(
+            state="running", finished_at=None, due_at=Now() + timedelta(hours=1)
+        )
+
+    @task("tidy")
+    def tidy():
+        ran.append("tidied")
+
+    fail.apply_async(link_error=tidy.si())
+    if not is_stored:  # the errback is quicker than the worker of its parent
+        first.delay()
+    testing.drain()
+    assert ran == ["tidied"]
+
+
+def test_a_link_that_a_cancel_has_stopped_can_run_again(task, export, ran):
+    @task("sync", {"unique": "{customer_id}"})
+    def sync(customer_id):
+        ran.append(customer_id)
+
+    (task("first")(cancel_the_running_call).si() | sync.si(1) | export.si(2)).delay()
+    testing.drain()
+    assert (ran, states()) == ([], ["done", "cancelled"])
+    command("run-again", "shop.sync", *FAST)
+    assert (finish().succeeded, ran) == (1, [1, 2])
