@@ -10,7 +10,7 @@ from django.db.models.functions import Now
 
 from operations import testing
 from operations.admin import bulk_pages
-from operations.celery.tasks import declaration
+from operations.celery.tasks import declaration, places
 from operations.controls import argument_values
 from operations.models import DeadLetter, Operation, ReplayRun
 from operations.selection import bulk_steps, call_filter, letter_filter
@@ -299,17 +299,16 @@ def cancel_the_running_call():
 
 
 @pytest.mark.parametrize("is_stored", [True, False])
-def test_a_cancelled_task_that_fails_still_has_its_errback(task, ran, is_stored):
+def test_a_cancelled_task_that_fails_still_has_its_errback(task, ran, monkeypatch, is_stored):
     @task("fail")
     def fail():
         cancel_the_running_call()
         raise ConnectionError
 
-    @task("first")
-    def first():
-        Operation.objects.filter(state="dead").update(
-            state="running", finished_at=None, due_at=Now() + timedelta(hours=1)
-        )
+    def before_the_failure_is_stored(*arguments, check=places.follows_stopped):
+        running = {"state": "running", "finished_at": None, "due_at": Now() + timedelta(hours=1)}
+        Operation.objects.filter(state="dead").update(**running, claimed_by="slow", error=None)
+        return check(*arguments)
 
     @task("tidy")
     def tidy():
@@ -317,9 +316,9 @@ def test_a_cancelled_task_that_fails_still_has_its_errback(task, ran, is_stored)
 
     fail.apply_async(link_error=tidy.si())
     if not is_stored:  # the errback is quicker than the worker of its parent
-        first.delay()
+        monkeypatch.setattr(places, "follows_stopped", before_the_failure_is_stored)
     testing.drain()
-    assert ran == ["tidied"]
+    assert (ran, states()) == (["tidied"], ["dead" if is_stored else "running", "done"])
 
 
 def test_a_link_that_a_cancel_has_stopped_can_run_again(task, export, ran):
