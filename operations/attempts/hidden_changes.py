@@ -39,7 +39,7 @@ UNION SELECT is_relation, name, COALESCE(
     (SELECT relname FROM pg_class WHERE found[1] = 'relid' AND oid = found[2]::oid)
 ) FROM parts, regexp_matches(tree, ':(funcid|relid) (\d+)', 'g') AS found
 """
-_COMMENT = re.compile(r"--[^\n]*|/\*.*?\*/", re.DOTALL)
+COMMENT = re.compile(r"--[^\n]*|/\*.*?\*/", re.DOTALL)
 _CHANGES_SESSION = re.compile(
     r"\bset_config\s*\((?!(?:(?!set_config)[^;])*,\s*true\s*\)\s*(?:;|$))"
     r"|(?:^|[;']|\b(?:begin|then|else|loop)\b)\s*(?:set\s+(?!local\b|constraints\b)|listen\s)"
@@ -64,7 +64,7 @@ def relations(raw: psycopg.Connection[Any], *, for_transaction: bool = False) ->
     cursor = psycopg.ClientCursor(raw).execute(_DEFINITIONS, built_in)
     cursor.nextset()
     rows = cursor.fetchall()
-    sources = [(name.lower(), _COMMENT.sub(" ", text or "").lower()) for _, name, text in rows]
+    sources = [(name.lower(), COMMENT.sub(" ", text or "").lower()) for _, name, text in rows]
     changing: set[str] = set()
     found = {name for name, text in sources if changes.search(text)}
     while found:

@@ -29,6 +29,7 @@ EXCEPT SELECT proname::text FROM pg_proc JOIN pg_language ON pg_language.oid = p
 WHERE provolatile = 'v'
     OR (lanispl OR lanname = 'sql') AND pronamespace <> 'pg_catalog'::regnamespace
 """
+_LOGIN_TRIGGERS = "SELECT FROM pg_event_trigger WHERE evtevent = 'login' AND evtenabled <> 'D'"
 _HARMLESS_BUT_VOLATILE = (
     *("clock_timestamp", "gen_random_uuid", "uuidv4", "uuidv7", "random"),
     *("nextval", "currval", "lastval"),
@@ -74,6 +75,9 @@ def reach_of(sql: str) -> Reach:
 
 
 def _reach_among(sql: str, harmless: set[str], changing: set[str]) -> Reach:
+    # A comment can hide a call, and what looks like a comment may be in a string. So both count.
+    if (bare := hidden_changes.COMMENT.sub(" ", sql)) != sql:
+        sql = f"{sql};{bare}"
     text, local_settings = _LOCAL_SETTING.subn("select ", sql.lower())
     if changing and not changing.isdisjoint(hidden_changes.words(text)):
         return Reach.SESSION
@@ -96,12 +100,16 @@ def reach(sql: str) -> Reach:
     return (_remembered_reach if len(sql) < LONGEST_REMEMBERED else reach_of)(sql)
 
 
-def undone_by_reset(raw: psycopg.Connection[Any]) -> Callable[[str], bool]:
+def undone_by_reset(raw: psycopg.Connection[Any]) -> Callable[[str], bool] | None:
     """Return a test of whether a statement and a reset leave a session of this database as new.
 
     A setting such as ``app.tenant`` reads as ``''`` instead of NULL ever after, even if it was set
     for one transaction.
+
+    :returns: None if the database has a login trigger, whose settings a reset would undo
     """
+    if psycopg.ClientCursor(raw).execute(_LOGIN_TRIGGERS).rowcount:
+        return None
     harmless = _harmless_words(raw) | {"operations_abort"}
     changing = hidden_changes.relations(raw, for_transaction=True)
 

@@ -175,7 +175,7 @@ def _take(alias: str, database: _Database) -> tuple[Raw, _Session] | None:
     try:
         if its.database is database and time.monotonic() < its.until:
             with suppress(psycopg.Error), _briefly():
-                (reset,) = raw.wait(generators.execute(raw.pgconn))
+                reset = raw.wait(generators.execute(raw.pgconn))[-1]
                 # Before the releases of November 2024, the reset loses the login's default role.
                 session.send(raw, "RESET ROLE")
                 is_reset = reset.status == pq.ExecStatus.COMMAND_OK

@@ -56,6 +56,10 @@ def drop_connection():
         ("SELECT set_config('a.a', '1', false), set_config('a.b', '2', true)", Reach.SESSION),
         ("SELECT set_config('a.a', concat('1', true), false)", Reach.SESSION),
         ("SELECT set_tenant (1)", Reach.SESSION),
+        ("SELECT set_tenant /* by id */ (1)", Reach.SESSION),
+        ("SELECT -- also known as\n set_tenant(1)", Reach.SESSION),
+        ("SELECT '--', set_tenant(1)", Reach.SESSION),
+        ("SELECT a FROM t WHERE b = '--' /*task='export'*/", Reach.NOT_AT_ALL),
         ('SELECT "Tenants"."set"(1)', Reach.SESSION),
         ("SELECT tenants.lower('a')", Reach.SESSION),
         ("SELECT pg_catalog.pg_advisory_lock(1)", Reach.SESSION),
@@ -326,6 +330,18 @@ def test_no_reset_undoes_a_setting_that_a_table_makes_for_one_transaction(
     define(LOCAL_SETTER + definition)
     judge = session_changes.undone_by_reset(connection.connection)
     assert (judge("DELETE FROM used"), judge("DELETE FROM auth_group")) == (is_undone, True)
+
+
+def test_no_reset_restores_what_a_login_trigger_has_set(postgres):
+    """Before version 17, PostgreSQL accepts the event only directly in the catalogue."""
+    with postgres.connect() as raw, raw.transaction(force_rollback=True):
+        raw.execute("""
+            CREATE FUNCTION greet() RETURNS event_trigger LANGUAGE plpgsql AS $$ BEGIN END $$;
+            CREATE EVENT TRIGGER greet ON sql_drop EXECUTE FUNCTION greet()
+        """)
+        assert session_changes.undone_by_reset(raw)("SELECT 1")
+        raw.execute("UPDATE pg_event_trigger SET evtevent = 'login' WHERE evtname = 'greet'")
+        assert session_changes.undone_by_reset(raw) is None
 
 
 def test_a_reset_undoes_the_usual_settings_and_perhaps_no_other(db):
