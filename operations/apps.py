@@ -7,6 +7,7 @@ from django.core.checks import Tags, register
 from django.utils.module_loading import import_string
 
 from locks.leases.forced_release import register_guard
+from operations.database import forks  # noqa: F401  (it must be loaded before any fork)
 from operations.diagnostics import checks
 from operations.dispatch import duties
 from sekali import lazy, project_checks, query_caches, redis_use, unmigrated

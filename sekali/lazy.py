@@ -16,11 +16,14 @@ from typing import Any
 def exports(package: str, *homes: str) -> Callable[[str], Any]:
     """Return the ``__getattr__`` of a package, which imports its modules and its ``__all__``.
 
+    The package also gets a ``__dir__``, so that ``help()`` and a mock's ``autospec`` see the names.
+
     :param homes: the package's modules that have those names. They are searched in this order
     """
+    namespace = vars(sys.modules[package])
+    namespace["__dir__"] = lambda: {*namespace, *namespace["__all__"]}
 
     def find(name: str) -> Any:
-        namespace = vars(import_module(package))
         if name in namespace["__all__"]:
             for home in homes:
                 if name in (names := vars(import_module(f"{package}.{home}"))):

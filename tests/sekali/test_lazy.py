@@ -24,6 +24,7 @@ def test_each_exported_name_is_found_and_no_other(package):
 def test_before_django_is_set_up_a_package_has_its_modules_and_its_hooks():
     script = """
 import sys, operations
+assert set(operations.__all__) < set(dir(operations))
 assert "operations.schedules" not in sys.modules
 import operations.celery
 from operations.dispatch import duties
@@ -31,6 +32,26 @@ assert "operations.celery.dispatcher.dispatching.step" in duties.names()
 operations.schedules.pause
 from operations import *
 assert callable(operation) and issubclass(Refused, Exception)
+"""
+    subprocess.run([sys.executable, "-c", script], check=True)
+
+
+def test_a_fork_knows_its_parents_connection_even_if_only_the_fork_uses_sekali():
+    script = """
+import os, django
+from django.conf import settings
+from django.db import connections
+
+settings.configure(
+    INSTALLED_APPS=["django.contrib.auth", "django.contrib.contenttypes", "operations", "locks"],
+    DATABASES={"default": {"ENGINE": "django.db.backends.postgresql", "NAME": "unused"}},
+)
+django.setup()
+connections["default"].connection = object()
+if not os.fork():
+    from operations.database import forks
+    os._exit(not forks.is_inherited(connections["default"]))
+assert os.wait()[1] == 0
 """
     subprocess.run([sys.executable, "-c", script], check=True)
 
