@@ -265,7 +265,7 @@ class BulkActions:
             notes.append("Calls that have succeeded are left out. For those, add: --state done")
         return notes
 
-    def _start(self, pace: Pace | None) -> tuple[ReplayRun, bool]:
+    def _start(self, pace: Pace | None, counted: list[int] | None = None) -> tuple[ReplayRun, bool]:
         author, reason = author_of(self.options["by"]), self.options["reason"]
         try:
             return bulk_runs.start(
@@ -275,6 +275,7 @@ class BulkActions:
                 reason,
                 pace=pace,
                 at_once=not self.is_again,
+                counted=counted,
                 limit=self.limit,
             )
         except ValueError as error:
@@ -286,7 +287,9 @@ class BulkActions:
         )
         if found.is_complete and not found.count:
             raise CommandError(" ".join(["No such call can run again.", *self._notes(found)]))
-        run, is_new = self._start(pace)
+        # If a dispatcher of release 0.7 looked for the calls, it would take these repeats too.
+        is_listed = found.is_complete and bulk_runs.OWN_REPEAT in found.skipped
+        run, is_new = self._start(pace, found.counted if is_listed else None)
         for note in (
             self._notes(found) if is_new else ["An identical run has already been started."]
         ):

@@ -187,6 +187,7 @@ def test_a_run_that_continues_another_leaves_its_repeats_alone(export, ran, stop
     assert ran[4:] == [0, 1]
     assert "2 would be skipped: It is itself a repeat" in command(*again)
     command(*again, *FAST)
+    assert ReplayRun.objects.latest("pk").collected  # no older dispatcher will look for its calls
     assert (finish().succeeded, ran[4:]) == (2, [0, 1, 2, 3])
     command(*again, *FAST)  # as after a second bug
     assert (finish().succeeded, sorted(ran[8:])) == (4, [0, 1, 2, 3])
@@ -245,7 +246,7 @@ def test_payloads_that_are_slow_to_read_are_loaded_few_at_a_time(
 
 
 @pytest.mark.parametrize("fate", ["dies", "sleeps"])
-def test_a_repeat_that_succeeds_late_is_not_repeated_by_the_next_run(deliver, down, ran, fate):
+def test_a_late_success_is_not_repeated_by_the_next_run(deliver, down, ran, chief, fate):
     down.clear(), deliver.delay(1), deliver.delay(2), testing.drain()
     again = "run-again", "shop.deliver", "--state=done", *FAST
     command(*again, "--limit=1")
@@ -262,7 +263,9 @@ def test_a_repeat_that_succeeds_late_is_not_repeated_by_the_next_run(deliver, do
         assert advance(ReplayRun.objects.get()).skipped == 1
         repeat.update(asleep=False, not_before=Now())
         testing.drain()
-    command(*again)
+    # Without a preview, the dispatcher looks for the calls.
+    chief.post(f"{LIST}bulk/?action=run_again&state=done&kind=shop.deliver", CARE)
+    assert not ReplayRun.objects.latest("pk").collected
     finish()
     assert [customer for customer, _ in ran] == [1, 2, 1, 2]
 
