@@ -383,6 +383,7 @@ def redact_key(key: str) -> str:
 
 
 def _without_values(text: str) -> str:
+    text = text[:]  # it may be a lazy object
     hidden = _own_secrets(), *_personal.get(())
     if not (places := sorted(place for values in hidden for place in values.places_in(text))):
         return text
