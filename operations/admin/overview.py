@@ -1,6 +1,5 @@
 """The overview, the runbook and the lists of workers and queues. None has a table of its own."""
 
-import re
 from typing import Any
 
 from django.contrib import admin
@@ -112,8 +111,6 @@ class OverviewAdmin(PageAdmin):
         if name not in pages:
             raise Http404
         title, _, text = pages[name].read_text(encoding="utf-8").partition("\n")
-        # The rest of the manual is not installed.
-        text = re.sub(r"\[([^]]+)\]\(\.\./[^)]+\)", r"\1", text)
         html = MarkdownIt("js-default").render(text)
         return show(request, self.admin_site, "runbook", title.lstrip("# "), html=html)
 

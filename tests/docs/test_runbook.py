@@ -33,6 +33,13 @@ def lines(language: str) -> list[str]:
     return list(dict.fromkeys(line for block in blocks(language) for line in block.splitlines()))
 
 
+def test_every_link_leads_to_a_page_of_the_runbook() -> None:
+    """The wheel has no other part of the manual."""
+    targets = {link for page in PAGES.values() for link in re.findall(r"\]\(([^)#]+)", page)}
+    assert len(targets) > 15
+    assert targets - set(PAGES) == set()
+
+
 @pytest.mark.req("H4")
 @pytest.mark.full
 def test_every_command_works(stack: Stack) -> None:
