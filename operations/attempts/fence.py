@@ -95,7 +95,8 @@ class FencedClaim:
         self.woken: list[Envelope] = []
         self.details: dict[str, Any] = {}
         self.calls: list[dict[str, Any]] = []
-        # Returns the claim of the worker's next operation, to send behind the last commit.
+        # Returns the claim of the worker's next operation, to send behind the last commit. It is
+        # left out if hooks or middleware follow the commit, since that operation would wait.
         self.next_claim: Callable[[], Pipelined | None] | None = None
         self._invalidated: list[str] = []
         self._interruption: BaseException | None = None

@@ -133,7 +133,7 @@ def resume(
         if queue or found.has(key):
             found.resume(key, ())
         else:
-            # Those with a pause come first, because freeing kinds may leave a pause with none.
+            # Patterns with a pause come first, because freeing kinds may leave a pause empty.
             for pattern in sorted(patterns, key=lambda each: not found.has(key_of([each]))):
                 found.resume(key_of([pattern]), _named_by([pattern]))
     return names

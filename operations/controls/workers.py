@@ -67,7 +67,7 @@ class Task:
 class Worker:
     """A worker of either sort, ``manage.py dispatch``, or beat.
 
-    :param queues: those that it consumes now; none while it starts, reconnects or stops
+    :param queues: the queues that it consumes now; none while it starts, reconnects or stops
     :param parts: the names of its processes, if it is a ``sekali_worker`` on threads
     :param seen_at: None if only its claims tell of it
     :param is_lost: it holds claims that nobody renews

@@ -67,7 +67,7 @@ class Options(TypedDict, total=False):
 
 
 class AllOptions(Options, total=False):
-    """Those of batches stand apart, since they change the type of the decorated function."""
+    """The options of batches stand apart, since they change the decorated function's type."""
 
     batch: int
     batch_wait: float | timedelta

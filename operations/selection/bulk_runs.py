@@ -157,7 +157,7 @@ def repeats_of_stopped_runs(calls: CallFilter, digest: str, before: int | None =
     Those match the same filter as the calls that they repeat. A run that was stopped or limited
     counts as continued until one with its filter, or with this one, has gone through all its calls.
 
-    :param digest: that of the run, without its limit
+    :param digest: the run's digest, without its limit
     :param before: its id, if it has started
     """
     if calls.state != State.DONE:

@@ -77,7 +77,7 @@ class LetterFilter:
         return self._candidates().filter(operation__in=found)
 
     def mixed(self) -> set[int]:
-        """Those of the letters whose loop also holds calls that do not match."""
+        """The letters whose loop also holds calls that do not match."""
         if not (self.calls.where and self._compared.mixed):
             return set()
         calls = call_filter.with_ids(self._compared.mixed)

@@ -198,7 +198,7 @@ def _submission(old: Operation) -> Submission:
     submission.precondition, submission.request_id = old.precondition, old.request_id
     submission.has_quota = submission.send = False
     now = timezone.now()
-    # One that has started early, by "Run now", no longer waits for its time.
+    # An operation that has started early, by "Run now", no longer waits for its time.
     if old.run_after and old.run_after > now and old.started_at is None:
         submission.run_after = old.run_after
     is_task = kind_names.is_task(old.kind)

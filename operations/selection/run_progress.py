@@ -327,7 +327,7 @@ def _carry_out(run: ReplayRun, letter: DeadLetter, item: ReplayItem) -> None:
     except (OperationalError, InterfaceError):
         raise
     except Exception as error:
-        # One that always fails must not stop the others.
+        # A letter that always fails must not stop the others.
         log.exception("dead_letter_not_decided", extra={"letter": letter.pk, "run": run.pk})
         item.note = f"Unexpected error (see the log): {type(error).__name__}"
     else:

@@ -34,7 +34,7 @@ _IS_PRESENT = """(id = ANY(%(asking)s::uuid[]) OR (
     AND throttled IS NULL AND kind <> ALL(ARRAY(SELECT kind FROM held_kinds))
 ))"""
 
-#: One of a fifo kind must be the first of all that wait.
+#: An operation of a fifo kind must be the first of all that wait.
 _KEEPS_ORDER = f"""(kind <> ALL(%(fifo_kinds)s::text[]) OR cancel_requested
     OR id = (SELECT id FROM waiting ORDER BY {START_ORDER} LIMIT 1))"""
 

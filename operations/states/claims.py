@@ -59,7 +59,8 @@ def claim(
 
     :param claimed_by: names the process and this delivery, see :func:`claim_made`
     :param fifo: the kind keeps the order of its operations
-    :param durable: wait until the claim is stored on disk
+    :param durable: wait until the claim is stored on disk. An atomic handler need not, because its
+        final commit flushes both
     :param sent_at: that of the message, see :class:`Envelope`
     :param limited: with False, the kind's rate and concurrency limits do not count
     :returns: None if the operation may not start now, is not pending, or is locked

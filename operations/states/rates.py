@@ -185,7 +185,7 @@ WITH asked AS MATERIALIZED (
 SELECT key, ids FROM asked, operations_starts(%(rate_of)s, key, %(period)s, false)
 WHERE started >= %(starts)s::int
 """
-#: Those that are parked behind them go too, or their resource would wake one after the other.
+#: Operations parked behind them go too, or their resource would wake one after the other.
 #:
 #: An operation of a fifo kind stays ready, or the next one would overtake it. ``due_at`` brings
 #: it back if no dispatcher does, as after a downgrade.

@@ -54,7 +54,7 @@ class Tick(Origin):
 def key_of(app: Any, entry: Any, now: datetime, deployment: str) -> str | None:
     """Return the key of an entry that has become due, or None if beats cannot agree on one.
 
-    :param app: that of the scheduler. An entry that was read from the schedule's file has none
+    :param app: the scheduler's application. An entry from the schedule's file has none
     :param now: the time that the scheduler has noted as the entry's new last run
     """
     if (tick := _name_of_tick(app, entry, _in_utc(entry.last_run_at), _in_utc(now))) is None:

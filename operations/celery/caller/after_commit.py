@@ -76,7 +76,7 @@ def _publish_by_queue(app: Any, waiting: deque[OutgoingCall], given: Any, can_ra
                 with app.producer_or_acquire(given) as producer:
                     _publish_all(app, producer, waiting)
                 breaker.succeeded()
-            except SoftTimeLimitExceeded:  # that of the calling task, and no fault of the broker
+            except SoftTimeLimitExceeded:  # the calling task's limit, and no fault of the broker
                 raise
             except Exception as error:  # each transport has its own
                 call = waiting[0]

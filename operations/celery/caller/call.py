@@ -44,7 +44,7 @@ class OutgoingCall:
     submission: Submission = field(init=False)
     #: During an outage it raises, because it must not be sent without its operation.
     needs_row: bool = field(init=False)
-    #: That of an earlier call, if it has joined one.
+    #: The task id of an earlier call, if this call has joined it.
     task_id: str = field(init=False)
     #: Its INSERT was sent. After an error, only the response may have been lost.
     may_be_stored: bool = False

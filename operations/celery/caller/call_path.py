@@ -88,7 +88,7 @@ class StandIn(KeptMessages):
         super().__init__(task.app, is_drained, on_commit=own.pop(ON_COMMIT, None))
         self.task, self.kind, self.id = task, kind, task_ids.new_operation_id()
         self._own, self._options = own, options
-        #: That of a group or of beat. It may be the only one that the pool allows.
+        #: The producer of a group or of beat. The pool may allow no second producer.
         self._given = options.get("producer") or options.get("publisher")
         self.task_id: str | None = None
 

@@ -60,7 +60,7 @@ def address_of(app: Any) -> str:
     words += [f"{name}={options[name]}" for name in _NAMESPACES if options.get(name)]
     if queues := options.get("predefined_queues"):
         # Only the URLs of these tell one account or environment on SQS from another.
-        # One is enough, and a further queue must not change the address.
+        # One queue is enough, and a further queue must not change the address.
         default = queues.get(app.conf.task_default_queue) or next(iter(queues.values()))
         words.append(f"queue={default.get('url')}")
     return " ".join(words)

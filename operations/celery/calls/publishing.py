@@ -42,11 +42,11 @@ class Ticket:
     #: Another message for the same attempt may exist.
     is_resent: bool = False
     is_replay: bool = False
-    #: That of the row. A caller leaves it out, since it is the task's usual one.
+    #: The row's kind. A caller leaves it out, since it is the task's usual kind.
     kind: str = ""
     #: Added by the worker that has received it.
     claimed_by: str = ""
-    #: That of the row. If it is empty, publishing fills in that of the application.
+    #: The row's deployment. If it is empty, publishing fills in the application's deployment.
     deployment: str = ""
     #: The timestamp at which a worker has put the message back into its queue.
     requeued: str = ""

@@ -2,7 +2,8 @@
 
 Each queue and priority is judged by itself, by the rule of ``broker.lost_messages``. A message is
 published before its row's ``due_at``, so only one that was sent after that time can overtake it.
-One of a lower priority overtakes it whenever it was sent.
+A message of a lower priority overtakes it even if it was sent earlier, because the broker delivers
+such a message only when no higher priority waits.
 
 A worker without ``make_durable()`` claims nothing, and would run the task for each message. So a
 call is sent again only to a queue that one of our workers reads. Any other queue gets a probe,

@@ -59,7 +59,7 @@ def judge(task: Any, message: Any) -> Verdict | writes.Write:
     receipts.note(ticket)
     if _is_in_this_worker(message, ticket):
         return Verdict.DROP
-    # One that was put back is not checked: with a slow database, that wait would fail each claim.
+    # A message that was put back is not checked: a slow database would then fail each claim.
     if ticket.may_be_repeated(message) and not ticket.requeued:
         is_awaited = partial(_is_awaited, task, message, ticket)
         if not writes.if_possible(task.name, is_awaited, otherwise=True):  # the claim will decide

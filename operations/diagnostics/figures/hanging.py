@@ -42,7 +42,7 @@ class Hanging:
 
 
 def attempts() -> list[Hanging]:
-    """Those that hang, the longest first."""
+    """The operations that hang, the longest first."""
     rows = fetch_all(_RUNNING_LONG, {"shortest": SHORTEST}, indexed=True)
     times = {kind: _run_times(kind) for kind in {row["kind"] for row in rows}}
     limits = {kind: _limit(buckets) for kind, buckets in times.items()}
