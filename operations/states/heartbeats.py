@@ -16,7 +16,7 @@ _IS_HELD = CLAIM_IS_HELD % {"id": "operation", "epoch": "token", "claimed_by": "
 #: ``LIMIT`` keeps the planner on the primary key.
 RENEW = f"""
 INSERT INTO operations_heartbeat (operation, claimed_by, expires_at)
-SELECT DISTINCT ON (id) id, claimed_by, clock_timestamp() + %(ttl)s * interval '1 second'
+SELECT DISTINCT ON (id) id, claimed_by, (SELECT clock_timestamp()) + %(ttl)s * interval '1 second'
 FROM unnest(%(ids)s::uuid[], %(epochs)s::bigint[], %(holders)s::text[])
         AS claim(operation, token, holder),
     LATERAL (SELECT id, claimed_by FROM operations_operation WHERE {_IS_HELD} LIMIT 1) AS held
