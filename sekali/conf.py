@@ -163,7 +163,7 @@ class Conf(Source):
         seconds, 3600, "An operation that is deferred for longer becomes a dead letter."
     )
     SEKALI_MAX_LOSSES = Setting(
-        whole, 3, "After so many lost workers, an operation becomes a dead letter.", least=1
+        whole, 3, "An operation that loses so many workers in a row becomes a dead letter.", least=1
     )
     SEKALI_MAX_BUG_RETRIES = Setting(whole, 2, "How often an unexpected exception is retried.")
 

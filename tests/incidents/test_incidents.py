@@ -94,7 +94,7 @@ def test_what_happened_for_a_customer(shop, page):
     page.get_by_label("email").fill("ada@example.com")
     page.get_by_label("Reason").fill("A typo in the address")
     click(page, "Show what changes")
-    expect(page.locator("ins")).to_have_text(['"ada@example.com"'])
+    expect(page.locator("ins")).to_have_text(['"ada@example.com" (str)'])
     assert "open-sesame" not in page.content()
     look(page, "edit")
     click(page, "Replay with this payload")

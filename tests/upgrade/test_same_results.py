@@ -27,6 +27,8 @@ DIFFERENCES = [
     ('sekali_tasks cancel "billing.*" --reason', "", "needs `--operations`"),
     ('sekali_tasks cancel mail.send --reason ""', "", "An empty `--reason` or `--for` is an error"),
     ('kinds pause mail.send --for ""', "", "An empty `--reason` or `--for` is an error"),
+    ("sekali_tasks cancel mail.export --limit", "", "`--limit` limits `cancel` and `run-again`"),
+    ("sekali_tasks run-again mail.send --state dead", "", "`run-again --state dead` replays"),
     ("kinds pause mail.export --for 1h", "pause", "`resume --all` ends only the pause"),
     (
         "sekali_tasks run mail.export --set customer_id=7 --set since",
@@ -40,7 +42,17 @@ _TIME = re.compile(r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d[\d:.+Z]*")
 #: Texts for people, and what depends on the process or on the moment of a dispatcher's round.
 _UNSTABLE = {
     *("detail", "title", "problem", "action_text", "claimed_by", "origin", "reply_to", "version"),
-    *("due_at", "sent_at", "announced", "epoch", "token_hash", "digest", "prefix", "request_id"),
+    *(
+        "due_at",
+        "sent_at",
+        "announced",
+        "tokens",
+        "epoch",
+        "token_hash",
+        "digest",
+        "prefix",
+        "request_id",
+    ),
 }
 
 
