@@ -42,17 +42,8 @@ _TIME = re.compile(r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d[\d:.+Z]*")
 #: Texts for people, and what depends on the process or on the moment of a dispatcher's round.
 _UNSTABLE = {
     *("detail", "title", "problem", "action_text", "claimed_by", "origin", "reply_to", "version"),
-    *(
-        "due_at",
-        "sent_at",
-        "announced",
-        "tokens",
-        "epoch",
-        "token_hash",
-        "digest",
-        "prefix",
-        "request_id",
-    ),
+    *("due_at", "sent_at", "announced", "tokens", "epoch", "token_hash", "digest", "prefix"),
+    "request_id",
 }
 
 
