@@ -64,8 +64,10 @@ def test_a_plan_made_on_an_idle_platform_does_not_read_a_later_backlog(
     Without ``VACUUM``, the table has pages but no rows, and PostgreSQL expects that to remain so.
     Then a few statements read some of the backlog; all of it would be tens of thousands of pages.
     """
-    backlog(BACKLOG, user=owner())
     with connection.cursor() as cursor:
+        # Its lock would make the product's ANALYZE skip the table.
+        cursor.execute("ALTER TABLE operations_operation SET (autovacuum_enabled = off)")
+        backlog(BACKLOG, user=owner())
         cursor.execute("DELETE FROM operations_operation")
         cursor.execute(f"{statistics} operations_operation")
     for _ in range(7):  # PostgreSQL keeps a plan from the sixth run on
