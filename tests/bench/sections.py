@@ -456,6 +456,45 @@ def scale(side, options):
     return cases, [Comparison(name, base, must) for name, must in musts.items()]
 
 
+def bulk(side, options):
+    """An operator's commands on empty Celery tasks, from the start of their run to its end."""
+
+    def act(side, action, count, *more):
+        side.db.execute("ANALYZE")
+        side.call("manage", "sekali_tasks", action, "*.noop", "--wait", "--reason", "bench", *more)
+        done, took = side.db.execute(
+            "SELECT succeeded, finished_at - starts_at FROM operations_replayrun ORDER BY id DESC"
+        ).fetchone()
+        if done != count:
+            raise RuntimeError(f"{action} has acted on {done} of {count} calls")
+        side.db.execute("TRUNCATE operations_operation CASCADE")
+        return {RATE: count / took.total_seconds()}
+
+    def cancel(side):
+        side.call("enqueue", "noop", count := _size(options, 5000))
+        return act(side, "cancel", count)
+
+    def repeat(side):
+        side.empty_broker()
+        side.call("enqueue", "noop", count := _size(options, 2000))
+        with side.workers():
+            side.wait_for_jobs(count)
+            side.wait_for_rows("operations_operation WHERE state = 'done'", count)
+            return act(side, "run-again", count, "--state", "done", "--rate", "1000")
+
+    one = _durable(side, BENCH_KEEP_ARGUMENTS="1")
+    cases = {
+        "Cancels": Case(one, cancel, 1),
+        "Repeats": Case(one, repeat, 1),
+        "A backlog of that task": Case(_durable(side), _drain(options, "noop", 2000), 1),
+    }
+    return cases, [
+        Comparison("Cancels", None, 2000),
+        Comparison("Repeats", None, 200),
+        Comparison("Repeats", "A backlog of that task"),
+    ]
+
+
 def _with_backlog(side, count, way):
     """Calls of 500 tasks wait in 20 queues, and ``SEKALI_NOTIFY`` is set."""
 
@@ -539,6 +578,7 @@ SECTIONS = {
     "timing": Section("Schedules and rates", timing, 60),
     "drain": Section("Short purchases", drain, 300),
     "durable": Section("Celery's tasks with `make_durable`", durable, 90),
+    "bulk": Section("Bulk actions", bulk, 120),
     "rabbitmq": Section("Short purchases on RabbitMQ", on_rabbitmq, 90, is_on_rabbitmq=True),
     "scale": Section("Purchases in a large installation", scale, 180),
     "backlog": Section("A million waiting calls, beside 10,000", backlog, 330),

@@ -19,6 +19,10 @@ def migrate():
     call_command("migrate", verbosity=0)
 
 
+def manage(*arguments):
+    call_command(*arguments)
+
+
 def install():
     """Create tables, products and customers. Return the ``Authorization`` headers by scheme."""
     from django.contrib.auth.models import User
