@@ -125,10 +125,6 @@ def new_service(lab, postgres, migrated_template, tmp_path, is_durable):
 
 @pytest.fixture
 def rabbit(rabbit_server):
-    rabbit_server.recover()
-    with rabbit_server.connect() as connection:
-        for queue in ("celery", "full", "replicated", "picky", "parking", "other", "audit"):
-            connection.channel().queue_delete(queue)
     return rabbit_server
 
 

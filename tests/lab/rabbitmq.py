@@ -4,6 +4,7 @@
 that tests do not stop. ``TEST_RABBITMQ_PREFIX`` names a conda environment with another version.
 """
 
+import json
 import os
 import secrets
 import shutil
@@ -188,6 +189,15 @@ class RabbitServer(Server):
             channel = connection.channel()
             for queue in queues:
                 channel.queue_purge(queue)
+
+    def delete_queues(self, *, keep: list[str]) -> None:
+        """Delete all other queues. A server that is given by its URL cannot list them."""
+        if isinstance(self._node, Node):
+            name = "binary_to_list(element(4, amqqueue:get_name(Q)))"
+            self.evaluate(
+                '[rabbit_amqqueue:delete(Q, false, false, <<"tests">>) || '
+                f"Q <- rabbit_amqqueue:list(), not lists:member({name}, {json.dumps(keep)})]."
+            )
 
     def wipe(self) -> None:
         """Delete all queues, exchanges and messages, and close all connections."""

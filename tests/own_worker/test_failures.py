@@ -22,7 +22,6 @@ def new_drill(request, new_shop, broker):
     if request.param == "rabbitmq":
         rabbit = request.getfixturevalue("rabbit_server")
         url, wipe = rabbit.url, rabbit.wipe
-        rabbit.recover()
         wipe()
 
     def make(stage="durable", **env):

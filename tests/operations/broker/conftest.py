@@ -2,7 +2,6 @@
 
 import os
 from collections.abc import Iterator
-from contextlib import closing
 from dataclasses import dataclass
 from functools import cache
 
@@ -65,17 +64,23 @@ class Platform:
 
 
 @cache
-def _the_rabbit(lab: Lab) -> RabbitServer:
-    """Each conftest that imports a session fixture runs it again, but one node serves them all."""
-    return rabbitmq(lab, server_account())
+def _the_rabbit(lab: Lab, session: pytest.Session) -> RabbitServer:
+    """One node for the session. A fixture would start one for each module that imports it."""
+    server = rabbitmq(lab, server_account())
+    session.addfinalizer(server.close)
+    return server
 
 
-@pytest.fixture(scope="session")
-def rabbit_server(lab: Lab) -> Iterator[RabbitServer]:
-    """A running RabbitMQ, for these tests only."""
-    with closing(_the_rabbit(lab)) as server:
-        server.recover()
-        yield server
+@pytest.fixture
+def rabbit_server(request: pytest.FixtureRequest, lab: Lab) -> RabbitServer:
+    """A running RabbitMQ without the queues of earlier tests, whose arguments may differ.
+
+    Sekali's own queues stay, because they are always the same and take long to declare.
+    """
+    server = _the_rabbit(lab, request.session)
+    server.recover()
+    server.delete_queues(keep=[*task_queues(), DEAD_LETTER])
+    return server
 
 
 def empty(server: RabbitServer) -> None:

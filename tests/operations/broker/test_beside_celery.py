@@ -28,7 +28,6 @@ def stored(task):
 
 
 def test_queued_messages_chords_and_beat(lab, database, broker, rabbit_server, tmp_path):
-    rabbit_server.recover()
     env = {"REDIS_URL": broker.url, "AMQP_URL": rabbit_server.url, "C_FORCE_ROOT": "1"}
     with shop_project(lab, tmp_path, database, **env) as project:
         project.shell(BEFORE)

@@ -233,3 +233,11 @@ def test_a_dead_message_keeps_its_id_when_it_is_delivered_again():
     first, again = (amqp.Message(b"x", application_headers=each) for each in ({}, counted))
     first.delivery_info = again.delivery_info = {}
     assert _dead_message(first).id == _dead_message(again).id
+
+
+@pytest.mark.parametrize("arguments", [{"x-max-priority": 9}, {}])
+def test_a_test_finds_no_queue_of_an_earlier_one(rabbit_server, arguments):
+    """RabbitMQ refuses to declare an existing queue with other arguments."""
+    with rabbit_server.connect() as connection:
+        declare = connection.channel().queue_declare
+        assert declare("celery", durable=True, arguments=arguments).message_count == 0

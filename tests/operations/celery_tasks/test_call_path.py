@@ -268,7 +268,6 @@ def test_the_refusal_of_an_earlier_message_does_not_end_a_call(echo, refusal):
 
 @pytest.mark.full
 def test_a_message_that_is_too_large_for_rabbitmq_ends_only_its_own_call(app, echo, rabbit_server):
-    rabbit_server.recover()
     app.conf.update(broker_url=rabbit_server.url, task_default_queue="sizes")
     usual = rabbit_server.evaluate("element(2, application:get_env(rabbit, max_message_size)).")
     rabbit_server.evaluate("application:set_env(rabbit, max_message_size, 5000).")
