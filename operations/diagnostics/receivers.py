@@ -26,9 +26,6 @@ _EMPHASIS = re.compile(r"(?<![^\W_])_|_(?![^\W_])")
 #: The parameters by which Apprise's plug-ins for services with alerts name an alert.
 _KEY_PARAMETERS = ("alias", "dedup", "entity_id")
 
-#: What Apprise remembers of an alert that it has opened in Opsgenie or Jira.
-AlertIds = dict[str, Any]
-
 
 class NotDelivered(Exception):
     """A receiver has not taken a message. The text never holds the receiver's URL."""
@@ -38,14 +35,12 @@ class Message(NamedTuple):
     """The news that a problem has begun or ended.
 
     :param key: the problem's identity, which is the same in both messages
-    :param alert_ids: what :meth:`Receiver.send` returned for the first of them
     """
 
     title: str
     body: str
     is_end: bool
     key: str
-    alert_ids: AlertIds | None = None
 
 
 @dataclass(frozen=True)
@@ -70,7 +65,7 @@ class Receiver:
 
     @property
     def keeps_alerts(self) -> bool:
-        """Whether it opens an alert for a problem and closes it later, as PagerDuty does."""
+        """Whether it opens an alert for each problem, as PagerDuty does."""
         return self.is_url and not self.fault() and bool(_key_parameter(_plugin(self.address)))
 
     def fault(self) -> str:
@@ -92,21 +87,20 @@ class Receiver:
             return text.replace("=?", "= ?")  # in a header, that begins an encoded word
         return _EMPHASIS.sub("\u02cd", _JOINTS.sub("\u200b", text.translate(_MARKUP)))
 
-    def send(self, message: Message) -> AlertIds | None:
-        """Deliver a message, and return what is needed to close the alert that it has opened.
+    def send(self, message: Message) -> None:
+        """Deliver a message.
 
         :raises NotDelivered: it may work later
         """
         if fault := self.fault():
             raise NotDelivered(fault)
         try:
-            is_sent, alert_ids = self._post(message) if self.is_url else (self._mail(message), None)
+            is_sent = self._post(message) if self.is_url else self._mail(message)
         except Exception as error:  # noqa: BLE001  (each backend has its own)
             reason = type(error).__name__ + ("" if self.is_url else f": {error}")
             raise NotDelivered(reason) from None
         if not is_sent:
             raise NotDelivered("it did not accept the message")
-        return alert_ids
 
     def _mail(self, message: Message) -> bool:
         if getattr(settings, "MAILERS", None) and (mailers := getattr(mail, "mailers", None)):
@@ -118,16 +112,15 @@ class Receiver:
         sent = mail.EmailMessage(message.title, message.body, settings.SERVER_EMAIL, [self.address])
         return bool(backend.send_messages([sent]))
 
-    def _post(self, message: Message) -> tuple[bool, AlertIds | None]:
+    def _post(self, message: Message) -> bool:
+        """Send a message through Apprise.
+
+        Opsgenie and Jira get nothing when a problem ends: Apprise cannot close an alert by alias.
+        """
         service = _service(self._url_for(message.key))
-        store = service[0].store
-        for name, ids in (message.alert_ids or {}).items():
-            store.set(name, ids)
         type = "success" if message.is_end else "failure"
         is_sent = service.notify(message.body, message.title, notify_type=type, body_format="text")
-        # Only Opsgenie and Jira need their store later. That of other plug-ins may hold tokens.
-        has_ids = _key_parameter(service[0]) == "alias"
-        return bool(is_sent), {name: store.get(name) for name in store.keys()} if has_ids else None  # noqa: SIM118
+        return bool(is_sent)
 
     def _url_for(self, key: str) -> str:
         """The URL with the parameters that give a problem its own alert, unless it sets them."""

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from operations.database import Row, execute, fetch_all
 from operations.diagnostics.doctor import Finding
 from operations.diagnostics.notifications.wording import link_to
-from operations.diagnostics.receivers import AlertIds, Receiver
+from operations.diagnostics.receivers import Receiver
 from operations.states import deployments
 from sekali.one_line import one_line
 
@@ -73,8 +73,7 @@ LIMIT 1
 """
 _SENT = """
 WITH ended AS (DELETE FROM operations_notice WHERE id = ANY(%(ids)s) AND told AND %(is_end)s)
-UPDATE operations_notice SET told = true, taken_until = NULL, alert_ids = %(alert_ids)s::jsonb
-WHERE id = ANY(%(ids)s) AND NOT told
+UPDATE operations_notice SET told = true, taken_until = NULL WHERE id = ANY(%(ids)s) AND NOT told
 """
 _POSTPONE = """
 UPDATE operations_notice SET taken_until = statement_timestamp() + %(seconds)s * interval '1 second'
@@ -125,10 +124,9 @@ def any_undecided(receivers: Sequence[Receiver], patience: Mapping[str, float]) 
     return bool(fetch_all(_UNDECIDED, whose | {"patience": json.dumps(patience)}))
 
 
-def mark_sent(rows: Sequence[Row], alert_ids: AlertIds | None) -> None:
+def mark_sent(rows: Sequence[Row]) -> None:
     """Record that a message was sent. Its rows are all beginnings or all ends of problems."""
-    message = {"ids": [row["id"] for row in rows], "is_end": rows[0]["told"]}
-    execute(_SENT, message | {"alert_ids": json.dumps(alert_ids) if alert_ids else None})
+    execute(_SENT, {"ids": [row["id"] for row in rows], "is_end": rows[0]["told"]})
 
 
 def postpone(rows: Sequence[Row]) -> None:

@@ -79,12 +79,12 @@ def _send(receiver: Receiver, taken: list[Row]) -> str:
     while unsent:
         message, rows = unsent[0]
         try:
-            alert_ids = receiver.send(message)
+            receiver.send(message)
         except NotDelivered as error:
             log.warning("not_notified", extra={"receiver": str(receiver), "reason": str(error)})
             notices.postpone([row for _, rows in unsent for row in rows])
             return f"Cannot notify {receiver}: {error}."
-        notices.mark_sent(rows, alert_ids)
+        notices.mark_sent(rows)
         del unsent[0]
     return ""
 

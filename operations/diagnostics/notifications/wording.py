@@ -36,7 +36,7 @@ def messages(notices: Sequence[Row], receiver: Receiver) -> Iterator[tuple[Messa
             if are_joined:
                 parts.append(f"And {len(together) - SEPARATE:,} more.")
             title, body = receiver.plain(title), "\n\n".join(parts)
-            yield Message(title, body, has_ended, _key(first), first["alert_ids"]), together
+            yield Message(title, body, has_ended, _key(first)), together
 
 
 def _key(notice: Row) -> str:

@@ -290,13 +290,12 @@ def test_each_problem_opens_and_closes_its_own_alert(
     assert len({body[key] for _, body in posted}) == len(posted) == 6
     repair(letters[1])
     assert notify() == []
-    *opened, (closing_url, closing) = posted
-    (number,) = (n for n, (_, body) in enumerate(opened) if "(cause 1" in str(body))
     if field:
-        opening = opened[number][1]
+        *opened, closing = (body for _, body in posted)
+        (opening,) = (body for body in opened if "(cause 1" in str(body))
         assert ([opening[field], closing[field]], opening[key]) == (values, closing[key])
-    else:
-        assert f"/id-{number + 1}/close" in closing_url
+    # Apprise cannot close the other services' alerts, and the end must not open another.
+    assert (len(posted), Notice.objects.count()) == (7 if field else 6, 5)
 
 
 def test_processes_that_spell_their_broker_differently_tell_once(
