@@ -113,11 +113,11 @@ def next_run(schedule: Any, since: datetime) -> datetime | None:
             return since.astimezone(UTC) + every
     arithmetic = "remaining_estimate", "remaining_delta"
     if all(getattr(cls, name, None) is getattr(schedules.crontab, name) for name in arithmetic):
-        return _next_minute(schedule, since.astimezone(UTC))
+        return _next_by_clock(schedule, since.astimezone(UTC))
     return estimated_run(schedule, since)
 
 
-def _next_minute(crontab: Any, since: datetime) -> datetime | None:
+def _next_by_clock(crontab: Any, since: datetime) -> datetime | None:
     """Return the first minute after a time at which the clock shows what the crontab names.
 
     A repeated hour counts twice only if the crontab goes on in the next hour. A daily call at

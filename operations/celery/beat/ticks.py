@@ -24,6 +24,8 @@ _EPOCH = datetime.fromtimestamp(0, UTC)
 _MINUTE = timedelta(minutes=1)
 #: django-celery-beat moves the last run of a new entry back by this much if it has a start time.
 _BEFORE_START = timedelta(days=365 * 30)
+#: django-celery-beat saves a run within three minutes, and other beats read it within five more.
+_KNOWN_TO_ALL_BEATS = timedelta(minutes=8.5)
 
 
 @dataclass
@@ -59,20 +61,23 @@ def key_of(app: Any, entry: Any, now: datetime, deployment: str) -> str | None:
     """
     if (tick := _name_of_tick(app, entry, _in_utc(entry.last_run_at), _in_utc(now))) is None:
         return None
-    identity = deployment, app.main, entry.name, tick, _row(entry), _options(entry)
+    identity = deployment, app.main, entry.name, tick, _row(entry, now), _options(entry)
     return str(uuid.uuid5(_NAMESPACE, repr(identity)))
 
 
-def _row(entry: Any) -> tuple[Any, str | None]:
-    """Return the id of django-celery-beat's row, and when it was saved if it has no last run.
+def _row(entry: Any, now: datetime) -> tuple[Any, str | None, int | None]:
+    """Return what tells apart two calls of one tick that django-celery-beat is asked to make.
 
-    An entry that is made anew or switched on again may start at once, although its name has had
-    this tick's call.
+    A row that is made anew has another id, and a row that is switched on again was saved at
+    another time. A row whose last run is set back has counted the earlier call. Beats may disagree
+    on that count shortly after a run.
     """
     model = getattr(entry, "model", None)
     saved_at = getattr(model, "date_changed", None)
     is_new = saved_at and entry.last_run_at in (saved_at, saved_at - _BEFORE_START)
-    return getattr(model, "pk", None), str(saved_at) if is_new else None
+    is_counted = saved_at and _in_utc(now) - _in_utc(entry.last_run_at) > _KNOWN_TO_ALL_BEATS
+    runs = entry.total_run_count if is_counted else None
+    return getattr(model, "pk", None), str(saved_at) if is_new else None, runs
 
 
 def _options(entry: Any) -> list[tuple[str, Any]]:
@@ -91,7 +96,7 @@ def _name_of_tick(app: Any, entry: Any, last: datetime, now: datetime) -> str | 
     if clocked:
         return f"at {_in_utc(clocked)}"
     if isinstance(schedule, schedules.crontab):
-        period, tick = "crontab", _latest_minute(schedule, last, now)
+        period, tick = "crontab", _latest_tick(schedule, last, now)
     elif type(schedule) is schedules.schedule and schedule.run_every:
         period, tick = str(schedule.run_every), now - (now - _EPOCH) % schedule.run_every
     else:
@@ -99,23 +104,23 @@ def _name_of_tick(app: Any, entry: Any, last: datetime, now: datetime) -> str | 
     return f"{period} {tick}" if tick and last < tick <= now else None
 
 
-def _latest_minute(crontab: Any, last: datetime, now: datetime) -> datetime | None:
+def _latest_tick(crontab: Any, last: datetime, now: datetime) -> datetime | None:
     """Return the crontab's latest tick between two times.
 
     Celery only tells the next one, so this bisects. Its own arithmetic must decide what happens
     when the clocks change.
     """
-    latest, early, late = _next_minute(crontab, last), last, now
+    latest, early, late = _celerys_next_tick(crontab, last), last, now
     while latest and late - early > _MINUTE / 2:
         middle = early + (late - early) / 2
-        if (tick := _next_minute(crontab, middle)) and tick <= now:
+        if (tick := _celerys_next_tick(crontab, middle)) and tick <= now:
             latest, early = tick, middle
         else:
             late = middle
     return latest
 
 
-def _next_minute(crontab: Any, since: datetime) -> datetime | None:
+def _celerys_next_tick(crontab: Any, since: datetime) -> datetime | None:
     """Return the crontab's first tick after a time.
 
     Celery gives the time that remains, so the sum is off by a moment and must be rounded.

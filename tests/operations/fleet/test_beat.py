@@ -4,6 +4,8 @@ import json
 import random
 from datetime import UTC, datetime, timedelta
 from tempfile import TemporaryDirectory
+from textwrap import dedent
+from types import SimpleNamespace
 from unittest import mock
 from zoneinfo import ZoneInfo
 
@@ -105,6 +107,17 @@ def test_a_beat_never_joins_its_own_call(app, monkeypatch):
         scheduler.tick()
     scheduler.connection.release()
     assert Operation.objects.count() == 2
+
+
+@pytest.mark.parametrize(("minutes", "count"), [(3, 1), (60, 2)])
+def test_beats_may_disagree_on_the_count_of_runs_only_after_a_recent_run(app, minutes, count):
+    now, keys = datetime.now(UTC), set()
+    entry = beat.ScheduleEntry("often", schedule=60, app=app)
+    entry.model = SimpleNamespace(pk=1, date_changed=now)
+    entry.last_run_at = now - timedelta(minutes=minutes)
+    for entry.total_run_count in (7, 9):
+        keys.add(ticks.key_of(app, entry, now, ""))
+    assert len(keys - {None}) == count
 
 
 @pytest.mark.parametrize(
@@ -272,3 +285,46 @@ def test_django_celery_beat_repeats_no_call_after_a_kill_and_deleted_entries_are
     assert first == second == ["once", "yearly"]
     assert (saved_again, recorded) == (["once", "once", "yearly"], ["yearly"])
     assert [queues.count("anew") for queues in made_anew] == [1, 1, 2, 2, 3, 3, 4, 4]
+
+
+RESTARTS = f"""
+import json, {SITE}.worker
+from celery import current_app
+from django.core.management import call_command
+from django_celery_beat.models import PeriodicTask
+from django_celery_beat.schedulers import DatabaseScheduler
+from operations.celery.beat import entries, process
+from operations.models import Operation
+
+call_command("migrate", "django_celery_beat", verbosity=0)
+current_app.conf.result_expires = None
+current_app.conf.beat_schedule = dict(report=dict(task="echo", schedule=1000 * 86400))
+process.PRUNE_INTERVAL = 0
+
+def run_two_beats():
+    schedulers = [DatabaseScheduler(current_app) for _ in range(2)]
+    for scheduler in schedulers:
+        scheduler.schedule_changed = lambda: False  # neither learns of the other's call
+        diary = process.Diary(scheduler)
+        scheduler.tick()
+        scheduler.sync()
+        diary.write()
+    return diary
+"""
+
+
+def after_restarts(site, code):
+    site.env["DJANGO_SETTINGS_MODULE"] = f"{__package__}.settings"
+    script = f"{RESTARTS}\nseen = []\n{dedent(code)}\nprint(json.dumps(seen, default=str))"
+    return json.loads(site.run("-m", "django", "shell", "-v0", "-c", script).splitlines()[-1])
+
+
+@pytest.mark.full
+def test_a_last_run_that_is_set_back_makes_one_more_call_also_after_a_restart(site):
+    code = """
+        for _ in range(3):
+            run_two_beats()
+            seen.append(Operation.objects.count())
+            PeriodicTask.objects.update(last_run_at="2020-01-01T00:00Z")
+    """
+    assert after_restarts(site, code) == [0, 1, 2]
