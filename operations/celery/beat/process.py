@@ -23,6 +23,7 @@ from operations.database import Row, execute, fetch_all
 from operations.dispatch.presence import Presence, in_background, name_for
 from operations.dispatch.turns import take_turns
 from operations.models import Node
+from operations.models.node import BeatEntry
 from operations.observability import logs
 from operations.states import deployments
 
@@ -102,9 +103,11 @@ class Diary:
         self._is_fixed = type(scheduler) is beat.Scheduler or isinstance(
             scheduler, beat.PersistentScheduler
         )
-        self._periodic_tasks = getattr(scheduler, "Model", None)  # django-celery-beat's
+        #: The rows of django-celery-beat, if it is the scheduler.
+        self._periodic_tasks: Any = getattr(getattr(scheduler, "Model", None), "objects", None)
         self._unwritten: dict[str, Row] = {}
-        self._fixed_names: set[str] = set()
+        #: The entries whose due time this beat records.
+        self._expected: set[str] = set()
         self._next_pruning: float | None = None
         self._last_compared = ""
         #: The entry that has just become due, and the key of its tick.
@@ -128,20 +131,39 @@ class Diary:
                     self._unwritten.setdefault(name, row)
                     raise
             if self._next_pruning is None or time.monotonic() >= self._next_pruning:
+                self._expect_first_calls()
                 self._prune(is_start=self._next_pruning is None)
                 self._next_pruning = time.monotonic() + PRUNE_INTERVAL
         except Exception as error:  # noqa: BLE001  (the next round tries again)
             log.warning("beat_not_recorded", extra={"reason": str(error)})
             connections.close_all()
 
+    def _expect_first_calls(self) -> None:
+        """Record the due time of each entry from the settings that django-celery-beat never ran.
+
+        Its row cannot tell that time, because each start of beat saves the row and begins to wait
+        anew. Once the entry has run or is switched off, the row decides again.
+        """
+        if self._periodic_tasks is None:
+            return
+        names = set(self._app.conf.beat_schedule)
+        rows = self._periodic_tasks.filter(name__in=names, enabled=True, last_run_at=None)
+        rows = rows.filter(one_off=False, start_time=None, expires=None)
+        for row in rows:
+            due_at = next_run(row.schedule, datetime.now(UTC))
+            execute(_RECORD, self._owner | _record_of(row, due_at=due_at, is_start=True))
+        self._expected = {row.name for row in rows}
+        others = BeatEntry.objects.filter(**self._owner, name__in=names - self._expected)
+        others.exclude(due_at=None).update(due_at=None)
+
     def _prune(self, *, is_start: bool) -> None:
-        names = list(self._fixed_names)
+        names = list(self._expected)
         execute(_PRUNE, self._owner | {"names": names, "age": REMEMBERED, "all": is_start})
         if self._periodic_tasks is None:
             return
         rows = fetch_all(_NAMES, self._owner | {"after": self._last_compared})
         names = [row["name"] for row in rows]
-        existing = self._periodic_tasks.objects.filter(name__in=names)
+        existing = self._periodic_tasks.filter(name__in=names)
         if gone := set(names).difference(existing.values_list("name", flat=True)):
             execute(_DELETE, self._owner | {"names": list(gone)})
         self._last_compared = names[-1] if len(names) == BATCH else ""
@@ -179,15 +201,20 @@ class Diary:
 
     def _note(self, entry: Any, since: datetime, **call: Any) -> None:
         if self._is_fixed:
-            self._fixed_names.add(str(entry.name))
-        self._unwritten[entry.name] = {
-            "name": str(entry.name),
-            "task": str(entry.task),
-            "schedule": describe(entry.schedule),
-            "due_at": next_run(entry.schedule, since) if self._is_fixed else None,
-            "last_at": None,
-            "last_task_id": "",
-            "error": "",
-            "is_start": False,
-            **call,
-        }
+            self._expected.add(str(entry.name))
+            call["due_at"] = next_run(entry.schedule, since)
+        self._unwritten[entry.name] = _record_of(entry, **call)
+
+
+def _record_of(entry: Any, **known: Any) -> Row:
+    return {
+        "name": str(entry.name),
+        "task": str(entry.task),
+        "schedule": describe(entry.schedule),
+        "due_at": None,
+        "last_at": None,
+        "last_task_id": "",
+        "error": "",
+        "is_start": False,
+        **known,
+    }

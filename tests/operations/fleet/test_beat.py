@@ -161,6 +161,11 @@ def test_a_restart_does_not_count_a_failed_call_as_made(app):
     assert [each.is_overdue for each in entries.entries()] == [False]
 
 
+def test_a_scheduler_may_have_a_model_that_is_not_djangos(app, caplog):
+    process.Diary(type("Scheduler", (beat.Scheduler,), {"Model": object})(app)).write()
+    assert "beat_not_recorded" not in caplog.text
+
+
 def test_the_calls_of_a_unique_task_do_not_pile_up(app):
     @app.task(name="shop.sync", sekali={"unique": "all"}, shared=False)
     def sync():
@@ -328,3 +333,19 @@ def test_a_last_run_that_is_set_back_makes_one_more_call_also_after_a_restart(si
             PeriodicTask.objects.update(last_run_at="2020-01-01T00:00Z")
     """
     assert after_restarts(site, code) == [0, 1, 2]
+
+
+@pytest.mark.full
+def test_restarts_of_django_celery_beat_do_not_put_off_a_first_call(site):
+    code = """
+        for _ in range(2):
+            diary = run_two_beats()
+            seen.append(entries.entries()[0].due_at)
+        for change in {"enabled": False}, {"enabled": True}, {"last_run_at": "2020-01-01T00:00Z"}:
+            PeriodicTask.objects.update(**change)
+            diary.write()
+            seen.append(entries.entries()[0].due_at)
+    """
+    first, restarted, switched_off, switched_on, has_run = after_restarts(site, code)
+    assert has_run < first == restarted < switched_on
+    assert switched_off is None
