@@ -69,7 +69,7 @@ class CaughtErrors:
         while errors:
             if (error := errors.pop()) is not None and id(error) not in seen:
                 seen.add(id(error))
-                error.__traceback__ = None
+                BaseException.with_traceback(error, None)  # a frozen dataclass refuses assignment
                 errors += [error.__cause__, error.__context__]
                 errors += error.exceptions if isinstance(error, BaseExceptionGroup) else ()
 

@@ -7,6 +7,7 @@ import gc
 import logging
 import weakref
 from contextlib import suppress
+from dataclasses import dataclass
 from datetime import timedelta
 
 import pytest
@@ -56,6 +57,18 @@ def chained() -> None:
         raise ExceptionGroup("all failed", [error]) from None
 
 
+@dataclass(frozen=True)
+class FrozenError(Exception):
+    pass
+
+
+def frozen() -> None:
+    try:
+        fail(FrozenError)
+    except FrozenError as error:
+        raise ValueError from error
+
+
 def in_step(claim: Claim) -> None:
     claim.step("convert", fail)
 
@@ -88,7 +101,7 @@ def no_collector():
 @pytest.mark.parametrize(
     ("handler", "atomic"),
     [
-        *((each, True) for each in (plain, refused, deferred, chained)),
+        *((each, True) for each in (plain, refused, deferred, chained, frozen)),
         *((each, False) for each in (plain, in_step, caught_in_step, sleeping, coroutine)),
     ],
 )
