@@ -17,9 +17,9 @@ HUGE = "token 1 4 password " * 500_000
 @pytest.fixture
 def searched(monkeypatch):
     """The length of each text that the patterns have read."""
-    lengths, search = [], redaction._without_patterns
+    lengths, search = [], redaction.without_patterns
     monkeypatch.setattr(
-        redaction, "_without_patterns", lambda text: lengths.append(len(text)) or search(text)
+        redaction, "without_patterns", lambda text: lengths.append(len(text)) or search(text)
     )
     return lengths
 

@@ -1,0 +1,194 @@
+"""Recognizes secrets and card numbers by their form or their name, without knowing their values."""
+
+import re
+from functools import lru_cache
+from typing import Any
+
+HIDDEN = "[hidden]"
+
+# The first ones also end longer names, such as `userPassword`; the others end harmless words, too.
+_NAMES = (
+    r"(?:password|passwd|passphrase|secret|token)(?:_?\d{1,2}|[_-]?(?:confirm(?:ation)?|again"
+    r"|repeat|hash|new|old))?|secret[_-]?key|(?:access|refresh|auth|api|client|private)"
+    r"[_-]?(?:key|token|secret)|credentials?|authorization|cookies?|sessionid"
+    r"|(?:amz|goog)-signature|(?<=[?&])sig|(?<![a-z])(?:pass|pwd\d?|cvc|cvv)"
+)
+# It is also the name of Django's app, so it counts only as the name of an argument or a member.
+_AUTH = r"(?:(?<![a-z])|basic|http|proxy)auth"
+# Of a text in quotes, with quotes inside it.
+_IN_QUOTES = r"\"(?:[^\"\\\n]|\\.)*\"|'(?:[^'\\\n]|\\.)*'"
+_WORDS_OF_NAMES = (
+    *("pass", "pwd", "secret", "key", "token", "credential", "authoriz", "cookie", "cvc", "cvv"),
+    *("sessionid", "signature", "sig=", "auth=", "auth'", 'auth"', "auth\\"),
+)
+# Words, pattern, replacement. A pattern is tried only if the text contains one of its words, since
+# looking for a word is much cheaper. Messages come from outside, so no pattern may need more than
+# linear time: each repeated part is bounded, or starts at a word that it cannot repeat.
+_PATTERNS = (
+    # PEM, complete or cut off.
+    (
+        ("-----begin",),
+        re.compile(r"-----BEGIN [A-Z ]{0,30}PRIVATE KEY-----(?s:.*?)(?:-----END|\Z)"),
+        HIDDEN,
+    ),
+    # scheme://user:password@host. A slash that nobody has encoded belongs to the password, unless
+    # a port stands before it.
+    (
+        ("://",),
+        re.compile(r"(://[^\s:/@'\"]{0,100}:)(?!\d{1,5}/)[^\s'\"]{1,300}(?=@)"),
+        rf"\1{HIDDEN}",
+    ),
+    # https://token@host
+    (("://",), re.compile(r"(https?://)[^\s:/@'\"]{16,300}(?=@)"), rf"\1{HIDDEN}"),
+    # Headers whose value may be a list: all of it.
+    (
+        ("authoriz", "cookie"),
+        re.compile(
+            r"(?i)((?:authorization|cookie)['\"]?\s{0,5}[:=,]\s{0,5}b?)"
+            r"(?:\"[^\"\n]*\"|'[^'\n]*'|(?<=[:=\s])[^\s'\"][^\n]*)"
+        ),
+        rf"\1{HIDDEN}",
+    ),
+    (
+        ("bearer", "basic", "token"),
+        re.compile(r"(?i)\b(bearer|basic|token)\s{1,5}[\w.~+/=-]{8,}"),
+        rf"\1 {HIDDEN}",
+    ),
+    # JSON, headers, query strings, keyword arguments: name, separator, value.
+    (
+        _WORDS_OF_NAMES,
+        re.compile(
+            rf"(?i)((?:{_NAMES}|{_AUTH}(?=[=\\'\"]))(?:\\{{0,3}}['\"])?\s{{0,5}}(?:=>|[:=])"
+            r"\s{0,5}b?)"
+            rf"(?:\\{{1,3}}\"[^\"\\\n]*|{_IN_QUOTES}|\[[^\]\n]{{0,300}}\]"
+            r"|\{[^}\n]{0,300}\}|\([^)\n]{0,300}\)|[^\s,;&}\)\]'\"\\]+)"
+        ),
+        rf"\1{HIDDEN}",
+    ),
+    # Pairs in a list: ('password', '…').
+    (
+        _WORDS_OF_NAMES,
+        re.compile(rf"(?i)((?:{_NAMES})['\"],\s{{0,5}}[\[(]?b?)(?:{_IN_QUOTES})"),
+        rf"\1{HIDDEN}",
+    ),
+    # Command lines: --password …
+    (
+        _WORDS_OF_NAMES,
+        re.compile(rf"(?i)(--[\w-]{{0,30}}(?:{_NAMES})\s{{1,3}})[^\s-]\S*"),
+        rf"\1{HIDDEN}",
+    ),
+    # Celery quotes all arguments of a task that has no retries left.
+    (
+        ("t retry ",),
+        re.compile(r"(Can\\?'t retry [^\n]{1,400}?\] args:)[^\n]*"),
+        rf"\1{HIDDEN}",
+    ),
+    # PostgreSQL's details show whole rows, and the values that it refused.
+    (
+        ("failing row",),
+        re.compile(r"(Failing row contains \()(?s:.*?)(?:\)\.(?=\\n|['\"\n]|\Z)|\Z)"),
+        rf"\1{HIDDEN}).",
+    ),
+    (
+        ("key (",),
+        re.compile(
+            r"(Key \([^\n]{1,200}?\)=\()"
+            r"(?:(?s:.{0,2000}?)\)(?= (?:already|is|conflicts) )|[^\n]*)"
+        ),
+        rf"\1{HIDDEN})",
+    ),
+    (
+        ("invalid input",),
+        re.compile(r"(invalid input (?:syntax|value) for [^\n:]{1,80}: )\"[^\n]*\""),
+        rf"\1{HIDDEN}",
+    ),
+    # Our own tokens; keys with a known prefix: Stripe's, GitHub's, Slack's, AWS's; JSON web tokens.
+    (("sk_",), re.compile(r"\bsk_[A-Za-z0-9_-]{20,}"), HIDDEN),
+    (
+        ("k_", "whsec", "gh", "github_pat", "xox", "glpat"),
+        re.compile(
+            r"\b(?:[sr]k_(?:live|test|org)|whsec|gh[pousr]|github_pat|glpat|xox[abprs])"
+            r"[_-][A-Za-z0-9_+/=-]{6,}"
+        ),
+        HIDDEN,
+    ),
+    (("_secret_",), re.compile(r"\b(?:pi|seti|src)_[A-Za-z0-9]{1,60}_secret_\w+"), HIDDEN),
+    (("akia",), re.compile(r"\bAKIA[0-9A-Z]{16}\b"), HIDDEN),
+    (("eyj",), re.compile(r"\beyJ[\w-]{5,2000}\.[\w-]{5,}(?:\.[\w-]*)?"), HIDDEN),
+)
+#: Most texts contain none of the words, and one search for all of them costs least.
+_ANY_WORD = re.compile("|".join({re.escape(word) for words, *_ in _PATTERNS for word in words}))
+_SECRET_NAME = re.compile(rf"(?i)(?:{_NAMES})s?\Z")
+_AUTH_NAME = re.compile(rf"(?i){_AUTH}\Z")
+#: Not a part of a longer number, nor of one with a decimal point.
+_CARD = re.compile(r"(?<!\d)(?<!\d[.-])\d(?:[ \u00a0\u202f-]?\d){12,18}(?![.-]?\d)")
+#: The prefixes and lengths of Visa, Mastercard, Mir, American Express, Diners Club, JCB, Maestro,
+#: Discover, UnionPay, RuPay and Troy.
+_ISSUED = re.compile(
+    r"(?:4\d|35|22|5[06-8]|6\d)\d{14}(?:\d{3})?|(?:2[3-7]|5[1-5]|8[12])\d{14}|9792\d{12}"
+    r"|3[47]\d{13}|3[0689]\d{12}(?:\d\d)?"
+)
+#: The digits under such a name are not taken for a card number.
+_NAME_OF_ID = re.compile(
+    r"(?i)(?!.*(?:card|payment|\bcc))(?:.*_)?(?:id|pk|order|invoice|tracking|reference|ean|gtin|sku)"
+    r"(?:_?(?:id|number|no|nr))?s?"
+)
+#: A UUID or a digest. By chance a part of one may have only digits, and pass for a card number.
+_ID = re.compile(r"(?i)(?<![0-9a-f])([0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|[0-9a-f]{32,})")
+
+
+def without_patterns(text: str) -> str:
+    lowered = text.lower()
+    if _ANY_WORD.search(lowered):
+        for words, pattern, replacement in _PATTERNS:
+            if any(word in lowered for word in words):
+                text = pattern.sub(replacement, text)
+    if not _CARD.search(text):
+        return text
+    parts = _ID.split(text)
+    parts[::2] = [_CARD.sub(_hide_card, part) for part in parts[::2]]
+    return "".join(parts)
+
+
+def _hide_card(match: re.Match[str]) -> str:
+    """Hide a number that a card network could have issued, and that passes Luhn's check."""
+    digits = [int(c) for c in match[0] if c.isdigit()]
+    if not _ISSUED.fullmatch("".join(map(str, digits))):
+        return match[0]
+    doubled = [d if n % 2 == 0 else sum(divmod(2 * d, 10)) for n, d in enumerate(reversed(digits))]
+    return HIDDEN if sum(doubled) % 10 == 0 else match[0]
+
+
+def is_secret(name: Any, value: Any) -> bool:
+    """Whether the name tells that the value is secret, which the value alone may not."""
+    if not _is_secret_name(name_as_text(name)) or value is None or isinstance(value, bool):
+        return False
+    return bool(value) if isinstance(value, str | bytes | int | float | list | dict) else True
+
+
+class Id(str):
+    """Digits that are no card number, whatever they look like."""
+
+
+def as_named(name: Any, value: Any) -> Any:
+    """Mark the digits of an order number or another id, so that they are shown and found."""
+    items = value if isinstance(value, list) else [value]
+    are_digits = all(isinstance(item, str) and item.isdigit() for item in items)
+    if not (are_digits and isinstance(name, str) and _NAME_OF_ID.fullmatch(name[-100:])):
+        return value
+    return [*map(Id, value)] if isinstance(value, list) else Id(value)
+
+
+def name_as_text(name: Any) -> str:
+    return name.decode("latin-1") if isinstance(name, bytes) else str(name)
+
+
+@lru_cache(maxsize=1000)
+def _is_secret_name(name: str) -> bool:
+    return is_header(name) or _AUTH_NAME.search(name) is not None
+
+
+@lru_cache(maxsize=1000)
+def is_header(name: str) -> bool:
+    """Whether, in a pair, this makes the second item a secret."""
+    return _SECRET_NAME.search(name) is not None
