@@ -149,11 +149,10 @@ def _pruned(data: Any, unread: Collection[int] = (), depth: int = 0) -> Any:
 
 
 def _without_hidden_names(data: Any) -> Any:
-    """Hide each name of a member that is itself a hidden value, as in ``{api_key: "valid"}``."""
+    """Filter the name of each member, which may hold a secret, as in ``{api_key: "valid"}``."""
     if isinstance(data, dict):
         return {
-            HIDDEN if redaction.redact(str(name)) == HIDDEN else name: _without_hidden_names(item)
-            for name, item in data.items()
+            redaction.redact(str(name)): _without_hidden_names(item) for name, item in data.items()
         }
     return [*map(_without_hidden_names, data)] if isinstance(data, list) else data
 

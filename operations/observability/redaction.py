@@ -11,11 +11,12 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from decimal import Decimal
 from functools import cache
-from itertools import accumulate
+from itertools import accumulate, chain
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
 from django.conf import settings
+from django.utils.encoding import force_str
 
 from operations.observability.hidden_values import (
     SHORTEST,
@@ -118,14 +119,19 @@ def texts_at(data: Any, places: Iterable[tuple[int, int]]) -> list[str]:
 
 def _flattened(data: Any) -> str:
     """Join the names and values of JSON data, in a way that PostgreSQL's jsonb does not change."""
-    match data:
-        case dict():
-            return "\0".join(f"{name}\0{_flattened(data[name])}" for name in sorted(data))
-        case list():
-            return "\0".join(map(_flattened, data))
-        case float():
-            return f"{Decimal(repr(data or 0.0)):f}"
-    return str(data)
+    parts: list[str] = []
+    unread: list[Any] = [data]  # recursion would fail on data that JSON can still hold
+    while unread:
+        match item := unread.pop():
+            case dict():
+                unread += chain.from_iterable(sorted(item.items()))
+            case list():
+                unread += item
+            case float():
+                parts.append(f"{Decimal(repr(item or 0.0)):f}")
+            case _:
+                parts.append(str(item))
+    return "\0".join(parts)
 
 
 def redact(text: str, limit: int | None = None) -> str:
@@ -233,7 +239,7 @@ def _own_secrets() -> Values:
     read = conf.variables()
     urls = [each.value for each in read if each.type == env.URL]
     passwords = (unquote(urlsplit(part).password or "") for url in urls for part in url.split(";"))
-    own = [each.value for each in read if each.type == env.SECRET]
+    own = [force_str(each.value, errors="replace") for each in read if each.type == env.SECRET]
     secrets = {
         settings.SECRET_KEY,
         *own,
@@ -243,4 +249,5 @@ def _own_secrets() -> Values:
         *passwords,
     }
     names = " ".join(_task_names)
-    return Values(s for s in secrets if len(s) >= 8 and s not in sys.modules and s not in names)
+    texts = (force_str(secret, errors="replace") for secret in secrets)  # a key may be bytes
+    return Values(s for s in texts if len(s) >= 8 and s not in sys.modules and s not in names)

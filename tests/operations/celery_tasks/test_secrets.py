@@ -270,6 +270,12 @@ def test_a_result_hides_a_secret_that_names_one_of_its_members(task, chief, kept
     assert ("valid" in page, WORD in page) == (True, False)
 
 
+def test_a_result_hides_a_secret_inside_the_name_of_a_member(task, chief):
+    task()(lambda api_key: {f"of_{api_key}": 1}).delay(WORD)
+    testing.drain()
+    assert f"of_{HIDDEN}" in read(chief, f"{LIST}{Operation.objects.get().pk}/change/")
+
+
 def test_a_key_hides_a_short_value_and_the_start_of_a_long_one():
     with hiding([1, "x" * 300]):
         assert redact_key("profile@1:1:12") == f"profile@1:{HIDDEN}:12"

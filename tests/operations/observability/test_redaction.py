@@ -8,6 +8,7 @@ import sys
 
 import pytest
 from django.conf import settings
+from django.utils.functional import SimpleLazyObject
 from sentry_sdk.types import Event
 
 from operations.attempts import DeliveryOutcome, execute
@@ -186,6 +187,20 @@ def password(settings):
 
     yield choose
     redaction._own_secrets.cache_clear()
+
+
+@pytest.mark.parametrize("form", [str.encode, int, lambda text: SimpleLazyObject(lambda: text)])
+def test_a_secret_in_the_settings_need_not_be_a_text(password, form):
+    password(form("123456789"))
+    assert redact("with 123456789") == f"with {HIDDEN}"
+
+
+def test_a_secret_is_found_again_in_a_result_of_any_depth():
+    result: object = "with sesame"
+    for _ in range(sys.getrecursionlimit()):
+        result = {"inner": [result]}
+    with hiding(["sesame"]):
+        assert redaction.texts_at(result, redaction.places_in(result)) == ["sesame"]
 
 
 def test_a_password_that_is_the_name_of_a_package_is_not_given_away(password):
