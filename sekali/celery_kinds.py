@@ -64,7 +64,7 @@ def as_new_task(payload: dict[str, Any], id: str, *, without: list[str]) -> dict
 
     :param without: further headers to leave out
     """
-    left_out = (*without, "chord", "group", "group_index", "sekali_returned")
+    left_out = (*without, "chord", "group", "group_index", "sekali_returned", "sekali_quoted")
     request = {name: value for name, value in payload["celery"].items() if name not in left_out}
     if request.get("root_id") == request.get("id"):
         request["root_id"] = id

@@ -75,7 +75,7 @@ class Filter:
         """Filter JSON data, such as a result."""
         with self.applied():
             match self._payload:
-                case {"celery": {"quoted": [*places]}}:  # the arguments are erased
+                case {"celery": {"sekali_quoted": [*places]}}:  # see ``Done.quoted``
                     redaction.hide_too(redaction.texts_at(value, places))
             return _without_hidden_names(redaction.redact_value(_pruned(value)))
 

@@ -33,6 +33,8 @@ class Done:
     keep_result: float | None = None
     #: The results for ``ClaimedRow.others``, if they have any.
     others: Sequence["Done"] = ()
+    #: Where a Celery task's result quotes a secret, which its stored arguments may not tell.
+    quoted: Sequence[tuple[int, int]] = ()
 
 
 @dataclass(frozen=True)

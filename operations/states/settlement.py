@@ -37,6 +37,7 @@ _KEPT_PAYLOAD = f"""CASE
     WHEN %(state)s = 'done' AND starts_with(kind, '{CELERY_PREFIX}')
      AND payload -> 'celery' ? 'sekali_returned'
     THEN payload #- '{{celery,sekali_returned}}' ELSE payload END"""
+_PAYLOAD = f"COALESCE(%(payload)s::jsonb, {_KEPT_PAYLOAD})"
 #: Losses count in a row, so an attempt that asks for a retry starts their count again. The subquery
 #: sees the operation as it was before this statement.
 _SETTLED = f"""
@@ -49,7 +50,8 @@ WITH freed AS (
         returned = CASE WHEN {_IS_FORGOTTEN} THEN NULL ELSE %(returned)s END,
         result_until = CASE WHEN {_IS_FORGOTTEN} THEN result_until
             ELSE statement_timestamp() + %(keep_result)s::float8 * interval '1 second' END,
-        payload = COALESCE(%(payload)s::jsonb, {_KEPT_PAYLOAD}),
+        payload = CASE WHEN %(quoted)s::jsonb IS NULL THEN {_PAYLOAD}
+            ELSE jsonb_set({_PAYLOAD}, '{{celery,sekali_quoted}}', %(quoted)s::jsonb) END,
         validated = CASE WHEN %(payload)s::jsonb IS NULL THEN validated ELSE '' END,
         error = %(error)s::jsonb,
         effects_began = effects_began OR %(effects)s,
@@ -154,6 +156,7 @@ def _ending_parameters(ending: Done | Refusal | Retry | Dead) -> dict[str, Any]:
         "result": None,
         "returned": None,
         "payload": None,
+        "quoted": None,
         "keep_result": None,
         "error": None,
         "effects": False,
@@ -175,6 +178,7 @@ def _ending_parameters(ending: Done | Refusal | Retry | Dead) -> dict[str, Any]:
                 "result": None if result is None else json.dumps(result),
                 "returned": returned,
                 "payload": payload,
+                "quoted": json.dumps(ending.quoted) if ending.quoted else None,
                 "keep_result": keep_result,
                 "effects": True,
             }

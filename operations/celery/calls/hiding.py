@@ -9,7 +9,7 @@ from collections.abc import Collection, Sequence
 from functools import cache
 from typing import Any
 
-from operations.celery.calls import arguments, message
+from operations.celery.calls import arguments
 from operations.celery.calls.message import MEMBERS, OWN
 from operations.kinds import registry
 from operations.kinds.hidden_parameters import Parameters
@@ -49,17 +49,6 @@ def hide_in_texts(task: Any, claim: Any, args: Sequence[Any], kwargs: dict[str, 
     if claim.attempt > 1 or arguments.is_opaque(claim.payload):
         seen = _without_hidden(task, claim.kind.personal, request, args, kwargs)
         redaction.hide_too(redaction.hidden_in({"args": args, "kwargs": kwargs}, seen))
-
-
-def erased(payload: dict[str, Any], result: Any) -> dict[str, Any]:
-    """Return what is left of an erased payload, with the places where the result quotes a secret.
-
-    The call's filter must be applied. Its caller needs the true result, so only pages hide those.
-    """
-    left = message.erased(payload)
-    if places := redaction.places_in(result):
-        left["celery"]["quoted"] = places
-    return left
 
 
 @cache

@@ -17,7 +17,7 @@ from celery.exceptions import Retry
 
 from operations.attempts.claim import Claim
 from operations.attempts.endings import Decided
-from operations.celery.calls import hiding, message
+from operations.celery.calls import message
 from operations.celery.tasks.running import (
     Run,
     as_data,
@@ -31,7 +31,7 @@ from operations.celery.tasks.selection import options_of
 from operations.database import DatabaseUnavailable, persistently
 from operations.errors import BadResult
 from operations.kinds import invocation
-from operations.observability import logs, tracebacks
+from operations.observability import logs, redaction, tracebacks
 from operations.observability.stored_text import TRACEBACK_LIMIT, text_of
 from operations.states import task_payloads
 from operations.states.ending_types import Done
@@ -131,14 +131,14 @@ def _note(run: Run) -> str:
     return json.dumps(note)
 
 
-def _erased(run: Run, result: Any = None) -> str | None:
+def _erased(run: Run) -> str | None:
     """The payload of a task that nobody will replay; None if it keeps its arguments."""
     if options_of(run.task).get("keep_arguments"):
         return None
     if not delivered.get():  # the project's worker does that under the deadline of its settlement
         with suppress(DatabaseUnavailable):
             erase_retries(run.claim)
-    return json.dumps(hiding.erased(run.claim.payload, result))
+    return json.dumps(message.erased(run.claim.payload))
 
 
 def _done(run: Run, value: Any) -> Done:
@@ -152,8 +152,8 @@ def _done(run: Run, value: Any) -> Done:
         result, returned = invocation.store_result(data)
     except BadResult:  # too large to show, or with NaN or NUL. Only the caller needs it.
         result, returned = None, None if has_backend(task) else json.dumps(json.dumps(data))
-    payload = _erased(run, result)
-    return Done(result, returned, payload=payload, keep_result=_lifetime_of_result(run))
+    quoted = redaction.places_in(result)  # the caller needs the true result, so only pages hide it
+    return Done(result, returned, _erased(run), _lifetime_of_result(run), quoted=quoted)
 
 
 def _lifetime_of_result(run: Run) -> float | None:

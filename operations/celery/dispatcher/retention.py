@@ -6,13 +6,14 @@ from datetime import UTC, datetime, timedelta
 
 from django.db import transaction
 
-from operations.celery.calls import hiding
+from operations.celery.calls import message
 from operations.celery.tasks import declaration
 from operations.celery.tasks.selection import options_of
 from operations.controls import audit
 from operations.database import Row
 from operations.kinds import registry
 from operations.kinds.hidden import Filter
+from operations.observability import redaction
 from operations.states import aged_letters, task_payloads
 
 #: How many payloads are in memory at once.
@@ -43,8 +44,16 @@ def _erase_arguments(kind: str, age: timedelta) -> None:
 
 
 def _erased(kind: str, row: Row) -> Row:
-    with Filter(registry.find(kind), row["payload"]).applied():
-        return hiding.erased(row["payload"], row["result"])
+    """Return what is left of a payload, with the places where the result quotes a secret.
+
+    Workers of release 0.7 have not noted those places.
+    """
+    payload, left = row["payload"], message.erased(row["payload"])
+    noted = payload["celery"].get("sekali_quoted", ())
+    with Filter(registry.find(kind), payload).applied():
+        if quoted := [*noted, *redaction.places_in(row["result"])]:
+            left["celery"]["sekali_quoted"] = quoted
+    return left
 
 
 def _discard_letters(ages: dict[str, timedelta]) -> None:

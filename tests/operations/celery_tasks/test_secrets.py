@@ -270,6 +270,23 @@ def test_a_result_hides_a_secret_that_names_one_of_its_members(task, chief, kept
     assert ("valid" in page, WORD in page) == (True, False)
 
 
+@pytest.mark.parametrize("kept", [False, timedelta(microseconds=1), True])
+@pytest.mark.parametrize("way", ["pickle", "retry"])
+def test_a_result_hides_a_secret_that_only_the_worker_knew(task, chief, kept, way):
+    @task(bind=True, sekali={"keep_arguments": kept})
+    def log_in(self, api_key):
+        if not api_key:
+            raise self.retry(args=[SECRET], countdown=0)
+        return f"with {api_key}"
+
+    result = log_in.delay("") if way == "retry" else log_in.apply_async([SECRET], serializer=way)
+    testing.drain()
+    retention.enforce()
+    page = read(chief, f"{LIST}{Operation.objects.get().pk}/change/")
+    assert (f"with {HIDDEN}" in page, WORD in page) == (True, False)
+    assert result.get() == f"with {SECRET}"
+
+
 def test_a_result_hides_a_secret_inside_the_name_of_a_member(task, chief):
     task()(lambda api_key: {f"of_{api_key}": 1}).delay(WORD)
     testing.drain()
