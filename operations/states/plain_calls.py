@@ -10,7 +10,7 @@ import uuid
 from collections.abc import Iterable, Sequence
 from datetime import datetime, timedelta
 
-from operations.database import Row, array, fetch_all
+from operations.database import Row, array, execute, fetch_all
 from sekali.conf import conf
 
 #: The columns of a call that are named as in its ``Submission``.
@@ -116,6 +116,17 @@ RETURNING id
 def extend(ids: Iterable[uuid.UUID], seconds: float) -> set[uuid.UUID]:
     """Give a caller more time to publish. Return the calls that no dispatcher has taken over."""
     return {row["id"] for row in fetch_all(_EXTEND, {"ids": array(ids), "seconds": seconds})}
+
+
+_CLOSE_UNIQUE_KEY = """
+UPDATE operations_operation SET unique_key = id::text
+WHERE id = %(id)s AND (unique_key IS NOT NULL) IS TRUE
+"""
+
+
+def close_unique_key(id: uuid.UUID) -> None:
+    """Let no further call join a ``unique`` call. It still waits for those that have joined."""
+    execute(_CLOSE_UNIQUE_KEY, {"id": id})
 
 
 _WITHDRAW = """

@@ -27,7 +27,10 @@ from operations.celery.calls import routes
 from operations.celery.tasks import running, selection
 from operations.errors import NotAccepting, QuotaUsedUp
 from operations.middleware import chain
+from operations.observability import logs
 from operations.states import plain_calls
+
+log = logs.get_logger(__name__)
 
 
 @cache
@@ -143,6 +146,7 @@ class _CallOnCommit:
         self._captured = json.loads(chain.capture() or "{}"), chain.default_scope()
         #: The arguments with which the call was made.
         self._made_with: object = None
+        self._task_id: str | None = None
         self._hooks: list[Hook] = []
         self._error: Exception | None = None
 
@@ -173,13 +177,30 @@ class _CallOnCommit:
             yield from hook.calls if isinstance(hook, call_path.Uncommitted) else ()
 
     def _is_made(self) -> bool:
-        """Whether the call is made. It is taken back if an earlier hook has filled its list."""
-        if self._made_with and self._made_with != self._arguments():
-            ids = [call.id for call in self.stored()]
-            withdraw = partial(plain_calls.withdraw, ids)
-            if not ids or database.write(self._task.app, withdraw, in_outage=lambda _: set()):
-                self._made_with, self._hooks, self._error = None, [], None
-        return self._made_with is not None
+        """Whether the call is made. It is made again if an earlier hook has filled its list."""
+        if self._made_with is None or self._made_with == self._arguments():
+            return self._made_with is not None
+        write = partial(database.write, self._task.app, in_outage=lambda _: None)
+        call = next(self.stored(), None)
+        if call and self._may_be_joined(call):
+            write(partial(plain_calls.close_unique_key, call.id))
+            transaction.on_commit(call_path.Uncommitted([call]))
+        elif call and not write(partial(plain_calls.withdraw, [call.id])):
+            reason = "Its arguments changed after it had begun or ended, or during an outage."
+            log.warning("task_not_corrected", extra={"task": self._task.name, "reason": reason})
+            return True
+        self._made_with, self._hooks, self._error = None, [], None
+        return False
+
+    def _may_be_joined(self, call: OutgoingCall) -> bool:
+        """Whether other calls may rely on the row. After the commit, any process can join it."""
+        db = connections[DEFAULT_DB_ALIAS]
+        is_joined = not db.in_atomic_block or any(
+            hook._task_id == call.task_id and hook._made_with == hook._arguments()
+            for _, hook, _ in commit_hooks(db)
+            if isinstance(hook, _CallOnCommit)
+        )
+        return is_joined and bool(call.kind.unique) and not call.has_own_key
 
     def _arguments(self) -> object:
         """Return a value that changes with the arguments. ``repr()`` may hide a change."""
@@ -200,7 +221,8 @@ class _CallOnCommit:
                 stack.callback(pop_current_task)
                 self._parent.request_stack.push(self._request)
                 stack.callback(self._parent.pop_request)
-            self._task.apply_async(*self._given, **self._options | more)
+            result = self._task.apply_async(*self._given, **self._options | more)
+            self._task_id = getattr(result, "id", None)  # a test's stub may return None
 
 
 def _can_precede_commit(task: Any, options: dict[str, Any]) -> bool:

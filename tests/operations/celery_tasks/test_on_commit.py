@@ -233,3 +233,66 @@ def test_a_call_before_any_slow_hook_is_soon_sent_again(echo):
         echo.delay_on_commit(2)
         transaction.on_commit(print)
     assert not Operation.objects.filter(due_at__gt=timezone.now() + timedelta(seconds=20))
+
+
+def declare_unique(app, **options):
+    return celery_tasks.declare(
+        app, lambda order, ids: (order, ids), name="indexes", base=DjangoTask, sekali=options
+    )
+
+
+def lists_of(task):
+    return [call["args"][1] for call in testing.enqueued(task)]
+
+
+@pytest.mark.parametrize("is_committed", [True, False], ids=["commit", "test"])
+def test_a_changed_list_spares_a_call_of_the_transaction_that_has_joined(app, is_committed):
+    task = declare_unique(app, unique="{ids}")
+    with transaction.atomic():
+        transaction.on_commit(lambda: ids.append(2))
+        task.delay_on_commit(7, ids := [1])
+        task.delay_on_commit(7, [1])
+        if not is_committed:
+            assert lists_of(task) == [[1]]
+            ids.append(2)
+            assert lists_of(task) == [[1], [1, 2]]
+            transaction.set_rollback(True)
+    assert [each.payload[0][1] for each in take(app)] == [[1], [1, 2]] * is_committed
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"unique": "{ids}"},
+        {"unique": "{order}"},
+        {"unique": "{order}", "debounce": timedelta(minutes=1)},
+    ],
+)
+def test_a_changed_list_spares_a_call_that_has_joined_after_the_commit(app, options):
+    task, joined = declare_unique(app, **options), []
+    with transaction.atomic():
+        transaction.on_commit(lambda: joined.append(task.delay(7, [1])))
+        transaction.on_commit(lambda: ids.append(2))
+        task.delay_on_commit(7, ids := [1])
+    assert lists_of(task) == [[1], [1, 2]]
+    assert Operation.objects.earliest("seq").payload["celery"]["id"] == joined[0].id
+
+
+def test_a_test_finds_only_the_full_lists_of_unique_calls(app):
+    task, lists = declare_unique(app, unique="{ids}"), [[], [], []]
+    with transaction.atomic():
+        for ids in lists:
+            task.delay_on_commit(7, ids)
+        assert lists_of(task) == [[]]
+        for ids, number in zip(lists, (1, 2, 1), strict=True):
+            ids.append(number)
+        assert lists_of(task) == [[1], [2]]
+
+
+def test_a_change_that_comes_too_late_is_logged(echo, caplog):
+    with transaction.atomic():
+        transaction.on_commit(testing.drain)
+        transaction.on_commit(lambda: ids.append(2))
+        echo.delay_on_commit(ids := [1])
+    assert Operation.objects.get().state == "done"
+    assert "task_not_corrected" in caplog.text
