@@ -139,8 +139,8 @@ def _publish(app: Any, producer: Any, call: OutgoingCall, message: Message) -> N
             ticket = replace(ticket, is_resent=True)
         publishing.publish(app, producer, message, ticket)
     elif call.needs_probe:
-        about = call.id, call.submission.deployment, call.message.queue
-        receipts.send_probe(app, producer, *about, declare=call.message.declare)
+        about = call.id, call.kind.name, call.submission.deployment
+        receipts.send_probe(app, producer, call.message, *about)
     while kept.events:
         event, options = kept.events.pop(0)
         with suppress(KombuError):

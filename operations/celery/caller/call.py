@@ -104,7 +104,7 @@ class OutgoingCall:
                 created_at.timestamp(),
                 0,
                 route,
-                kind=self.kind.name if is_alias else "",
+                kind=self.kind.name if is_alias or not self.message.queue else "",
                 deployment=self.submission.deployment or "",
             )
 

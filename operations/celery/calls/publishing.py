@@ -42,7 +42,7 @@ class Ticket:
     #: Another message for the same attempt may exist.
     is_resent: bool = False
     is_replay: bool = False
-    #: The row's kind. A caller leaves it out, since it is the task's usual kind.
+    #: The row's kind. A caller leaves out the task's usual kind, if it knows the queue.
     kind: str = ""
     #: Added by the worker that has received it.
     claimed_by: str = ""
@@ -130,31 +130,30 @@ def note_failure(app: Any, queue: str, error: BaseException) -> None:
 
 def publish(app: Any, producer: Any, message: Message, ticket: Ticket) -> None:
     """Publish a call that is due, without its delay and with the rest of its time to live."""
-    headers, options = message.headers | {OWN: ticket.header()}, dict(message.options)
+    headers = message.headers | {OWN: ticket.header()}
+    options: dict[str, Any] = {}
     headers[OWN]["deployment"] = ticket.deployment or addresses.deployment_of(app)
     now = datetime.now(UTC)
     if (eta := message.time("eta", app)) and eta > now:
         headers["eta"] = None  # an operator has ended the delay
-    if options.get("exchange") == _DELAYED:
-        options["routing_key"] = _DELAY.sub("0." * 28, options["routing_key"])
     if expires := message.time("expires", app):
         if ticket.is_replay:
             headers["expires"] = None
         # RabbitMQ would drop one with less, and no worker would report that the call has expired.
         elif (left := (expires - now).total_seconds()) >= 1:
             options["expiration"] = left
-    declare = message.declare
-    if not declare and message.queue in app.amqp.queues:
-        declare = [app.amqp.queues[message.queue]]
-    send(
-        producer,
-        message.body,
-        content_type=message.content_type,
-        content_encoding=message.encoding,
-        headers=headers,
-        declare=declare,
-        **options,
-    )
+    send_message(app, producer, message, headers=headers, **options)
+
+
+def send_message(app: Any, producer: Any, message: Message, **options: Any) -> None:
+    """Publish a message without Celery's delay. The options replace the message's own."""
+    options = message.options | {"headers": message.headers, "declare": message.declare} | options
+    if options.get("exchange") == _DELAYED:
+        options["routing_key"] = _DELAY.sub("0." * 28, options["routing_key"])
+    if not message.declare and message.queue in app.amqp.queues:
+        options["declare"] = [app.amqp.queues[message.queue]]
+    options |= {"content_type": message.content_type, "content_encoding": message.encoding}
+    send(producer, message.body, **options)
 
 
 def send(producer: Any, body: Any, **options: Any) -> None:

@@ -1,6 +1,8 @@
 """What a worker has received. The dispatcher may be another process, so it goes to the database.
 
 A receipt shows how far a queue has come, and that its worker belongs to the message's deployment.
+If only the broker knows a call's queue, the receipt names the call's kind instead.
+
 A process that only makes delayed calls publishes nothing, so it sends a probe message if the
 running workers do not know its spelling of the broker.
 """
@@ -13,7 +15,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from operations.celery.calls import addresses, publishing
-from operations.celery.calls.message import OWN
+from operations.celery.calls.message import OWN, Message
 from operations.celery.calls.publishing import Ticket
 from operations.states import deployments, receipts
 from sekali.conf import conf
@@ -35,7 +37,8 @@ _memory = _Memory()
 
 def note(ticket: Ticket) -> None:
     """Remember, without a query, that this worker has received a message."""
-    key = str(ticket.deployment), str(ticket.route)
+    route = str(ticket.route)
+    key = str(ticket.deployment), f"{ticket.kind}{route}" if route.startswith(" ") else route
     if ticket.sent >= _memory.taken.get(key, ticket).sent:
         _memory.taken[key] = ticket
 
@@ -68,19 +71,21 @@ def needs_probe(app: Any) -> bool:
 
 
 def send_probe(
-    app: Any, producer: Any, id: uuid.UUID, deployment: str | None, queue: str, **route: Any
+    app: Any, producer: Any, call: Message, id: uuid.UUID, kind: str, deployment: str | None
 ) -> None:
-    """Ask the workers on the queue of a committed call for a receipt, which names its deployment.
+    """Ask the workers of a committed call for a receipt, which names its deployment.
 
+    The probe has the call's route and custom headers, since the broker may route by any of them.
     A worker that knows no probes runs a built-in task that does nothing.
     """
     headers, _, body, _ = app.amqp.as_task_v2(
         str(uuid.uuid4()), "celery.accumulate", ignore_result=True
     )
-    headers[OWN] = {"introduces": str(id), "deployment": deployment or "", "queue": queue}
-    declare = [app.amqp.queues[queue]] if queue in app.amqp.queues else []
-    route = {"exchange": "", "routing_key": queue, "declare": declare} | route
-    publishing.send(producer, body, headers=headers, serializer=app.conf.task_serializer, **route)
+    own = {"introduces": str(id), "deployment": deployment or "", "queue": call.queue or kind}
+    options = {name: call.options.get(name) or "" for name in ("exchange", "routing_key")}
+    options |= {"headers": call.headers | headers | {OWN: own}, "declare": call.declare}
+    probe = Message.of(app, body, options | {"serializer": app.conf.task_serializer}, call.queue)
+    publishing.send_message(app, producer, probe)
 
 
 def note_probe(headers: Any) -> bool:

@@ -23,7 +23,6 @@ from operations.broker import lost_messages
 from operations.celery.calls import addresses, connections, publishing
 from operations.celery.calls.connections import QueueState
 from operations.celery.calls.message import OWN
-from operations.celery.calls.receipts import send_probe
 from operations.celery.dispatcher import stored_calls
 from operations.celery.tasks import declaration, running
 from operations.database import Row
@@ -49,7 +48,6 @@ class _Overdue(NamedTuple):
     app: Any
     queue: str
     priority: int
-    exchange_and_key: dict[str, Any]
     #: Seconds for which the broker delays the message, if ``due_at`` does not allow for them.
     held: float
 
@@ -64,8 +62,7 @@ class _Overdue(NamedTuple):
         app = stored_calls.app_of(task, own.get("app", ""), row["deployment"])
         priority = int(route.get("priority") or 0)
         held = _delay_in_broker(request, own.get("options", {}))
-        way = {name: route.get(name) for name in ("exchange", "routing_key")}
-        return cls(row, task.name, app, queue, priority, way, held if held >= row["delay"] else 0)
+        return cls(row, task.name, app, queue, priority, held if held >= row["delay"] else 0)
 
     @property
     def needs_correction(self) -> bool:
@@ -132,7 +129,7 @@ def _has_durable_worker(with_workers: set[str], latest: _Receipts, call: _Overdu
     """
     sent = call.row["due_at"].timestamp() - call.row["delay"]
     return call.queue in with_workers or any(
-        received > sent and publishing.split_route(route)[0] == call.queue
+        received > sent and publishing.split_route(route)[0] == (call.queue or call.row["kind"])
         for (_, route), received in latest.items()
     )
 
@@ -167,15 +164,9 @@ def _mark(calls: list[_Overdue], consequence: str) -> list[_Overdue]:
 
 
 def _send_probes(calls: list[_Overdue]) -> None:
-    for call in {(call.app, call.queue): call for call in calls}.values():
-        about = call.row["id"], call.row["deployment"], call.queue
-        try:
-            with stored_calls.confirming(call.app) as producer:
-                send_probe(
-                    call.app, producer, *about, **{} if call.queue else call.exchange_and_key
-                )
-        except Exception as error:  # noqa: BLE001  (each transport has its own)
-            stored_calls.report_failure(call.app, call.task, call.queue, error)
+    """Send a probe for each queue, and for each call whose queue only the broker knows."""
+    ids = {(call.app, call.queue or call.row["id"]): call.row["id"] for call in calls}
+    stored_calls.send_probes([*ids.values()])
 
 
 def _states_of_queues(calls: list[_Overdue]) -> dict[tuple[Any, str], QueueState]:

@@ -1,11 +1,11 @@
 """Publishes calls that are marked as sent, and decides what becomes of those that are refused."""
 
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack
 from typing import Any
 
-from operations.celery.calls import addresses, connections, publishing, refusals, routes
+from operations.celery.calls import addresses, connections, publishing, receipts, refusals, routes
 from operations.celery.calls.message import Message
 from operations.celery.calls.publishing import Ticket
 from operations.celery.tasks import declaration, running, selection
@@ -62,20 +62,37 @@ def publish(
     """Publish these calls. One that fails is marked as unsent, or becomes a dead letter."""
     unsent: dict[uuid.UUID, str] = {}
     with Producers(connect) as producers:
-        for row in delivery.read_for_publishing(ids):
-            task = declaration.tasks[row["kind"]]
-            try:
-                message, ticket = message_of(task, row, is_resent=is_resent)
-            except Exception as error:  # noqa: BLE001  (the payload may be anything)
-                _give_up(row["id"], task.name, "UnreadableCall", f"It makes no message: {error!r}")
-                continue
-            if message.queue and message.queue != row["queue"]:  # as after retry(queue=...)
-                delivery.set_queue(ticket.id, message.queue)
-            app = app_of(task, message.app, row["deployment"])
+        for app, message, ticket in _read(ids, is_resent=is_resent):
             if not _try(app, producers, message, ticket):
                 unsent[ticket.id] = message.queue
     if unsent:
         delivery.mark_unsent(unsent)
+
+
+def send_probes(ids: list[uuid.UUID]) -> None:
+    """Publish a probe in the place of each call. After a failure, the call is found lost again."""
+    with Producers(confirming) as producers:
+        for app, message, ticket in _read(ids, is_resent=True):
+            try:
+                if producer := producers.of(app):
+                    about = ticket.id, ticket.kind, ticket.deployment
+                    receipts.send_probe(app, producer, message, *about)
+            except Exception as error:  # noqa: BLE001  (each transport has its own)
+                report_failure(app, message.headers["task"], message.queue, error)
+
+
+def _read(ids: list[uuid.UUID], *, is_resent: bool) -> Iterator[tuple[Any, Message, Ticket]]:
+    """Yield the application, message and ticket of each call. An unreadable call is given up."""
+    for row in delivery.read_for_publishing(ids):
+        task = declaration.tasks[row["kind"]]
+        try:
+            message, ticket = message_of(task, row, is_resent=is_resent)
+        except Exception as error:  # noqa: BLE001  (the payload may be anything)
+            _give_up(row["id"], task.name, "UnreadableCall", f"It makes no message: {error!r}")
+            continue
+        if message.queue and message.queue != row["queue"]:  # as after retry(queue=...)
+            delivery.set_queue(ticket.id, message.queue)
+        yield app_of(task, message.app, row["deployment"]), message, ticket
 
 
 def _try(app: Any, producers: Producers, message: Message, ticket: Ticket) -> bool:

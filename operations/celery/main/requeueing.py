@@ -112,10 +112,9 @@ def put_back_if_held_long(consumer: Any, received: Any) -> bool:
     memory["sekali_held_since"], ticket = now, Ticket.read(received.headers)
     try:
         copy = _copy(app, received, ticket.queue if ticket else queue_of(app, received))
-        headers = copy.headers | {OWN: received.headers[OWN]}
-        format = {"content_type": copy.content_type, "content_encoding": copy.encoding}
+        copy.headers[OWN] = received.headers[OWN]
         with connections.new_producer(app, confirms=True) as producer:
-            publishing.send(producer, copy.body, headers=headers, **format, **copy.options)
+            publishing.send_message(app, producer, copy)
     except Exception as error:  # noqa: BLE001  (each transport has its own)
         _report(received, error)
         return False
@@ -126,7 +125,7 @@ def _copy(app: Any, received: Any, queue: str) -> Message:
     """Return a copy for this queue alone. Its exchange would give one to other queues too."""
     message, info = Message.received(app, received, queue), received.delivery_info
     message.headers[_ORIGINAL] = {name: info[name] for name in _KEPT if info.get(name)}
-    if queue:
+    if queue in app.amqp.queues.consume_from:  # otherwise the broker has forwarded the message
         message.options |= {"exchange": "", "routing_key": queue}
     return message
 
