@@ -3,6 +3,7 @@
 import re
 from collections.abc import Callable
 from contextlib import suppress
+from decimal import Decimal
 from typing import Any
 
 from django import forms
@@ -32,6 +33,8 @@ def read_for(field: Any, text: str, old: Any = None) -> Any:
         readings = [value := reader.or_like(old).read(text)]
     elif value is None and field.allow_null:
         return None
+    elif hint and Decimal in Reader(hint).types.get(type(value), ()):
+        readings.insert(0, parsed(text, as_digits=True))  # floats would round the items
     elif not isinstance(value, (str, *FROM_TEXT)) and (
         isinstance(field, serializers.CharField | serializers.DecimalField | serializers.UUIDField)
         or (hint and type(value) not in Reader(hint).types and type(value) in (int, float))

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from datetime import date, datetime, time
 from decimal import Decimal
 from functools import cached_property
+from itertools import cycle
 from types import NoneType
 from typing import Any
 from uuid import UUID
@@ -55,7 +56,8 @@ _STORED_AS: dict[Any, type] = {
 #: How a list, a dict, a typed value or a huge number begins. If it cannot be read, it has a typo.
 _BROKEN = re.compile(
     r"""\s*+([\[{]++\s*+(["']|[-0-9., ]*+$)|[0-9]{4301}|\[{500}"""
-    r"""|(datetime\.)?(Decimal|UUID|date|datetime)\([-0-9"'])"""
+    r"""|\[++\s*+([-0-9.]++|(?i:true|false|none|null))\s*+,(?![^][]*+\] \w)|\{[0-9]++: """
+    r"""|\[*+(datetime\.)?(Decimal|UUID|date|datetime)\([-0-9"'])"""
 )
 _KNOWN = vars(builtins) | vars(typing) | {each.__name__: each for each in FROM_TEXT}
 
@@ -110,6 +112,8 @@ class Reader:
         """The reader for an edit, in which the old value gives the type if nothing else does."""
         if self == Reader.like("") and type(old) in (int, float, bool):
             return Reader()  # customer="all" was called with 4711, so digits are no text
+        if self == Reader.like(0) and isinstance(old, Decimal):
+            return self.like(old)  # amount=0 says nothing about fractions
         if self.types or old == HIDDEN:
             return self
         if isinstance(old, str):  # a text such as "7" may be the very mistake to correct
@@ -118,18 +122,20 @@ class Reader:
 
     @cached_property
     def types(self) -> dict[Any, Any]:
-        """Each allowed type, with the annotation of its items. Empty if it allows any value."""
+        """Each allowed type, with the annotations of its items. Empty if it allows any value."""
         found: dict[Any, Any] = {}
         for each in alternatives(self.hint):
             origin, inner = typing.get_origin(each) or each, typing.get_args(each)
             if origin is typing.Literal:
-                found |= dict.fromkeys(map(type, inner), Any)
+                found |= dict.fromkeys(map(type, inner), (Any,))
             elif hasattr(each, "__supertype__"):  # a NewType
                 found |= Reader(each.__supertype__).types or {Any: Any}
+            elif isinstance(origin, type) and issubclass(origin, str):  # such as TextChoices
+                found[str] = [Any]
             else:
                 cls = _STORED_AS.get(origin, origin) if isinstance(origin, type) else Any
                 items = [item for item in inner[cls is dict :] if item is not ...]
-                found[cls] = items[0] if len(items) == 1 and cls not in found else Any
+                found[cls] = items if items and cls not in found else [Any]
         return found if found.keys() <= _NAMES.keys() else {}
 
     @property
@@ -152,7 +158,7 @@ class Reader:
         if self.is_strict:
             digits = text.strip() if is_scalar else parsed(text, as_digits=True)
             return self._fitted(value, digits, text)
-        if is_scalar and self.types.keys() & {str, Decimal}:
+        if is_scalar and type(value) is not bool and self.types.keys() & {str, Decimal}:
             with suppress(forms.ValidationError):
                 return self._fitted(value, text.strip(), text)
         return value
@@ -166,9 +172,9 @@ class Reader:
         if not types or value == HIDDEN:
             return value
         if cls is list and cls in types:
-            return list(map(Reader(types[cls])._fitted, value, digits))
+            return list(map(Reader._fitted, cycle(map(Reader, types[cls])), value, digits))
         if cls is dict and cls in types:
-            items = map(Reader(types[cls])._fitted, value.values(), digits.values())
+            items = map(Reader(types[cls][0])._fitted, value.values(), digits.values())
             return dict(zip(value, items, strict=True))
         if cls in types or (cls is int and float in types):
             return value

@@ -7,6 +7,7 @@ import typing
 import uuid
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
+from enum import StrEnum
 from inspect import Parameter
 from typing import Any, Literal
 
@@ -176,6 +177,10 @@ def selects(row, text):
         ("any words", NONE, "7", 7),
         (Any, False, "true", True),
         (NONE, "all", 'int("7")', 7),
+        (NONE, "auto", "False", False),
+        (NONE, NONE, "[1, 2] are done", "[1, 2] are done"),
+        (tuple[date, Decimal], NONE, '["2026-04-03", 1.10]', [DAY, Decimal("1.10")]),
+        (StrEnum("Plan", {"BASIC": "1"}), NONE, "1", "1"),
     ],
 )
 def test_the_annotation_decides_and_then_the_default(annotation, default, text, value):
@@ -194,6 +199,10 @@ def test_the_annotation_decides_and_then_the_default(annotation, default, text, 
         (NONE, False, "no", "True or False"),
         (list[str] | None, NONE, "ada@example.com", "a list"),
         (list[int], NONE, "[1, 2.5]", "a whole number"),
+        *(
+            (NONE, NONE, text, "Correct this value")
+            for text in ("[1, 2,]", "[True, 'a'", "{1: 2}", "[Decimal(1)]")
+        ),
         *(
             pytest.param(NONE, NONE, text, "Correct this value", id=text[:12])
             for text in ("['a'", "[1, 2", 'date("2026-13-01")', "9" * 5000, "[" * 900 + "]" * 900)
@@ -404,3 +413,16 @@ def test_the_page_shows_the_values_before_it_makes_the_call(bill, chief):
     assert not Operation.objects.exists()
     assert chief.post(url, form | {"argument-send": "False"}).status_code == 302
     assert Operation.objects.get().payload["kwargs"] == {"to": 7, "send": False}
+
+
+def test_an_edit_keeps_a_decimal_whose_default_is_a_whole_number():
+    assert repr(reader(default=0).or_like(Decimal("19.90")).read("20.10")) == "Decimal('20.10')"
+
+
+@stored
+def test_the_decimals_in_a_list_of_an_operation_keep_their_digits():
+    @operation("shop.split")
+    def split(shares: list[Decimal]) -> None: ...
+
+    command("sekali_tasks", "run", "shop.split", "--set=shares=[19.90]", "--reason=test")
+    assert Operation.objects.get().payload == {"shares": ["19.90"]}
