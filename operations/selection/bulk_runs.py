@@ -163,6 +163,8 @@ def repeats_of_stopped_runs(calls: CallFilter, digest: str, before: int | None =
     if calls.state != State.DONE:
         return set()
     runs = ReplayRun.objects.filter(Q(pk__lt=before) if before else Q(), selection__state="done")
+    if calls.since:  # a run that is older than the period has none of its calls left in it
+        runs = runs.filter(created_at__gt=calls.since)
     stopped: dict[int, str] = {}
     for run in runs.order_by("pk"):
         if "limit" in run.filter:

@@ -106,6 +106,10 @@ def start(
     }
     if letters.calls.state:  # it has come from a list or a command for calls in any state
         decision["selection"] = letters.calls.as_json()
+        # In a filter of dead letters, "since" and "until" would be times of death.
+        names = {"kind": "kind", "since": "accepted_since", "until": "accepted_until"}
+        texts = letters.calls.as_query()
+        decision["filter"] |= {names[name]: texts[name] for name in names if name in texts}
     newest = letters.up_to_now().newest or 0
     columns = {"last_letter": newest if letters.newest is None else min(letters.newest, newest)}
 

@@ -83,6 +83,8 @@ class OutgoingCall:
         submission.sent = self.named | self.message.payload()
         if canvas := submission.canvas:
             submission.sent["celery"][OWN]["canvas"] = canvas["id"]
+            if self.cause.is_follow_up and not automatic_key and self._is_awaited():
+                submission.sent["celery"][OWN]["is_next"] = True  # see places.follows_stopped()
         self.needs_row = self._needs_row()
 
     @property

@@ -117,10 +117,11 @@ def follows_stopped(claim: "Claim", request: Mapping[str, Any]) -> bool:
     A call that such a task has made in its own code is stopped only with the whole canvas.
     """
     key, is_in_chain = claim.row.idempotency_key, request.get("chain") is not None
-    if (key or is_in_chain) and (parent := str(request.get("parent_id") or "")):
+    # A link that is ``unique``, or has a key of its own, has a mark instead of Sekali's key.
+    is_marked = claim.payload["celery"].get(OWN, {}).get("is_next")
+    if (key or is_in_chain or is_marked) and (parent := str(request.get("parent_id") or "")):
         ids = {"id": operation_id_of(parent), "request_id": request_id_of(parent)}
-        # The links of a ``unique`` task get no key.
-        is_next = re.fullmatch(FOLLOW_UP_KEY, key) if key else claim.kind.unique
+        is_next = is_marked or re.fullmatch(FOLLOW_UP_KEY, key or "")
         parameters = {"task_id": parent, "own": claim.id, "is_next": bool(is_next), **ids}
         parameters["task"] = claim.payload["celery"].get("task", "")
         row = running.query(lambda: fetch_one(_IS_STOPPED, parameters), in_outage=lambda _: None)

@@ -16,6 +16,7 @@ from operations.models import DeadLetter, Operation, ReplayRun
 from operations.selection import bulk_steps, call_filter, letter_filter
 from operations.selection.call_filter import Limits
 from operations.selection.filter_fields import InvalidFilter
+from operations.selection.representation import RunRepresentation
 from tests.operations.admin.conftest import chief, staff
 from tests.operations.admin.test_operations import LIST, found
 from tests.operations.celery_tasks.test_bulk_actions import (
@@ -334,3 +335,40 @@ def test_a_link_that_a_cancel_has_stopped_can_run_again(task, export, ran):
     assert (ran, states()) == ([], ["done", "cancelled"])
     command("run-again", "shop.sync", *FAST)
     assert (finish().succeeded, ran) == (1, [1, 2])
+
+
+@pytest.mark.parametrize("how", ["own chain", "link with a key", "replacement"])
+def test_a_cancel_stops_what_follows_a_task_and_not_what_it_calls(task, export, ran, how):
+    @task("sync", {"unique": "{customer_id}"})
+    def sync(customer_id):
+        ran.append(customer_id)
+
+    @task("first", bind=True)
+    def first(self):
+        cancel_the_running_call()
+        if how == "own chain":
+            (sync.si(1) | export.si(2)).delay()
+        elif how == "replacement":
+            self.replace(sync.si(1))
+
+    (first.si() | export.si(1).set(key="k") if how == "link with a key" else first).delay()
+    testing.drain()
+    assert (ran, states()[1]) == (([1, 2], "done") if how == "own chain" else ([], "cancelled"))
+
+
+@pytest.mark.usefixtures("dead")
+def test_rest_shows_which_dead_calls_a_run_has_selected():
+    command("run-again", "shop.deliver", "--state=dead", "--since=2020-01-01T00:00Z", *FAST)
+    shown = RunRepresentation(ReplayRun.objects.get()).data["filter"]
+    assert shown == {"kind": "celery:shop.deliver", "accepted_since": "2020-01-01T00:00:00+00:00"}
+
+
+def test_a_period_that_begins_after_a_limited_run_selects_its_repeats(export, ran):
+    export.delay(1), testing.drain()
+    again = "run-again", "shop.export", "--state=done", *FAST
+    command(*again, "--limit=10"), finish()
+    ReplayRun.objects.update(created_at="2020-01-02T00:00Z")
+    with pytest.raises(CommandError, match="itself a repeat"):
+        command(*again, "--since=2020-01-01")
+    command(*again, "--since=2020-01-03"), finish()
+    assert ran == [1, 1, 1]
