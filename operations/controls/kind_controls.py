@@ -61,14 +61,15 @@ def change(kind_name: str, author: Author, reason: str, **values: Any) -> Contro
     :raises ValueError: a limit is out of bounds, or the reason is empty
     """
     registry.get(kind_name)
-    with changing([kind_name], author, reason) as pauses:
+    paused = values.pop("paused", None)
+    names = [kind_name] if paused is None else pause_set.kinds_like(kind_name)
+    with changing(names, author, reason) as pauses:
         row, own = pauses.rows[kind_name], [kind_names.label(kind_name)]
-        paused = values.pop("paused", None)
         if paused:
-            pause = pauses.hold(key_of(own), own, [kind_name])
+            pause = pauses.hold(key_of(own), own, names)
             pause.paused_until, pause.reason = None, reason.strip()
         elif paused is not None:
-            pauses.resume(key_of(own), [kind_name])
+            pauses.resume(key_of(own), names)
         if "rate" in values and row.resumed_at:
             pauses.lift(kind_name)
             row.resumed_at = None

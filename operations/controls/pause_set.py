@@ -11,6 +11,7 @@ to, one of them has paused or resumed, before an upgrade or during it, and the p
 import math
 from collections.abc import Collection, Iterable
 from datetime import datetime
+from fnmatch import fnmatchcase
 from typing import Self
 
 from django.db.models import Q, QuerySet
@@ -18,17 +19,45 @@ from django.db.models.expressions import RawSQL
 from django.db.models.functions import Now
 
 from operations.controls import kind_names
-from operations.kinds import registry
+from operations.kinds import Kind, registry
 from operations.kinds.fingerprint import digest
 from operations.models import KindControl, Pause
 from sekali.celery_kinds import QUEUE_CONTROL
 
 #: The pattern for all kinds that are not critical.
 ALL = "--all"
+#: Among the patterns of a pause, this precedes each kind that was freed from it.
+EXCEPT = "except "
 
 
 def all_kinds() -> list[str]:
     return [kind.name for kind in registry.kinds() if not (kind.critical or kind.compensates)]
+
+
+def kinds_like(pattern: str) -> list[str]:
+    """The kinds with this name or pattern, and the others that run their code.
+
+    Those are the earlier names of a kind, and the further queues of a ``DurableTask``.
+    """
+
+    def matches(kind: Kind) -> bool:
+        name = kind.alias_of or kind.name
+        names = {name, name.partition("@")[0]} if kind_names.is_task(name) else {name}
+        return pattern in (kind.name, kind_names.label(kind.name)) or any(
+            fnmatchcase(each, pattern) for each in (*names, *map(kind_names.label, names))
+        )
+
+    return [kind.name for kind in registry.kinds() if matches(kind)]
+
+
+def controls_of(queue: str) -> list[str]:
+    """The control of a queue, and the kinds that always run in it."""
+    pulled = [kind.name for kind in registry.kinds() if kind.queue == queue and not kind.relayed]
+    return [QUEUE_CONTROL + queue, *pulled]
+
+
+def patterns_of(pause: Pause) -> list[str]:
+    return [each for each in pause.patterns if not each.startswith(EXCEPT)]
 
 
 def key_of(patterns: Iterable[str]) -> str:
@@ -76,6 +105,19 @@ class PauseSet:
         timed = [(each, each.paused_until) for each in self.pauses.values() if each.holds]
         return [each for each, until in timed if until and until <= self.now]
 
+    def newcomers(self) -> list[tuple[Pause, str]]:
+        """Each kind that was deployed during a pause that covers it, with that pause.
+
+        An earlier release's pause has no reason, and no record of what was freed from it.
+        """
+        return [
+            (pause, name)
+            for pause in self.pauses.values()
+            if pause.paused and pause.reason
+            for name in _covered_by(pause).difference(pause.holds)
+            if EXCEPT + name not in pause.patterns
+        ]
+
     def hold(self, key: str, patterns: Iterable[str], names: Iterable[str]) -> Pause:
         """Let the pause with this key hold these controls too. It is made if it is missing."""
         pause = self._named(key, patterns)
@@ -87,6 +129,8 @@ class PauseSet:
         """Let these controls go. They resume at the pause's rate once no other holds them."""
         names = set(pause.holds) & set(names)
         pause.holds = sorted(set(pause.holds) - names)
+        if pause.holds:
+            pause.patterns += [EXCEPT + name for name in sorted(names)]
         self.slow(pause, names)
         self.released |= names
 
@@ -163,6 +207,14 @@ class PauseSet:
                 pause.resume_rate = pause.resume_rate or row.resume_rate
                 self.slow(pause, [row.kind])
                 self.has_adopted = True
+
+
+def _covered_by(pause: Pause) -> set[str]:
+    if pause.key.startswith(QUEUE_CONTROL):
+        return set(controls_of(pause.key.removeprefix(QUEUE_CONTROL)))
+    if ALL in pause.patterns:
+        return set(all_kinds())
+    return set().union(*(kinds_like(each) for each in patterns_of(pause) if set(each) & set("*?[")))
 
 
 def _by_end(pause: Pause) -> tuple[float, str]:

@@ -9,13 +9,22 @@ import shlex
 from collections.abc import Collection, Iterable
 from datetime import UTC, datetime, timedelta
 from difflib import get_close_matches
-from fnmatch import fnmatchcase
+from itertools import chain
 from types import EllipsisType
 from typing import Protocol
 
 from operations.controls import kind_controls, kind_names, piles
 from operations.controls.audit import Author
-from operations.controls.pause_set import ALL, PauseSet, all_kinds, controls, key_of
+from operations.controls.pause_set import (
+    ALL,
+    PauseSet,
+    all_kinds,
+    controls,
+    controls_of,
+    key_of,
+    kinds_like,
+    patterns_of,
+)
 from operations.database import finds_any
 from operations.kinds import registry
 from operations.models import Pause
@@ -46,20 +55,12 @@ def matching(patterns: Iterable[str]) -> list[str]:
     found: list[str] = []
     for pattern in patterns:
         name = kind_names.resolved(pattern)
-        names = [name] if registry.find(name) else _matching(pattern)
+        names = [name] if registry.find(name) else kinds_like(pattern)
         if not names:
             labels = [kind_names.label(kind.name) for kind in registry.kinds()]
             raise Invalid("kinds", f"No kind matches {pattern!r}.{_guess(pattern, labels)}")
         found += names
     return list(dict.fromkeys(found))
-
-
-def _matching(pattern: str) -> list[str]:
-    def matches(name: str) -> bool:
-        return fnmatchcase(name, pattern) or fnmatchcase(kind_names.label(name), pattern)
-
-    # What was stored under an earlier name runs the same code.
-    return [kind.name for kind in registry.kinds() if matches(kind.alias_of or kind.name)]
 
 
 def _guess(name: str, known: Iterable[str]) -> str:
@@ -151,7 +152,9 @@ def _patterns(kinds: Iterable[str]) -> list[str]:
 
 
 def _named_by(patterns: Collection[str]) -> list[str]:
-    return all_kinds() if list(patterns) == [ALL] else matching(patterns)
+    if list(patterns) == [ALL]:
+        return all_kinds()
+    return list(dict.fromkeys(chain(matching(patterns), *map(kinds_like, patterns))))
 
 
 def _chosen(kinds: Collection[str], queue: str, reason: str, held: Iterable[str] = ()) -> list[str]:
@@ -168,8 +171,19 @@ def _chosen(kinds: Collection[str], queue: str, reason: str, held: Iterable[str]
             return list(held)
     if len(queue) > _LONGEST_QUEUE:
         raise Invalid("queue", f"Its name has over {_LONGEST_QUEUE} characters. Pause its tasks.")
-    pulled = [kind.name for kind in registry.kinds() if kind.queue == queue and not kind.relayed]
-    return [QUEUE_CONTROL + queue, *pulled]
+    return controls_of(queue)
+
+
+def hold_newcomers(seen: PauseSet | None = None) -> None:
+    """Let the pauses hold what was deployed since they began.
+
+    A worker does this before its first call. If the database is away then, its dispatcher does it.
+    """
+    if names := {name for _, name in (seen or PauseSet.read()).newcomers()}:
+        with kind_controls.changing(names, _SEKALI, "It was deployed during a pause.") as found:
+            for pause, name in found.newcomers():
+                if name in names:
+                    found.hold(pause.key, (), [name])
 
 
 def end_due() -> None:
@@ -177,6 +191,7 @@ def end_due() -> None:
     if not finds_any(controls):
         return
     seen = PauseSet.read()
+    hold_newcomers(seen)
     if seen.due() or seen.has_adopted:
         reason = "The time of the pause is over." if seen.due() else "Another pause applies too."
         with kind_controls.changing([], _SEKALI, reason) as found:
@@ -213,7 +228,7 @@ def name_of(pause: Pause) -> str:
     """
     if pause.key.startswith(QUEUE_CONTROL):
         return pause.key
-    return " ".join(pause.patterns or map(kind_names.label, pause.holds or pause.slows))
+    return " ".join(patterns_of(pause) or map(kind_names.label, pause.holds or pause.slows))
 
 
 def resume_command(name: str) -> str:

@@ -3,14 +3,14 @@
 import gc
 import logging
 import os
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import Any
 
 import psutil
 from celery import Celery, Task, _state, bootsteps, current_app, signals
 from celery.app.amqp import AMQP, Queues
 from celery.fixups.django import DjangoFixup
-from django.db import connections
+from django.db import Error, connections
 from kombu.entity import Queue
 
 from locks.leases.process_identity import set_process_name
@@ -18,7 +18,8 @@ from operations.attempts import session, stored_log
 from operations.broker import get_broker
 from operations.broker.queue_names import HOUSEKEEPING
 from operations.broker.transport import Connection
-from operations.database import close_if_in_transaction
+from operations.controls import pauses
+from operations.database import DatabaseUnavailable, close_if_in_transaction, deadline
 from operations.dependencies.bulkhead import set_pool
 from operations.diagnostics import checks
 from operations.diagnostics.checks.refused_servers import log_refusals
@@ -94,6 +95,9 @@ class Setup(bootsteps.Step):
         log_refusals(besides=("BROKER_URL",))  # the consumer reports the broker
         if not getattr(parent.pool_cls, "is_supervised", False):
             wait_for_migrations()
+        with suppress(Error, DatabaseUnavailable), traces.unrecorded(), deadline.unless_busy():
+            pauses.hold_newcomers()
+        connections.close_all()
         _allow_for_size_at_start(parent)
         prepare_attempts(str(parent.hostname))
         # For ``kind_tasks``, since Celery's command line does not change the setting.

@@ -23,6 +23,8 @@ from operations.celery.calls.publishing import Ticket
 from operations.celery.main import writes
 from operations.celery.main.tickets import snapshot, tickets_of
 from operations.celery.tasks import declaration, own_connection, running, selection
+from operations.controls import pauses
+from operations.database import deadline
 from operations.observability import logs, traces
 from operations.observability.repeated_lines import RepeatedLines
 from operations.states import delivery
@@ -75,6 +77,9 @@ class Upkeep(bootsteps.StartStopStep):
     def start(self, parent: Any) -> None:
         running.workers.add(parent.app)
         unlock_in_forks()
+        with traces.unrecorded(), deadline.within(deadline.TO_CONNECT):
+            _try(pauses.hold_newcomers)
+        own_connection.close_idle()
         self._has_stopped = False
         signals.worker_shutdown.connect(self._finish, sender=parent)
         self._thread = threading.Thread(target=self._run, name="sekali-upkeep", daemon=True)

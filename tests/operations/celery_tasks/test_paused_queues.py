@@ -3,6 +3,7 @@
 from datetime import timedelta
 
 import pytest
+from celery import Celery
 from django.db.models.functions import Now
 
 from operations import testing
@@ -13,8 +14,17 @@ from operations.diagnostics.doctor.kinds import examine_kinds
 from operations.diagnostics.figures import kind_status, waiting
 from operations.models import KindControl, Operation
 from operations.states import deferral
-from tests.operations.celery_tasks import declare
-from tests.operations.controls.test_pauses import PAGE, chief, kinds, staff, starts, time_passes
+from tests.lab.waiting import wait_until
+from tests.operations.celery_tasks import DURABLE, declare
+from tests.operations.controls.test_pauses import (
+    PAGE,
+    chief,
+    kinds,
+    paused,
+    staff,
+    starts,
+    time_passes,
+)
 
 __all__ = ["chief", "staff"]
 
@@ -153,3 +163,24 @@ def test_the_operator_learns_that_beat_feeds_a_paused_task(durable_app, tasks, c
         assert "Beat calls shop.mail (mail, every minute). Its ticks pile up" in said
         assert "Beat calls shop.export" not in said
     assert "Beat" not in kinds("resume", which, "--reason=r")
+
+
+def test_a_pause_covers_the_further_queues_of_a_durable_task(broker):
+    with Celery(task_cls=DURABLE, broker=broker.url, set_as_current=False, fixups=[]) as app:
+        mail = declare(app, lambda: None, name="shop.mail", sekali={"queues": ["urgent"]})
+        call = mail.apply_async(queue="urgent")
+        kinds("pause", "shop.mail", "--reason=It is down")
+        assert not starts(call)
+
+
+@pytest.mark.full
+def test_a_worker_obeys_a_pause_that_is_older_than_its_task(site, tasks):
+    kinds("pause", "--all", "--reason=A deploy")
+    with site.app() as app:
+        app.tasks["tell"].delay(name="new")
+        assert "celery:tell" not in paused()
+        site.worker("-c 1")
+        assert "celery:tell" in paused()
+        assert not site.notes.of("new")
+        kinds("resume", "--all", "--reason=It is done")
+        wait_until(lambda: site.notes.of("new"))

@@ -319,3 +319,32 @@ def test_the_page_needs_the_permission_to_control(shop, staff):
     assert allowed.post(PAGE.replace("pause", f"{row.pk}/change")).status_code == 302
     allowed.post(PAGE, {"queue": "mail", "reason": "It is back", "resume": ""})
     assert paused() == set()
+
+
+@pytest.mark.parametrize("which", ["shop.mail.*", "--all", "--queue=mail"])
+def test_it_holds_a_newly_deployed_kind_and_not_a_freed_one(shop, which):
+    kinds("pause", which, "--for=1h", "--resume-rate=10", "--reason=It is down")
+    kinds("resume", "shop.mail.news", "--reason=It is urgent")
+    operation("shop.mail.new", queue="mail")(lambda: None)
+    pauses.end_due()
+    assert (ending("shop.mail.new"), ending("shop.mail.news")) == ((60, 10), None)
+    assert "news" not in pauses.name_of(Pause.objects.get())
+    kinds("resume", which, "--reason=It is back")
+    pauses.end_due()
+    assert paused() == set()
+
+
+def test_a_kind_that_was_freed_before_the_upgrade_stays_free(shop):
+    pause_as_release_0_7(["--all"], 60)
+    KindControl.objects.filter(kind="shop.ship").update(paused=False)
+    pauses.end_due(), pauses.end_due()
+    assert ending("shop.ship") is None
+
+
+def test_it_covers_the_earlier_names_of_its_kind():
+    operation("shop.send", aliases=["shop.post"])(lambda: None)
+    kinds("pause", "shop.send", "--reason=r")
+    assert paused() == {"shop.send", "shop.post"}
+    for is_paused in False, True:
+        kind_controls.change("shop.send", operator(), "r", paused=is_paused)
+        assert len(paused()) == 2 * is_paused

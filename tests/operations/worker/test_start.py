@@ -5,7 +5,9 @@ import re
 import pytest
 from django.db import connection
 
-from operations.models import Attempt
+from operations.controls import pauses
+from operations.models import Attempt, KindControl, Pause
+from tests.lab.accepting import operator
 from tests.lab.waiting import wait_until
 from tests.operations.worker.test_sekali_worker import django, run, start
 
@@ -49,3 +51,11 @@ def test_before_migrate_it_says_so_once_and_waits(stack, command):
         assert process.output().count("Run 'manage.py migrate'") == 1
     assert process.terminate() == 0
     assert "Traceback" not in process.output()
+
+
+@pytest.mark.parametrize("pool", [[], ["--threads=2"]])
+def test_it_obeys_a_pause_that_is_older_than_its_kinds(stack, pool):
+    pauses.pause(operator(), "A deploy", kinds=["inventory.*"])
+    Pause.objects.update(patterns=["guest.*", "inventory.*"])
+    django(stack, "sekali_worker", "-c1", "--no-dispatcher", *pool)
+    wait_until(KindControl.objects.filter(kind="guest.talk", paused=True).exists)
