@@ -52,9 +52,14 @@ def _failure(category: Category, error_type: str, message: str) -> Failure:
 _WORKER_LOST = Failure(
     Category.WORKER_LOST,
     "WorkerLost",
-    "The worker stopped unexpectedly while it was running this operation.",
+    "The worker stopped unexpectedly while it was running this call.",
     # Stored dead letters have this signature, which was computed from an earlier message.
     signature="1085272ca50f5e1e3c50a0bebc071235e59b896cde69578694210e9ffdc1529b",
+)
+_CLAIM_EXPIRED = replace(
+    _WORKER_LOST,
+    message="The worker's heartbeat stopped, and no signal or exit code was reported. Usually the "
+    "whole worker was killed, for lack of memory or by a deploy, or could not reach the database.",
 )
 _TIMED_OUT = _failure(
     Category.TIMEOUT,
@@ -143,20 +148,22 @@ def rescue_expired(until: datetime | None = None) -> tuple[list[Rescued], list[E
         it up may have held up the renewals too
     :returns: the operations, and messages to publish
     """
-    return _rescue(None, 500, _WORKER_LOST, until)
+    return _rescue(None, 500, _CLAIM_EXPIRED, until)
 
 
 def rescue_claims_of(
-    process: str, *, timed_out: bool = False
+    process: str, *, timed_out: bool = False, message: str = ""
 ) -> tuple[list[Rescued], list[Envelope]]:
     """End the attempts of a process that is dead.
 
     :param process: its name in its claims, with its start time: a later process may have the
         same number. With the rest of ``claimed_by`` it names one attempt
     :param timed_out: the process was killed because an attempt exceeded its time limit
+    :param message: how the process has ended otherwise, if that is known
     :returns: the operations, and messages to publish
     """
-    return _rescue(_prefix(process), 10_000, _TIMED_OUT if timed_out else _WORKER_LOST)
+    lost = replace(_WORKER_LOST, message=message) if message else _WORKER_LOST
+    return _rescue(_prefix(process), 10_000, _TIMED_OUT if timed_out else lost)
 
 
 #: Without history, unless remote control has ended the process because of its operation.

@@ -16,7 +16,7 @@ from django.db import Error, connections
 
 from operations.attempts import complete_rescue, publish_woken
 from operations.database import DatabaseUnavailable, deadline
-from operations.observability import logs, traces
+from operations.observability import logs, process_exits, traces
 from operations.states import rescue
 from operations.worker import prefork
 from operations.worker.task_events import events
@@ -47,15 +47,16 @@ def kill_child(pid: int | None, reason: ExitReason) -> None:
             prefork.kill_with_descendants(pid)
 
 
-def recover_claims(process: str, reason: ExitReason | None) -> bool:
+def recover_claims(process: str, reason: ExitReason | None, message: str = "") -> bool:
     """End the attempts of a process, or one attempt. Without a reason they count as lost.
 
+    :param message: what the history says about lost attempts
     :returns: False if the database failed. The dispatcher rescues them once their claims expire
     """
     try:
         with deadline.unless_busy(DATABASE_PATIENCE):
             if reason in (None, ExitReason.TIMED_OUT):
-                taken = rescue.rescue_claims_of(process, timed_out=reason is not None)
+                taken = rescue.rescue_claims_of(process, timed_out=bool(reason), message=message)
             else:
                 taken = rescue.return_claims_of(process, revoked=reason is ExitReason.REVOKED)
         for operation in taken[0]:
@@ -110,8 +111,9 @@ class ChildWatch(bootsteps.StartStopStep):
     def _recover_claims(self, child: Any) -> None:
         name, reason = prefork.name_of(child, self._node), child.exit_reason
         reason = reason or (ExitReason.SHUTDOWN if self._deadline < math.inf else None)
+        message = process_exits.describe(child.pid, child.exitcode)
         with traces.unrecorded():
-            is_recovered = recover_claims(name, reason)
+            is_recovered = recover_claims(name, reason, message)
         if is_recovered:
             prefork.children.remove(child)
             if child.exitcode == EX_RECYCLE:

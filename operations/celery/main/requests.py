@@ -39,7 +39,7 @@ from operations.celery.main import missing_rows, requeueing, writes
 from operations.celery.tasks import declaration, running
 from operations.choices import Category
 from operations.middleware import chain
-from operations.observability import logs
+from operations.observability import logs, process_exits
 from operations.states import announcements, claims, delivery, rescue
 from operations.states.ending_types import Dead
 from operations.states.next_up import wake_on_commit
@@ -58,6 +58,7 @@ class StoredRequest:
     time_limits: Any
     time_start: float | None
     hostname: str
+    worker_pid: int | None
     task: Any
     message: Any
     on_success: Callable[..., Any]
@@ -93,7 +94,7 @@ class StoredRequest:
         is_lost = isinstance(error, WorkerLostError | SystemExit | KeyboardInterrupt)
         # Celery 5.6 ignores this option.
         is_retried = hasattr(Task, "retry_on_worker_lost") and self.task.retry_on_worker_lost
-        if is_lost and not is_retried and self._rescue():
+        if is_lost and not is_retried and self._rescue(error):
             return self._report_retry(error)
         return self._end(error, as_celery)
 
@@ -197,10 +198,12 @@ class StoredRequest:
         self._celery.acknowledge()
         self._already_revoked = True
 
-    def _rescue(self) -> bool:
+    def _rescue(self, error: BaseException) -> bool:
         """End the claim of this request's lost child. Return False if the call has no operation."""
         assert self.ticket is not None
-        end = rescue.return_claims_of if state.should_terminate else rescue.rescue_claims_of
+        message = process_exits.describe(self.worker_pid, process_exits.code_in(error))
+        as_lost: Callable[[str], Any] = partial(rescue.rescue_claims_of, message=message)
+        end = rescue.return_claims_of if state.should_terminate else as_lost
         return self._store(partial(_take_back, self.ticket, end)) is not False
 
     def _end(self, error: BaseException, as_celery: Callable[[], Any]) -> Any:
@@ -212,7 +215,7 @@ class StoredRequest:
             )
         if is_known and self._claim is None:
             # The limit also runs while the child waits for its claim.
-            is_repeated = isinstance(error, TimeLimitExceeded) and self._rescue()
+            is_repeated = isinstance(error, TimeLimitExceeded) and self._rescue(error)
             return self._report_retry(error) if is_repeated else as_celery()
         # Celery reports a hard time limit twice. Within a run, ``link_error`` is stored once.
         is_first, self._has_ended = not self._has_ended, True

@@ -36,7 +36,7 @@ _SENTENCES = {
 def as_texts(details: dict[str, Any]) -> dict[str, str]:
     """The details that have a value, by their names in words."""
     return {
-        name.replace("_", " "): shown(name, value)
+        "task" if name == "kind" else name.replace("_", " "): shown(name, value)
         for name, value in details.items()
         if value not in (None, "", {}, []) and name not in _INTERNAL
     }
@@ -54,8 +54,10 @@ def shown(name: str, value: Any) -> str:
             return duration(value)
         case str() if name in ("worker", "claimed_by"):
             node, _, rest = value.partition("#")[0].partition("/")
-            process = rest.partition(".")[0]
-            return f"{node} (process {process})" if process.isdigit() else node
+            # Only the children of ``sekali_worker`` make claims in their own name, with a time.
+            pid, _, created = rest.partition(".")
+            process = "process" if created else "main process"
+            return f"{node} ({process} {pid})" if pid.isdigit() else node
         case str() if name == "category":
             return value.replace("_", " ")
     return str(value)

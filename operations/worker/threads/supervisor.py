@@ -27,7 +27,7 @@ from operations.database import deadline
 from operations.dependencies.bulkhead import set_pool
 from operations.errors import ClaimLost
 from operations.kinds import registry
-from operations.observability import logs
+from operations.observability import logs, process_exits
 from operations.observability.readiness import tell_ready
 from operations.states import deferral
 from operations.states.claimed_row import ClaimedRow
@@ -234,16 +234,26 @@ class Supervisor:
     def _bury(self, child: Child) -> None:
         code = child.process.exitcode
         _close_pipe(child)
-        if code and not child.is_killed:
-            child.is_killed = True
+        if code and not (child.is_killed or child.has_exited):
             log.error("child_exited", extra={"child_pid": child.process.pid, "exit_code": code})
             if not child.has_started and not self._was_ready and code > 0:
                 self._has_failed = True
                 self._stop(0)
         child.has_exited = True
         reason = child.exit_reason or (ExitReason.SHUTDOWN if self._is_stopping else None)
-        if recover_claims(child.name, reason):
+        if recover_claims(child.name, reason, _loss_message(child)):
             self._children.remove(child)
+
+
+def _loss_message(child: Child) -> str:
+    """Say why a child's attempts are lost. Of the supervisor's kills, only a freeze is a loss."""
+    pid = child.process.pid
+    message = process_exits.describe(pid, child.process.exitcode)
+    if child.is_killed:
+        message = (
+            f"Child process {pid} froze, so its worker killed it. Usually C code held the GIL."
+        )
+    return message if child.runs_alone else f"{message} Any call in that process may be the cause."
 
 
 def _close_pipe(child: Child) -> None:

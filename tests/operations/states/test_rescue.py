@@ -27,6 +27,7 @@ def test_the_third_loss_is_a_dead_letter() -> None:
         "the-key",
         3,
     )
+    assert "no signal or exit code" in letter.message
     assert letter.first_processed_at is not None
     assert letter.last_processed_at is not None
     assert letter.first_processed_at < letter.last_processed_at

@@ -1,0 +1,48 @@
+"""Says how a worker's child has ended, and what usually causes that."""
+
+import re
+import signal
+
+_CRASH = "That usually means a crash in a C extension. PYTHONFAULTHANDLER=1 logs where."
+_STOPPED = "That usually comes from a deploy or a process manager that signals every process."
+_USUAL_CAUSES = {
+    "SIGKILL": "The kernel usually sends that when the machine or container is out of memory.",
+    "SIGBUS": "That usually means that /dev/shm is full, or that a mapped file was truncated.",
+    "SIGXCPU": "The kernel sends that when a process exceeds its limit of CPU time.",
+    **dict.fromkeys(("SIGSEGV", "SIGABRT", "SIGILL", "SIGFPE"), _CRASH),
+    **dict.fromkeys(("SIGTERM", "SIGQUIT", "SIGINT", "SIGHUP"), _STOPPED),
+}
+
+
+def describe(pid: int | None, code: int | None) -> str:
+    """Return the message of a lost attempt, or an empty string if the code is unknown.
+
+    :param code: the child's exit code, or the negative number of the signal that killed it
+    """
+    if code is None:
+        return ""
+    if code >= 0:
+        return (
+            f"Child process {pid} exited with code {code}. "
+            "That usually means that a task or a library has called exit()."
+        )
+    killed = f"Child process {pid} was killed by signal {-code}"
+    try:
+        name = signal.Signals(-code).name
+    except ValueError:
+        return f"{killed}."
+    return f"{killed} ({name}). {_USUAL_CAUSES.get(name, '')}".strip()
+
+
+def code_in(error: BaseException) -> int | None:
+    """Read the code from a task's ``SystemExit``, or from the text of a ``WorkerLostError``.
+
+    The text also says 0 when Celery does not know the code, so there 0 counts as unknown.
+    """
+    if isinstance(error, SystemExit):
+        code = error.code if isinstance(error.code, int) else int(error.code is not None)
+        return code % 256
+    found = re.match(r"Worker exited prematurely: (signal|exitcode) ([1-9]\d*)", str(error))
+    if found is None:
+        return None
+    return -int(found[2]) if found[1] == "signal" else int(found[2])
