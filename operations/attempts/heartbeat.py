@@ -1,4 +1,4 @@
-"""Keeps the claim, the lease and the transaction of a running handler alive.
+"""Keeps the claim, the lease and the transaction of a running handler alive, and stores its log.
 
 One thread in each process does this, on a connection of its own. It leaves every call to the lease
 server to other threads, so that a silent one ends no transaction. Most attempts end before their
@@ -19,6 +19,7 @@ from locks.leases.renewal_thread import RenewalThread
 from operations.attempts import soft_time_limit
 from operations.attempts.claim import Claim
 from operations.attempts.release import logging_outage
+from operations.attempts.stored_log import StoredLog
 from operations.database.dedicated import without_pool
 from operations.observability import logs
 from operations.states import heartbeats
@@ -28,6 +29,10 @@ log = logs.get_logger(__name__)
 
 #: Seconds between two rounds of the thread, and so between two updates of the progress.
 TICK = 0.25
+#: Seconds after which an attempt's log so far is stored. A shorter attempt needs no such statement.
+LONG_ATTEMPT = 2.0
+#: Each statement writes the whole log, so the next one waits a second for so many characters.
+LOG_RATE = 6_400
 
 
 class Heartbeat:
@@ -43,6 +48,9 @@ class Heartbeat:
         self.renewed = self.tended = self._pinged = time.monotonic()
         #: The lost lease that is being requested again.
         self._replacing: Lease | None = None
+        self._log = StoredLog.current() or StoredLog()
+        # Whatever has killed the previous attempt may soon kill this attempt too.
+        self.log_due_at = self.tended + (0 if claim.row.losses else LONG_ATTEMPT)
 
     def __enter__(self) -> None:
         _beating.add(self)
@@ -85,6 +93,14 @@ class Heartbeat:
             self.claim.reporter.publish()
         except Exception as error:  # noqa: BLE001  (the thread must go on)
             _report(error)
+
+    @property
+    def is_log_due(self) -> bool:
+        return self._log.has_new_records and time.monotonic() >= self.log_due_at
+
+    def store_log(self) -> None:
+        self._log.store_so_far(self.claim.row)
+        self.log_due_at = time.monotonic() + max(1, self._log.size / LOG_RATE)
 
     def request_lease_again(self) -> None:
         """The lease server was emptied, or the renewal came too late. The claim still stands."""
@@ -147,6 +163,20 @@ def _beat() -> None:
         if time.monotonic() < until:
             heartbeat.context.run(heartbeat.tend)
     _renew_claims()
+    _store_logs()
+
+
+def _store_logs() -> None:
+    """Spend about one tick on logs, so that they delay no renewal however many there are."""
+    until = time.monotonic() + TICK
+    for heartbeat in sorted(_beating.copy(), key=attrgetter("log_due_at")):
+        if heartbeat.is_log_due and heartbeat in _beating and time.monotonic() < until:
+            try:
+                heartbeat.store_log()
+            except Exception as error:  # noqa: BLE001  (the thread must go on)
+                heartbeat.log_due_at = time.monotonic() + conf.SEKALI_CLAIM_TTL / 3
+                reason = str(error.__cause__ or error)
+                heartbeat.context.run(log.warning, "log_not_stored", extra={"reason": reason})
 
 
 def _renew_claims() -> None:

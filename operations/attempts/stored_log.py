@@ -1,4 +1,8 @@
-"""Keeps what a handler logs, for the operation's page. It is stored after the attempt has ended."""
+"""Keeps what a handler logs, for the operation's page.
+
+The log is stored after the attempt has ended. The heartbeat also stores a long attempt's log so
+far, because that attempt may hang or be killed.
+"""
 
 import logging
 import time
@@ -9,12 +13,13 @@ from contextvars import ContextVar
 
 from django.db import Error
 
-from operations.database import execute
+from operations.database import Row, execute, persistently
 from operations.observability import logs
 from operations.observability.redaction import redact
 from operations.observability.stored_text import TEXT_LIMIT
 from operations.observability.visible_text import visible
 from operations.states.claimed_row import ClaimedRow
+from operations.states.shared_sql import CLAIM_IS_HELD, claim_parameters
 from sekali.conf import conf
 
 log = logs.get_logger(__name__)
@@ -32,6 +37,19 @@ INSERT INTO operations_attemptlog (operation_id, attempt, started_at, text)
 SELECT %(id)s, %(attempt)s, %(started_at)s, %(text)s
 FROM set_config('synchronous_commit', 'off', true)
 """
+_DELETE_EARLIER = """
+DELETE FROM operations_attemptlog WHERE operation_id = %(id)s AND started_at = %(started_at)s
+"""
+_REPLACE = f"WITH earlier AS ({_DELETE_EARLIER}) {_STORE}"
+#: The time-outs keep the heartbeat going. Without the claim nothing is written, so a late
+#: statement neither replaces the whole log nor brings back a log that has been erased.
+_STORE_SO_FAR = f"""
+SET LOCAL lock_timeout = '50ms'; SET LOCAL statement_timeout = '1s';
+WITH held AS (
+    SELECT FROM operations_operation WHERE {CLAIM_IS_HELD} FOR KEY SHARE SKIP LOCKED
+), earlier AS ({_DELETE_EARLIER} AND EXISTS (SELECT FROM held))
+{_STORE} WHERE EXISTS (SELECT FROM held)
+"""  # noqa: S608  (made of constants)
 
 _current: ContextVar["StoredLog | None"] = ContextVar("sekali_stored_log", default=None)
 
@@ -43,6 +61,20 @@ class StoredLog:
         self._first: list[str] = []
         self._last: deque[str] = deque()
         self._first_size = self._last_size = self._left_out = 0
+        self._added = self._stored = 0
+        self._may_have_row = False
+
+    @staticmethod
+    def current() -> "StoredLog | None":
+        return _current.get()
+
+    @property
+    def has_new_records(self) -> bool:
+        return self._added > self._stored
+
+    @property
+    def size(self) -> int:
+        return self._first_size + self._last_size
 
     @contextmanager
     def collecting(self) -> Iterator[None]:
@@ -56,28 +88,37 @@ class StoredLog:
         if not self._last and self._first_size + len(line) <= HALF:
             self._first.append(line)
             self._first_size += len(line)
-            return
-        self._last.append(line)
-        self._last_size += len(line)
+        else:
+            self._last.append(line)
+            self._last_size += len(line)
         while self._last_size > HALF:
             self._last_size -= len(self._last.popleft())
             self._left_out += 1
+        self._added += 1
+
+    def store_so_far(self, row: ClaimedRow) -> None:
+        """Store the log from the heartbeat's thread, while the handler may be adding to it."""
+        added, self._may_have_row = self._added, True
+        if persistently(lambda: execute(_STORE_SO_FAR, claim_parameters(row) | self._columns(row))):
+            self._stored = added
 
     def store(self, row: ClaimedRow) -> None:
         """Never fails the attempt."""
         if not self._first:
             return
+        try:
+            execute(_REPLACE if self._may_have_row else _STORE, self._columns(row), prepared=True)
+        except Error as error:
+            log.warning("log_not_stored", extra={"reason": str(error)})
+
+    def _columns(self, row: ClaimedRow) -> Row:
         gap = [f"[{self._left_out:,} records are left out]\n"] if self._left_out else []
-        parameters = {
+        return {
             "id": row.id,
             "attempt": row.attempts,
             "started_at": row.started_at,
             "text": "".join([*self._first, *gap, *self._last]),
         }
-        try:
-            execute(_STORE, parameters, prepared=True)
-        except Error as error:
-            log.warning("log_not_stored", extra={"reason": str(error)})
 
 
 class _Collector(logging.Handler):

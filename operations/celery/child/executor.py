@@ -5,6 +5,7 @@ the main process, because Celery's time limit is running; see ``handing_over``.
 """
 
 import math
+import threading
 import time
 from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from dataclasses import replace
@@ -17,7 +18,7 @@ from django.db import connection
 from operations.attempts.claim import Claim
 from operations.attempts.endings import AnyEnding, DeliveryOutcome, ending_of
 from operations.attempts.executor import Executor
-from operations.attempts.heartbeat import Heartbeat
+from operations.attempts.heartbeat import TICK, Heartbeat
 from operations.celery.child import handing_over, session
 from operations.celery.child.handing_over import Unstored
 from operations.celery.dispatcher import dispatching
@@ -36,6 +37,8 @@ TOO_CLOSE = 0.6
 #: Seconds that a claim waits for a locked row. Sekali's own statements are done sooner, but a
 #: ``revoke()`` may stay uncommitted for long.
 LOCKED_ROW = 0.25
+#: Seconds by which a log so far is put off where connections are scarce, since tasks need them.
+LOG_DELAY_IF_SCARCE = 60
 
 
 class Claimed(Exception):
@@ -51,6 +54,25 @@ class _Heartbeat(Heartbeat):
 
     The main process renews the claim too.
     """
+
+    _log_stored: threading.Event | None = None
+
+    def __exit__(self, *_: object) -> None:
+        super().__exit__()
+        # While the log has the child's connection, the settlement would open and keep a second.
+        if self._log_stored and _seconds_to_spare() > own_connection.SHORTEST:
+            self._log_stored.wait(own_connection.SHORTEST)
+
+    def store_log(self) -> None:
+        now = time.monotonic()
+        if own_connection.server.is_nearly_full and now < self.log_due_at + LOG_DELAY_IF_SCARCE:
+            return
+        self._log_stored = threading.Event()
+        try:
+            with own_connection.borrowed(own_connection.BRIEF, by=now + TICK):
+                super().store_log()
+        finally:
+            self._log_stored.set()
 
     def tend(self) -> None:
         # The settlement waits for a report of progress that is being stored.

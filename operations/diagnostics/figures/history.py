@@ -92,7 +92,9 @@ def find(text: str) -> list[Operation]:
 
 def stored_logs(operation: Operation) -> list[AttemptLog]:
     """What its handler logged in the last twenty runs that logged anything, oldest first."""
-    logs, hidden = list(operation.logs.order_by("-pk")[:20])[::-1], Filter.of(operation)
+    # A run has two rows if it ended just as its heartbeat was storing the log so far.
+    latest = operation.logs.order_by("-started_at", "-pk").distinct("started_at")
+    logs, hidden = list(latest[:20])[::-1], Filter.of(operation)
     for log in logs:
         log.text = hidden.text(log.text)
     return logs

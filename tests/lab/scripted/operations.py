@@ -12,6 +12,7 @@
 ``payload``        raise BadPayload
 ``tell``           raise BadPayload with the text ``extra``
 ``log:TEXT``       log the text, then as ``ok``
+``hang:TEXT``      log the text, and sleep until it is stopped
 ``sleep:SECONDS``  sleep, then as ``ok``
 ``spin:SECONDS``   keep the processor busy, then as ``ok``
 ``kill``           SIGKILL to this very process, after the effect was made
@@ -99,6 +100,9 @@ def _play(claim: Claim, payload: Payload) -> None:  # noqa: C901, PLR0912, PLR09
             raise BadPayload(str(payload["extra"]))
         case "log":
             logging.getLogger(__name__).info(argument)
+        case "hang":
+            logging.getLogger(__name__).info(argument)
+            time.sleep(3600)
         case "sleep":
             time.sleep(float(argument))
         case "spin":

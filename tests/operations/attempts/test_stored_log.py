@@ -2,20 +2,28 @@
 
 import io
 import logging
+import math
+import os
+import signal
+from contextlib import closing
 
 import pytest
 from django.contrib.auth.models import Permission, User
 from django.core.management import call_command
+from django.db import transaction
 from django.test import Client
 
 from operations import BadPayload, operation
-from operations.attempts import stored_log
+from operations.attempts import heartbeat, stored_log
+from operations.database.dedicated import new_connection
+from operations.diagnostics.figures.history import stored_logs
 from operations.housekeeping import personal_data
-from operations.models import Operation
+from operations.models import Heartbeat, Operation
 from operations.models.attempt_log import AttemptLog
 from tests.lab.accepting import accept, owner
 from tests.lab.waiting import wait_until
-from tests.operations.attempts.running import attempt, sql, write, written
+from tests.operations.attempts.running import attempt, elsewhere, failures, sql, write, written
+from tests.operations.worker.threaded.helpers import start
 
 pytestmark = pytest.mark.usefixtures("own_kinds")
 
@@ -60,6 +68,7 @@ def test_the_page_needs_a_permission_and_the_command_shows_it(failed):
         return client.get(f"/admin/operations/operation/{failed.pk}/change/").content.decode()
 
     assert "shop.emails" not in page("view_operation")
+    assert "view_attemptlog" in page("view_operation")
     assert "&lt;b&gt;\\u0000 order=7" in page("view_attemptlog")
     for flags in ([], ["--json"]):
         call_command("operation", str(failed.pk), *flags, stdout=(out := io.StringIO()))
@@ -125,3 +134,118 @@ def test_a_worker_stores_it(stack):
     assert (
         "INFO tests.lab.scripted.operations: hello" in Operation.objects.get(pk=id).logs.get().text
     )
+
+
+@pytest.fixture
+def every_attempt_is_long(listen, monkeypatch):
+    monkeypatch.setattr(heartbeat, "LONG_ATTEMPT", 0)
+    listen()
+
+
+def stored(text):
+    """Wait until another session sees a log with this text."""
+    return wait_until(lambda: elsewhere(AttemptLog.objects.filter(text__contains=text).first)).text
+
+
+def test_the_log_so_far_is_visible_during_the_transaction_and_stays_one_log(
+    every_attempt_is_long, monkeypatch
+):
+    @operation("t.long", personal=["to"])
+    def long(claim, to: str) -> str:
+        sql("SELECT 1 FROM operations_operation FOR NO KEY UPDATE")
+        log.warning("first to %s, password=hunter22", to)
+        stored("first")
+        log.warning("second")
+        so_far = stored("second")
+        monkeypatch.setattr(heartbeat.Heartbeat, "is_log_due", False)
+        log.warning("third")
+        return so_far
+
+    ended = attempt(long.enqueue("jane@example.com"))
+    assert "first to [hidden], password=[hidden]" in ended.result
+    assert ended.logs.get().text.startswith(ended.result)
+    assert ended.logs.get().text.endswith("third\n")
+
+
+@pytest.mark.parametrize("level", ["REPEATABLE READ", "SERIALIZABLE"])
+def test_the_log_so_far_does_not_fail_a_strict_transaction(every_attempt_is_long, level):
+    @operation("t.strict", atomic=False)
+    def strict(claim) -> None:
+        with transaction.atomic():
+            sql(f"SET TRANSACTION ISOLATION LEVEL {level}")
+            write(claim)
+            log.warning("written")
+            stored("written")
+            sql("UPDATE operations_operation SET version = version + 1")
+
+    assert (attempt(strict.enqueue()).state, failures()) == ("done", [])
+
+
+@pytest.mark.parametrize("losses", [0, 1])
+def test_a_short_attempt_stores_its_log_so_far_only_after_a_loss(listen, monkeypatch, losses):
+    @operation("t.short")
+    def short(claim) -> int:
+        log.warning("something")
+        for beat in (1, 2):
+            claim.progress(beat)
+            wait_until(Operation.objects.filter(progress__done=beat).exists)
+        return bool(stored("something") if losses else AttemptLog.objects.exists())
+
+    monkeypatch.setattr(heartbeat, "LONG_ATTEMPT", math.inf)
+    listen()
+    handle = short.enqueue()
+    Operation.objects.update(losses=losses)
+    assert attempt(handle).result == losses
+
+
+def test_a_locked_table_of_logs_stops_no_renewal(every_attempt_is_long, settings):
+    @operation("t.locked", atomic=False)
+    def locked() -> None:
+        with closing(new_connection()) as other, other.cursor() as cursor:
+            cursor.execute("BEGIN; LOCK operations_attemptlog")
+            log.warning("something")
+            for _ in range(2):
+                Heartbeat.objects.all().delete()
+                wait_until(Heartbeat.objects.exists)
+        stored("something")
+
+    settings.SEKALI_CLAIM_TTL = 2
+    assert (attempt(locked.enqueue()).state, failures()) == ("done", [])
+
+
+def test_a_late_heartbeat_neither_replaces_the_log_nor_undoes_its_erasure(listen):
+    claimed, late = [], stored_log.StoredLog()
+
+    @operation("t.late")
+    def ends(claim) -> None:
+        claimed.append(claim.row)
+        log.warning("whole")
+
+    listen()
+    ended = attempt(ends.using(owner=owner()).enqueue())
+    late.add("part")
+    late.store_so_far(*claimed)
+    assert "whole" in ended.logs.get().text
+    personal_data.erase(owner())
+    late.store_so_far(*claimed)
+    assert not AttemptLog.objects.exists()
+
+
+def test_a_run_with_two_rows_shows_the_later_row(failed):
+    failed.logs.create(attempt=1, started_at=failed.started_at, text="whole")
+    assert [each.text for each in stored_logs(failed)] == ["whole"]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("options", [[], ["--threads", "2"]], ids=["processes", "threads"])
+def test_a_killed_attempt_keeps_its_log_and_names_its_signal(stack, options):
+    start(stack, *options)
+    id = accept(script=["hang:hello", "ok"])
+    stored("hello")
+    call = Operation.objects.get(pk=id)
+    child = int(call.claimed_by.partition("/")[2].partition(".")[0])
+    os.kill(child, signal.SIGKILL)
+    lost = wait_until(call.history.filter(outcome="lost").first)
+    assert f"Child process {child} was killed by signal 9 (SIGKILL)." in lost.message
+    assert ("Any call in that process" in lost.message) == bool(options)
+    assert "hello" in call.logs.get(attempt=1).text

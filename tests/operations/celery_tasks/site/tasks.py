@@ -1,4 +1,5 @@
 import ctypes
+import logging
 import os
 import signal
 import time
@@ -101,6 +102,11 @@ def make_app(url, notes, *, has_backend=True):  # noqa: C901, PLR0915
         while "go" not in notes.of(self.request.id):
             time.sleep(0.02)
         return "finished"
+
+    @task()
+    def hangs(token):
+        logging.getLogger("site").warning("connecting with %s from %d", token, os.getpid())
+        time.sleep(3600)
 
     @task(sekali={"resource": "order:{order}"})
     def in_turn(order):

@@ -12,7 +12,7 @@ from django.utils.translation import trans_real
 from sentry_sdk.transport import Transport
 
 from operations import operation
-from operations.attempts import session, stored_log
+from operations.attempts import heartbeat, session, stored_log
 from operations.observability import logs, redaction
 
 log = logging.getLogger(__name__)
@@ -90,6 +90,9 @@ class ProcessWide:
     def reset(self, _):
         pass
 
+
+# The tests count stored records, which must not depend on how long an attempt takes.
+heartbeat.LONG_ATTEMPT = float("inf")
 
 if os.environ.get("SHARE_EVERYTHING"):
     vars(logs)["_context"] = ProcessWide({})
