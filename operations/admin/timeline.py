@@ -126,7 +126,7 @@ def _ends(rows: QuerySet[Any]) -> tuple[list[Any], int]:
 
 def _milestone(event: history.Event) -> Row:
     assert event.at is not None
-    label = event.what[0].upper() + event.what[1:]
+    label = event.what[0].upper() + event.what[1:].replace("another operation", "another call")
     return Row(label, event.at, details=event.shown, address=address(event.about))
 
 

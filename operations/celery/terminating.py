@@ -40,7 +40,7 @@ def obstacle(operation: Operation, *, ask_worker: bool = False) -> str:
     if operation.state != State.RUNNING:
         return "It is not running."
     if (kind := registry.find(operation.kind)) is None:
-        return "This version does not know its kind."
+        return "This version does not know its task."
     if kind.compensates:
         return "A compensation must run to its end."
     name = worker_of(operation)

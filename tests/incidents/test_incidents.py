@@ -183,6 +183,37 @@ def test_a_task_that_hangs(shop, page):
     wait_until(lambda: shop.do(state) == "REVOKED")
 
 
+def test_the_page_follows_a_task_until_it_is_killed(shop, page):
+    shop.do("Permission.objects.get(codename='view_attemptlog').user_set.set(User.objects.all())")
+    (pages := shop.path / "pages").write_text("60")
+    id = shop.do("print(render_catalogue.delay())")
+    page.goto(f"{shop.url}operations/operation/{id}/change/")
+    says(page, "Log of attempt 1 so far", "rendered page 60")
+    look(page, "live")
+    log, typed = page.locator("[id^=log-] pre"), page.get_by_role("search").locator("input")
+    log.evaluate("log => log.scrollTop = log.scrollHeight")
+    pages.write_text("70")
+    says(page, "rendered page 70")
+    assert log.evaluate("log => log.scrollHeight - log.scrollTop - log.clientHeight") < 2
+
+    typed.fill("4711")
+    page.get_by_text("The stored message").click()
+    log.evaluate("({firstChild: text}) => getSelection().setBaseAndExtent(text, 13, text, 22)")
+    log.evaluate("log => log.scrollTop = 40")
+    pages.write_text("80")
+    says(page, "rendered page 80")
+    shop.do(f"Operation.objects.filter(pk={id!r}).update(losses=2)")
+    pages.unlink()
+    expect(page.locator(".situation.state-dead")).to_contain_text("signal 9 (SIGKILL)")
+    assert log.evaluate("log => [log.scrollTop, String(getSelection())]") == [40, "INFO shop"]
+    expect(typed).to_have_value("4711")
+    expect(page.locator("#progress details[open]")).to_have_count(2)
+    look(page, "killed")
+    followed = page.locator(".timeline").inner_html()
+    page.reload()
+    assert page.locator(".timeline").inner_html() == followed
+
+
 def test_beat_and_a_stored_schedule(shop, page):
     shop.env = shop.env | {"BEAT": "1"}
     beat = shop.start("-m celery -A mysite beat -l INFO", ready="Sending due task")

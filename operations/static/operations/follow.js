@@ -1,11 +1,11 @@
-// Shows the numbers of a page anew while they change. Only what has the ids "progress", "results"
-// and "controls" is replaced, so nothing that was typed is lost.
+// Keeps the parts of a page with the ids "progress", "results" and "controls" up to date. They are
+// changed in place, so what the operator has typed, selected, opened or scrolled to stays.
 "use strict";
 
 const seconds = () => Number(document.getElementById("progress")?.dataset.seconds);
 
 async function refresh() {
-  if (!document.hidden && !document.querySelector("#progress :is(svg:hover, :focus-visible)")) {
+  if (!document.hidden) {
     try {
       const answer = await fetch(location.href, { credentials: "same-origin" });
       const page = new DOMParser().parseFromString(await answer.text(), "text/html");
@@ -33,8 +33,65 @@ function replace(id, page) {
   const current = page.getElementById(id);
   if (!current) {
     shown?.closest("form")?.remove(); // The run has ended: there is nothing to control.
-  } else if (shown && shown.outerHTML !== current.outerHTML) {
-    shown.replaceWith(current); // What is the same stays, and keeps the focus.
+  } else if (shown) {
+    update(shown, current);
+  }
+}
+
+function update(shown, current) {
+  if (shown.isEqualNode(current)) {
+    return;
+  }
+  if (!(shown instanceof Element)) {
+    updateText(shown, current.data);
+    return;
+  }
+  const names = new Set([...shown.getAttributeNames(), ...current.getAttributeNames()]);
+  names.delete("open");
+  for (const name of names) {
+    if (!current.hasAttribute(name)) {
+      shown.removeAttribute(name);
+    } else if (shown.getAttribute(name) !== current.getAttribute(name)) {
+      shown.setAttribute(name, current.getAttribute(name));
+    }
+  }
+  const old = [...shown.childNodes];
+  for (const child of [...current.childNodes]) {
+    const wanted = identity(child);
+    const candidates = child instanceof Element ? old : old.slice(0, 1);
+    const index = candidates.findIndex((node) => identity(node) === wanted);
+    if (index < 0) {
+      shown.insertBefore(child.cloneNode(true), old[0] ?? null);
+    } else {
+      old.splice(0, index).forEach((node) => node.remove());
+      update(old.shift(), child);
+    }
+  }
+  old.forEach((node) => node.remove());
+}
+
+// Tells which new node continues an old node. A focused link or button never becomes another one.
+function identity(node) {
+  if (!(node instanceof Element)) {
+    return node.nodeName;
+  }
+  const label = node.matches("dd, h2 + pre") ? node.previousElementSibling : node;
+  const text = label?.matches("h2, dt, button") ? label.textContent : "";
+  return [node.nodeName, node.id, node.classList[0], node.getAttribute("href"), text].join();
+}
+
+// A log that is scrolled to its end stays there. While a part of it is selected, it only grows.
+function updateText(node, text) {
+  const log = node.parentElement.closest("pre");
+  const isSelected = log && !getSelection().isCollapsed && getSelection().containsNode(node, true);
+  const isAtEnd = log && log.scrollHeight - log.scrollTop - log.clientHeight < 2;
+  if (text.startsWith(node.data)) {
+    node.appendData(text.slice(node.length));
+  } else if (!isSelected) {
+    node.data = text;
+  }
+  if (isAtEnd && !isSelected) {
+    log.scrollTop = log.scrollHeight;
   }
 }
 

@@ -146,7 +146,7 @@ def test_operators_see_what_waits_for_their_decision() -> None:
     page = admin.get(f"/admin/operations/operation/{second}/change/").content.decode()
     assert f"{KIND} {first}" in page
     page = admin.get(f"/admin/operations/operation/{first}/change/").content.decode()
-    assert f"{KIND} {first}" not in page.split("Blocked by dead operation")[1]
+    assert f"{KIND} {first}" not in page.split("Blocked by dead call")[1]
     (report,) = (kind for kind in kind_status.list_kinds() if kind.kind == KIND)
     assert (report.pending, report.blocked) == (2, 1)
     assert report.oldest < 60

@@ -1,4 +1,8 @@
+import logging
+import os
+import signal
 import time
+from contextlib import suppress
 from pathlib import Path
 
 from celery import shared_task
@@ -38,6 +42,19 @@ def build_report(month: str):
 @shared_task
 def sync_stock(seconds: float):
     time.sleep(seconds)
+
+
+@shared_task
+def render_catalogue():
+    """Log each page up to the number in the file ``pages``, and die when that file is gone."""
+    pages, done = Path("pages"), 0
+    while pages.exists():
+        with suppress(FileNotFoundError, ValueError):
+            while done < int(pages.read_text()):
+                done += 1
+                logging.getLogger("shop").info("rendered page %d", done)
+        time.sleep(0.1)
+    os.kill(os.getpid(), signal.SIGKILL)
 
 
 @shared_task
