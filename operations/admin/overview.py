@@ -1,5 +1,6 @@
 """The overview, the runbook and the lists of workers and queues. None has a table of its own."""
 
+import re
 from typing import Any
 
 from django.contrib import admin
@@ -17,9 +18,9 @@ from operations.admin.search import STATES, matching
 from operations.admin.worker_time import ORDERS, compared
 from operations.choices import State
 from operations.controls import backlog, pauses, workers
-from operations.diagnostics.doctor.finding import RUNBOOK, Finding
+from operations.diagnostics.doctor.finding import RUNBOOK, Finding, merged
 from operations.diagnostics.doctor.kinds import examine_kinds
-from operations.diagnostics.figures import hanging, queues
+from operations.diagnostics.figures import cancelled_messages, hanging, queues
 from operations.models import Operation, Overview, Queue, Worker
 from sekali import lazy
 
@@ -35,12 +36,13 @@ _CHECKS = {
     "paused queues": "queue",
     "dispatcher": "worker",
     "deployments": "worker",
+    "time limits": "worker",
     "hanging tasks": "worker",
     "schedules": "schedule",
     "dependencies": "kindcontrol",
     "dead letters": "lettergroup",
     "replay runs": "replayrun",
-    "time limits": "worker",
+    "causes": "lettergroup",
 }
 
 
@@ -79,12 +81,9 @@ class OverviewAdmin(PageAdmin):
             return refuse(request, f"sort: Choose one of {', '.join(ORDERS)}.")
         with backlog.Snapshot().shared():
             kinds, report, groups = examine_kinds(), dict(examine(_CHECKS)), backlog.count()
-        findings = [(one, _page_of(one, name)) for name, found in report.items() for one in found]
-        findings += [
-            (one, f"kindcontrol/{quote(kind.status.kind)}/change")
-            for kind in kinds
-            for one in kind.findings()
-        ]
+        report["operations"] = [one for kind in kinds for one in kind.findings()]
+        report["causes"] = report.pop("causes")  # last, since there may be more than the page shows
+        findings = [(one, _page_of(one, name)) for name, one in merged(report)]
         retried = sum(group.retried for group in groups)
         known = {"queued": sum(group.number for group in groups) - retried, "retrying": retried}
         with bounded_queries():
@@ -111,6 +110,7 @@ class OverviewAdmin(PageAdmin):
         if name not in pages:
             raise Http404
         title, _, text = pages[name].read_text(encoding="utf-8").partition("\n")
+        text = re.sub(r"celery -A mysite (\w+)", lambda old: workers.celery_command(old[1]), text)
         html = MarkdownIt("js-default").render(text)
         return show(request, self.admin_site, "runbook", title.lstrip("# "), html=html)
 
@@ -157,4 +157,5 @@ class QueueAdmin(PageAdmin):
         found = sorted(queues.statuses(), key=lambda one: (not one.is_unserved, -one.waiting))
         paused = {name: pauses.describe(pause) for name, pause in pauses.of_queues().items()}
         rows = [(queue, paused.get(queue.name)) for queue in found]
-        return show(request, self.admin_site, "queues", "Queues", queues=found, rows=rows)
+        context = {"queues": found, "rows": rows, "cancelled": cancelled_messages.by_queue()}
+        return show(request, self.admin_site, "queues", "Queues", **context)

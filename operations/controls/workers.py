@@ -6,10 +6,13 @@ any release also tells the lease server what it consumes, and any worker shows i
 
 import re
 import shlex
+import sys
 import uuid
 from collections import defaultdict
 from dataclasses import dataclass, replace
 from datetime import datetime
+from types import ModuleType
+from typing import Any
 
 from locks import LeaseUnavailable
 from operations.database import Row, fetch_all
@@ -24,11 +27,6 @@ Role = Node.Role
 
 #: How many tasks are listed for each worker.
 TASKS_SHOWN = 20
-#: The commands that start each sort of worker.
-COMMANDS = {
-    Role.CELERY_WORKER: "celery -A YOUR_PROJECT worker",
-    Role.SEKALI_WORKER: "manage.py sekali_worker",
-}
 _UNITS = {"prefork": "process", "solo": "process", "gevent": "greenlet", "eventlet": "greenlet"}
 
 #: A node that was killed is gone at once if another one has started under its name.
@@ -92,7 +90,7 @@ class Worker:
 
     @property
     def is_worker(self) -> bool:
-        return self.role in COMMANDS
+        return self.role in (Role.CELERY_WORKER, Role.SEKALI_WORKER)
 
     @property
     def size(self) -> str:
@@ -149,11 +147,42 @@ def needed_roles() -> list[Node.Role]:
 
 
 def how_to_start() -> str:
-    return " and ".join(COMMANDS[role] for role in needed_roles())
+    return " and ".join(map(command_for, needed_roles()))
 
 
-def command_for(role: Node.Role, queue: str) -> str:
-    return f"{COMMANDS[role]} --queues {shlex.quote(queue)}"
+def command_for(role: Node.Role, *queues: str) -> str:
+    """The command that starts a worker of this sort."""
+    option = f" --queues {shlex.quote(','.join(queues))}" if queues else ""
+    if role == Role.CELERY_WORKER:
+        return celery_command(f"worker{option}")
+    return f"manage.py sekali_worker{option}"
+
+
+def celery_command(arguments: str) -> str:
+    """A command line of Celery, for each of the project's durable applications."""
+    paths = dict.fromkeys(map(_path_of, list(deployments.applications)))
+    return " or ".join(f"celery -A {path} {arguments}" for path in paths) or f"celery {arguments}"
+
+
+def _path_of(app: Any) -> str:
+    """What ``celery -A`` needs to find an application, whose own name may be any text.
+
+    ``sys.modules`` is in the order in which imports have ended, so the module that has made the
+    application comes before those that import it.
+    """
+    modules = {
+        name: vars(module)
+        for name, module in sys.modules.copy().items()
+        if type(module) is ModuleType and name.partition(".")[0] not in ("celery", "__main__")
+    }
+    for name, members in modules.items():
+        if members.get("app") is app:
+            package = name.removesuffix(".celery")
+            return package if modules.get(package, {}).get("app", app) is app else name
+        for attribute, value in members.copy().items():
+            if value is app:
+                return f"{name}:{attribute}"
+    return str(app.main)
 
 
 def running_deployments() -> set[str]:

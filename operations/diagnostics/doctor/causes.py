@@ -14,7 +14,7 @@ from django.template.defaultfilters import pluralize
 
 from operations.database import Row, fetch_all
 from operations.dead_letters import groups
-from operations.diagnostics.doctor.finding import Finding
+from operations.diagnostics.doctor.finding import Calls, Finding
 from operations.states import deployments
 from sekali.celery_kinds import CELERY_PREFIX
 
@@ -59,7 +59,8 @@ WITH counted AS MATERIALIZED (
 )
 SELECT name, error, CASE WHEN is_separate THEN signature END AS signature,
     CASE WHEN is_separate THEN own_subject ELSE shared_subject END AS subject,
-    sum(letters)::bigint AS letters, bool_or(has_several_kinds AND letters = {COUNTED}) AS has_more
+    sum(letters)::bigint AS letters, bool_or(has_several_kinds AND letters = {COUNTED}) AS has_more,
+    min(kind) AS kind
 FROM divided GROUP BY 1, 2, 3, 4 ORDER BY letters DESC, 1, 2, 3
 """  # noqa: S608
 #: It also finds an open letter, since a replay may have failed after the counters were read.
@@ -114,4 +115,6 @@ def _finding(cause: Row) -> Finding:
         "dead-letters",
         subject=cause["subject"],
         page=("lettergroup", signature) if signature else ("lettergroup",),
+        calls=Calls("dead", cause["kind"]) if cause["kind"] else None,
+        facts=(cause["subject"], f"dead {cause['kind']} {cause['error']}", "dead letters"),
     )

@@ -72,6 +72,8 @@ def examine(names: Iterable[str] = CHECKS) -> Iterator[tuple[str, list[Finding]]
                     "Check that the server is running and that its URL is correct.",
                     "outage",
                     hides_others=True,
+                    facts=(f"failure {reason}",),
+                    addition=f"The check of {name} failed for the same reason.",
                 )
             ]
         yield name, found

@@ -1,10 +1,46 @@
 """What a check reports."""
 
-from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+import glob
+import shlex
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, replace
 from pathlib import Path
+from urllib.parse import urlencode
+
+from sekali.celery_kinds import CELERY_PREFIX
 
 RUNBOOK = (Path(__file__).parent / "runbook").resolve()
+#: A finding takes over the sentences of so many others.
+_ADDED = 3
+
+
+@dataclass(frozen=True)
+class Calls:
+    """The calls that a finding is about.
+
+    :param of_operations: without a kind, whether they are operations rather than Celery calls
+    """
+
+    state: str
+    kind: str = ""
+    queue: str = ""
+    of_operations: bool = False
+
+    @property
+    def query(self) -> str:
+        """The query string of their list in the admin."""
+        values = {"state": self.state, "kind": self.kind, "queue": self.queue}
+        return urlencode({name: value for name, value in values.items() if value})
+
+    @property
+    def command(self) -> str:
+        """The command that lists them."""
+        name = self.kind.removeprefix(CELERY_PREFIX)
+        words = [glob.escape(name)] if name else []
+        words += ["--state", self.state, *(["--queue", self.queue] if self.queue else [])]
+        if name == self.kind and (name or self.of_operations):
+            words.append("--operations")
+        return f"manage.py sekali_tasks waiting {shlex.join(words)}"
 
 
 @dataclass(frozen=True)
@@ -19,6 +55,8 @@ class Finding:
     :param page: the model whose list in the admin tells more, or that and a primary key
     :param hides_others: the check may not have seen its other problems, so none has ended
     :param stands_for: the same, but only for the problems whose subjects begin with these words
+    :param facts: names for what it reports. Checks that see the same problem use the same names
+    :param addition: the sentence that is kept if other findings report all its facts
     """
 
     problem: str
@@ -29,7 +67,44 @@ class Finding:
     page: tuple[str, ...] = ("overview",)
     hides_others: bool = False
     stands_for: str = ""
+    calls: Calls | None = None
+    facts: tuple[str, ...] = ()
+    addition: str = ""
 
 
 #: A check finds nothing if all is well. It may raise any exception.
 Check = Callable[[], Iterable[Finding]]
+
+
+def merged(report: Mapping[str, list[Finding]]) -> list[tuple[str, Finding]]:
+    """Return each problem once, with the name of its check.
+
+    A finding whose facts are all reported already joins the finding that has reported the first
+    of them. The result is advice only if both are, so that it agrees with the exit code.
+    """
+    groups: list[tuple[str, list[Finding]]] = []
+    by_fact: dict[str, list[Finding]] = {}
+    # These two checks see only symptoms, so the others get the first word.
+    for name in sorted(report, key=lambda each: each in ("operations", "dead letters")):
+        for finding in report[name]:
+            if finding.facts and by_fact.keys() >= set(finding.facts):
+                by_fact[finding.facts[0]].append(finding)
+            else:
+                groups.append((name, group := [finding]))
+                by_fact = dict.fromkeys(finding.facts, group) | by_fact
+    order = list(report)
+    groups.sort(key=lambda each: order.index(each[0]))
+    return [(name, _joined(*group)) for name, group in groups]
+
+
+def _joined(first: Finding, *others: Finding) -> Finding:
+    added = [each.addition for each in others if each.addition]
+    if len(added) > _ADDED + 1:
+        added[_ADDED:] = [f"{len(added) - _ADDED:,} more are affected."]
+    is_advice = all(each.advice for each in (first, *others))
+    all_calls = [each.calls for each in (first, *others) if each.calls]
+    calls = next(iter(all_calls), None)
+    if calls and calls.kind and any(each.kind != calls.kind for each in all_calls):
+        # A list has either one kind or all.
+        calls = Calls(calls.state, of_operations=not calls.kind.startswith(CELERY_PREFIX))
+    return replace(first, problem=" ".join([first.problem, *added]), advice=is_advice, calls=calls)

@@ -4,16 +4,17 @@ With ``SEKALI_NOTIFY`` a dispatcher runs them every ten seconds, so none may cou
 """
 
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
+from functools import partial
 
 from django.template.defaultfilters import pluralize
 
 from operations.celery.beat import entries as beat
 from operations.celery.tasks import discovery, selection
 from operations.controls import workers
-from operations.controls.workers import COMMANDS, Role
-from operations.diagnostics.doctor.finding import Finding
+from operations.controls.workers import Role
+from operations.diagnostics.doctor.finding import Calls, Finding
 from operations.diagnostics.doctor.kinds import START_TIME
 from operations.diagnostics.figures import hanging, queues
 from operations.kinds import registry
@@ -46,15 +47,27 @@ def _check_celery_workers(running: list[workers.Worker]) -> Iterator[Finding]:
         return
     # While beat dispatches, an autoscaler may stop all workers until the next call.
     is_scaled_down = any(each.dispatches and not each.is_worker for each in running)
-    has_work = any(queue.role == Role.CELERY_WORKER for queue in queues.delays(running))
+    waiting = {each.name for each in queues.delays(running) if each.role == Role.CELERY_WORKER}
+    usual = {kind.queue for kind in registry.kinds() if kind.relayed}
+    needed = sorted(waiting | usual) if waiting else []
     yield Finding(
         "No Celery worker is running, or none has reached the broker.",
-        f"Start one: {COMMANDS[Role.CELERY_WORKER]}",
+        f"Start one: {workers.command_for(Role.CELERY_WORKER, *needed)}",
         "no-worker",
-        advice=is_scaled_down and not has_work,
+        advice=is_scaled_down and not waiting,
         subject=Role.CELERY_WORKER,
         page=("worker",),
+        calls=Calls("backlog") if waiting else None,
+        facts=_without_workers(Role.CELERY_WORKER, waiting, running),
     )
+
+
+def _without_workers(
+    role: Role, names: Iterable[str], running: list[workers.Worker]
+) -> tuple[str, ...]:
+    """The facts that follow when no worker of this sort reads these queues."""
+    facts = (role, *(f"queue {role} {name}" for name in names))
+    return facts if any(each.dispatches for each in running) else (*facts, "no dispatcher")
 
 
 def _check_sekali_workers(running: list[workers.Worker]) -> Iterator[Finding]:
@@ -62,11 +75,13 @@ def _check_sekali_workers(running: list[workers.Worker]) -> Iterator[Finding]:
     if not consumed:
         yield Finding(
             "No sekali_worker is running. Other Celery workers don't run operations.",
-            f"Start one: {COMMANDS[Role.SEKALI_WORKER]}",
+            f"Start one: {workers.command_for(Role.SEKALI_WORKER)}",
             "no-worker",
             subject=Role.SEKALI_WORKER,
             page=("worker",),
             stands_for="queue",
+            calls=Calls("backlog", of_operations=True),
+            facts=_without_workers(Role.SEKALI_WORKER, registry.queues(), running),
         )
         return
     for queue in sorted(set(registry.queues()) - consumed):
@@ -76,6 +91,8 @@ def _check_sekali_workers(running: list[workers.Worker]) -> Iterator[Finding]:
             "no-worker",
             subject=f"queue {queue}",
             page=("queue",),
+            calls=Calls("backlog", queue=queue, of_operations=True),
+            facts=(f"queue {Role.SEKALI_WORKER} {queue}",),
         )
 
 
@@ -83,25 +100,29 @@ def check_unserved_queues() -> Iterator[Finding]:
     """Each queue with work that could start has enough workers. Any call can name a new queue."""
     for queue in queues.delays():
         waited, falls_behind = duration(queue.seconds), f"behind {queue.role} {queue.name}"
+        about_queue = partial(
+            Finding,
+            page=("queue",),
+            stands_for=falls_behind,
+            calls=Calls("backlog", "", queue.name, queue.role == Role.SEKALI_WORKER),
+            facts=(f"queue {queue.role} {queue.name}",),
+            addition=f"A call has waited in the queue {queue.name} for {waited}.",
+        )
         if not queue.workers and queue.role == Role.CELERY_WORKER:
-            yield Finding(
+            yield about_queue(
                 f"No worker consumes the queue {queue.name}. A call has waited there for {waited}.",
                 f"Start one: {queue.start_command}",
                 "no-worker",
                 subject=queue.name,
-                page=("queue",),
-                stands_for=falls_behind,
             )
         elif queue.seconds > START_TIME:
-            yield Finding(
+            yield about_queue(
                 f"The queue {queue.name} has fallen behind. A call has waited there for {waited}.",
                 f"See what its workers are doing, or start another: {queue.start_command}",
                 "backlog",
                 # check_workers() reports a missing sekali_worker.
                 advice=queue.seconds < LONGEST_WAIT or not queue.workers,
                 subject=falls_behind,
-                page=("queue",),
-                stands_for=falls_behind,
             )
 
 
@@ -116,10 +137,12 @@ def check_hanging() -> Iterator[Finding]:
             f"{duration(longest.seconds)}"
             + (f", and usually takes {duration(longest.usual)}." if longest.usual else ".")
             + (f" Other calls of it that hang: {len(others):,}." if others else ""),
-            f"Look at manage.py operation {longest.id}, and stop it on its page in the admin.",
+            f"Read its log, and terminate it if it is stuck: manage.py operation {longest.id}",
             "hanging-task",
             subject=kind,
             page=("operation", str(longest.id)),
+            calls=Calls("running", kind) if others else None,
+            facts=tuple(f"slow {each.id}" for each in (longest, *others)),
         )
 
 
@@ -128,7 +151,7 @@ def check_schedules() -> Iterator[Finding]:
     for name, seconds in overdue().items():
         yield Finding(
             f"The schedule {name} is overdue by {duration(seconds)}.",
-            "Check that a worker that knows its kind is running, and read its page in the admin.",
+            "Check that a worker that knows its task is running, and read that worker's log.",
             "beat",
             subject=f"schedule {name}",
             page=("schedule",),
@@ -140,7 +163,7 @@ def check_schedules() -> Iterator[Finding]:
         names = ", ".join(entry.name for entry in late[:5]) + " and others" * (len(late) > 5)
         yield Finding(
             "Celery's beat is not running." + (f" Overdue entries: {names}." if late else ""),
-            "Start it: celery -A YOUR_PROJECT beat",
+            f"Start it: {workers.celery_command('beat')}",
             "beat",
             subject="beat",
             page=("schedule",),

@@ -2,22 +2,37 @@
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import partial
 
 from operations.controls import backlog, pauses
+from operations.database import fetch_all
 from operations.dead_letters import groups
 from operations.dependencies import registered
-from operations.diagnostics.doctor.finding import Finding
+from operations.diagnostics.doctor.finding import Calls, Finding
 from operations.diagnostics.figures import kind_history, kind_status, queues
 from operations.kinds import registry
 from operations.models import LetterGroup
 from operations.observability.durations import duration
 from operations.states import unknown_kinds
-from sekali.celery_kinds import CELERY_PREFIX
+from sekali.celery_kinds import CELERY_PREFIX, IS_PLANNED_RETRY
 
 #: Seconds within which an operation should start that lacks only a worker.
 START_TIME = 300
 #: A kind is failing when more than this fraction of its recent attempts raised an error.
 FAILING = 0.1
+
+#: The errors of a kind among the latest attempts, with the present state of their calls.
+_ERRORS = f"""
+SELECT error_type, dependency,
+    (SELECT state FROM operations_operation WHERE id = operation_id) AS state
+FROM (
+    SELECT * FROM operations_attempt
+    WHERE finished_at > statement_timestamp() - interval '6 minutes'
+    ORDER BY finished_at DESC LIMIT 10000
+) AS recent
+WHERE kind = %(kind)s AND outcome IN ('retry', 'dead', 'lost') AND NOT {IS_PLANNED_RETRY}
+ORDER BY finished_at DESC LIMIT 100
+"""  # noqa: S608
 
 
 @dataclass(frozen=True)
@@ -27,6 +42,7 @@ class KindHealth:
     :param recent: the attempts of the last five minutes
     :param breakers: the state of each dependency's circuit breaker
     :param has_worker: False if it has work for a queue that nobody consumes
+    :param slow_queues: those of its queues in which a call has waited for too long
     """
 
     status: kind_status.KindStatus
@@ -34,6 +50,7 @@ class KindHealth:
     breakers: dict[str, str]
     has_worker: bool
     has_letters: bool
+    slow_queues: tuple[queues.Queue, ...] = ()
 
     @property
     def error_rate(self) -> str:
@@ -63,47 +80,66 @@ class KindHealth:
         return [name for name, applies in found.items() if applies]
 
     def findings(self) -> Iterator[Finding]:
-        """The symptoms that no other check reports."""
-        name = self.status.kind.removeprefix(CELERY_PREFIX)
+        """The symptoms that need an operator."""
+        kind, name = self.status.kind, self.status.kind.removeprefix(CELERY_PREFIX)
         waiting = f"Backlog: {self.status.pending:,}."
-        is_over = not (self.has_letters or self.status.pending or self.status.running)
+        calls = Calls("backlog", kind) if self.status.pending else None
+        of_backlog = partial(Finding, runbook="backlog", page=("kindcontrol", kind), calls=calls)
         findings = {
-            "failing": Finding(
-                f"{self.error_rate} of the recent attempts of {name} failed.",
-                "Nothing is left to repair. The admin has the errors of those attempts."
-                if is_over
-                else "See the errors of its retrying and dead operations in the admin.",
-                "retry-storm" if self.breakers else "bad-deploy",
-                advice=is_over,
-            ),
-            "overloaded": Finding(f"{name} is shedding load. {waiting}", "Add workers.", "backlog"),
-            "delayed": Finding(
-                f"An operation of {name} has waited for {self.worker_wait}. {waiting}",
+            "overloaded": of_backlog(f"{name} is shedding load. {waiting}", "Add workers."),
+            "delayed": of_backlog(
+                f"A call of {name} has waited for {self.worker_wait}. {waiting}",
                 "Nothing holds it back but the lack of a free worker. Add workers for its queue.",
-                "backlog",
+                facts=tuple(f"queue {each.role} {each.name}" for each in self.slow_queues),
             ),
-            "paused": Finding(
+            "paused": of_backlog(
                 f"{name} is {pauses.describe(self.status)}. {waiting}",
                 f"To resume it: {'; '.join(map(pauses.resume_command, self.status.paused_by))}",
-                "backlog",
                 advice=self.status.paused_until is not None,
+                facts=tuple(f"pause {each}" for each in self.status.paused_by),
+                addition=f"The same pause holds {name} (backlog: {self.status.pending:,}).",
             ),
-            "not accepting": Finding(
-                f"{name} refuses new operations.",
+            "not accepting": of_backlog(
+                f"{name} refuses new calls.",
                 f"To accept them: manage.py kinds accept {name} --reason '...'",
-                "backlog",
             ),
         }
         if not self.status.paused:  # the paused queue or task has a finding of its own
             del findings["paused"]
+        if "failing" in self.symptoms:
+            findings["failing"] = self._failing(name)
         return (findings[symptom] for symptom in self.symptoms if symptom in findings)
+
+    def _failing(self, name: str) -> Finding:
+        kind = self.status.kind
+        errors = fetch_all(_ERRORS, {"kind": kind}, indexed=True)
+        states = ["retrying" if row["state"] == "pending" else row["state"] for row in errors]
+        state = next((each for each in ("retrying", "dead", *states) if each in states), "retrying")
+        problem = f"{self.error_rate} of the recent attempts of {name} failed."
+        is_over = not (self.has_letters or self.status.pending or self.status.running)
+        return Finding(
+            problem,
+            "Nothing is left to repair." if is_over else "Read the errors, and fix their cause.",
+            "retry-storm" if self.breakers else "bad-deploy",
+            advice=is_over,
+            page=("kindcontrol", kind),
+            calls=Calls(state, kind),
+            facts=tuple(
+                f"dead {kind} {row['error_type']}"
+                if self.breakers.get(row["dependency"], "closed") == "closed"
+                else f"dependency {row['dependency']}"
+                for row in errors
+            ),
+            addition=problem,
+        )
 
 
 def examine_kinds() -> list[KindHealth]:
     """Every registered kind: those with symptoms first, then the busiest."""
     with backlog.Snapshot().shared():
-        unserved = {kind for each in queues.statuses() if each.is_unserved for kind in each.kinds}
-        statuses = kind_status.list_kinds()
+        places, statuses = queues.statuses(), kind_status.list_kinds()
+    unserved = {kind for each in places if each.is_unserved for kind in each.kinds}
+    slow = [each for each in places if each.worker_wait > START_TIME]
     breakers = {}
     for dependency in registered({name for one in registry.kinds() for name in one.dependencies}):
         breaker = dependency.breaker_state()
@@ -119,6 +155,7 @@ def examine_kinds() -> list[KindHealth]:
             {n: breakers[n] for n in registry.get(status.kind).dependencies if n in breakers},
             status.kind not in unserved,
             status.kind in with_letters,
+            tuple(each for each in slow if status.kind in each.kinds),
         )
         for status in statuses
     ]
@@ -133,6 +170,8 @@ def check_paused_queues() -> Iterator[Finding]:
             f"To resume it: {pauses.resume_command(pause.key)}",
             "pause",
             advice=pause.paused_until is not None,
+            calls=Calls("backlog", queue=queue, of_operations=len(pause.holds) > 1),
+            facts=(f"pause {pause.key}",),
         )
 
 
@@ -142,4 +181,11 @@ def check_unknown_kinds() -> Iterator[Finding]:
         backlog = f"{number:,}" + " or more" * (number >= unknown_kinds.MOST_COUNTED)
         problem = f"The workers do not know the kind {kind}. Backlog: {backlog}."
         runbook = "unclaimed-calls" if kind.startswith(CELERY_PREFIX) else ""
-        yield Finding(problem, unknown_kinds.remedy(kind), runbook, subject=kind)
+        yield Finding(
+            problem,
+            unknown_kinds.remedy(kind),
+            runbook,
+            subject=kind,
+            calls=Calls("pending", kind),
+            facts=(f"unknown {kind}",),
+        )

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from operations.controls import workers
-from operations.diagnostics.doctor.finding import Finding
+from operations.diagnostics.doctor.finding import Calls, Finding
 from operations.states import delivery, unknown_kinds
 from sekali.celery_kinds import CELERY_PREFIX
 
@@ -22,7 +22,7 @@ def check_unclaimed_calls() -> Iterator[Finding]:
                 "Its workers may be busy with long tasks while they hold the messages. Otherwise "
                 "another service reads that queue too, or the broker drops messages."
             )
-            action = "Compare the queue's consumers in the broker with the workers in the admin."
+            action = "Compare the queue's consumers in the broker with those in manage.py doctor."
         else:
             cause = (
                 "No worker of this database is on that queue, so the calls are not sent again. "
@@ -39,4 +39,6 @@ def check_unclaimed_calls() -> Iterator[Finding]:
             action,
             "unclaimed-calls",
             subject=f"{kind} {queue}",
+            calls=Calls("pending", kind, queue or ""),
+            facts=(f"unknown {kind}",) if why == unknown_kinds.NOT_ON_WORKER else (),
         )

@@ -53,6 +53,7 @@ def check_dispatcher() -> Iterator[Finding]:
             f"No dispatcher has reached the broker {since}.",
             f"Start {how_to_start()}, or look for broker_unavailable in its log.",
             "outage",
+            facts=("no dispatcher",),
         )
 
 
@@ -133,6 +134,7 @@ def check_dead_letters() -> Iterator[Finding]:
             f"{count:,} dead letter{pluralize(count, ' is,s are')} open, the oldest for {age}.",
             "Fix the cause, then replay or discard: manage.py dead_letters causes",
             "dead-letters",
+            facts=("dead letters",),
         )
 
 
@@ -164,6 +166,7 @@ def check_runs() -> Iterator[Finding]:
             f"Run {run.pk} is paused. {run.pause_reason}",
             f"Resume or cancel it: manage.py replay_runs resume {run.pk}",
             "dead-letters",
+            page=("replayrun", str(run.pk)),
         )
 
 
@@ -198,6 +201,7 @@ def check_dependencies() -> Iterator[Finding]:
                 f"The circuit breaker of {status.name} is {status.state}.",
                 "Its operations wait, and resume when the service responds.",
                 "retry-storm",
+                facts=(f"dependency {status.name}",),
             )
 
 
@@ -259,6 +263,8 @@ def check_time_limits() -> Iterator[Finding]:
                     f"An attempt of {kind} has run for {duration(seconds)}, over its time limit.",
                     f"Look at manage.py operation {id}, and restart the worker that holds it.",
                     "backlog",
+                    page=("operation", str(id)),
+                    facts=(f"slow {id}",),
                 )
 
 

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 
 from operations.database import Row, execute, fetch_all
 from operations.diagnostics.doctor import Finding
-from operations.diagnostics.notifications.wording import link_to
+from operations.diagnostics.notifications.wording import texts_of
 from operations.diagnostics.receivers import Receiver
 from operations.states import deployments
 from sekali.one_line import one_line
@@ -87,15 +87,7 @@ def record(source: str, findings: Sequence[Finding], receivers: Sequence[Receive
     problems.pop("", None)
     check = {"names": deployments.spellings(), "source": source}
     if problems:
-        found = [
-            {
-                "subject": subject,
-                "problem": one_line(finding.problem),
-                "action": one_line(finding.action),
-                "link": link_to(finding.page),
-            }
-            for subject, finding in problems.items()
-        ]
+        found = [{"subject": subject} | texts_of(each) for subject, each in problems.items()]
         digests = [receiver.digest for receiver in receivers]
         execute(_BEGIN, check | {"found": json.dumps(found), "receivers": digests})
     if not any(finding.hides_others for finding in findings):

@@ -10,6 +10,7 @@ from django.urls import reverse
 from django.utils.text import Truncator
 
 from operations.database import Row
+from operations.diagnostics.doctor import Finding
 from operations.diagnostics.receivers import Message, Receiver
 from operations.observability.durations import duration
 from sekali.conf import conf
@@ -50,6 +51,16 @@ def _paragraph(notice: Row, plain: Callable[[str], str]) -> str:
         lasted = duration((notice["ended_at"] - notice["began_at"]).total_seconds())
         lines = [f"This problem has ended, {lasted} after it was noticed:", notice["problem"]]
     return "\n".join([*map(plain, lines), notice["link"]]).strip()
+
+
+def texts_of(finding: Finding) -> dict[str, str]:
+    """The texts of its notice. In a project without an admin, a command lists the calls."""
+    action, link = one_line(finding.action), link_to(finding.page)
+    if finding.calls and link:
+        link = f"Calls: {link_to(['operation'])}?{finding.calls.query}\n{link}"
+    elif finding.calls:
+        action += f"\nCalls: {one_line(finding.calls.command)}"
+    return {"problem": one_line(finding.problem), "action": action, "link": link}
 
 
 def link_to(page: Sequence[str]) -> str:

@@ -13,7 +13,7 @@ from locks.management.base import ReportCommand
 from operations.controls import workers
 from operations.diagnostics.doctor import examine
 from operations.diagnostics.doctor.examination import CHECKS
-from operations.diagnostics.doctor.finding import RUNBOOK, Finding
+from operations.diagnostics.doctor.finding import RUNBOOK, Finding, merged
 from operations.diagnostics.notifications.rounds import notify_now
 from sekali.conf import conf
 from sekali.one_line import one_line
@@ -35,46 +35,42 @@ class Command(ReportCommand):
     def handle(self, *_: Any, **options: Any) -> None:
         if options.get("notify") and not conf.SEKALI_NOTIFY:
             raise CommandError("--notify needs a mail address or a URL in SEKALI_NOTIFY.")
-        report = dict(examine()) if options["json"] else self._examine_and_write()
+        report = dict(examine())
         problems = {
             name: [_as_json(finding) for finding in findings if not finding.advice]
             for name, findings in report.items()
         }
         if options["json"]:
             self.stdout.write(json.dumps(problems))
+        else:
+            self._write_report(report)
         if options.get("notify"):
             _notify(report)
         if any(problems.values()):
             sys.exit(1)
 
-    def _examine_and_write(self) -> dict[str, list[Finding]]:
+    def _write_report(self, report: dict[str, list[Finding]]) -> None:
         """A database that is down is one problem, however many checks need it."""
-        report, unchecked, has_database = {}, [], True
-        for name, findings in examine():
-            report[name] = findings
-            has_failed = any(finding.hides_others for finding in findings)
-            if has_failed and not has_database and CHECKS[name][0] == "PostgreSQL":
-                unchecked.append(name)
-            else:
-                self._write_check(name, findings)
-            if name == "database":
-                has_database = not has_failed
-        if has_database:
+        failed = [name for name in report if any(each.hides_others for each in report[name])]
+        unchecked = [name for name in failed if CHECKS[name][0] == "PostgreSQL"]
+        unchecked = unchecked[1:] if "database" in failed else []
+        findings = merged({name: report[name] for name in report if name not in unchecked})
+        for name, found in report.items():
+            if not found:
+                self.stdout.write(f"{self.style.SUCCESS('ok')}       {name}")
+        for name, finding in findings:
+            self._write(name, finding)
+        if "database" not in failed:
             self._list_workers()
         elif unchecked:
             self.stdout.write(f"Not checked without PostgreSQL: {', '.join(unchecked)}.")
-        return report
-
-    def _write_check(self, name: str, findings: list[Finding]) -> None:
-        if not findings:
-            self.stdout.write(f"{self.style.SUCCESS('ok')}       {name}")
-        for finding in findings:
-            self._write(name, finding)
 
     def _write(self, name: str, finding: Finding) -> None:
         mark = self.style.WARNING("advice ") if finding.advice else self.style.ERROR("PROBLEM")
         self.stdout.write(f"{mark}  {name}: {one_line(finding.problem)}")
         self.stdout.write(f"         → {one_line(finding.action)}")
+        if finding.calls:
+            self.stdout.write(f"           Calls: {one_line(finding.calls.command)}")
         if finding.runbook:
             self.stdout.write(f"           Runbook: {RUNBOOK / finding.runbook}.md")
 

@@ -60,9 +60,8 @@ def test_counts_agree_with_their_lists_and_the_charts(chief, period):
 def test_problems_come_first_and_link_to_the_runbook(chief):
     dead_letter()
     page = read(chief, f"{ADMIN}overview/")
-    assert page.index("1 dead letter is open") < page.index("Throughput")
-    kind = re.search(r'href="\.\./([^"]+)">100.0% of', page)[1]
-    assert f"?state=retrying&amp;kind={KIND}" in read(chief, ADMIN + kind)
+    assert page.index("has left 1 dead letter") < page.index("Throughput")
+    assert f'?state=dead&amp;kind={KIND}">Show the calls' in page
     urls = set(re.findall(r'href="([^"]+)">Runbook', page))
     assert f"{ADMIN}overview/runbook/dead-letters.md" in urls
     for url in urls:

@@ -1,0 +1,47 @@
+"""The messages of cancelled Celery calls, which stay in the broker until a worker drops them."""
+
+from contextlib import suppress
+
+from operations.celery.calls import connections
+from operations.celery.tasks import declaration, selection
+from operations.database import Row, fetch_all
+from operations.kinds import registry
+from operations.states import deployments
+
+#: So many of the newest cancelled calls are read. Their messages are the last to leave.
+COUNTED = 10_000
+
+#: A message has left its queue if it has led to a claim, or if a worker has received a later one.
+_NOT_RECEIVED = f"""
+WITH cancelled AS (
+    SELECT kind, queue, deployment, sent_at, started_at, payload FROM operations_operation
+    WHERE finished_at IS NOT NULL AND state = 'cancelled' ORDER BY id DESC LIMIT {COUNTED}
+)
+SELECT queue, min(kind) AS kind, count(*) AS number,
+    (SELECT count(*) FROM cancelled) = {COUNTED} AS may_be_more
+FROM cancelled AS o
+WHERE kind = ANY(%(kinds)s::text[]) AND queue <> '' AND {deployments.IS_OURS}
+  AND sent_at > COALESCE(started_at, '-infinity') AND NOT EXISTS (
+    SELECT FROM operations_receipt AS receipt
+    WHERE receiver = ANY(%(deployments)s::text[]) AND receipt.sent_at >= o.sent_at
+      AND line = o.queue || ' ' || COALESCE(payload #>> '{{celery,delivery_info,priority}}', '0')
+  )
+GROUP BY queue ORDER BY queue
+"""
+
+
+def by_queue() -> list[Row]:
+    """Estimate how many each queue holds. The broker is asked only if there seem to be some."""
+    kinds = [kind.name for kind in registry.kinds() if kind.relayed]
+    parameters = {"kinds": kinds, **deployments.parameters()}
+    rows = fetch_all(_NOT_RECEIVED, parameters, indexed=True) if kinds else []
+    with suppress(Exception):  # each transport has its own, and doctor reports the outage
+        return [row for row in rows if not _is_empty(row["queue"], row["kind"])]
+    return []
+
+
+def _is_empty(queue: str, kind: str) -> bool:
+    """Ask the broker, because a purge leaves no trace in the database."""
+    app = selection.app_of(declaration.tasks[kind])
+    with connections.new_producer(app) as producer:
+        return connections.state_of(app, producer, queue).is_empty
