@@ -30,6 +30,7 @@ from operations.admin.search import (
     OperationSearchForm,
     by_argument,
     matching,
+    or_named_task,
 )
 from operations.admin.signal_page import signal_page
 from operations.admin.situation import situation
@@ -135,7 +136,8 @@ class OperationAdmin(ReadOnlyAdmin):
             "has_operations": "operation" in _sorts(),
             "how_to_keep": HOW_TO_KEEP if erases_arguments() else "",
         }
-        return super().changelist_view(request, context | (extra_context or {}))
+        page = super().changelist_view(request, context | (extra_context or {}))
+        return or_named_task(request, page)
 
     def get_changelist_instance(self, request: HttpRequest) -> Any:
         changelist: Any = super().get_changelist_instance(request)

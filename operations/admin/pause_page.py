@@ -66,6 +66,8 @@ def pause_page(request: HttpRequest) -> HttpResponse:
         try:
             _act(request, **form.cleaned_data)
             return redirect(request.path)
+        except kind_names.Ambiguous as error:
+            form.add_error("kinds", str(error))
         except pauses.Invalid as error:
             form.add_error(error.field, str(error))
     found = [each for each in PauseSet.read().pauses.values() if each.holds or each.slows]
@@ -101,7 +103,7 @@ def _listed(names: list[str]) -> str:
 
 
 def _act(request: HttpRequest, *, kinds: str, queue: str, reason: str, **ending: Any) -> None:
-    chosen: dict[str, Any] = {"kinds": kinds.split(), "queue": queue}
+    chosen: dict[str, Any] = {"kinds": [*map(kind_names.completed, kinds.split())], "queue": queue}
     ending = {field: value for field, value in ending.items() if value is not None}
     if "resume" in request.POST:
         for field in ending:

@@ -6,11 +6,16 @@ from collections.abc import Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any
+from urllib.parse import urlencode
 
 from django import forms
+from django.contrib import messages
 from django.contrib.auth import get_user_model
 from django.db.models import Q, QuerySet
+from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
+from django.utils.html import format_html
 
+from operations.admin.pages import refuse
 from operations.admin.read_only import SearchForm, bounded_count
 from operations.celery.calls import finding
 from operations.choices import OPEN
@@ -22,7 +27,7 @@ from operations.models import IdempotencyRecord
 from operations.models.canvas_lookups import in_canvas, in_group
 from operations.models.operation import HAS_ENDED
 from operations.selection.call_filter import CallFilter
-from operations.selection.filter_fields import CallFields, Instant, InvalidFilter, KindName
+from operations.selection.filter_fields import CallFields, Instant, InvalidFilter, TypedKindName
 from operations.states import loops
 from sekali.celery_kinds import CELERY_PREFIX
 
@@ -45,7 +50,7 @@ CHORES = Q(
 
 class OperationSearchForm(CallFields, SearchForm):
     field_order = ("q", "kind", "where", "period", "since", "until")
-    kind = KindName(required=False, max_length=100, widget=forms.Select)
+    kind = TypedKindName(required=False, max_length=100, widget=forms.Select)
     period = forms.ChoiceField(
         required=False,
         label="Accepted",
@@ -71,6 +76,31 @@ class OperationSearchForm(CallFields, SearchForm):
         del self.fields["state__exact"]
         choices = kind_names.choices({"", *(kind.name for kind in registry.kinds())}, data["kind"])
         self.fields["kind"].widget.choices = [(name, text or "Any") for name, text in choices]
+
+
+def or_named_task(request: HttpRequest, page: HttpResponse) -> HttpResponse:
+    """Lead from a search that has found nothing to the task whose short name it is.
+
+    The text may also be an argument or a username, and then the page only links to the task. A
+    redirect puts the task in the address, so that an action has the calls that the list has shown.
+    """
+    found = getattr(page, "context_data", {}).get("cl")
+    if request.method != "GET" or found is None or found.form.cleaned_data["kind"]:
+        return page
+    text = found.form.cleaned_data["q"]
+    kept = {name: value for name, value in request.GET.items() if name not in ("q", "p", "before")}
+    is_partial = request.GET.get("before") or (found.by_argument and found.by_argument.before)
+    if found.result_count or is_partial:
+        for name in kind_names.ending_with(text):
+            link = '<a href="?{}">Show the calls of the task {}</a> instead.'
+            messages.info(request, format_html(link, urlencode(kept | {"kind": name}), name))
+        return page
+    try:
+        name = kind_names.completed(text)
+    except kind_names.Ambiguous as error:
+        return refuse(request, error)
+    address = f"{request.path}?{urlencode(kept | {'kind': name})}"
+    return page if name == text else HttpResponseRedirect(address)
 
 
 def by_argument(rows: QuerySet[Any], values: dict[str, Any]) -> finding.Found | None:

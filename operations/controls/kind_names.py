@@ -1,8 +1,13 @@
 """The names of kinds as people write them. They know a Celery task without ``celery:``."""
 
+from operations.controls.operation_conditions import selecting
 from operations.kinds import registry
-from operations.models import DeadLetter
+from operations.models import DeadLetter, KindControl, Operation
 from sekali.celery_kinds import CELERY_PREFIX
+
+
+class Ambiguous(ValueError):
+    """A short name fits several kinds. The message lists them."""
 
 
 def label(kind: str) -> str:
@@ -17,6 +22,39 @@ def resolved(name: str) -> str:
         return name
     task = CELERY_PREFIX + name
     return task if registry.find(task) or DeadLetter.objects.filter(kind=task).exists() else name
+
+
+def completed(name: str) -> str:
+    """Add the module's path to a name that a person has typed. Any other text stays as it is.
+
+    :raises Ambiguous: several names end with it
+    """
+    found = ending_with(name)
+    if len(found) > 1:
+        raise Ambiguous(f"{name!r} fits several names. Choose from: {', '.join(found)}.")
+    return found[0] if found else name
+
+
+def ending_with(name: str) -> list[str]:
+    """The labels of the project's kinds that end with a dot and this name.
+
+    A whole name never stands for another kind, even if only its calls or its pause are left.
+    """
+    whole = [name, CELERY_PREFIX + name]
+    found = {
+        label(kind.alias_of or kind.name)
+        for kind in registry.kinds()
+        if kind.name.endswith(f".{name}")
+        and not ("@" in kind.name or kind.compensates or is_built_in(kind.name))
+    }
+    if not found or any(map(registry.find, whole)):
+        return []
+    is_stored = (
+        KindControl.objects.filter(kind__in=whole, paused=True).exists()
+        or DeadLetter.objects.filter(kind__in=whole).exists()
+        or Operation.objects.filter(selecting("", whole, None, None, "")).exists()
+    )
+    return [] if is_stored else sorted(found)
 
 
 def is_task(kind: str) -> bool:

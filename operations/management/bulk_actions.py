@@ -19,6 +19,7 @@ from operations.controls.operation_conditions import STATES
 from operations.kinds import registry
 from operations.management import finding, letter_runs, run_output, selecting
 from operations.management.author import author_of
+from operations.management.names import whole_name
 from operations.models import Operation, ReplayRun
 from operations.observability.durations import local
 from operations.selection import bulk_runs, call_filter, interventions
@@ -89,6 +90,8 @@ class BulkActions:
             names.update(stored.order_by().values_list("kind", flat=True).distinct())
         pattern = self.options["pattern"] or "*"
         # A ``DurableTask`` has a kind for each further queue.
+        if not any(name.startswith(f"{CELERY_PREFIX}{pattern}@") for name in names):
+            pattern = whole_name(pattern)
         patterns = CELERY_PREFIX + pattern, f"{CELERY_PREFIX}{pattern}@*"
         tasks = [name for name in names if any(fnmatchcase(name, each) for each in patterns)]
         operations = [

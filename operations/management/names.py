@@ -5,6 +5,19 @@ from difflib import get_close_matches
 
 from django.core.management.base import CommandError
 
+from operations.controls import kind_names
+
+
+def whole_name(name: str) -> str:
+    """Add the module's path to the name of a task or operation, if it is left out.
+
+    :raises CommandError: the name fits several
+    """
+    try:
+        return kind_names.completed(name)
+    except kind_names.Ambiguous as error:
+        raise CommandError(str(error)) from error
+
 
 def check_name(what: str, name: str, known: Iterable[str], listed_by: str) -> None:
     """
@@ -14,8 +27,6 @@ def check_name(what: str, name: str, known: Iterable[str], listed_by: str) -> No
     names = sorted(set(known))
     if name in names:
         return
-    # People also leave out the app, as in "purchase" for "purchases.purchase".
     nearest = get_close_matches(name.lower(), names, n=1)
-    nearest = [each for each in names if each.endswith(f".{name}")] or nearest
     guess = f" Did you mean {nearest[0]!r}?" if nearest else ""
     raise CommandError(f"There is no {what} {name!r}.{guess} 'manage.py {listed_by}' shows all.")

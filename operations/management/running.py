@@ -11,6 +11,7 @@ from operations.celery import by_hand
 from operations.controls import kind_names
 from operations.kinds import Kind
 from operations.management.author import author_of
+from operations.management.names import whole_name
 from sekali.one_line import one_line
 from sekali.task_ids import task_id_of
 
@@ -24,7 +25,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(command: BaseCommand, options: dict[str, Any]) -> None:
     kinds = {kind.name: kind for kind in by_hand.runnable_kinds()}
-    if (kind := kinds.get(kind_names.resolved(options["pattern"] or ""))) is None:
+    if (kind := kinds.get(kind_names.resolved(whole_name(options["pattern"] or "")))) is None:
         raise CommandError("Give the whole name of a durable task, or of an operation.")
     form = by_hand.CallForm(kind, _typed_for(kind, options))
     values, id = None if options["reason"] else form.preview(), None

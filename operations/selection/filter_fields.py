@@ -47,6 +47,16 @@ class KindName(forms.CharField):
         return kind_names.resolved(super().clean(value))
 
 
+class TypedKindName(KindName):
+    """The same, with or without the module's path. REST and stored filters need whole names."""
+
+    def clean(self, value: Any) -> str:
+        try:
+            return kind_names.resolved(kind_names.completed(super().clean(value)))
+        except kind_names.Ambiguous as error:
+            raise forms.ValidationError(str(error)) from error
+
+
 class CallFields(forms.Form):
     """What every list and command asks about a call in the same words."""
 

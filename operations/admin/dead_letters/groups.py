@@ -21,7 +21,7 @@ from operations.controls import kind_names
 from operations.dead_letters import access, groups
 from operations.diagnostics.figures.history import links, redacted
 from operations.models import DeadLetter, LetterGroup
-from operations.selection.filter_fields import KindName
+from operations.selection.filter_fields import TypedKindName
 from operations.selection.letter_filter import LetterFilter
 from sekali import lazy
 
@@ -60,7 +60,7 @@ class CareForm(LateForm, forms.Form):
 
 
 class GroupSearchForm(SearchForm):
-    kind = KindName(required=False, max_length=100)
+    kind = TypedKindName(required=False, max_length=100)
     mine = forms.BooleanField(required=False, label="Assigned to me")
     muted = forms.BooleanField(required=False)
 

@@ -17,6 +17,7 @@ from operations.admin.dead_letters.edit import edit_page
 from operations.admin.pages import badge, link, payload_text, relative, show, two_lines
 from operations.admin.read_only import ReadOnlyAdmin
 from operations.admin.timeline import timeline
+from operations.celery.canvas import prospects
 from operations.celery.tasks.describing import Call
 from operations.choices import LetterState
 from operations.controls import kind_names
@@ -26,7 +27,7 @@ from operations.diagnostics.figures.history import links, redacted
 from operations.kinds.compensation import COMPENSATION_SUFFIX
 from operations.models import DeadLetter, Operation
 from operations.selection import letter_filter
-from operations.selection.filter_fields import InvalidFilter, single_values
+from operations.selection.filter_fields import InvalidFilter, TypedKindName, single_values
 from operations.selection.letter_filter import FilterForm, LetterFilter
 from sekali import lazy
 
@@ -38,6 +39,7 @@ class LetterSearchForm(FilterForm):
     """The shared filter, with ``q`` as the admin's name for ``text``."""
 
     q = forms.CharField(label="Error message contains", required=False, max_length=200)
+    kind = TypedKindName(required=False, max_length=100)
     field_order = ("q", "state", "category", "kind")
 
     def __init__(self, data: dict[str, str]) -> None:
@@ -144,6 +146,7 @@ class DeadLetterAdmin(ReadOnlyAdmin):
             list=way_back.kept(request),
             letter=details,
             call=call,
+            chords=prospects.of_part(letter.operation) if letter.operation else [],
             original=letter.replaced_payload
             and Call.of(Operation(kind=letter.kind, payload=letter.replaced_payload)),
             effects=effects.described(letter.operation) if letter.operation else "",

@@ -32,6 +32,22 @@ def of_chords(outline: Outline) -> list[Prospect]:
     return list(dict.fromkeys(_of_chord(outline, join) for join in joins))
 
 
+def of_part(operation: Operation) -> list[Prospect]:
+    """Return the prospects of the chords that wait for this call, directly or through a chain."""
+    if not operation.canvas:
+        return []
+    outline = Outline(operation.canvas["id"])
+    found = [
+        _of_chord(outline, join)
+        for join in outline.joins.values()
+        if not outline.is_cut and any(call.id == operation.pk for call in _awaited(join))
+    ]
+    if not found and (body := operation.canvas.get("body")):
+        # The body has been sent, or the canvas is too large to tell.
+        return [Prospect(f"The chord's body is {body}.", needs_attention=False)]
+    return found
+
+
 def _of_chord(outline: Outline, join: Join, replayed: Collection[uuid.UUID] = ()) -> Prospect:
     count = Chord.objects.defer("body").filter(pk=join.id).first() if join.id else None
     calls, body = _awaited(join), f"The chord's body {join.body}"

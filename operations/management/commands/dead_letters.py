@@ -32,7 +32,7 @@ from operations.kinds.value_reader import FROM_TEXT, Reader
 from operations.kinds.value_text import loaded, printed
 from operations.management import letter_runs, selecting
 from operations.management.author import add_author_arguments
-from operations.management.names import check_name
+from operations.management.names import check_name, whole_name
 from operations.models import DeadLetter
 from operations.selection import letter_filter
 from operations.selection.call_filter import Limits
@@ -234,6 +234,7 @@ def _add_filter(parser: argparse.ArgumentParser) -> None:
 
 def _filter(options: dict[str, Any]) -> LetterFilter:
     given = {**options, "id": ",".join(map(str, options["id"])) or None}
+    given["kind"] = given["kind"] and whole_name(given["kind"])
     given["group"] = given["group"] and _whole_signature(given["group"])
     names = (name for name in FilterForm.base_fields if given[name] is not None)
     texts = {name: given[name] for name in names if name != "where"}

@@ -18,7 +18,7 @@ from operations.diagnostics.figures import kind_status, pause_notes, queues
 from operations.kinds import registry
 from operations.kinds.fields import IntegerField, NumberField
 from operations.management.author import add_author_arguments, author_of
-from operations.management.names import check_name
+from operations.management.names import check_name, whole_name
 from operations.models import KindControl
 from operations.observability.durations import duration
 from sekali.celery_kinds import QUEUE_CONTROL
@@ -91,6 +91,7 @@ class Command(ReportCommand):
 
     def handle(self, *_: Any, **options: Any) -> None:
         action = options["action"]
+        options["kinds"] = [whole_name(name) for name in options.get("kinds", ())]
         names: list[str] = []
         if action in ("pause", "resume"):
             names = self._pause_or_resume(options)

@@ -229,7 +229,7 @@ def test_a_closed_pipe_causes_no_traceback(monkeypatch):
     ],
 )
 def test_a_mistyped_kind_is_an_error_that_suggests_the_nearest(command):
-    for typo in ("scripted.locla", "local"):
+    for typo in ("scripted.locla", "scripted.Local"):
         with pytest.raises(CommandError, match=f"no kind '{typo}'. Did you mean '{KIND}'"):
             run(*command, typo)
     assert not ReplayRun.objects.exists()

@@ -1,0 +1,80 @@
+"""People may leave out the path of a task's module."""
+
+import pytest
+from django.core.management import CommandError
+
+from operations import operation, testing
+from operations.controls import kind_names
+from operations.models import KindControl, Operation
+from tests.operations.admin.conftest import chief
+from tests.operations.admin.test_operations import LIST
+from tests.operations.celery_tasks import declare
+from tests.operations.celery_tasks.test_console import command
+from tests.operations.dead_letters.pages import GROUPS, LETTERS
+
+__all__ = ["chief"]
+
+pytestmark = pytest.mark.usefixtures("database", "locks")
+WHOLE = "shop.tasks.render_pdf"
+PAUSE = "/admin/operations/kindcontrol/pause/"
+
+
+@pytest.fixture
+def call(durable_app):
+    def fail(text=""):
+        raise ValueError
+
+    return lambda name, *args: declare(durable_app, fail, name=name).delay(*args).id
+
+
+def listed(chief, **query):
+    return [row.task_id for row in chief.get(LIST, query, follow=True).context["cl"].result_list]
+
+
+def test_pages_and_commands_find_the_task(call, chief):
+    id = call(WHOLE)
+    call("shop.tasks.prerender_pdf")
+    assert listed(chief, q="render_pdf") == listed(chief, kind="tasks.render_pdf") == [id]
+    assert id in command("sekali_tasks", "waiting", "render_pdf")
+    chief.post(PAUSE, {"kinds": "render_pdf", "reason": "A test"})
+    assert KindControl.objects.get(paused=True).kind == f"celery:{WHOLE}"
+    command("kinds", "resume", "render_pdf", "--reason=A test")
+    testing.drain()
+    assert WHOLE in command("dead_letters", "list", "--kind=render_pdf")
+    for page in (LETTERS, GROUPS):
+        assert chief.get(page, {"kind": "render_pdf"}).context["cl"].result_count == 1
+    command("sekali_tasks", "run", "render_pdf", "--reason=A test")
+    assert "Cancelled calls: 1" in command("sekali_tasks", "cancel", "render_pdf", "--reason=x")
+
+
+def test_an_ambiguous_name_is_refused_with_the_candidates(call, chief):
+    call(WHOLE)
+    operation("blog.render_pdf")(lambda: None)
+    choices = f"Choose from: blog.render_pdf, {WHOLE}."
+    lines = "sekali_tasks cancel", "sekali_tasks run", "kinds pause", "dead_letters discard --kind"
+    for line in lines:
+        with pytest.raises(CommandError, match=choices):
+            command(*line.split(), "render_pdf", "--reason=A test")
+    for page, field in ((LIST, "q"), (LIST, "kind"), (LETTERS, "kind"), (GROUPS, "kind")):
+        response = chief.get(page, {field: "render_pdf"})
+        assert (response.status_code, choices in response.text) == (400, True)
+    assert choices in chief.post(PAUSE, {"kinds": "render_pdf", "reason": "A test"}).text
+
+
+def test_whole_names_and_patterns_keep_their_meaning(call):
+    call(WHOLE)
+    for text in ("render_*", "*.render_pdf", "pdf", "chord", "", "\0"):
+        assert kind_names.completed(text) == text
+    removed = call("shop.old")
+    Operation.objects.filter(pk=removed).update(kind="celery:render_pdf")
+    command("sekali_tasks", "cancel", "render_pdf", "--reason=Its code is gone")
+    assert Operation.objects.get(state="cancelled").task_id == removed
+    operation("tasks.render_pdf")(lambda: None)
+    assert kind_names.completed("tasks.render_pdf") == "tasks.render_pdf"
+
+
+def test_a_search_still_finds_an_argument_and_links_to_the_task(call, chief):
+    call(WHOLE)
+    id = call("shop.tasks.log", "render_pdf")
+    assert listed(chief, q="render_pdf") == [id]
+    assert f'href="?kind={WHOLE}"' in chief.get(LIST, {"q": "render_pdf"}).text
