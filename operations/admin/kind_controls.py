@@ -47,7 +47,7 @@ class ControlForm(LateForm, _ControlForm):
         "NumberField", help_text="Start at most this many attempts per second. Empty: no limit."
     )
     max_running = PlainNumber(
-        "IntegerField", help_text="Run at most this many operations at once. Empty: no limit."
+        "IntegerField", help_text="Run at most this many calls at once. Empty: no limit."
     )
     reason = ReasonField()
 
@@ -55,8 +55,8 @@ class ControlForm(LateForm, _ControlForm):
         model = KindControl
         fields = ("accepting", "paused", "rate", "max_running")
         help_texts = {
-            "accepting": "Clear to refuse new operations. Repeated requests still work.",
-            "paused": "Running operations finish; the others wait.",
+            "accepting": "Clear to refuse new calls. Their callers then get NotAccepting.",
+            "paused": "Running calls finish; the others wait.",
         }
 
     def clean(self) -> dict[str, Any]:
@@ -86,6 +86,11 @@ class KindControlAdmin(GuardedAdmin):
     def get_urls(self) -> list[URLPattern]:
         view = self.admin_site.admin_view(pause_page)
         return [path("pause/", view, name="operations_kindcontrol_pause"), *super().get_urls()]
+
+    def get_fields(self, request: HttpRequest, obj: Any = None) -> Any:
+        """Load shedding never refuses the calls of a Celery task."""
+        hidden = ("shed_until", "shed_owners") if obj and kind_names.is_task(obj.kind) else ()
+        return [name for name in super().get_fields(request, obj) if name not in hidden]
 
     def get_queryset(self, request: HttpRequest) -> Any:
         """A queue is controlled on the page of pauses."""
@@ -131,6 +136,7 @@ class KindControlAdmin(GuardedAdmin):
         context |= {
             "title": kind_names.label(name),
             "subtitle": None,
+            "is_task": kind_names.is_task(name),
             "kind": next((one for one in examine_kinds() if one.status.kind == name), None),
             "letters": capped(letters, COUNTED),
             "charts": charts(period, name),

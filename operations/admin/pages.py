@@ -2,8 +2,6 @@
 
 import json
 import re
-from contextlib import suppress
-from datetime import datetime
 from typing import Any
 
 from django.contrib import admin
@@ -15,9 +13,10 @@ from django.urls import reverse
 from django.utils.html import format_html
 from django.utils.text import Truncator
 
+from operations.admin.audit_text import sentence
 from operations.kinds.hidden import Filter
 from operations.models import AuditEntry, Operation
-from operations.observability.durations import local
+from operations.observability.durations import local_text as local_text  # noqa: PLC0414
 from operations.observability.stored_text import storable
 from operations.observability.visible_text import visible_page
 from operations.templatetags.sekali_admin import relative as relative  # noqa: PLC0414
@@ -112,14 +111,6 @@ def address(row: Model | None) -> str:
     return reverse(f"admin:{row._meta.app_label}_{row._meta.model_name}_change", args=[row.pk])
 
 
-def local_text(value: object) -> str:
-    """A stored value for people. One that is a time is shown in the current time zone."""
-    with suppress(ValueError, OverflowError):
-        if (moment := datetime.fromisoformat(str(value))).tzinfo:
-            return local(moment).isoformat(" ", "seconds")
-    return str(value)
-
-
 def payload_text(operation: Operation | None, payload: Any = None, *, personal: bool) -> str:
     """A payload as JSON, without its secrets.
 
@@ -138,17 +129,5 @@ def decisions(subject: str) -> list[dict[str, Any]]:
 
     :param subject: as in the audit log, e.g. ``run:7``
     """
-    return [
-        {
-            "at": entry.at,
-            "action": entry.action,
-            "by": entry.author_name,
-            "reason": entry.reason,
-            "changed": ", ".join(
-                f"{name.replace('_', ' ')}: {local_text(value)}"
-                for name, value in (entry.after or {}).items()
-                if entry.before is not None and value != entry.before.get(name)
-            ),
-        }
-        for entry in AuditEntry.objects.filter(subject=subject).order_by("-at")[:DECISIONS]
-    ]
+    entries = AuditEntry.objects.filter(subject=subject).order_by("-at")[:DECISIONS]
+    return [{"at": each.at, "text": sentence(each), "reason": each.reason} for each in entries]

@@ -1,5 +1,6 @@
 """Durations and times as operators read them."""
 
+from contextlib import suppress
 from datetime import datetime
 
 from django.utils import timezone
@@ -8,6 +9,14 @@ from django.utils import timezone
 def local(moment: datetime) -> datetime:
     """In the current time zone, as Django's templates show a time."""
     return moment.astimezone(timezone.get_current_timezone())
+
+
+def local_text(value: object) -> str:
+    """A stored value for people. One that is a time is shown in the current time zone."""
+    with suppress(ValueError, OverflowError):
+        if (moment := datetime.fromisoformat(str(value))).tzinfo:
+            return local(moment).isoformat(" ", "seconds")
+    return str(value)
 
 
 def duration(seconds: float) -> str:

@@ -94,7 +94,7 @@ def test_an_edit_keeps_the_context_and_what_others_changed(chief, report, settin
     row = StoredSchedule.objects.get()
     assert (row.cron, row.every, row.payload) == ("0 9 * * MON", None, {"to": "Hopper"})
     assert row.captured["Locale"]["language"] == "id"
-    assert "timetable: 0 9 * * MON" in chief.get(url).text
+    assert "timetable to 0 9 * * MON" in chief.get(url).text
 
 
 def test_a_viewer_sees_no_arguments_and_changes_nothing(staff, report):

@@ -1,0 +1,141 @@
+"""An entry of the audit log as a sentence, such as "ada paused shop.mail." """
+
+from typing import Any
+
+from operations.controls import kind_names
+from operations.models import AuditEntry
+from operations.observability.durations import local_text
+from sekali.celery_kinds import QUEUE_CONTROL
+
+#: By the last word of an action: what its author has tried to do, and what they have done.
+_VERBS = {
+    "add": ("add {}", "added {}"),
+    "adopt": ("adopt the calls of {}", "adopted the calls of {}"),
+    "cancel": ("cancel {}", "cancelled {}"),
+    "change": ("change {}", "changed {}"),
+    "control": ("change {}", "changed {}"),
+    "delete": ("delete {}", "deleted {}"),
+    "discard": ("discard {}", "discarded {}"),
+    "edit": ("edit {}", "edited and replayed {}"),
+    "erase": ("erase the data of {}", "erased the data of {}"),
+    "expire": ("discard old {}", "discarded old {}"),
+    "issue": ("issue {}", "issued {}"),
+    "pause": ("pause {}", "paused {}"),
+    "rate": ("change {}", "changed {}"),
+    "repeat": ("start {}", "started {}"),
+    "replay": ("replay {}", "replayed {}"),
+    "resume": ("resume {}", "resumed {}"),
+    "revoke": ("revoke {}", "revoked {}"),
+    "run_again": ("run {} again", "ran {} again"),
+    "run_now": ("run {} at once", "ran {} at once"),
+    "signal": ("send a signal to {}", "sent a signal to {}"),
+    "start": ("start {}", "started {}"),
+    "terminate": ("terminate {}", "terminated {}"),
+}
+#: Words for the prefix of a subject, where that is not a plain word itself.
+_NOUNS = {
+    "operation": "call",
+    "letter": "dead letter",
+    "deadletter": "dead letter",
+    "group": "cause",
+    "storedschedule": "schedule",
+}
+_OF_USER = {"quota.change": "the quota of ", "second_factor.issue": "a second factor for "}
+_FIELDS = {
+    "max_running": "limit of running calls",
+    "paused_until": "end of the pause",
+    "resume_rate": "rate after the pause",
+    "muted_until": "end of the muting",
+    "calls": "number of calls",
+    "kind": "task",
+    "kinds": "tasks",
+}
+
+
+def sentence(entry: AuditEntry) -> str:
+    """Say who has done what. A project may have recorded other actions, with any values."""
+    who = entry.author_name.replace("command line: ", "At the command line, ", 1)
+    subject = _OF_USER.get(entry.action, "") + _subject(entry)
+    if not (verbs := _VERBS.get(entry.action.rpartition(".")[2])):
+        return f"{who} recorded {entry.action} for {subject}."
+    if entry.reason.startswith("Refused: the permission ") and not (entry.before or entry.after):
+        tried = "start a run" if entry.action == "run.start" else verbs[0].format(subject)
+        return f"{who} was not allowed to {tried}."
+    before, after = (each if isinstance(each, dict) else {} for each in (entry.before, entry.after))
+    return f"{who} {_deed(entry.action, verbs[1].format(subject), subject, before, after)}."
+
+
+def _subject(entry: AuditEntry) -> str:
+    prefix, _, name = entry.subject.partition(":")
+    if entry.subject.startswith(QUEUE_CONTROL):
+        return f"the {entry.subject}"
+    if not name or kind_names.is_task(entry.subject) or entry.action == "kind.control":
+        return "a pause" if entry.subject == "pause" else kind_names.label(entry.subject)
+    noun = _NOUNS.get(prefix, prefix)
+    if name in ("selected", "new", "form") and entry.reason.startswith("Refused: "):
+        return f"{noun}s"
+    return f"{noun} {name[:12] if prefix == 'group' else name}"
+
+
+def _deed(
+    action: str, done: str, subject: str, before: dict[str, Any], after: dict[str, Any]
+) -> str:
+    match action, before | after:
+        case "operation.run_again", {"operation": new}:
+            return f"{done}, as call {new}"
+        case "operation.repeat", {"operation": old}:
+            return f"{done}, which repeats call {old}"
+        case "operation.signal", {"signal": name}:
+            return f"sent the signal {name} to {subject}"
+        case "letters.expire", counts:
+            return f"{done} ({_text(counts)})"
+        case "run.start", {"action": what}:
+            aim = {"cancel": "cancel calls", "run_again": "run calls again"}.get(what)
+            chosen = _text(after.get("selection") or after.get("filter") or "all")
+            return f"{done} to {aim or f'{what} dead letters'} ({chosen})"
+    return _with_changes(done, subject, before, after)
+
+
+def _with_changes(done: str, subject: str, before: dict[str, Any], after: dict[str, Any]) -> str:
+    changed = {name: value for name, value in after.items() if value != before.get(name)}
+    changed.pop("state", None)  # the verb says that
+    deeds = []
+    if "paused" in changed:
+        deeds.append(f"{'paused' if changed.pop('paused') else 'resumed'} {subject}")
+        if until := changed.pop("paused_until", None):
+            deeds[0] += f" until {_text(until)}"
+    elif "paused_until" in before.keys() - after.keys():
+        changed["paused_until"] = None
+    if "accepting" in changed:
+        deeds.append(f"made {subject} {'accept' if changed.pop('accepting') else 'refuse'} calls")
+    if before and before == after:
+        return f"left {subject} as it was"
+    values = ", ".join(_change(name, before.get(name), value) for name, value in changed.items())
+    return " and ".join(deeds or [done]) + (f", {values}" if values else "")
+
+
+def _change(name: str, old: Any, new: Any) -> str:
+    if (name, new) == ("arguments", "changed"):
+        return "changing the arguments"
+    if new in (None, ""):
+        return f"clearing the {_field(name)}"
+    earlier = "" if old in (None, "") else f" instead of {_text(old)}"
+    return f"setting the {_field(name)} to {_text(new)}{earlier}"
+
+
+def _field(name: str) -> str:
+    return kind_names.label(name) if "." in name else _FIELDS.get(name, name.replace("_", " "))
+
+
+def _text(value: Any) -> str:
+    match value:
+        case dict():
+            return "; ".join(f"{_field(name)}: {_text(each)}" for name, each in value.items())
+        case list() if all(isinstance(pair, list) for pair in value):  # arguments and their values
+            return ", ".join("=".join(map(str, pair)) for pair in value)
+        case list():
+            more = f" and {len(value) - 5:,} more" * (len(value) > 5)
+            return ", ".join(map(_text, value[:5])) + more
+        case float():
+            return f"{value:g}"
+    return kind_names.label(local_text(value))

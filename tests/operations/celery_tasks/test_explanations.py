@@ -1,0 +1,87 @@
+"""What the pages of tasks, queues, dead letters and the audit log explain."""
+
+from datetime import timedelta
+
+import pytest
+from celery import chord
+from django.db.models.functions import Now
+
+from operations import testing
+from operations.admin.audit_text import sentence
+from operations.models import AuditEntry, DeadLetter, KindControl, Operation
+from operations.states import receipts
+from tests.operations.admin.conftest import chief, staff
+from tests.operations.celery_tasks import declare
+from tests.operations.celery_tasks.test_console import command
+from tests.operations.dead_letters.pages import LETTERS, read
+
+__all__ = ["chief", "staff"]
+
+pytestmark = pytest.mark.usefixtures("database", "locks")
+ADMIN = "/admin/operations/"
+
+
+@pytest.fixture
+def divide(durable_app, broker):
+    durable_app.conf.result_backend = broker.url
+    return declare(durable_app, lambda by=1: 1 / by, name="shop.divide")
+
+
+@pytest.mark.parametrize("place", ["part", "before a part", "chain"])
+def test_a_dead_letter_mentions_its_chord(divide, chief, place):
+    first = divide.s(0) if place == "part" else divide.s(0) | divide.s()
+    (first if place == "chain" else chord([first, divide.s()], divide.si())).delay()
+    testing.drain()
+    page = read(chief, f"{LETTERS}{DeadLetter.objects.get().pk}/change/")
+    assert ("body shop.divide waits for the replay of 1 dead call" in page) == (place != "chain")
+
+
+def test_a_tasks_page_hides_load_shedding_and_keeps_its_values(divide, chief):
+    divide.delay()
+    page = f"{ADMIN}kindcontrol/shop.divide/change/"
+    for text in ("Shed until", "Shed owners", "Blocked"):
+        assert text not in read(chief, page)
+        assert text in read(chief, f"{ADMIN}kindcontrol/scripted.local/change/")
+    KindControl.objects.update(shed_until=Now() + timedelta(days=1), shed_owners=["7"])
+    chief.post(page, {"accepting": "on", "rate": "5", "reason": "A test"})
+    assert KindControl.objects.get(rate=5, shed_until__isnull=False).shed_owners == ["7"]
+
+
+def test_queues_count_cancelled_messages_until_they_have_left(divide, chief, broker):
+    ids = [divide.apply_async(priority=3).id for _ in range(5)]
+    divide.apply_async(countdown=3600)  # it has no message yet
+    assert "still holds" not in read(chief, f"{ADMIN}queue/")
+    command("sekali_tasks", "cancel", "shop.divide", "--reason=A test")
+    assert "still holds about 5 messages" in read(chief, f"{ADMIN}queue/")
+    call = Operation.objects.get(pk=ids[1])
+    taken = receipts.Received(call.pk, call.deployment, "celery 3", call.created_at.timestamp())
+    receipts.write(call.deployment, [taken])
+    assert "still holds about 3 messages" in read(chief, f"{ADMIN}queue/")
+    broker.flush()
+    assert "still holds" not in read(chief, f"{ADMIN}queue/")
+
+
+def test_the_audit_log_reads_as_sentences(divide, chief, staff):
+    divide.delay(7)
+    id = Operation.objects.get().pk
+    sentences = {
+        "kinds pause shop.divide": "chief paused shop.divide.",
+        "kinds resume shop.divide": "chief resumed shop.divide.",
+        "kinds pause --queue celery": "chief paused the queue celery.",
+        "kinds limit shop.divide --rate 5": "chief changed shop.divide, setting the rate to 5.",
+        "kinds limit shop.divide --rate 2": "setting the rate to 2 instead of 5.",
+        "sekali_tasks cancel shop.divide --where by=7": "to cancel calls (tasks: shop.divide; ",
+        f"operation {id} --run-again": f"chief ran call {id} again, as call ",
+        "kinds refuse shop.divide": "chief made shop.divide refuse calls.",
+    }
+    for line, text in sentences.items():
+        command(*line.split(), "--by=chief", "--reason=A test")
+        assert text in read(chief, f"{ADMIN}auditentry/")
+    staff("view_operation").post(f"{ADMIN}operation/", {"action": "cancel"})
+    assert sentence(AuditEntry.objects.latest("pk")).endswith("was not allowed to cancel calls.")
+
+
+def test_a_projects_own_audit_entries_stay_text(chief):
+    for action, after in (("order.ship", [1]), ("order.change", {"items": [[1, 2], 3]})):
+        AuditEntry.objects.create(author_name="ada", action=action, subject="<b>{0}", after=after)
+    assert "ada recorded order.ship for &lt;b&gt;{0}." in read(chief, f"{ADMIN}auditentry/")
