@@ -17,6 +17,7 @@ from sekali.discovery import discover
 
 class OperationsApp(AppConfig):
     name = "operations"
+    verbose_name = "Sekali"
     default_auto_field = "django.db.models.BigAutoField"
 
     def ready(self) -> None:

@@ -1,6 +1,9 @@
 """The platform in Django admin. Django loads this package; each module registers its pages."""
 
+from operations.admin.navigation import name_models
 from sekali.admin_site import registering
+
+name_models()
 
 with registering("operations"):
     from operations.admin.api_tokens import ApiTokenAdmin

@@ -65,18 +65,12 @@ def query_of(values: dict[str, Any]) -> str | None:
     return urlencode({name: text for name, text in texts.items() if text})
 
 
-def count_dead(query: str) -> int:
-    """How many calls would match a list's filter if it asked for dead ones."""
-    with bounded_queries():
-        return bulk_runs.count_dead(_filter_of(QueryDict(query)), LIMITS)
-
-
 def _filter_of(query: QueryDict) -> CallFilter:
     """:raises InvalidFilter: the address has no valid filter"""
     values = single_values(query, besides={"action"})
     kinds, where = ([values.pop(name)] if name in values else [] for name in ("kind", "where"))
     if kinds and not (kinds[0] and kinds[0].isprintable()):
-        raise InvalidFilter({"kind": ["Enter the name of a kind, or leave it out."]})
+        raise InvalidFilter({"kind": ["Enter the name of a task, or leave it out."]})
     return call_filter.parse([kind_names.resolved(kind) for kind in kinds], values, where)
 
 
@@ -104,7 +98,7 @@ def _show(
     request: HttpRequest, template: str, title: str, calls: CallFilter, **more: Any
 ) -> HttpResponse:
     back = _list_of(request)
-    more |= {"parents": [(back, "Operations")], "back": back, "conditions": call_conditions(calls)}
+    more |= {"parents": [(back, "Calls")], "back": back, "conditions": call_conditions(calls)}
     return show(request, admin.site, template, title, **more)
 
 

@@ -51,7 +51,7 @@ def by_hand_page(request: HttpRequest) -> HttpResponse:
         admin.site,
         "by_hand",
         f"Run {kind_names.label(kind.name)}" if kind else "Run a task",
-        parents=[(reverse("admin:operations_operation_changelist"), "Operations")],
+        parents=[(reverse("admin:operations_operation_changelist"), "Calls")],
         kinds=kind_names.choices({"", *kinds}, ""),
         kind=kind,
         is_unknown=chosen and not kind,

@@ -7,6 +7,7 @@ from typing import Any
 from django.utils.text import Truncator
 
 from operations.celery.canvas.outline import Box, Outline
+from operations.templatetags.sekali_admin import state_label
 
 #: In pixels. A box with a bar is twice as wide.
 WIDTH, HEIGHT, GAP, DESCENT, PADDING = 168, 48, 12, 26, 10
@@ -70,7 +71,7 @@ def _drawn(box: Box, centre: int, top: int, shown: uuid.UUID) -> dict[str, Any]:
         "height": HEIGHT,
         "name": box.name,
         "label": Truncator(box.name.rpartition(".")[2]).chars(room // LETTER),
-        "summary": box.summary,
+        "summary": box.summary.replace("failed", state_label("failed")),
         "state": "unsent" if box.unsent else next(iter(box.counts)),
         "is_shown": any(call.id == shown for call in box.calls),
         "call": box.calls[0] if len(box.calls) == 1 else None,

@@ -33,7 +33,7 @@ PERIODS = {
 
 
 def charts(period: str, kind: str = "") -> list[dict[str, Any]]:
-    """Throughput, failures and waiting time of all kinds; or of one, with its run time."""
+    """Throughput, errors and waiting time of all kinds; or of one, with its run time."""
     span = PERIODS[period]
     series = kind_history.series(span.step, span.points, kind)
     times = [datetime.fromtimestamp(at, timezone.get_current_timezone()) for at in series]
@@ -71,7 +71,7 @@ def charts(period: str, kind: str = "") -> list[dict[str, Any]]:
     whole = "{:,.0f}".format
     found = [
         chart("Throughput", f"Finished {in_all}", [sum(done)], done, show=whole),
-        chart("Failures", f"Failed attempts {in_all}", [sum(errors)], errors, show=whole),
+        chart("Errors", f"Failed attempts {in_all}", [sum(errors)], errors, show=whole),
         chart("Waiting time", "Mean wait for a worker", [mean], means, show=duration),
     ]
     if kind:

@@ -5,6 +5,7 @@ from django.urls import reverse
 from operations.admin.pages import local_text
 from operations.controls import kind_names
 from operations.selection.call_filter import CallFilter
+from operations.templatetags.sekali_admin import state_label
 
 
 def list_address(calls: CallFilter) -> str:
@@ -18,8 +19,8 @@ def call_conditions(calls: CallFilter) -> list[tuple[str, str]]:
     """Each value of a filter, with its name."""
     times = {"accepted since": calls.since, "accepted before": calls.until}
     named = [
-        ("kind", ", ".join(map(kind_names.label, calls.kinds))),
-        ("state", calls.state),
+        ("task", ", ".join(map(kind_names.label, calls.kinds))),
+        ("state", state_label(calls.state)),
         *((name, local_text(at)) for name, at in times.items() if at),
         ("queue", calls.queue),
         ("tenant", calls.scope),

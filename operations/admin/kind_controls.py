@@ -124,7 +124,7 @@ class KindControlAdmin(GuardedAdmin):
             return refuse(request, "This list has no filters.")
         kinds = in_use(examine_kinds())
         rows = [(kind, None) for kind in kinds]
-        page = show(request, self.admin_site, "kinds", "Kinds", kinds=kinds, rows=rows)
+        page = show(request, self.admin_site, "kinds", "Tasks", kinds=kinds, rows=rows)
         return with_context(page, extra_context)
 
     def render_change_form(

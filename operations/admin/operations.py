@@ -20,18 +20,12 @@ from django.urls import URLPattern, path, reverse
 from django.utils.html import format_html
 from django.utils.text import Truncator
 
-from operations.admin import bulk_pages, call_facts, canvas
+from operations.admin import bulk_pages, call_facts, call_states, canvas
 from operations.admin.by_hand_page import by_hand_page
 from operations.admin.confirmation import author_of, confirm
 from operations.admin.pages import badge, json_text, relative, show, two_lines
 from operations.admin.read_only import COUNTED, ReadOnlyAdmin, SearchForm
-from operations.admin.search import (
-    CHORES,
-    OperationSearchForm,
-    by_argument,
-    matching,
-    or_named_task,
-)
+from operations.admin.search import OperationSearchForm, by_argument, listed, or_named_task
 from operations.admin.signal_page import signal_page
 from operations.admin.situation import situation
 from operations.admin.terminate_page import terminate_page
@@ -71,7 +65,7 @@ ACTION_TIME = 15
 _DELAYED = Q(
     Q(waiting__isnull=True) | Q(waiting__type="sleep"), STATES["pending"], not_before__gt=Now()
 )
-_COUNT = "sekali.matching_operations"
+_IDS = "sekali.matching_operations"
 _BY_ARGUMENT = "sekali.calls_by_argument"
 _BULK_QUERY = "sekali.filter_for_bulk_pages"
 _IS_PARTIAL = "sekali.some_arguments_were_not_read"
@@ -146,32 +140,25 @@ class OperationAdmin(ReadOnlyAdmin):
         values = changelist.form.cleaned_data
         changelist.has_successes = values["state"] in ("", State.DONE)
         changelist.bulk_query = request.META[_BULK_QUERY] = bulk_pages.query_of(values)
+        # With another filter, the list of all states can cancel those that are unfinished.
+        state = values["state"] or (State.PENDING if changelist.bulk_query else "")
         changelist.bulk_actions = [
-            action
-            for action, states in bulk_runs.ALLOWED_STATES.items()
-            if values["state"] in states
+            action for action, states in bulk_runs.ALLOWED_STATES.items() if state in states
         ]
-        if (
-            values["state"] == State.FAILED
-            and not changelist.result_count
-            and changelist.bulk_query
-        ):
-            changelist.dead = bulk_pages.count_dead(changelist.bulk_query)
+        if request.method == "GET":
+            ids, search = request.META[_IDS], changelist.by_argument
+            is_cut = len(ids) > COUNTED or changelist.is_partial or (search and search.before)
+            is_cut = is_cut or values["before"]
+            changelist.states = call_states.row(values, ids, is_complete=not is_cut)
         return changelist
 
     def filter_rows(self, request: HttpRequest, rows: Any, values: dict[str, Any]) -> Any:
         """Finding the matches is the expensive part, so one query counts and identifies them."""
-        rows, values = rows.defer("result", "returned"), dict(values)
-        where = values.pop("where")
+        rows = rows.defer("result", "returned")
         calls = request.META[_BY_ARGUMENT] = by_argument(rows, values)
-        found = matching(rows, **values, calls=calls.ids if calls else ())
-        is_general = not (values["q"] or values["kind"] or values["parent_step"])
-        if is_general and values["state"] in ("", "done") and "task" in _sorts():
-            found = found.exclude(CHORES)
+        found, where = listed(rows, values, calls.ids if calls else ())
         if where:
-            wanted = call_filter.parse([values["kind"]] if values["kind"] else [], {}, [where])
-            found = found.filter(wanted.conditions())
-            some = call_filter.find(found, wanted.where, bulk_pages.LIMITS, COUNTED + 1)
+            some = call_filter.find(found, where, bulk_pages.LIMITS, COUNTED + 1)
             request.META[_IS_PARTIAL] = not some.is_complete and len(some.ids) <= COUNTED
             request.META[_HAS_MIXED] = bool(some.mixed)
             found = rows.filter(pk__in=some.ids + some.mixed)
@@ -184,7 +171,7 @@ class OperationAdmin(ReadOnlyAdmin):
         first = list(ids.filter(STATES["done"])[: COUNTED + 1]) if by_kind else []
         if len(first) <= COUNTED:
             first = list(ids[: COUNTED + 1])
-        request.META[_COUNT] = len(first)
+        request.META[_IDS] = first
         if len(first) <= COUNTED:  # walking the primary key to these few could read every row
             found = rows.filter(pk__in=first)
         if values["state"] in ("backlog", "queued"):  # so could walking it to an old backlog
@@ -194,7 +181,7 @@ class OperationAdmin(ReadOnlyAdmin):
 
     def get_paginator(self, request: HttpRequest, *args: Any, **options: Any) -> Any:
         paginator: Any = super().get_paginator(request, *args, **options)
-        paginator.count = request.META[_COUNT]
+        paginator.count = len(request.META[_IDS])
         return paginator
 
     def annotate_page(self, rows: list[Any]) -> None:
@@ -205,6 +192,7 @@ class OperationAdmin(ReadOnlyAdmin):
         )
         prefetch_related_objects([row for row in rows if kind_names.is_task(row.kind)], latest)
 
+    @admin.display(description="Task")
     def operation(self, row: Operation) -> str:
         call = Call.of(row)
         return two_lines(call.name, call.task_id) if call else two_lines(row.kind, row.pk)
@@ -231,14 +219,11 @@ class OperationAdmin(ReadOnlyAdmin):
     def run_time(self, row: Operation) -> str:
         return call_facts.run_time(row, _latest(row))
 
+    @admin.display(description="State")
     def status(self, row: Operation) -> str:
-        if row.is_open and row.cancel_requested:
-            return badge("cancelling")
-        if row.state != State.PENDING:
-            return badge(row.state)
-        if row.asleep:
-            return badge("waiting" if row.waiting else "scheduled")
-        return badge("retrying" if row.attempts else "queued")
+        state = badge(call_states.state_of(row))
+        is_cancelling = row.is_open and row.cancel_requested
+        return format_html("{} {}", state, badge("cancelling")) if is_cancelling else state
 
     @admin.display(description="Owner and resource")
     def belongs_to(self, row: Operation) -> str:
@@ -279,17 +264,17 @@ class OperationAdmin(ReadOnlyAdmin):
     def has_cancel_permission(self, request: HttpRequest) -> bool:
         return request.user.has_perm(CANCEL)
 
-    @admin.action(description="Run selected operations now", permissions=["run"])
+    @admin.action(description="Run selected calls now", permissions=["run"])
     def run_now(self, request: HttpRequest, rows: QuerySet[Any]) -> HttpResponse | None:
         rows = rows.filter(_DELAYED)
         text = (
-            "Scheduled, retrying and sleeping operations become due immediately. Those that wait "
+            "Scheduled, retrying and sleeping calls become due immediately. Those that wait "
             "for a signal or for children keep waiting. Pauses and limits still apply."
         )
         act = partial(_apply, request, rows, "run_now")
-        return confirm(request, [rows], "Run operations now", text, act)
+        return confirm(request, [rows], "Run calls now", text, act)
 
-    @admin.action(description="Run selected operations again", permissions=["rerun"])
+    @admin.action(description="Run selected calls again", permissions=["rerun"])
     def run_again(self, request: HttpRequest, rows: QuerySet[Any]) -> HttpResponse | None:
         if page := _for_all(request, BulkAction.RUN_AGAIN):
             return page
@@ -298,7 +283,7 @@ class OperationAdmin(ReadOnlyAdmin):
             rows, which = rows.exclude(run_again.IS_REPEATED), "one has succeeded, and"
         else:
             rows = rows.filter(NOT_DONE, run_again.CANDIDATES)
-            which = "failed, cancelled or expired operation"
+            which = "refused, cancelled or expired call"
         text = (
             f"Each {which} is enqueued as a new one, with the same "
             "arguments and owner. It starts from the beginning, and repeats any steps that the old "
@@ -307,14 +292,14 @@ class OperationAdmin(ReadOnlyAdmin):
         act = partial(_run_again, request, rows, successes)
         return confirm(request, [rows], "Run again", text, act)
 
-    @admin.action(description="Cancel selected operations", permissions=["cancel"])
+    @admin.action(description="Cancel selected calls", permissions=["cancel"])
     def cancel(self, request: HttpRequest, rows: QuerySet[Any]) -> HttpResponse | None:
         if page := _for_all(request, BulkAction.CANCEL):
             return page
         rows = rows.filter(UNFINISHED, cancel_requested=False)
         of_operations = (
             "Operations that have not started are cancelled immediately. Others, and their "
-            "children, stop at their next step. What they have done stays, unless their kind has "
+            "children, stop at their next step. What they have done stays, unless their task has "
             "a compensation. "
         )
         of_tasks = (
@@ -325,7 +310,7 @@ class OperationAdmin(ReadOnlyAdmin):
         texts = [of_tasks if sort == "task" else of_operations for sort in sorted(_sorts())]
         text = f"{''.join(texts)}This cannot be undone."
         act = partial(_apply, request, rows, "cancel")
-        return confirm(request, [rows], "Cancel operations", text, act)
+        return confirm(request, [rows], "Cancel calls", text, act)
 
     def change_view(self, request: HttpRequest, object_id: str, *_: Any, **__: Any) -> HttpResponse:
         """The page of one operation, with its timeline."""
@@ -354,7 +339,7 @@ class OperationAdmin(ReadOnlyAdmin):
             self.admin_site,
             "call" if call else "operation",
             kind_names.label(operation.kind),
-            parents=[(reverse("admin:operations_operation_changelist"), "Operations")],
+            parents=[(reverse("admin:operations_operation_changelist"), "Calls")],
             operation=operation,
             status=self.status(operation),
             is_delayed=Operation.objects.filter(_DELAYED, pk=operation.pk).exists(),
@@ -388,7 +373,9 @@ def _for_all(request: HttpRequest, action: BulkAction) -> HttpResponse | None:
     """An action on more than a few rows of a filter leads to the page of a bulk run."""
     across = request.POST.get("select_across")
     query, is_all = request.META[_BULK_QUERY], forms.BooleanField().to_python(across)
-    needs_run = request.META[_COUNT] > FEW or any(map(request.META.get, (_IS_PARTIAL, _HAS_MIXED)))
+    needs_run = len(request.META[_IDS]) > FEW or any(
+        map(request.META.get, (_IS_PARTIAL, _HAS_MIXED))
+    )
     if query is None or not (is_all and needs_run) or "reason" in request.POST:
         return None
     return redirect(f"{reverse('admin:operations_operation_bulk')}?action={action}&{query}")
@@ -414,7 +401,7 @@ def _apply(
         interventions.apply(action, ids, author_of(request), reason)
         for ids in _batches(request, rows, shown_at, BATCH)
     )
-    messages.success(request, f"Applied to {total:,} operation{pluralize(total)}.")
+    messages.success(request, f"Applied to {total:,} call{pluralize(total)}.")
 
 
 def _run_again(
@@ -428,7 +415,7 @@ def _run_again(
             obstacles[str(error)] += 1
     for why, count in obstacles.most_common(10):
         messages.error(request, f"{count:,} could not run again. {why}")
-    messages.success(request, f"Enqueued {len(new):,} new operation{pluralize(len(new))}.")
+    messages.success(request, f"Enqueued {len(new):,} new call{pluralize(len(new))}.")
     return redirect("admin:operations_operation_change", new[0]) if len(new) == 1 else None
 
 

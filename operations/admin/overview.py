@@ -10,11 +10,12 @@ from django.http import Http404, HttpRequest, HttpResponse
 from django.urls import URLPattern, path
 
 from locks.admin.read_only import ReadOnlyAdmin
+from operations.admin.call_states import MEANINGS
 from operations.admin.charts import PERIODS, charts
 from operations.admin.kind_controls import in_use
 from operations.admin.pages import capped, refuse, show, with_context
 from operations.admin.read_only import bounded_count, bounded_queries
-from operations.admin.search import STATES, matching
+from operations.admin.search import listed
 from operations.admin.worker_time import ORDERS, compared
 from operations.choices import State
 from operations.controls import backlog, pauses, workers
@@ -87,8 +88,7 @@ class OverviewAdmin(PageAdmin):
         retried = sum(group.retried for group in groups)
         known = {"queued": sum(group.number for group in groups) - retried, "retrying": retried}
         with bounded_queries():
-            states = (state for state in STATES if state not in ("pending", "backlog"))
-            counts = [_count(state, period, known.get(state)) for state in states]
+            counts = [_count(state, period, known.get(state)) for state in MEANINGS]
         return show(
             request,
             self.admin_site,
@@ -131,8 +131,10 @@ def _count(state: str, period: str, count: int | None) -> dict[str, str]:
     # Sleeping operations are scattered over the table, so each costs a page read.
     limit = COUNTED // 10 if state in ("scheduled", "waiting") else COUNTED
     if count is None:
-        count = bounded_count(matching(Operation.objects.all(), state=state, period=period), limit)
-    return {"state": state, "period": period, "number": capped(count, limit)}
+        calls, _ = listed(Operation.objects.all(), {"state": state, "period": period})
+        count = bounded_count(calls, limit)
+    number = capped(count, limit)
+    return {"state": state, "meaning": MEANINGS[state], "period": period, "number": number}
 
 
 @admin.register(Worker)

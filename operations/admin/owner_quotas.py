@@ -38,7 +38,7 @@ class QuotaForm(LateForm, _QuotaForm):
         super().__init__(*args, **kwargs)
         if "kind" in self.fields:
             kinds = [(kind.name, kind.name) for kind in registry.kinds() if not kind.compensates]
-            self.fields["kind"] = forms.ChoiceField(choices=kinds)
+            self.fields["kind"] = forms.ChoiceField(label="Task", choices=kinds)
 
 
 @admin.register(OwnerQuota)

@@ -13,6 +13,7 @@ from django.urls import reverse
 from django.utils.html import format_html
 from django.utils.text import Truncator
 
+from operations.admin import navigation
 from operations.admin.audit_text import sentence
 from operations.kinds.hidden import Filter
 from operations.models import AuditEntry, Operation
@@ -20,23 +21,10 @@ from operations.observability.durations import local_text as local_text  # noqa:
 from operations.observability.stored_text import storable
 from operations.observability.visible_text import visible_page
 from operations.templatetags.sekali_admin import relative as relative  # noqa: PLC0414
+from operations.templatetags.sekali_admin import state_label
 
 #: Entries of the audit log that a page shows.
 DECISIONS = 10
-
-
-_SECTIONS = {
-    "overview": "Overview",
-    "operation": "Operations",
-    "lettergroup": "Causes",
-    "deadletter": "Dead letters",
-    "replayrun": "Replay runs",
-    "kindcontrol": "Kinds",
-    "schedule": "Schedules",
-    "queue": "Queues",
-    "worker": "Workers",
-    "auditentry": "Audit log",
-}
 
 
 def show(
@@ -50,19 +38,8 @@ def show(
 def finish(request: HttpRequest, response: TemplateResponse) -> TemplateResponse:
     """Add our navigation, and make control characters in users' text visible."""
     assert response.context_data is not None
-    allowed = {
-        model["object_name"].lower(): model["admin_url"]
-        for app in response.context_data["available_apps"]
-        if app["app_label"] == "operations"
-        for model in app["models"]
-    }
-    path = request.path.replace("/storedschedule/", "/schedule/")
     response.context_data["is_nav_sidebar_enabled"] = False
-    response.context_data["sections"] = [
-        (url, label, path.startswith(url))
-        for name, label in _SECTIONS.items()
-        if (url := allowed.get(name))
-    ]
+    response.context_data |= navigation.links(request.path, response.context_data["available_apps"])
     response.add_post_render_callback(_escape)
     return response
 
@@ -93,7 +70,7 @@ def capped(count: int, limit: int) -> str:
 
 
 def badge(state: str) -> str:
-    return format_html('<span class="state state-{0}">{0}</span>', state)
+    return format_html('<span class="state state-{}">{}</span>', state, state_label(state))
 
 
 def two_lines(first: object, second: object) -> str:

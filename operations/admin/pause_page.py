@@ -26,7 +26,7 @@ from sekali.celery_kinds import QUEUE_CONTROL
 
 class PauseForm(forms.Form):
     kinds = forms.CharField(
-        label="Tasks or operations",
+        label="Tasks",
         required=False,
         max_length=2_000,
         help_text="Names or patterns, such as shop.mail.*, with spaces between them. "
@@ -76,7 +76,7 @@ def pause_page(request: HttpRequest) -> HttpResponse:
         admin.site,
         "pause",
         "Pause or resume",
-        parents=[(reverse("admin:operations_kindcontrol_changelist"), "Kinds")],
+        parents=[(reverse("admin:operations_kindcontrol_changelist"), "Tasks")],
         form=form,
         pauses=list(map(_row, found)),
         notes=list(pause_notes.fed_by_beat(kind_status.list_kinds())) if found else [],

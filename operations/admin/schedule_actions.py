@@ -9,6 +9,7 @@ from django.db.models import QuerySet
 from django.http import HttpRequest, HttpResponse
 from django.utils.html import format_html
 
+from operations.admin.call_states import STATE
 from operations.admin.confirmation import author_of, confirm
 from operations.admin.pages import badge, link, relative, two_lines
 from operations.controls import audit, kind_names
@@ -29,19 +30,19 @@ def status_of(row: Schedule | StoredSchedule) -> str:
     if isinstance(row, Schedule):
         return state
     if registry.find(row.kind) is None:
-        return two_lines(badge("broken"), "This version of the code does not define its kind.")
+        return two_lines(badge("broken"), "This version of the code does not define its task.")
     return two_lines(state, row.problem)
 
 
 class ScheduleColumns:
     def annotate_page(self, rows: list[Any]) -> None:
         last = Operation.objects.filter(pk__in=[row.last_operation for row in rows])
-        states = dict(last.values_list("pk", "state"))
+        states = dict(last.values_list("pk", STATE))
         late = overdue.overdue()
         for row in rows:
             row.last_state, row.is_overdue = states.get(row.last_operation), row.name in late
 
-    @admin.display(description="Name and kind")
+    @admin.display(description="Name and task")
     def schedule(self, row: Any) -> str:
         if isinstance(row, StoredSchedule):
             return two_lines(link("storedschedule", row.pk, row.name), kind_names.label(row.kind))
@@ -96,15 +97,15 @@ class ScheduleActions:
 
     @admin.action(description="Resume selected schedules", permissions=["control"])
     def resume(self, request: HttpRequest, rows: QuerySet[Any]) -> HttpResponse | None:
-        return self.control(request, rows, "resume", "They enqueue operations again.")
+        return self.control(request, rows, "resume", "They make calls again.")
 
     @admin.action(description="Run selected schedules now", permissions=["control"])
     def run_now(self, request: HttpRequest, rows: QuerySet[Any]) -> HttpResponse | None:
-        return self.control(request, rows, "run_now", "Each enqueues one extra operation.")
+        return self.control(request, rows, "run_now", "Each makes one extra call.")
 
     @admin.action(description="Delete selected schedules", permissions=["remove"])
     def delete(self, request: HttpRequest, rows: QuerySet[Any]) -> HttpResponse | None:
-        text = "Their operations stay, and so do the schedules that code declares."
+        text = "Their calls stay, and so do the schedules that code declares."
         return self.control(request, rows, "delete", text)
 
     def _apply_locked(self, model: Any, action: str, name: str, shown_at: datetime) -> bool:
@@ -136,7 +137,7 @@ class ScheduleActions:
                             audit.record(author, f"schedule.{action}", subject, reason=reason)
                             applied += 1
                 except UnknownKind:
-                    errors.append(f"{name}: this version of the code does not define its kind.")
+                    errors.append(f"{name}: this version of the code does not define its task.")
                 except (NotAccepting, QuotaUsedUp) as error:
                     errors.append(f"{name}: {error}")
                 except (BadPayload, NotReady, drf.ValidationError):

@@ -56,7 +56,7 @@ def _named(row: StoredSchedule, payload: dict[str, Any]) -> Any:
 
 class ScheduleForm(LateForm, forms.Form):
     name = forms.CharField(max_length=stored.MAX_NAME_LENGTH)
-    kind = forms.ChoiceField()
+    kind = forms.ChoiceField(label="Task")
     cron = forms.CharField(
         required=False,
         help_text="Minute, hour, day of the month, month and day of the week: 0 9 * * MON",
@@ -78,7 +78,7 @@ class ScheduleForm(LateForm, forms.Form):
     priority = WholeNumber(min_value=-(2**15), max_value=2**15 - 1, initial=0)
     overlap = forms.ChoiceField(
         required=False,
-        choices=[("", "As the kind declares"), ("allow", "Allow"), ("skip", "Skip")],
+        choices=[("", "As the task declares"), ("allow", "Allow"), ("skip", "Skip")],
         help_text="What a tick does while the last run has not ended.",
     )
     reason = ReasonField()
@@ -113,7 +113,7 @@ class ScheduleForm(LateForm, forms.Form):
         except ValueError as error:
             errors.append(("scope", str(error)))
         if values["kind"] not in {kind.name for kind in registry.kinds()}:
-            errors.append(("kind", "This version of the code does not define this kind."))
+            errors.append(("kind", "This version of the code does not define this task."))
         if not errors:
             errors = self._read_arguments(values, owner.pk if owner else None)
         hidden = Filter.of(self.row)

@@ -9,6 +9,7 @@ from django.db.models import Q, QuerySet, Value
 from django.http import HttpRequest, HttpResponse
 from django.utils.html import format_html
 
+from operations.admin.call_states import STATE
 from operations.admin.read_only import ReadOnlyAdmin, SearchForm, StrictChangeList
 from operations.admin.schedule_actions import (
     ACTIONS,
@@ -129,7 +130,9 @@ def _beat(search: str) -> dict[str, Any]:
     named = Q(pk__in=set(map(task_ids.operation_id_of, ids)) - {None})
     named |= Q(request_id__in=[request_id_of(id) for id in ids])
     calls = (
-        Operation.objects.filter(named).order_by("seq").values("pk", "state", "payload__celery__id")
+        Operation.objects.filter(named)
+        .order_by("seq")
+        .values("pk", "payload__celery__id", shown=STATE)
     )
     last = {call["payload__celery__id"]: call for call in calls}
     return {

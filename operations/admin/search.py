@@ -26,7 +26,8 @@ from operations.kinds import registry
 from operations.models import IdempotencyRecord
 from operations.models.canvas_lookups import in_canvas, in_group
 from operations.models.operation import HAS_ENDED
-from operations.selection.call_filter import CallFilter
+from operations.selection import call_filter
+from operations.selection.call_filter import CallFilter, Where
 from operations.selection.filter_fields import CallFields, Instant, InvalidFilter, TypedKindName
 from operations.states import loops
 from sekali.celery_kinds import CELERY_PREFIX
@@ -38,14 +39,10 @@ MATCHES = 1_000
 PERIODS = {"hour": 3_600, "day": 86_400, "week": 7 * 86_400, "month": 30 * 86_400}
 
 _FEW = 1_000
-#: The successes of Celery's own tasks, except those that run the project's code, as ``map`` does.
-CHORES = Q(
-    state="done",
-    kind__in=[
-        f"{CELERY_PREFIX}celery.{name}"
-        for name in ("accumulate", "backend_cleanup", "chord_unlock")
-    ],
-)
+#: Celery's own tasks, except those that run the project's code, as ``map`` does.
+_CHORES = [
+    f"{CELERY_PREFIX}celery.{name}" for name in ("accumulate", "backend_cleanup", "chord_unlock")
+]
 
 
 class OperationSearchForm(CallFields, SearchForm):
@@ -115,7 +112,7 @@ def by_argument(rows: QuerySet[Any], values: dict[str, Any]) -> finding.Found | 
     start = start_of(period, values["since"])
     end = first_id(values["until"].timestamp()) if values["until"] else None
     of_kind = Q(kind=kind) | loops.over([kind]) if kind else Q()
-    among = matching(rows, **values | {"q": "", "kind": ""}).filter(of_kind)
+    among = matching(rows, **_without(values, "q", "kind", "where")).filter(of_kind)
     found = finding.find(
         text,
         limit=MATCHES,
@@ -125,6 +122,29 @@ def by_argument(rows: QuerySet[Any], values: dict[str, Any]) -> finding.Found | 
     )
     found.ids = found.ids or finding.senders_of(text, limit=MATCHES)
     return found
+
+
+def listed(
+    rows: QuerySet[Any], values: dict[str, Any], calls: Sequence[uuid.UUID] = ()
+) -> tuple[QuerySet[Any], Where]:
+    """The rows of the list with these filters, and the arguments that are left to compare.
+
+    The successes of Celery's own tasks are listed only for somebody who asks for them.
+    """
+    found, kind = matching(rows, **_without(values, "where"), calls=calls), values.get("kind")
+    if not (kind or values.get("q") or values.get("parent_step")):
+        if values["state"] == "done":  # without the column `state`, the index alone is enough
+            found = found.exclude(kind__in=_CHORES)
+        elif not values["state"]:
+            found = found.exclude(kind__in=_CHORES, state="done")
+    if not values.get("where"):
+        return found, ()
+    wanted = call_filter.parse([kind] if kind else [], {}, [values["where"]])
+    return found.filter(wanted.conditions()), wanted.where
+
+
+def _without(values: dict[str, Any], *names: str) -> dict[str, Any]:
+    return {name: value for name, value in values.items() if name not in names}
 
 
 def matching(

@@ -61,7 +61,7 @@ def signal_page(request: HttpRequest, id: uuid.UUID) -> HttpResponse:
         admin.site,
         "signal",
         "Send a signal",
-        parents=[(reverse("admin:operations_operation_changelist"), "Operations"), (back, id)],
+        parents=[(reverse("admin:operations_operation_changelist"), "Calls"), (back, id)],
         operation=operation,
         awaited=awaited and (form["name"].value() or awaited),
         form=form,

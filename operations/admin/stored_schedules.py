@@ -100,7 +100,7 @@ class StoredScheduleAdmin(ScheduleColumns, ScheduleActions, ListAdmin):
 def _audited(row: StoredSchedule) -> dict[str, Any]:
     """Neither arguments nor a username: nothing can be erased from the audit log."""
     return {
-        "kind": row.kind,
+        "task": row.kind,
         "timetable": str(stored.timetable_of(row)),
         "owner": None if row.owner_id is None else f"user:{row.owner_id}",
         "scope": row.scope,

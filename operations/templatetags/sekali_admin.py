@@ -26,5 +26,11 @@ def relative(moment: datetime | None) -> str:
 
 
 @register.filter
+def state_label(state: str) -> str:
+    """A call's state for people, to whom a dead call has failed too, and a queued one waits."""
+    return {"failed": "refused", "waiting": "sleeping"}.get(state, state)
+
+
+@register.filter
 def beyond(total: int, shown: Sized) -> int:
     return total - len(shown)

@@ -19,10 +19,10 @@ pytestmark = pytest.mark.full
 
 
 def show_calls(page, task, tab):
-    go(page, "Operations")
+    go(page, "Calls")
     page.locator("select[name=kind]").select_option(label=f"shop.tasks.{task}")
     click(page, "Search")
-    page.get_by_label("States").get_by_role("link", name=tab, exact=True).click()
+    page.get_by_label("States").get_by_role("link", name=tab).click()
     page.wait_for_load_state()
 
 
@@ -31,7 +31,7 @@ def test_one_customer_starves_the_others(shop, page):
     shop.do("for part in range(30): export.delay(4711, part); export.delay(customer_id='4711')")
     other = shop.do("print(export.delay(47110, 4711))")
     count(shop, 2, ".export", "running")
-    show_calls(page, "export", "Backlog")
+    show_calls(page, "export", "Queued")
     says(page, other)
     click(page, "Group by argument")
     expect(page.get_by_role("row", name="4711 58")).to_be_visible()
@@ -101,7 +101,7 @@ def test_a_run_that_succeeded_with_a_wrong_result(shop, page):
 
 
 def test_a_task_must_run_now(shop, page):
-    go(page, "Operations")
+    go(page, "Calls")
     expect(page.get_by_role("link", name="Run a task by hand")).to_have_count(0)
     shop.do(
         "permission = Permission.objects.get(codename='start_operation')\n"
@@ -109,7 +109,7 @@ def test_a_task_must_run_now(shop, page):
     )
     page.reload()
     click(page, "Run a task by hand")
-    page.get_by_label("Task or operation").select_option(label="shop.tasks.send_invoice")
+    page.get_by_label("Task").select_option(label="shop.tasks.send_invoice")
     click(page, "Continue")
     typed = {"customer_id": "x", "email": "ada@example.org", "Reason": "Asked by support"}
     for label, text in typed.items():

@@ -25,7 +25,10 @@ def look(page, name):
 
 
 def go(page, section):
-    page.get_by_label("Sekali").get_by_role("link", name=section, exact=True).click()
+    tab = "Queues and workers" if section in ("Queues", "Workers") else section
+    page.get_by_label("Sekali").get_by_role("link", name=tab, exact=True).click()
+    if section == "Workers":
+        page.get_by_label("Pages of this tab").get_by_role("link", name=section).click()
     page.wait_for_load_state()
 
 
@@ -38,7 +41,7 @@ def click(page, name):
 
 
 def search(page, text):
-    go(page, "Operations")
+    go(page, "Calls")
     page.locator("[name=q]").fill(text)
     click(page, "Search")
 
@@ -124,7 +127,7 @@ def test_a_bad_deploy(shop, page):
     says(page, "Needs attention", "Finished in the last hour")
     assert "celery.chord_unlock" not in page.content()
     look(page, "overview")
-    go(page, "Causes")
+    go(page, "Dead letters")
     click(page, "KeyError")
     look(page, "cause")
     click(page, "Replay all")
@@ -225,7 +228,7 @@ def test_beat_and_a_stored_schedule(shop, page):
     shop.do("User.objects.update(is_superuser=True)")
     page.reload()
     click(page, "Add a schedule")
-    page.get_by_label("Kind").select_option(label="shop.tasks.price_order")
+    page.get_by_label("Task").select_option(label="shop.tasks.price_order")
     typed = {
         "Name": "prices",
         "Every": "00:00:02",

@@ -62,16 +62,16 @@ def test_a_queue_is_paused_and_resumes_at_a_rate_after_a_restart(shop, page):
 
 
 def test_a_pattern_holds_a_task_that_was_never_called(shop, page):
-    go(page, "Kinds")
+    go(page, "Tasks")
     click(page, "Pause or resume")
-    page.get_by_label("Tasks or operations").fill("shop.tasks.*_order")
+    page.get_by_label("Tasks").fill("shop.tasks.*_order")
     page.get_by_label("Reason").fill("The prices are wrong")
     page.get_by_role("button", name="Pause").click()
     says(page, "shop.tasks.price_order", "shop.tasks.ship_order")
     shop.do("price_order.delay(1)")
     held = "Operation.objects.filter(state='pending', epoch=None, sent_at=None)"
     wait_until(lambda: number(shop, held) == 1, every=0.2)
-    page.get_by_label("Tasks or operations").fill("--all")
+    page.get_by_label("Tasks").fill("--all")
     page.get_by_label("Reason").fill("A migration")
     page.get_by_role("button", name="Pause").click()
     look(page, "two-pauses")
@@ -83,7 +83,7 @@ def test_a_pattern_holds_a_task_that_was_never_called(shop, page):
     go(page, "Overview")
     says(page, "by the pause of shop.tasks.*_order", "kinds resume 'shop.tasks.*_order'")
     look(page, "paused-kinds")
-    go(page, "Kinds")
+    go(page, "Tasks")
     click(page, "Pause or resume")
     click(page, "shop.tasks.*_order")
     page.get_by_label("Reason").fill("The prices are right")

@@ -29,7 +29,6 @@ def test_the_overview_shows_which_task_has_slowed(shop, page):
     count(shop, 1, "send_invoice", "dead")
     shop.do(_HISTORY)
     go(page, "Overview")
-    says(page, "Failed counts calls that ended with an expected error")
     first = page.locator(".kinds tbody tr").first
     click(page, "Slowdown")
     page.get_by_label("Period").get_by_role("link", name="Last week").click()

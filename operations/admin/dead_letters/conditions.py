@@ -22,7 +22,7 @@ def conditions(query: Mapping[str, str]) -> list[tuple[str, str]]:
     shown = dict(query)
     shown |= {name: local_text(shown[name]) for name in shown.keys() & {"since", "until"}}
     if "kind" in shown:
-        shown["kind"] = kind_names.label(shown["kind"])
+        shown["task"] = kind_names.label(shown.pop("kind"))
     if signature := shown.pop("group", ""):
         shown["cause"] = signature
         for group in groups.filtered(list(LetterGroup.objects.filter(pk=signature))):

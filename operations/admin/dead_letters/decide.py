@@ -51,7 +51,7 @@ class DecisionForm(forms.Form):
     force = forms.BooleanField(
         required=False,
         label="Replay outdated ones too",
-        help_text="Those whose key has expired, or whose user has a newer operation.",
+        help_text="Those whose key has expired, or whose user has a newer call.",
     )
 
     def __init__(self, action: str, *args: Any, **options: Any) -> None:
@@ -124,9 +124,7 @@ def decide(
         skipped=found.skipped.items(),
         scopes=found.scopes.items(),
         newest=letters.newest,
-        parents=[
-            (calls_at, "Operations") if calls_at else (way_back.address(request), "Dead letters")
-        ],
+        parents=[(calls_at, "Calls") if calls_at else (way_back.address(request), "Dead letters")],
         conditions=call_conditions(letters.calls) if calls_at else conditions(letters.as_query()),
         list=calls_at
         or reverse("admin:operations_deadletter_changelist", query=letters.as_query()),

@@ -104,7 +104,7 @@ class LetterGroupAdmin(ReadOnlyAdmin):
         name = " · ".join(filter(None, (group.error_type, group.category, group.dependency)))
         return two_lines(name, group.message)
 
-    @admin.display(description="Kinds")
+    @admin.display(description="Tasks")
     def of_kinds(self, group: LetterGroup) -> str:
         return ", ".join(map(kind_names.label, group.kinds))
 

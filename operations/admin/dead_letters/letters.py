@@ -91,7 +91,7 @@ class DeadLetterAdmin(ReadOnlyAdmin):
         group = link("lettergroup", letter.signature, letter.error_type or letter.category)
         return two_lines(group, redacted(letter.operation, letter.message))
 
-    @admin.display(description="Kind")
+    @admin.display(description="Task")
     def of_kind(self, letter: DeadLetter) -> str:
         call = Call.of(letter.operation)
         return two_lines(kind_names.label(letter.kind), call.line if call else "")
@@ -102,7 +102,7 @@ class DeadLetterAdmin(ReadOnlyAdmin):
     def arrived(self, letter: DeadLetter) -> str:
         return relative(letter.created_at)
 
-    @admin.display(description="Blocked operations")
+    @admin.display(description="Blocked calls")
     def blocked(self, letter: Any) -> object:
         return letter.blocked
 

@@ -77,7 +77,7 @@ class ReplayRunAdmin(ReadOnlyAdmin):
             self.admin_site,
             "run",
             str(found).capitalize(),
-            parents=[(reverse("admin:operations_replayrun_changelist"), "Replay runs")],
+            parents=[(reverse("admin:operations_replayrun_changelist"), "Bulk actions")],
             list=way_back.address(request) if "list" in request.GET else "",
             run=RunDetails(found).data,
             conditions=call_conditions(calls) if calls else conditions(found.filter),

@@ -103,16 +103,16 @@ def test_every_list_refuses_unknown_filters(chief):
 def test_a_capped_count_says_so(chief, monkeypatch):
     monkeypatch.setattr(read_only, "COUNTED", 60)
     backlog(60)
-    assert "60 operations" in read(chief, LIST)
+    assert "60 calls" in read(chief, LIST)
     backlog(5)
-    assert "Select all 60+ operations" in read(chief, LIST)
+    assert "Select all 60+ calls" in read(chief, LIST)
 
 
 def test_a_slow_list_is_cancelled(chief, monkeypatch):
     backlog(1)
     monkeypatch.setattr(read_only, "TIMEOUT", 50)
     slow = Operation.objects.extra(where=["pg_sleep(60) IS NULL"])
-    monkeypatch.setattr(pages, "matching", lambda *_, **__: slow)
+    monkeypatch.setattr(search, "matching", lambda *_, **__: slow)
     assert "took too long" in chief.get(LIST).text
 
 
@@ -127,7 +127,7 @@ def test_scheduled_and_retrying_operations_run_now(chief, remind):
     testing.drain()
     assert found(chief, state="scheduled") == {chosen, other}
     assert "&lt;b&gt;no paper" in read(chief, f"{LIST}?state=retrying")
-    assert "Applied to 2 operations" in confirmation(chief, "run_now", chosen, retrying)()
+    assert "Applied to 2 calls" in confirmation(chief, "run_now", chosen, retrying)()
     testing.drain()
     assert found(chief, state__exact="done") == {chosen}
     assert Operation.objects.get(pk=retrying).attempts == 2
@@ -143,7 +143,7 @@ def test_cancelling_all_that_match_spares_others_and_later_arrivals(chief, monke
     monkeypatch.setattr(pages, "ACTION_TIME", 0)
     assert "35 are left" in submit()
     monkeypatch.setattr(pages, "ACTION_TIME", 600)
-    assert "Applied to 35 operations" in submit()
+    assert "Applied to 35 calls" in submit()
     assert found(chief, state="pending") == {other, later}
     assert AuditEntry.objects.filter(action="operation.cancel", reason="incident").count() == 60
 

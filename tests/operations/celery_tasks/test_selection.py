@@ -100,11 +100,12 @@ def test_every_list_and_a_discard_take_the_same_fields(chief):
 
 
 @pytest.mark.usefixtures("dead")
-def test_whoever_finds_no_failed_call_is_told_of_the_dead_ones(chief, staff):
+def test_whoever_finds_no_failed_call_is_told_of_the_dead_ones(chief, staff, monkeypatch):
     with pytest.raises(CommandError, match=r"2 dead calls match.*--state dead"):
         command("run-again", "shop.*", "--state=failed", "--where=customer_id=2", *FAST)
     query = "state=failed&where=customer_id%3D2"
-    assert "2 dead calls match" in read(chief, f"{LIST}?{query}")
+    monkeypatch.setattr("operations.admin.call_states.COUNT_TIME", 120_000)
+    assert "Dead <span>2<" in read(chief, f"{LIST}?{query}")
     assert "2 more match, but are dead" in read(chief, f"{LIST}bulk/?action=run_again&{query}")
     may_not_replay = staff("view_operation", "view_deadletter", "rerun_operation")
     assert may_not_replay.post(f"{LIST}bulk/?action=run_again&state=dead", CARE).status_code == 403

@@ -93,7 +93,7 @@ def test_an_operator_replays_the_worst_cause(stack: Stack, page: Page) -> None:
     forbidden = watch(page, stack)
     log_in(page, stack)
 
-    page.get_by_role("link", name="Causes").click()
+    page.get_by_label("Sekali").get_by_role("link", name="Dead letters").click()
     expect(page.locator("#content-main tbody tr").first).to_contain_text(
         "The supplier sent an empty answer"
     )
@@ -176,7 +176,7 @@ def test_an_operator_follows_the_overview_searches_and_cancels(stack, page):
     bar.locator(".bar").hover()
     expect(bar.locator(".value")).to_be_visible()
 
-    page.get_by_label("Find an operation").fill("customer")
+    page.get_by_label("Find a call").fill("customer")
     page.keyboard.press("Enter")
     page.locator("#result_list tbody a").click()
     expect(page.locator(".numbers div", has_text="Times completed").locator("dd")).to_have_text("1")
@@ -185,12 +185,12 @@ def test_an_operator_follows_the_overview_searches_and_cancels(stack, page):
     page.locator(".counts .state-queued").click()
     page.wait_for_url(re.compile("state=queued"))
     page.locator("#action-toggle").check()
-    page.get_by_text("Select all 60 operations").click()
+    page.get_by_text("Select all 60 calls").click()
     page.locator("select[name=action]").select_option("cancel")
     page.locator("button[name=index]").click()
     page.get_by_label("Reason").fill("A bad import.")
-    page.get_by_role("button", name="Cancel operations").click()
-    expect(page.get_by_text("Applied to 60 operations")).to_be_visible()
+    page.get_by_role("button", name="Cancel calls").click()
+    expect(page.get_by_text("Applied to 60 calls")).to_be_visible()
     assert Operation.objects.filter(state="cancelled").count() == 60
     assert forbidden == []
 

@@ -141,7 +141,7 @@ def test_operators_see_what_waits_for_their_decision() -> None:
         f"/admin/operations/deadletter/{letter.pk}/change/",
     ):
         text = admin.get(page).content.decode()
-        assert "Blocked operations" in text
+        assert "Blocked calls" in text
         assert 'class="field-blocked">1</' in text
     page = admin.get(f"/admin/operations/operation/{second}/change/").content.decode()
     assert f"{KIND} {first}" in page

@@ -1,0 +1,107 @@
+"""The states that pages show, of which each call has exactly one, and their counts above a list."""
+
+from collections import Counter
+from typing import Any, NamedTuple
+from uuid import UUID
+
+from django.db import OperationalError
+from django.db.models import Case, Value, When
+from psycopg.errors import QueryCanceled
+
+from operations.admin.pages import capped
+from operations.admin.read_only import COUNTED, bounded_count, bounded_queries
+from operations.admin.search import STATES, listed
+from operations.controls import bounded
+from operations.models import Operation
+from operations.selection import call_filter
+
+#: Milliseconds for counting the calls in one state. After that, the state is shown without a count.
+COUNT_TIME = 200
+MEANINGS = {
+    "queued": "Due, but not started yet",
+    "running": "On a worker now",
+    "retrying": "Waiting for another attempt",
+    "scheduled": "Due at a later time",
+    "waiting": "Between two steps, until a time, a signal or the end of its children",
+    "dead": "Failed, with no retry left. It can be replayed",
+    "done": "Succeeded",
+    "failed": "Ended with an expected error: Refused, or one of the task's throws",
+    "cancelled": "Cancelled, revoked, discarded or expired",
+}
+#: The values of the filter ``state`` that select several states.
+_SEVERAL = {
+    "": tuple(MEANINGS),
+    "backlog": ("queued", "retrying"),
+    "pending": ("queued", "retrying", "scheduled", "waiting"),
+}
+
+
+def state_of(call: Operation) -> str:
+    if call.state != "pending":
+        return call.state
+    if call.asleep:
+        return "waiting" if call.waiting else "scheduled"
+    return "retrying" if call.attempts else "queued"
+
+
+#: The same as :func:`state_of`, for a query.
+STATE = Case(*(When(STATES[state], then=Value(state)) for state in MEANINGS))
+
+
+class Count(NamedTuple):
+    """A number of calls. Unless it is exact, there may be more."""
+
+    number: int = 0
+    is_exact: bool = False
+
+    def __str__(self) -> str:
+        if self.is_exact or self.number > COUNTED:
+            return capped(self.number, COUNTED)
+        return f"{self.number:,}+" if self.number else ""
+
+
+def row(values: dict[str, Any], ids: list[UUID], *, is_complete: bool) -> list[dict[str, Any]]:
+    """A link to each state, with the number of its calls that match the other filters.
+
+    :param values: the cleaned data of the list's form
+    :param ids: the calls that the list has found
+    :param is_complete: the list has found all that match
+    """
+    chosen = values["state"]
+    covered = _SEVERAL.get(chosen, (chosen,))
+    counts = {}
+    if chosen in MEANINGS:
+        counts[chosen] = Count(len(ids), is_complete)
+    elif is_complete or values["q"]:
+        with bounded_queries():
+            found = Counter(call_filter.with_ids(ids).values_list(STATE, flat=True))
+        counts = {state: Count(found[state], is_complete) for state in covered}
+    counts = {state: counts.get(state) or _count(state, values) for state in MEANINGS}
+    numbers, exact = zip(*counts.values(), strict=True)
+    return [
+        {
+            "state": state or None,
+            "meaning": MEANINGS.get(state, ""),
+            "count": str(count),
+            "is_current": state in covered if chosen else not state,
+        }
+        for state, count in {"": Count(sum(numbers), all(exact)), **counts}.items()
+    ]
+
+
+def _count(state: str, values: dict[str, Any]) -> Count:
+    if values["q"]:  # a search may take seconds, so it is not repeated for other states
+        return Count()
+    try:
+        with bounded.within(COUNT_TIME):
+            calls, where = listed(
+                Operation.objects.all(), values | {"state": state, "before": None}
+            )
+            if not where:
+                return Count(bounded_count(calls), is_exact=True)
+            found = call_filter.find(calls, where, call_filter.Limits(COUNTED, COUNT_TIME / 1000))
+            return Count(len(found.ids + found.mixed), found.is_complete)
+    except OperationalError as error:
+        if not isinstance(error.__cause__, QueryCanceled):
+            raise
+        return Count()

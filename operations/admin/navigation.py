@@ -1,0 +1,59 @@
+"""The tabs of our pages, and what the admin calls our models."""
+
+from typing import Any, NamedTuple
+
+from django.apps import apps
+
+_NAMES = {
+    "operation": ("call", "calls"),
+    "kindcontrol": ("task", "tasks"),
+    "lettergroup": ("cause", "causes"),
+    "replayrun": ("bulk action", "bulk actions"),
+    "apitoken": ("API token", "API tokens"),
+}
+#: Each tab, with the models whose pages it holds.
+_TABS = {
+    "Overview": ["overview"],
+    "Calls": ["operation"],
+    "Dead letters": ["lettergroup", "deadletter"],
+    "Tasks": ["kindcontrol"],
+    "Schedules": ["schedule"],
+    "Queues and workers": ["queue", "worker"],
+    "Audit log": ["auditentry", "replayrun"],
+}
+
+
+class Link(NamedTuple):
+    url: str
+    label: str
+    is_current: bool
+
+
+def name_models() -> None:
+    """Label the models. In ``Meta``, a label would take a migration and rename permissions."""
+    for model, names in _NAMES.items():
+        options = apps.get_model("operations", model)._meta
+        options.verbose_name, options.verbose_name_plural = names
+    for model in ("idempotencyrecord", "ownerquota"):
+        for field in apps.get_model("operations", model)._meta.fields:
+            if name := {"kind": "task", "operation": "call"}.get(field.name):
+                field.verbose_name = name
+
+
+def links(path: str, available_apps: list[dict[str, Any]]) -> dict[str, list[Link]]:
+    """The tabs that a user may open, and on a list, all the lists that share its tab."""
+    path = path.replace("/storedschedule/", "/schedule/")
+    allowed = {
+        model["object_name"].lower(): Link(url, model["name"], path.startswith(url))
+        for app in available_apps
+        if app["app_label"] == "operations"
+        for model in app["models"]
+        if (url := model["admin_url"])
+    }
+    tabs, siblings = [], []
+    for label, models in _TABS.items():
+        if pages := [allowed[model] for model in models if model in allowed]:
+            tabs.append(Link(pages[0].url, label, any(page.is_current for page in pages)))
+            if len(pages) > 1 and any(page.url == path for page in pages):
+                siblings = pages
+    return {"sections": tabs, "subsections": siblings}
