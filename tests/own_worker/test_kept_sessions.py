@@ -1,6 +1,7 @@
 """A prefork child gives a task's database session to the next task, which cannot tell."""
 
 import json
+import os
 from contextlib import contextmanager
 from itertools import pairwise
 from typing import NamedTuple
@@ -10,15 +11,17 @@ import psycopg
 import pytest
 
 from deploy.local.server_account import server_account
+from tests.deploy.test_proxy import certificate
 from tests.lab.pgbouncer import pgbouncer
 from tests.lab.proxy import Proxy
-from tests.lab.waiting import wait_until
+from tests.lab.waiting import PATIENCE, wait_until
 
 pytestmark = pytest.mark.full
 
 MODULE = "shop.sessions"
 #: With these, no session ends because of the time that has passed.
 PATIENT = dict.fromkeys(("LONGEST_IDLE", "OLDEST", "BUSY"), "3600")
+ROLE = "pg_database_owner"
 TABLES = """
 CREATE TABLE audited (number int); CREATE TABLE watched (number int); CREATE TABLE log (number int);
 CREATE FUNCTION become() RETURNS text LANGUAGE sql
@@ -80,7 +83,7 @@ def visit(shop, *calls, options="-c 1", **env):
     shop.evaluate(MODULE, f"visit_all(*{calls!r})", **env)
     worker = shop.worker(options, **env)
     found = visits(shop, earlier + len(calls))[earlier:]
-    worker.terminate()
+    worker.terminate(PATIENCE)
     return found
 
 
@@ -94,7 +97,7 @@ def test_a_task_sees_what_it_sees_on_plain_celery_whatever_the_last_one_has_done
         harmless, harmful = shop.evaluate(MODULE, "try_each('other')")
         worker = shop.worker("-c 1")
         found = visits(shop, len(harmless) + len(harmful) + 2)
-        worker.terminate()
+        worker.terminate(PATIENCE)
         kept = [one.action for one, later in pairwise(found) if one.session == later.session]
         return [(each.action, each.seen) for each in found], kept, harmless
 
@@ -109,19 +112,36 @@ def test_without_judging_statements_a_setting_would_show_through_the_reset(shop_
     assert [each.seen[1] for each in found] == [None, None, ""]
 
 
-def test_each_database_has_its_own_session_and_an_idle_worker_keeps_none(
-    shop_with, other, postgres
-):
-    shop = shop_with("durable", other)
-    shop.evaluate(MODULE, "visit_all(*[['default', 'ORM'], ['other', 'ORM']] * 15)")
-    shop.worker("-c 1")
-    found = visits(shop, 30)
-    default, second = ({each.session[0] for each in found[start::2]} for start in (0, 1))
-    assert default.isdisjoint(second)
-    assert max(len(default), len(second)) < 15
+def wait_until_ended(postgres, found):
     still_open = "SELECT FROM pg_stat_activity WHERE pid = ANY(%s)"
+    ids = [each.session[0] for each in found]
     with postgres.connect() as server:
-        wait_until(lambda: not server.execute(still_open, [[*default, *second]]).rowcount)
+        wait_until(lambda: not server.execute(still_open, [ids]).rowcount)
+
+
+def test_by_default_a_busy_worker_keeps_a_session_and_an_idle_one_none(shop_with, other, postgres):
+    def has_reused():
+        count = len(shop.notes("visit")) + 10
+        shop.evaluate(MODULE, "visit_all(*[['default']] * 10)")
+        return sessions(visits(shop, count)) < count
+
+    shop = shop_with("durable", other)
+    shop.worker("-c 1")
+    wait_until(has_reused)
+    wait_until_ended(postgres, visits(shop, 10))
+
+
+def test_a_child_keeps_no_more_sessions_than_one_task_has_needed(shop_with, other, postgres):
+    """With a database for each tenant, a session for each of them would fill the server."""
+    shop = shop_with("durable", other, **PATIENT)
+    shop.evaluate(MODULE, "visit_all(*[['default'], ['other']] * 3)")
+    shop.worker("-c 1")
+    found = visits(shop, 6)
+    assert sessions(found) == 6
+    wait_until_ended(postgres, found[:-1])
+    shop.evaluate(MODULE, "visit_all(['other', 'both databases'], *[['default'], ['other']] * 2)")
+    found = visits(shop, 11)[6:]
+    assert (sessions(found[::2]), sessions(found[1::2]), sessions(found)) == (1, 1, 2)
 
 
 def test_with_django_tenants_each_task_runs_in_its_own_schema(shop_with, other):
@@ -135,18 +155,12 @@ def test_with_django_tenants_each_task_runs_in_its_own_schema(shop_with, other):
     assert {each.seen[3] for each in found} == {"public"}
 
 
-@pytest.mark.parametrize("options", [{"assume_role": "clerk"}, {"options": "-c role=clerk"}])
-def test_the_role_of_the_settings_or_of_the_login_holds_after_a_reset(
-    shop_with, other, postgres, options
-):
-    with postgres.connect() as server:
-        server.execute(
-            f"DROP ROLE IF EXISTS clerk; CREATE ROLE clerk ROLE {urlsplit(other).username}"
-        )
+@pytest.mark.parametrize("options", [{"assume_role": ROLE}, {"options": f"-c role={ROLE}"}])
+def test_the_role_of_the_settings_or_of_the_login_holds_after_a_reset(shop_with, other, options):
     shop = shop_with("durable", other, settings={"OPTIONS": options}, **PATIENT)
     found = visit(shop, *[["other"]] * 3)
     assert sessions(found) == 2
-    assert {each.seen[2] for each in found} == {"clerk"}
+    assert {each.seen[2] for each in found} == {ROLE}
 
 
 def test_no_session_is_kept_if_it_is_turned_off_too_old_or_not_in_a_prefork_child(shop_with, other):
@@ -168,8 +182,8 @@ def test_no_session_is_kept_where_connections_are_scarce(shop_with, other, postg
     shop = shop_with("durable", other, **PATIENT)
     with postgres.connect() as server:
         server.execute("ALTER DATABASE shop_other CONNECTION LIMIT 10")
-        found = visit(shop, *[["other"], ["default"]] * 3)
-        assert (sessions(found[::2]), sessions(found[1::2])) == (3, 2)
+        found = visit(shop, *[["other"]] * 3, *[["default"]] * 3)
+        assert (sessions(found[:3]), sessions(found[3:])) == (3, 2)
         server.execute("ALTER DATABASE shop_durable CONNECTION LIMIT 15")
         assert sessions(visit(shop, *[["default"]] * 3)) == 3
 
@@ -200,6 +214,7 @@ def test_a_session_that_has_died_or_failed_over_meanwhile_fails_no_task(
             server.execute("SELECT pg_reload_conf()")
             read_only = "SHOW default_transaction_read_only"
             wait_until(lambda: server.execute(read_only).fetchone() == ("on",))
+        first.connect().close()  # the server accepts this only after it has told all sessions
         proxy.lead_to(other)
 
     faults = {
@@ -224,4 +239,28 @@ def test_a_session_that_has_died_or_failed_over_meanwhile_fails_no_task(
     is_kept = [one.session == later.session for one, later in pairwise(found[1:])]
     assert is_kept == [True, False, False, False, False]
     assert found[-1].session[1] == urlsplit(other).port
+    assert {state for _, state in shop.stored_calls()} == {"done"}
+
+
+def test_with_tls_a_session_is_kept_until_a_fork_or_the_promotion_of_its_standby(
+    shop_with, other, postgres, lab
+):
+    tls = {"ssl": "on", "ssl_cert_file": "cert.pem", "ssl_key_file": "key.pem"}
+    standby = postgres.copied("standby", lab.port(), tls, follows_through=urlsplit(other).port)
+    certificate(standby.cluster)
+    for file in standby.cluster.glob("*.pem"):
+        os.chown(file, standby.cluster.stat().st_uid, -1)
+    with running(standby), standby.connect() as server:
+        settings = {"OPTIONS": {"sslmode": "require"}}
+        shop = shop_with("durable", standby.url_of("shop_other"), settings=settings, **PATIENT)
+        calls = [["other"], ["other"], ["other", "fork"], ["other"], ["other", "ORM", "promoted"]]
+        shop.evaluate(MODULE, f"visit_all(*{calls!r}, ['other'])")
+        shop.worker("-c 1")
+        wait_until(lambda: shop.notes("waiting"))
+        server.execute("SELECT pg_promote(wait_seconds => 600)")
+        shop.open("promoted")
+        found = visits(shop, 6)
+        shop.wait_until_settled()
+    is_kept = [one.session == later.session for one, later in pairwise(found[1:])]
+    assert is_kept == [True, False, False, True]
     assert {state for _, state in shop.stored_calls()} == {"done"}

@@ -168,8 +168,13 @@ def _server_state(raw: Raw) -> list[bytes | None]:
 
 
 def _take(alias: str, database: _Database) -> tuple[Raw, _Session] | None:
-    """Return the kept session if it has been reset, and still responds."""
+    """Return the kept session if it has been reset, and still responds.
+
+    If the alias has none, the oldest session makes room for the new connection. Otherwise a project
+    with a database for each tenant would fill its server.
+    """
     if (kept := _kept.pop(alias, None)) is None:
+        _end_session_of(next(iter(_kept.copy()), alias))
         return None
     (raw, its), is_usable = kept, False
     try:
@@ -199,8 +204,7 @@ def _keep(raw: Raw) -> None:
         # Whatever the task still holds, such as a cursor, now belongs to a closed connection.
         raw.pgconn, raw._closed = _ended(), True
         its.idle_since = time.monotonic()
-        if earlier := _kept.pop(db.alias, None):
-            _end(earlier[0])
+        _end_session_of(db.alias)
         _kept[db.alias] = psycopg.Connection(pgconn), its
         _has_kept.set()
 
@@ -217,10 +221,15 @@ def _end(raw: Raw) -> None:
     raw.close()
 
 
-def _end_kept(idle_for: float = 0, **_: Any) -> None:
+def _end_session_of(alias: str) -> None:
+    if kept := _kept.pop(alias, None):
+        _end(kept[0])
+
+
+def _end_kept(idle_for: float = 0) -> None:
     for alias, (_raw, its) in _kept.copy().items():
-        if time.monotonic() - its.idle_since >= idle_for and (kept := _kept.pop(alias, None)):
-            _end(kept[0])
+        if time.monotonic() - its.idle_since >= idle_for:
+            _end_session_of(alias)
 
 
 def _end_idle() -> None:

@@ -2,7 +2,7 @@
 
 import os
 import sys
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 import psycopg
 from celery import signals
@@ -25,6 +25,8 @@ SELECT 1, current_setting('app.tenant', true), current_user::text, current_setti
 SET_TENANT = "SELECT set_config('app.tenant', '7', true)"
 #: What earlier tasks have kept, and the connections that Django has announced to this one.
 held, created = [], []
+#: The gate of each visit so far.
+gates = []
 connection_created.connect(
     lambda connection, **_: hasattr(connection, "is_sekalis") or created.append(connection.alias),
     weak=False,
@@ -37,6 +39,8 @@ def change_limits(**_):
     if module := sys.modules.get("operations.celery.child.kept_sessions"):
         for name in ("LONGEST_IDLE", "OLDEST", "BUSY"):
             setattr(module, name, float(os.environ.get(name, getattr(module, name))))
+        briefly = module._briefly  # only the gate "silent" needs the deadline for a response
+        module._briefly = lambda: briefly() if gates[-1:] == ["silent"] else nullcontext()
         if "TRUSTS_ALL" in os.environ:
             module.session_changes.undone_by_reset = lambda _raw: lambda _sql: True
 
@@ -97,6 +101,7 @@ def fail(_db):
 HARMLESS = {
     "nothing": lambda _: None,
     "ORM": use_orm,
+    "both databases": lambda _: Group.objects.count(),
     "iterator": leave_iterator,
     "COPY": lambda db: copy_out("SELECT 1", db),
     "time-out": sql("SET statement_timeout = 77000"),
@@ -132,6 +137,7 @@ HARMFUL = {
 
 @app.task
 def visit(alias, action="nothing", gate=""):
+    gates.append(gate)
     if gate:
         note("waiting", gate)
         wait_at(gate)
