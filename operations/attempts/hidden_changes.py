@@ -42,7 +42,8 @@ UNION SELECT is_relation, name, COALESCE(
 COMMENT = re.compile(r"--[^\n]*|/\*.*?\*/", re.DOTALL)
 _CHANGES_SESSION = re.compile(
     r"\bset_config\s*\((?!(?:(?!set_config)[^;])*,\s*true\s*\)\s*(?:;|$))"
-    r"|(?:^|[;']|\b(?:begin|then|else|loop)\b)\s*(?:set\s+(?!local\b|constraints\b)|listen\s)"
+    r"|(?:^|[;'$]|\b(?:begin|then|else|loop)\b)"
+    r"\s*(?:(?:re)?set\s+(?!local\b|constraints\b)|listen\s)"
     r"|\bpg_(?:try_)?advisory_lock|\btemp(?:orary)?\s+table\b"
 )
 _CHANGES_TRANSACTION = re.compile(
@@ -52,6 +53,11 @@ _CHANGES_TRANSACTION = re.compile(
 
 def words(text: str) -> list[str]:
     return re.findall(r"[\w$]+", text)
+
+
+def _word_of(name: str) -> str:
+    """The word by which a name is found in SQL. A quoted one, such as "order-line", has several."""
+    return max(words(name.lower()), key=len, default=name)
 
 
 def relations(raw: psycopg.Connection[Any], *, for_transaction: bool = False) -> set[str]:
@@ -64,10 +70,10 @@ def relations(raw: psycopg.Connection[Any], *, for_transaction: bool = False) ->
     cursor = psycopg.ClientCursor(raw).execute(_DEFINITIONS, built_in)
     cursor.nextset()
     rows = cursor.fetchall()
-    sources = [(name.lower(), COMMENT.sub(" ", text or "").lower()) for _, name, text in rows]
+    sources = [(_word_of(name), COMMENT.sub(" ", text or "").lower()) for _, name, text in rows]
     changing: set[str] = set()
     found = {name for name, text in sources if changes.search(text)}
     while found:
         changing |= found
         found = {name for name, text in sources if not found.isdisjoint(words(text))} - changing
-    return changing & {name.lower() for is_relation, name, _ in rows if is_relation}
+    return changing & {_word_of(name) for is_relation, name, _ in rows if is_relation}
