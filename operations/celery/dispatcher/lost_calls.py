@@ -33,6 +33,9 @@ log = logs.get_logger(__name__)
 
 #: How many calls of one queue and priority a search reads.
 BATCH = 200
+#: One of so many searches reads a batch of every queue. Calls that are stored under one queue and
+#: priority may have gone different ways, for example to the brokers of two applications.
+THOROUGH_EVERY = 12
 
 _SENT_AGAIN = "are sent again"
 _NO_WORKER = "are sent again once a worker with make_durable() reads it"
@@ -84,12 +87,15 @@ class Search:
     def __init__(self) -> None:
         #: The receipts at the last search. Workers have since claimed or held what they had then.
         self._receipts: _Receipts | None = None
+        self._count = 0
 
     def resend(self, kinds: list[str]) -> int:
         """Publish again what is lost. Returns how many."""
         earlier, latest = self._receipts, receipts.read()
+        self._count += 1
         # A queue that still has its oldest message has the later ones too, so one row is enough.
-        calls = [_Overdue.of(row) for row in delivery.find_overdue(kinds, 1)]
+        limit = 1 if self._count % THOROUGH_EVERY else BATCH
+        calls = [_Overdue.of(row) for row in delivery.find_overdue(kinds, limit)]
         doubtful = _find_lost(calls, earlier, latest)
         doubtful += [call for call in calls if call.needs_correction]
         if queues := [call.row["queue"] or "" for call in doubtful]:

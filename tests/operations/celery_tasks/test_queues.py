@@ -5,7 +5,7 @@ from datetime import timedelta
 from unittest import mock
 
 import pytest
-from celery import group
+from celery import Celery, group
 from django.db import transaction
 from django.db.models import F
 from django.db.models.functions import Now
@@ -13,6 +13,7 @@ from kombu import Queue
 from kombu.transport.redis import Transport
 
 from operations import testing
+from operations.celery import make_durable
 from operations.celery.caller import after_commit
 from operations.celery.calls import connections, publishing, receipts
 from operations.celery.dispatcher import dispatching, lost_calls
@@ -24,7 +25,15 @@ from tests.lab.nodes import add_node
 from tests.lab.proxy import Proxy
 from tests.lab.waiting import wait_until
 from tests.operations.broker.conftest import rabbit_server
-from tests.operations.celery_tasks.test_make_durable import app, echo, make_overdue, resend, take
+from tests.operations.celery_tasks.conftest import closing
+from tests.operations.celery_tasks.test_make_durable import (
+    app,
+    declare,
+    echo,
+    make_overdue,
+    resend,
+    take,
+)
 
 __all__ = ["app", "echo", "rabbit_server"]
 
@@ -204,6 +213,22 @@ def test_a_search_reads_one_call_of_a_queue_that_has_lost_none(app, echo):
         assert (resend(), read.call_count) == (0, 2)
         take(app)
         assert (resend(), read.call_count) == (5, 2 + 2 + 5)
+
+
+def test_a_lost_call_is_found_behind_a_queue_of_the_same_name_in_another_broker(
+    app, echo, locks, settings
+):
+    settings.SEKALI_DEPLOYMENT = "production"
+    with closing(Celery("reports", broker=locks.url, set_as_current=False, fixups=[])) as second:
+        make_durable(second)
+        echo.delay()
+        make_overdue()
+        lost = declare(second, "report").delay()
+        take(second)
+        Operation.objects.filter(pk=lost.id).update(due_at=Now())
+        add_node(queues=["celery"])
+        wait_until(lambda: dispatching.resend_lost(["celery:echo", "celery:report"]), every=0)
+        assert (ids(take(second)), len(take(app))) == ([lost.id], 1)
 
 
 def test_a_search_does_not_connect_to_redis_for_each_queue(app, echo, broker):
