@@ -170,6 +170,13 @@ def reused_database(lab: Lab, migrated_template: str) -> Iterator[ReusedDatabase
 
 
 @pytest.fixture
+def statement_counts(postgres: PostgresServer, database: str) -> None:
+    """Empty ``pg_stat_statements``. Once earlier tests have filled it, it drops entries at will."""
+    with postgres.connect(connections["default"].settings_dict["NAME"]) as session:
+        session.execute("SELECT pg_stat_statements_reset()")
+
+
+@pytest.fixture
 def database(
     postgres: PostgresServer,
     reused_database: ReusedDatabase,

@@ -59,6 +59,7 @@ def pages_of_acceptance(user: int) -> int:
 
 
 @pytest.mark.full
+@pytest.mark.usefixtures("statement_counts")
 def test_accepting_costs_the_same_for_an_owner_with_many_operations(
     broker: ValkeyServer, settings: Settings
 ) -> None:

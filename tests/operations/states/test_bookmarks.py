@@ -61,6 +61,7 @@ def pages_of(work):
 
 
 @pytest.mark.full
+@pytest.mark.usefixtures("statement_counts")
 def test_an_operation_costs_at_most_five_times_as_much_and_does_not_grow(database):
     backlog(3_100, FIFO, resource="r")
     waiting = due() + due()

@@ -53,7 +53,7 @@ def make_attempts() -> None:
             states.settle(held.row, ending, retention=RETENTION)
 
 
-@pytest.mark.usefixtures("database")
+@pytest.mark.usefixtures("statement_counts")
 @pytest.mark.parametrize(("statistics", "pages"), [("VACUUM ANALYZE", 400), ("ANALYZE", 2_000)])
 @pytest.mark.full
 def test_a_plan_made_on_an_idle_platform_does_not_read_a_later_backlog(
