@@ -21,10 +21,10 @@ def exports(package: str, *homes: str) -> Callable[[str], Any]:
     :param homes: the package's modules that have those names. They are searched in this order
     """
     namespace = vars(sys.modules[package])
-    namespace["__dir__"] = lambda: {*namespace, *namespace["__all__"]}
+    namespace["__dir__"] = lambda: {*namespace, *namespace.get("__all__", ())}
 
     def find(name: str) -> Any:
-        if name in namespace["__all__"]:
+        if name in namespace.get("__all__", ()):
             for home in homes:
                 if name in (names := vars(import_module(f"{package}.{home}"))):
                     return namespace.setdefault(name, names[name])

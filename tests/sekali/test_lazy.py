@@ -23,7 +23,8 @@ def test_each_exported_name_is_found_and_no_other(package):
 
 def test_before_django_is_set_up_a_package_has_its_modules_and_its_hooks():
     script = """
-import sys, operations
+import sys, locks, operations
+locks.leases.backends.postgres.prune, locks.leases.forced_release.register_guard
 assert set(operations.__all__) < set(dir(operations))
 assert "operations.schedules" not in sys.modules
 import operations.celery

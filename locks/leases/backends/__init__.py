@@ -1,1 +1,8 @@
 """Where leases are stored: keys on a Valkey or Redis server, or rows in Postgres."""
+
+from typing import TYPE_CHECKING
+
+from sekali import lazy
+
+if not TYPE_CHECKING:
+    __getattr__ = lazy.exports(__name__)
