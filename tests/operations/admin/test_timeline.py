@@ -214,7 +214,7 @@ def test_children_are_counts_that_link_to_their_lists(chief):
     testing.drain()
     links = re.findall(r'href="([^"]+)">(\d+) (\w+)</a>', page_of(chief, handle))
     assert [link[1:] for link in links] == [("2", "done"), ("1", "refused")]
-    for address, count, state in links:
+    for (address, count, _), state in zip(links, ("done", "failed"), strict=True):
         listed = chief.get(html.unescape(address)).context["cl"].result_list
         assert [child.state for child in listed] == [state] * int(count)
 
