@@ -69,6 +69,7 @@ class ScheduleForm(LateForm, forms.Form):
     )
     every = IntervalField(required=False)
     arguments = PayloadField(
+        initial=dict,
         required=False,
         widget=forms.Textarea(attrs={"rows": 3}),
         help_text='A JSON object with the arguments by name, such as {"tenant_id": 7}.',
