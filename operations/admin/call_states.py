@@ -76,7 +76,9 @@ def row(values: dict[str, Any], ids: list[UUID], *, is_complete: bool) -> list[d
         with bounded_queries():
             found = Counter(call_filter.with_ids(ids).values_list(STATE, flat=True))
         counts = {state: Count(found[state], is_complete) for state in covered}
-    counts = {state: counts.get(state) or _count(state, values) for state in MEANINGS}
+    if not values["q"]:  # a search may take seconds, so it is not repeated for other states
+        counts |= _count_each([state for state in MEANINGS if state not in counts], values)
+    counts = dict.fromkeys(MEANINGS, Count()) | counts
     numbers, exact = zip(*counts.values(), strict=True)
     return [
         {
@@ -89,19 +91,24 @@ def row(values: dict[str, Any], ids: list[UUID], *, is_complete: bool) -> list[d
     ]
 
 
-def _count(state: str, values: dict[str, Any]) -> Count:
-    if values["q"]:  # a search may take seconds, so it is not repeated for other states
-        return Count()
-    try:
-        with bounded.within(COUNT_TIME):
-            calls, where = listed(
-                Operation.objects.all(), values | {"state": state, "before": None}
-            )
-            if not where:
-                return Count(bounded_count(calls), is_exact=True)
-            found = call_filter.find(calls, where, call_filter.Limits(COUNTED, COUNT_TIME / 1000))
-            return Count(len(found.ids + found.mixed), found.is_complete)
-    except OperationalError as error:
-        if not isinstance(error.__cause__, QueryCanceled):
-            raise
-        return Count()
+def _count_each(states: list[str], values: dict[str, Any]) -> dict[str, Count]:
+    """The counts share a transaction. A slow count ends it, and the rest get a new transaction."""
+    counts = {}
+    while states:
+        try:
+            with bounded.within(COUNT_TIME):
+                while states:
+                    state, *states = states
+                    counts[state] = _count(values | {"state": state, "before": None})
+        except OperationalError as error:
+            if not isinstance(error.__cause__, QueryCanceled):
+                raise
+    return counts
+
+
+def _count(values: dict[str, Any]) -> Count:
+    calls, where = listed(Operation.objects.all(), values)
+    if not where:
+        return Count(bounded_count(calls), is_exact=True)
+    found = call_filter.find(calls, where, call_filter.Limits(COUNTED, COUNT_TIME / 1000))
+    return Count(len(found.ids + found.mixed), found.is_complete)

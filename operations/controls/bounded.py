@@ -16,10 +16,11 @@ def within(milliseconds: int) -> Iterator[None]:
     all at the end of the table.
     """
     with transaction.atomic(), sql_cursor() as cursor:
-        for setting in ("enable_seqscan", "enable_mergejoin", "enable_hashjoin", "jit"):
-            cursor.execute(f"SET LOCAL {setting} = off")
-        # With less, a bitmap of 100,000 scattered rows degrades to whole pages.
-        cursor.execute("SET LOCAL work_mem = '32MB'")
-        cursor.execute(f"SET LOCAL statement_timeout = {milliseconds}")
+        off = ("enable_seqscan", "enable_mergejoin", "enable_hashjoin", "jit")
+        # With less memory, a bitmap of 100,000 scattered rows degrades to whole pages.
+        limits = {"work_mem": "32MB", "statement_timeout": str(milliseconds)}
+        settings = (dict.fromkeys(off, "off") | limits).items()
+        changes = ", ".join(f"set_config('{name}', '{value}', true)" for name, value in settings)
+        cursor.execute(f"SELECT {changes}")
         yield
         transaction.set_rollback(True)  # restores the settings under ATOMIC_REQUESTS too
