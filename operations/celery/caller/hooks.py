@@ -18,6 +18,7 @@ from celery.exceptions import SoftTimeLimitExceeded, TaskPredicate
 from celery.result import AsyncResult
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
+from kombu import serialization
 
 from locks.transactions import commit_hooks, is_in_test_case, reopened
 from operations.celery.caller import after_commit, call_path, database, left_out, results
@@ -112,6 +113,8 @@ def store_calls_on_commit(db: Any) -> None:
     if calls and database.transaction_takes_calls():
         for call in calls:
             call.store()
+        for call in calls[:-1]:
+            call.ignore_changes()
 
 
 def _allow_time(db: Any) -> None:
@@ -144,8 +147,9 @@ class _CallOnCommit:
         self._context, self._parent = copy_context(), task.app.current_worker_task
         self._request = self._parent and self._parent.request
         self._captured = json.loads(chain.capture() or "{}"), chain.default_scope()
-        #: The arguments with which the call was made.
+        #: The state of the arguments with which the call was made, and their JSON.
         self._made_with: object = None
+        self._json: object = None
         self._task_id: str | None = None
         self._hooks: list[Hook] = []
         self._error: Exception | None = None
@@ -164,6 +168,10 @@ class _CallOnCommit:
             why = f"The call of {self._task.name} has broken the transaction."
             raise self._error or transaction.TransactionManagementError(why)
 
+    def ignore_changes(self) -> None:
+        """Ignore what later calls did to shared arguments. Celery sends this call first."""
+        self._made_with = self._made_with and self._context.run(self._state)
+
     def __call__(self) -> None:
         if not self._is_made():
             self._context.run(self._apply, {})
@@ -178,7 +186,7 @@ class _CallOnCommit:
 
     def _is_made(self) -> bool:
         """Whether the call is made. It is made again if an earlier hook has filled its list."""
-        if self._made_with is None or self._made_with == self._arguments():
+        if self._made_with is None or self._is_unchanged():
             return self._made_with is not None
         write = partial(database.write, self._task.app, in_outage=lambda _: None)
         call = next(self.stored(), None)
@@ -196,22 +204,34 @@ class _CallOnCommit:
         """Whether other calls may rely on the row. After the commit, any process can join it."""
         db = connections[DEFAULT_DB_ALIAS]
         is_joined = not db.in_atomic_block or any(
-            hook._task_id == call.task_id and hook._made_with == hook._arguments()
+            hook._task_id == call.task_id and hook._made_with and hook._is_unchanged()
             for _, hook, _ in commit_hooks(db)
             if isinstance(hook, _CallOnCommit)
         )
         return is_joined and bool(call.kind.unique) and not call.has_own_key
 
-    def _arguments(self) -> object:
+    def _is_unchanged(self) -> bool:
+        """Whether the arguments have the same state or the same JSON as when the call was made.
+
+        The state alone changes when a cache is filled, and the JSON alone may contain the time.
+        """
+        return self._made_with == self._state() or bool(self._json and self._json == self._encode())
+
+    def _state(self) -> object:
         """Return a value that changes with the arguments. ``repr()`` may hide a change."""
-        arguments = self._given[:2], self._options.get("args"), self._options.get("kwargs")
-        for describe in (pickle.dumps, repr):
-            with suppress(Exception):
-                return describe(arguments)
-        return "unknown"
+        return self._describe(pickle.dumps) or self._encode() or self._describe(repr) or "unknown"
+
+    def _encode(self) -> object:
+        is_json = self._options.get("serializer", self._task.serializer) == "json"
+        return self._describe(partial(serialization.dumps, serializer="json")) if is_json else None
+
+    def _describe(self, dump: Callable[[Any], object]) -> object:
+        with suppress(Exception):
+            return dump((self._given[:2], self._options.get("args"), self._options.get("kwargs")))
+        return None
 
     def _note_arguments(self) -> None:
-        self._made_with = self._arguments()
+        self._json, self._made_with = self._encode(), self._state()
 
     def _apply(self, more: dict[str, Any]) -> None:
         with chain.inheriting(*self._captured), ExitStack() as stack:

@@ -5,6 +5,7 @@ import sys
 import threading
 from contextlib import suppress
 from datetime import datetime, timedelta
+from types import SimpleNamespace
 
 import pytest
 from celery import signals
@@ -296,3 +297,45 @@ def test_a_change_that_comes_too_late_is_logged(echo, caplog):
         echo.delay_on_commit(ids := [1])
     assert Operation.objects.get().state == "done"
     assert "task_not_corrected" in caplog.text
+
+
+class Basket(SimpleNamespace):
+    """Only its total is sent, and its ``repr()`` shows nothing."""
+
+    __repr__ = object.__repr__
+
+    def __json__(self):
+        return self.total
+
+
+@pytest.mark.parametrize(
+    "hook",
+    [
+        lambda values: setattr(values[0], "cache", 1),
+        lambda values: values.append(values.pop().lower()),
+    ],
+    ids=["cache", "equal string"],
+)
+def test_a_change_that_is_not_sent_repeats_no_unique_call(app, hook):
+    task, values = declare_unique(app, unique="{order}"), [Basket(total=1), "paid", "paid"]
+    with transaction.atomic():
+        transaction.on_commit(lambda: hook(values))
+        task.delay_on_commit(7, values)
+    assert lists_of(task) == [[1, "paid", "paid"]]
+
+
+def test_a_receiver_of_a_later_call_repeats_no_unique_call(app, before_publish):
+    task, ids = declare_unique(app, unique="{order}"), []
+    before_publish(lambda: ids.append(len(ids)))
+    with transaction.atomic():
+        task.delay_on_commit(7, ids)
+        task.delay_on_commit(8, ids)
+    assert lists_of(task) == [[0], [0, 1]]
+
+
+def test_a_hook_changes_an_object_that_cannot_be_pickled(either):
+    basket = Basket(total=1, lock=threading.Lock())
+    with transaction.atomic():
+        transaction.on_commit(lambda: setattr(basket, "total", 2))
+        either.delay_on_commit(basket)
+    assert sent(either.app) == [2]
