@@ -58,6 +58,7 @@ def _judging(task: Any, strategy: Callable[..., Any], consumer: Any) -> Callable
     """Wrap Celery's strategy, so that it gets only the messages that are to run."""
 
     def receive(message: Any, body: Any, ack: Any, *args: Any, **options: Any) -> Any:
+        message.sekali_consumer = consumer
         if (verdict := _verdict(task, message, consumer)) is Verdict.LATER:
             return _receive_later(consumer, message)
         ticket = Ticket.read(message.headers)
@@ -67,7 +68,6 @@ def _judging(task: Any, strategy: Callable[..., Any], consumer: Any) -> Callable
             requeueing.put_back(task.app, message, ticket, yields=bool(ticket.requeued))
         if verdict is not Verdict.RUN:
             return ack(get_logger(__name__), (Exception,))
-        message.sekali_consumer = consumer
         try:
             return strategy(message, body, ack, *args, **options)
         except (ContentDisallowed, DecodeError, InvalidTaskError) as error:

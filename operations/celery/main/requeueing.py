@@ -125,7 +125,10 @@ def _copy(app: Any, received: Any, queue: str) -> Message:
     """Return a copy for this queue alone. Its exchange would give one to other queues too."""
     message, info = Message.received(app, received, queue), received.delivery_info
     message.headers[_ORIGINAL] = {name: info[name] for name in _KEPT if info.get(name)}
-    if queue in app.amqp.queues.consume_from:  # otherwise the broker has forwarded the message
+    names = set(app.amqp.queues.consume_from)
+    if (consumer := vars(received).get("sekali_consumer")) and (tasks := consumer.task_consumer):
+        names.update(each.name for each in tasks.queues)  # Celery 5.6 omits those of add_consumer
+    if queue in names:  # otherwise the broker has forwarded the message
         message.options |= {"exchange": "", "routing_key": queue}
     return message
 

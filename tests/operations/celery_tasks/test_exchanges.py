@@ -1,6 +1,7 @@
 """Probes and copies reach a call's worker, although only RabbitMQ knows where its route ends."""
 
 import secrets
+from types import SimpleNamespace
 
 import pytest
 from django.db.models.functions import Now
@@ -108,3 +109,12 @@ def test_our_worker_says_nothing_about_the_task_of_another_service(app, new_queu
     search()
     assert "echo" in tasks_in(received(app, ours))
     assert "stub" not in tasks_in(received(app, theirs))
+
+
+def test_a_copy_for_a_queue_of_add_consumer_passes_no_exchange(app, new_queue, echo):
+    echo.apply_async(queue=(added := new_queue("topic")))
+    with app.connection_for_write() as connection:
+        message = wait_until(lambda: added(connection).get(no_ack=True))
+    message.sekali_consumer = SimpleNamespace(task_consumer=SimpleNamespace(queues=[added]))
+    requeueing.put_back(app, message, publishing.Ticket.read(message.headers))
+    assert [each.delivery_info["exchange"] for each in received(app, added)] == [""]
