@@ -190,7 +190,10 @@ def test_the_page_follows_a_task_until_it_is_killed(shop, page):
     shop.do("Permission.objects.get(codename='view_attemptlog').user_set.set(User.objects.all())")
     (pages := shop.path / "pages").write_text("60")
     id = shop.do("print(render_catalogue.delay())")
-    page.goto(f"{shop.url}operations/operation/{id}/change/")
+    # Only the primary key leads to the same call for ever. The id of a chain does not.
+    with page.expect_request(lambda request: request.resource_type == "fetch") as refresh:
+        page.goto(f"{shop.url}operations/operation/{id}/change/")
+    assert page.locator("[name=_selected_action]").input_value() in refresh.value.url
     says(page, "Log of attempt 1 so far", "rendered page 60")
     look(page, "live")
     log, typed = page.locator("[id^=log-] pre"), page.get_by_role("search").locator("input")

@@ -3,11 +3,13 @@
 "use strict";
 
 const seconds = () => Number(document.getElementById("progress")?.dataset.seconds);
+// The id of a chain leads to another call as the chain goes on, so a call's page names its own address.
+const followed = document.getElementById("progress")?.dataset.address ?? location.href;
 
 async function refresh() {
   if (!document.hidden) {
     try {
-      const answer = await fetch(location.href, { credentials: "same-origin" });
+      const answer = await fetch(followed, { credentials: "same-origin" });
       const page = new DOMParser().parseFromString(await answer.text(), "text/html");
       document.body.classList.toggle("stale", !page.getElementById("progress"));
       if (page.getElementById("progress")) {
