@@ -15,7 +15,6 @@ from django.db.models import Q, QuerySet
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.utils.html import format_html
 
-from operations.admin.pages import refuse
 from operations.admin.read_only import SearchForm, bounded_count
 from operations.celery.calls import finding
 from operations.choices import OPEN
@@ -78,7 +77,7 @@ class OperationSearchForm(CallFields, SearchForm):
 def or_named_task(request: HttpRequest, page: HttpResponse) -> HttpResponse:
     """Lead from a search that has found nothing to the task whose short name it is.
 
-    The text may also be an argument or a username, and then the page only links to the task. A
+    If the text is also an argument or a username, or fits several tasks, the page only links. A
     redirect puts the task in the address, so that an action has the calls that the list has shown.
     """
     found = getattr(page, "context_data", {}).get("cl")
@@ -87,17 +86,13 @@ def or_named_task(request: HttpRequest, page: HttpResponse) -> HttpResponse:
     text = found.form.cleaned_data["q"]
     kept = {name: value for name, value in request.GET.items() if name not in ("q", "p", "before")}
     is_partial = request.GET.get("before") or (found.by_argument and found.by_argument.before)
-    if found.result_count or is_partial:
-        for name in kind_names.ending_with(text):
-            link = '<a href="?{}">Show the calls of the task {}</a> instead.'
-            messages.info(request, format_html(link, urlencode(kept | {"kind": name}), name))
-        return page
-    try:
-        name = kind_names.completed(text)
-    except kind_names.Ambiguous as error:
-        return refuse(request, error)
-    address = f"{request.path}?{urlencode(kept | {'kind': name})}"
-    return page if name == text else HttpResponseRedirect(address)
+    queries = {name: urlencode(kept | {"kind": name}) for name in kind_names.ending_with(text)}
+    for name, query in queries.items():
+        if len(queries) == 1 and not (found.result_count or is_partial):
+            return HttpResponseRedirect(f"{request.path}?{query}")
+        link = '<a href="?{}">Show the calls of the task {}</a> instead.'
+        messages.info(request, format_html(link, query, name))
+    return page
 
 
 def by_argument(rows: QuerySet[Any], values: dict[str, Any]) -> finding.Found | None:

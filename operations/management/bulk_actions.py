@@ -91,7 +91,8 @@ class BulkActions:
         pattern = self.options["pattern"] or "*"
         # A ``DurableTask`` has a kind for each further queue.
         if not any(name.startswith(f"{CELERY_PREFIX}{pattern}@") for name in names):
-            pattern = whole_name(pattern)
+            cancels = self.options["action"] == "cancel" and bool(self.options["reason"])
+            pattern = whole_name(pattern, drops_calls=cancels)
         patterns = CELERY_PREFIX + pattern, f"{CELERY_PREFIX}{pattern}@*"
         tasks = [name for name in names if any(fnmatchcase(name, each) for each in patterns)]
         operations = [

@@ -44,7 +44,14 @@ def test_pages_and_commands_find_the_task(call, chief):
     for page in (LETTERS, GROUPS):
         assert chief.get(page, {"kind": "render_pdf"}).context["cl"].result_count == 1
     command("sekali_tasks", "run", "render_pdf", "--reason=A test")
-    assert "Cancelled calls: 1" in command("sekali_tasks", "cancel", "render_pdf", "--reason=x")
+    assert "Calls to cancel: 1" in command("sekali_tasks", "cancel", "render_pdf")
+
+
+@pytest.mark.parametrize("line", ["sekali_tasks cancel", "dead_letters discard --kind"])
+def test_a_script_that_names_a_removed_task_drops_no_other_calls(call, line):
+    call(WHOLE)
+    with pytest.raises(CommandError, match=f"needs the whole name. Did you mean '{WHOLE}'"):
+        command(*line.split(), "tasks.render_pdf", "--reason=It has moved")
 
 
 def test_an_ambiguous_name_is_refused_with_the_candidates(call, chief):
@@ -55,8 +62,10 @@ def test_an_ambiguous_name_is_refused_with_the_candidates(call, chief):
     for line in lines:
         with pytest.raises(CommandError, match=choices):
             command(*line.split(), "render_pdf", "--reason=A test")
-    for page, field in ((LIST, "q"), (LIST, "kind"), (LETTERS, "kind"), (GROUPS, "kind")):
-        response = chief.get(page, {field: "render_pdf"})
+    search = chief.get(LIST, {"q": "render_pdf"}).text
+    assert all(f'href="?kind={name}"' in search for name in (WHOLE, "blog.render_pdf"))
+    for page in (LIST, LETTERS, GROUPS):
+        response = chief.get(page, {"kind": "render_pdf"})
         assert (response.status_code, choices in response.text) == (400, True)
     assert choices in chief.post(PAUSE, {"kinds": "render_pdf", "reason": "A test"}).text
 
