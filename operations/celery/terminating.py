@@ -111,9 +111,9 @@ def _ask_worker(operation: Operation, tell: Callable[[bool, str], object]) -> No
         tell(False, f"The broker is not available ({redact(str(error))}). {unsure}")
         return
     if id in str(reply.get("ok")):
-        tell(True, f"{name} has terminated it.")
+        tell(True, f"The worker {name} has terminated it.")
     else:
-        tell(False, f"{name} has not confirmed the termination. {unsure}")
+        tell(False, f"The worker {name} has not confirmed the termination. {unsure}")
 
 
 def _address(operation: Operation) -> tuple[Any, str]:
