@@ -115,6 +115,6 @@ def _finding(cause: Row) -> Finding:
         "dead-letters",
         subject=cause["subject"],
         page=("lettergroup", signature) if signature else ("lettergroup",),
-        calls=Calls("dead", cause["kind"]) if cause["kind"] else None,
+        calls=Calls("dead", cause["kind"], cause=signature or "") if cause["kind"] else None,
         facts=(cause["subject"], f"dead {cause['kind']} {cause['error']}", "dead letters"),
     )

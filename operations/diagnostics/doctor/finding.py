@@ -19,22 +19,34 @@ class Calls:
     """The calls that a finding is about.
 
     :param of_operations: without a kind, whether they are operations rather than Celery calls
+    :param cause: the signature of their dead letters, by which only letters can be listed
     """
 
     state: str
     kind: str = ""
     queue: str = ""
     of_operations: bool = False
+    cause: str = ""
+
+    @property
+    def model(self) -> str:
+        """The model whose list in the admin has them."""
+        return "deadletter" if self.cause else "operation"
 
     @property
     def query(self) -> str:
         """The query string of their list in the admin."""
+        if self.cause:
+            return urlencode({"group": self.cause, "kind": self.kind})
         values = {"state": self.state, "kind": self.kind, "queue": self.queue}
         return urlencode({name: value for name, value in values.items() if value})
 
     @property
     def command(self) -> str:
         """The command that lists them."""
+        if self.cause:
+            options = ["--group", self.cause, "--kind", self.kind]
+            return f"manage.py dead_letters list {shlex.join(options)}"
         name = self.kind.removeprefix(CELERY_PREFIX)
         words = [glob.escape(name)] if name else []
         words += ["--state", self.state, *(["--queue", self.queue] if self.queue else [])]

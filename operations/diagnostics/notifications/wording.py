@@ -57,7 +57,7 @@ def texts_of(finding: Finding) -> dict[str, str]:
     """The texts of its notice. In a project without an admin, a command lists the calls."""
     action, link = one_line(finding.action), link_to(finding.page)
     if finding.calls and link:
-        link = f"Calls: {link_to(['operation'])}?{finding.calls.query}\n{link}"
+        link = f"Calls: {link_to([finding.calls.model])}?{finding.calls.query}\n{link}"
     elif finding.calls:
         action += f"\nCalls: {one_line(finding.calls.command)}"
     return {"problem": one_line(finding.problem), "action": action, "link": link}

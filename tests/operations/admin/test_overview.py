@@ -61,7 +61,7 @@ def test_problems_come_first_and_link_to_the_runbook(chief):
     dead_letter()
     page = read(chief, f"{ADMIN}overview/")
     assert page.index("has left 1 dead letter") < page.index("Throughput")
-    assert f'?state=dead&amp;kind={KIND}">Show the calls' in page
+    assert f'&amp;kind={KIND}">Show the calls' in page
     urls = set(re.findall(r'href="([^"]+)">Runbook', page))
     assert f"{ADMIN}overview/runbook/dead-letters.md" in urls
     for url in urls:

@@ -81,12 +81,23 @@ def test_advice_that_stands_for_a_problem_is_a_problem(mail_task, worker, chief)
 
 
 def test_failures_join_their_dead_letters_only_with_the_same_error(durable_app, worker, chief):
-    id = declare(durable_app, lambda: 1 / 0, name="shop.divide").delay().id
+    declare(durable_app, lambda: 1 / 0, name="shop.divide").delay()
     testing.drain()
-    problem = the_only_problem(chief, id).problem
+    (problem,) = (finding.problem for finding in shown(chief))
     assert re.match(r"ZeroDivisionError in shop.divide has left 1 .* 100.0% of", problem)
     Attempt.objects.update(error_type="TimeoutError")
     assert len(shown(chief)) == 2
+
+
+def test_a_cause_leads_only_to_its_own_calls(durable_app, worker, chief):
+    divide = declare(durable_app, lambda by: 1 / by, name="shop.divide")
+    for by in (0, 0, "one"):
+        divide.delay(by)
+    testing.drain()
+    links = re.findall(r'"\.\./([^"]+)">Show the calls', chief.get(f"{ADMIN}overview/").text)
+    lists = [chief.get(ADMIN + unescape(link)).context["cl"] for link in links]
+    assert [each.result_count for each in lists] == [2, 1]
+    assert [len(listed_by(line)) for line in re.findall("Calls: (.*)", doctor())] == [2, 1]
 
 
 def test_each_pause_is_one_problem(durable_app, worker, chief):
