@@ -188,7 +188,7 @@ class _CallOnCommit:
         """Whether the call is made. It is made again if an earlier hook has filled its list."""
         if self._made_with is None or self._is_unchanged():
             return self._made_with is not None
-        write = partial(database.write, self._task.app, in_outage=lambda _: None)
+        write: Any = partial(database.write, self._task.app, in_outage=lambda _: None)
         call = next(self.stored(), None)
         if call and self._may_be_joined(call):
             write(partial(plain_calls.close_unique_key, call.id))
