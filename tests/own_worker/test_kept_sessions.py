@@ -21,6 +21,7 @@ pytestmark = pytest.mark.full
 MODULE = "shop.sessions"
 #: With these, no session ends because of the time that has passed.
 PATIENT = dict.fromkeys(("LONGEST_IDLE", "OLDEST", "BUSY"), "3600")
+STAGES = ["durable", pytest.param("absent", marks=pytest.mark.release)]
 ROLE = "pg_database_owner"
 TABLES = """
 CREATE TABLE audited (number int); CREATE TABLE watched (number int); CREATE TABLE log (number int);
@@ -144,14 +145,15 @@ def test_a_child_keeps_no_more_sessions_than_one_task_has_needed(shop_with, othe
     assert (sessions(found[::2]), sessions(found[1::2]), sessions(found)) == (1, 1, 2)
 
 
-def test_with_django_tenants_each_task_runs_in_its_own_schema(shop_with, other):
-    shop = shop_with("durable", other, ADD_ONS="tenants", **PATIENT)
+@pytest.mark.parametrize("stage", STAGES)
+def test_with_django_tenants_each_task_runs_in_its_own_schema(shop_with, other, stage):
+    shop = shop_with(stage, other, ADD_ONS="tenants", **PATIENT)
     shop.worker("-c 1")
     for name, results in shop.evaluate("clients.scenario", "run()").items():
         assert {row for result in results for row in result} == {f"{name}: row of {name}"}
     shop.evaluate(MODULE, "visit_all(*[['default']] * 3)")
     found = visits(shop, 3)
-    assert sessions(found) == 1
+    assert sessions(found) == (1 if stage == "durable" else 3)
     assert {each.seen[3] for each in found} == {"public"}
 
 
@@ -200,8 +202,9 @@ def test_behind_pgbouncer_a_task_sends_no_reset_and_has_its_own_client(shop_with
     assert not [request for request in proxy.requests if b"DISCARD" in request]
 
 
+@pytest.mark.parametrize("stage", STAGES)
 def test_a_session_that_has_died_or_failed_over_meanwhile_fails_no_task(
-    shop_with, other, postgres, lab
+    shop_with, other, postgres, lab, stage
 ):
     def end_session(last):
         with first.connect() as server:
@@ -226,7 +229,7 @@ def test_a_session_that_has_died_or_failed_over_meanwhile_fails_no_task(
     }
     first = postgres.copied("first", lab.port(), {})
     with running(first), Proxy(first.url_of("shop_other")) as proxy:
-        shop = shop_with("durable", proxy.url, **PATIENT)
+        shop = shop_with(stage, proxy.url, **PATIENT)
         calls = [["other"], ["other"], *(["other", "ORM", gate] for gate in faults)]
         shop.evaluate(MODULE, f"visit_all(*{calls!r})")
         shop.worker("-c 1")
@@ -237,9 +240,11 @@ def test_a_session_that_has_died_or_failed_over_meanwhile_fails_no_task(
         found = visits(shop, len(calls))
         shop.wait_until_settled()
     is_kept = [one.session == later.session for one, later in pairwise(found[1:])]
-    assert is_kept == [True, False, False, False, False]
+    assert is_kept == [stage == "durable", False, False, False, False]
     assert found[-1].session[1] == urlsplit(other).port
-    assert {state for _, state in shop.stored_calls()} == {"done"}
+    assert [each.seen for each in found] == [found[0].seen] * len(calls)
+    if stage == "durable":
+        assert {state for _, state in shop.stored_calls()} == {"done"}
 
 
 def test_with_tls_a_session_is_kept_until_a_fork_or_the_promotion_of_its_standby(
