@@ -11,14 +11,15 @@ import psycopg
 
 #: Whether it is a table or view, its name, and its source or the names of what it uses. A view's
 #: definition could be read only with a lock, and ``pg_depend`` leaves out built-in functions.
-#: A table also uses its partitions, and the tables to which its changes cascade.
-#: Compiling this query would take seconds.
+#: A table also uses its partitions, its domains, and the tables to which its changes cascade.
+#: A domain counts as a table, because a cast names it. Compiling this query would take seconds.
 _DEFINITIONS = r"""
 SET LOCAL jit = off;
 WITH own AS (SELECT oid FROM pg_namespace WHERE nspname <> ALL(%(built_in)s)), trees AS (
     SELECT ev_class AS relation, ev_action::text AS tree FROM pg_rewrite
     UNION ALL SELECT polrelid, concat(polqual, polwithcheck) FROM pg_policy
     UNION ALL SELECT adrelid, adbin::text FROM pg_attrdef
+    UNION ALL SELECT tgrelid, tgqual::text FROM pg_trigger WHERE tgqual IS NOT NULL
     UNION ALL SELECT conrelid, conbin::text FROM pg_constraint WHERE contype = 'c'
     UNION ALL SELECT inhparent, ':relid ' || inhrelid FROM pg_inherits
     UNION ALL SELECT confrelid, ':relid ' || conrelid FROM pg_constraint
@@ -27,6 +28,8 @@ WITH own AS (SELECT oid FROM pg_namespace WHERE nspname <> ALL(%(built_in)s)), t
     SELECT true AS is_relation, relname AS name, tree FROM trees JOIN pg_class ON oid = relation
     WHERE relnamespace IN (TABLE own) AND relkind <> 'm'
     UNION ALL SELECT false, proname, prosqlbody::text FROM pg_proc WHERE pronamespace IN (TABLE own)
+    UNION ALL SELECT true, typname, conbin::text FROM pg_constraint
+    JOIN pg_type ON pg_type.oid = contypid WHERE typnamespace IN (TABLE own)
 )
 SELECT false, proname::text, concat(prosrc, array_to_string(ARRAY[''] || proconfig, ';set local '))
 FROM pg_proc JOIN pg_language ON pg_language.oid = prolang
@@ -34,6 +37,12 @@ WHERE (lanispl OR lanname = 'sql') AND pronamespace IN (TABLE own)
 UNION SELECT true, relname, proname FROM pg_trigger
     JOIN pg_class ON pg_class.oid = tgrelid JOIN pg_proc ON pg_proc.oid = tgfoid
 WHERE NOT tgisinternal
+UNION SELECT true, relname, typname FROM pg_type
+    JOIN pg_depend ON refclassid = 'pg_type'::regclass AND refobjid IN (pg_type.oid, typarray)
+    JOIN pg_class ON classid = 'pg_class'::regclass AND pg_class.oid = objid
+WHERE typtype = 'd' AND typnamespace IN (TABLE own)
+UNION SELECT true, typname, typbasetype::regtype::text FROM pg_type
+WHERE typtype = 'd' AND typnamespace IN (TABLE own)
 UNION SELECT is_relation, name, COALESCE(
     (SELECT proname || '(' FROM pg_proc WHERE found[1] = 'funcid' AND oid = found[2]::oid),
     (SELECT relname FROM pg_class WHERE found[1] = 'relid' AND oid = found[2]::oid)

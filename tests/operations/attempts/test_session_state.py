@@ -305,6 +305,9 @@ FIRES = "CREATE TRIGGER fired BEFORE DELETE ON {} FOR EACH ROW EXECUTE FUNCTION 
 FIRED = "CREATE FUNCTION fired() RETURNS trigger LANGUAGE plpgsql {} AS $$ BEGIN {}; END $$;"
 SETS = FIRED.format("", "PERFORM setter()")
 CASCADES = "CREATE TABLE child (n int REFERENCES used ON DELETE CASCADE);"
+DOMAIN = "CREATE DOMAIN checked int CHECK ({} > 0); ALTER TABLE used ADD m checked"
+NESTED = DOMAIN.replace(";", "; CREATE DOMAIN checked_too checked;") + "_too"
+FIRES_IF = FIRES.replace("ROW", "ROW WHEN (setter() > 0)")
 STANDARD = "CREATE FUNCTION standard() RETURNS int RETURN setter();"
 
 
@@ -326,6 +329,11 @@ STANDARD = "CREATE FUNCTION standard() RETURNS int RETURN setter();"
         ((CASCADES + SETS + FIRES.format("child")).replace("child", '"its-child"'), False),
         (f"{CASCADES} {SETS} {FIRES.format('child')}", False),
         (f"{STANDARD} ALTER TABLE used ALTER n SET DEFAULT standard()", False),
+        (DOMAIN.format("abs(VALUE)"), True),
+        (DOMAIN.format("setter()"), False),
+        (DOMAIN.format("setter()") + "[]", False),
+        (NESTED.format("setter()"), False),
+        (FIRED.format("", "NULL") + FIRES_IF.format("used"), False),
     ],
 )
 def test_no_reset_undoes_a_setting_that_a_table_makes_for_one_transaction(
