@@ -70,13 +70,13 @@ def _row(entry: Any, now: datetime) -> tuple[Any, str | None, int | None]:
 
     A row that is made anew has another id, and a row that is switched on again was saved at
     another time. A row whose last run is set back has counted the earlier call. Beats may disagree
-    on that count shortly after a run.
+    on that count shortly after a run, and a one-off row is due only with a count of zero.
     """
     model = getattr(entry, "model", None)
     saved_at = getattr(model, "date_changed", None)
     is_new = saved_at and entry.last_run_at in (saved_at, saved_at - _BEFORE_START)
     is_counted = saved_at and _in_utc(now) - _in_utc(entry.last_run_at) > _KNOWN_TO_ALL_BEATS
-    runs = entry.total_run_count if is_counted else None
+    runs = entry.total_run_count if is_counted and not getattr(model, "one_off", False) else None
     return getattr(model, "pk", None), str(saved_at) if is_new else None, runs
 
 

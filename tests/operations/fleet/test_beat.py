@@ -120,6 +120,15 @@ def test_beats_may_disagree_on_the_count_of_runs_only_after_a_recent_run(app, mi
     assert len(keys - {None}) == count
 
 
+def test_a_one_off_entry_keeps_its_key_however_late_a_killed_beat_returns(app):
+    saved_at = datetime.now(UTC)
+    entry = beat.ScheduleEntry("once", schedule=60, last_run_at=saved_at, app=app)
+    entry.model = SimpleNamespace(pk=1, date_changed=saved_at, one_off=True)
+    first, later = (ticks.key_of(app, entry, saved_at + timedelta(minutes=n), "") for n in (1, 60))
+    assert first is not None
+    assert first == later
+
+
 @pytest.mark.parametrize(
     ("when", "since", "due"),
     [
