@@ -174,8 +174,10 @@ class Diary:
         try:
             key = ticks.key_of(self._app, entry, following.last_run_at, self._owner["deployment"])
             earlier = self._own_keys.pop(entry.name, ())
-            # This beat makes a tick again only because somebody has reset the entry's last run.
-            self._due = entry, None if key in earlier else key
+            # This beat makes a tick again because somebody has reset the entry's last run, unless
+            # django-celery-beat has rebuilt its heap from an entry whose run it has counted.
+            is_reset = key in earlier and following.total_run_count <= entry.total_run_count + 1
+            self._due = entry, None if is_reset else key
             self._own_keys[entry.name] = key, *earlier[:3]
             if len(self._own_keys) > OWN_KEYS:
                 del self._own_keys[next(iter(self._own_keys))]

@@ -358,3 +358,18 @@ def test_restarts_of_django_celery_beat_do_not_put_off_a_first_call(site):
     first, restarted, switched_off, switched_on, has_run = after_restarts(site, code)
     assert has_run < first == restarted < switched_on
     assert switched_off is None
+
+
+@pytest.mark.full
+def test_an_entry_that_django_celery_beat_uses_twice_makes_one_call(site):
+    code = """
+        process.Diary(scheduler := DatabaseScheduler(current_app))
+        for _ in range(2):
+            PeriodicTask.objects.update(last_run_at="2020-01-01T00:00Z", total_run_count=0)
+            entry = scheduler.Entry(PeriodicTask.objects.get(), app=current_app)
+            for _ in range(2):  # it rebuilds its heap without reading the row again
+                scheduler.reserve(entry)
+                scheduler.apply_entry(entry)
+                seen.append(Operation.objects.count())
+    """
+    assert after_restarts(site, code) == [1, 1, 2, 2]
