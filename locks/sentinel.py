@@ -61,7 +61,7 @@ def place_of(url: str) -> str:
 
 
 def pool_for(url: str, **options: Any) -> ConnectionPool:
-    """A pool for either form of address. ``options`` are those of redis-py."""
+    """A pool for either form of address. ``options`` are passed to redis-py."""
     url, options = completed(url, conf), _DEFAULTS | options
     if url.startswith("unix"):
         options = {name: value for name, value in options.items() if name not in _ONLY_TCP}
@@ -74,7 +74,7 @@ def pool_for(url: str, **options: Any) -> ConnectionPool:
 
 
 def client_for(url: str, **options: Any) -> "redis.Redis":
-    """A client for either form of address. ``options`` are those of redis-py."""
+    """A client for either form of address. ``options`` are passed to redis-py."""
     client = redis.Redis(connection_pool=pool_for(url, **options))
     client.auto_close_connection_pool = True
     return client

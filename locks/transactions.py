@@ -45,7 +45,7 @@ def open_blocks(connection: Any) -> list[Any]:
 
 
 def is_in_test_case(connection: Any) -> bool:
-    """Whether the open transaction is that of a ``TestCase``, which never commits."""
+    """Whether the open transaction belongs to a ``TestCase``, which never commits."""
     return any(block._from_testcase for block in open_blocks(connection))
 
 
@@ -53,7 +53,7 @@ def is_in_test_case(connection: Any) -> bool:
 def reopened(connection: Any) -> Iterator[None]:
     """Inside ``commit()``, go on with the ``atomic()`` block that Django has just left.
 
-    Any error rolls the transaction back. Django itself does that only for those of the database.
+    Any error rolls the transaction back. Django itself does that only for database errors.
     """
     connection.in_atomic_block = True
     try:

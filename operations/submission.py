@@ -138,7 +138,7 @@ class Submission:
     ) -> payload.Input:
         """Validate the input with the kind's serializer.
 
-        :param url: URL parameters. One that is named like a field is the input of that field
+        :param url: URL parameters. A parameter named like a field is the input of that field
         :param make: returns the serializer for ``data=``
         :param check: runs the validation
         :raises ValidationError: errors by field

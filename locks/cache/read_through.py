@@ -272,7 +272,7 @@ def _decode_checked_into(found: Found, key: str, raw: bytes, server: CacheServer
 
 
 def _decode_into(found: Found, key: str, value: StoredValue, server: CacheServer) -> None:
-    """Decode a value. One that cannot be decoded is deleted, and counts as missing."""
+    """Decode a value. If it cannot be decoded, it is deleted, and counts as missing."""
     try:
         found[key] = server.decoded(value.body)
     except Exception:  # other code wrote it, and the serializer may raise anything

@@ -82,7 +82,7 @@ _ANSWERS: dict[bytes, type[AlreadyLoaded | LoadGranted | LoadRunning]] = {
 
 @dataclass(frozen=True, slots=True)
 class Fill:
-    """A loaded value to store. ``version`` is that of its :class:`LoadGranted`.
+    """A loaded value to store. ``version`` comes from its :class:`LoadGranted`.
 
     The value is fresh for ``ttl`` seconds, and may be served for ``stale`` seconds more.
     """

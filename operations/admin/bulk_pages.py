@@ -193,7 +193,7 @@ def _what_is_shown(request: HttpRequest, found: bulk_runs.Preview, began: dateti
 def _as_shown(request: HttpRequest, calls: CallFilter) -> tuple[CallFilter, list[int] | None]:
     """The filter and the counted calls of the preview. A script may post without one.
 
-    :raises ValueError: the field is not that of this page
+    :raises ValueError: the field does not belong to this page
     """
     if "shown" not in request.POST:
         return calls, None

@@ -49,7 +49,7 @@ class LateForm(forms.BaseForm):
 
     def _tell_of_change(self, name: str, stored: Any) -> None:
         """The person sees the new value now, and may send the form again to replace it."""
-        data: Any = self.data.copy()  # type: ignore[attr-defined]  # that of a request is frozen
+        data: Any = self.data.copy()  # type: ignore[attr-defined]  # a request's data is frozen
         data[self.add_initial_prefix(name)] = self.fields[name].prepare_value(stored)
         self.data = data
         now = "empty" if stored in (None, "") else visible(Truncator(stored).chars(100))

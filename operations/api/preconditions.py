@@ -48,7 +48,7 @@ class Precondition:
         """Compare with the current version.
 
         :param version: None: the resource does not exist
-        :param state: that of an operation, for its ETag
+        :param state: an operation's state, for its ETag
         :raises ApiProblem: 412, the version is another one
         """
         if version is not None and (self.versions is None or version in self.versions):

@@ -141,7 +141,7 @@ class Claim(FencedClaim):
     ) -> list[Handle[Any]]:
         """Enqueue a child for each mapping of arguments, and return their ended handles in order.
 
-        Children inherit the owner, scope and priority. One that failed or was cancelled has ended;
+        Children inherit the owner, scope and priority. A failed or cancelled child has ended;
         a dead one keeps this operation waiting until an operator replays or discards it.
         """
         is_finished = self._enter(name, "children")
@@ -277,7 +277,7 @@ class Claim(FencedClaim):
         return not (self.kind.compensate and finished & steps.WITH_EFFECTS)
 
     def retry_step_of(self, error: BaseException) -> None:
-        """The attempt ends with this error. If it is that of a step, the next one tries again."""
+        """The attempt ends with this error. If a step raised it, the next attempt tries again."""
         if self._interruption is not None:
             self._errors.disown(self._interruption)
         if rows := self._errors.behind(error):

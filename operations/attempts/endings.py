@@ -105,7 +105,7 @@ def stops_process(error: BaseException) -> bool:
 
 
 def ending_of(error: BaseException, claim: Claim) -> Ending:
-    """Classify an exception that a handler raised. One that cannot be read gets an ending too."""
+    """Classify an exception that a handler raised, even if the exception cannot be read."""
     try:
         return error.ending() if isinstance(error, Decided) else _classify(error, claim)
     except _DATABASES:

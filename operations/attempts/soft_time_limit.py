@@ -4,7 +4,7 @@ Celery raises ``SoftTimeLimitExceeded`` wherever the process is when the signal 
 may arrive late. Then the exception would hit the settling of this attempt, an attempt at another
 operation, or a child process that waits for work.
 
-A process with one attempt calls :func:`expire` from a signal's handler. One with many calls
+A process with one attempt calls :func:`expire` from a signal's handler. A process with many calls
 :meth:`Timer.interrupt` from another thread. The functions here concern the calling thread.
 
 Neither raises in the middle of a query, which would leave the connection unusable. The query is

@@ -123,7 +123,7 @@ def push_dead_letter(client: Redis, queue: str, item: bytes, why: str) -> None:
 
 
 def _dead_message(entry: bytes) -> DeadMessage:
-    """Read an entry of the dead letter queue. One that another program wrote is all body."""
+    """Read an entry of the dead letter queue. An entry from another program is all body."""
     head, _, raw = entry.partition(b"\n")
     try:
         about: dict[str, Any] = json.loads(head)

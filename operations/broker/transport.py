@@ -138,7 +138,7 @@ class SentinelTransport(redis.SentinelTransport):
 
 
 class SSLTransport(pyamqp.SSLTransport):
-    """Verifies each node of a cluster by its own name. kombu expects that of the first node."""
+    """Verifies each node of a cluster by its own name. kombu expects the first node's name."""
 
     def establish_connection(self) -> Any:
         client: Any = self.client

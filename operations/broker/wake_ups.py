@@ -18,7 +18,7 @@ from operations.states.fronts import Fronts
 from operations.states.messages import Envelope
 from sekali.conf import conf
 
-#: Seconds between two wake-ups of a kind whose queue is full of those of other kinds.
+#: Seconds between two wake-ups of a kind whose queue is full of other kinds' wake-ups.
 SHARED_INTERVAL = 1.0
 
 

@@ -37,7 +37,7 @@ def uses_redis() -> bool:
 
 
 def needs_redis() -> bool:
-    """Whether a Redis may be asked. One that is there for other reasons keeps our counters."""
+    """Whether a Redis may be asked. A server that is there anyway keeps our counters."""
     return (
         uses_redis()
         or os.getenv("REDIS_URL") == conf.LOCKS_URL

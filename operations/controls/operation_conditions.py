@@ -58,7 +58,7 @@ def first_id(moment: float) -> uuid.UUID:
 
 
 def _in_queue(name: str) -> Q:
-    """Release 0.5 kept a call's queue only in its payload. The default is that of the kind."""
+    """Release 0.5 kept a call's queue only in its payload. The default is the kind's queue."""
     kinds = [kind.name for kind in registry.kinds() if kind.queue == name]
     of_kind = Q(kind__in=kinds, payload__celery__sekali__queue__isnull=True)
     return Q(queue=name) | Q(Q(payload__celery__sekali__queue=name) | of_kind, queue=None)

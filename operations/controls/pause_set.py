@@ -61,7 +61,7 @@ def patterns_of(pause: Pause) -> list[str]:
 
 
 def key_of(patterns: Iterable[str]) -> str:
-    """The key of a pause of kinds, as release 0.7 makes it. That of a queue names its control."""
+    """The key of a pause of kinds, as release 0.7 makes it. A queue's key names its control."""
     return f"pause {digest(sorted(patterns))[:16]}"
 
 

@@ -186,7 +186,7 @@ def _path_of(app: Any) -> str:
 
 
 def running_deployments() -> set[str]:
-    """Those whose calls a live node sends, even if their workers are scaled to zero."""
+    """The deployments whose calls a live node sends, even if their workers are scaled to zero."""
     names = {row["deployment"] for row in fetch_all(_NODES, {}) if row["is_live"]}
     return deployments.with_synonyms(names)
 

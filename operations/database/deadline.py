@@ -82,7 +82,7 @@ def within(
 def unless_busy(seconds: float | None = None) -> AbstractContextManager[None]:
     """Like :func:`within`, but wait for as long as the server says that it is at work.
 
-    :param seconds: by default those of the enclosing block, or else ``USUAL``
+    :param seconds: by default the limit of the enclosing block, or else ``USUAL``
     """
     outer = _limits.get()
     default = outer.unless_busy if outer.unless_busy < math.inf else USUAL
@@ -161,7 +161,7 @@ def _is_ready(raw: psycopg.Connection[Any], events: int) -> bool:
 
 
 def _is_busy(raw: psycopg.Connection[Any]) -> bool:
-    """Whether the server may be working on the statement. One that will not tell may be."""
+    """Whether the server may be working on the statement. It may be if it will not tell."""
     info = raw.info
     server: dict[str, Any] = {"host": info.host, "hostaddr": info.hostaddr, "port": info.port}
     server |= {"password": info.password, "connect_timeout": math.ceil(TO_CONNECT)}

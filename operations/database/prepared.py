@@ -162,7 +162,7 @@ class Plans:
         results: list[Result] = []
         for answer in answers:
             if answer.status == ExecStatus.FATAL_ERROR:
-                # An error behind the last result is that of this statement's own commit.
+                # An error behind the last result comes from this statement's own commit.
                 return results[: len(commands) - 1], self._error(answer)
             results.append(commands[len(results)][0].read(answer))
         return results, None

@@ -82,7 +82,7 @@ def largest(limit: int) -> list[LetterGroup]:
 
 
 def filtered(rows: list[LetterGroup]) -> list[LetterGroup]:
-    """Remove hidden values from the groups' messages. Each is that of its newest dead letter."""
+    """Remove hidden values from the groups' messages, which come from their newest letters."""
     newest = DeadLetter.objects.filter(signature=OuterRef("pk")).order_by("-pk")
     stored = LetterGroup.objects.filter(pk__in=[row.pk for row in rows])
     ids = dict(stored.values_list("pk", Subquery(newest.values("operation")[:1])))

@@ -37,7 +37,7 @@ def sent_etags(header: str) -> list[str]:
 def etag(version: int, state: str = "") -> str:
     """Return the strong ETag of a version, quotes included.
 
-    :param state: that of an operation
+    :param state: an operation's state
     """
     return f'"{version}-{state}"' if state else f'"{version}"'
 

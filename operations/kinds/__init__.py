@@ -15,7 +15,7 @@
 ``conversion``         values that are slightly off their annotation
 ``serializer_fields``  reads the fields of a serializer
 ``fields``             strict fields for serializers
-``own_serializers``    those of kinds that declare none
+``own_serializers``    serializers for kinds that declare none
 ``value_text``         how pages write a value, and how it is read back
 ``value_reader``       reads a typed value by its parameter's annotation or default
 ``value_fields``       the form field for a typed value

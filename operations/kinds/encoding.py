@@ -118,7 +118,7 @@ class Writer:
         self._left = 0
         #: What was read from iterators and querysets, so that both forms have the same items.
         self._items: dict[int, tuple[Any, list[Any]]] = {}
-        #: Each object with its form and size. One that occurs again is only counted.
+        #: Each object with its form and size. An object that occurs again is only counted.
         self._objects: dict[int, tuple[Any, Any, int]] = {}
         self._listed: set[tuple[type, str]] = set()
         #: The content of each ``SecretStr`` and the like that :meth:`encode` has met.

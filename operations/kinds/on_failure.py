@@ -42,7 +42,7 @@ def on_failure_of(kind: Kind, callback: Callable[..., Any], defaults: Mapping[st
         ) from error
 
     def handler(claim: Any, /, *data: Any, **arguments: Any) -> Awaitable[None] | None:
-        if kind.batch:  # by position, since the name is that of a list
+        if kind.batch:  # by position, since the name stands for a list
             data, arguments = tuple(arguments.values()), {}
         elif kind.signature:
             arguments = kind.signature.defaults | arguments

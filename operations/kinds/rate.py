@@ -36,6 +36,6 @@ def parse_rate(text: str) -> Rate | None:
 def refilled(tokens: float, rate: float, seconds: float) -> float:
     """The tokens of a bucket that has gained ``rate`` a second for so long.
 
-    It holds those of one second at most, but always has room for one. A rate of 0 empties it.
+    It holds one second's tokens at most, but always has room for one. A rate of 0 empties it.
     """
     return min(max(1.0, rate), tokens + rate * seconds) if rate > 0 else 0.0

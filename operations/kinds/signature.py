@@ -267,7 +267,7 @@ class Signature:
     :raises TypeError: a parameter cannot be passed by name
     """
 
-    #: The function takes a batch, and its one annotation is that of an item.
+    #: The function takes a batch, and its one annotation describes an item.
     takes_items = False
 
     def __init__(self, function: Callable[..., Any]) -> None:

@@ -7,7 +7,7 @@ from django.db.models.lookups import Exact
 
 
 def in_canvas(id: str) -> Q:
-    """The id is that of its root task, or of the group with which it begins."""
+    """A canvas has the id of its root task, or of the group with which it begins."""
     return _has("id", id)
 
 

@@ -123,7 +123,7 @@ def workers() -> list[Worker]:
 
 
 def capacities(names: Iterable[str]) -> dict[str, Capacity]:
-    """Those of these workers that have announced one.
+    """The capacity of each of these workers that has announced it.
 
     :raises LeaseUnavailable: the server does not answer
     """

@@ -98,7 +98,7 @@ def _streamed(span: Span) -> Iterator[None]:
 
 @contextmanager
 def _in_transaction(span: Span) -> Iterator[None]:
-    api: Any = sentry_sdk  # these functions are those of version 2
+    api: Any = sentry_sdk  # these functions exist only in version 2
     is_root = span.type != "call" and api.get_current_span() is None
     with (
         api.start_transaction(op=span.type, name=span.name)

@@ -31,7 +31,7 @@ class Span:
         empty if there is none
     :param link: the place in another trace of what has caused this work
     :param fields: ids and results; may be added until the end
-    :param queue: that of an attempt
+    :param queue: an attempt's queue
     :param error: the type of the error, if the work has failed; may be set until the end
     """
 

@@ -150,7 +150,7 @@ class Enqueuer(Generic[P, R]):
         :param name: 1 to 150 characters, unique among all kinds, owners and scopes
         :param cron: with ``timezone``, or else ``every``: as in :func:`operation`
         :param arguments: by name; they are validated now
-        :param overlap: by default that of the kind
+        :param overlap: by default the kind's ``overlap``
         :raises TypeError, ValueError: an option or argument is wrong; nothing is stored
         """
         if other := self._options.keys() - {"owner", "scope", "priority"}:

@@ -112,7 +112,7 @@ def repetition_of(row: Any, captured: str | None) -> Submission:
     submission = Submission(
         kind, owner=row.owner_id, priority=row.priority, captured=captured, input=_input(kind, row)
     )
-    submission.scope = row.scope  # even an empty one, which would become that of this process
+    submission.scope = row.scope  # even if empty, or this process's scope would be used
     return submission
 
 

@@ -197,7 +197,7 @@ def start(
 
     :param pace: counts only for running again
     :param at_once: leave no time to undo it
-    :param counted: that of a :class:`Preview`. The run touches no other operation
+    :param counted: what a :class:`Preview` has counted. The run touches no other operation
     :param limit: take only so many, the oldest first
     :returns: the run, and whether it is new
     :raises ValueError: the reason is empty, the filter is invalid, or nothing matches it

@@ -65,7 +65,7 @@ def collect(run: ReplayRun, deadline: float) -> None:
 
 
 def cancel_next(run: ReplayRun, deadline: float) -> None:
-    """Cancel the next operations. One that a transaction has locked waits for a later step."""
+    """Cancel the next operations. A locked operation waits for a later step."""
     state = CallFilter.of(run).state
     # It may have gone from one sort of waiting to another.
     applies = UNFINISHED if state in ("", "running") else STATES["pending"]

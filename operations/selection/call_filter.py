@@ -55,7 +55,7 @@ class CallFilter:
         return Operation.objects.filter(self.conditions()).order_by()
 
     def conditions(self) -> Q:
-        """Those of :meth:`rows`."""
+        """The conditions that :meth:`rows` applies."""
         since, until = (None if at is None else at.timestamp() for at in (self.since, self.until))
         kinds, found = self.kinds, Q(scope=self.scope) if self.scope else Q()
         if self._may_be_in_loops():

@@ -84,7 +84,7 @@ def start(
 ) -> tuple[ReplayRun, bool]:
     """Start a run over the open dead letters that match now, or find the equal run that goes on.
 
-    :param pace: by default that of :class:`Pace`
+    :param pace: by default ``Pace()``
     :param force: replay also what is outdated
     :param payload: for the filter of one dead letter: its new payload, from ``payload_edit``
     :param idempotency_key: the same key of the same author starts one run

@@ -27,7 +27,7 @@ from operations.states.shared_sql import (
     batch_parameters,
 )
 
-#: The size of the batch that ``o`` may join. One that has failed alone stays alone.
+#: The size of the batch that ``o`` may join. An item that has failed alone stays alone.
 _MOST = """CASE WHEN o.cancel_requested OR o.bugs > 0 OR o.losses > 0 THEN 1
     ELSE LEAST(o.batch_limit, %(batch)s::int) END"""
 

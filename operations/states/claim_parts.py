@@ -66,7 +66,7 @@ _SLOT = f"""CASE WHEN %(shares)s THEN (
     ) AS taken, generate_series(0, count) AS free WHERE (free = ANY(slots)) IS NOT TRUE
 ) ELSE 0 END"""
 
-#: Since when it has waited only for a worker. The parameter ``sent_at`` is that of the message.
+#: Since when it has waited only for a worker. The parameter ``sent_at`` comes from the message.
 _QUEUED_AT = """CASE WHEN o.sent_at IS NULL
     THEN LEAST(GREATEST(o.due_at, %(sent_at)s::timestamptz), statement_timestamp())
     ELSE LEAST(o.sent_at, %(sent_at)s::timestamptz) END"""

@@ -61,7 +61,7 @@ def claim(
     :param fifo: the kind keeps the order of its operations
     :param durable: wait until the claim is stored on disk. An atomic handler need not, because its
         final commit flushes both
-    :param sent_at: that of the message, see :class:`Envelope`
+    :param sent_at: when the message was sent, see :class:`Envelope`
     :param limited: with False, the kind's rate and concurrency limits do not count
     :returns: None if the operation may not start now, is not pending, or is locked
     :raises IntegrityError: another operation took the resource at the same moment

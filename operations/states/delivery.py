@@ -77,7 +77,7 @@ class Found(NamedTuple):
     """A call, as a worker that has one of its messages needs it."""
 
     stage: Stage
-    #: That of its last claim, or 0.
+    #: The epoch of its last claim, or 0.
     epoch: int
     #: When its latest message was sent, as a timestamp. It is 0 while it has none.
     sent: float

@@ -81,7 +81,7 @@ CLAIM_IS_ALIVE = """
 ))
 """
 
-#: When an operation that is given back may start again. One that is to be cancelled does not wait.
+#: When an operation that is given back may start again. It does not wait if it is to be cancelled.
 AFTER_DELAY = """
 statement_timestamp() + CASE WHEN cancel_requested THEN 0 ELSE %(delay)s END * interval '1 second'
 """
@@ -91,7 +91,7 @@ statement_timestamp() + CASE WHEN cancel_requested THEN 0 ELSE %(delay)s END * i
 IS_READY = "finished_at IS NULL AND state <> 'running' AND NOT asleep"
 #: The order in which those start, as these indexes have it.
 START_ORDER = "priority * -1, seq"
-#: Ready, and its time has come. One with ``sent_at`` is left to its own message.
+#: Ready, and its time has come. An operation with ``sent_at`` is left to its own message.
 IS_DUE = """finished_at IS NULL AND state <> 'running' AND NOT asleep AND sent_at IS NULL
     AND due_at <= statement_timestamp() AND not_before <= statement_timestamp()"""
 

@@ -261,7 +261,7 @@ WAKE_IF_SIGNALLED = f"""{_WAKE} AND o.waiting ->> 'type' = 'signal' AND EXISTS (
 
 
 def wake(ids: Sequence[uuid.UUID]) -> None:
-    """Make pending operations due now. One that still has to wait goes back to sleep."""
+    """Make pending operations due now. An operation that must still wait goes back to sleep."""
     if ids:
         execute(_WAKE, {"ids": list(ids)})
 

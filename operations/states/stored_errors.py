@@ -117,7 +117,7 @@ def _exception_class(path: str) -> type[Exception]:
     with suppress(ImportError, AttributeError, ValueError):
         if issubclass(cls := pkgutil.resolve_name(path), Exception):
             return cls  # type: ignore[no-any-return]
-    # It is created at run time, as those of boto3 are. The newest is the one in use.
+    # The class is created at run time, as in boto3. The newest class is in use.
     return [cls for cls in _subclasses(Exception) if _path(cls) == path][-1]
 
 

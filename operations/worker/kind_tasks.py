@@ -114,7 +114,7 @@ def use_threads(executor: Callable[[str], Executor], per_connection: float) -> N
 
 
 class KindTask(Task):
-    """Takes a message of its kind. One that names no operation goes to the dead letter queue.
+    """Takes a message of its kind. If it names no operation, it goes to the dead letter queue.
 
     The worker gives each task a tracer, which runs it between Celery's signals. Here the tracer
     runs once for each attempt, under the id of its operation, and not once for the message.

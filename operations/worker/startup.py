@@ -128,7 +128,7 @@ def _allow_for_size_at_start(worker: Any) -> None:
         return
     limit = conf.SEKALI_CHILD_MEMORY
     conf.SEKALI_CHILD_MEMORY = max(limit, 2 * psutil.Process().memory_info().rss >> 20)
-    if worker.max_memory_per_child == limit << 10:  # and not that of Celery's command line
+    if worker.max_memory_per_child == limit << 10:  # Celery's command line has set none
         worker.max_memory_per_child = conf.SEKALI_CHILD_MEMORY << 10
 
 

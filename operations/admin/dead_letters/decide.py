@@ -84,7 +84,7 @@ def decide(
 ) -> HttpResponse:
     """The same for a filter that has been read.
 
-    :param calls_at: the address of the list of operations, if the filter is that of its dead calls
+    :param calls_at: the address of the list of operations, if the filter selects its dead calls
     :raises InvalidFilter: the arguments of too many calls would have to be read
     """
     if request.method != "POST" and not request.user.has_perm(access.VIEW):

@@ -99,7 +99,7 @@ class ReplayRunAdmin(ReadOnlyAdmin):
 
 
 class ControlForm(forms.Form):
-    """What people type for an action. One that needs no rate does not look at it."""
+    """What people type for an action. An action that needs no rate ignores the field."""
 
     reason = ReasonField(required=False)
     rate = Number(required=False)

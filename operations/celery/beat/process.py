@@ -112,7 +112,7 @@ class Diary:
         self._last_compared = ""
         #: The entry that has just become due, and the key of its tick.
         self._due: tuple[Any, str | None] = None, None
-        #: By the entry's name, so that frequent entries do not displace those of a daily one.
+        #: By the entry's name, so that frequent entries do not displace a daily entry's keys.
         self._own_keys: dict[str, tuple[str | None, ...]] = {}
         for entry in scheduler.schedule.values() if self._is_fixed else ():
             last_at = entry.last_run_at if entry.total_run_count else None

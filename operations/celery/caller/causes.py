@@ -29,7 +29,7 @@ class Cause(Enum):
 def cause_of(headers: Mapping[str, Any], options: Mapping[str, Any]) -> Cause:
     """Return why the call with these headers is made.
 
-    :param options: those of ``send_task()``
+    :param options: the options of ``send_task()``
     """
     run, origin = running.current.get(), places.origin.get()
     if run and _is_retry(run, headers):

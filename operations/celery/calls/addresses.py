@@ -75,6 +75,6 @@ def _node(url: str) -> str:
         host = "localhost"
     port = parts.port or _PORTS.get(scheme)
     path = (parts.path or "").strip("/") or ("0" if scheme in ("redis", "sentinel") else "")
-    if database := parts.query.get("virtual_host"):  # the path is that of a socket
+    if database := parts.query.get("virtual_host"):  # the path names a socket
         path += f"/{database}"
     return f"{scheme}://{host}{f':{port}' if port else ''}{f'/{path}' if path else ''}"

@@ -94,7 +94,7 @@ class QueueState(NamedTuple):
 def state_of(
     app: Any, producer: Any, queue: str, shared_channel: Callable[[Any], Any] | None = None
 ) -> QueueState:
-    """Ask the broker about a queue. One that does not exist, or can never be used, is empty.
+    """Ask the broker about a queue. A missing or unusable queue counts as empty.
 
     :param shared_channel: gives a producer's channel for several questions. Only Redis uses it,
         where each new channel opens two connections. RabbitMQ closes a channel after an error

@@ -17,7 +17,7 @@ from operations.observability import redaction
 from operations.observability.redaction import HIDDEN
 from sekali.celery_kinds import CELERY_PREFIX
 
-#: Other headers may repeat the arguments, and the canvas has those of further calls.
+#: Other headers may repeat the arguments, and the canvas has the arguments of further calls.
 _SHOWN = ("id", "task", "retries", "eta", "expires", "group", "root_id", "parent_id", "origin")
 _MASKS = ("argsrepr", "kwargsrepr")
 #: Characters of a mask that are parsed. A longer one hides all that it stands for.

@@ -37,7 +37,7 @@ _CANVAS = ("callbacks", "errbacks", "chain", "chord")
 _OPTIONAL = ("shadow", "eta", "expires", "group", "group_index", "parent_id", "stamped_headers")
 _PROPERTIES = ("reply_to", "correlation_id")
 _DELIVERY = ("exchange", "routing_key", "priority")
-#: What a copy of a received message keeps. The last one is that of a FIFO queue on SQS.
+#: What a copy of a received message keeps. The last name is for a FIFO queue on SQS.
 _REPEATED = (*_PROPERTIES, *_DELIVERY, "delivery_mode", "MessageGroupId")
 
 
@@ -54,7 +54,7 @@ class Message:
     #: The name of the application that has sent it.
     app: str = ""
     declare: list[Any] = field(default_factory=list)
-    #: Those of ``argsrepr`` and ``kwargsrepr`` that nobody has replaced.
+    #: Which of the headers ``argsrepr`` and ``kwargsrepr`` nobody has replaced.
     default_reprs: tuple[str, ...] = ()
     #: The task of ``map()``, ``starmap()`` or ``chunks()``; see ``states.loops``.
     loops_over: str = ""
@@ -161,7 +161,7 @@ class Message:
         if data := self._as_json():
             args, kwargs, canvas = data
             if str(request.get("argsrepr")).startswith("["):
-                own["list"] = True  # and not a tuple, as that of ``delay()`` is
+                own["list"] = True  # and not a tuple, which ``delay()`` would pass
             for name in self.default_reprs:
                 request.pop(name, None)  # it would store the arguments a second time
             args, kwargs = codec.packed(args), codec.packed(kwargs)

@@ -207,7 +207,7 @@ def connect(producer: Any) -> str | None:
                 raise
             connection.switch(node := others.pop(0))
     if _nodes(connection):
-        producer.revive(connection)  # its channel may be that of another node
+        producer.revive(connection)  # its channel may belong to another node
     return node
 
 

@@ -26,7 +26,7 @@ _CONNECTION_CLASS = 10
 
 
 def despite_earlier(publish: Callable[[], object]) -> None:
-    """Call the function, and once more if its error may be that of an earlier message.
+    """Call the function, and once more if its error may be about an earlier message.
 
     Unless it confirms each message, RabbitMQ refuses one by closing the channel, and the client
     notices that only at its next use. It then has a new channel, which has no earlier message.

@@ -36,7 +36,7 @@ def tasks_of(signature: Any) -> list[Any]:
 
 
 def name_of(signature: Any) -> str:
-    """That of its first task."""
+    """The name of its first task."""
     while type_of(signature) and (tasks := tasks_of(signature)):
         signature = tasks[0]
     return str(signature.get("task"))

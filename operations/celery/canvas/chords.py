@@ -67,7 +67,7 @@ def _begin(
         body.options[signatures.MARK] = mark
         is_redis = lazy.is_instance(backend, "celery.backends.redis:RedisBackend")
         if is_redis and type(results) is not list:
-            results = ()  # those of a generator, which this backend neither reads nor nests
+            results = ()  # they are a generator, which this backend neither reads nor nests
         _unsized.set((*_unsized.get()[-_DEEPEST:], (mark, results)))
     if not (running.current.get() or places.origin.get()):
         return celerys(header, body, **options)

@@ -1,6 +1,6 @@
 """How Celery's hooks write to a chord's count, and what happens to a write during an outage.
 
-Celery must not wait for the database, so a worker tries each write once. One that fails is kept
+Celery must not wait for the database, so a worker tries each write once. A failed write is kept
 with the ending of the running task, and is repeated just before that ending is stored. So the
 database never has the ending of a part without its count. If the worker dies first, it has neither,
 and the part runs again.

@@ -235,7 +235,7 @@ def _commit_once(this: Run, function: Callable[[], Any]) -> Any:
     with this.claim.fenced():
         try:
             returned = [function()]
-        except Ignore as error:  # such as that of ``replace()``, which is no failure
+        except Ignore as error:  # as raised by ``replace()``, which is no failure
             returned, ignored = [], error
         if this.next_call is None and not transaction.get_rollback():
             while this.postponed:

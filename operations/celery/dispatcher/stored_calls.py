@@ -59,7 +59,7 @@ class Producers(ExitStack):
 def publish(
     ids: list[uuid.UUID], connect: Connect = connections.kept_producer, *, is_resent: bool = False
 ) -> None:
-    """Publish these calls. One that fails is marked as unsent, or becomes a dead letter."""
+    """Publish these calls. A call that fails is marked as unsent, or becomes a dead letter."""
     unsent: dict[uuid.UUID, str] = {}
     with Producers(connect) as producers:
         for app, message, ticket in _read(ids, is_resent=is_resent):
@@ -150,7 +150,7 @@ def message_of(task: Any, row: Row, *, is_resent: bool) -> tuple[Message, Ticket
 
 
 def missing_route(task: Any, queue: str, route: dict[str, Any]) -> dict[str, Any]:
-    """The task's own route if the call has none, as that of a stored schedule. Otherwise empty."""
+    """The task's own route if the call has none, as from a stored schedule. Otherwise empty."""
     if queue or route.get("exchange"):
         return {}
     return {"exchange": "", "routing_key": routes.own_queue(task), "priority": task.priority}

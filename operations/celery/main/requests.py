@@ -46,7 +46,7 @@ from operations.states.next_up import wake_on_commit
 
 log = logs.get_logger(__name__)
 
-#: For a child that only claims. Without any, the pool would apply those of the task.
+#: Time limits for a child that only claims. Without any, the pool would apply the task's limits.
 _LIMITS_OF_CLAIM = (600, 600)
 
 

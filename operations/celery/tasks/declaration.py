@@ -83,7 +83,7 @@ def declare_all(by_name: Mapping[str, Any]) -> None:
 
 
 def declare(task: Any, old_names: Sequence[str] = ()) -> Kind:
-    """Register the task's kinds, and return that of its own queue.
+    """Register the task's kinds, and return the kind of its own queue.
 
     :raises ImproperlyConfigured: the task cannot be durable as it is
     """

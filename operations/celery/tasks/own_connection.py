@@ -97,7 +97,7 @@ _idle: list[Any] = []
 _room = threading.Semaphore(MOST)
 #: Only so many claims may ask for a connection, so tasks that have begun never wait behind many.
 _claims = threading.Semaphore(MOST)
-#: A fork must neither use nor close those of its parent.
+#: A fork must neither use nor close its parent's connections.
 _inherited: list[Any] = []
 
 

@@ -78,7 +78,7 @@ origin: ContextVar[Origin | None] = ContextVar("origin_of_calls", default=None)
 def place_of(headers: Mapping[str, Any], options: Mapping[str, Any]) -> dict[str, Any] | None:
     """Return the value of ``Operation.canvas``, or None for a call that is linked to no other.
 
-    :param options: those of ``send_task()``
+    :param options: the options of ``send_task()``
     """
     parent, group, sender = headers.get("parent_id"), headers.get("group"), origin.get()
     root = None if headers.get("root_id") == headers["id"] else headers.get("root_id")

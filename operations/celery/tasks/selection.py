@@ -71,7 +71,7 @@ def has_own_strategy(task: Any) -> bool:
 def wrapper_of_calls(task: Any) -> type | None:
     """The task's base class with an ``apply_async()`` of its own, if it has one.
 
-    That of celery-once takes a lock there, for example, which no rollback releases.
+    The base class of celery-once takes a lock there, for example, which no rollback releases.
     """
     for cls in type(task).__mro__:
         is_foreign = cls.__module__.partition(".")[0] not in ("celery", "operations")

@@ -16,7 +16,7 @@ SHORTEST, SHORTEST_IF_NEW = 60, 3600
 KNOWN = 3
 _WEEK = 7 * 86_400
 
-#: One whose worker is lost does not hang: it is about to be rescued.
+#: An attempt whose worker is lost does not hang: it is about to be rescued.
 _RUNNING_LONG = f"""
 SELECT id, kind, split_part(claimed_by, '/', 1) AS worker,
     extract(epoch FROM statement_timestamp() - started_at)::float8 AS seconds

@@ -113,7 +113,7 @@ class Checkout:
 
     raw: Connection
     queue: _Queue
-    #: Those of psycopg's connection, which no reset of the session restores.
+    #: Attributes of psycopg's connection, which no reset of the session restores.
     options: tuple[Any, ...]
     #: It has run a statement of the handler.
     is_used: bool = False
@@ -328,7 +328,7 @@ class Pool:
                 return raw
 
     def _take_idle(self, lifted: bool) -> Connection | None:
-        """The newest, so that the others can be closed. One with these time-outs saves a query."""
+        """The newest connection, so that others can be closed. Equal time-outs save a query."""
         while True:
             with self._lock:
                 if not self._idle:
