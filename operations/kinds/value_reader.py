@@ -83,7 +83,7 @@ class Reader:
     """Reads the values of one parameter.
 
     :param is_strict: the type is an annotation. A default only says how to read plain text, so
-        ``limit=10`` may still get ``None`` or ``"all"``
+        ``limit=10`` may still get ``None`` or ``all``
     """
 
     hint: Any = Any
@@ -101,6 +101,9 @@ class Reader:
             return cls(dict[str, hint])  # type: ignore[valid-type]
         if cls(hint).types:
             return cls(typing.Optional[hint] if parameter.default is None else hint)  # noqa: UP045
+        members = list(alternatives(hint))
+        if Decimal in members and float not in members and str not in members:
+            return cls(Decimal | int, is_strict=False)  # another member is the project's own class
         return cls.like(parameter.default)
 
     @classmethod
@@ -148,7 +151,9 @@ class Reader:
         :raises forms.ValidationError: the text is no value of this type, or is ambiguous
         """
         value = parsed(text)
-        if value is text and self.types and str not in self.types:
+        takes_words = not self.is_strict and self.types.keys() & {int, float}
+        may_be_text = str in self.types or (takes_words and any(map(str.isalpha, text)))
+        if value is text and self.types and not may_be_text:
             return self._converted(text)
         if value is text:
             if list(self.types) not in ([str], [str, NoneType]) and _BROKEN.match(text):

@@ -154,6 +154,11 @@ def selects(row, text):
         (NONE, "", "4711", "4711"),
         (NONE, 10, "null", None),
         (NONE, 10, "2.5", 2.5),
+        (NONE, 10, "all", "all"),
+        (NONE, 0.5, "2h", "2h"),
+        (Decimal | SecretStr, 0, "19.90", Decimal("19.90")),
+        ("Decimal | Money", NONE, "19.90", Decimal("19.90")),
+        ("Decimal | Money", NONE, "5 EUR", "5 EUR"),
         (NONE, Decimal(0), "19.90", Decimal("19.90")),
         (NONE, DAY, "2026-04-03", DAY),
         *(
