@@ -143,7 +143,7 @@ def start_once(
     columns: dict[str, Any],
     fill: Callable[[ReplayRun], None] | None = None,
     at_once: bool = False,
-    limit: int | None = None,
+    limit: int | list[int] | None = None,
 ) -> tuple[ReplayRun, bool]:
     """Store a run unless an equal one goes on. Return the run, and whether it is new.
 
@@ -151,7 +151,8 @@ def start_once(
     :param columns: further ones
     :param fill: adds all items of a new run. Without it, the dispatcher collects them
     :param at_once: leave no time to undo it
-    :param limit: the most items that it has. A run with another limit, or without one, is not equal
+    :param limit: the most items that it has, or the ``seq`` of each. A run with another limit, or
+        without one, is not equal
     """
     delay = timedelta(seconds=0 if at_once else conf.SEKALI_UNDO_TIME)
     own = asdict(pace or Pace()) | {"starts_at": Now() + delay} | columns

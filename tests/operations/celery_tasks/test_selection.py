@@ -373,3 +373,13 @@ def test_a_period_that_begins_after_a_limited_run_selects_its_repeats(export, ra
         command(*again, "--since=2020-01-01")
     command(*again, "--since=2020-01-03"), finish()
     assert ran == [1, 1, 1]
+
+
+def test_a_second_cancel_takes_the_newer_calls_that_it_has_counted(export, chief):
+    url = f"{LIST}bulk/?action=cancel&state=backlog"
+    for customer in 1, 2:
+        export.delay(customer)
+        shown = hidden_fields(chief, url)
+        chief.post(url, CARE | shown), chief.post(url, CARE | shown)
+    finish()
+    assert (states(), ReplayRun.objects.count()) == (["cancelled", "cancelled"], 2)
