@@ -22,7 +22,7 @@ from operations.controls import kind_names
 from operations.kinds import Kind, registry
 from operations.kinds.fingerprint import digest
 from operations.models import KindControl, Pause
-from sekali.celery_kinds import QUEUE_CONTROL
+from sekali.celery_kinds import CELERY_PREFIX, QUEUE_CONTROL
 
 #: The pattern for all kinds that are not critical.
 ALL = "--all"
@@ -144,6 +144,16 @@ class PauseSet:
 
     def has(self, key: str) -> bool:
         return key in self.pauses and self.pauses[key].paused
+
+    def key_for(self, patterns: Collection[str]) -> str:
+        """The key of the pause of these patterns, which may have been spelled with ``celery:``."""
+
+        def meaning(texts: Iterable[str]) -> dict[str, list[str]]:
+            return {each.removeprefix(CELERY_PREFIX): kinds_like(each) for each in texts}
+
+        key, wanted = key_of(patterns), meaning(patterns)
+        alike = (each.key for each in self.pauses.values() if meaning(patterns_of(each)) == wanted)
+        return next(filter(self.has, (key, *alike)), key)
 
     def slow(self, pause: Pause, names: Iterable[str]) -> None:
         if pause.resume_rate:

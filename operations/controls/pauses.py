@@ -128,15 +128,15 @@ def resume(
     :raises Invalid: nothing was changed
     """
     patterns = _patterns(kinds)
-    key = QUEUE_CONTROL + queue if queue else key_of(patterns)
     names = _chosen(kinds, queue, reason, held=held_by(kinds))
     with kind_controls.changing(names, author, reason) as found:
+        key = QUEUE_CONTROL + queue if queue else found.key_for(patterns)
         if queue or found.has(key):
             found.resume(key, ())
         else:
             # Patterns with a pause come first, because freeing kinds may leave a pause empty.
-            for pattern in sorted(patterns, key=lambda each: not found.has(key_of([each]))):
-                found.resume(key_of([pattern]), _named_by([pattern]))
+            for pattern in sorted(patterns, key=lambda each: not found.has(found.key_for([each]))):
+                found.resume(found.key_for([pattern]), _named_by([pattern]))
     return names
 
 

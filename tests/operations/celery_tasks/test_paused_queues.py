@@ -184,3 +184,11 @@ def test_a_worker_obeys_a_pause_that_is_older_than_its_task(site, tasks):
         assert not site.notes.of("new")
         kinds("resume", "--all", "--reason=It is done")
         wait_until(lambda: site.notes.of("new"))
+
+
+@pytest.mark.parametrize(("made", "ended"), [("celery:", ""), ("", "celery:")])
+def test_either_spelling_of_a_pattern_ends_only_its_own_pause(tasks, made, ended):
+    kinds("pause", "shop.mail", "--reason=It is down")
+    kinds("pause", f"{made}shop.*", "--reason=A deploy")
+    kinds("resume", f"{ended}shop.*", "--reason=It is done")
+    assert paused() == {"celery:shop.mail"}
