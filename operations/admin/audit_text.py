@@ -1,4 +1,4 @@
-"""An entry of the audit log as a sentence, such as "ada paused shop.mail." """
+"""An entry of the audit log as a sentence, which says who has done what."""
 
 from typing import Any
 
