@@ -23,6 +23,7 @@ PROJECT = Path(__file__).parent / "compared"
 DIFFERENCES = [
     ("", r"json\.(ready|oldest)$", "`ready` and `oldest` count every call that is due"),
     ("", r"json\.examples\.arguments$", "Pages and previews print a text in quotes"),
+    ("kinds list", r"^doctor --json: .*\.action$", "`doctor` words its advice differently"),
     ("kinds list", r'^sekali_tasks waiting "billing.\*" --json', "needs `--operations`"),
     ('sekali_tasks cancel "billing.*" --reason', "", "needs `--operations`"),
     ('sekali_tasks cancel mail.send --reason ""', "", "An empty `--reason` or `--for` is an error"),
