@@ -68,7 +68,7 @@ CELERY_WORKER = (
 #: What ``make_durable()`` needs to keep a task's database session.
 KEPT_SESSIONS = (
     "django.db.backends.postgresql.base:DatabaseWrapper.get_new_connection(conn_params)",
-    "psycopg:Connection._connect_gen(conninfo)",
+    "psycopg:Connection._connect_attempt(conninfo) or psycopg:Connection._connect_gen(conninfo)",
     "psycopg.generators:execute",
 )
 
@@ -144,6 +144,8 @@ def explaining(hooks: Iterable[str], **instances: Any) -> Iterator[None]:
 
 
 def _exists(hook: str, instances: dict[str, Any]) -> bool:
+    if " or " in hook:
+        return any(_exists(each, instances) for each in hook.split(" or "))
     owner, _, rest = hook.partition(":")
     path, _, parameter = rest.removesuffix(")").partition("(")
     if owner.startswith("<"):

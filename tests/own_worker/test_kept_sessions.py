@@ -12,6 +12,7 @@ import pytest
 
 from deploy.local.server_account import server_account
 from tests.deploy.test_proxy import certificate
+from tests.host.installation import PIP, run
 from tests.lab.pgbouncer import pgbouncer
 from tests.lab.proxy import Proxy
 from tests.lab.waiting import PATIENCE, wait_until
@@ -105,6 +106,19 @@ def test_a_task_sees_what_it_sees_on_plain_celery_whatever_the_last_one_has_done
     expected, kept, harmless = observe("absent")
     assert kept == []
     assert observe("durable")[:2] == (expected, harmless)
+
+
+@pytest.mark.parametrize(
+    "pin",
+    ["==3.3.11", *(pytest.param(each, marks=pytest.mark.release) for each in ("<3.3", ">=3.3"))],
+)
+def test_sessions_are_kept_with_other_versions_of_psycopg(shop_with, other, tmp_path, pin):
+    """The private function that logs in differs between them."""
+    run(*PIP, "install", "--target", folder := tmp_path / "other", f"psycopg[binary]{pin}")
+    shop = shop_with("durable", other, **PATIENT)
+    shop.env["PYTHONPATH"] = f"{folder}{os.pathsep}{shop.env['PYTHONPATH']}"
+    assert shop.evaluate("psycopg", "__import__('psycopg').__file__").startswith(str(folder))
+    assert sessions(visit(shop, *[["default"]] * 6)) == 2
 
 
 def test_without_judging_statements_a_setting_would_show_through_the_reset(shop_with, other):

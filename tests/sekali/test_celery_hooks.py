@@ -77,7 +77,8 @@ def test_without_a_hook_of_psycopg_a_worker_only_stops_reusing_connections(monke
     monkeypatch.setattr(selection, "applications", {app: Selection(None, (), {}, True)})
     application._check_reuse(app)
     assert selection.applications[app].reuse_connections
-    monkeypatch.setattr(psycopg.Connection, "_connect_gen", lambda _renamed: None)
+    for name in ("_connect_attempt", "_connect_gen"):
+        monkeypatch.setattr(psycopg.Connection, name, lambda _renamed: None, raising=False)
     application._check_reuse(app)
     assert not selection.applications[app].reuse_connections
     assert "psycopg.Connection._connect_gen" in caplog.records[-1].reason

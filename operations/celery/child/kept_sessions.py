@@ -265,23 +265,39 @@ def _judging(method: Callable[..., Any]) -> Callable[..., Any]:
     return judged
 
 
+def _offered(conninfo: str) -> Raw | None:
+    """Note where psycopg is about to log in, and return the offered session if it is from there."""
+    if connecting := _connecting.get():
+        connecting.conninfo = conninfo
+        if (offer := connecting.offer) and offer[1].conninfo == conninfo:
+            connecting.offer = None
+            return offer[0]
+    return None
+
+
+def _wrap_login() -> None:
+    """Let psycopg take the offered session. Older versions, such as 3.3.9, use a generator."""
+    is_generator = not hasattr(psycopg.Connection, "_connect_attempt")
+    name = "_connect_gen" if is_generator else "_connect_attempt"
+    log_in = getattr(psycopg.Connection, name).__func__
+
+    def function(cls: Any, /, conninfo: str, **options: Any) -> Any:
+        return _offered(conninfo) or log_in(cls, conninfo, **options)
+
+    def generator(cls: Any, /, conninfo: str = "", **options: Any) -> Any:
+        return _offered(conninfo) or (yield from log_in(cls, conninfo, **options))
+
+    setattr(psycopg.Connection, name, classmethod(generator if is_generator else function))
+
+
 @cache
 def _install() -> None:
     """Patch the classes, so that no cursor gets past them, however the task has made it."""
     connect, close = DatabaseWrapper.get_new_connection, psycopg.Connection.close
-    log_in = psycopg.Connection._connect_gen.__func__  # type: ignore[attr-defined]
 
     @wraps(connect)
     def connect_or_take(db: Any, conn_params: dict[str, Any]) -> Any:
         return _connect(connect, db, conn_params)
-
-    def log_in_or_take(cls: Any, /, conninfo: str = "", **options: Any) -> Any:
-        if connecting := _connecting.get():
-            connecting.conninfo = conninfo
-            if (offer := connecting.offer) and offer[1].conninfo == conninfo:
-                connecting.offer = None
-                return offer[0]
-        return (yield from log_in(cls, conninfo, **options))
 
     @wraps(close)
     def keep_or_close(raw: Raw) -> None:
@@ -290,7 +306,7 @@ def _install() -> None:
         close(raw)
 
     DatabaseWrapper.get_new_connection = connect_or_take  # type: ignore[method-assign,assignment]
-    psycopg.Connection._connect_gen = classmethod(log_in_or_take)  # type: ignore[method-assign,assignment]
+    _wrap_login()
     psycopg.Connection.close = keep_or_close  # type: ignore[method-assign,assignment]
     for name in ("execute", "executemany", "stream", "copy"):
         setattr(psycopg.Cursor, name, _judging(getattr(psycopg.Cursor, name)))
