@@ -41,5 +41,5 @@ def test_the_overview_shows_which_task_has_slowed(shop, page):
     first.get_by_role("link", name="shop.tasks.sync_stock").click()
     says(page, "Median / 95th percentile", "in the last week")
     page.goto(f"{shop.url}operations/operation/{dead}/change/")
-    says(page, "celery@app-1 (process")
+    says(page, "celery@app-1 (main process")
     look(page, "timeline")
