@@ -79,11 +79,19 @@ class Service(Project):
     def open_gate(self):
         (self.path.parent / "gate").touch()
 
-    def endings(self):
-        """The states of the stored calls, once all have ended."""
-        states = "SELECT state FROM operations_operation ORDER BY seq"
-        wait_until(lambda: not {"pending", "running"} & set(self.column(states)), every=0.1)
-        return self.column(states)
+    def endings(self, at_least=0):
+        """The states of the stored calls, once all have ended.
+
+        Give ``at_least`` if a worker has yet to store a call, which is not open until then.
+        """
+        states = []
+
+        def have_ended():
+            states[:] = self.column("SELECT state FROM operations_operation ORDER BY seq")
+            return len(states) >= at_least and not {"pending", "running"} & set(states)
+
+        wait_until(have_ended, every=0.1)
+        return states
 
     def dead_letters(self):
         return self.column("SELECT error_type || ': ' || message FROM operations_deadletter")

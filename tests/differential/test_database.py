@@ -242,7 +242,7 @@ def test_a_message_goes_back_to_its_queue_alone_and_keeps_its_route(new_service,
             session.rollback()
             queue.consumer.cancel()
             copy.requeue()
-        assert shop.endings() == ["done"]
+        assert shop.endings(1) == ["done"]
         assert shop.runs(1) == [("shop", "tasks celery")]
         assert audit.queue_declare(passive=True).message_count == 1
         assert worker.is_running

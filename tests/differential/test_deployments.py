@@ -49,7 +49,7 @@ def test_two_services_share_a_broker_but_no_database(new_service, broker, is_dur
     if is_durable:
         shop.worker("-P solo -Q other")
         wait_until(lambda: shop.column("SELECT id FROM operations_operation WHERE unclaimed > 4"))
-        assert (billing.endings(), shop.dead_letters()) == (["done"], [])
+        assert (billing.endings(1), shop.dead_letters()) == (["done"], [])
         assert (
             billing.column("SELECT deployment FROM operations_receipt WHERE deployment <> receiver")
             == []
