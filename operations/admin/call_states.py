@@ -11,6 +11,7 @@ from psycopg.errors import QueryCanceled
 from operations.admin.pages import capped
 from operations.admin.read_only import COUNTED, bounded_count, bounded_queries
 from operations.admin.search import STATES, listed
+from operations.celery.canvas.outline import CallRow
 from operations.controls import bounded
 from operations.models import Operation
 from operations.selection import call_filter
@@ -36,7 +37,7 @@ _SEVERAL = {
 }
 
 
-def state_of(call: Operation) -> str:
+def state_of(call: Operation | CallRow) -> str:
     if call.state != "pending":
         return call.state
     if call.asleep:

@@ -2,7 +2,7 @@
 
 import uuid
 from collections import Counter, defaultdict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -28,6 +28,7 @@ STATES = ("dead", "failed", "cancelled", "running", "pending", "done", NOT_SENT)
 _COLUMNS = f"""
 id, seq, state, COALESCE(canvas, '{{}}') AS place, payload #>> '{{celery,id}}' AS task_id,
 COALESCE(payload #>> '{{celery,task}}', substr(kind, {len(CELERY_PREFIX) + 1})) AS name,
+attempts, asleep, waiting IS NOT NULL AS waiting,
 CASE WHEN state <> 'pending' THEN
     extract(epoch FROM COALESCE(finished_at, statement_timestamp()) - started_at)::float8
 END AS seconds
@@ -57,6 +58,9 @@ class CallRow:
     place: dict[str, Any]
     task_id: str | None
     name: str
+    attempts: int
+    asleep: bool
+    waiting: bool
     seconds: float | None
 
 
@@ -78,14 +82,16 @@ class Box:
     def size(self) -> int:
         return len(self.calls) + self.unsent
 
-    @property
-    def summary(self) -> str:
+    def summary(self, label: Callable[[CallRow], str] = lambda call: call.state) -> str:
+        """Say how many calls are in each state, which ``label`` names."""
         if self.size > 1:
-            return ", ".join(f"{count:,} {state}" for state, count in self.counts.items())
+            calls = sorted(self.calls, key=lambda call: STATES.index(call.state))
+            counts = Counter(map(label, calls)) + Counter({NOT_SENT: self.unsent})
+            return ", ".join(f"{count:,} {state}" for state, count in counts.items())
         if not self.calls:
             return NOT_SENT
         (call,) = self.calls
-        return call.state + ("" if call.seconds is None else f", {duration(call.seconds)}")
+        return label(call) + ("" if call.seconds is None else f", {duration(call.seconds)}")
 
 
 @dataclass

@@ -173,7 +173,7 @@ def tree(operation: Operation) -> list[str]:
         indent = "  " * (len(unjoined) + 1)
         id = f"  {box.calls[0].task_id}" if len(box.calls) == 1 else ""
         here = "  (this call)" if id and box.calls[0].id == operation.pk else ""
-        lines.append(f"{indent}{'+' if is_branch else '>'} {box.name}: {box.summary}{id}{here}")
+        lines.append(f"{indent}{'+' if is_branch else '>'} {box.name}: {box.summary()}{id}{here}")
         if box.size > 1:
             lines += [f"{indent}    {call.state}  {call.task_id}" for call in failed_in(box)]
     if outline.is_cut:

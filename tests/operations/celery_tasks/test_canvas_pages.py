@@ -99,10 +99,16 @@ def test_a_pickled_chain_is_not_taken_for_a_missing_part(tasks, page):
 def test_the_bodies_of_many_chords_share_a_box(tasks, page):
     group([chord(tasks.parts("ab"), tasks.body.s()) for _ in range(9)]).delay()
     assert boxes(page()) == [
-        "shop.part: 18 pending",
+        "shop.part: 18 queued",
         "shop.body: not sent",
         "shop.body: 8 not sent",
     ]
+
+
+def test_boxes_name_the_states_as_the_list_does(tasks, page):
+    later = [part.set(countdown=600) for part in tasks.parts("ab")]
+    group([*tasks.parts("cdef"), *later]).delay()
+    assert boxes(page()) == ["shop.part: 4 queued, 2 scheduled"]
 
 
 @pytest.mark.parametrize("begin", [chain, group])
