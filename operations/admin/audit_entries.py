@@ -14,6 +14,7 @@ from operations.models import AuditEntry
 @admin.register(AuditEntry)
 class AuditEntryAdmin(ReadOnlyAdmin):
     list_display = ("at", "decision", "reason")
+    fields = ("decision", "reason", "at", "author", "action", "subject", "before", "after")
     list_filter = ("action",)
     filter_form = SearchForm
     search_fields = ("subject", "author_name", "reason")

@@ -81,6 +81,14 @@ def test_the_audit_log_reads_as_sentences(divide, chief, staff):
     assert sentence(AuditEntry.objects.latest("pk")).endswith("was not allowed to cancel calls.")
 
 
+def test_the_page_of_an_audit_entry_has_its_sentence_and_its_values(divide, chief):
+    divide.delay(7)
+    command("kinds", "limit", "shop.divide", "--rate=5", "--by=chief", "--reason=A test")
+    text = read(chief, f"{ADMIN}auditentry/{AuditEntry.objects.get().pk}/change/")
+    assert "chief changed shop.divide, setting the rate to 5." in text
+    assert "kind.control" in text
+
+
 def test_a_projects_own_audit_entries_stay_text(chief):
     for action, after in (("order.ship", [1]), ("order.change", {"items": [[1, 2], 3]})):
         AuditEntry.objects.create(author_name="ada", action=action, subject="<b>{0}", after=after)
