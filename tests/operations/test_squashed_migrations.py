@@ -16,6 +16,7 @@ from operations.dispatch.migrating import wait_for_migrations
 from sekali import migration as base
 from tests.docs.test_schema import purposes
 from tests.lab.schema import Schema
+from tests.lab.waiting import PATIENCE
 
 pytestmark = [pytest.mark.usefixtures("database"), pytest.mark.new_database]
 
@@ -197,11 +198,12 @@ def test_a_shorter_limit_of_the_project_stays_in_force(waits, own, limit, atomic
 def test_a_migration_behind_a_long_transaction_gives_up_and_can_run_again(database, monkeypatch):
     migrate("operations", "0072")
     monkeypatch.setattr(base, "LONGEST_WAIT", 50)
-    sql("SET lock_timeout = 0; SET statement_timeout = '3s'")
+    sql(f"SET lock_timeout = 0; SET statement_timeout = '{PATIENCE}s'")
     with psycopg.connect(database) as long:
         long.execute("SELECT FROM operations_kindcontrol")
         with pytest.raises(OperationalError, match="lock timeout"):
             migrate("operations", "0073")
+        sql("SET statement_timeout = '3s'")
         with monkeypatch.context() as control:
             control.setattr(base.PostgresMigration, "apply", Migration.apply)
             with pytest.raises(OperationalError, match="statement timeout"):

@@ -346,7 +346,8 @@ def test_a_repeat_that_is_cancelled_is_no_success(export):
     assert "expired or been cancelled" in command("show", run.pk, name="replay_runs")
 
 
-def test_a_quick_run_hurries_the_dispatcher_and_says_when_workers_hold_it_up(export):
+def test_a_quick_run_hurries_the_dispatcher_and_says_when_workers_hold_it_up(export, monkeypatch):
+    monkeypatch.setattr(run_progress, "SECONDS", 120)  # or a slow round would do nothing
     for customer in range(25):
         export.delay(customer)
     command("cancel", "shop.*", "--reason=r")

@@ -33,7 +33,8 @@ def report(call):
 
 @pytest.mark.full
 def test_a_killed_or_terminated_child_leaves_its_log(site):
-    site.env |= {"SEKALI_MAX_LOSSES": "1", "SEKALI_CLAIM_TTL": "900"}
+    # The claim outlasts a wait, but a log that was not stored is tried again after a third of it.
+    site.env |= {"SEKALI_MAX_LOSSES": "1", "SEKALI_CLAIM_TTL": "150"}
     worker = site.worker("-c 1")
     with site.app() as app:
         call, child = hanging(app)

@@ -30,13 +30,14 @@ from operations.celery.calls.message import Message
 from operations.celery.child import claiming
 from operations.celery.dispatcher import dispatching
 from operations.celery.main import consuming, upkeep, verdicts
-from operations.celery.tasks import selection
+from operations.celery.tasks import own_connection, selection
 from operations.controls import kind_controls
 from operations.kinds import registry
 from operations.models import Operation
 from sekali.task_ids import task_id_of
 from tests.lab.accepting import operator
 from tests.lab.nodes import add_node
+from tests.lab.waiting import PATIENCE
 from tests.operations import celery_tasks
 from tests.operations.admin.test_operations import confirmation
 
@@ -430,7 +431,10 @@ def announced(messages):
 
 
 @pytest.mark.parametrize("is_old", [True, False])
-def test_a_message_without_a_row_runs_unless_it_is_old_which_is_logged(app, echo, caplog, is_old):
+def test_a_message_without_a_row_runs_unless_it_is_old_which_is_logged(
+    app, echo, caplog, monkeypatch, is_old
+):
+    monkeypatch.setattr(own_connection, "BRIEF", PATIENCE)  # without a response, any message runs
     echo.delay(1)
     (message,) = take(app)
     Operation.objects.all().delete()
