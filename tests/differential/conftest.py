@@ -98,7 +98,8 @@ class Service(Project):
 
 
 def read(path):
-    lines = path.read_text().splitlines() if path.exists() else []
+    """Without the last line, if that is still being written."""
+    lines = path.read_text().split("\n")[:-1] if path.exists() else []
     return [tuple(json.loads(line)) for line in lines]
 
 

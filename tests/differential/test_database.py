@@ -177,12 +177,12 @@ SELECT query FROM pg_stat_activity WHERE datname = current_database() AND wait_e
     ],
 )
 def test_a_short_outage_changes_neither_order_nor_queue_nor_time_limits(shop, broker, pool, limit):
+    shop.env["SEKALI_LOST_MESSAGE_AGE"] = "600"  # the caller stores when a call is overdue
     shop.call(
         "wait.delay('first')",
         f"for n in range(20): note.apply_async([str(n)], soft_time_limit={limit})",
         f"return_after.apply_async([{600 if pool == 'prefork' else 0}], soft_time_limit=2)",
     )
-    shop.env["SEKALI_LOST_MESSAGE_AGE"] = "600"
     worker = shop.worker(f"-P {pool} -c 1")
     shop.runs(1)
     with Redis.from_url(broker.url) as redis:
@@ -202,8 +202,8 @@ def test_a_short_outage_changes_neither_order_nor_queue_nor_time_limits(shop, br
 @pytest.mark.parametrize("is_durable", [True])
 def test_a_claim_waits_a_moment_for_a_locked_row_and_then_goes_on(new_service, broker):
     shop = new_service("shop", broker.url)
-    shop.call("for n in range(4): note.apply_async([str(n)], queue='other' if n > 1 else None)")
     shop.env["SEKALI_LOST_MESSAGE_AGE"] = "600"
+    shop.call("for n in range(4): note.apply_async([str(n)], queue='other' if n > 1 else None)")
     with psycopg.connect(shop.database) as session:
         session.execute("SELECT FROM operations_operation WHERE seq IN (1, 3) FOR NO KEY UPDATE")
         shop.worker("-P solo -Q other")

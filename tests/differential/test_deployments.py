@@ -60,20 +60,23 @@ def test_two_services_share_a_broker_but_no_database(new_service, broker, is_dur
 @pytest.mark.parametrize("is_durable", [True])
 def test_a_call_of_another_service_does_not_run_again_once_it_is_pruned(new_service, broker):
     shop, billing = new_service("shop", broker.url), new_service("billing", broker.url)
-    shop.env["SEKALI_LOST_MESSAGE_AGE"] = "0.1"
+    # A first message that is published overdue counts as resent, and the retention applies to it.
+    shop.env["SEKALI_LOST_MESSAGE_AGE"] = "600"
     billing.env["SEKALI_OPERATION_RETENTION"] = "3"
     billing.worker()
     shop.call("note.delay('once')")
     billing.runs(1)
     young = "SELECT id FROM operations_operation WHERE (finished_at < now() - '3 s'::interval)"
     wait_until(lambda: not billing.column(f"{young} IS NOT TRUE"), every=0.1)
-    with psycopg.connect(billing.database) as session:
-        session.execute("TRUNCATE operations_operation CASCADE")
-    with psycopg.connect(shop.database) as session:  # as if its own workers read that queue too
-        session.execute(
+    with psycopg.connect(billing.database) as session:  # TRUNCATE may deadlock with the dispatcher
+        session.execute("DELETE FROM operations_attempt; DELETE FROM operations_operation")
+    with psycopg.connect(shop.database) as session:
+        session.execute(  # as if its own workers read that queue too
             "INSERT INTO operations_receipt (receiver, deployment, line, sent_at) "
             "SELECT deployment, deployment, 'celery ', now() + '1 day' FROM operations_operation"
         )
+        session.execute("UPDATE operations_operation SET due_at = sent_at + '0.1 s'")
+    shop.env["SEKALI_LOST_MESSAGE_AGE"] = "0.1"
     shop.worker("-P solo -Q other")
     wait_until(lambda: shop.column("SELECT id FROM operations_operation WHERE unclaimed > 4"))
     assert billing.endings() == []
