@@ -12,6 +12,7 @@ pytestmark = pytest.mark.full
 
 def look(page, name):
     """Nothing is out of sight on a phone, and no task has its prefix."""
+    page.wait_for_load_state()  # after a click, the text may be there before the style sheets
     assert "celery:" not in page.locator("#content").inner_text()
     picture(page, f"{name}-light")
     page.emulate_media(color_scheme="dark")
