@@ -226,6 +226,7 @@ def test_a_session_that_has_died_or_failed_over_meanwhile_fails_no_task(
 
     def fail_over(_last):
         """The old server stays up, and only refuses to write."""
+        proxy.heal()  # a session that was slow as well has never sent the request to be dropped
         with first.connect() as server:
             server.execute("ALTER SYSTEM SET default_transaction_read_only = on")
             server.execute("SELECT pg_reload_conf()")
