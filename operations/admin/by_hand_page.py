@@ -1,6 +1,7 @@
 """The page on which an operator chooses a task or operation, types its arguments and runs it."""
 
 import uuid
+from contextlib import suppress
 
 from django import forms
 from django.contrib import admin, messages
@@ -26,6 +27,8 @@ def by_hand_page(request: HttpRequest) -> HttpResponse:
     """GET shows the form of the chosen kind, and POST shows its values and then makes the call."""
     kinds = {kind.name: kind for kind in by_hand.runnable_kinds()}
     chosen = request.GET.get("kind", "")
+    with suppress(kind_names.Ambiguous):  # the page then offers all names
+        chosen = kind_names.completed(chosen)
     kind, author = kinds.get(kind_names.resolved(chosen)), None
     if request.method == "POST":
         subject = kind.name if kind else "operation:new"

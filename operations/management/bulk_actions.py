@@ -91,8 +91,7 @@ class BulkActions:
         pattern = self.options["pattern"] or "*"
         # A ``DurableTask`` has a kind for each further queue.
         if not any(name.startswith(f"{CELERY_PREFIX}{pattern}@") for name in names):
-            cancels = self.options["action"] == "cancel" and bool(self.options["reason"])
-            pattern = whole_name(pattern, drops_calls=cancels)
+            pattern = whole_name(pattern, is_bulk_action=self.options["action"] != "waiting")
         patterns = CELERY_PREFIX + pattern, f"{CELERY_PREFIX}{pattern}@*"
         tasks = [name for name in names if any(fnmatchcase(name, each) for each in patterns)]
         operations = [

@@ -8,19 +8,19 @@ from django.core.management.base import CommandError
 from operations.controls import kind_names
 
 
-def whole_name(name: str, *, drops_calls: bool = False) -> str:
+def whole_name(name: str, *, is_bulk_action: bool = False) -> str:
     """Add the module's path to the name of a task or operation, if it is left out.
 
-    :param drops_calls: only suggest the whole name. A script that clears up after a removed task
-        must not drop the calls of a task whose name ends the same
+    :param is_bulk_action: only suggest the whole name. A script that names a removed task must not
+        drop or repeat the calls of a task whose name ends the same
     :raises CommandError: the name fits several, or has to be whole
     """
     try:
         whole = kind_names.completed(name)
     except kind_names.Ambiguous as error:
         raise CommandError(str(error)) from error
-    if drops_calls and whole != name:
-        raise CommandError(f"This drops calls, so it needs the whole name. Did you mean {whole!r}?")
+    if is_bulk_action and whole != name:
+        raise CommandError(f"This action needs the whole name. Did you mean {whole!r}?")
     return whole
 
 

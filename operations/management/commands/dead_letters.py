@@ -197,8 +197,7 @@ class Command(ReportCommand):
             self.stdout.write(one_line(f"{name}: {printed(before)} -> {printed(after)}"))
 
     def _decide(self, action: RunAction, options: dict[str, Any]) -> None:
-        discards = action == RunAction.DISCARD and not options["dry_run"]
-        letters = _filter(options, drops_calls=discards)
+        letters = _filter(options, is_bulk_action=True)
         if (letters == LetterFilter()) != options["all"]:
             raise CommandError("Use either ids and filters, or --all.")
         if limit := selecting.limit_of(options):
@@ -233,9 +232,9 @@ def _add_filter(parser: argparse.ArgumentParser) -> None:
     selecting.add_arguments(parser)
 
 
-def _filter(options: dict[str, Any], *, drops_calls: bool = False) -> LetterFilter:
+def _filter(options: dict[str, Any], *, is_bulk_action: bool = False) -> LetterFilter:
     given = {**options, "id": ",".join(map(str, options["id"])) or None}
-    given["kind"] = given["kind"] and whole_name(given["kind"], drops_calls=drops_calls)
+    given["kind"] = given["kind"] and whole_name(given["kind"], is_bulk_action=is_bulk_action)
     given["group"] = given["group"] and _whole_signature(given["group"])
     names = (name for name in FilterForm.base_fields if given[name] is not None)
     texts = {name: given[name] for name in names if name != "where"}

@@ -2,6 +2,7 @@
 
 import pytest
 from django.core.management import CommandError
+from django.urls import reverse
 
 from operations import operation, testing
 from operations.controls import kind_names
@@ -44,14 +45,31 @@ def test_pages_and_commands_find_the_task(call, chief):
     for page in (LETTERS, GROUPS):
         assert chief.get(page, {"kind": "render_pdf"}).context["cl"].result_count == 1
     command("sekali_tasks", "run", "render_pdf", "--reason=A test")
-    assert "Calls to cancel: 1" in command("sekali_tasks", "cancel", "render_pdf")
+    assert "Calls to cancel: 1" in command("sekali_tasks", "cancel", WHOLE)
 
 
-@pytest.mark.parametrize("line", ["sekali_tasks cancel", "dead_letters discard --kind"])
-def test_a_script_that_names_a_removed_task_drops_no_other_calls(call, line):
+def test_running_by_hand_from_a_filtered_list_finds_the_task(call, chief):
+    call(WHOLE)
+    page = reverse("admin:operations_operation_by_hand")
+    assert 'name="reason"' in chief.get(page, {"kind": "render_pdf"}).text
+    assert 'name="reason"' not in chief.get(page, {"kind": "pdf"}).text
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "sekali_tasks cancel TASK",
+        "sekali_tasks cancel TASK --reason=Moved",
+        "sekali_tasks run-again TASK --reason=Moved",
+        "dead_letters discard --reason=Moved --dry-run --kind TASK",
+        "dead_letters discard --reason=Moved --kind TASK",
+        "dead_letters replay --reason=Moved --kind TASK",
+    ],
+)
+def test_a_script_that_names_a_removed_task_acts_on_no_other_calls(call, line):
     call(WHOLE)
     with pytest.raises(CommandError, match=f"needs the whole name. Did you mean '{WHOLE}'"):
-        command(*line.split(), "tasks.render_pdf", "--reason=It has moved")
+        command(*line.replace("TASK", "tasks.render_pdf").split())
 
 
 def test_an_ambiguous_name_is_refused_with_the_candidates(call, chief):
