@@ -170,10 +170,11 @@ def _path_of(app: Any) -> str:
     ``sys.modules`` is in the order in which imports have ended, so the module that has made the
     application comes before those that import it.
     """
+    unusable = "celery", "__main__", "__mp_main__"
     modules = {
         name: vars(module)
         for name, module in sys.modules.copy().items()
-        if type(module) is ModuleType and name.partition(".")[0] not in ("celery", "__main__")
+        if type(module) is ModuleType and name.partition(".")[0] not in unusable
     }
     for name, members in modules.items():
         if members.get("app") is app:

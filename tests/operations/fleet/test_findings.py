@@ -1,8 +1,10 @@
 """What ``doctor`` and the metrics say about a project that has only ``make_durable()``."""
 
 import re
+import sys
 from datetime import timedelta
 from io import StringIO
+from types import ModuleType
 from unittest import mock
 
 import pytest
@@ -50,6 +52,15 @@ def finished(task, seconds=1, **options):
     states.settle(held.row, Done(None), retention=RETENTION)
     began = F("finished_at") - timedelta(seconds=seconds)
     Attempt.objects.filter(operation=held.id).update(started_at=began)
+
+
+def test_the_advice_names_no_alias_of_the_main_module(mail_task, monkeypatch):
+    """Importing ``multiprocessing`` adds one."""
+    script, package = ModuleType("__main__"), ModuleType("mysite.celery")
+    script.app = package.app = mail_task.app
+    monkeypatch.setitem(sys.modules, "__mp_main__", script)
+    monkeypatch.setitem(sys.modules, "mysite.celery", package)
+    assert "celery -A mysite worker" in workers.celery_command("worker")
 
 
 def test_without_a_worker_the_advice_is_celerys_command(mail_task):
