@@ -92,7 +92,8 @@ def _deed(
         case "run.start", {"action": what}:
             aim = {"cancel": "cancel calls", "run_again": "run calls again"}.get(what)
             chosen = _text(after.get("selection") or after.get("filter") or "all")
-            return f"{done} to {aim or f'{what} dead letters'} ({chosen})"
+            limit = f"; at most {after['limit']}" if "limit" in after else ""
+            return f"{done} to {aim or f'{what} dead letters'} ({chosen}{limit})"
     return _with_changes(done, subject, before, after)
 
 

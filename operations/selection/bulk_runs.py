@@ -226,10 +226,17 @@ def start(
     if not (fill or "next_operation" in columns):
         raise ValueError("No such call is waiting." if is_cancel else "No such call has ended.")
     decision = _decision(action, calls)
-    # An earlier cancel with the same filter lacks the calls that have arrived since its preview.
-    bound = counted if is_cancel and limit is None else limit
     return replay_runs.start_once(
-        decision, author, reason, pace, columns=columns, fill=fill, at_once=at_once, limit=bound
+        decision,
+        author,
+        reason,
+        pace,
+        columns=columns,
+        fill=fill,
+        at_once=at_once,
+        limit=limit,
+        # An earlier cancel with the same filter lacks the calls that came after its preview.
+        counted=counted if is_cancel else None,
     )
 
 

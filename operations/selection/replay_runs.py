@@ -143,7 +143,8 @@ def start_once(
     columns: dict[str, Any],
     fill: Callable[[ReplayRun], None] | None = None,
     at_once: bool = False,
-    limit: int | list[int] | None = None,
+    limit: int | None = None,
+    counted: list[int] | None = None,
 ) -> tuple[ReplayRun, bool]:
     """Store a run unless an equal one goes on. Return the run, and whether it is new.
 
@@ -151,12 +152,13 @@ def start_once(
     :param columns: further ones
     :param fill: adds all items of a new run. Without it, the dispatcher collects them
     :param at_once: leave no time to undo it
-    :param limit: the most items that it has, or the ``seq`` of each. A run with another limit, or
-        without one, is not equal
+    :param limit: the most items that it has. A run with another limit, or none, is not equal
+    :param counted: the ``seq`` of each item. Without a limit, a run with other items is not equal
     """
     delay = timedelta(seconds=0 if at_once else conf.SEKALI_UNDO_TIME)
     own = asdict(pace or Pace()) | {"starts_at": Now() + delay} | columns
-    digest = digest_of(decision | {"limit": limit} if limit else decision)
+    bound = limit or counted
+    digest = digest_of(decision | {"limit": bound} if bound else decision)
     for _ in range(TRIES):
         try:
             with transaction.atomic():
@@ -166,6 +168,9 @@ def start_once(
                 is_new = run is None
                 if run is None:
                     run = _insert(decision, digest, author, reason, own)
+                    logged = decision if run.is_bulk else _logged(decision)
+                    more = {"limit": limit} if limit else {}
+                    _record(run, author, "run.start", reason, logged | more)
                     if fill:
                         fill(run)
                         run.collected = True
@@ -216,7 +221,6 @@ def _insert(
         tokens=1,
     )
     run.save(force_insert=True)
-    _record(run, author, "run.start", reason, decision if run.is_bulk else _logged(decision))
     run.refresh_from_db()
     return run
 

@@ -102,7 +102,7 @@ class LetterGroupAdmin(ReadOnlyAdmin):
 
     def cause(self, group: LetterGroup) -> str:
         name = " · ".join(filter(None, (group.error_type, group.category, group.dependency)))
-        return two_lines(name, group.message)
+        return two_lines(name, "Newest: " * (group.total > 1) + group.message)
 
     @admin.display(description="Tasks")
     def of_kinds(self, group: LetterGroup) -> str:

@@ -13,16 +13,6 @@ from operations.states import deployments
 
 #: Seconds for which a broker may be silent.
 TIMEOUT = 10
-#: The options of kombu's transports for Redis, RabbitMQ and SQS.
-_TIMEOUTS = {
-    **dict.fromkeys(("socket_timeout", "socket_connect_timeout"), TIMEOUT),
-    **dict.fromkeys(("read_timeout", "write_timeout"), TIMEOUT),
-    "client-config": {
-        "connect_timeout": TIMEOUT,
-        "read_timeout": TIMEOUT,
-        "retries": {"max_attempts": 0},
-    },
-}
 #: By address, the node that has responded last. Each try of a dead host may take seconds.
 _last_node: dict[str, str] = {}
 #: Seconds for which the dispatcher keeps a connection that it does not use.
@@ -59,16 +49,30 @@ def close_kept(idle_for: float = 0) -> None:
             taken.closing.close()
 
 
+def _timeouts(seconds: float) -> dict[str, Any]:
+    """Return the options of kombu's transports for Redis, RabbitMQ and SQS."""
+    return {
+        **dict.fromkeys(("socket_timeout", "socket_connect_timeout"), seconds),
+        **dict.fromkeys(("read_timeout", "write_timeout"), seconds),
+        "client-config": {
+            "connect_timeout": seconds,
+            "read_timeout": seconds,
+            "retries": {"max_attempts": 0},
+        },
+    }
+
+
 @contextmanager
-def new_producer(app: Any, *, confirms: bool = False) -> Iterator[Any]:
+def new_producer(app: Any, *, confirms: bool = False, timeout: float = TIMEOUT) -> Iterator[Any]:
     """A producer on a new connection, which declares its queues again.
 
     A broker that has lost messages may have lost its queues too.
 
     :param confirms: wait for RabbitMQ to take or refuse each message
+    :param timeout: seconds for which the broker may be silent, unless the project has set its own
     """
     connection, address = app.connection_for_write(), addresses.address_of(app)
-    connection.transport_options = _TIMEOUTS | connection.transport_options
+    connection.transport_options = _timeouts(timeout) | connection.transport_options
     if confirms:
         connection.transport_options["confirm_publish"] = True
     if (node := _last_node.get(address)) in connection.alt:
@@ -84,11 +88,16 @@ def new_producer(app: Any, *, confirms: bool = False) -> Iterator[Any]:
 
 
 class QueueState(NamedTuple):
-    is_empty: bool
+    #: The messages that wait in it.
+    length: int
     #: It delivers the messages of one priority in order.
     is_ordered: bool = False
     #: Takes a message's priority. The queue delivers those with a higher value first.
     precedence: Callable[[int], int] = lambda _: 0
+
+    @property
+    def is_empty(self) -> bool:
+        return not self.length
 
 
 def state_of(
@@ -107,9 +116,9 @@ def state_of(
             found = channel.queue_declare(queue, passive=driver != "redis")
     except Exception as error:
         if "NOT_FOUND" in str(error) or refusals.is_permanent(error):
-            return QueueState(is_empty=True)
+            return QueueState(0)
         raise
-    state = QueueState(is_empty=not found.message_count, is_ordered=driver in ("redis", "amqp"))
+    state = QueueState(found.message_count, is_ordered=driver in ("redis", "amqp"))
     if driver == "redis":
         return state._replace(precedence=partial(_precedence_on_redis, channel))
     if driver == "amqp" and (declared := app.amqp.queues.get(queue)):

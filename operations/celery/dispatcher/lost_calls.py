@@ -186,7 +186,7 @@ def _states_of_queues(calls: list[_Overdue]) -> dict[tuple[Any, str], QueueState
                 continue
             try:
                 state = queue and connections.state_of(app, producer, queue, channel)
-                states[app, queue] = state or QueueState(True)
+                states[app, queue] = state or QueueState(0)
             except Exception as error:  # noqa: BLE001  (each transport has its own)
                 stored_calls.report_failure(app, task, queue, error)
     return states

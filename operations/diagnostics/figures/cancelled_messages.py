@@ -10,6 +10,8 @@ from operations.states import deployments
 
 #: So many of the newest cancelled calls are read. Their messages are the last to leave.
 COUNTED = 10_000
+#: Seconds for which a page waits for the broker.
+TIMEOUT = 1.0
 
 #: A message has left its queue if it has led to a claim, or if a worker has received a later one.
 _NOT_RECEIVED = f"""
@@ -36,12 +38,15 @@ def by_queue() -> list[Row]:
     parameters = {"kinds": kinds, **deployments.parameters()}
     rows = fetch_all(_NOT_RECEIVED, parameters, indexed=True) if kinds else []
     with suppress(Exception):  # each transport has its own, and doctor reports the outage
-        return [row for row in rows if not _is_empty(row["queue"], row["kind"])]
+        for row in rows:
+            if (length := _length(row["queue"], row["kind"])) <= row["number"]:
+                row.update(number=length, may_be_more=False)
+        return [row for row in rows if row["number"]]
     return []
 
 
-def _is_empty(queue: str, kind: str) -> bool:
+def _length(queue: str, kind: str) -> int:
     """Ask the broker, because a purge leaves no trace in the database."""
     app = selection.app_of(declaration.tasks[kind])
-    with connections.new_producer(app) as producer:
-        return connections.state_of(app, producer, queue).is_empty
+    with connections.new_producer(app, timeout=TIMEOUT) as producer:
+        return connections.state_of(app, producer, queue).length

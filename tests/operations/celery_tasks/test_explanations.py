@@ -1,5 +1,7 @@
 """What the pages of tasks, queues, dead letters and the audit log explain."""
 
+import socket
+import threading
 from datetime import timedelta
 
 import pytest
@@ -8,12 +10,15 @@ from django.db.models.functions import Now
 
 from operations import testing
 from operations.admin.audit_text import sentence
+from operations.diagnostics.figures import cancelled_messages
 from operations.models import AuditEntry, DeadLetter, KindControl, Operation
 from operations.states import receipts
+from tests.lab.proxy import Proxy
+from tests.lab.waiting import PATIENCE
 from tests.operations.admin.conftest import chief, staff
 from tests.operations.celery_tasks import declare
 from tests.operations.celery_tasks.test_console import command
-from tests.operations.dead_letters.pages import LETTERS, read
+from tests.operations.dead_letters.pages import GROUPS, LETTERS, read
 
 __all__ = ["chief", "staff"]
 
@@ -47,7 +52,8 @@ def test_a_tasks_page_hides_load_shedding_and_keeps_its_values(divide, chief):
     assert KindControl.objects.get(rate=5, shed_until__isnull=False).shed_owners == ["7"]
 
 
-def test_queues_count_cancelled_messages_until_they_have_left(divide, chief, broker):
+def test_queues_count_cancelled_messages_until_they_have_left(divide, chief, broker, monkeypatch):
+    monkeypatch.setattr(cancelled_messages, "TIMEOUT", PATIENCE)
     ids = [divide.apply_async(priority=3).id for _ in range(5)]
     divide.apply_async(countdown=3600)  # it has no message yet
     assert "still holds" not in read(chief, f"{ADMIN}queue/")
@@ -59,6 +65,44 @@ def test_queues_count_cancelled_messages_until_they_have_left(divide, chief, bro
     assert "still holds about 3 messages" in read(chief, f"{ADMIN}queue/")
     broker.flush()
     assert "still holds" not in read(chief, f"{ADMIN}queue/")
+    divide.delay()
+    assert "still holds about 1 message of" in " ".join(read(chief, f"{ADMIN}queue/").split())
+
+
+def test_queues_wait_only_briefly_for_a_broker_that_hangs(divide, chief, broker, monkeypatch):
+    waits, set_timeout = [], socket.socket.settimeout
+    with Proxy(broker.url) as proxy:
+        divide.app.conf.broker_url = proxy.url
+        divide.delay()
+        command("sekali_tasks", "cancel", "shop.divide", "--reason=A test")
+        proxy.black_hole()
+
+        def note_timeout(own, seconds):
+            if threading.current_thread() is threading.main_thread():  # not the proxy's
+                waits.append(seconds)
+            set_timeout(own, seconds)
+
+        monkeypatch.setattr(socket.socket, "settimeout", note_timeout)
+        assert "still holds" not in read(chief, f"{ADMIN}queue/")
+    assert max(filter(None, waits)) == cancelled_messages.TIMEOUT
+
+
+def test_a_cause_with_several_letters_says_whose_message_it_shows(divide, chief):
+    for is_shared in (False, True):
+        divide.delay(0)
+        testing.drain()
+        for page in (GROUPS, f"{GROUPS}{DeadLetter.objects.first().signature}/change/"):
+            assert ("Newest: division by zero" in read(chief, page)) is is_shared
+
+
+@pytest.mark.parametrize("line", ["dead_letters discard --kind", "sekali_tasks cancel"])
+def test_the_audit_log_has_the_limit_of_a_run(divide, line):
+    for _ in range(3):
+        divide.delay(0)
+    if "discard" in line:
+        testing.drain()
+    command(*line.split(), "shop.divide", "--limit=2", "--reason=A test")
+    assert sentence(AuditEntry.objects.get(action="run.start")).endswith("; at most 2).")
 
 
 def test_the_audit_log_reads_as_sentences(divide, chief, staff):
