@@ -110,7 +110,8 @@ def main(ids, output):
     name = os.environ["PGDATABASE"]
     for scene in scenes():
         with psycopg.connect(dbname="postgres", autocommit=True) as server:
-            server.execute(f"DROP DATABASE IF EXISTS {name}_scene WITH (FORCE)")
+            # Without FORCE, which this role may not use on an autovacuum worker.
+            server.execute(f"DROP DATABASE IF EXISTS {name}_scene")
             server.execute(f"CREATE DATABASE {name}_scene TEMPLATE {name}")
         player = forks.Process(target=play, args=[scene, json.loads(ids), Path(output)])
         player.start()
