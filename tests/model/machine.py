@@ -67,6 +67,8 @@ class Machine:
         self.losses_in_a_row = Counter()
         #: The parts of each chord, by the task id of its body.
         self.chords = {}
+        #: The bodies that Celery has sent by itself, because the database was away.
+        self.bodies_without_row = set()
         #: The task ids of the calls that another service runs. They never end here.
         self.foreign = set()
         self._has_stalled_for = 0
@@ -239,7 +241,8 @@ class Machine:
     @step(4)
     def accept_connections(self):
         self.world.refused.clear()
-        self.worker.show_life()
+        for _ in range(2):  # the first try may only notice that its connection was closed
+            self.worker.show_life()
 
     @step(4)
     def end_stalls(self, *, commits=None):
@@ -278,13 +281,23 @@ class Machine:
             calls = "\n".join(map(str, self.world.rows(_OPEN_CALLS)))
             raise Violation(f"{invariant}: {detail}\n{calls}\nafter {', '.join(self.history)}")
 
+    def runs_of(self, task_id):
+        return runs[task_id, 0]
+
+    def _may_be_sent_again(self, id):
+        """Only a part's worker knows that it has sent a body in an outage, and it may be lost."""
+        return id in self.bodies_without_row and any(self.losses[part] for part in self.chords[id])
+
     def check(self):
         for id, state, losses in self.world.rows(_CALLS):
             self.stored[id] = state
             self.require(losses <= self.losses[id], "a live worker keeps its claims", id)
+        plain = {task_id_of(message) for message in self.world.queue() if not header_of(message)}
+        self.bodies_without_row |= plain & self.chords.keys()
         for (id, _), count in runs.items():
             invariant = "a body runs once" if id in self.chords else "a call runs once"
-            self.require(count <= 1 + self.losses[id], invariant, f"{id} ran {count} times")
+            allowed = 1 + self.losses[id] + self._may_be_sent_again(id)
+            self.require(count <= allowed, invariant, f"{id} ran {count} times")
         for body, parts in self.chords.items():
             is_early = runs[body, 0] and not all(runs[part, 0] for part in parts)
             self.require(not is_early, "a body runs after its parts", body)

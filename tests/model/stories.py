@@ -128,3 +128,35 @@ def a_polling_task_loses_three_workers(m):
         m.work_off()
         m.advance(8)
         m.other.dispatch()
+
+
+def _a_body_leaves_without_a_row(m):
+    m.start_chord()
+    m.receive()
+    m.work_off(receives=False)
+    m.receive()
+    m.go_on()
+    m.cut_worker_off()
+    m.go_on()
+    m.require(m.bodies_without_row, "an outage holds up no chord", m.world.queue())
+
+
+def _runs_of_the_body(m):
+    """Once the dispatcher has had the time to find the chord overdue."""
+    m.finish()
+    m.advance(16)
+    m.finish()
+    (body,) = m.chords
+    return m.runs_of(body)
+
+
+def a_chord_ends_in_an_outage(m):
+    _a_body_leaves_without_a_row(m)
+    m.require(_runs_of_the_body(m) == 1, "a body runs once", "although its worker has come back")
+
+
+def a_chord_ends_in_an_outage_and_its_worker_dies(m):
+    """The one case in which a body may run twice, as the table of differences says."""
+    _a_body_leaves_without_a_row(m)
+    m.kill_child()
+    m.require(_runs_of_the_body(m) >= 1, "a chord gets its body", "")
