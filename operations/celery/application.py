@@ -36,6 +36,8 @@ def make_durable(
     retention: timedelta | None = None,
     dead_letter_retention: timedelta | None = None,
     reuse_connections: bool = True,
+    rerun_lost: bool = True,
+    transactional: bool = True,
 ) -> None:
     """Store each call of the application's tasks, so that none is lost::
 
@@ -44,7 +46,7 @@ def make_durable(
 
     The project keeps its own ``celery worker``, queues and result backend. This can be called
     before Django is set up, and before the application is configured. A task's own ``sekali=``
-    overrides ``keep_arguments`` and the two retentions.
+    overrides ``keep_arguments``, the two retentions, ``rerun_lost`` and ``transactional``.
 
     :param only: patterns for task names, such as ``"billing.*"``. With an empty list no call is
         stored, while workers still run those that are
@@ -57,6 +59,9 @@ def make_durable(
         it stays
     :param reuse_connections: a busy prefork child resets a task's database session and gives it to
         the next task. With False it connects anew for every task, as plain Celery does
+    :param rerun_lost: a task whose worker has died runs again. With False it becomes a dead letter
+    :param transactional: ``delay()`` commits or rolls back with its caller's transaction. With
+        False the call is stored and sent at once, except inside an atomic job or a step
     :raises TypeError, ValueError: an argument is wrong
     """
     if not isinstance(app, Celery):
@@ -68,6 +73,7 @@ def make_durable(
         retention=retention,
         dead_letter_retention=dead_letter_retention,
     )
+    defaults |= _switched_off(rerun_lost=rerun_lost, transactional=transactional)
     only = None if only is None else _patterns("only", only)
     chosen = Selection(only, _patterns("exclude", exclude), defaults, reuse_connections)
     install = partial(_install, chosen)
@@ -93,6 +99,12 @@ def _times(**options: Any) -> dict[str, Any]:
     for problem in selection.problems_with_keeping(given):
         raise ValueError(problem)
     return given
+
+
+def _switched_off(**switches: bool) -> dict[str, bool]:
+    for problem in selection.problems_with_switches(switches):
+        raise TypeError(problem)
+    return {name: False for name, is_on in switches.items() if not is_on}
 
 
 def _install(chosen: Selection, app: Any) -> None:

@@ -29,7 +29,7 @@ OPTIONS = frozenset(
     {"atomic", "queues", "resource", "concurrency", "order", "on_dead", "unique", "debounce"}
     | {"max_delay", "rate", "rate_key", "expires", "dependencies", "invalidates", "personal"}
     | {"key_retention", "retention", "critical", "cancellable", "keep_arguments"}
-    | {"dead_letter_retention"}
+    | {"dead_letter_retention", *selection.SWITCHES}
 )
 #: The options that can name a task's parameters.
 _NAMING = frozenset({"personal", "resource", "unique", "rate_key", "invalidates"})
@@ -92,8 +92,8 @@ def declare(task: Any, old_names: Sequence[str] = ()) -> Kind:
     relayed = selection.is_relayed(task)
     options: Any = dict(options_of(task))
     is_atomic, others = options.pop("atomic", False), options.pop("queues", ())
-    options.pop("keep_arguments", None)
-    options.pop("dead_letter_retention", None)
+    for name in ("keep_arguments", "dead_letter_retention", *selection.SWITCHES):
+        options.pop(name, None)  # these are read from the task, and are no options of a kind
     options |= {
         "atomic": False,  # the hooks of a failed task must outlast its transaction
         "incidental": ["celery"],
@@ -166,6 +166,7 @@ def problems_with(task: Any) -> Iterator[str]:
     for name in sorted(options_of(task).keys() - OPTIONS):
         yield f"sekali= has no option {name!r}. Choose from: {', '.join(sorted(OPTIONS))}."
     yield from selection.problems_with_keeping(options_of(task))
+    yield from selection.problems_with_switches(options_of(task))
     if isinstance(options_of(task).get("queues"), str):
         yield "queues takes a list."
     yield from _problems_with_parameters(task)

@@ -11,9 +11,11 @@ from weakref import WeakKeyDictionary
 from operations.celery.calls import codec
 from sekali.discovery import is_installed
 
+#: The options that switch off a difference from plain Celery. Each is True unless it is given.
+SWITCHES = ("rerun_lost", "transactional")
 #: A task with other options than these relies on its operation.
 _HARMLESS = {"keep_arguments", "personal", "queues", "critical"}
-_HARMLESS |= {"retention", "key_retention", "dead_letter_retention"}
+_HARMLESS |= {"retention", "key_retention", "dead_letter_retention", *SWITCHES}
 
 
 @dataclass(frozen=True)
@@ -118,14 +120,24 @@ def _is_sekalis(task: Any) -> bool:
     return task.__module__.partition(".")[0] in ("operations", "locks")
 
 
+def own_options_of(task: Any) -> Mapping[str, Any]:
+    """The task's ``sekali=``, without the options of ``make_durable()``."""
+    own = getattr(task, "sekali", None)
+    return own if isinstance(own, Mapping) else {}
+
+
 def options_of(task: Any) -> Mapping[str, Any]:
     """The task's ``sekali=``, over the options of ``make_durable()``."""
-    own = getattr(task, "sekali", None)
-    own = own if isinstance(own, Mapping) else {}
+    own = own_options_of(task)
     selection = applications.get(app_of(task))
     if selection is None or not selection.defaults:
         return own
     return {**selection.defaults, **own}
+
+
+def is_switched_on(task: Any, switch: str) -> bool:
+    """Return the task's value of one of the :data:`SWITCHES`."""
+    return bool(options_of(task).get(switch, True))
 
 
 def options_needing_row(task: Any) -> set[str]:
@@ -137,6 +149,13 @@ def ignored_options(task: Any) -> str:
     """Return as text the options that have no effect because the task is left to Celery."""
     is_left_out = is_relayed(task) and not is_durable(task)
     return ", ".join(sorted(options_needing_row(task))) if is_left_out else ""
+
+
+def problems_with_switches(options: Mapping[str, Any]) -> Iterator[str]:
+    """What is wrong with the values of the :data:`SWITCHES`."""
+    for name in SWITCHES:
+        if not isinstance(options.get(name, True), bool):
+            yield f"{name} takes True or False, not {options[name]!r}."
 
 
 def problems_with_keeping(options: Mapping[str, Any]) -> Iterator[str]:
