@@ -31,6 +31,7 @@ def test_a_missing_migration_is_reported(client):
 
 
 @pytest.mark.parametrize("part", ["database", "broker"])
+@pytest.mark.production_timeouts
 def test_a_frozen_server_is_reported_and_the_process_stays_alive(client, lab, monkeypatch, part):
     server = lab.postgres if part == "database" else lab.broker
     server.stop()

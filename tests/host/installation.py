@@ -13,6 +13,7 @@ from urllib.parse import urlsplit
 from deploy.local import TREE
 from deploy.local.command import Command
 from deploy.local.servers.conda_forge import ensure_installed
+from tests.lab import timeouts
 from tests.lab.process import Process
 from tests.lab.processes import answers
 
@@ -112,7 +113,7 @@ def install(python, *arguments):
 
 
 class Project:
-    """Runs a project's commands with none of the test run's own settings."""
+    """Runs a project's commands with none of the test run's settings, except its time-outs."""
 
     def __init__(self, lab, python, path, database_url, **env):
         database = urlsplit(database_url)
@@ -121,6 +122,10 @@ class Project:
         self.env = {
             **{name: value for name, value in os.environ.items() if name.startswith(kept)},
             "PYTHONHASHSEED": "0",  # sets have the same order in every process
+            **{
+                f"SEKALI_{name.removeprefix('SEKALI_')}": os.environ[name]
+                for name in timeouts.GENEROUS.keys() & os.environ.keys()
+            },
             "PGDATABASE": database.path[1:],
             "PGUSER": database.username,
             "PGPASSWORD": database.password,

@@ -17,6 +17,5 @@ def supplier(
 ) -> SandboxProcess:
     """A supplier without faults; the test's own process makes the attempts."""
     settings.SUPPLIER_URL = shared_sandbox.supplier_url
-    settings.LOCKS_TIMEOUT = 5  # after a time-out, an attempt is deferred
     shared_sandbox.reset()
     return shared_sandbox

@@ -28,10 +28,8 @@ from tests.sandbox.process import SandboxProcess
 
 
 @pytest.fixture
-def api(database, broker, locks, cache_server, settings):
+def api(database, broker, locks, cache_server):
     """A client of the API. There are three products, in a database that commits."""
-    # After a time-out this process avoids the cache for a while.
-    settings.CACHE_TIMEOUT = 10
     for sku in ("a", "b", "c"):
         Product.objects.create(
             sku=sku, name=f"Thing {sku}", price_minor=250, currency="eur", available=10
@@ -198,7 +196,6 @@ def test_a_precondition_is_checked_against_the_database(api: Api) -> None:
 def served(stack: Stack) -> Stack:
     """An API in a process of its own."""
     stack.env["CACHE_TIMEOUT"] = "1"
-    stack.env["CACHE_LOAD_WAIT"] = "60"  # without the cache, requests queue for the slots of loads
     for number in range(30):
         Product.objects.create(
             sku=f"sku-{number:02}", name="N", price_minor=1, currency="eur", available=1

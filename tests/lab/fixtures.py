@@ -25,18 +25,6 @@ from tests.lab.services import DATABASE, TEMPLATE, Lab, PostgresServer, ValkeySe
 from tests.lab.template_database import migrate_template
 from tests.sandbox.process import SandboxProcess, sandbox_process
 
-#: In the order that the system checks demand.
-SHORT_TIMEOUTS = {
-    "DATABASE_LOCK_TIMEOUT": 1,
-    "DATABASE_IDLE_IN_TRANSACTION_TIMEOUT": 2,
-    "SEKALI_CLAIM_TTL": 3,
-    "SEKALI_LOST_MESSAGE_AGE": 1,
-    "SEKALI_LEASE_TTL": 4,
-    "SEKALI_SOFT_TIME_LIMIT": 8,
-    "SEKALI_TIME_LIMIT": 10,
-    "SEKALI_VISIBILITY_TIMEOUT": 20,
-}
-
 _ONE = f"{DATABASE}_one"
 API_DATABASE = f"{DATABASE}_api"
 #: The databases to which Django stays connected after a test, with their fixtures.
@@ -91,26 +79,6 @@ def _no_counts_in_the_background():
         yield
 
 
-@pytest.fixture(autouse=True)
-def _short_timeouts(request, monkeypatch):
-    """Apply the marker ``short_timeouts`` to this process and to those that the test starts.
-
-    Keyword arguments add or replace settings. Database sessions of this process keep their limits.
-    """
-    if marker := request.node.get_closest_marker("short_timeouts"):
-        settings = request.getfixturevalue("settings")
-        for name, seconds in (SHORT_TIMEOUTS | marker.kwargs).items():
-            monkeypatch.setenv(name, str(seconds))
-            setattr(settings, name, float(seconds))
-
-
-@pytest.fixture
-def early_resend(settings, monkeypatch):
-    """For tests that lose messages. On a busy machine it also duplicates some that are not lost."""
-    monkeypatch.setenv("SEKALI_LOST_MESSAGE_AGE", "1")
-    settings.SEKALI_LOST_MESSAGE_AGE = 1.0
-
-
 @pytest.fixture(scope="session")
 def lab() -> Lab:
     """The servers of this test run. The fixtures ``postgres``, ``broker``, ``locks`` and
@@ -122,6 +90,7 @@ def lab() -> Lab:
 def migrated_template(lab: Lab, django_db_blocker: DjangoDbBlocker) -> str:
     """The name of a migrated database. Clone it, but do not change it."""
     lab.postgres.start()
+    lab.postgres.set_autovacuum("off")
     lab.postgres.create(TEMPLATE)
     with django_db_blocker.unblock():
         use_database(TEMPLATE)

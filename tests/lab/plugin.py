@@ -11,6 +11,7 @@ import pytest
 
 pytest.register_assert_rewrite("tests.lab.services", "tests.lab.processes", "tests.lab.accepting")
 
+from tests.lab import timeouts  # noqa: E402
 from tests.lab.services import Lab  # noqa: E402
 
 try:
@@ -20,6 +21,7 @@ except RuntimeError as error:
 
 # These replace the variables of the shell, because tests delete all data of these servers.
 os.environ.update(_lab.environment())
+os.environ.update({name: str(seconds) for name, seconds in timeouts.GENEROUS.items()})
 os.environ.update(
     {
         "SECRET_KEY": secrets.token_urlsafe(50),
@@ -38,7 +40,7 @@ os.environ.update(
         "EXTRA_APPS": "tests.lab.scripted",
         # Files of killed processes are removed with this directory.
         "TMPDIR": str(_lab.directory),
-        # Time-outs keep their production values (see `short_timeouts`); only delays are shorter.
+        # Delays are shorter than in production.
         "SEKALI_RETRY_BACKOFF": "0.2,0.4,0.8,1.6",
         "SEKALI_PARK_DELAY": "0.5",
         "SEKALI_DISPATCH_INTERVAL": "0.2",
@@ -56,12 +58,11 @@ def lab() -> Lab:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line(
-        "markers", "short_timeouts(**seconds): the test waits for a claim, lease or limit to expire"
-    )
+    for marker in timeouts.MARKERS:
+        config.addinivalue_line("markers", marker)
     config.addinivalue_line("markers", "new_database: no earlier test has used its ``database``")
     # After pytest-django, so that these fixtures replace its test database.
-    for name in ("leaks", "own_kinds", "fixtures"):
+    for name in ("leaks", "own_kinds", "timeouts", "fixtures"):
         config.pluginmanager.register(importlib.import_module(f"tests.lab.{name}"), f"lab-{name}")
 
 

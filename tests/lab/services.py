@@ -94,6 +94,13 @@ class PostgresServer(Server):
                 session.execute("CREATE EXTENSION IF NOT EXISTS pg_stat_statements")
         return self.url_of(database)
 
+    def set_autovacuum(self, value: str) -> None:
+        """Turn autovacuum on or off. A server that was given by its URL keeps its settings."""
+        if self.is_ours:
+            with self.connect() as session:
+                session.execute(sql.SQL("ALTER SYSTEM SET autovacuum = {}").format(value))
+                session.execute("SELECT pg_reload_conf()")
+
     def run(self, program: str, database: str, *arguments: object) -> None:
         """Run a client program such as ``pg_dump`` as the superuser."""
         server = self._embedded()

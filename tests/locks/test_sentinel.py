@@ -15,7 +15,6 @@ def test_a_lease_is_at_the_master(lab: Lab, database: str, settings: LazySetting
     with Sentinels(lab) as sentinels:
         sentinels.sentinels[0].kill()
         settings.LOCKS_URL = sentinels.url(1)
-        settings.LOCKS_TIMEOUT = 10
         with Lease("report", ttl=60), sentinels.master(1) as master:
             assert master.keys("*report*")
         with client_for(sentinels.url(2)) as client, sentinels.master(2) as master:

@@ -47,7 +47,6 @@ def api(api_stack: Stack, django_db_blocker: DjangoDbBlocker) -> Iterator[Client
 @pytest.fixture
 def supplier_fails(locks: ValkeyServer, settings: Settings) -> Iterator[Callable[[], None]]:
     """Opens the circuit breaker of the supplier for the rest of the test."""
-    settings.LOCKS_TIMEOUT = 5  # after a time-out, only this process would count the failures
 
     def fail() -> None:
         for _ in range(settings.SEKALI_BREAKER_MINIMUM):

@@ -254,6 +254,7 @@ def test_a_kind_with_a_serializer_takes_its_fields(db):
         job.enqueue()
 
 
+@pytest.mark.production_timeouts
 def test_enqueueing_needs_no_broker(database, broker, receipt, settings):
     settings.SEKALI_PUBLISH_PAUSE = 0.001
     broker.stop()

@@ -22,7 +22,6 @@ def market(
 ) -> Market:
     """A market with a new database. The test's own process makes the attempts."""
     settings.STRIPE_API_BASE = shared_sandbox.gateway_url
-    settings.LOCKS_TIMEOUT = 5  # after a time-out, an attempt is deferred
     shared_sandbox.reset()
     return Market.opened(shared_sandbox)
 

@@ -19,12 +19,6 @@ from tests.purchases.market import KIND, SKU, Market
 from tests.sandbox.controls import SandboxControls
 
 
-@pytest.fixture(autouse=True)
-def _patient(settings):
-    """After a time-out this process would leave invalidations to a dispatcher, and none runs."""
-    settings.CACHE_TIMEOUT = 10
-
-
 def seen(market: Market, id: Any = None) -> tuple[Any, ...]:
     """The cached pieces of the product, items of the customer, and state of the purchase."""
     product, inventory = PRODUCT.get(sku=SKU), INVENTORY.get(owner=market.customer)

@@ -66,7 +66,6 @@ def story(lab: Lab, migrated_template: str, django_db_blocker: DjangoDbBlocker) 
     name = f"{DATABASE}_story"
     url = lab.postgres.create(name, migrated_template)
     more = {"LOG_LEVEL": "DEBUG", "SEKALI_PROXIES": "1"}
-    more |= {"CACHE_TIMEOUT": "5", "LOCKS_TIMEOUT": "5"}  # a time-out would add lines to the log
     with (
         receiver(lab.port()) as received,
         Stack(lab, url, name="story", env={**received.env, **more}) as stack,

@@ -86,7 +86,6 @@ def reached_by(form, lab):
 
 def use(values, settings):
     settings.CACHE_ALIAS = ""
-    settings.LOCKS_TIMEOUT = settings.CACHE_TIMEOUT = 5
     for name, value in values.items():
         setattr(settings, name, value)
 
@@ -99,7 +98,7 @@ def test_one_url_serves_everything(stack, settings, form):
         assert CacheServer().read(["a"]) == ([None], b"-")
         assert Counters(values["CACHE_URL"], 5).count("a", 60)[0] == 1
         assert not [*servers.check_broker(), *servers.check_clocks()]
-        stack.env |= values | {"CACHE_TIMEOUT": "5"}
+        stack.env |= values
         # This project's CACHES are made from the same URL.
         code = "from django.core.cache import cache; print(cache.get_or_set('a', 'cached'))"
         assert "cached" in stack.manage("shell", "-c", code)

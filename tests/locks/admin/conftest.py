@@ -7,12 +7,6 @@ from django.contrib.auth.models import Permission, User
 from django.test import Client
 
 
-@pytest.fixture(autouse=True)
-def _patient(settings):
-    """A busy machine must not look like an outage."""
-    settings.LOCKS_TIMEOUT = 8
-
-
 @pytest.fixture
 def staff() -> Callable[..., Client]:
     """Logs in a user with these permissions: ``staff("view_leaserow")``."""

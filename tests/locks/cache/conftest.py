@@ -10,15 +10,8 @@ from locks.models import InvalidationRecord
 from tests.lab.proxy import Proxy
 from tests.lab.scripted.models import Counter
 from tests.lab.services import ValkeyServer
-from tests.lab.waiting import PATIENCE
 from tests.locks.cache.cached_counter import CachedCounter
-from tests.locks.cache.proxied_cache import PATIENT, proxied_cache
-
-
-@pytest.fixture(autouse=True)
-def _patient(settings):
-    """A busy machine must not look like an outage, or like too many loads."""
-    settings.CACHE_TIMEOUT, settings.CACHE_LOAD_WAIT = PATIENT, PATIENCE
+from tests.locks.cache.proxied_cache import proxied_cache
 
 
 @pytest.fixture

@@ -7,9 +7,10 @@ from pytest_django import Settings
 
 from tests.lab.proxy import Proxy
 from tests.lab.services import ValkeyServer
+from tests.lab.timeouts import GENEROUS
 
 #: The cache's time-out in seconds: while it responds, and while a test makes it silent.
-PATIENT, HASTY = 10, 1
+PATIENT, HASTY = GENEROUS["CACHE_TIMEOUT"], 1
 
 
 class _CacheProxy(Proxy):

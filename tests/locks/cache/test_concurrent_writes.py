@@ -85,8 +85,7 @@ class ReadersAndWriter:
 
 
 @pytest.fixture(autouse=True)
-def _counter(source: None, cache_server, settings) -> None:
-    settings.CACHE_TIMEOUT = 30
+def _counter(source: None, cache_server) -> None:
     Counter.objects.create(name="a", value=0)
 
 

@@ -275,7 +275,6 @@ def test_without_a_cache_the_slots_of_the_process_limit_its_loads(
 ) -> None:
     """This needs no server."""
     settings.CACHE_LOADS = 3
-    settings.CACHE_LOAD_WAIT = 30
     settings.CACHE_REST = 60
     cached.put()
     wire.black_hole()

@@ -37,9 +37,6 @@ def environment(lab: Lab) -> dict[str, str]:
         "DATABASE_URL": lab.postgres.url_of(DATABASE),
         "CACHE_LOADS": "100",  # so that only the limit of all processes matters
         "CACHE_LOADS_TOGETHER": str(TOGETHER),
-        "CACHE_TIMEOUT": "10",
-        # A busy machine may take long to open two hundred database connections.
-        "CACHE_LOAD_WAIT": "120",
     }
 
 

@@ -13,7 +13,6 @@ from tests.lab.waiting import wait_until
 def test_the_dispatcher_finds_and_deletes_a_wrong_value(stack: Stack) -> None:
     """Within the interval of the audit."""
     stack.env["CACHE_AUDIT_INTERVAL"] = "1"
-    stack.env["CACHE_TIMEOUT"] = "10"  # a delete that is confirmed too late is not counted
     stack.start(apis=0, workers=0, dispatchers=1, sandbox=False)
     Counter.objects.create(name="a", value=1)
     assert COUNTER.get(name="a") == 1

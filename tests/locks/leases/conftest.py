@@ -16,12 +16,6 @@ from tests.lab.services import ValkeyServer
 from tests.locks.leases.holder_process import HolderProcess
 
 
-@pytest.fixture(autouse=True)
-def _patient(settings):
-    """A busy machine must not look like an outage. For a short TTL it is halved to fit."""
-    settings.LOCKS_TIMEOUT = 8
-
-
 @pytest.fixture
 def proxy(locks: ValkeyServer, settings: Settings) -> Iterator[Proxy]:
     """The lease server is reached through it."""
@@ -52,7 +46,6 @@ def store(
     """The test runs once with each backend."""
     name: str = request.param
     settings.LOCKS_BACKEND = name
-    settings.LOCKS_TIMEOUT = 10
     return name
 
 

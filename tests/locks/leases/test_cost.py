@@ -14,9 +14,8 @@ from tests.locks.leases.conftest import wake_the_renewal_thread
 
 
 @pytest.fixture
-def warm(proxy: Proxy, settings) -> Proxy:
+def warm(proxy: Proxy) -> Proxy:
     """A connected proxy without recorded requests. The server has all scripts."""
-    settings.LOCKS_TIMEOUT = 10
     lease = Lease("warm", ttl=600, owner="me")
     lease.acquire()
     lease.renew()

@@ -94,9 +94,9 @@ def test_a_dead_renewal_thread_is_replaced(monkeypatch):
     wait_until(lambda: renewed == ["a", "a", "b"])
 
 
-def test_one_thread_fetches_fences_for_all(fences, locks, settings, monkeypatch):
+def test_one_thread_fetches_fences_for_all(fences, locks, monkeypatch):
     """Each fetch opens a database connection."""
-    settings.LOCKS_TIMEOUT, blocks = 10, []
+    blocks = []
     monkeypatch.setattr(backend, "next_block", lambda: blocks.append(1) or next_block())
 
     def take(number):
@@ -107,8 +107,8 @@ def test_one_thread_fetches_fences_for_all(fences, locks, settings, monkeypatch)
     assert len(blocks) == 1
 
 
-def test_waiters_leave_a_connection_for_the_holder(fences, locks, settings, monkeypatch):
-    settings.LOCKS_TIMEOUT, waiters = 10, CONNECTIONS + 5
+def test_waiters_leave_a_connection_for_the_holder(fences, locks, monkeypatch):
+    waiters = CONNECTIONS + 5
     monkeypatch.setattr(backend._limits, "waiting", threading.Semaphore(CONNECTIONS))
 
     def take(_):

@@ -15,11 +15,6 @@ from tests.lab.waiting import poll, wait_until
 from tests.locks.leases.holder_process import HolderProcess
 
 
-@pytest.fixture(autouse=True)
-def _patient(settings):
-    settings.LOCKS_TIMEOUT = 10
-
-
 def calls(client: redis.Redis, *commands: str) -> dict[str, int]:
     stats = client.info("commandstats")
     return {name: stats.get(f"cmdstat_{name}", {}).get("calls", 0) for name in commands}

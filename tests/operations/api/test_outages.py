@@ -119,6 +119,7 @@ def test_a_request_during_a_crash_of_the_database_is_stored_once_or_not_at_all(
 @pytest.mark.req("A1")
 @pytest.mark.parametrize("state", ["down", "frozen"])
 @pytest.mark.full
+@pytest.mark.production_timeouts
 def test_requests_are_accepted_while_the_broker_is_down(
     client: Client, stack: Stack, state: str
 ) -> None:

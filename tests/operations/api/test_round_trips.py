@@ -67,8 +67,6 @@ def wire(shared_stack: Stack) -> Iterator[Wire]:
 def client(shared_stack: Stack) -> Iterator[Client]:
     """A client of an API with one thread. The first requests open its connections."""
     shared_stack.env["SEKALI_API_THREADS"] = "1"
-    # After a time-out, the requests of the next seconds would not ask the broker.
-    shared_stack.env["SEKALI_PUBLISH_TIMEOUT"] = "30"
     shared_stack.start(workers=0, dispatchers=0, sandbox=False)
     with new_client(shared_stack.api_url) as client:
         location = client.post(key="warm").headers["Location"]

@@ -3,7 +3,6 @@
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from django.conf import LazySettings
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connection, connections, transaction
 from django.test.utils import CaptureQueriesContext
@@ -30,9 +29,8 @@ pytestmark = pytest.mark.usefixtures("own_kinds")
 
 
 @pytest.fixture
-def counter(database, cache_server, locks, broker, settings):
+def counter(database, cache_server, locks, broker):
     """A counter at 1, cached."""
-    settings.CACHE_TIMEOUT = 10  # after a time-out the old value would stay in the cache
     Counter.objects.create(name="a", value=1)
     assert COUNTER.get(name="a") == 1
 
@@ -249,11 +247,8 @@ def test_a_declaration_with_an_unknown_hole_is_refused() -> None:
 
 
 @pytest.mark.full
-def test_the_invalidation_of_a_worker_that_dies_after_its_commit_is_repaired(
-    stack: Stack, settings: LazySettings
-) -> None:
+def test_the_invalidation_of_a_worker_that_dies_after_its_commit_is_repaired(stack: Stack) -> None:
     """It dies before it deletes the cache entry, which is deleted within seconds."""
-    settings.CACHE_TIMEOUT = 10  # after a time-out this process would read the database
     crash = Crash(stack)
     stack.start(apis=0, workers=1, dispatchers=0, sandbox=False)
     Counter.objects.create(name="a", value=1)
@@ -270,14 +265,12 @@ def test_the_invalidation_of_a_worker_that_dies_after_its_commit_is_repaired(
 
 
 @pytest.mark.full
-def test_an_invalidation_lost_in_a_black_hole_is_repaired_after_it(
-    lab: Lab, stack: Stack, settings: LazySettings
-) -> None:
+def test_an_invalidation_lost_in_a_black_hole_is_repaired_after_it(lab: Lab, stack: Stack) -> None:
     """The cache cannot be reached at the commit. Operations go on, and readers get
     the new value within seconds after the cache is back."""
-    settings.CACHE_TIMEOUT = 10  # after a time-out this process would read the database
     with Proxy(lab.cache.url) as wire:
         stack.env["CACHE_URL"] = wire.url
+        del stack.env["CACHE_TIMEOUT"]  # the worker meets the black hole with the default
         stack.start(apis=0, workers=1, dispatchers=1, sandbox=False)
         Counter.objects.create(name="a", value=1)
         assert COUNTER.get(name="a") == 1
@@ -296,6 +289,7 @@ def test_an_invalidation_lost_in_a_black_hole_is_repaired_after_it(
 
 @pytest.mark.req("A8")
 @pytest.mark.full
+@pytest.mark.production_timeouts
 def test_a_status_never_comes_from_the_cache(stack: Stack) -> None:
     """The API does not read the cache, and answers while the cache server is stopped."""
     stack.start(apis=1, workers=1, dispatchers=1, sandbox=False)

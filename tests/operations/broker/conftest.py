@@ -114,14 +114,11 @@ def platform(
     server: ValkeyServer | RabbitServer
     if request.param == "redis":
         server = request.getfixturevalue("broker")
-        # A broker keeps the time-out with which it was first used, and other tests use this URL.
-        request.getfixturevalue("monkeypatch").setattr(selection, "_brokers", {})
     else:
         rabbit: RabbitServer = request.getfixturevalue("rabbit_server")
         empty(rabbit)
         server = rabbit
     settings.BROKER_URL = server.url
-    settings.SEKALI_PUBLISH_TIMEOUT = 15
     name = request.node.name[:60].replace("/", "_")
     with Stack(lab, database, broker_url=server.url, name=name) as stack:
         yield Platform(stack, server)

@@ -95,7 +95,6 @@ def is_done(client: Client, key: str) -> Callable[[], bool]:
 def goes_on(stack: Stack, url: str, change: AbstractContextManager[None]) -> None:
     """Few lines name the server, ever more seldom. Afterwards the same processes work again."""
     address = urlsplit(url)
-    stack.env |= dict.fromkeys(("LOCKS_TIMEOUT", "CACHE_TIMEOUT", "SEKALI_PUBLISH_TIMEOUT"), "5")
     stack.start(sandbox=False)
     running = [*stack.apis, *stack.workers, *stack.dispatchers]
     ids = [process.pid for process in running]

@@ -15,7 +15,6 @@ from tests.operations.worker.test_sekali_worker import django, run, start
 
 def test_flower_shows_the_length_of_each_queue(platform: Platform) -> None:
     """Also that of dead letters; without a plugin of the broker, and while no worker runs."""
-    platform.stack.env["SEKALI_PUBLISH_TIMEOUT"] = "30"
     url = platform.stack.add_flower()
     for _ in range(3):
         accept(KIND)
@@ -33,7 +32,7 @@ def test_flower_shows_workers_and_tasks_under_the_operations_id(platform):
     stack, port = platform.stack, platform.stack.lab.port()
     env = {"GUEST_REDIS_URL": stack.locks_url, "SEKALI_BROKER_URL": stack.broker_url}
     # A second message of the failed operation would be a task that succeeds, under the same id.
-    env |= {"SEKALI_PUBLISH_TIMEOUT": "30", "SEKALI_LOST_MESSAGE_AGE": "120"}
+    env |= {"SEKALI_LOST_MESSAGE_AGE": "120"}
     django(stack, "sekali_flower", f"--port={port}", FLOWER_BASIC_AUTH="a:b", **env)
     workers = [start(stack, **env) for _ in range(2)]
     wait_until(lambda: answers(f"http://{HOST}:{port}/healthcheck"))

@@ -48,7 +48,7 @@ def test_workers_survive_an_outage_of_the_broker(
 ) -> None:
     """The main process is the same afterwards, and each attempt ran once."""
     stack = platform.stack
-    stack.env["LOCKS_TIMEOUT"] = "5"
+    del stack.env["SEKALI_PUBLISH_TIMEOUT"]  # the freeze must outlast it
     stack.start(apis=0, sandbox=False)
     platform.works()
     worker = stack.workers[0]

@@ -37,7 +37,6 @@ def rabbit(rabbit_server: RabbitServer, settings: LazySettings) -> Iterator[Rabb
     """An empty RabbitMQ as the broker of this process."""
     empty(rabbit_server)
     settings.BROKER_URL = rabbit_server.url
-    settings.SEKALI_PUBLISH_TIMEOUT = 15
     yield rabbit_server
     rabbit_server.recover()
 

@@ -17,7 +17,6 @@ BACKLOG = 5_000
 def test_a_backlog_is_sent_again(platform: Platform) -> None:
     """Before that and afterwards, the broker has only a few wake-ups."""
     backlog(BACKLOG, KIND)
-    platform.stack.env["SEKALI_PUBLISH_TIMEOUT"] = "60"
     platform.stack.start(apis=0, sandbox=False, workers=0)
     wait_until(lambda: 0 < ready(platform) < 10)
     if isinstance(platform.server, RabbitServer):

@@ -80,7 +80,7 @@ class Site(Project):
     """Starts the project's own workers. Each sees the database and the broker of the test."""
 
     def __init__(self, lab, directory, database):
-        times = {"SEKALI_CLAIM_TTL": "3", "SEKALI_LOST_MESSAGE_AGE": "1"}
+        times = {"SEKALI_LOST_MESSAGE_AGE": "1"}
         times |= {"SEKALI_LOST_MESSAGE_INTERVAL": "0.5", "SEKALI_DISPATCH_INTERVAL": "0.1"}
         own = {"DJANGO_SETTINGS_MODULE": f"{SITE}.settings", "REDIS_URL": lab.broker.url}
         env = {"PYTHONPATH": str(TREE), "C_FORCE_ROOT": "1", **own, **times}

@@ -54,6 +54,7 @@ def test_a_killed_or_terminated_child_leaves_its_log(site):
 @pytest.mark.full
 @pytest.mark.parametrize("pool", ["threads", "gevent"])
 def test_a_pool_without_children_stores_the_log_so_far(site, pool):
+    site.env["SEKALI_CLAIM_TTL"] = "9"  # the heartbeat stores the log
     worker = site.worker(f"-P {pool} -c 1")
     with site.app() as app:
         call, _ = hanging(app)

@@ -23,7 +23,6 @@ def row(result):
 @pytest.mark.parametrize("pool", ["threads", "gevent", "solo", "spawn"])
 def test_each_pool_claims_and_needs_no_result_backend(site, pool):
     site.env["NO_BACKEND"] = "1"
-    del site.env["SEKALI_CLAIM_TTL"]  # a starved worker would lose a short claim
     if pool == "spawn":
         site.env["SPAWN"], pool = "1", "prefork"
     site.worker(f"-P {pool} -c 1")
@@ -48,7 +47,6 @@ def test_each_pool_claims_and_needs_no_result_backend(site, pool):
 
 def test_the_heartbeat_takes_no_connection_from_the_projects_pool(site):
     site.env |= {"POOL": "1", "NO_BACKEND": "1"}
-    del site.env["SEKALI_CLAIM_TTL"]  # a starved worker would lose a short claim
     site.worker("-c 1")
     with site.app() as app:
         result = app.tasks["reports_then_queries"].delay()
@@ -77,6 +75,7 @@ def test_the_caller_learns_of_an_unreadable_call_when_the_result_backend_is_back
 
 
 def test_a_warm_shutdown_waits_and_keeps_the_claim(site):
+    site.env["SEKALI_CLAIM_TTL"] = "3"  # shorter than the task
     worker = site.worker("-c 1")
     with site.app() as app:
         result = app.tasks["hold_gil"].delay(6)
@@ -101,7 +100,6 @@ def test_a_cold_shutdown_gives_the_task_to_the_next_worker(site):
 
 @pytest.mark.new_database
 def test_a_call_that_cannot_be_claimed_does_not_wait_for_its_time_limit(site, postgres):
-    site.env["SEKALI_CLAIM_TTL"] = "30"  # longer than the time limit
     worker = site.worker("-c 1")
     with site.app() as app:
         result = app.tasks["echo"].apply_async([1], queue="later", time_limit=10)
@@ -122,7 +120,7 @@ def test_a_database_error_in_the_claim_is_no_failure_and_does_not_end_the_worker
 ):
     # The claim expires in the outage. With a lower age, the worker has less time to renew it
     # before its dispatcher rescues it.
-    site.env["SEKALI_LOST_MESSAGE_AGE"] = "2"
+    site.env |= {"SEKALI_CLAIM_TTL": "3", "SEKALI_LOST_MESSAGE_AGE": "2"}
     worker = site.worker(f"-P {pool} -c 1")
     with site.app() as app:
         running, waiting = app.tasks["wait"].delay(), app.tasks["echo"].delay(1)

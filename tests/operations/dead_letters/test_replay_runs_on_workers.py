@@ -60,6 +60,7 @@ def test_a_run_is_carried_out_once_though_its_dispatchers_die(quick: Stack) -> N
 
 
 @pytest.mark.full
+@pytest.mark.production_timeouts
 def test_a_run_goes_on_after_an_outage_of_the_broker(quick: Stack, broker: ValkeyServer) -> None:
     """What it replayed meanwhile is sent later."""
     dead(LETTERS)

@@ -34,7 +34,6 @@ def make() -> Make:
 @pytest.fixture(params=["shared", "alone"])
 def either(request: pytest.FixtureRequest, locks: ValkeyServer, settings: Settings) -> None:
     """With the server of the shared state, and without it."""
-    settings.LOCKS_TIMEOUT = 10
     if request.param == "alone":
         settings.LOCKS_URL = f"redis://127.0.0.1:{CLOSED_PORT}/0"
 
@@ -42,7 +41,6 @@ def either(request: pytest.FixtureRequest, locks: ValkeyServer, settings: Settin
 @pytest.fixture
 def pass_time(locks, monkeypatch, settings):
     """``pass_time(30)`` ages all breakers by 30 seconds, the shared ones and this process's."""
-    settings.LOCKS_TIMEOUT = 10  # after a time-out, the breaker of this process would decide
     passed = 0.0
     clock = SimpleNamespace(monotonic=lambda: time.monotonic() + passed)
     monkeypatch.setattr("operations.dependencies.circuit_breaker_local.time", clock)

@@ -58,8 +58,7 @@ def test_a_call_waits_for_a_place_that_is_soon_free(
 
 
 @pytest.mark.parametrize(("share", "places"), [(0.75, 30), (1, 40)])
-def test_each_attempt_on_a_thread_needs_a_place(locks, settings, share, places):
-    settings.LOCKS_TIMEOUT = 30
+def test_each_attempt_on_a_thread_needs_a_place(locks, share, places):
     name = f"test-{secrets.token_hex(4)}"
     dependency = Dependency(name, connect_timeout=1, total_timeout=60, share=share)
     seen = []

@@ -190,6 +190,7 @@ def test_calls_continue_without_the_server(locks: ValkeyServer, make: Make) -> N
     wait_until(lambda: succeed(dependency))
 
 
+@pytest.mark.production_timeouts
 def test_a_frozen_server_does_not_delay_calls(locks, make, settings, monkeypatch):
     """After one time-out it is not asked for a while."""
     monkeypatch.setattr("operations.dependencies.circuit_breaker_shared.PAUSE", 600)

@@ -33,7 +33,6 @@ def forget_state() -> None:
 def _closed_breaker(locks: ValkeyServer, settings: Any) -> Iterator[None]:
     """A supplier that does not answer, with a breaker that has counted nothing."""
     settings.SUPPLIER_URL = f"http://127.0.0.1:{CLOSED_PORT}"
-    settings.LOCKS_TIMEOUT = 5  # after a time-out, the breaker of this process would decide
     with locks.client() as client:
         client.delete(f"sekali:dependency:{SUPPLIER.name}")
         forget_state()

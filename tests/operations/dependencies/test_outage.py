@@ -27,8 +27,6 @@ KIND = "inventory.sync"
 @pytest.fixture
 def outside(stack: Stack) -> Iterator[FakeSupplier]:
     """The supplier that the stack's processes call."""
-    # After a time-out, each process would make calls until its own breaker opens.
-    stack.env["LOCKS_TIMEOUT"] = "5"
     with FakeSupplier() as outside:
         stack.env["SUPPLIER_URL"] = outside.url
         yield outside

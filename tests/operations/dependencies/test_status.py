@@ -125,6 +125,7 @@ def test_the_command_lists_every_dependency(dependency: Dependency) -> None:
 
 
 @pytest.mark.parametrize("how", ["killed", "frozen"])
+@pytest.mark.production_timeouts
 def test_without_the_server_the_command_fails_in_time(
     dependency: Dependency, locks: ValkeyServer, how: str
 ) -> None:

@@ -18,7 +18,6 @@ from operations.states.ending_types import Done
 from tests.lab.accepting import accept, backlog, owner
 from tests.lab.query_plans import explained
 from tests.lab.waiting import wait_until
-from tests.operations.attempts.running import sql
 from tests.operations.states.steps import RETENTION, claim, pull
 
 pytestmark = pytest.mark.usefixtures("own_kinds")
@@ -126,7 +125,6 @@ def test_entries_that_await_a_vacuum_are_not_read_for_each_job(database, monkeyp
     """Also what came without a wake-up is found, behind the last operation."""
     monkeypatch.setattr(candidates, "PER_PAGE", 10 if is_guarded else 0)
     monkeypatch.setattr(candidates, "LONGEST", 3600)
-    sql("ALTER TABLE operations_operation SET (autovacuum_enabled = off)")
     backlog(10_000, user=owner())
     Operation.objects.update(state="cancelled", finished_at=Now(), due_at=None)
     known = candidates.Candidates(registry.get(KIND))

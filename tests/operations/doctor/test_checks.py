@@ -187,7 +187,6 @@ def test_it_works_where_redis_forbids_info_and_config(settings):
         client.execute_command("ACL SETUSER managed on >secret ~* &* +@all -@dangerous")
     url = f"redis://managed:secret@127.0.0.1:{urlsplit(settings.BROKER_URL).port}/0"
     settings.BROKER_URL = settings.LOCKS_URL = settings.CACHE_URL = url
-    settings.LOCKS_TIMEOUT = settings.CACHE_TIMEOUT = 5  # a time-out counts as a problem
     settings.SILENCED_SYSTEM_CHECKS = ["operations.E017"]  # about assigning these
     report = dict(examine())
     assert "does not allow INFO" in report["broker"][0].problem

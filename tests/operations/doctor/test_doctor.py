@@ -38,7 +38,6 @@ def test_a_healthy_platform_has_no_problem(stack: Stack) -> None:
     with stack.lab.postgres.connect(f"{DATABASE}_one") as session:
         session.execute(f"REVOKE TRUNCATE ON operations_auditentry FROM {ROLE}")
         session.execute("REVOKE CREATE ON SCHEMA public FROM pg_database_owner")
-    stack.env |= {"LOCKS_TIMEOUT": "5", "CACHE_TIMEOUT": "5"}  # a time-out counts as a problem
     stack.start(apis=0, sandbox=False)
     wait_until(lambda: doctor(stack) == (0, {}))
     assert re.search(rf"^worker-1@\S+ consumes .*\b{KIND}\b", stack.manage("doctor"), re.MULTILINE)
@@ -72,6 +71,7 @@ def test_each_problem_is_found_with_what_to_do(stack: Stack) -> None:
 
 
 @pytest.mark.full
+@pytest.mark.production_timeouts
 def test_it_does_not_wait_long_for_servers_that_do_not_answer(stack: Stack) -> None:
     """Most checks ask PostgreSQL, and each would wait for it."""
     frozen = (stack.lab.postgres, stack.lab.broker, stack.lab.locks, stack.lab.cache)

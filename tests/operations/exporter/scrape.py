@@ -17,8 +17,6 @@ def count_apart(stack):
     url = stack.env["LOCKS_URL"] = urlsplit(stack.locks_url)._replace(path="/1").geturl()
     with redis.Redis.from_url(url) as client:
         client.flushdb()
-    # A source that times out is left out of a scrape, and counts may be sent twice.
-    stack.env |= {"LOCKS_TIMEOUT": "5", "CACHE_TIMEOUT": "5"}
     return url
 
 

@@ -87,6 +87,7 @@ def test_every_metric_tells_what_happened(stack: Stack) -> None:
 
 @pytest.mark.full
 def test_a_source_that_is_down_hides_no_other(stack: Stack) -> None:
+    stack.env |= dict.fromkeys(("LOCKS_TIMEOUT", "CACHE_TIMEOUT", "SEKALI_PUBLISH_TIMEOUT"), "5")
     url = stack.add_exporter()
     for server, sources in (
         (stack.lab.broker, {"broker"}),

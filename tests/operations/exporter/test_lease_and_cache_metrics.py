@@ -75,9 +75,8 @@ def test_leases_in_rows_are_counted_too(stack: Stack, settings: LazySettings) ->
 
 
 @pytest.mark.usefixtures("database")
-def test_the_metrics_of_the_cache(cache_server: ValkeyServer, settings: LazySettings) -> None:
+def test_the_metrics_of_the_cache(cache_server: ValkeyServer) -> None:
     """Hits, misses, loads, invalidations, wrong values."""
-    settings.CACHE_TIMEOUT = 10
     cache_counters._unsent.take()
     cached = CachedCounter()
     name = cached.entry.name

@@ -118,8 +118,7 @@ def scrape():
 @pytest.mark.matrix(quick=3)
 @pytest.mark.parametrize("work", [open_overview, run_doctor, scrape])
 @pytest.mark.parametrize("way", ["published", "delayed"])
-def test_a_report_reads_the_backlog_at_most_once(fill, work, way, monkeypatch, settings):
-    settings.LOCKS_TIMEOUT = settings.CACHE_TIMEOUT = 5  # a time-out fails a check or a source
+def test_a_report_reads_the_backlog_at_most_once(fill, work, way, monkeypatch):
     # A session's counts are published a moment after it has closed.
     monkeypatch.setattr("django.db.connections.close_all", lambda: None)
     fill(MANY, way, analyzed=True)

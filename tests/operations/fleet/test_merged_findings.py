@@ -31,11 +31,6 @@ pytestmark = pytest.mark.usefixtures("mail_task", "locks", "cache_server")
 ADMIN = "/admin/operations/"
 
 
-@pytest.fixture(autouse=True)
-def _patient_checks(settings):
-    settings.LOCKS_TIMEOUT = 7  # a time-out counts as a problem
-
-
 @pytest.fixture
 def worker(mail_task):
     later = Now() + timedelta(hours=1)

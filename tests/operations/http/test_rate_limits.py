@@ -33,7 +33,6 @@ def limited(stack: Stack) -> Iterator[Client]:
         "SEKALI_RATE_LIMIT": str(LIMIT),
         "SEKALI_READ_RATE_LIMIT": str(LIMIT),
         "SEKALI_RATE_WINDOW": str(WINDOW),
-        "CACHE_TIMEOUT": "20",
     }
     stack.start(workers=0, dispatchers=0, sandbox=False)
     with new_client(stack.api_url) as client:
@@ -78,7 +77,7 @@ def test_simultaneous_requests_are_counted_once(
 ) -> None:
     """Threads count for each other, and neither lose a request nor count one twice."""
     limit = settings.SEKALI_RATE_LIMIT = 600
-    settings.SEKALI_RATE_WINDOW, settings.CACHE_TIMEOUT = WINDOW, 30
+    settings.SEKALI_RATE_WINDOW = WINDOW
     # Threads take turns at their calls to the server, and not as the machine's load decides.
     request.addfinalizer(partial(sys.setswitchinterval, sys.getswitchinterval()))
     sys.setswitchinterval(10)
@@ -120,6 +119,7 @@ def test_every_request_passes_while_valkey_is_down(limited: Client, stack: Stack
     wait_until(lambda: limited.post().status_code == 429, timeout=10)
 
 
+@pytest.mark.production_timeouts
 def test_a_frozen_valkey_costs_few_time_outs(cache_server, settings, caplog):
     settings.CACHE_REST = 600
     with Proxy(cache_server.url) as way:

@@ -16,9 +16,8 @@ SERIES = ("sekali_dispatcher_rounds_total",)
 
 
 @pytest.fixture(autouse=True)
-def only_new_counts(locks, settings, monkeypatch):
+def only_new_counts(locks, monkeypatch):
     """Without what earlier tests have counted, and without the thread that they have started."""
-    settings.LOCKS_TIMEOUT = 10
     monkeypatch.setattr(process_counts, "send", lambda: None)
     process_counts._unsent.take()
 

@@ -65,8 +65,6 @@ def test_a_plan_made_on_an_idle_platform_does_not_read_a_later_backlog(
     Then a few statements read some of the backlog; all of it would be tens of thousands of pages.
     """
     with connection.cursor() as cursor:
-        # Its lock would make the product's ANALYZE skip the table.
-        cursor.execute("ALTER TABLE operations_operation SET (autovacuum_enabled = off)")
         backlog(BACKLOG, user=owner())
         cursor.execute("DELETE FROM operations_operation")
         cursor.execute(f"{statistics} operations_operation")

@@ -56,7 +56,6 @@ def test_vacuums_get_rarer_as_the_table_grows(lab, database):
 @pytest.mark.usefixtures("database", "broker", "locks", "cache_server")
 def test_an_operation_costs_the_same_at_ten_times_the_size(lab):
     with lab.postgres.connect(f"{DATABASE}_one") as session:
-        session.execute("ALTER TABLE operations_operation SET (autovacuum_enabled = off)")
         store(session, 1, FEW)
         few = pages_just_before_a_vacuum(session, FEW)
         store(session, FEW + 1, 10 * FEW)
