@@ -89,6 +89,7 @@ nav:
           - System checks: reference/checks.md
           - Metrics: reference/metrics.md
       - Behaviour:
+          - reference/features.md
           - reference/jobs.md
           - reference/handlers.md
           - reference/values.md

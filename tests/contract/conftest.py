@@ -1,0 +1,15 @@
+import pytest
+
+from operations.celery.child import claiming
+from tests.contract.jobs import Operations, Tasks
+from tests.operations.celery_tasks.conftest import _own_applications, durable_app  # noqa: F401
+
+
+@pytest.fixture(params=["operation", "task"])
+def jobs(request, database, broker, locks, cache_server, monkeypatch):
+    """Declares and runs jobs of one kind, with real commits and real servers."""
+    if request.param == "task":
+        # A worker's child changes the logging of its process for good.
+        monkeypatch.setattr(claiming, "_collect_logs", lambda _: None)
+        return Tasks(request.getfixturevalue("durable_app"))
+    return Operations()

@@ -1,0 +1,37 @@
+"""Holds the manual's table of features to this suite."""
+
+import inspect
+import re
+from importlib import import_module
+from pathlib import Path
+
+from deploy.local import TREE
+
+
+def rows():
+    """The cells of each row, by the text of its first cell."""
+    page = (TREE / "docs/reference/features.md").read_text()
+    lines = re.findall(r"^\|(.*)\|$", re.sub(r"\[([^]]+)\]\([^)]+\)", r"\1", page), re.MULTILINE)
+    table = [[cell.strip() for cell in line.split("|")] for line in lines[2:]]
+    return {name: cells for name, *cells in table}
+
+
+def contract_tests():
+    """The tests that run for both kinds of job."""
+    for path in Path(__file__).parent.glob("test_*.py"):
+        for name, test in vars(import_module(f"{__package__}.{path.stem}")).items():
+            if name.startswith("test_") and "jobs" in inspect.signature(test).parameters:
+                yield test
+
+
+def test_the_table_lists_exactly_the_features_that_are_tested_for_both():
+    tested = {row for test in contract_tests() for row in getattr(test, "features", ())}
+    assert set(rows()) == tested
+
+
+def test_each_test_names_its_feature():
+    assert [test.__name__ for test in contract_tests() if not hasattr(test, "features")] == []
+
+
+def test_each_row_speaks_of_both_kinds():
+    assert [name for name, cells in rows().items() if len(cells) != 2 or not all(cells)] == []
