@@ -1,5 +1,6 @@
 """The page on which an operator pauses or resumes a queue, or the kinds that match a pattern."""
 
+from datetime import datetime
 from typing import Any
 from urllib.parse import urlencode
 
@@ -21,7 +22,21 @@ from operations.controls.pause_set import ALL, PauseSet
 from operations.dead_letters import access
 from operations.diagnostics.figures import kind_status, pause_notes, queues
 from operations.models import Pause
+from operations.observability.durations import local
+from operations.selection.filter_fields import Instant
 from sekali.celery_kinds import QUEUE_CONTROL
+
+_UNTIL = "until "
+
+
+class LengthOrEnd(IntervalField):
+    """A length of time, or the word "until" and a time."""
+
+    def to_python(self, value: Any) -> Any:
+        text = (value or "").strip()
+        if text.lower().startswith(_UNTIL):
+            return Instant().clean(text[len(_UNTIL) :])
+        return super().to_python(value)
 
 
 class PauseForm(forms.Form):
@@ -35,11 +50,11 @@ class PauseForm(forms.Form):
     queue = forms.ChoiceField(
         label="Or a queue", required=False, help_text="All stored calls that are routed there."
     )
-    length = IntervalField(
+    length = LengthOrEnd(
         label="For",
         required=False,
         needs_unit=True,
-        help_text="Such as 90 min or 1 h. Empty: until you resume.",
+        help_text="Such as 90 min, 1 h, or “until” and a date and time. Empty: until you resume.",
     )
     resume_rate = PlainNumber(
         "NumberField",
@@ -60,8 +75,10 @@ def pause_page(request: HttpRequest) -> HttpResponse:
         access.require(request.user, access.CONTROL, "kind.control", "pause")
     elif not request.user.has_perm(access.CONTROL):
         raise PermissionDenied
-    chosen = {name: request.GET.get(name) for name in ("kinds", "queue")}
-    form = PauseForm(request.POST if is_sent else None, initial=chosen)
+    if "end" in request.POST:
+        _end(request)
+        return redirect(request.path)
+    form = PauseForm(request.POST) if is_sent else PauseForm(initial=_initial(request))
     if form.is_valid():
         try:
             _act(request, **form.cleaned_data)
@@ -69,7 +86,7 @@ def pause_page(request: HttpRequest) -> HttpResponse:
         except kind_names.Ambiguous as error:
             form.add_error("kinds", str(error))
         except pauses.Invalid as error:
-            form.add_error(error.field, str(error))
+            form.add_error(error.field if error.field in form.fields else "kinds", str(error))
     found = [each for each in PauseSet.read().pauses.values() if each.holds or each.slows]
     return show(
         request,
@@ -83,12 +100,22 @@ def pause_page(request: HttpRequest) -> HttpResponse:
     )
 
 
+def _initial(request: HttpRequest) -> dict[str, str]:
+    """The form for a pause that is in force shows its end, so that an edit keeps that end."""
+    initial = {name: request.GET.get(name, "") for name in ("kinds", "queue")}
+    pause = pauses.in_force(pauses.patterns_in(initial["kinds"]), initial["queue"])
+    if pause and pause.paused_until:
+        initial["length"] = _UNTIL + local(pause.paused_until).isoformat(" ", "seconds")
+    return initial
+
+
 def _row(pause: Pause) -> dict[str, str]:
     """Its ``query`` fills the form with what the pause was made as."""
     name = pauses.name_of(pause)
     queue = name.removeprefix(QUEUE_CONTROL)
     return {
         "name": name,
+        "key": pause.key if pause.paused else "",
         "query": urlencode({"kinds": name} if queue == name else {"queue": queue}),
         "now": pauses.describe(pause),
         "kinds": _listed(pause.holds or pause.slows),
@@ -103,19 +130,42 @@ def _listed(names: list[str]) -> str:
 
 
 def _act(request: HttpRequest, *, kinds: str, queue: str, reason: str, **ending: Any) -> None:
-    chosen: dict[str, Any] = {"kinds": [*map(kind_names.completed, kinds.split())], "queue": queue}
+    patterns = [kind_names.completed(each) for each in pauses.patterns_in(kinds)]
+    chosen: dict[str, Any] = {"kinds": patterns, "queue": queue}
     ending = {field: value for field, value in ending.items() if value is not None}
     if "resume" in request.POST:
-        for field in ending:
-            raise pauses.Invalid(field, "This belongs to a pause. Leave it empty to resume.")
-        names = pauses.resume(author_of(request), reason, **chosen)
-        statuses = kind_status.list_kinds()
-        held = {kind.kind for kind in statuses if kind.paused_by}
-        _tell(request, "Resumed", [name for name in names if name not in held])
-        for note in pause_notes.holders(pause_notes.concerned(names, statuses)):
-            messages.warning(request, note)
+        for field, value in ending.items():
+            if not isinstance(value, datetime):  # the page itself fills in the pause's end
+                raise pauses.Invalid(field, "This belongs to a pause. Leave it empty to resume.")
+        notes = pause_notes.before_resume(patterns)
+        _tell_of_resume(request, pauses.resume(author_of(request), reason, **chosen))
     else:
+        notes = pause_notes.before_pause(**chosen)
         _tell(request, "Paused", pauses.pause(author_of(request), reason, **chosen, **ending))
+    for note in notes:
+        messages.warning(request, note)
+
+
+def _end(request: HttpRequest) -> None:
+    """The Resume button of a pause ends no other pause, however old its page is."""
+    try:
+        reason = ReasonField().clean(request.POST.get("reason"))
+    except forms.ValidationError as error:
+        messages.error(request, f"Reason: {error.messages[0]}")
+        return
+    names = pauses.end(author_of(request), reason, request.POST["end"])
+    if names:
+        _tell_of_resume(request, names)
+    else:
+        messages.warning(request, "That pause has already ended.")
+
+
+def _tell_of_resume(request: HttpRequest, names: list[str]) -> None:
+    statuses = kind_status.list_kinds()
+    held = {kind.kind for kind in statuses if kind.paused_by}
+    _tell(request, "Resumed", [name for name in names if name not in held])
+    for note in pause_notes.holders(pause_notes.concerned(names, statuses)):
+        messages.warning(request, note)
 
 
 def _tell(request: HttpRequest, done: str, names: list[str]) -> None:

@@ -102,7 +102,7 @@ def changing(names: Collection[str], author: Author, reason: str) -> Iterator[Pa
             if name in waiting:
                 row.held_at = pauses.now  # their wait for a worker begins now; see ``backlog``
             _save(row, before[name], author, reason, is_named=name in names)
-        needed = [pause for pause in pauses.pauses.values() if pause.holds or pause.slows]
+        needed = pauses.to_store()
         for pause in needed:
             pause.save()
         Pause.objects.exclude(key__in=[pause.key for pause in needed]).delete()

@@ -10,7 +10,7 @@ to, one of them has paused or resumed, before an upgrade or during it, and the p
 
 import math
 from collections.abc import Collection, Iterable
-from datetime import datetime
+from datetime import datetime, timedelta
 from fnmatch import fnmatchcase
 from typing import Self
 
@@ -22,16 +22,40 @@ from operations.controls import kind_names
 from operations.kinds import Kind, registry
 from operations.kinds.fingerprint import digest
 from operations.models import KindControl, Pause
+from operations.states import deployments
 from sekali.celery_kinds import CELERY_PREFIX, QUEUE_CONTROL
 
 #: The pattern for all kinds that are not critical.
 ALL = "--all"
+#: Followed by the name of a deployment, this is the pattern for all kinds of that deployment.
+ALL_OF = f"{ALL} --deployment="
 #: Among the patterns of a pause, this precedes each kind that was freed from it.
 EXCEPT = "except "
+#: Among the patterns of a pause, this precedes each kind that was deployed during the pause.
+#: It begins with ``EXCEPT`` so that release 0.8 does not take it for a pattern.
+NEWCOMER = f"{EXCEPT}at first "
+#: For this long after a pause of all kinds has ended by itself, its ``resume`` is still expected.
+LATE_RESUME = timedelta(days=1)
 
 
 def all_kinds() -> list[str]:
     return [kind.name for kind in registry.kinds() if not (kind.critical or kind.compensates)]
+
+
+def is_all(pattern: str) -> bool:
+    return pattern == ALL or pattern.startswith(ALL_OF)
+
+
+def all_kinds_for(pattern: str) -> list[str]:
+    """The kinds of this process that a pattern for all kinds covers.
+
+    The pause of one deployment leaves out Celery's own tasks, because every deployment has them.
+    """
+    if pattern == ALL:
+        return all_kinds()
+    if pattern.removeprefix(ALL_OF) not in deployments.served():
+        return []
+    return [name for name in all_kinds() if not kind_names.is_built_in(name)]
 
 
 def kinds_like(pattern: str) -> list[str]:
@@ -118,21 +142,47 @@ class PauseSet:
             if EXCEPT + name not in pause.patterns
         ]
 
-    def hold(self, key: str, patterns: Iterable[str], names: Iterable[str]) -> Pause:
+    def hold(self, key: str, patterns: Iterable[str], names: Collection[str]) -> Pause:
         """Let the pause with this key hold these controls too. It is made if it is missing."""
+        newcomers = _newcomers_in(self._named(key, ())).difference(names)
         pause = self._named(key, patterns)
+        pause.patterns += [NEWCOMER + name for name in sorted(newcomers - _newcomers_in(pause))]
         pause.holds = sorted({*pause.holds, *names})
         pause.slows = sorted(set(pause.slows) - set(pause.holds))
         return pause
 
+    def hold_newcomer(self, pause: Pause, name: str) -> None:
+        self.hold(pause.key, (), [name])
+        pause.patterns.append(NEWCOMER + name)
+
     def release(self, pause: Pause, names: Collection[str]) -> None:
-        """Let these controls go. They resume at the pause's rate once no other holds them."""
+        """Let these controls go. They resume at the pause's rate once no other holds them.
+
+        The pause ends if only newcomers would be left, because its author never saw their names.
+        """
         names = set(pause.holds) & set(names)
+        if set(pause.holds) - names <= _newcomers_in(pause):
+            names = set(pause.holds)
         pause.holds = sorted(set(pause.holds) - names)
         if pause.holds:
             pause.patterns += [EXCEPT + name for name in sorted(names)]
+        else:
+            pause.paused_until = None
         self.slow(pause, names)
         self.released |= names
+
+    def expire(self, pause: Pause) -> None:
+        """End a pause whose time is over. It keeps that time, for :meth:`expects_resume`."""
+        ended_at = pause.paused_until
+        self.release(pause, pause.holds)
+        pause.paused_until = ended_at
+
+    def expects_resume(self, pause: Pause) -> bool:
+        """Whether this pause of all kinds has recently ended by itself, with no resume since."""
+        if pause.paused or not pause.paused_until or not any(map(is_all, pause.patterns)):
+            return False
+        # Without rows, the time of the database is not known.
+        return not self.rows or self.now < pause.paused_until + LATE_RESUME
 
     def resume(self, key: str, names: Collection[str]) -> None:
         """End the pause with this key. If there is none, every pause lets ``names`` go."""
@@ -141,6 +191,34 @@ class PauseSet:
         else:
             for pause in self.holding(*names):
                 self.release(pause, names)
+
+    def resume_all(self, pattern: str) -> None:
+        """End the pause of all kinds. Only if there is none are they freed from other pauses.
+
+        Release 0.7 has not stored the patterns of a pause, so any pause without patterns may be a
+        pause of all kinds too.
+        """
+        names, own = all_kinds_for(pattern), self.pause_of_all(pattern)
+        if own:
+            self.release(own, own.holds)
+        for pause in self.holding(*names):
+            is_unnamed = not patterns_of(pause) and not pause.key.startswith(QUEUE_CONTROL)
+            if is_unnamed or not own:
+                self.release(pause, names)
+
+    def pause_of_all(self, pattern: str) -> Pause | None:
+        """The pause that a ``resume`` of all kinds means, which may have ended by itself."""
+        patterns = [pattern]
+        if all_kinds_for(pattern):
+            patterns += [ALL_OF + name for name in deployments.served()]
+        keys = [key_of([each]) for each in patterns]
+        found = [self.pauses[key] for key in keys if key in self.pauses]
+        in_force = [pause for pause in found if pause.paused]
+        return next(iter(in_force or filter(self.expects_resume, found)), None)
+
+    def to_store(self) -> list[Pause]:
+        pauses = self.pauses.values()
+        return [each for each in pauses if each.holds or each.slows or self.expects_resume(each)]
 
     def has(self, key: str) -> bool:
         return key in self.pauses and self.pauses[key].paused
@@ -188,6 +266,8 @@ class PauseSet:
 
     def _named(self, key: str, patterns: Iterable[str]) -> Pause:
         pause = self.pauses.setdefault(key, Pause(key=key))
+        if not (pause.holds or pause.slows):  # a pause that is over passes nothing on to the next
+            pause.resume_rate, pause.reason = None, ""
         pause.patterns = list(patterns) or pause.patterns
         return pause
 
@@ -219,11 +299,16 @@ class PauseSet:
                 self.has_adopted = True
 
 
+def _newcomers_in(pause: Pause) -> set[str]:
+    noted = {each.removeprefix(NEWCOMER) for each in pause.patterns if each.startswith(NEWCOMER)}
+    return noted.intersection(pause.holds)
+
+
 def _covered_by(pause: Pause) -> set[str]:
     if pause.key.startswith(QUEUE_CONTROL):
         return set(controls_of(pause.key.removeprefix(QUEUE_CONTROL)))
-    if ALL in pause.patterns:
-        return set(all_kinds())
+    for pattern in filter(is_all, pause.patterns):
+        return set(all_kinds_for(pattern))
     return set().union(*(kinds_like(each) for each in patterns_of(pause) if set(each) & set("*?[")))
 
 

@@ -17,10 +17,12 @@ from operations.controls import kind_controls, kind_names, piles
 from operations.controls.audit import Author
 from operations.controls.pause_set import (
     ALL,
+    ALL_OF,
     PauseSet,
-    all_kinds,
+    all_kinds_for,
     controls,
     controls_of,
+    is_all,
     key_of,
     kinds_like,
     patterns_of,
@@ -29,6 +31,7 @@ from operations.database import finds_any
 from operations.kinds import registry
 from operations.models import Pause
 from operations.observability.durations import duration, local
+from operations.states import deployments
 from sekali.celery_kinds import QUEUE_CONTROL
 
 SHORTEST, LONGEST = timedelta(seconds=1), timedelta(days=365)
@@ -39,7 +42,7 @@ _LONGEST_QUEUE = 100 - len(QUEUE_CONTROL)
 class Invalid(ValueError):
     """Nothing was changed.
 
-    :param field: ``kinds``, ``queue``, ``length``, ``resume_rate`` or ``reason``
+    :param field: ``kinds``, ``queue``, ``deployment``, ``length``, ``resume_rate`` or ``reason``
     """
 
     def __init__(self, field: str, message: str) -> None:
@@ -73,6 +76,18 @@ def check_queue(queue: str, known: Collection[str]) -> None:
         raise Invalid("queue", f"There is no queue {queue!r}.{_guess(queue, known)}")
 
 
+def all_of(deployment: str = "") -> str:
+    """The pattern for all kinds of a deployment, by default that of this process.
+
+    :raises Invalid: this process has no deployment
+    """
+    deployments.refresh()
+    name = deployment or deployments.name()
+    if not name:
+        raise Invalid("deployment", "This deployment has no name. Set SEKALI_DEPLOYMENT.")
+    return ALL_OF + name
+
+
 def of_queues() -> dict[str, Pause]:
     """The pauses of queues that have not ended, by queue."""
     return {
@@ -88,20 +103,21 @@ def pause(
     *,
     kinds: Collection[str] = (),
     queue: str = "",
-    length: timedelta | None = None,
+    length: timedelta | datetime | None = None,
     resume_rate: float | EllipsisType | None = ...,
 ) -> list[str]:
     """Pause kinds or a queue. Return the names of the controls that are now paused.
 
     If the same queue or patterns are paused already, that pause gets the new end.
 
-    :param kinds: names, patterns or ``ALL``
-    :param length: None pauses until somebody resumes
+    :param kinds: names, patterns, ``ALL`` or the result of :func:`all_of`
+    :param length: how long it lasts, or when it ends. None pauses until somebody resumes
     :param resume_rate: starts per second, of all together, until what has piled up has started.
         By default, a pause keeps the rate that it has
     :raises Invalid: nothing was changed
     """
-    if length is not None and not SHORTEST <= length <= LONGEST:
+    left = local(length) - datetime.now(UTC) if isinstance(length, datetime) else length
+    if left is not None and not SHORTEST <= left <= LONGEST:
         raise Invalid("length", f"A pause must last from one second to {LONGEST.days} days.")
     try:
         rate = None if resume_rate is ... else resume_rate
@@ -110,8 +126,9 @@ def pause(
         raise Invalid("resume_rate", str(error).partition(" To start")[0]) from error
     names, patterns = _chosen(kinds, queue, reason), _patterns(kinds)
     with kind_controls.changing(names, author, reason) as found:
-        made = found.hold(QUEUE_CONTROL + queue if queue else key_of(patterns), patterns, names)
-        made.paused_until, made.reason = found.now + length if length else None, reason.strip()
+        made = found.hold(_key(kinds, queue), patterns, names)
+        made.paused_until = found.now + length if isinstance(length, timedelta) else length
+        made.reason = reason.strip()
         if resume_rate is not ...:
             made.resume_rate = resume_rate
     return names
@@ -124,6 +141,7 @@ def resume(
 
     If the patterns were not paused together, each ends its own pause. A pattern that has none
     frees its kinds from every pause, except that Celery calls still wait in a paused queue.
+    ``ALL`` frees nothing if its pause has just ended by itself, as when a deploy takes too long.
 
     :raises Invalid: nothing was changed
     """
@@ -131,7 +149,9 @@ def resume(
     names = _chosen(kinds, queue, reason, held=held_by(kinds))
     with kind_controls.changing(names, author, reason) as found:
         key = QUEUE_CONTROL + queue if queue else found.key_for(patterns)
-        if queue or found.has(key):
+        if len(patterns) == 1 and is_all(patterns[0]):
+            found.resume_all(patterns[0])
+        elif queue or found.has(key):
             found.resume(key, ())
         else:
             # Patterns with a pause come first, because freeing kinds may leave a pause empty.
@@ -140,9 +160,29 @@ def resume(
     return names
 
 
+def end(author: Author, reason: str, key: str) -> list[str]:
+    """End the pause with this key, and no other. Return the names of the controls that it held."""
+    seen = PauseSet.read()
+    names = seen.pauses[key].holds if seen.has(key) else []
+    if names:
+        with kind_controls.changing(names, author, reason) as found:
+            found.resume(key, ())
+    return names
+
+
+def in_force(kinds: Iterable[str] = (), queue: str = "") -> Pause | None:
+    """The pause that was made with these names or for this queue, unless it has ended."""
+    found, key = PauseSet.read(), _key(kinds, queue)
+    return found.pauses[key] if found.has(key) else None
+
+
+def _key(kinds: Iterable[str], queue: str) -> str:
+    return QUEUE_CONTROL + queue if queue else key_of(_patterns(kinds))
+
+
 def held_by(kinds: Iterable[str]) -> list[str]:
     """What the pause that was made with these names holds, even if a deploy has removed it."""
-    made = PauseSet.read().pauses.get(key_of(_patterns(kinds)))
+    made = in_force(kinds)
     return made.holds if made else []
 
 
@@ -152,8 +192,16 @@ def _patterns(kinds: Iterable[str]) -> list[str]:
 
 
 def _named_by(patterns: Collection[str]) -> list[str]:
-    if list(patterns) == [ALL]:
-        return all_kinds()
+    first, *others = patterns
+    if is_all(first) and not others:
+        deployment = first.removeprefix(ALL_OF)
+        if first != ALL and deployment not in deployments.spellings():
+            raise Invalid(
+                "deployment",
+                f"This is the deployment {deployments.name()!r}, which does not know the tasks "
+                f"of {deployment!r}. Do this in that deployment.",
+            )
+        return all_kinds_for(first)
     return list(dict.fromkeys(chain(matching(patterns), *map(kinds_like, patterns))))
 
 
@@ -183,7 +231,7 @@ def hold_newcomers(seen: PauseSet | None = None) -> None:
         with kind_controls.changing(names, _SEKALI, "It was deployed during a pause.") as found:
             for pause, name in found.newcomers():
                 if name in names:
-                    found.hold(pause.key, (), [name])
+                    found.hold_newcomer(pause, name)
 
 
 def end_due() -> None:
@@ -196,7 +244,7 @@ def end_due() -> None:
         reason = "The time of the pause is over." if seen.due() else "Another pause applies too."
         with kind_controls.changing([], _SEKALI, reason) as found:
             for each in found.due():
-                found.resume(each.key, ())
+                found.expire(each)
 
 
 def lift_rates() -> None:
@@ -231,10 +279,17 @@ def name_of(pause: Pause) -> str:
     return " ".join(patterns_of(pause) or map(kind_names.label, pause.holds or pause.slows))
 
 
+def patterns_in(text: str) -> list[str]:
+    """The patterns in a result of :func:`name_of`. The name of a deployment may have spaces."""
+    return [text] if text.startswith(ALL_OF) else text.split()
+
+
 def resume_command(name: str) -> str:
     """The command that ends the pause with this name."""
     queue = name.removeprefix(QUEUE_CONTROL)
     arguments = name.split() if queue == name else ["--queue", queue]
+    if name.startswith(ALL_OF):
+        arguments = [ALL, "--deployment", name.removeprefix(ALL_OF)]
     return f"manage.py kinds resume {shlex.join(arguments)} --reason '...'"
 
 

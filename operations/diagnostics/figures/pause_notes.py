@@ -5,10 +5,12 @@ from collections.abc import Collection, Iterable, Iterator
 from django.utils.text import Truncator
 
 from operations.celery.beat import entries as beat
-from operations.controls import kind_names, pauses
-from operations.controls.pause_set import PauseSet
+from operations.controls import kind_names, pauses, workers
+from operations.controls.pause_set import ALL, PauseSet, is_all
 from operations.diagnostics.figures.kind_status import KindStatus
 from operations.kinds import registry
+from operations.models import Pause
+from operations.states import deployments
 from sekali.celery_kinds import CELERY_PREFIX, QUEUE_CONTROL
 
 
@@ -28,10 +30,49 @@ def holders(kinds: Collection[KindStatus]) -> Iterator[str]:
         held = [kind_names.label(kind.kind) for kind in kinds if name in kind.paused_by]
         if held and pause.paused:
             listed = Truncator(", ".join(held)).words(10)
-            reason = f" Reason: {pause.reason}" if pause.reason else ""
-            ending = "" if pause.paused_until else " until somebody ends it"
-            ending += pauses.describe(pause).removeprefix("paused")
-            yield f"The pause of {name} holds {listed}{ending}.{reason}"
+            yield f"The pause of {name} holds {listed}{_end_and_reason(pause)}"
+
+
+def _end_and_reason(pause: Pause) -> str:
+    ending = "" if pause.paused_until else " until somebody ends it"
+    ending += pauses.describe(pause).removeprefix("paused")
+    return f"{ending}. Reason: {pause.reason}" if pause.reason else f"{ending}."
+
+
+def before_pause(kinds: Collection[str], queue: str) -> list[str]:
+    """What may surprise the author of this pause: what it replaces, and whom else it stops."""
+    notes = []
+    earlier = pauses.in_force(kinds, queue)
+    if earlier:
+        notes.append(
+            f"This replaces the pause of {pauses.name_of(earlier)}, "
+            f"which was to last{_end_and_reason(earlier)}"
+        )
+    others = ", ".join(_other_deployments()) if any(map(is_all, kinds)) else ""
+    if others and ALL in kinds:
+        notes.append(
+            f"This also stops the other deployments on this database: {others}. To stop only "
+            "this one, resume, and use kinds pause --all --deployment."
+        )
+    elif others:
+        notes.append(f"These deployments go on, except for tasks of the same name: {others}.")
+    return notes
+
+
+def _other_deployments() -> list[str]:
+    names = {each.name for each in deployments.foreign(most=1)} | workers.running_deployments()
+    return sorted(name for name in names if not deployments.is_ours(name))
+
+
+def before_resume(kinds: Collection[str]) -> list[str]:
+    """Why this resume leaves other pauses in force, if it comes after the end of its own pause."""
+    found = (PauseSet.read().pause_of_all(pattern) for pattern in kinds if is_all(pattern))
+    return [
+        f"The pause of {pauses.name_of(pause)} had already ended by itself, so other pauses stay. "
+        "To end those too, resume once more."
+        for pause in found
+        if pause and not pause.paused
+    ]
 
 
 def fed_by_beat(kinds: Collection[KindStatus]) -> Iterator[str]:

@@ -22,6 +22,7 @@ from operations.management.names import check_name, whole_name
 from operations.models import KindControl
 from operations.observability.durations import duration
 from sekali.celery_kinds import QUEUE_CONTROL
+from sekali.one_line import one_line
 
 _CHANGES: dict[str, dict[str, Any]] = {
     "accept": {"accepting": True},
@@ -30,6 +31,7 @@ _CHANGES: dict[str, dict[str, Any]] = {
 _OPTIONS = {
     "kinds": "kind",
     "queue": "--queue",
+    "deployment": "--deployment",
     "length": "--for",
     "resume_rate": "--resume-rate",
     "reason": "--reason",
@@ -53,6 +55,14 @@ class Command(ReportCommand):
         pause, resume = (self._add_change(actions, n, _HELP[n]) for n in ("pause", "resume"))
         for each in (pause, resume):
             each.add_argument("--queue", default="", help="All that is routed to this queue.")
+            each.add_argument(
+                "--deployment",
+                nargs="?",
+                const="",
+                metavar="NAME",
+                help="With --all: only the tasks of this deployment, not those of others that "
+                "share the database. The name is optional.",
+            )
         pause.add_argument(
             "--for",
             dest="length",
@@ -93,8 +103,9 @@ class Command(ReportCommand):
         action = options["action"]
         options["kinds"] = [whole_name(name) for name in options.get("kinds", ())]
         names: list[str] = []
+        notes: list[str] = []
         if action in ("pause", "resume"):
-            names = self._pause_or_resume(options)
+            names, notes = self._pause_or_resume(options)
         elif action != "list":
             names = self._names(options)
             self._change(names, _values(options), options)
@@ -106,26 +117,31 @@ class Command(ReportCommand):
             self._show(found, names)
         if action in ("pause", "resume"):
             kinds = pause_notes.concerned(names, kinds)
-            for note in (*pause_notes.holders(kinds), *pause_notes.fed_by_beat(kinds)):
-                (self.stderr if options["json"] else self.stdout).write(note)
+            for note in (*notes, *pause_notes.holders(kinds), *pause_notes.fed_by_beat(kinds)):
+                (self.stderr if options["json"] else self.stdout).write(one_line(note))
 
-    def _pause_or_resume(self, options: dict[str, Any]) -> list[str]:
+    def _pause_or_resume(self, options: dict[str, Any]) -> tuple[list[str], list[str]]:
+        """Return the names of the chosen controls, and notes for the operator."""
         is_made = not options["all"] and pauses.held_by(options["kinds"])
         if not is_made and (options["kinds"] or options["all"] or not options["queue"]):
             self._names(options)
         chosen = {"kinds": [ALL] if options["all"] else options["kinds"], "queue": options["queue"]}
         decision = author_of(options["by"]), options["reason"]
         try:
+            if options["deployment"] is not None:
+                if not options["all"]:
+                    raise CommandError("--deployment: Use it together with --all.")
+                chosen["kinds"] = [pauses.all_of(options["deployment"])]
             if options["queue"]:
                 pauses.check_queue(options["queue"], queues.known())
             if options["action"] == "resume":
-                return pauses.resume(*decision, **chosen)
+                notes = pause_notes.before_resume(chosen["kinds"])
+                return pauses.resume(*decision, **chosen), notes
             length = IntervalField(required=False).clean(options["length"])
             if length is None and options["length"] is not None:
                 raise CommandError("--for is empty. To pause until somebody resumes, leave it out.")
-            return pauses.pause(
-                *decision, **chosen, length=length, resume_rate=options["resume_rate"]
-            )
+            notes, rate = pause_notes.before_pause(**chosen), options["resume_rate"]
+            return pauses.pause(*decision, **chosen, length=length, resume_rate=rate), notes
         except forms.ValidationError as error:
             raise CommandError(f"--for: {error.messages[0]}") from error
         except pauses.Invalid as error:

@@ -103,6 +103,8 @@ class Game:
     def __init__(self, app, seed):
         self.random, self.now = random.Random(seed), 0
         self.calls: list[Call] = []
+        #: When the pause of all has ended by itself, if no resume of all has followed.
+        self.all_ended_at = -math.inf
         #: By what it was made as: what each pause covers, and its end.
         self.pauses: dict[str, tuple[set[str], float]] = {}
         #: By number: what the first attempt does instead of succeeding, in each of the two worlds.
@@ -136,6 +138,7 @@ class Game:
         self.compare()
         pauses.lift_rates()
         assert not Operation.objects.filter(state="pending").exists(), "a call is left"
+        self.resume("--all")  # a pause of all that has ended by itself is remembered until then
         assert [*Pause.objects.all(), *pause_set.controls()] == [], "a pause is left"
 
     def rows(self):
@@ -174,6 +177,8 @@ class Game:
         Operation.objects.update(**{name: F(name) - timedelta(hours=STEP) for name in times})
         time_passes(timedelta(hours=STEP))
         pauses.lift_rates()
+        if "--all" in self.pauses and self.pauses["--all"][1] <= self.now:
+            self.all_ended_at = self.pauses["--all"][1]
         self.pauses = {name: each for name, each in self.pauses.items() if each[1] > self.now}
         self.compare_pauses(kinds("list", "--json"))
 
@@ -205,12 +210,16 @@ class Game:
         made_as, hours = self.random.choice(PAUSABLE), self.random.choice([0, *WAITS])
         options = [f"--for={hours}h"] * bool(hours)
         options += self.random.choice([[], ["--resume-rate=1000"]])
+        if made_as == "--all":
+            self.all_ended_at = -math.inf
         self.pauses[made_as] = named_by(made_as), self.now + (hours or math.inf)
         self.compare_pauses(kinds("pause", *made_as.split(), *options, "--reason=r", "--json"))
 
     def resume(self, made_as=None):
         made_as = made_as or self.random.choice([*PAUSABLE, *list(self.pauses) * 3])
         names = [made_as] if made_as in self.pauses else made_as.split()
+        if made_as == "--all" and self.now < self.all_ended_at + 24:
+            names, self.all_ended_at = [], -math.inf
         freed = [named_by(name) for name in names if not self.pauses.pop(name, None)]
         self.pauses = {
             name: (left, end)

@@ -3,6 +3,8 @@
 import io
 import json
 import math
+import shlex
+import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from datetime import timedelta
@@ -19,7 +21,7 @@ from operations import operation
 from operations.controls import kind_controls, pauses
 from operations.controls.pause_set import all_kinds, key_of
 from operations.kinds import registry
-from operations.models import AuditEntry, KindControl, Operation, Pause
+from operations.models import AuditEntry, KindControl, Node, Operation, Pause
 from operations.states import claims, rates
 from tests.lab.accepting import operator
 from tests.operations.admin.conftest import chief, staff
@@ -348,3 +350,110 @@ def test_it_covers_the_earlier_names_of_its_kind():
     for is_paused in False, True:
         kind_controls.change("shop.send", operator(), "r", paused=is_paused)
         assert len(paused()) == 2 * is_paused
+
+
+@pytest.mark.parametrize("which", ["shop.mail.*", "--all"])
+def test_resuming_the_names_that_it_returned_frees_a_newly_deployed_kind(shop, which):
+    *names, last = (k["kind"] for k in json.loads(kinds("pause", which, "--reason=r", "--json")))
+    operation("shop.mail.new")(lambda: None)
+    pauses.end_due()
+    kinds("resume", *names, "--reason=r")
+    assert paused() == {last, "shop.mail.new"}
+    kinds("resume", last, "--reason=r")
+    pauses.end_due()
+    assert paused() == set()
+
+
+def test_a_pause_of_all_by_release_0_7_ends_although_a_kind_was_added(shop):
+    pause_as_release_0_7(["--all"], None)
+    operation("shop.new")(lambda: None)
+    kinds("pause", "shop.ship", "--reason=It has a bug")
+    kinds("pause", "--all", "--reason=The deploy is repeated")
+    kinds("resume", "--all", "--reason=It is done")
+    assert paused() == {"shop.ship"}
+
+
+def test_a_late_resume_of_all_ends_no_other_pause(shop):
+    kinds("pause", "shop.ship", "--reason=It has a bug")
+    kinds("pause", "--all", "--for=5min", "--reason=A deploy")
+    time_passes()
+    kinds("pause", "shop.mail.news", "--reason=It has one too")
+    assert "had already ended" in kinds("resume", "--all", "--reason=It is done")
+    assert paused() == {"shop.ship", "shop.mail.news"}
+    kinds("resume", "--all", "--reason=Really all")
+    assert (paused(), Pause.objects.count()) == (set(), 0)
+
+
+def test_a_pause_of_all_that_is_over_leaves_nothing_behind(shop):
+    kinds("pause", "--all", "--for=5min", "--resume-rate=1", "--reason=A deploy")
+    time_passes()
+    pauses.lift_rates()
+    assert "replaces" not in kinds("pause", "--all", "--for=5min", "--reason=The next deploy")
+    assert ending() == (5, None)
+    pause_mail()
+    time_passes(timedelta(days=2))
+    kinds("pause", "shop.ship", "--reason=r")
+    kinds("resume", "--all", "--reason=r")
+    assert paused() == set()
+
+
+@pytest.mark.parametrize("limit", [[], ["--deployment"], ["--deployment=the shop"]])
+def test_a_pause_of_all_reaches_other_deployments_unless_it_is_limited(shop, settings, limit):
+    times = {"started_at": Now(), "seen_at": Now()}
+    Node.objects.create(id=uuid.uuid4(), role="celery_worker", deployment="billing", **times)
+    settings.SEKALI_DEPLOYMENT = "the shop"
+    said = kinds("pause", "--all", *limit, "--reason=A deploy")
+    assert ("also stops the other deployments on this database: billing." in said) == (not limit)
+    operation("shop.new")(lambda: None)
+    pauses.end_due()
+    assert "shop.new" in paused()
+
+    settings.SEKALI_DEPLOYMENT = "billing"
+    operation("billing.charge")(lambda: None)
+    pauses.end_due()
+    assert ("billing.charge" in paused()) == (not limit)
+    kinds(*shlex.split(pauses.resume_command(pauses.name_of(Pause.objects.get())))[2:])
+    assert paused() == set()
+
+
+def test_the_pause_of_a_deployment_is_made_there_and_ends_with_a_plain_resume(shop, settings):
+    settings.SEKALI_DEPLOYMENT = "shop"
+    for wrong in ["--all", "--deployment=billing"], ["shop.*", "--deployment"]:
+        with pytest.raises(CommandError, match="--deployment: "):
+            kinds("pause", *wrong, "--reason=r")
+    kinds("pause", "shop.ship", "--reason=It has a bug")
+    kinds("pause", "--all", "--deployment", "--reason=A deploy")
+    kinds("resume", "--all", "--reason=It is done")
+    assert paused() == {"shop.ship"}
+
+
+def test_replacing_a_pause_says_so_with_its_reason_as_text(shop):
+    assert "replaces" not in kinds("pause", "shop.ship", "--reason=\x1b[31mERROR 503")
+    said = kinds("pause", "shop.ship", "--for=5min", "--reason=\x1b[0m")
+    assert "This replaces the pause of shop.ship, which was to last until somebody ends" in said
+    assert "ERROR 503" in said
+    assert "\x1b" not in said
+
+
+@pytest.mark.parametrize("use_tz", [True, False])
+def test_the_form_keeps_the_end_of_the_pause_that_it_edits(shop, chief, settings, use_tz):
+    settings.USE_TZ, settings.TIME_ZONE = use_tz, "Asia/Kolkata"
+    pause_mail()
+    end = Pause.objects.get().paused_until.replace(microsecond=0)
+    shown = chief.get(PAGE, {"kinds": "shop.mail.*"}).context["form"].initial | {"reason": "r"}
+    assert "This replaces" in chief.post(PAGE, shown | {"resume_rate": "5"}, follow=True).text
+    assert Pause.objects.values_list("paused_until", "resume_rate").get() == (end, 5)
+    chief.post(PAGE, shown | {"length": ""})
+    assert ending() == (math.inf, 5)
+    chief.post(PAGE, shown | {"resume": ""})
+    assert paused() == set()
+
+
+def test_the_resume_button_ends_only_its_pause(shop, chief):
+    pause_mail()
+    kinds("pause", "shop.mail.news", "--reason=It has a bug")
+    button = {"end": chief.get(PAGE).context["pauses"][0]["key"]}
+    assert "Reason: This field is required" in chief.post(PAGE, button, follow=True).text
+    for answer in "Resumed: shop.mail.invoice.", "That pause has already ended.":
+        assert answer in chief.post(PAGE, button | {"reason": "r"}, follow=True).text
+        assert paused() == {"shop.mail.news"}
