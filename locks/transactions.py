@@ -1,13 +1,13 @@
-"""Every use of Django's private transaction state, except for reading ``in_atomic_block``."""
+"""Helpers that work on Django's private transaction state.
+
+Other modules use parts of that state too, such as ``needs_rollback`` and ``savepoint_ids``.
+"""
 
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
 from django.db import Error
-
-#: In a fork: the original's connections, which must be neither used nor closed.
-_inherited: list[Any] = []
 
 
 def commit_hooks(connection: Any) -> list[Any]:
@@ -100,9 +100,8 @@ def close_as_lost(connection: Any) -> None:
     connection.close()
 
 
-def detach_in_fork(connection: Any) -> None:
-    """Leave the session to the original process. The fork must not commit its transaction."""
-    _inherited.append(connection.connection)
+def forget_session(connection: Any) -> None:
+    """Drop the session without closing it. An open ``atomic()`` block can then only fail."""
     if connection.in_atomic_block:
         connection.closed_in_transaction = connection.needs_rollback = True
     connection.connection = None

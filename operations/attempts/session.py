@@ -27,7 +27,7 @@ from psycopg.sql import quote
 
 from locks.transactions import close_at_once, commit_hooks, rollback_requests
 from operations.attempts import cancelled_reads, closing, session_changes, soft_time_limit, tenants
-from operations.database import AfterCommit, DatabaseUnavailable, deadline, persistently
+from operations.database import AfterCommit, DatabaseUnavailable, deadline, persistently, poolers
 from operations.database.dedicated import persistent_settings
 from operations.database.prepared import Statement
 from operations.kinds import registry
@@ -178,8 +178,7 @@ def _set_up(connection: BaseDatabaseWrapper, **_: Any) -> None:
 def _adjust(connection: BaseDatabaseWrapper) -> None:
     raw = connection.connection
     backend, isolation, on_windows = raw.execute(_INSPECT).fetchone()
-    # A pooler announces a made-up process id. It lends the session to other clients too.
-    pooled = conf.DATABASE_POOLED or backend != raw.info.backend_pid
+    pooled = not poolers.is_direct(raw, backend)
     timeouts = {
         "lock_timeout": conf.DATABASE_LOCK_TIMEOUT,
         "idle_in_transaction_session_timeout": conf.DATABASE_IDLE_IN_TRANSACTION_TIMEOUT,

@@ -28,7 +28,8 @@ from psycopg import errors as pg
 from psycopg.rows import dict_row
 
 from locks.transactions import close_as_lost, close_at_once
-from operations.database import deadline
+from operations.database import connecting as connecting  # it gives new connections a deadline
+from operations.database import deadline, poolers
 from operations.database.prepared import COMMIT, LOADERS, Array, Plans, Result, Statement
 from operations.database.prepared import Row as Row
 from sekali.conf import conf
@@ -259,16 +260,14 @@ def _plans_of(database: BaseDatabaseWrapper) -> Plans | None:
             database.cursor().close()
     # Wrappers may rewrite the statement, and connecting may add one. The query log should show the
     # statement's values.
-    if conf.DATABASE_POOLED or database.execute_wrappers or database.queries_logged:
+    if poolers.is_declared() or database.execute_wrappers or database.queries_logged:
         return None
     session = database.connection
     if session.closed or session.pgconn.pipeline_status:
         return None
     if "sekali_plans" not in vars(session):
-        # A pooler invents the process id that it announces, since it lends many sessions.
-        (pid,) = session.execute("SELECT pg_backend_pid()").fetchone()
-        is_direct = pid == session.info.backend_pid and psycopg.capabilities.has_pipeline()
-        session.sekali_plans = Plans(session) if is_direct else None
+        can_prepare = poolers.is_direct(session) and psycopg.capabilities.has_pipeline()
+        session.sekali_plans = Plans(session) if can_prepare else None
     plans: Plans | None = session.sekali_plans
     return plans
 

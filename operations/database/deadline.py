@@ -20,10 +20,11 @@ from functools import partial, wraps
 from typing import Any, NamedTuple
 
 import psycopg
-from django.db.backends.postgresql.base import DatabaseWrapper
 from psycopg.abc import PQGen
 from psycopg.errors import ConnectionTimeout
 from psycopg.pq import TransactionStatus
+
+from operations.database import poolers
 
 #: Seconds of silence after which the server is asked, and for which it may then take to respond.
 USUAL, TO_RESPOND = 10.0, 3.0
@@ -40,7 +41,7 @@ _IS_BUSY = """
 SET LOCAL ROLE NONE;
 SELECT FROM pg_stat_activity
 WHERE state IN ('active', 'disabled') AND wait_event_type IS DISTINCT FROM 'Client'
-  AND CASE WHEN pg_backend_pid() = %(asking)s THEN pid = %(silent)s
+  AND CASE WHEN %(is_direct)s THEN pid = %(silent)s
     ELSE usename = session_user AND query_start < now() - interval '1 second' END
 """
 
@@ -170,7 +171,7 @@ def _is_busy(raw: psycopg.Connection[Any]) -> bool:
             _Limited(_Limits(TO_RESPOND)),
             psycopg.connect(info.dsn, autocommit=True, **server) as other,
         ):
-            sessions = {"asking": other.info.backend_pid, "silent": info.backend_pid}
+            sessions = {"is_direct": poolers.is_direct(other), "silent": info.backend_pid}
             cursor = psycopg.ClientCursor(other).execute(_IS_BUSY, sessions)
             cursor.nextset()
             return cursor.rowcount > 0
@@ -188,6 +189,23 @@ def _abandon(raw: psycopg.Connection[Any], silence: float) -> NoResponse:
     return NoResponse(f"The database has not responded for {silence:.0f} s.")
 
 
+def with_connect_timeout(parameters: dict[str, Any]) -> dict[str, Any]:
+    """Return psycopg's parameters with the ``connect_timeout`` that the current deadline allows."""
+    limits = _limits.get()
+    configured = float(parameters.get("connect_timeout") or 0)
+    usual = max(limits.unless_busy, TO_CONNECT) if limits.strict == math.inf else math.inf
+    seconds = min(limits.to_connect, configured or usual)
+    if seconds == math.inf:
+        return parameters
+    return parameters | {"connect_timeout": math.ceil(seconds)}
+
+
+def limit_pool(db: Any) -> None:
+    """Make a strict deadline also apply to the wait for a connection of Django's pool."""
+    if is_strict() and db.pool and "getconn" not in vars(db.pool):
+        db.pool.getconn = partial(_take_within, db.pool)
+
+
 def _take_within(pool: Any, timeout: float | None = None) -> Any:
     """Replaces ``getconn()`` of Django's pool, to which Django passes no time-out."""
     timeout = min(pool.timeout if timeout is None else timeout, _limits.get().strict)
@@ -195,8 +213,8 @@ def _take_within(pool: Any, timeout: float | None = None) -> Any:
 
 
 def _install() -> None:
-    """Patch psycopg and Django to enforce the deadlines, since neither has a hook for this."""
-    wait, connect = psycopg.Connection.wait, DatabaseWrapper.get_new_connection
+    """Patch psycopg to enforce the deadlines, since it has no hook for this."""
+    wait = psycopg.Connection.wait
 
     @wraps(wait)
     def wait_within(raw: Any, gen: Any, *args: Any, **kwargs: Any) -> Any:
@@ -204,22 +222,7 @@ def _install() -> None:
             limits = _Limits(unless_busy=USUAL)
         return wait(raw, gen if limits is _NONE else _watched(raw, gen, limits), *args, **kwargs)
 
-    @wraps(connect)
-    def connect_within(db: Any, conn_params: dict[str, Any]) -> Any:
-        limits = _limits.get()
-        own = float(conn_params.get("connect_timeout") or 0)
-        usual = max(limits.unless_busy, TO_CONNECT) if limits.strict == math.inf else math.inf
-        if (seconds := min(limits.to_connect, own or usual)) < math.inf:
-            conn_params = conn_params | {"connect_timeout": math.ceil(seconds)}
-        if limits.strict < math.inf and db.pool and "getconn" not in vars(db.pool):
-            db.pool.getconn = partial(_take_within, db.pool)
-        raw = connect(db, conn_params)
-        if hasattr(db, "is_sekalis"):
-            raw.is_sekalis = True
-        return raw
-
     psycopg.Connection.wait = wait_within  # type: ignore[method-assign,assignment]
-    DatabaseWrapper.get_new_connection = connect_within  # type: ignore[method-assign,assignment]
 
 
 _install()

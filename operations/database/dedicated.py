@@ -8,6 +8,8 @@ from django.db import DEFAULT_DB_ALIAS, OperationalError, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.utils import load_backend
 
+from operations.database.swapping import as_default
+
 # Without these, a connection to a host that has vanished blocks for many minutes.
 _KEEP_ALIVE = {
     "connect_timeout": 10,
@@ -53,13 +55,13 @@ def accepts_connections() -> bool:
 @contextmanager
 def dedicated() -> Iterator[None]:
     """Give a thread of Sekali a new default connection, outside the project's pool."""
-    db = connections[DEFAULT_DB_ALIAS] = new_connection()
-    try:
-        yield
-    finally:
-        connections.close_all()
-        db.close()
-        del connections[DEFAULT_DB_ALIAS]
+    db = new_connection()
+    with as_default(db):
+        try:
+            yield
+        finally:
+            connections.close_all()
+            db.close()
 
 
 def without_pool() -> AbstractContextManager[None]:

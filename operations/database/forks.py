@@ -6,18 +6,20 @@ both used one, each would read responses that are meant for the other, or wait f
 
 import os
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from typing import Any
 
 from django.conf import settings
 from django.db import DEFAULT_DB_ALIAS, OperationalError, connections
 
-from locks.transactions import close_as_lost, commit_hooks
+from locks.transactions import close_as_lost, commit_hooks, forget_session
 from operations.database import deadline
 from operations.database.dedicated import new_connection
+from operations.database.swapping import as_default
 
-#: What was open at the fork: the session, the pool, and the transaction's list of hooks.
-_inherited: list[Any] = []
+#: What was open at the fork, by ``id()``: connections, pools, and a transaction's list of hooks.
+#: The fork must neither use nor close them.
+_inherited: dict[int, object] = {}
 
 
 def avoiding_inherited() -> AbstractContextManager[None]:
@@ -44,13 +46,19 @@ def avoiding_full_pool(seconds: float) -> AbstractContextManager[None]:
 @contextmanager
 def separate_connection() -> Iterator[None]:
     """Use a new connection as the default one inside the block."""
-    projects, own = connections[DEFAULT_DB_ALIAS], new_connection()
-    connections[DEFAULT_DB_ALIAS] = own
-    try:
+    with closing(new_connection()) as db, as_default(db):
         yield
-    finally:
-        connections[DEFAULT_DB_ALIAS] = projects
-        own.close()
+
+
+def leave_to_parent(*things: object) -> None:
+    """In a fork, keep these connections or their holders for ever, so that none is finalized."""
+    _inherited.update({id(thing): thing for thing in things if thing is not None})
+
+
+def detach(db: Any) -> None:
+    """In a fork, make ``db`` forget its session. The fork must not commit its transaction."""
+    leave_to_parent(db.connection)
+    forget_session(db)
 
 
 def is_inherited(db: Any) -> bool:
@@ -64,7 +72,7 @@ def is_inherited(db: Any) -> bool:
 
 
 def _was_open(thing: object) -> bool:
-    return any(thing is each for each in _inherited)
+    return id(thing) in _inherited
 
 
 def _pool_of(db: Any) -> Any:
@@ -78,8 +86,8 @@ def _pool_of(db: Any) -> Any:
 def _note_inherited() -> None:
     for db in connections.all(initialized_only=True) if settings.configured else ():
         if db.alias == DEFAULT_DB_ALIAS and db.vendor == "postgresql":
-            found = db.connection, _pool_of(db), commit_hooks(db) if db.in_atomic_block else None
-            _inherited.extend(each for each in found if each is not None)
+            hooks = commit_hooks(db) if db.in_atomic_block else None
+            leave_to_parent(db.connection, _pool_of(db), hooks)
 
 
 os.register_at_fork(after_in_child=_note_inherited)

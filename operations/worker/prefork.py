@@ -22,8 +22,8 @@ from celery import current_task
 from celery.concurrency import asynpool, prefork
 from django.db import connections
 
-from locks.transactions import detach_in_fork
 from operations.attempts import soft_time_limit
+from operations.database import forks
 from sekali.celery_kinds import NO_LIMIT
 
 #: How the main process ends a child. Billiard would use SIGTERM, and handles both alike.
@@ -183,6 +183,6 @@ def detach_forks() -> None:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         after()
         for connection in connections.all(initialized_only=True):
-            detach_in_fork(connection)
+            forks.detach(connection)
 
     os.register_at_fork(before=before, after_in_parent=after, after_in_child=in_fork)

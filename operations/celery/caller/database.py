@@ -17,7 +17,14 @@ from locks.cache.breaker import Breaker
 from locks.transactions import close_as_lost
 from operations.celery.caller import left_out
 from operations.celery.tasks import own_connection, running
-from operations.database import DatabaseUnavailable, deadline, forks, is_alive, persistently
+from operations.database import (
+    DatabaseUnavailable,
+    deadline,
+    forks,
+    is_alive,
+    persistently,
+    poolers,
+)
 from sekali.conf import conf
 
 T = TypeVar("T")
@@ -101,10 +108,10 @@ def _connect_to_write() -> bool:
     db.ensure_connection()
     session = db.connection.pgconn
     if (server := (session.host, session.port)) not in _without_pooler:
-        # A pooler lets us in while the server is down. It also invents the process id.
+        # A pooler lets us in while the server is down, so only a statement shows that it is up.
         with db.wrap_database_errors:
-            (pid,) = db.connection.execute("SELECT pg_backend_pid()", prepare=False).fetchone()
-        if pid == session.backend_pid:
+            pid = poolers.server_pid(db.connection)
+        if poolers.is_direct(db.connection, pid):
             _without_pooler.add(server)
     reported = session.parameter_status
     return b"on" not in (reported(b"default_transaction_read_only"), reported(b"in_hot_standby"))

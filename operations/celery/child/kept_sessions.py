@@ -21,13 +21,12 @@ from weakref import WeakKeyDictionary, ref
 
 import psycopg
 from celery import signals
-from django.db.backends.postgresql.base import DatabaseWrapper
 from psycopg import generators, pq
 
 from operations.attempts import session, session_changes
 from operations.celery.tasks import own_connection
-from operations.database import deadline, is_alive
-from sekali.conf import conf
+from operations.database import deadline, is_alive, poolers
+from operations.database.connecting import Connect, intercept
 
 Raw = psycopg.Connection[Any]
 
@@ -109,7 +108,7 @@ def _briefly() -> AbstractContextManager[None]:
     return deadline.within(min(own_connection.BRIEF, own_connection.seconds_left() / 10))
 
 
-def _connect(connect: Callable[..., Any], db: Any, parameters: dict[str, Any]) -> Any:
+def _connect(connect: Connect, db: Any, parameters: dict[str, Any]) -> Any:
     is_projects = _is_in_task() and not hasattr(db, "is_sekalis")
     if not is_projects or db.settings_dict["OPTIONS"].get("pool"):
         return connect(db, parameters)
@@ -129,7 +128,7 @@ def _connect(connect: Callable[..., Any], db: Any, parameters: dict[str, Any]) -
         return raw
     if now >= database.known_until:
         database.is_harmless = None
-        if is_busy and not conf.DATABASE_POOLED:
+        if is_busy:
             database.known_until, database.is_harmless = now + OLDEST, _inspect(raw)
     if raw.closed:  # the inspection has taken too long
         return connect(db, parameters)
@@ -154,9 +153,7 @@ def _inspect(raw: Raw) -> Callable[[str], bool] | None:
     autocommit, raw.autocommit, is_harmless = raw.autocommit, True, None
     with suppress(psycopg.Error), _briefly():
         ask = psycopg.ClientCursor(raw).execute
-        # A pooler invents the process id that it announces.
-        is_direct = ask("SELECT pg_backend_pid()").fetchone() == (raw.info.backend_pid,)
-        if is_direct and not ask(own_connection.IS_SCARCE).rowcount:
+        if poolers.is_direct(raw) and not ask(own_connection.IS_SCARCE).rowcount:
             is_harmless = session_changes.undone_by_reset(raw)
     if not raw.closed:
         raw.autocommit = autocommit
@@ -276,7 +273,12 @@ def _offered(conninfo: str) -> Raw | None:
 
 
 def _wrap_login() -> None:
-    """Let psycopg take the offered session. Older versions, such as 3.3.9, use a generator."""
+    """Let psycopg take the offered session. Older versions, such as 3.3.9, use a generator.
+
+    Wrapping the public ``connect()`` would not do, because a kept session must pass through it. It
+    resolves the host's name, which may lead to another server by now. It also installs Django's
+    adapters, for which a connection has no public method.
+    """
     is_generator = not hasattr(psycopg.Connection, "_connect_attempt")
     name = "_connect_gen" if is_generator else "_connect_attempt"
     log_in = getattr(psycopg.Connection, name).__func__
@@ -293,11 +295,7 @@ def _wrap_login() -> None:
 @cache
 def _install() -> None:
     """Patch the classes, so that no cursor gets past them, however the task has made it."""
-    connect, close = DatabaseWrapper.get_new_connection, psycopg.Connection.close
-
-    @wraps(connect)
-    def connect_or_take(db: Any, conn_params: dict[str, Any]) -> Any:
-        return _connect(connect, db, conn_params)
+    close = psycopg.Connection.close
 
     @wraps(close)
     def keep_or_close(raw: Raw) -> None:
@@ -305,7 +303,7 @@ def _install() -> None:
             _keep(raw)
         close(raw)
 
-    DatabaseWrapper.get_new_connection = connect_or_take  # type: ignore[method-assign,assignment]
+    intercept(_connect)
     _wrap_login()
     psycopg.Connection.close = keep_or_close  # type: ignore[method-assign,assignment]
     for name in ("execute", "executemany", "stream", "copy"):

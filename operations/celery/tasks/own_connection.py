@@ -14,7 +14,6 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import Future, wait
 from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -22,8 +21,17 @@ from typing import Any, NoReturn, TypeVar
 
 from django.db import DEFAULT_DB_ALIAS, connections
 
-from operations.database import DatabaseUnavailable, deadline, execute, is_outage, persistently
+from operations.database import (
+    DatabaseUnavailable,
+    connecting,
+    deadline,
+    execute,
+    forks,
+    is_outage,
+    persistently,
+)
 from operations.database.dedicated import new_connection
+from operations.database.swapping import as_default
 
 T = TypeVar("T")
 U = TypeVar("U")
@@ -97,8 +105,6 @@ _idle: list[Any] = []
 _room = threading.Semaphore(MOST)
 #: Only so many claims may ask for a connection, so tasks that have begun never wait behind many.
 _claims = threading.Semaphore(MOST)
-#: A fork must neither use nor close its parent's connections.
-_inherited: list[Any] = []
 
 
 def query(
@@ -208,9 +214,9 @@ def borrowed(seconds: float | None = None, *, by: float | None = None) -> Iterat
         that wait also gets a third of the task's time
     :raises DatabaseUnavailable: no connection was free by then
     """
-    projects, share = connections[DEFAULT_DB_ALIAS], _share_of(seconds_left())
+    share = _share_of(seconds_left())
     with deadline.within(seconds or share), deadline.unless_busy():
-        if hasattr(projects, "is_sekalis"):
+        if hasattr(connections[DEFAULT_DB_ALIAS], "is_sekalis"):
             yield
             return
         with _acquired(_room, by or time.monotonic() + share):
@@ -218,12 +224,11 @@ def borrowed(seconds: float | None = None, *, by: float | None = None) -> Iterat
                 own = _idle.pop()
             except IndexError:
                 own = new_connection()
-                own.get_new_connection = _Connector(own.get_new_connection)
-            connections[DEFAULT_DB_ALIAS] = own
+                connecting.open_in_background(own)
             try:
-                yield
+                with as_default(own):
+                    yield
             finally:
-                connections[DEFAULT_DB_ALIAS] = projects
                 own.queries_log.clear()  # it grows with DEBUG
                 if server.is_nearly_full:
                     own.close()
@@ -259,39 +264,6 @@ def _noting_silence(seconds: float, in_all: float = math.inf) -> Iterator[None]:
         raise
 
 
-class _Connector:
-    """Opens a connection in a thread, which goes on after a deadline and serves the next use.
-
-    Otherwise a database that is slow to connect to would never be reached.
-    """
-
-    def __init__(self, connect: Callable[[Any], Any]) -> None:
-        self._connect = connect
-        self._opening: Future[Any] | None = None
-
-    def __call__(self, parameters: Any) -> Any:
-        opening = self._opening
-        if opening is None or (opening.done() and opening.exception()):
-            opening = self._opening = Future()
-            threading.Thread(target=self._open, args=[opening, parameters], daemon=True).start()
-        seconds = deadline.time_to_connect()
-        if not wait([opening], None if seconds == math.inf else seconds).done:
-            raise deadline.NoResponse(f"No connection to the database after {seconds:.0f} s.")
-        self._opening = None
-        return opening.result()
-
-    def _open(self, opening: Future[Any], parameters: Any) -> None:
-        try:
-            opening.set_result(self._connect(parameters))
-        except Exception as error:  # noqa: BLE001  (whoever waits for it gets it)
-            opening.set_exception(error)
-
-    def close(self) -> None:
-        opening, self._opening = self._opening, None
-        if opening:
-            opening.add_done_callback(lambda done: done.exception() or done.result().close())
-
-
 def check_for_room() -> None:
     """Learn from time to time whether connections are scarce. Call it in :func:`borrowed`."""
     if time.monotonic() >= server.ask_again_at:
@@ -304,13 +276,13 @@ def check_for_room() -> None:
 def close_idle() -> None:
     with suppress(IndexError):  # another thread may take the last one
         while own := _idle.pop():
-            own.get_new_connection.close()
+            connecting.stop_opening(own)
             own.close()
 
 
 def _forget_in_fork() -> None:
     global _room  # noqa: PLW0603
-    _inherited.extend(_idle)
+    forks.leave_to_parent(*_idle)
     _idle.clear()
     server.hangs_until = 0
     _room = threading.Semaphore(MOST)

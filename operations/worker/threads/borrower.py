@@ -22,6 +22,7 @@ from django.db.utils import load_backend
 
 from locks.transactions import close_at_once
 from operations.attempts import session, session_changes, soft_time_limit, tenants
+from operations.database.swapping import make_default
 from operations.worker.threads.connection_pool import Checkout, Pool, Use
 
 #: On a connection that was just borrowed, these would return the value of another attempt.
@@ -33,7 +34,7 @@ def join(pool: Pool) -> None:
     settings = connections.settings[DEFAULT_DB_ALIAS]
     db = _borrower_class(settings["ENGINE"])(settings, DEFAULT_DB_ALIAS)
     db.lender, db.thread, db.autocommit = pool, threading.get_ident(), True
-    connections[DEFAULT_DB_ALIAS] = db
+    make_default(db)
 
 
 @cache

@@ -28,7 +28,8 @@ from psycopg.pq import TransactionStatus
 
 from locks.leases.side_thread import has_event_loop
 from operations.attempts import session, soft_time_limit
-from operations.database import is_alive
+from operations.database import forks, is_alive
+from operations.database.swapping import as_default
 from operations.observability import logs
 
 log = logs.get_logger(__name__)
@@ -139,8 +140,6 @@ class Pool:
         self._size, self._is_stopping = size, is_stopping
         #: What the project's ``connection_created`` receivers install.
         self.execute_wrappers: list[Any] = []
-        #: In a handler's fork: the original's connections, which must be neither used nor closed.
-        self._inherited: list[Any] = []
         self._start()
 
     def _start(self) -> None:
@@ -163,7 +162,7 @@ class Pool:
         :raises NotAdmitted: only for an admission
         """
         if self._pid != os.getpid():
-            self._inherited += self._idle, self._checkouts
+            forks.leave_to_parent(self._idle, self._checkouts)
             self._start()
         queue, waiter = self._queues[use], _Waiter(soft_time_limit.timer().began, kind)
         with self._lock:
@@ -348,14 +347,12 @@ class Pool:
         if has_event_loop():  # where Django refuses to connect
             with ThreadPoolExecutor(1) as helper:
                 return helper.submit(self._open).result()
-        own = connections[DEFAULT_DB_ALIAS]
-        db = connections[DEFAULT_DB_ALIAS] = connections.create_connection(DEFAULT_DB_ALIAS)
-        try:
-            raw = session.open_connection(db)
-        except Exception:
-            db.close()
-            raise
-        finally:
-            connections[DEFAULT_DB_ALIAS] = own
+        db = connections.create_connection(DEFAULT_DB_ALIAS)
+        with as_default(db):
+            try:
+                raw = session.open_connection(db)
+            except Exception:
+                db.close()
+                raise
         self.execute_wrappers, db.connection = db.execute_wrappers, None
         return raw
