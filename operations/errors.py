@@ -40,6 +40,9 @@ class NotReady(Exception):
     :param dependency: the name of the dependency that it waits for, if any
     """
 
+    #: A ``Dependency`` has raised it, and not the job's own code.
+    is_imposed = False
+
     def __init__(self, delay: float | timedelta, why: str = "", *, dependency: str = "") -> None:
         super().__init__(delay, why)
         self.delay = _seconds(delay)

@@ -6,8 +6,10 @@ import signal
 from dataclasses import replace
 
 from billiard.exceptions import SoftTimeLimitExceeded
+from celery.exceptions import Retry as CeleryRetry
 from django.db import InterfaceError, OperationalError
 
+from locks import LeaseHeld, LeaseLost, LeaseUnavailable
 from locks.cache import Overloaded
 from operations.attempts.claim import Claim
 from operations.choices import Category
@@ -22,6 +24,7 @@ from operations.errors import (
     Refused,
     UnusableAnswer,
 )
+from operations.kinds import Kind
 from operations.kinds.backoff import delay_before_retry
 from operations.observability import tracebacks
 from operations.observability.redaction import redact
@@ -46,9 +49,12 @@ class Decided(Exception):
     """A Celery task has raised ``error``, and its own rules have decided what follows.
 
     :param retry_in: seconds until the next attempt; None if there is none
+    :param waits: ``error`` is a ``NotReady``, for which the call waits without using a retry
     :param gave_up: it has asked for a retry, but had none left
+    :param is_handed_over: its retry runs as another call
     :param is_expected: it is no bug, and so needs no dead letter
-    :param payload: for an expected error, JSON text that replaces the stored input
+    :param payload: if it needs no dead letter, JSON text that replaces the stored input
+    :param origin: the exception that gives the category, if ``error`` only stands for it
     """
 
     def __init__(
@@ -56,25 +62,40 @@ class Decided(Exception):
         error: BaseException,
         *,
         retry_in: float | None = None,
+        waits: bool = False,
         gave_up: bool = False,
+        is_handed_over: bool = False,
         is_expected: bool = False,
         payload: str | None = None,
+        origin: BaseException | None = None,
     ) -> None:
         super().__init__(error)
         self.error, self.retry_in, self.is_expected = error, retry_in, is_expected
-        self.gave_up, self.payload = gave_up, payload
+        self.waits, self.gave_up, self.is_handed_over = waits, gave_up, is_handed_over
+        self.payload = payload
+        self.origin = error if origin is None else origin
 
-    def ending(self) -> Ending:
+    def ending(self, claim: Claim) -> Ending:
         error = self.error
+        if self.waits and isinstance(error, NotReady):
+            return deferral(claim, error, began=True)
+        if self.is_expected and isinstance(error, Refused):
+            return Refusal(error.code, _stored(error.detail), self.payload)
         if self.is_expected:
             return Refusal(type(error).__name__, _stored(error)[:MESSAGE_LIMIT], self.payload)
-        wanted_retry = self.gave_up or self.retry_in is not None
-        category = Category.DEPENDENCY if wanted_retry else Category.BUG
-        is_late = isinstance(error, SoftTimeLimitExceeded)
-        return self.after(_failure(error, Category.TIMEOUT if is_late else category))
+        is_retried = self.gave_up or self.is_handed_over or self.retry_in is not None
+        why = _failure(error, *_cause_of(self.origin, claim.kind, is_retried=is_retried))
+        return handed_over(why, self.payload) if self.is_handed_over else self.after(why)
 
     def after(self, why: Failure) -> Retry | Dead:
         return Dead(why) if self.retry_in is None else Retry(why, self.retry_in)
+
+
+def handed_over(why: Failure, payload: str | None) -> Done | Refusal:
+    """Return the ending of a Celery call whose retry runs as another call."""
+    if why.error_type == CeleryRetry.__name__:  # it has had no error, as when a task polls
+        return Done(None, payload=payload)
+    return Refusal("retried", "It has failed, and its retry runs as another call.", payload, why)
 
 
 class DeliveryOutcome(enum.Enum):
@@ -107,7 +128,7 @@ def stops_process(error: BaseException) -> bool:
 def ending_of(error: BaseException, claim: Claim) -> Ending:
     """Classify an exception that a handler raised, even if the exception cannot be read."""
     try:
-        return error.ending() if isinstance(error, Decided) else _classify(error, claim)
+        return error.ending(claim) if isinstance(error, Decided) else _classify(error, claim)
     except _DATABASES:
         raise
     except Exception as problem:  # noqa: BLE001  (an attribute of the error may do anything)
@@ -123,7 +144,6 @@ def ending_of(error: BaseException, claim: Claim) -> Ending:
 
 def _classify(error: BaseException, claim: Claim) -> Ending:
     kind = claim.kind
-    dependency = getattr(error, "dependency", "")
     match error:
         case Refused() if claim.may_refuse:
             return Refusal(error.code, _stored(error.detail))
@@ -131,32 +151,61 @@ def _classify(error: BaseException, claim: Claim) -> Ending:
             return deferral(claim, error, began=True)
         case Overloaded():
             return deferral(claim, NotReady(conf.SEKALI_PARK_DELAY, str(error)), began=True)
+    is_retried = isinstance(error, kind.autoretry_for)
+    why = _failure(error, *_cause_of(error, kind, is_retried=is_retried))
+    match error:
         case BadPayload() | UnusableAnswer():
-            return Dead(_failure(error, Category.DATA, dependency))
+            return Dead(why)
         case DependencyError():
-            why = _failure(error, Category.DEPENDENCY, dependency)
             return _retry(claim, why, at_least=error.retry_after)
-        case NotAccepting() | QuotaUsedUp():  # from enqueueing a follow-up
-            return _retry(claim, _failure(error, Category.DEPENDENCY), at_least=error.wait)
+        case NotAccepting() | QuotaUsedUp():
+            return _retry(claim, why, at_least=error.wait)
         case SoftTimeLimitExceeded():
             message = (
                 f"The attempt exceeded its soft_time_limit of {kind.soft_time_limit:g} s. "
                 "To allow more, raise the operation's time_limit, and soft_time_limit if it is set."
             )
-            why = _failure(error, Category.TIMEOUT, dependency)
             return _retry(claim, replace(why, message=message))
-        case _ if isinstance(error, kind.autoretry_for):
-            name = kind.dependencies[0] if len(kind.dependencies) == 1 else ""
-            return _retry(claim, _failure(error, Category.DEPENDENCY, name))
+        case _ if is_retried or why.category == Category.DEPENDENCY:
+            return _retry(claim, why)
+        case _:
+            return _after_bug(claim, why)
+
+
+def _cause_of(error: BaseException, kind: Kind, *, is_retried: bool) -> tuple[Category, str]:
+    """Return the category and the dependency of a failure, for operations and Celery tasks alike.
+
+    :param is_retried: the job's own rules retry this error, so it is no bug
+    """
+    dependency = getattr(error, "dependency", "")
+    match error:
+        case BadPayload() | UnusableAnswer():
+            return Category.DATA, dependency
+        case DependencyError():
+            return Category.DEPENDENCY, dependency
+        case NotReady() if dependency:
+            return Category.DEPENDENCY, dependency
+        case NotReady() | Overloaded() | LeaseHeld() | LeaseLost() | LeaseUnavailable():
+            return Category.LOCK, ""
+        case NotAccepting() | QuotaUsedUp():  # from enqueueing a follow-up
+            return Category.DEPENDENCY, ""
+        case SoftTimeLimitExceeded():
+            return Category.TIMEOUT, dependency
+        case _ if is_retried:
+            # Celery's bare ``Retry`` says nothing against the dependency.
+            is_known = len(kind.dependencies) == 1 and not isinstance(error, CeleryRetry)
+            return Category.DEPENDENCY, kind.dependencies[0] if is_known else ""
         case _ if isinstance(error, _DATABASES) or is_read_only(error) or was_idle_too_long(error):
             # A lost connection, a deadlock or a lock time-out is not a bug in the handler.
-            return _retry(claim, _failure(error, Category.DEPENDENCY, "database"))
+            return Category.DEPENDENCY, "database"
         case _:
-            return _after_bug(claim, _failure(error, Category.BUG))
+            return Category.BUG, ""
 
 
 def _after_bug(claim: Claim, why: Failure) -> Retry | Dead:
-    may_retry = claim.kind.retries_bugs or claim.row.bugs < conf.SEKALI_MAX_BUG_RETRIES
+    # A lease's error that the job does not expect is retried like a bug, but is not counted as one.
+    earlier = claim.row.bugs if why.category == Category.BUG else tries_of(claim) - 1
+    may_retry = claim.kind.retries_bugs or earlier < conf.SEKALI_MAX_BUG_RETRIES
     return _retry(claim, why) if may_retry else Dead(why)
 
 
@@ -188,13 +237,13 @@ def deferral(claim: Claim, cause: NotReady, *, began: bool) -> Defer | Dead:
     reason, waited = _stored(cause.why)[:MESSAGE_LIMIT], seconds_deferred(claim)
     if waited <= conf.SEKALI_DEFER_LIMIT:
         return Defer(cause.delay, reason, began)
-    category = Category.DEPENDENCY if cause.dependency else Category.LOCK
+    category, dependency = _cause_of(cause, claim.kind, is_retried=False)
     return Dead(
         Failure(
             category=category,
             error_type="DeferredTooLong",
             message=f"Deferred for {waited:.0f} s. {reason}".strip()[:MESSAGE_LIMIT],
-            dependency=cause.dependency[:100],
+            dependency=dependency[:100],
             signature=signature(category, "DeferredTooLong", reason, claim.kind.name),
         )
     )

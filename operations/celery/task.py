@@ -56,7 +56,9 @@ class DurableTask(DjangoTask):
         publishing: AbstractContextManager[None] = nullcontext()
         if selection.should_be_durable(self) and not self.app.conf.task_always_eager:
             run = running.run_of(task_id)
-            if run and options.get("retries", 0) > run.request.get("retries", 0):
+            if run and (
+                run.is_in_retry or options.get("retries", 0) > run.request.get("retries", 0)
+            ):
                 return call_path.send(self, run.claim.kind, own, options, call)
             routed = routes.of_call(self, options, args, kwargs)
             if not (why := left_out.why_not_on_sekali_worker(self, routed)):

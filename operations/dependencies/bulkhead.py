@@ -12,6 +12,9 @@ The number of places is rounded up. So with the usual share a worker of up to th
 place for each, and only the circuit breaker keeps it from waiting as a whole. Rounded down, half of
 a worker of two processes could never call. For protection by the bulkhead, start more processes, or
 separate workers for other queues. The same holds for the threads of a process.
+
+A project's own Celery worker has only the bulkheads whose share was given, and they limit only
+the tasks that can wait for a place. Any other task would fail for lack of one.
 """
 
 import fcntl
@@ -32,6 +35,8 @@ from locks.leases.side_thread import has_event_loop
 _STRIDE = 10_000
 #: Seconds that a call waits for a place. A call that takes longer is slow.
 MAX_WAIT = 0.2
+#: The share of a dependency that was given none, on Sekali's own worker.
+USUAL_SHARE = 0.75
 _POLL_INTERVAL = 0.01
 _TIME = struct.Struct("d")
 
@@ -41,21 +46,23 @@ class _Pool(NamedTuple):
     processes: int
     threads: int
     worker: str
+    is_projects: bool
 
 
 #: None outside of a worker.
 _pool: _Pool | None = None
 
 
-def set_pool(size: int, threads: int = 1) -> None:
+def set_pool(size: int, threads: int = 1, *, is_projects: bool = False) -> None:
     """Prepare the bulkheads of a worker. Called before it forks its children, which inherit them.
 
     :param size: how many processes make attempts
     :param threads: how many attempts each of them makes at once
+    :param is_projects: it is a project's own Celery worker
     """
     global _pool  # noqa: PLW0603
     with tempfile.TemporaryFile() as file:
-        _pool = _Pool(os.dup(file.fileno()), size, threads, _this_process())
+        _pool = _Pool(os.dup(file.fileno()), size, threads, _this_process(), is_projects)
 
 
 def worker() -> str:
@@ -74,12 +81,16 @@ class Bulkhead:
     :param share: part of the processes or threads that may call at once, above 0 and at most 1
     """
 
-    def __init__(self, number: int, share: float) -> None:
+    def __init__(self, number: int, share: float | None) -> None:
         self._start = number * _STRIDE
-        self._share = share
+        self._given_share = share
         #: Held while this process has a place.
         self._mine = threading.Lock()
         self._threads = _ThreadPlaces()
+
+    @property
+    def _share(self) -> float:
+        return self._given_share or (1 if _pool and _pool.is_projects else USUAL_SHARE)
 
     @property
     def places(self) -> int:
@@ -94,12 +105,13 @@ class Bulkhead:
         return math.ceil(round(whole * self._share, 6))
 
     @contextmanager
-    def place(self, holder: Hashable = None) -> Iterator[bool]:
+    def place(self, holder: Hashable = None, *, can_wait: bool = True) -> Iterator[bool]:
         """Occupy a place during the block. Yields False if there is none.
 
         :param holder: on threads, simultaneous calls with the same holder share one place
+        :param can_wait: otherwise the call needs no place on a project's own worker
         """
-        if _pool is None or self._share >= 1:
+        if _pool is None or self._share >= 1 or (_pool.is_projects and not can_wait):
             yield True
             return
         if _pool.threads > 1:

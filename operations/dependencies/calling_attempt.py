@@ -22,6 +22,7 @@ class CallingAttempt:
     :param waited: seconds since the operation was first deferred
     :param counted: names of the dependencies whose retry budget has counted the attempt
     :param calls: what it has called, in the form in which the history stores it
+    :param can_wait: it runs a Celery task that waits when a dependency refuses a call
     """
 
     retry: bool
@@ -29,6 +30,7 @@ class CallingAttempt:
     counted: set[str] = field(default_factory=set)
     calls: list[dict[str, Any]] = field(default_factory=list)
     began: float = field(default_factory=time.monotonic)
+    can_wait: bool = False
 
     def note(self, dependency: str, result: str, *, since: float) -> None:
         """Note a call that has ended now.

@@ -53,7 +53,8 @@ class Dependency:
         :class:`~operations.dependencies.http_client.BoundedClient` ends its requests in time
     :param answers: exceptions by which the client reports a response of the service
     :param share: part of a worker's processes, or of each process's threads, that may call at once;
-        above 0 and at most 1, rounded up
+        above 0 and at most 1, rounded up. The default is 0.75 on ``sekali_worker``, and no limit on
+        your own Celery worker
     """
 
     def __init__(
@@ -65,11 +66,12 @@ class Dependency:
         answers: Sequence[type[Exception]] = (),
         breaker: BreakerPolicy | None = None,
         budget: RetryBudget | None = None,
-        share: float = 0.75,
+        share: float | None = None,
     ) -> None:
         if name in _registered:
             raise ValueError(f"A dependency named {name!r} already exists.")
-        if not 0 < share <= 1 or not 0 < connect_timeout <= total_timeout:
+        is_share_valid = share is None or 0 < share <= 1
+        if not is_share_valid or not 0 < connect_timeout <= total_timeout:
             raise ValueError(f"Dependency {name!r}: a share or a time-out is out of range.")
         self.name = name
         self.connect_timeout = connect_timeout
@@ -95,7 +97,7 @@ class Dependency:
         """
         attempt = current()
         # Threads that handlers start share one place, so that none shuts out its own attempt.
-        with self._bulkhead.place(running()) as has_place:
+        with self._bulkhead.place(running(), can_wait=attempt.can_wait) as has_place:
             if not has_place:
                 raise self._full_bulkhead()
             call_id = secrets.token_hex(8)
@@ -163,18 +165,20 @@ class Dependency:
             return None if has_place else self._full_bulkhead()
 
     def _full_bulkhead(self) -> NotReady:
-        return NotReady(
-            delay_after_full_bulkhead(),
-            f"As many attempts of this worker call {self.name} as may do so at once.",
-            dependency=self.name,
-        )
+        reason = f"As many attempts of this worker call {self.name} as may do so at once."
+        return self._not_ready(delay_after_full_bulkhead(), reason)
 
     def _not_allowed(self, decision: Decision, waited: float) -> NotReady:
         # The dispatcher cannot pace retries, since it does not know which attempts will be retries.
         paced = decision.shared and decision.verdict != "retry_budget"
         delay = delay_until_allowed(decision.wait, waited, paced=paced)
         reason = _REASONS[decision.verdict].format(self.name)
-        return NotReady(delay, reason, dependency=self.name)
+        return self._not_ready(delay, reason)
+
+    def _not_ready(self, delay: float, reason: str) -> NotReady:
+        error = NotReady(delay, reason, dependency=self.name)
+        error.is_imposed = True
+        return error
 
     def _admit(self, call_id: str, *, first: bool, retry: bool) -> Decision:
         places, worker = self._bulkhead.places, bulkhead.worker()

@@ -45,6 +45,8 @@ class Refusal:
     detail: str
     #: JSON text that replaces the stored input.
     payload: str | None = None
+    #: The error of a Celery task whose retry runs as another call. The attempt counts as retried.
+    retried: Failure | None = None
 
 
 @dataclass(frozen=True)

@@ -191,6 +191,8 @@ def _ending_parameters(ending: Done | Refusal | Retry | Dead) -> dict[str, Any]:
                 "message": detail,
                 "payload": payload,
             }
+            if ending.retried:
+                parameters |= {"outcome": Outcome.RETRY, **failure_parameters(ending.retried)}
         case Retry(failure, delay):
             parameters |= {
                 "state": State.PENDING,

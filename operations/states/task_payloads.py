@@ -55,6 +55,27 @@ def move_to_queue(claim: ClaimedRow, queue: str) -> None:
     execute(_MOVE, claim_parameters(claim) | {"queue": queue})
 
 
+_WITHDRAW_RETRY = f"""
+WITH withdrawn AS (
+    DELETE FROM operations_operation
+    WHERE id = %(retry)s AND (state = 'pending' AND epoch IS NULL AND sent_at IS NULL) IS TRUE
+      AND EXISTS (SELECT FROM operations_operation WHERE {CLAIM_IS_HELD})
+    RETURNING id
+), record AS (
+    DELETE FROM operations_idempotencyrecord WHERE operation_id IN (SELECT id FROM withdrawn)
+)
+SELECT FROM operations_operation WHERE id = %(retry)s AND NOT EXISTS (SELECT FROM withdrawn)
+"""
+
+
+def withdraw_retry(claim: ClaimedRow, retry: str) -> bool:
+    """Delete the own row of a running task's retry, unless that retry has been sent.
+
+    :returns: whether the row is gone, also if an earlier try has deleted it
+    """
+    return not execute(_WITHDRAW_RETRY, claim_parameters(claim) | {"retry": retry})
+
+
 _ERASE_RETRIES = f"""
 WITH held AS (
     UPDATE operations_operation SET payload = payload || jsonb_set(%(call)s::jsonb, '{{celery}}',

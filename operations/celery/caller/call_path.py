@@ -10,7 +10,6 @@ import weakref
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from datetime import UTC, datetime
 from functools import partial
 from typing import Any
 
@@ -23,12 +22,13 @@ from operations.celery.caller import (
     groups,
     inserting,
     left_out,
+    retries,
 )
 from operations.celery.caller.call import OutgoingCall
 from operations.celery.caller.causes import Cause
 from operations.celery.caller.kept_messages import KeptMessages
 from operations.celery.calls import addresses, publishing, routes
-from operations.celery.calls.message import MEMBERS, OWN, Message, arguments_in
+from operations.celery.calls.message import OWN, Message, arguments_in
 from operations.celery.tasks import declaration, running
 from operations.database import DatabaseUnavailable
 from operations.kinds import Kind
@@ -132,10 +132,12 @@ class StandIn(KeptMessages):
 
 def _take(call: OutgoingCall, group: groups.Group | None, producer: Any) -> None:
     if run := running.current.get():
-        if call.cause is Cause.RETRY and _becomes_next_attempt(call, run):
-            after_commit.publish([call], producer)
+        if call.cause is Cause.RETRY:
+            retries.take(call, run, partial(_store, [call]), producer)
             return
-        if call.cause in (Cause.RETRY, Cause.REPLACEMENT) and run.claim.session.in_transaction:
+        if call.cause is Cause.REPLACEMENT:
+            run.reported = None, None  # the ``Ignore`` that follows ends no failure
+        if call.cause is Cause.REPLACEMENT and run.claim.session.in_transaction:
             # Celery raises next, which would roll the call back.
             together = group.postponed if group else []
             if not together:
@@ -151,28 +153,6 @@ def _take(call: OutgoingCall, group: groups.Group | None, producer: Any) -> None
     if group:
         _store_group(group, producer)  # the calls keep their order
     _store([call], producer)
-
-
-def _becomes_next_attempt(call: OutgoingCall, run: running.Run) -> bool:
-    """Give a retry to the running attempt, which stores it when it ends.
-
-    A second retry of one attempt becomes an operation of its own. So does one whose task goes on,
-    possibly until its hard time limit, which is final on the project's worker.
-    """
-    submission, first = call.submission, run.claim.payload["celery"]
-    assert submission.sent is not None
-    for mask in first.keys() & {"argsrepr", "kwargsrepr"}:  # Celery drops them
-        submission.sent["celery"].setdefault(mask, first[mask])
-    if run.next_call is None and not (call.kind.relayed and run.goes_on_after_retry):
-        eta = call.message.time("eta", call.task.app)
-        run.next_call = {name: submission.sent[name] for name in MEMBERS}
-        run.delay = max((eta - datetime.now(UTC)).total_seconds(), 0) if eta else 0
-        return True
-    if "scope" not in call.own:
-        submission.scope = run.claim.scope
-    if "owner" not in call.own:
-        submission.owner = run.claim.owner_id
-    return False
 
 
 @contextmanager

@@ -57,8 +57,11 @@ def key_of_follow_up(run: running.Run, kind: str) -> str:
 
 
 def _is_retry(run: running.Run, headers: Mapping[str, Any]) -> bool:
-    is_same = (headers["id"], headers["task"]) == (run.request["id"], run.task.name)
-    return is_same and _has_grown("retries", run, headers)
+    if headers["task"] != run.task.name:
+        return False
+    # ``retry_on_worker_lost``, and some projects, send a retry without ``retry()``.
+    is_made_by_hand = headers["id"] == run.request["id"] and _has_grown("retries", run, headers)
+    return run.is_in_retry or is_made_by_hand
 
 
 def _has_grown(counter: str, run: running.Run, headers: Mapping[str, Any]) -> bool:

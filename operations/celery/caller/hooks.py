@@ -13,8 +13,9 @@ from typing import Any
 
 from celery import Task, group
 from celery._state import pop_current_task, push_current_task
+from celery.backends.base import Backend
 from celery.contrib.django.task import DjangoTask
-from celery.exceptions import SoftTimeLimitExceeded, TaskPredicate
+from celery.exceptions import SoftTimeLimitExceeded
 from celery.result import AsyncResult
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -25,7 +26,7 @@ from operations.celery.caller import after_commit, call_path, database, left_out
 from operations.celery.caller.call import OutgoingCall
 from operations.celery.caller.kept_messages import Hook
 from operations.celery.calls import routes
-from operations.celery.tasks import running, selection
+from operations.celery.tasks import outcomes, selection
 from operations.errors import NotAccepting, QuotaUsedUp
 from operations.middleware import chain
 from operations.observability import logs
@@ -37,11 +38,20 @@ log = logs.get_logger(__name__)
 @cache
 def install() -> None:
     _wrap(group, "apply_async", _apply_group)
-    _wrap(Task, "retry", _retry)
+    _wrap(Task, "retry", outcomes.retry)
     _wrap(AsyncResult, "forget", _forget)
     _wrap(DjangoTask, "delay_on_commit", _delay_on_commit)
     _wrap(DjangoTask, "apply_async_on_commit", _apply_async_on_commit)
     _wrap(BaseDatabaseWrapper, "commit", _commit)  # Django has no hook before a commit
+
+
+@cache
+def install_for_attempts() -> None:
+    """Add the hooks that only a process which runs tasks needs."""
+    from celery.app.trace import TraceInfo  # noqa: PLC0415  (it imports Celery's worker)
+
+    _wrap(Backend, "mark_as_failure", outcomes.mark_as_failure)
+    _wrap(TraceInfo, "handle_error_state", outcomes.handle_error)
 
 
 def _wrap(cls: type, name: str, wrapper: Callable[..., Any]) -> None:
@@ -65,21 +75,6 @@ def _apply_group(original: Callable[[], Any], members: Any, _args: Any, options:
 def _forget(original: Callable[[], Any], result: Any, _args: Any, _options: Any) -> Any:
     results.erase_copies(result)
     return original()
-
-
-def _retry(original: Callable[[], Any], task: Any, args: Any, options: Any) -> Any:
-    if (run := running.run_of(task.request.id)) is None:
-        return original()
-    given = dict(zip(("args", "kwargs", "exc", "throw"), args, strict=False)) | options
-    run.goes_on_after_retry = not given.get("throw", True)
-    try:
-        return original()
-    except Exception as error:
-        if not isinstance(error, TaskPredicate):
-            run.gave_up_with = error
-        raise
-    finally:
-        run.goes_on_after_retry = False
 
 
 def _delay_on_commit(original: Callable[[], Any], task: Any, args: Any, kwargs: Any) -> None:

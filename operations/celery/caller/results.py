@@ -35,7 +35,7 @@ _handle = lazy.function("operations.python_api.handles:Handle")
 log = logs.get_logger(__name__)
 
 _READ = f"""
-SELECT id, state, epoch, attempts, result, returned, error, progress, finished_at,
+SELECT id, state, epoch, attempts, result, returned, error, progress, finished_at, deferred_since,
     result_until <= statement_timestamp() AS is_forgotten,
     payload #>> '{{celery,task}}' AS task, ({LAST_NOTE.format(id="o.id")}) AS note
 FROM operations_operation AS o WHERE {OF_TASK} ORDER BY seq DESC LIMIT 1
@@ -229,13 +229,15 @@ def _status(row: Row, note: dict[str, Any], *, tracks_start: bool) -> tuple[str,
     custom = json.loads((row["progress"] or {}).get("celery", "{}"))
     # A note with a next call is an earlier attempt's, since a success leaves none.
     has_no_result = note.get("state") in (states.IGNORED, states.RETRY) and not note.get("next")
-    is_ignored = state == State.DONE and has_no_result
+    is_ignored = state in (State.DONE, State.FAILED) and has_no_result
     if state == State.RUNNING or is_ignored:
         if custom.get("state") and custom["epoch"] == row["epoch"]:
             return custom["state"], custom["meta"]
         if tracks_start:
             return states.STARTED, None
     if state in OPEN or is_ignored:
+        if row["deferred_since"] and row["epoch"] and not row["attempts"]:
+            return states.RETRY, None  # it has raised ``NotReady``
         is_retry = note.get("next") and row["attempts"]
         return (states.RETRY, note.get("error")) if is_retry else (states.PENDING, None)
     if state == State.DONE:

@@ -73,6 +73,8 @@ class Handover:
 
 def settle(claim: Claim, ending: AnyEnding) -> AnyEnding:
     recording.store_deferred(claim.details)
+    if isinstance(ending, Retry):
+        ending = run_endings.withdraw_separate_retry(claim, ending)
     if isinstance(ending, Done | Refusal) and ending.payload:
         run_endings.erase_retries(claim)
     elif isinstance(ending, Retry):

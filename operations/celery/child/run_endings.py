@@ -13,11 +13,12 @@ from typing import Any
 
 from celery import states
 from celery.backends.base import DisabledBackend
-from celery.exceptions import Retry
+from celery.exceptions import MaxRetriesExceededError, Retry
 
 from operations.attempts.claim import Claim
-from operations.attempts.endings import Decided
+from operations.attempts.endings import Decided, handed_over
 from operations.celery.calls import message
+from operations.celery.tasks import declaration, outcomes
 from operations.celery.tasks.running import (
     Run,
     as_data,
@@ -29,17 +30,21 @@ from operations.celery.tasks.running import (
 )
 from operations.celery.tasks.selection import options_of
 from operations.database import DatabaseUnavailable, persistently
-from operations.errors import BadResult
+from operations.errors import BadResult, Refused
 from operations.kinds import invocation
 from operations.observability import logs, redaction, tracebacks
 from operations.observability.stored_text import TRACEBACK_LIMIT, text_of
-from operations.states import task_payloads
-from operations.states.ending_types import Done
+from operations.states import ending_types, task_payloads
+from operations.states.ending_types import Done, Ending
 from operations.states.shared_sql import EXTRA_RETENTION
 from sekali.celery_kinds import FOLLOW_UP_KEY
 from sekali.conf import conf
 
 log = logs.get_logger(__name__)
+
+
+class ReportedFailure(Exception):
+    """A task has set its own state to ``FAILURE``, and has then raised ``Ignore``."""
 
 
 def ending_of_run(run: Run, value: Any = None) -> Done:
@@ -62,24 +67,87 @@ def ending_of_run(run: Run, value: Any = None) -> Done:
 
 
 def _full_ending(run: Run, value: Any) -> Done | Decided:
+    _adopt_separate_retry(run)
     while run.postponed:
         run.postponed[0]()
         del run.postponed[0]
     if _is_requeued(run) and run.next_call is None:
         run.next_call = stored_call(run.claim)
+    if run.wait and run.next_call is None:
+        # It leaves no note, so that the dispatcher tells Celery if the call has waited too long.
+        return Decided(run.wait, waits=True)
     keeps_children = run.children and not has_backend(run.task)
     if run.state != states.SUCCESS or not _is_done(run) or keeps_children:
         run.claim.details["celery"] = _note(run)
     if _is_done(run):
         return _done(run, value if run.state == states.SUCCESS else None)
-    cause: BaseException = _cause(run) or Retry("The task called retry(throw=False).")
     if run.next_call is not None:
-        return Decided(cause, retry_in=run.delay)
-    throws = run.task.throws or ()
-    is_expected = isinstance(cause, tuple(throws) if isinstance(throws, list | set) else throws)
-    payload = _erased(run) if is_expected else None
+        return Decided(_reason_for_retry(run), retry_in=run.delay)
+    if _is_handed_over(run):
+        return Decided(_reason_for_retry(run), is_handed_over=True, payload=_erased(run))
+    return _failed(run)
+
+
+def _failed(run: Run) -> Decided:
+    """Return the ending of a task that has failed, and does not run again."""
+    if run.state == states.IGNORED:
+        reported = _reported_error(run)
+        return Decided(reported, origin=reported.__cause__)
+    cause, throws = _cause(run), run.task.throws or ()
+    if isinstance(cause, tuple(throws) if isinstance(throws, list | set) else throws):
+        return Decided(cause, is_expected=True, payload=_erased(run))
+    if isinstance(cause, Refused) and not outcomes.is_retried_by_name(run.task, type(cause)):
+        return Decided(cause, is_expected=True)
     gave_up = type(cause) is type(run.gave_up_with)  # Celery may have copied it
-    return Decided(cause, gave_up=gave_up, is_expected=is_expected, payload=payload)
+    origin = cause.__context__ if isinstance(cause, MaxRetriesExceededError) else None
+    return Decided(cause, gave_up=gave_up, origin=origin)
+
+
+def _adopt_separate_retry(run: Run) -> None:
+    """Make a ``retry(throw=False)`` the next attempt, if the task has raised its ``Retry``."""
+    retry = run.separate_retry
+    if retry is None or run.state != states.RETRY or run.will_run_again:
+        return
+    if retry.postponed:
+        if retry.postponed not in run.postponed:  # an atomic task has committed it
+            return
+        run.postponed.remove(retry.postponed)
+    run.retry_with(retry.call, retry.eta)
+
+
+def withdraw_separate_retry(claim: Claim, ending: ending_types.Retry) -> Ending:
+    """Delete the own row of a retry that is now the next attempt, and return the ending to store.
+
+    If that row has been sent, it runs instead of a next attempt. This can be repeated.
+    """
+    note = json.loads(claim.details.get("celery") or "{}")
+    id = note.get("retry_row")
+    if id is None or persistently(partial(task_payloads.withdraw_retry, claim.row, id)):
+        return ending
+    claim.details["celery"] = json.dumps(note | {"next": None})
+    return handed_over(ending.failure, _erased_payload(declaration.tasks[claim.kind.name], claim))
+
+
+def reported_failure(run: Run) -> str | None:
+    """Describe the failure that the task has reported as its last state, or return None."""
+    state, meta = run.reported
+    if state != states.FAILURE:
+        return None
+    if isinstance(meta, BaseException):
+        return f"{type(meta).__name__}: {text_of(meta)}"
+    if isinstance(meta, dict) and "exc_type" in meta:
+        details = meta.get("exc_message", ())
+        parts = details if isinstance(details, list | tuple) else [details]
+        return f"{meta['exc_type']}: {' '.join(map(text_of, parts))}"
+    return "" if meta is None else text_of(meta)
+
+
+def _reported_error(run: Run) -> ReportedFailure:
+    explanation = "The task reported FAILURE and raised Ignore, so its writes were kept."
+    error = ReportedFailure(f"{explanation} {reported_failure(run)}".strip())
+    _, meta = run.reported
+    error.__cause__ = meta if isinstance(meta, BaseException) else run.error.__context__
+    return error.with_traceback(run.error.__traceback__)
 
 
 def _minimal_ending(run: Run, problem: Exception) -> Done | Decided:
@@ -93,15 +161,22 @@ def _minimal_ending(run: Run, problem: Exception) -> Done | Decided:
     if _is_done(run):
         return Done(None, payload=_erased(run))
     if run.next_call is not None:
-        run.claim.details["celery"] = json.dumps({"state": run.state, "next": run.next_call})
+        run.claim.details["celery"] = json.dumps(_minimal_note(run))
     return Decided(cause, retry_in=run.delay if run.next_call or _is_requeued(run) else None)
 
 
 def _is_done(run: Run) -> bool:
-    # The retry of a task that is no longer selected has gone to Celery.
-    is_handed_over = run.state == states.RETRY and run.claim.kind.relayed
-    has_ended_well = run.state in (states.SUCCESS, states.IGNORED) or is_handed_over
-    return run.next_call is None and has_ended_well
+    is_ignored = run.state == states.IGNORED and run.reported[0] != states.FAILURE
+    return (run.state == states.SUCCESS or is_ignored) and not run.will_run_again
+
+
+def _is_handed_over(run: Run) -> bool:
+    """Whether the task has raised ``Retry``, and another call does its work.
+
+    The retry of a task that is no longer selected has gone to Celery, for example.
+    """
+    has_sent_a_call = run.has_called_retry or bool(run.children)
+    return run.state == states.RETRY and run.claim.kind.relayed and has_sent_a_call
 
 
 def _is_requeued(run: Run) -> bool:
@@ -117,11 +192,40 @@ def _cause(run: Run) -> Any:
     return (run.state == states.RETRY and run.error.exc) or run.error
 
 
+def _reason_for_retry(run: Run) -> Any:
+    """Return the error of a retried attempt. Without ``exc``, that is the one being handled."""
+    cause = _cause(run)
+    if isinstance(cause, Retry):
+        return cause.__context__ or cause
+    return cause or Retry("The task called retry(throw=False).")
+
+
+def _error_for_caller(run: Run) -> Any:
+    """Return the exception that ``AsyncResult`` shows without a result backend, or None."""
+    if run.state != states.IGNORED:
+        return _cause(run)
+    state, meta = run.reported
+    if state != states.FAILURE:
+        return None
+    with suppress(Exception):  # ``meta`` may be anything
+        if isinstance(meta, BaseException) or "exc_type" in meta:
+            return DisabledBackend(run.task.app).exception_to_python(meta)
+    return _reported_error(run)
+
+
+def _minimal_note(run: Run) -> dict[str, Any]:
+    note = {"state": run.state, "next": run.next_call}
+    retry = run.separate_retry
+    if retry and retry.id and retry.call is run.next_call:
+        note["retry_row"] = str(retry.id)
+    return note
+
+
 def _note(run: Run) -> str:
-    note: dict[str, Any] = {"state": run.state, "next": run.next_call}
+    note = _minimal_note(run)
     if run.children:
         note["children"] = run.children
-    if (cause := _cause(run)) is not None and run.state != states.IGNORED:
+    if (cause := _error_for_caller(run)) is not None:
         described = DisabledBackend(run.task.app).prepare_exception(cause, "json")
         error = as_data(run.task, described)
         if error is None or len(json.dumps(error)) > conf.SEKALI_RESULT_LIMIT:
@@ -133,12 +237,18 @@ def _note(run: Run) -> str:
 
 def _erased(run: Run) -> str | None:
     """The payload of a task that nobody will replay; None if it keeps its arguments."""
-    if options_of(run.task).get("keep_arguments"):
-        return None
-    if not delivered.get():  # the project's worker does that under the deadline of its settlement
+    payload = _erased_payload(run.task, run.claim)
+    # The project's worker erases the retries under the deadline of its settlement.
+    if payload and not delivered.get():
         with suppress(DatabaseUnavailable):
             erase_retries(run.claim)
-    return json.dumps(message.erased(run.claim.payload))
+    return payload
+
+
+def _erased_payload(task: Any, claim: Claim) -> str | None:
+    if options_of(task).get("keep_arguments"):
+        return None
+    return json.dumps(message.erased(claim.payload))
 
 
 def _done(run: Run, value: Any) -> Done:

@@ -16,11 +16,11 @@ from django.db import transaction
 
 from operations.attempts.claim import Claim
 from operations.attempts.endings import Decided
-from operations.celery.caller.hooks import store_calls_on_commit
+from operations.celery.caller.hooks import install_for_attempts, store_calls_on_commit
 from operations.celery.calls import codec, hiding
 from operations.celery.calls.message import Message
-from operations.celery.child.run_endings import ending_of_run
-from operations.celery.tasks import places
+from operations.celery.child.run_endings import ending_of_run, reported_failure
+from operations.celery.tasks import outcomes, places
 from operations.celery.tasks.running import (
     DeliveredMessage,
     Run,
@@ -36,7 +36,10 @@ from operations.celery.tasks.running import (
     was_requeued,
 )
 from operations.celery.tasks.selection import options_of
+from operations.dependencies import calling_attempt
 from operations.errors import Cancelled, ClaimLost
+from operations.observability.redaction import redact
+from operations.observability.stored_text import MESSAGE_LIMIT
 from operations.states import task_payloads
 from operations.states.ending_types import Done
 from sekali.conf import conf
@@ -47,6 +50,7 @@ def run(task: Any, claim: Claim) -> Done:
 
     :raises Decided: it failed, or asked for a retry
     """
+    install_for_attempts()
     delivery = delivered.get()
     task = delivery.task if delivery else task
     args, kwargs, request = _read(task, claim, delivery)
@@ -54,6 +58,10 @@ def run(task: Any, claim: Claim) -> Done:
     if places.follows_stopped(claim, request):
         raise Cancelled
     this = Run(task, claim, request, args)
+    calling_attempt.current().can_wait = outcomes.waits_for_dependencies(this)
+    if (failure := _kept_failure(this)) is not None:
+        this.state, this.error, this.reported = states.IGNORED, Ignore(), (states.FAILURE, failure)
+        return ending_of_run(this)
     is_atomic = bool(options_of(task).get("atomic"))
     with claim.session.without_timeouts():
         if is_atomic and not (delivery or claim.kind.relayed):
@@ -83,6 +91,8 @@ def _run_in_transaction(this: Run, args: Any, kwargs: Any) -> Done:
             ending = ending_of_run(this, value)
         except Decided as decided:
             ending = decided  # what the hooks have done must commit
+            if this.state == states.IGNORED and not this.will_run_again:
+                _keep_returned(this, [])
         else:
             if this.success:
                 _keep_returned(this, [value])
@@ -237,7 +247,7 @@ def _commit_once(this: Run, function: Callable[[], Any]) -> Any:
             returned = [function()]
         except Ignore as error:  # as raised by ``replace()``, which is no failure
             returned, ignored = [], error
-        if this.next_call is None and not transaction.get_rollback():
+        if not (this.will_run_again or transaction.get_rollback()):
             while this.postponed:
                 this.postponed.pop(0)()
             _keep_returned(this, returned)
@@ -251,11 +261,28 @@ def _keep_returned(this: Run, returned: list[Any]) -> None:
 
     :param returned: the task's value, or nothing if it has raised ``Ignore``
     """
-    text = json.dumps([as_data(this.task, value) for value in returned])
-    task_payloads.keep_returned(this.claim.id, text)
+    kept: Any = [as_data(this.task, value) for value in returned]
+    if not returned and (failure := reported_failure(this)) is not None:
+        kept = {"failure": redact(failure, MESSAGE_LIMIT), "replays": replays(this.claim)}
+    task_payloads.keep_returned(this.claim.id, json.dumps(kept))
+
+
+def _kept(this: Run) -> Any:
+    text = this.claim.payload["celery"].get("sekali_returned")
+    return json.loads(text) if text else None
 
 
 def _kept_returned(this: Run) -> list[Any] | None:
     """Return the list that an earlier attempt has committed as its result, or None."""
-    text = this.claim.payload["celery"].get("sekali_returned")
-    return [codec.decode(data, this.task.serializer) for data in json.loads(text)] if text else None
+    kept = _kept(this)
+    if not isinstance(kept, list):
+        return None
+    return [codec.decode(data, this.task.serializer) for data in kept]
+
+
+def _kept_failure(this: Run) -> str | None:
+    """Return the failure that a lost attempt has reported and committed. A replay starts anew."""
+    kept = _kept(this)
+    if isinstance(kept, dict) and kept["replays"] == replays(this.claim):
+        return str(kept["failure"])
+    return None

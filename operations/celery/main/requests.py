@@ -278,7 +278,7 @@ def _settle(run: running.Run) -> None:
     try:
         ending_of_run(run)
     except Decided as decided:
-        ending = decided.ending()
+        ending = decided.ending(run.claim)
         causes = {TimeLimitExceeded: Category.TIMEOUT, WorkerLostError: Category.WORKER_LOST}
         if isinstance(ending, Dead) and (category := causes.get(type(run.error))):
             ending = Dead(replace(ending.failure, category=category))

@@ -13,6 +13,7 @@ from functools import cache
 from typing import Any
 
 from celery import bootsteps, signals
+from celery.concurrency import prefork
 from celery.worker import state
 from django.db import connection
 from kombu.utils.objects import cached_property
@@ -25,6 +26,7 @@ from operations.celery.main.tickets import snapshot, tickets_of
 from operations.celery.tasks import declaration, own_connection, running, selection
 from operations.controls import pauses
 from operations.database import deadline
+from operations.dependencies import bulkhead
 from operations.observability import logs, traces
 from operations.observability.repeated_lines import RepeatedLines
 from operations.states import delivery
@@ -71,6 +73,7 @@ class Upkeep(bootsteps.StartStopStep):
         declaration.worker_limits[app] = parent.time_limit, parent.soft_time_limit
         if parent.pool_cls.__module__ in _POOLS_WITHOUT_LIMITS:
             declaration.ignoring_limits.add(app)
+        _prepare_bulkheads(parent)
         log.info("tasks_durable", extra={"count": len(selected), "of": len(tasks)})
         return True
 
@@ -156,6 +159,14 @@ class Upkeep(bootsteps.StartStopStep):
             revoking.cancel(id, spare_replays=True)
             self._revoked.add(id)
         self._revoked &= revoked
+
+
+def _prepare_bulkheads(worker: Any) -> None:
+    size = int(getattr(worker, "max_concurrency", None) or worker.concurrency or 1)
+    if issubclass(worker.pool_cls, prefork.TaskPool):
+        bulkhead.set_pool(size, is_projects=True)
+    else:
+        bulkhead.set_pool(1, threads=size, is_projects=True)
 
 
 def _try(step: Callable[[], None]) -> str:

@@ -4,11 +4,13 @@ The calls that a task makes need to know it, so it stands below ``caller``. ``ch
 """
 
 import json
+import uuid
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -21,6 +23,7 @@ from operations.celery.calls.publishing import Ticket
 from operations.celery.tasks.own_connection import borrowed
 from operations.celery.tasks.own_connection import query as query_briefly
 from operations.database import DatabaseUnavailable, persistently
+from operations.errors import NotReady
 from operations.states import task_payloads
 from operations.states.claimed_row import ClaimedRow
 from operations.states.ending_types import Done
@@ -72,6 +75,17 @@ class DeliveredMessage:
 
 
 @dataclass
+class SeparateRetry:
+    """A ``retry(throw=False)`` that gets a row of its own, unless the task raises its ``Retry``."""
+
+    call: dict[str, Any]
+    eta: datetime | None
+    #: It has either the id of its row, or an entry in ``Run.postponed``.
+    id: uuid.UUID | None = None
+    postponed: Callable[[], object] | None = None
+
+
+@dataclass
 class Run:
     task: Any
     claim: "Claim"
@@ -82,6 +96,13 @@ class Run:
     #: Set by the first ``retry()``: the payload of the next attempt, and the seconds until then.
     next_call: dict[str, Any] | None = None
     delay: float = 0
+    #: The call waits for this, and then runs again without having used a retry.
+    wait: NotReady | None = None
+    separate_retry: SeparateRetry | None = None
+    #: The last state that the task has reported itself, and its ``meta``.
+    reported: tuple[str | None, Any] = (None, None)
+    has_called_retry: bool = False
+    is_in_retry: bool = False
     #: It is inside ``retry(throw=False)``.
     goes_on_after_retry: bool = False
     #: What ``retry()`` has raised because no retry was left.
@@ -99,8 +120,18 @@ class Run:
     awaits_function: bool = False
     is_lost: bool = False
 
+    @property
+    def will_run_again(self) -> bool:
+        return self.next_call is not None or self.wait is not None
+
+    def retry_with(self, call: dict[str, Any], eta: datetime | None) -> None:
+        """Make this payload the next attempt."""
+        self.next_call = call
+        self.delay = max((eta - datetime.now(UTC)).total_seconds(), 0) if eta else 0
+
     def report(self, state: str | None, meta: Any) -> None:
         """Show ``update_state()`` as progress."""
+        self.reported = state, meta
         known = meta if isinstance(meta, dict) else {}
         done, total = (
             next((known[name] for name in names if _is_count(known.get(name))), None)

@@ -1,0 +1,109 @@
+"""Notes what a running task asks for, at the moment when it does so.
+
+Celery's final state does not tell a retry from a wait, or a plain ``Ignore`` from one that follows
+a reported failure. ``caller.hooks`` installs these wrappers, and ``child.run_endings`` turns their
+notes into the ending of the attempt. A call that is not stored is left to Celery.
+"""
+
+from collections.abc import Callable
+from datetime import UTC, datetime
+from typing import Any
+
+from celery import states
+from celery.exceptions import Retry, TaskPredicate
+from celery.utils.time import maybe_iso8601, maybe_make_aware
+
+from operations.celery.tasks.running import Run, run_of
+from operations.errors import NotReady, Refused
+
+_RETRY_PARAMETERS = ("args", "kwargs", "exc", "throw", "eta", "countdown", "max_retries")
+#: With any other argument, ``retry()`` changes the call.
+_SAME_CALL = frozenset(_RETRY_PARAMETERS) - {"args", "kwargs"}
+
+
+def retry(original: Callable[[], Any], task: Any, args: Any, options: Any) -> Any:
+    """Wrap ``Task.retry()``. ``NotReady`` and ``Refused`` pass it, unless it changes the call."""
+    run = run_of(task.request.id)
+    if run is None:
+        return original()
+    given = dict(zip(_RETRY_PARAMETERS, args, strict=False)) | options
+    error, throws = given.get("exc"), given.get("throw", True)
+    is_same_call = all(name in _SAME_CALL or value is None for name, value in given.items())
+    if is_same_call and not is_retried_by_name(task, type(error)):
+        if isinstance(error, Refused):
+            raise error
+        if isinstance(error, NotReady) and run.next_call is None:
+            as_retry = _wait(run, error, at_least=_explicit_delay(task, given))
+            if throws:
+                raise as_retry
+            return as_retry
+    run.is_in_retry = run.has_called_retry = True
+    run.goes_on_after_retry = not throws
+    try:
+        return original()
+    except Exception as raised:
+        if not isinstance(raised, TaskPredicate):
+            run.gave_up_with = raised
+        raise
+    finally:
+        run.is_in_retry = run.goes_on_after_retry = False
+
+
+def handle_error(original: Callable[[], Any], info: Any, args: Any, _options: Any) -> Any:
+    """Wrap ``TraceInfo.handle_error_state()``, and show a task's ``NotReady`` to Celery as a retry.
+
+    As a failure, it would call ``link_error`` and fail the task's chord.
+    """
+    error = info.retval
+    if isinstance(error, NotReady):
+        task, request = args[:2]
+        run = run_of(request.id)
+        has_own_rule = is_retried_by_name(task, type(error))
+        if run and not (has_own_rule or error is run.gave_up_with) and _may_wait(run, error):
+            info.state, info.retval = states.RETRY, _wait(run, error)
+    return original()
+
+
+def mark_as_failure(original: Callable[[], Any], _backend: Any, args: Any, options: Any) -> Any:
+    """Wrap ``Backend.mark_as_failure()``, which some tasks call before they raise ``Ignore``."""
+    given = dict(zip(("task_id", "exc"), args, strict=False)) | options
+    if run := run_of(given.get("task_id")):
+        run.reported = states.FAILURE, given.get("exc")
+    return original()
+
+
+def is_retried_by_name(task: Any, error_type: type) -> bool:
+    """Whether ``autoretry_for`` names this ``NotReady`` or ``Refused``, so that it uses a retry."""
+    return any(
+        issubclass(listed, NotReady | Refused) and issubclass(error_type, listed)
+        for listed in getattr(task, "autoretry_for", ())
+    )
+
+
+def waits_for_dependencies(run: Run) -> bool:
+    """Whether a ``Dependency`` may make the call wait.
+
+    The task then starts again from its first line, so it must have shown that it expects that.
+    """
+    task = run.task
+    retries = getattr(task, "autoretry_for", ()) or run.request.get("retries")
+    return bool(retries or run.claim.kind.dependencies) and not is_retried_by_name(task, NotReady)
+
+
+def _may_wait(run: Run, error: NotReady) -> bool:
+    return not error.is_imposed or waits_for_dependencies(run)
+
+
+def _wait(run: Run, cause: NotReady, at_least: float = 0) -> Any:
+    """Note that the call waits, and return the ``Retry`` that tells Celery so."""
+    delay = max(cause.delay, at_least)
+    run.wait = NotReady(delay, cause.why, dependency=cause.dependency)
+    return Retry(exc=cause, when=delay)
+
+
+def _explicit_delay(task: Any, given: dict[str, Any]) -> float:
+    """Return the seconds of the ``countdown`` or ``eta`` that ``retry()`` was given, or 0."""
+    if given.get("countdown") or not given.get("eta"):
+        return float(given.get("countdown") or 0)
+    eta: datetime = maybe_make_aware(maybe_iso8601(given["eta"]), task.app.timezone)
+    return (eta - datetime.now(UTC)).total_seconds()
