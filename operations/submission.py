@@ -25,7 +25,7 @@ from operations.kinds.fingerprint import FINGERPRINT_VERSION, digest, essential,
 from operations.kinds.serializer_fields import fields_of, represent, shape_of
 from operations.middleware import chain
 from operations.observability import logs, traces
-from operations.states import acceptance, plain_calls
+from operations.states import acceptance, new_rows, plain_calls
 from operations.states.acceptance import Accepted
 from operations.states.messages import Envelope
 from sekali import lazy
@@ -287,16 +287,15 @@ class Submission:
     def columns(self) -> dict[str, Any]:
         """The values of a new row that do not depend on the input."""
         return {
+            **{name: getattr(self, name) for name in new_rows.COPIED},
             "kind": self.kind.name,
             "payload_revision": self.kind.payload_revision,
             "owner": self.owner,
-            "scope": self.scope,
             "priority": 0 if self.kind.fifo else int(self.priority),
             "run_after": self.run_after,
             "expires": self.expires or self.kind.expires,
             "request_id": self.request_id or logs.current("request_id") or "",
             "traceparent": self.traceparent or traces.current_traceparent() or "",
-            "captured": self.captured,
             "on_failure": True if self.kind.on_failure else None,
         }
 

@@ -10,6 +10,7 @@ from typing import Any
 from django.db import connection
 
 from operations.database import Row, execute, fetch_all, fetch_one
+from operations.states import new_rows
 from operations.states.bookmarks import FIRST_SEQ
 from operations.states.next_up import TENANT, wake_on_commit
 from operations.states.shared_sql import (
@@ -105,6 +106,38 @@ _RECORD = f"""
     ON CONFLICT DO NOTHING
     RETURNING kind
 """
+_OF_KIND = {"payload_revision": "%(payload_revision)s", "on_failure": "%(on_failure)s::boolean"}
+#: The values that come from ``_TIMES``.
+_DELAYED = {
+    "run_after": "delayed_to",
+    "not_before": "start",
+    "asleep": "start > statement_timestamp()",
+    "expires_at": "deadline",
+}
+#: The values that all statements for a single operation share.
+_SINGLE: new_rows.Values = {
+    **new_rows.copied(),
+    **_OF_KIND,
+    "id": "%(id)s",
+    "kind": "kind",
+    "owner_id": "%(owner_id)s",
+    "payload": "%(payload)s::jsonb",
+    "validated": "%(validated)s::text",
+    "precondition": "%(precondition)s::jsonb",
+    "resource": "%(resource)s::text",
+    "rate_key": "%(rate_key)s::text",
+    "parent_step": None,
+}
+_INSERT = new_rows.insert(
+    **_SINGLE,
+    **_DELAYED,
+    unique_key="%(unique_key)s::text",
+    due_at="start + CASE WHEN send THEN %(lost_after)s ELSE 0 END * interval '1 second'",
+    sent_at="CASE WHEN send THEN statement_timestamp() END",
+    deployment="%(deployment)s::text",
+    queue="%(queue)s::text",
+    canvas="%(canvas)s::jsonb",
+)
 ACCEPT = f"""
 WITH admitted AS (
     {_ADMITTED}
@@ -116,19 +149,7 @@ WITH admitted AS (
     FROM admitted AS o, {_TIMES}
     WHERE NOT %(has_key)s OR EXISTS (SELECT FROM record)
 )
-INSERT INTO operations_operation AS o
-    (id, owner_id, scope, priority, kind, payload, validated, payload_revision, resource,
-     unique_key, state, claimed_by, run_after, not_before, asleep, due_at, sent_at, effects_began,
-     attempts, losses, bugs, deferrals, precondition, request_id, traceparent, created_at, version,
-     captured, on_failure, expires_at, rate_key, deployment, queue, canvas)
-SELECT %(id)s, %(owner_id)s, %(scope)s, %(priority)s, kind, %(payload)s::jsonb, %(validated)s::text,
-    %(payload_revision)s, resource, %(unique_key)s::text, 'pending', '',
-    delayed_to, start, start > statement_timestamp(),
-    start + CASE WHEN send THEN %(lost_after)s ELSE 0 END * interval '1 second',
-    CASE WHEN send THEN statement_timestamp() END,
-    false, 0, 0, 0, 0, %(precondition)s::jsonb, %(request_id)s, %(traceparent)s,
-    statement_timestamp(), 1, %(captured)s::jsonb, %(on_failure)s::boolean, deadline, rate_key,
-    %(deployment)s::text, %(queue)s::text, %(canvas)s::jsonb
+{_INSERT}
 FROM new
 ON CONFLICT (kind, unique_key) WHERE {_IS_UNIQUE} DO NOTHING
 RETURNING {VISIBLE_COLUMNS}, o.sent_at IS NOT NULL AS sent
@@ -137,15 +158,7 @@ RETURNING {VISIBLE_COLUMNS}, o.sent_at IS NOT NULL AS sent
 #: The same for an operation that is due at once, and has no deadline, unique value or message.
 #: A connection of the project plans each statement anew, and this one is much quicker to plan.
 _INSERT_NOW = f"""
-INSERT INTO operations_operation AS o
-    (id, owner_id, scope, priority, kind, payload, validated, payload_revision, resource, state,
-     claimed_by, not_before, due_at, created_at, effects_began, attempts, losses, bugs, deferrals,
-     version, precondition, request_id, traceparent, captured, on_failure, rate_key)
-SELECT %(id)s, %(owner_id)s, %(scope)s, %(priority)s, kind, %(payload)s::jsonb, %(validated)s::text,
-    %(payload_revision)s, %(resource)s, 'pending', '',
-    statement_timestamp(), statement_timestamp(), statement_timestamp(), false, 0, 0, 0, 0, 1,
-    %(precondition)s::jsonb, %(request_id)s, %(traceparent)s, %(captured)s::jsonb,
-    %(on_failure)s::boolean, %(rate_key)s::text
+{new_rows.insert(**_SINGLE, **new_rows.DUE_NOW, **new_rows.WITHOUT_MESSAGE, unique_key=None)}
 FROM {{}} RETURNING {VISIBLE_COLUMNS}, false AS sent
 """
 ACCEPT_NOW = f"WITH admitted AS ({_ADMITTED}) {_INSERT_NOW.format('admitted')}"
@@ -343,32 +356,43 @@ def find_new(id: uuid.UUID) -> dict[str, Any] | None:
     return fetch_one(FIND_NEW, {"id": id})
 
 
-def _insert_items(caller: str) -> str:
+def _insert_items(**caller: str | None) -> str:
     """Return the SQL that inserts an operation for each element of ``items``.
 
-    :param caller: the owner, scope, priority, context, unique key and parent of an item
+    :param caller: the values of an item's owner, unique key, parent and copied columns
     """
-    return f"""
-INSERT INTO operations_operation
-    (id, payload, validated, resource, rate_key,
-     owner_id, scope, priority, captured, unique_key, parent_step,
-     kind, payload_revision, state, claimed_by, run_after, not_before, due_at, asleep, expires_at,
-     effects_began, attempts, losses, bugs, deferrals, request_id, traceparent, created_at, version,
-     on_failure)
-SELECT (item->>0)::uuid, item->1, item->>2, item->>3, item->>4, {caller},
-    %(kind)s, %(payload_revision)s, 'pending', '', delayed_to, start, start,
-    start > statement_timestamp(), deadline, false, 0, 0, 0, 0, %(request_id)s, %(traceparent)s,
-    statement_timestamp(), 1, %(on_failure)s::boolean
+    insert = new_rows.insert(
+        **caller,
+        **_OF_KIND,
+        **_DELAYED,
+        **new_rows.WITHOUT_MESSAGE,
+        id="(item->>0)::uuid",
+        payload="item->1",
+        validated="item->>2",
+        resource="item->>3",
+        rate_key="item->>4",
+        kind="%(kind)s",
+        due_at="start",
+        precondition=None,
+    )
+    return f"""{insert}
 FROM jsonb_array_elements(%(items)s::jsonb) WITH ORDINALITY AS items (item, number), {_TIMES}
 """
 
 
-_ONE_CALLER = "%(owner)s, %(scope)s, %(priority)s, %(captured)s::jsonb, NULL, %(parent_step)s"
-ACCEPT_MANY = f"{_insert_items(_ONE_CALLER)} ORDER BY number"
-_OWN_CALLER = "own.owner_id, own.scope, own.priority, NULLIF(item->6, 'null'), own.unique_key, NULL"
+_OF_ONE_CALLER = _insert_items(
+    **new_rows.copied(), owner_id="%(owner)s", unique_key=None, parent_step="%(parent_step)s"
+)
+ACCEPT_MANY = f"{_OF_ONE_CALLER} ORDER BY number"
+_OF_MANY_CALLERS = _insert_items(
+    **new_rows.copied("item->5->>'{}'"),
+    owner_id="own.owner_id",
+    unique_key="own.unique_key",
+    parent_step=None,
+)
 #: The record gives the owner the type of its column, which depends on the project's users.
 ACCEPT_EACH = f"""
-{_insert_items(_OWN_CALLER)}, jsonb_populate_record(NULL::operations_operation, item->5) AS own
+{_OF_MANY_CALLERS}, jsonb_populate_record(NULL::operations_operation, item->5) AS own
 WHERE NOT EXISTS (SELECT FROM {_REFUSING.replace("%(owner)s", "own.owner_id")})
 ORDER BY number
 ON CONFLICT (kind, unique_key) WHERE {_IS_UNIQUE} DO NOTHING
@@ -400,16 +424,16 @@ def accept_many(
 def accept_each(rows: Sequence[Row], debounce: timedelta | None) -> set[uuid.UUID]:
     """:func:`accept_many` for operations of one kind that differ in owner, scope and context.
 
-    :param rows: the columns of each, as for :func:`accept`. Times and trace are those of the first
+    :param rows: the columns of each, as for :func:`accept`. The times are those of the first
     :returns: the ids of those inserted: not the refused, nor those whose unique key is taken
     """
     quoted = json.JSONEncoder(default=str).encode
 
     def item(row: Row) -> str:
         own = {"owner_id": row["owner"]}
-        own |= {name: row[name] for name in ("scope", "priority", "unique_key")}
-        middle = quoted([row["validated"], row["resource"], row["rate_key"], own])[1:-1]
-        return f'["{row["id"]}",{row["payload"]},{middle},{row["captured"] or "null"}]'
+        own |= {name: row[name] for name in (*new_rows.COPIED, "unique_key")}
+        rest = quoted([row["validated"], row["resource"], row["rate_key"], own])[1:-1]
+        return f'["{row["id"]}",{row["payload"]},{rest}]'
 
     parameters = rows[0] | _time_parameters(rows[0]["run_after"], rows[0]["expires"])
     parameters["items"] = f"[{','.join(map(item, rows))}]"

@@ -13,7 +13,7 @@ from operations.errors import ClaimLost
 from operations.kinds import Kind
 from operations.kinds.compensation import COMPENSATION_SUFFIX
 from operations.kinds.on_failure import FAILURE
-from operations.states import operation_errors, steps
+from operations.states import new_rows, operation_errors, steps
 from operations.states.claimed_row import ClaimedRow
 from operations.states.messages import Envelope
 from operations.states.next_up import wake_on_commit
@@ -146,15 +146,9 @@ def _cancel_children(parents: list[uuid.UUID], freed: set[str]) -> None:
         _request_cancel(ids[start : start + _BATCH], True, freed)
 
 
-COMPENSATE = """
-INSERT INTO operations_operation
-    (id, kind, payload, payload_revision, resource, state, claimed_by, not_before, due_at,
-     effects_began, attempts, losses, bugs, deferrals, request_id, traceparent, created_at,
-     version, scope, parent_step, captured)
-SELECT %(new_id)s, %(kind)s, jsonb_build_object('operation', id), 1, resource, 'pending', '',
-    statement_timestamp(), statement_timestamp(), false, 0, 0, 0, 0, request_id, traceparent,
-    statement_timestamp(), 1, scope, %(step)s, captured
-FROM operations_operation WHERE id = %(id)s
+COMPENSATE = f"""
+{new_rows.insert(**new_rows.COMPENSATION, id="%(new_id)s", kind="%(kind)s", parent_step="%(step)s")}
+FROM operations_operation AS original WHERE id = %(id)s
 """
 _COMPENSATION = "(compensation)"
 _ASK_ITSELF = f"UPDATE operations_operation SET cancel_requested = true WHERE {CLAIM_IS_HELD}"

@@ -10,6 +10,7 @@ from django.db import transaction
 from operations.choices import LetterState
 from operations.database import execute, fetch_one
 from operations.errors import ClaimLost
+from operations.states import new_rows
 from operations.states.next_up import wake_on_commit
 from operations.states.shared_sql import KEEP_KEYS
 
@@ -107,6 +108,9 @@ def replay_edited(
     return replayed
 
 
+_INSERT_COMPENSATION = new_rows.insert(
+    **new_rows.COMPENSATION, id="%(id)s", kind="%(compensation)s", parent_step=None
+)
 #: With a compensation the operation stays dead until :func:`finish_discard`.
 DISCARD = f"""
 WITH letter AS (
@@ -117,8 +121,7 @@ WITH letter AS (
     FROM operations_operation AS o
     WHERE letter.id = %(letter)s AND letter.state = 'open'
       AND o.id = letter.operation_id AND o.state = 'dead'
-    RETURNING letter.operation_id, letter.state, o.resource, o.request_id, o.traceparent, o.scope,
-        o.captured
+    RETURNING letter.operation_id, letter.state, o.resource
 ), freed AS (
     UPDATE operations_operation AS o
     SET state = 'cancelled', version = version + 1, finished_at = statement_timestamp()
@@ -128,14 +131,9 @@ WITH letter AS (
 ), kept_key AS (
     {KEEP_KEYS}
 ), compensation AS (
-    INSERT INTO operations_operation
-        (id, owner_id, kind, payload, payload_revision, resource, state, claimed_by, not_before,
-         due_at, effects_began, attempts, losses, bugs, deferrals, request_id, traceparent,
-         created_at, version, scope, captured)
-    SELECT %(id)s, NULL, %(compensation)s, jsonb_build_object('operation', operation_id), 1,
-        resource, 'pending', '', statement_timestamp(), statement_timestamp(), false, 0, 0, 0, 0,
-        request_id, traceparent, statement_timestamp(), 1, scope, captured
-    FROM letter WHERE state = 'discarding'
+    {_INSERT_COMPENSATION}
+    FROM letter JOIN operations_operation AS original ON original.id = letter.operation_id
+    WHERE letter.state = 'discarding'
 )
 SELECT state, resource FROM letter
 """

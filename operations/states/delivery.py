@@ -24,8 +24,7 @@ from typing import NamedTuple
 
 from operations.database import Row, array, execute, fetch_all, fetch_one
 from operations.database.index_order import fetch_in_index_order
-from operations.states import deployments
-from operations.states.plain_calls import FIXED_COLUMNS, FIXED_VALUES
+from operations.states import deployments, new_rows
 from operations.states.shared_sql import DEPLOYMENT, IS_IN_QUEUE
 from operations.states.task_payloads import IS_REPLAY, NOTE
 from sekali.conf import conf
@@ -113,14 +112,24 @@ def wait_for_commit(id: uuid.UUID, seconds: float | None = None) -> None:
     execute(f"{limit}SELECT FROM operations_operation WHERE id = %(id)s FOR SHARE", {"id": id})
 
 
+_FROM_MESSAGE = new_rows.insert(
+    **new_rows.PLAIN_CALL,
+    **new_rows.defaults("scope", "priority", "captured"),  # only the caller knew these
+    **{name: f"%({name})s" for name in ("id", "kind", "resource", "rate_key", "request_id")},
+    payload="%(payload)s::jsonb",
+    traceparent="''",
+    deployment="%(deployment)s",
+    queue="%(queue)s",
+    canvas="%(canvas)s::jsonb",
+    run_after="eta",
+    not_before="start",
+    asleep="start > now",
+    expires_at="%(expires)s::timestamptz",
+    sent_at="CASE WHEN is_sent THEN now END",
+    due_at=f"CASE WHEN is_sent THEN now + %(age)s {_SECONDS} ELSE start END",
+)
 _INSERT_MISSING = f"""
-INSERT INTO operations_operation
-    (id, kind, payload, resource, rate_key, request_id, deployment, queue, canvas, run_after,
-     not_before, asleep, expires_at, sent_at, due_at, created_at, traceparent, {FIXED_COLUMNS})
-SELECT %(id)s, %(kind)s, %(payload)s::jsonb, %(resource)s, %(rate_key)s, %(request_id)s,
-    %(deployment)s, %(queue)s, %(canvas)s::jsonb, eta, start, start > now, %(expires)s::timestamptz,
-    CASE WHEN is_sent THEN now END, CASE WHEN is_sent THEN now + %(age)s {_SECONDS} ELSE start END,
-    now, '', {FIXED_VALUES}
+{_FROM_MESSAGE}
 FROM (SELECT statement_timestamp() AS now, %(eta)s::timestamptz AS eta) AS given,
     LATERAL (SELECT GREATEST(now, eta) AS start) AS first,
     LATERAL (SELECT %(is_sent)s AND start <= now AS is_sent) AS message

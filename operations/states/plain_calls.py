@@ -11,36 +11,45 @@ from collections.abc import Iterable, Sequence
 from datetime import datetime, timedelta
 
 from operations.database import Row, array, execute, fetch_all
+from operations.states import new_rows
 from sekali.conf import conf
 
 #: The columns of a call that are named as in its ``Submission``.
-COPIED = ["scope", "priority", "request_id", "traceparent", "captured"]
-COPIED += ["deployment", "queue", "canvas"]
+COPIED = [*new_rows.COPIED, "deployment", "queue", "canvas"]
 
+#: The types in which the values of a call are passed.
 _TYPES = {
     "id": "uuid",
-    "priority": "smallint",
-    **dict.fromkeys(("kind", "scope", "request_id", "traceparent", "captured"), "text"),
-    **dict.fromkeys(("deployment", "queue"), "text"),
+    **dict.fromkeys(("kind", "deployment", "queue", *new_rows.COPIED), "text"),
     **dict.fromkeys(("payload", "canvas"), "jsonb"),
     **dict.fromkeys(("run_after", "start", "expires", "due"), "interval"),
     **dict.fromkeys(("asleep", "send"), "boolean"),
 }
-#: The columns that are the same for every new call, and their values.
-FIXED_COLUMNS = """validated, payload_revision, state, claimed_by, effects_began, attempts, losses,
-    bugs, deferrals, version"""
-FIXED_VALUES = "'', '1', 'pending', '', false, 0, 0, 0, 0, 1"
-#: An operator's control may refuse a call or hold it back, which ``acceptance`` decides.
-_INSERT = """
-INSERT INTO operations_operation
-    (id, kind, payload, scope, priority, request_id, traceparent, captured, deployment, queue,
-     canvas, run_after, not_before, asleep, expires_at, sent_at, due_at, created_at,
-     resource, {fixed_columns})
-SELECT {id}, {kind}, {payload}, {scope}, {priority}, {request_id}, {traceparent}, {captured}::jsonb,
-    {deployment}, {queue}, {canvas}, statement_timestamp() + {run_after},
-    statement_timestamp() + {start}, {asleep},
-    statement_timestamp() + {expires}, CASE WHEN {send} THEN statement_timestamp() END,
-    statement_timestamp() + {due}, statement_timestamp(), '', {fixed_values}
+
+
+def _insert(value: str, *, source: str, kinds: str) -> str:
+    """Return the statement that inserts calls, unless one of their kinds has a control.
+
+    An operator's control may refuse a call or hold it back, which ``acceptance`` decides.
+
+    :param value: the SQL for a value of a call, with ``{}`` for its name
+    """
+    given = {name: f"{value.format(name)}::{type}" for name, type in _TYPES.items()}
+    unchanged = "id", "kind", "payload", "deployment", "queue", "canvas", "asleep"
+    insert = new_rows.insert(
+        **new_rows.PLAIN_CALL,
+        **new_rows.copied(value),
+        **{name: given[name] for name in unchanged},
+        resource="''",
+        rate_key=None,
+        run_after=f"statement_timestamp() + {given['run_after']}",
+        not_before=f"statement_timestamp() + {given['start']}",
+        expires_at=f"statement_timestamp() + {given['expires']}",
+        due_at=f"statement_timestamp() + {given['due']}",
+        sent_at=f"CASE WHEN {given['send']} THEN statement_timestamp() END",
+    )
+    return f"""
+{insert}
 {source} WHERE NOT EXISTS (
     SELECT FROM operations_kindcontrol AS control WHERE control.kind = {kinds} AND (
         NOT accepting OR shed_until > statement_timestamp()
@@ -49,20 +58,12 @@ SELECT {id}, {kind}, {payload}, {scope}, {priority}, {request_id}, {traceparent}
 )
 RETURNING created_at
 """
-_FIXED = {"fixed_columns": FIXED_COLUMNS, "fixed_values": FIXED_VALUES}
-_INSERT_ONE = _INSERT.format(
-    **_FIXED,
-    **{
-        name: f"%({name})s" + ("" if type == "text" else f"::{type}")
-        for name, type in _TYPES.items()
-    },
-    source="",
-    kinds="%(kind)s",
-)
+
+
+_INSERT_ONE = _insert("%({})s", source="", kinds="%(kind)s")
 _RECORD = ", ".join(f"{name} {type}" for name, type in _TYPES.items())
-_INSERT_MANY = _INSERT.format(
-    **_FIXED,
-    **{name: name for name in _TYPES},
+_INSERT_MANY = _insert(
+    "call.{}",
     source=f"FROM jsonb_to_recordset(%(calls)s::jsonb) AS call ({_RECORD})",
     kinds="ANY(%(kinds)s::text[])",
 )
