@@ -1,6 +1,9 @@
 """Publishes a handler's progress without slowing the handler down."""
 
 import threading
+from contextlib import suppress
+
+from django.db import InternalError
 
 from operations.attempts.session import Session
 from operations.observability.stored_text import storable
@@ -28,8 +31,10 @@ class Reporter:
         if not self._session.in_transaction:
             self._is_strict = None
         elif self._is_strict is None:
-            level = self._session.execute("SHOW transaction_isolation").fetchone()
-            self._is_strict = level != ("read committed",)
+            # The job may be reporting the very error that has aborted its transaction.
+            with suppress(InternalError):
+                level = self._session.execute("SHOW transaction_isolation").fetchone()
+                self._is_strict = level != ("read committed",)
         self._latest = latest, more
 
     def publish(self) -> None:

@@ -54,7 +54,9 @@ class DurableTask(DjangoTask):
             return call(**options)
         own = call_path.take_own_options(options)
         publishing: AbstractContextManager[None] = nullcontext()
-        if selection.should_be_durable(self) and not self.app.conf.task_always_eager:
+        if self.app.conf.task_always_eager:
+            left_out.report_ignored_key(self, own)
+        elif selection.should_be_durable(self):
             run = running.run_of(task_id)
             if run and (
                 run.is_in_retry or options.get("retries", 0) > run.request.get("retries", 0)
@@ -76,13 +78,6 @@ class DurableTask(DjangoTask):
         if self.app.conf.task_always_eager or not is_stored or selection.is_relayed(self):
             return super().AsyncResult(task_id, **kwargs)
         return DurableResult(task_id, self.backend, self.name, self.app, **kwargs)
-
-    def update_state(
-        self, task_id: Any = None, state: str | None = None, meta: Any = None, **kwargs: Any
-    ) -> None:
-        if run := running.run_of(task_id or self.request.id):
-            run.report(state, meta)
-        super().update_state(task_id, state, meta, **kwargs)
 
     @property
     def is_operation(self) -> bool:

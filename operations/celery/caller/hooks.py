@@ -1,4 +1,4 @@
-"""What Celery does without a hook: groups, retries, ``delay_on_commit()`` and ``forget()``.
+"""What Celery does without a hook: groups, retries, progress, ``delay_on_commit()`` and others.
 
 Each wrapper of a public method calls the original, and leaves other applications as they are.
 """
@@ -26,7 +26,7 @@ from operations.celery.caller import after_commit, call_path, database, left_out
 from operations.celery.caller.call import OutgoingCall
 from operations.celery.caller.kept_messages import Hook
 from operations.celery.calls import routes
-from operations.celery.tasks import outcomes, selection
+from operations.celery.tasks import outcomes, running, selection
 from operations.errors import NotAccepting, QuotaUsedUp
 from operations.middleware import chain
 from operations.observability import logs
@@ -39,6 +39,8 @@ log = logs.get_logger(__name__)
 def install() -> None:
     _wrap(group, "apply_async", _apply_group)
     _wrap(Task, "retry", outcomes.retry)
+    _wrap(Task, "update_state", _update_state)
+    _wrap(Task, "apply", _apply_eagerly)
     _wrap(AsyncResult, "forget", _forget)
     _wrap(DjangoTask, "delay_on_commit", _delay_on_commit)
     _wrap(DjangoTask, "apply_async_on_commit", _apply_async_on_commit)
@@ -74,6 +76,19 @@ def _apply_group(original: Callable[[], Any], members: Any, _args: Any, options:
 
 def _forget(original: Callable[[], Any], result: Any, _args: Any, _options: Any) -> Any:
     results.erase_copies(result)
+    return original()
+
+
+def _update_state(original: Callable[[], Any], task: Any, args: Any, options: Any) -> Any:
+    """Show the state as the call's progress. The heartbeat stores only the latest report."""
+    given = dict(zip(("task_id", "state", "meta"), args, strict=False)) | options
+    if running.current.get() and (run := running.run_of(given.get("task_id") or task.request.id)):
+        run.report(given.get("state"), given.get("meta"))
+    return original()
+
+
+def _apply_eagerly(original: Callable[[], Any], task: Any, _args: Any, options: Any) -> Any:
+    left_out.report_ignored_key(task, call_path.take_own_options(dict(options)))
     return original()
 
 

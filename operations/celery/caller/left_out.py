@@ -117,6 +117,13 @@ def refuse_key(name: str, own: Mapping[str, Any], why: str) -> None:
         raise ValueError(f"This call of {name} cannot have a key, since {why}.")
 
 
+def report_ignored_key(task: Any, own: Mapping[str, Any]) -> None:
+    """Warn that an eager call of a durable task runs even if its key has been used."""
+    if own.get("key") is not None and selection.is_durable(task):
+        reason = "An eager call is not stored. Test keys with operations.testing.drain()."
+        log.warning("task_key_ignored", extra={"task": task.name, "reason": reason})
+
+
 def report(name: str, why: str) -> None:
     log.warning("task_left_to_celery", extra={"task": name, "reason": why})
 
