@@ -2,6 +2,8 @@
 
 import json
 import uuid
+from collections.abc import Callable
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
@@ -18,6 +20,11 @@ from operations.kinds import Kind
 from operations.observability import logs, traces
 from operations.submission import Submission, check_key, check_scope, key_text, owner_id
 from sekali.task_ids import task_id_of
+
+#: Sees each call of this context before it is stored. An endpoint gives its key to the call here.
+before_storing: ContextVar["Callable[[OutgoingCall], None] | None"] = ContextVar(
+    "before_storing", default=None
+)
 
 
 @dataclass
@@ -85,6 +92,8 @@ class OutgoingCall:
             submission.sent["celery"][OWN]["canvas"] = canvas["id"]
             if self.cause.is_follow_up and not automatic_key and self._is_awaited():
                 submission.sent["celery"][OWN]["is_next"] = True  # see places.follows_stopped()
+        if adjust := before_storing.get():
+            adjust(self)
         self.needs_row = self._needs_row()
 
     @property
