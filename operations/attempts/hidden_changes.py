@@ -58,6 +58,9 @@ _CHANGES_SESSION = re.compile(
 _CHANGES_TRANSACTION = re.compile(
     rf"{_CHANGES_SESSION.pattern}|set_config|\bset\s+local\b(?!\s+\w+\s*(?:=|to\b))"
 )
+#: Every table is also a type, so this finds the tables of which each tenant's schema has one.
+_AMBIGUOUS_TYPES = "SELECT typname::text FROM pg_type GROUP BY typname HAVING count(*) > 1"
+_DECLARATIONS = re.compile(r"\bdeclare\b(.*?)\bbegin\b", re.DOTALL)
 
 
 def words(text: str) -> list[str]:
@@ -69,12 +72,13 @@ def _word_of(name: str) -> str:
     return max(words(name.lower()), key=len, default=name)
 
 
-def relations(raw: psycopg.Connection[Any], *, for_transaction: bool = False) -> set[str]:
+def relations(raw: psycopg.Connection[Any], *, despite_reset: bool = False) -> set[str]:
     """Their names in lower case, and without a schema.
 
-    :param for_transaction: also those that may make a setting of their own for one transaction
+    :param despite_reset: also those that leave a trace which ``DISCARD ALL`` does not remove: a
+        custom setting that was made for one transaction, or the compiled type of a variable
     """
-    changes = _CHANGES_TRANSACTION if for_transaction else _CHANGES_SESSION
+    changes = _CHANGES_TRANSACTION if despite_reset else _CHANGES_SESSION
     built_in = {"built_in": ["pg_catalog", "information_schema"]}
     cursor = psycopg.ClientCursor(raw).execute(_DEFINITIONS, built_in)
     cursor.nextset()
@@ -82,7 +86,26 @@ def relations(raw: psycopg.Connection[Any], *, for_transaction: bool = False) ->
     sources = [(_word_of(name), COMMENT.sub(" ", text or "").lower()) for _, name, text in rows]
     changing: set[str] = set()
     found = {name for name, text in sources if changes.search(text)}
+    if despite_reset:
+        found |= _declaring_ambiguous_types(raw, sources)
     while found:
         changing |= found
         found = {name for name, text in sources if not found.isdisjoint(words(text))} - changing
     return changing & {_word_of(name) for is_relation, name, _ in rows if is_relation}
+
+
+def _declaring_ambiguous_types(
+    raw: psycopg.Connection[Any], sources: list[tuple[str, str]]
+) -> set[str]:
+    """Return the functions that have a variable whose type may depend on the search path.
+
+    PL/pgSQL resolves a type such as ``payment.amount%TYPE`` once for each session. The next tenant
+    on that session would get the type of the first.
+    """
+    ambiguous = {_word_of(name) for (name,) in psycopg.ClientCursor(raw).execute(_AMBIGUOUS_TYPES)}
+    return {
+        name
+        for name, text in sources
+        for declarations in _DECLARATIONS.findall(text)
+        if not ambiguous.isdisjoint(words(declarations))
+    }

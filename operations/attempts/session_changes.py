@@ -111,7 +111,7 @@ def undone_by_reset(raw: psycopg.Connection[Any]) -> Callable[[str], bool] | Non
     if psycopg.ClientCursor(raw).execute(_LOGIN_TRIGGERS).rowcount:
         return None
     harmless = _harmless_words(raw) | {"operations_abort"}
-    changing = hidden_changes.relations(raw, for_transaction=True)
+    changing = hidden_changes.relations(raw, despite_reset=True)
 
     def is_undone(sql: str) -> bool:
         text = _USUAL_SETTING.sub("select ", sql.lower())

@@ -20,8 +20,8 @@ from tests.lab.waiting import PATIENCE, wait_until
 pytestmark = pytest.mark.full
 
 MODULE = "shop.sessions"
-#: With these, no session ends because of the time that has passed.
-PATIENT = dict.fromkeys(("LONGEST_IDLE", "OLDEST", "BUSY"), "3600")
+#: With these, the second session is kept, and none ends because of the time that has passed.
+PATIENT = dict.fromkeys(("LONGEST_IDLE", "OLDEST", "BUSY"), "3600") | {"IN_A_ROW": "2"}
 STAGES = ["durable", pytest.param("absent", marks=pytest.mark.release)]
 ROLE = "pg_database_owner"
 TABLES = """

@@ -32,8 +32,9 @@ Raw = psycopg.Connection[Any]
 
 #: Seconds for which a session waits for the next task, and after which none is used again.
 LONGEST_IDLE, OLDEST = 1.0, 60.0
-#: Reading a catalogue costs several connections. Only a child that connects so often does it.
-BUSY = 5.0
+#: Reading the catalogue costs as much as several connections. So a child does it only after it has
+#: made ``IN_A_ROW`` connections at most ``BUSY`` seconds apart, which a kept session would outlast.
+IN_A_ROW, BUSY = 5, 0.75
 #: If one of these changes, a new connection may lead to another server.
 _SERVER_STATE = (b"default_transaction_read_only", b"in_hot_standby")
 
@@ -43,9 +44,16 @@ class _Database:
     """What this process knows of one set of parameters. Times are on the monotonic clock."""
 
     connected_at: float = -math.inf
+    #: How many connections have quickly followed one another, up to the latest.
+    in_a_row: int = 0
     known_until: float = -math.inf
     #: Judges a statement. With None, no session is kept.
     is_harmless: Callable[[str], bool] | None = None
+
+    def note_connection(self, now: float) -> None:
+        is_quick = now < self.connected_at + BUSY
+        self.in_a_row = self.in_a_row + 1 if is_quick else 1
+        self.connected_at = now
 
 
 @dataclass
@@ -113,7 +121,7 @@ def _connect(connect: Connect, db: Any, parameters: dict[str, Any]) -> Any:
     if not is_projects or db.settings_dict["OPTIONS"].get("pool"):
         return connect(db, parameters)
     database, now = _database_of(parameters), time.monotonic()
-    is_busy, database.connected_at = now < database.connected_at + BUSY, now
+    database.note_connection(now)
     connecting = _Connecting(kept := _take(db.alias, database))
     try:
         with _set(_connecting, connecting):
@@ -128,7 +136,7 @@ def _connect(connect: Connect, db: Any, parameters: dict[str, Any]) -> Any:
         return raw
     if now >= database.known_until:
         database.is_harmless = None
-        if is_busy:
+        if database.in_a_row >= IN_A_ROW:
             database.known_until, database.is_harmless = now + OLDEST, _inspect(raw)
     if raw.closed:  # the inspection has taken too long
         return connect(db, parameters)

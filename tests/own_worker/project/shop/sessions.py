@@ -37,7 +37,7 @@ connection_created.connect(
 def change_limits(**_):
     """A test that must know which session a task gets does not depend on the machine's speed."""
     if module := sys.modules.get("operations.celery.child.kept_sessions"):
-        for name in ("LONGEST_IDLE", "OLDEST", "BUSY"):
+        for name in ("LONGEST_IDLE", "OLDEST", "BUSY", "IN_A_ROW"):
             setattr(module, name, float(os.environ.get(name, getattr(module, name))))
         briefly = module._briefly  # only the gate "silent" needs the deadline for a response
         module._briefly = lambda: briefly() if gates[-1:] == ["silent"] else nullcontext()
