@@ -9,7 +9,8 @@ import contextvars
 import os
 import threading
 import time
-from contextlib import suppress
+from collections.abc import Callable
+from contextlib import AbstractContextManager, suppress
 from operator import attrgetter
 
 from django.db import connection, connections
@@ -45,12 +46,19 @@ class Heartbeat:
         # For the log: the ids of the attempt, and the personal values to hide.
         self.context = contextvars.copy_context()
         self._timer = soft_time_limit.timer()
-        self.renewed = self.tended = self._pinged = time.monotonic()
+        # On an overloaded worker, much of the claim's time may pass before the handler starts.
+        self.renewed = claim.row.received_at
+        self.tended = self._pinged = time.monotonic()
         #: The lost lease that is being requested again.
         self._replacing: Lease | None = None
         self._log = StoredLog.current() or StoredLog()
         # Whatever has killed the previous attempt may soon kill this attempt too.
         self.log_due_at = self.tended + (0 if claim.row.losses else LONG_ATTEMPT)
+
+    @staticmethod
+    def connected() -> AbstractContextManager[None]:
+        """Return the context that gives the thread its connection while any attempt is running."""
+        return without_pool()
 
     def __enter__(self) -> None:
         _beating.add(self)
@@ -58,7 +66,9 @@ class Heartbeat:
             lease.keep_renewed()
         with _starting:
             if Heartbeat._thread is None or not Heartbeat._thread.is_alive():
-                Heartbeat._thread = threading.Thread(target=_run, name="heartbeat", daemon=True)
+                Heartbeat._thread = threading.Thread(
+                    target=_run, args=[self.connected], name="heartbeat", daemon=True
+                )
                 Heartbeat._thread.start()
 
     def __exit__(self, *_: object) -> None:
@@ -145,11 +155,11 @@ os.register_at_fork(
 )
 
 
-def _run() -> None:
+def _run(connected: Callable[[], AbstractContextManager[None]]) -> None:
     while True:
         time.sleep(TICK)
         if _beating:
-            with without_pool():
+            with connected():
                 while _beating:
                     _beat()
                     time.sleep(TICK)

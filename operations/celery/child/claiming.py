@@ -100,13 +100,17 @@ def _attempt(
 
 def _left_undone(
     attempt: ProjectExecutor, delivery: running.DeliveredMessage, error: Exception
-) -> Unstored | NotRun | None:
+) -> Unstored | Start | NotRun | None:
     """Log an attempt's error, and return what is left to do.
 
     With None, a call that has not run counts as lost, and is sent less and less often.
     """
     will_pass = is_outage(error) or isinstance(error, SoftTimeLimitExceeded)
     can_repeat = will_pass and delivery.outcome is None and not attempt.unstored
+    if can_repeat and isinstance(error, own_connection.NoFreeConnection):
+        # Waiting in line is no outage. The call lines up again while no time limit is running.
+        delivery.start.has_failed, delivery.start.row = True, None
+        return delivery.start
     if not (can_repeat and delivery.start.has_failed):
         event = "attempt_not_settled" if attempt.unstored else "attempt_interrupted"
         about = {"task": delivery.task.name, "operation_id": str(delivery.ticket.id)}

@@ -5,7 +5,6 @@ the main process, because Celery's time limit is running; see ``handing_over``.
 """
 
 import math
-import threading
 import time
 from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from dataclasses import replace
@@ -13,17 +12,18 @@ from functools import partial
 from typing import Any
 
 from billiard import current_process
+from celery.worker import state
 from django.db import connection
 
 from operations.attempts.claim import Claim
 from operations.attempts.endings import AnyEnding, DeliveryOutcome, ending_of
 from operations.attempts.executor import Executor
-from operations.attempts.heartbeat import TICK, Heartbeat
+from operations.attempts.heartbeat import Heartbeat
 from operations.celery.child import handing_over, session
 from operations.celery.child.handing_over import Unstored
 from operations.celery.dispatcher import dispatching
 from operations.celery.tasks import own_connection, running, selection
-from operations.database import DatabaseUnavailable, RowLocked, persistently
+from operations.database import DatabaseUnavailable, RowLocked, deadline, persistently
 from operations.errors import ClaimLost
 from operations.kinds import Kind
 from operations.states import claims, task_payloads
@@ -42,7 +42,14 @@ LOG_DELAY_IF_SCARCE = 60
 
 
 class Claimed(Exception):
-    """The call is claimed and may start, but its time limits are not running."""
+    """The call is claimed and may start, but must first return to the main process.
+
+    That process starts its time limits anew, and knows whether it was revoked while it waited.
+    """
+
+
+def _is_prefork() -> bool:
+    return hasattr(current_process(), "index")
 
 
 def _seconds_to_spare() -> float:
@@ -55,30 +62,23 @@ class _Heartbeat(Heartbeat):
     The main process renews the claim too.
     """
 
-    _log_stored: threading.Event | None = None
-
-    def __exit__(self, *_: object) -> None:
-        super().__exit__()
-        # While the log has the child's connection, the settlement would open and keep a second.
-        if self._log_stored and _seconds_to_spare() > own_connection.SHORTEST:
-            self._log_stored.wait(own_connection.SHORTEST)
+    @staticmethod
+    def connected() -> AbstractContextManager[None]:
+        # If it borrowed the child's connection, a task that needs that would open and keep another.
+        return own_connection.unshared()
 
     def store_log(self) -> None:
         now = time.monotonic()
         if own_connection.server.is_nearly_full and now < self.log_due_at + LOG_DELAY_IF_SCARCE:
             return
-        self._log_stored = threading.Event()
-        try:
-            with own_connection.borrowed(own_connection.BRIEF, by=now + TICK):
-                super().store_log()
-        finally:
-            self._log_stored.set()
+        with deadline.within(own_connection.BRIEF):
+            super().store_log()
 
     def tend(self) -> None:
         # The settlement waits for a report of progress that is being stored.
-        seconds = own_connection.brief_wait([own_connection.seconds_left()])
-        with own_connection.borrowed(seconds, by=math.inf):
+        with deadline.within(own_connection.brief_wait([own_connection.seconds_left()])):
             super().tend()
+        connection.queries_log.clear()  # it grows with DEBUG
         if own_connection.server.is_nearly_full:
             self.renewed = time.monotonic()
             connection.close()
@@ -143,7 +143,7 @@ class ProjectExecutor(Executor):
         return _Heartbeat(claim)
 
     def run(self, claim: Claim) -> AnyEnding:
-        if self._only_claims:
+        if self._only_claims or self._may_be_revoked():
             self._start.row = replace(claim.row, unique_key=None)  # ``admit()`` has dropped it
             raise Claimed
         self._database.close()
@@ -155,10 +155,20 @@ class ProjectExecutor(Executor):
             by = time.monotonic() + _seconds_to_spare() / 2 if self.unstored else math.inf
             self._database.enter_context(own_connection.borrowed(by=by))
 
+    def _may_be_revoked(self) -> bool:
+        """Whether the call has waited for the database, and may have been revoked meanwhile.
+
+        In an outage only the main process learns of a revocation, so a prefork child cannot tell.
+        """
+        if not self._start.has_failed or self._start.row is not None:
+            return False  # the main process has just checked
+        request = self._delivery.request
+        may_match_stamps = bool(state.revoked_stamps and request.get("stamps"))
+        return _is_prefork() or request.get("id") in state.revoked or may_match_stamps
+
     def _reusing_connections(self) -> AbstractContextManager[None]:
-        is_prefork = hasattr(current_process(), "index")
         chosen = selection.applications[selection.app_of(self._delivery.task)]
-        return session.reused() if is_prefork and chosen.reuse_connections else nullcontext()
+        return session.reused() if _is_prefork() and chosen.reuse_connections else nullcontext()
 
     def _final(self, claim: Claim, ending: AnyEnding) -> AnyEnding:
         """Return the ending to store, taking into account how the task itself has ended.

@@ -14,7 +14,7 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, NoReturn, TypeVar
@@ -30,7 +30,7 @@ from operations.database import (
     is_outage,
     persistently,
 )
-from operations.database.dedicated import new_connection
+from operations.database.dedicated import dedicated, new_connection
 from operations.database.swapping import as_default
 
 T = TypeVar("T")
@@ -63,11 +63,19 @@ WHERE rolname = session_user AND datname = current_database()
 """
 
 
+class NoFreeConnection(DatabaseUnavailable):
+    """Other tasks of this process were using its connections. The database may be healthy."""
+
+    def __str__(self) -> str:
+        return "None of this worker's connections was free in time."
+
+
 @dataclass
 class _Server:
     """What this process knows of the database. Times are on the monotonic clock."""
 
     is_nearly_full: bool = False
+    last_claim_failed: bool = False
     ask_again_at: float = 0
     hangs_until: float = 0
     #: Until then an outage is known to be long, so a claim is tried only once.
@@ -91,6 +99,7 @@ class _Server:
 
     def note_claim(self) -> None:
         self.hangs_until = self.impatient_until = 0
+        self.last_claim_failed = False
 
     def end_of_patience(self) -> float:
         """Return until when a call whose claim begins now may wait for the database."""
@@ -154,7 +163,7 @@ def brief_wait(limits: Sequence[float | None]) -> float:
 @contextmanager
 def _acquired(semaphore: threading.Semaphore, by: float) -> Iterator[None]:
     if not semaphore.acquire(timeout=None if by == math.inf else max(by - time.monotonic(), 0)):
-        raise DatabaseUnavailable("None of this worker's connections was free in time.")
+        raise NoFreeConnection
     try:
         yield
     finally:
@@ -165,27 +174,44 @@ def _acquired(semaphore: threading.Semaphore, by: float) -> Iterator[None]:
 def borrowed_for_claim(until: float, *, is_claimed: bool) -> Iterator[None]:
     """Like :func:`borrowed`, for one try at a claim.
 
-    Celery's time limits are already running, so the try may take at most a tenth of them.
+    Celery's time limits are already running, so the try may take at most a tenth of them. Most of
+    that may be spent in line behind other claims, but only ``BRIEF`` on the database.
 
     :param until: the end of the call's patience
     :param is_claimed: an earlier try has made the claim, so this one does not wait behind others
+    :raises NoFreeConnection: the call's turn has come too late
     """
-    tenth = seconds_left() / 10
-    in_all = min(max(tenth, SHORTEST), BRIEF) if tenth < math.inf else math.inf
-    by = time.monotonic() + in_all
-    with (
-        deadline.within(in_all, in_all=in_all),
-        nullcontext() if is_claimed else _acquired(_claims, by),
-        borrowed(by=by),
-    ):
-        seconds = BRIEF * server.slowness
-        if (patience := until - time.monotonic()) > 0:
-            # Time is left for another try, in case this connection has silently died.
-            seconds = min(seconds, max(patience - BRIEF, BRIEF))
-        else:
+    began = time.monotonic()
+    allowed = max(seconds_left() / 10, SHORTEST)
+    turn_by = began + allowed - min(BRIEF, allowed / 2)
+    with nullcontext() if is_claimed else _acquired(_claims, turn_by), borrowed(by=turn_by):
+        now = time.monotonic()
+        if now >= until:
             _fail_if_hanging()
-        with _noting_silence(seconds) if by == math.inf else nullcontext():
-            yield
+        limit: AbstractContextManager[None]
+        if allowed == math.inf:
+            limit = _noting_silence(_wait_without_time_limit(patience=until - now))
+        elif server.last_claim_failed and now > began + BRIEF:
+            # In an outage, the rest of the line must not spend its time limits on trying in turn.
+            raise NoFreeConnection
+        else:
+            seconds = min(max(began + allowed - now, SHORTEST), BRIEF)
+            limit = deadline.within(seconds, in_all=seconds)
+        try:
+            with limit:
+                yield
+        except DatabaseUnavailable:
+            server.last_claim_failed = True
+            raise
+
+
+def _wait_without_time_limit(patience: float) -> float:
+    """Return the seconds that a claim waits for each response while no time limit is running."""
+    seconds = BRIEF * server.slowness
+    if patience <= 0:
+        return seconds
+    # Time is left for another try, in case this connection has silently died.
+    return min(seconds, max(patience - BRIEF, BRIEF))
 
 
 def may_claim_again(until: float) -> bool:
@@ -206,16 +232,17 @@ def _pause() -> None:
 
 
 @contextmanager
-def borrowed(seconds: float | None = None, *, by: float | None = None) -> Iterator[None]:
+def borrowed(*, by: float | None = None) -> Iterator[None]:
     """Make one of Sekali's connections the thread's default connection inside the block.
 
-    :param seconds: the longest wait for a response, if not a third of the task's time
+    Each wait for a response may take a third of the task's time.
+
     :param by: when to stop waiting for a free connection, on the monotonic clock. By default
         that wait also gets a third of the task's time
-    :raises DatabaseUnavailable: no connection was free by then
+    :raises NoFreeConnection: no connection was free by then
     """
     share = _share_of(seconds_left())
-    with deadline.within(seconds or share), deadline.unless_busy():
+    with deadline.within(share), deadline.unless_busy():
         if hasattr(connections[DEFAULT_DB_ALIAS], "is_sekalis"):
             yield
             return
@@ -262,6 +289,18 @@ def _noting_silence(seconds: float, in_all: float = math.inf) -> Iterator[None]:
         if deadline.has_expired(error):
             server.note_silence(seconds)
         raise
+
+
+@contextmanager
+def unshared() -> Iterator[None]:
+    """Give the thread a connection like those of :func:`borrowed`, and close it after the block."""
+    with dedicated():
+        db = connections[DEFAULT_DB_ALIAS]
+        connecting.open_in_background(db)
+        try:
+            yield
+        finally:
+            connecting.stop_opening(db)
 
 
 def check_for_room() -> None:
