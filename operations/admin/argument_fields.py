@@ -69,7 +69,13 @@ class ArgumentFields:
         label = "Further keyword arguments" if name == _FURTHER else name
         if HIDDEN in repr(self.shown.get(name)):
             text += f" {HIDDEN} keeps its value unless you replace it."
-        self.fields[name] = ValueField(read, label=label, required=False, help_text=text)
+        self.fields[name] = ValueField(
+            read,
+            of_serializer=self._of_serializer.get(name),
+            label=label,
+            required=False,
+            help_text=text,
+        )
         if name in self.shown:
             self.fields[name].show(loaded(self.shown[name]))
 

@@ -6,7 +6,7 @@ The admin and ``manage.py sekali_tasks run`` use the same form, with a field for
 import inspect
 import json
 import uuid
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any
 
@@ -51,11 +51,19 @@ def runnable_kinds() -> Iterator[Kind]:
 
 
 class CallForm(forms.Form):
-    """The arguments of one kind. An empty field leaves its argument out."""
+    """The arguments of one kind. An empty field leaves its argument out.
 
-    def __init__(self, kind: Kind, data: Mapping[str, Any] | None = None) -> None:
+    :param warn: in a command, takes the name of an argument and a warning about its value
+    """
+
+    def __init__(
+        self,
+        kind: Kind,
+        data: Mapping[str, Any] | None = None,
+        warn: Callable[[str, str], None] | None = None,
+    ) -> None:
         super().__init__(data, use_required_attribute=False)
-        self.kind = kind
+        self.kind, self._warn = kind, warn
         self.task: Any = declaration.tasks.get(kind.name)
         fields = self._of_task() if self.task else self._of_operation()
         self.fields = {PREFIX + name: field for name, field in fields}
@@ -72,14 +80,19 @@ class CallForm(forms.Form):
                 is_simple = type(default) in (int, float, bool, str, *FROM_TEXT)
                 is_shown = is_simple and not self._hidden_of_task({name: default})
                 text += f" Default: {printed(default)}." if is_shown else " Optional."
-            yield name, ValueField(reader.read, label=name, help_text=text, required=is_required)
+            yield name, self._field(name, reader.read, help_text=text, required=is_required)
 
     def _of_operation(self) -> Iterator[tuple[str, forms.Field]]:
         for name, field in fields_of(shape_of(self.kind.serializer)).items():
             if not isinstance(field, drf.serializers.HiddenField):
                 text = f"{help_for(field)}{'' if field.required else ' Optional.'}"
                 read = partial(read_for, field)
-                yield name, ValueField(read, label=name, help_text=text, required=field.required)
+                options = {"of_serializer": field, "help_text": text, "required": field.required}
+                yield name, self._field(name, read, **options)
+
+    def _field(self, name: str, read: Callable[[str], Any], **options: Any) -> ValueField:
+        warn = partial(self._warn, name) if self._warn else None
+        return ValueField(read, label=name, warn=warn, **options)
 
     @property
     def _given(self) -> dict[str, Any]:

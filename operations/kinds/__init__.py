@@ -18,6 +18,8 @@
 ``own_serializers``    serializers for kinds that declare none
 ``value_text``         how pages write a value, and how it is read back
 ``value_reader``       reads a typed value by its parameter's annotation or default
+``pasted_values``      reads a value that was pasted, or asks what it means
+``printed_times``      reads a time as pages print it
 ``value_fields``       the form field for a typed value
 ``drf``                imports REST framework on first use
 ``backoff``            how long to wait before a retry

@@ -4,11 +4,13 @@ import re
 from collections.abc import Callable
 from contextlib import suppress
 from decimal import Decimal
+from functools import partial
 from typing import Any
 
 from django import forms
 
 from operations.kinds import drf, encoding
+from operations.kinds.pasted_values import PastedValues
 from operations.kinds.serializer_fields import MISMATCH
 from operations.kinds.value_reader import FROM_TEXT, Reader, refuse_ambiguous
 from operations.kinds.value_text import parsed, plain, printed
@@ -43,9 +45,8 @@ def read_for(field: Any, text: str, old: Any = None) -> Any:
     if value is text and isinstance(field, serializers.DateField | serializers.DateTimeField):
         refuse_ambiguous(text)
     for reading in readings if field else ():
-        with suppress(drf.ValidationError, RecursionError, *MISMATCH):
-            field.to_internal_value(data := encoding.plain(reading))
-            return data
+        if accepts(field, reading):
+            return encoding.plain(reading)
     if value is text:
         refuse_ambiguous(text)
     try:
@@ -54,14 +55,35 @@ def read_for(field: Any, text: str, old: Any = None) -> Any:
         raise forms.ValidationError(f"This value cannot be stored: {error}") from error
 
 
+def accepts(field: Any, value: Any) -> bool:
+    """Whether a value has the type of this field of a serializer. Without a field, any has."""
+    try:
+        if field is not None and not (value is None and field.allow_null):
+            field.to_internal_value(encoding.plain(value))
+    except (drf.ValidationError, forms.ValidationError, RecursionError, *MISMATCH):
+        return False
+    return True
+
+
 class ValueField(forms.CharField):
-    """The field of one argument. If it is empty or unchanged, it reads nothing."""
+    """The field of one argument. If it is empty or unchanged, it reads nothing.
+
+    :param of_serializer: the field of an operation's serializer that gets the value
+    :param warn: takes the warnings of a command, which cannot ask what a text means
+    """
 
     widget = forms.Textarea(attrs={"rows": 1, "class": "vLargeTextField"})
 
-    def __init__(self, read: Callable[[str], Any], **options: Any) -> None:
+    def __init__(
+        self,
+        read: Callable[[str], Any],
+        *,
+        of_serializer: Any = None,
+        warn: Callable[[str], None] | None = None,
+        **options: Any,
+    ) -> None:
         super().__init__(strip=False, initial="", **options)
-        self._read = read
+        self._read = PastedValues(read, partial(accepts, of_serializer), warn).read
 
     def show(self, value: Any) -> None:
         """Fill in a value, without quotes or a type where it means the same without them."""
@@ -72,7 +94,9 @@ class ValueField(forms.CharField):
                     self.initial = text
 
     def clean(self, value: Any) -> Any:
-        text = super().clean(value).replace("\r\n", "\n")  # browsers change the line ends
+        text = super().clean(value)
+        if "\n" in text.strip():  # browsers change the line ends inside a text
+            text = text.replace("\r\n", "\n")
         if storable(text) != text:
             raise forms.ValidationError("Enter valid text.")
         return self._read(text) if text and text != self.initial else LEFT_OUT

@@ -21,6 +21,7 @@ from uuid import UUID
 
 from django import forms
 
+from operations.kinds.printed_times import PrintedTime
 from operations.kinds.signature import alternatives
 from operations.kinds.value_text import parsed, plain, printed
 from operations.observability.redaction import HIDDEN
@@ -46,7 +47,7 @@ FROM_TEXT: dict[Any, forms.Field] = {
     Decimal: forms.DecimalField(),
     UUID: forms.UUIDField(),
     date: forms.DateField(),
-    datetime: forms.DateTimeField(),
+    datetime: PrintedTime(),
     time: forms.TimeField(),
 }
 _STORED_AS: dict[Any, type] = {

@@ -3,6 +3,7 @@
 import argparse
 import json
 import uuid
+from functools import partial
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError
@@ -10,9 +11,9 @@ from django.core.management.base import BaseCommand, CommandError
 from operations.celery import by_hand
 from operations.controls import kind_names
 from operations.kinds import Kind
+from operations.management import typed_values
 from operations.management.author import author_of
 from operations.management.names import whole_name
-from sekali.one_line import one_line
 from sekali.task_ids import task_id_of
 
 
@@ -27,16 +28,16 @@ def run(command: BaseCommand, options: dict[str, Any]) -> None:
     kinds = {kind.name: kind for kind in by_hand.runnable_kinds()}
     if (kind := kinds.get(kind_names.resolved(whole_name(options["pattern"] or "")))) is None:
         raise CommandError("Give the whole name of a durable task, or of an operation.")
-    form = by_hand.CallForm(kind, _typed_for(kind, options))
-    values, id = None if options["reason"] else form.preview(), None
-    if values is not None:
-        lines = (one_line(f"{name} = {text}") + "\n" for name, text in values.items())
+    form = by_hand.CallForm(kind, _typed_for(kind, options), partial(typed_values.warn, command))
+    values, id = form.preview(), None
+    if values is not None and not options["reason"]:
         command.stdout.write(
-            json.dumps({"arguments": values}) if options["json"] else "".join(lines)
+            json.dumps({"arguments": values}) if options["json"] else typed_values.lines(values)
         )
         # It fails, so that a script which lacks the reason does not seem to have made its call.
         raise CommandError("No call was made. To make it, add a --reason for the audit log.")
-    if form.is_valid():
+    if values is not None:
+        typed_values.write(command, values)
         id = form.start(author_of(options["by"]), options["reason"], uuid.uuid4())
     if id is None:
         labels = {name: f"{form[name].label}: " for name in form.fields} | {"owner": "--owner: "}

@@ -9,6 +9,7 @@ from django.http import QueryDict
 
 from operations.controls import kind_names
 from operations.kinds import drf
+from operations.kinds.printed_times import PrintedOrRelativeTime
 from operations.kinds.value_reader import refuse_ambiguous
 
 
@@ -23,10 +24,10 @@ class InvalidFilter(ValueError):
         self.errors = errors
 
 
-class Instant(forms.DateTimeField):
+class Instant(PrintedOrRelativeTime):
     """A time in UTC. PostgreSQL knows fewer time zones than Python."""
 
-    widget = forms.TextInput(attrs={"placeholder": "2026-01-31 08:00"})
+    widget = forms.TextInput
 
     def clean(self, value: Any) -> datetime | None:
         """
@@ -65,7 +66,6 @@ class CallFields(forms.Form):
         max_length=2_000,
         required=False,
         strip=False,
-        widget=forms.TextInput(attrs={"placeholder": "customer_id=4711"}),
         help_text="Only calls with this argument, as NAME=VALUE.",
     )
     scope = forms.CharField(

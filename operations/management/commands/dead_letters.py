@@ -3,7 +3,9 @@
 import argparse
 import json
 import re
+from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from django import forms
@@ -26,14 +28,16 @@ from operations.dead_letters.representation import (
 )
 from operations.kinds import Payload, registry
 from operations.kinds.hidden import Filter
+from operations.kinds.pasted_values import PastedValues
 from operations.kinds.serializer_fields import fields_of, shape_of
-from operations.kinds.value_fields import read_for
+from operations.kinds.value_fields import accepts, read_for, with_type
 from operations.kinds.value_reader import FROM_TEXT, Reader
 from operations.kinds.value_text import loaded, printed
-from operations.management import letter_runs, selecting
+from operations.management import letter_runs, selecting, typed_values
 from operations.management.author import add_author_arguments
 from operations.management.names import check_name, whole_name
 from operations.models import DeadLetter
+from operations.observability.redaction import HIDDEN
 from operations.selection import letter_filter
 from operations.selection.call_filter import Limits
 from operations.selection.filter_fields import CallFields
@@ -183,8 +187,11 @@ class Command(ReportCommand):
         if options["action"] == "settle":
             payload = payload_edit.settled_by_hand(letter, options["reference"])
         else:
-            changed = _changed(letter, _members(options["set"]), set(options["unset"]))
+            members, unset = _members(options["set"]), set(options["unset"])
+            changed = _changed(letter, members, unset, partial(typed_values.warn, self))
             payload = payload_edit.edited(letter, changed)
+            if not options["dry_run"]:
+                typed_values.write(self, _with_types(letter, payload, list(members)))
         if not options["dry_run"]:
             self._start(RunAction.REPLAY, LetterFilter(id=(letter.pk,)), options, payload=payload)
             return
@@ -292,7 +299,9 @@ def _task_for(letter: DeadLetter, names: set[str]) -> Any:
     return None if names & (set(MEMBERS) - own) else task
 
 
-def _changed(letter: DeadLetter, members: dict[str, str], unset: set[str]) -> Payload:
+def _changed(
+    letter: DeadLetter, members: dict[str, str], unset: set[str], warn: Callable[[str, str], None]
+) -> Payload:
     if not (members or unset):
         raise CommandError("Use --set at least once.")
     fields = fields_of(shape_of(payload_edit.editable_kind(letter).serializer))
@@ -300,7 +309,7 @@ def _changed(letter: DeadLetter, members: dict[str, str], unset: set[str]) -> Pa
     payload, task = letter.operation.payload, _task_for(letter, {*members, *unset})
     if task and arguments.is_opaque(payload):
         raise CommandError("These arguments are not JSON, and cannot be changed.")
-    old = (arguments.by_name(task, payload) or {}) if task else payload
+    old = _named(task, payload)
     if missing := unset - old.keys():
         raise CommandError(f"--unset: it has no {min(missing)!r}.")
     new = {name: value for name, value in old.items() if name not in unset}
@@ -312,12 +321,34 @@ def _changed(letter: DeadLetter, members: dict[str, str], unset: set[str]) -> Pa
                     # Other old values give no type, since --set to=7 has always been a number.
                     if type(value := loaded(old.get(name))) in FROM_TEXT or reader.types:
                         reader = reader.or_like(value)
-                    new[name] = arguments.as_stored(of_call, payload, reader.read(text))
+                    pasted = PastedValues(reader.read, warn=partial(warn, name))
+                    new[name] = arguments.as_stored(of_call, payload, pasted.read(text))
                 else:
-                    new[name] = read_for(fields.get(name), text)
+                    field = fields.get(name)
+                    read, fits = partial(read_for, field), partial(accepts, field)
+                    new[name] = PastedValues(read, fits, partial(warn, name)).read(text)
             except forms.ValidationError as error:
                 raise CommandError(f"--set {name}: {' '.join(error.messages)}") from error
         return arguments.replaced(task, payload, new) if task else new
+
+
+def _named(task: Any, payload: Payload) -> Payload:
+    return (arguments.by_name(task, payload) or {}) if task else payload
+
+
+def _with_types(letter: DeadLetter, payload: Payload, names: list[str]) -> dict[str, str]:
+    """The value and the type of each of these arguments. Hidden values stay hidden."""
+    task = _task_for(letter, set(names))
+    fields = {} if task else fields_of(shape_of(payload_edit.editable_kind(letter).serializer))
+    new, shown = _named(task, payload), _named(task, Filter.of(letter.operation, payload).payload())
+    texts = {}
+    for name in filter(new.__contains__, names):
+        value = loaded(new[name])
+        if shown.get(name, HIDDEN) == new[name]:
+            texts[name] = with_type(value, fields.get(name))
+        else:
+            texts[name] = f"{HIDDEN} ({type(value).__name__})"
+    return texts
 
 
 def _differences(
@@ -327,10 +358,7 @@ def _differences(
     assert letter.operation is not None
     task = _task_for(letter, set(_members(options.get("set", []))))
     both = letter.operation.payload, new
-
-    def named(payload: Payload) -> Payload:
-        return (arguments.by_name(task, payload) or {}) if task else payload
-
+    named = partial(_named, task)
     found = payload_edit.differences(*map(named, both))
     if options.get("sensitive"):
         return found

@@ -1,0 +1,122 @@
+"""Reads an argument that was pasted from a spreadsheet, a query's result or a chat.
+
+Such a text has a line end, says ``FALSE``, or is a list without brackets. Where it could also be
+meant as text, a form asks. A command keeps the text and warns, because a script may rely on it.
+"""
+
+import re
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+from django import forms
+
+from operations.kinds.value_reader import Ambiguous
+from operations.kinds.value_text import parsed, printed
+
+#: White space, also the no-break and zero-width sorts, and the byte order mark.
+_PADDING = " \t\r\n\u00a0\u202f\u200b\u3000\ufeff"
+#: One word with a digit or an @, such as a number, a code, a UUID or an email address.
+_IDENTIFIER = re.compile(r"(?=.*[0-9@])[-+.@#\w]+")
+_WITH_THOUSANDS = re.compile(r"(?<![0-9])[0-9]{1,3}[, ][0-9]{3}(?![0-9])")
+#: Stands for a text that the parameter does not accept.
+_REFUSED = object()
+
+
+@dataclass(frozen=True)
+class PastedValues:
+    """Reads what was typed or pasted for one parameter.
+
+    :param read_exactly: returns the value of a text as it stands
+    :param fits: whether the parameter accepts a value that ``read_exactly`` has returned
+    :param warn: takes a command's warning, which quotes no value since that may be a secret.
+        None in a form
+    """
+
+    read_exactly: Callable[[str], Any]
+    fits: Callable[[Any], bool] = lambda _value: True
+    warn: Callable[[str], None] | None = None
+
+    def read(self, text: str) -> Any:
+        """:raises forms.ValidationError: the text is no value of the parameter, or is ambiguous"""
+        cell = text.strip(_PADDING)
+        if cell.lower() in ("true", "false"):
+            flag = self._tried(cell.lower())
+            if isinstance(flag, bool):
+                return flag
+        if cell != text and "\n" not in cell:
+            text = self._without_padding(text, cell)
+        value = self._tried(text)
+        if value is _REFUSED:
+            items = None if self._may_be_one_number(cell) else self._as_list(_items_in(cell))
+            return items or self.read_exactly(text)
+        if value == text:
+            self._check_that_text_is_meant(text, cell)
+        return value
+
+    def _tried(self, text: str) -> Any:
+        try:
+            value = self.read_exactly(text)
+        except forms.ValidationError:
+            return _REFUSED
+        return value if self.fits(value) else _REFUSED
+
+    def _without_padding(self, text: str, cell: str) -> str:
+        if self.warn is None:
+            if not cell:
+                raise forms.ValidationError("Clear this field, or put its white space in quotes.")
+            return cell
+        is_windows_line = cell and text in (f"{cell}\r", f"{cell}\r\n")
+        if is_windows_line or self._tried(text) != text:
+            return cell or text
+        self.warn("The text keeps the white space around it. If that is meant, put it in quotes.")
+        return text
+
+    def _may_be_one_number(self, cell: str) -> bool:
+        """Whether a separator of the items could be part of a number, as in 1,234 or 19,90."""
+        if _WITH_THOUSANDS.search(cell):
+            return True
+        return bool(re.search("[0-9],[0-9]", cell) and self._as_list(["0.5"]))
+
+    def _as_list(self, items: list[str]) -> list[Any] | None:
+        """Read the items as numbers, or else as texts. None if the parameter takes neither."""
+        for spelled in (items, map(printed, items)) if items else ():
+            value = self._tried(f"[{', '.join(spelled)}]")
+            if isinstance(value, list) and len(value) == len(items):
+                return value
+        return None
+
+    def _check_that_text_is_meant(self, text: str, cell: str) -> None:
+        items = _items_in(cell)
+        as_list = self._as_list(items) if all(map(_IDENTIFIER.fullmatch, items)) else None
+        if as_list:
+            readings, looks_like = [printed(as_list)], "a list, which is written as [1, 2]"
+            if re.fullmatch("-?[0-9]+,[0-9]+", cell):
+                readings.append(cell.replace(",", "."))
+        elif cell == "NULL" and self._tried("None") is None:
+            readings, looks_like = ["None"], "a missing value, which is written as None"
+        else:
+            return
+        if self.warn is None:
+            raise Ambiguous("This", *readings, printed(text))
+        self.warn(f"This is passed as text, but looks like {looks_like}. Put a text in quotes.")
+
+
+def _items_in(cell: str) -> list[str]:
+    """The cells of a column or a row, or the identifiers in a line. Empty unless there are two."""
+    if parsed(cell) is not cell:
+        return []
+    if cell[:1] + cell[-1:] in ("()", "[]"):
+        cell = cell[1:-1]
+    if re.search(r'[][{}"]', cell):  # this is JSON with a typo
+        return []
+    is_digits = re.fullmatch("[0-9 ]+", cell)
+    items = _split(" " if is_digits else "[,;\t\r\n]", cell)
+    if not all(map(_IDENTIFIER.fullmatch, items)):  # the comma of "Smith, Ada" separates nothing
+        items = _split("[\t\r\n]", cell)
+    return items if len(items) > 1 else []
+
+
+def _split(separator: str, text: str) -> list[str]:
+    parts = (part.strip(_PADDING) for part in re.split(separator, text))
+    return [part for part in parts if part]
