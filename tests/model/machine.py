@@ -1,5 +1,6 @@
 """The steps of the model, and its invariants."""
 
+import json
 import random
 from collections import Counter
 from contextlib import suppress
@@ -69,6 +70,8 @@ class Machine:
         self.chords = {}
         #: The bodies that Celery has sent by itself, because the database was away.
         self.bodies_without_row = set()
+        #: Those of them whose marker in the result backend is lost.
+        self.bodies_without_marker = set()
         #: The task ids of the calls that another service runs. They never end here.
         self.foreign = set()
         self._has_stalled_for = 0
@@ -284,9 +287,19 @@ class Machine:
     def runs_of(self, task_id):
         return runs[task_id, 0]
 
+    def lose_markers(self):
+        """Delete what the result backend knows of bodies that were sent in an outage.
+
+        The same is left by a worker that dies between sending a body and writing its marker.
+        """
+        for key in self.world.redis.keys("celery-task-meta-*"):
+            if json.loads(self.world.redis.get(key))["result"] == "sent":
+                self.world.redis.delete(key)
+        self.bodies_without_marker |= self.bodies_without_row
+
     def _may_be_sent_again(self, id):
-        """Only a part's worker knows that it has sent a body in an outage, and it may be lost."""
-        return id in self.bodies_without_row and any(self.losses[part] for part in self.chords[id])
+        """Without its marker, only a part's worker knows of a body, and that may be lost."""
+        return id in self.bodies_without_marker and any(self.losses[p] for p in self.chords[id])
 
     def check(self):
         for id, state, losses in self.world.rows(_CALLS):

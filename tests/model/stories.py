@@ -156,7 +156,14 @@ def a_chord_ends_in_an_outage(m):
 
 
 def a_chord_ends_in_an_outage_and_its_worker_dies(m):
+    _a_body_leaves_without_a_row(m)
+    m.kill_child()
+    m.require(_runs_of_the_body(m) == 1, "a body runs once", "although it has left a marker")
+
+
+def a_worker_dies_between_a_body_and_its_marker(m):
     """The one case in which a body may run twice, as the table of differences says."""
     _a_body_leaves_without_a_row(m)
+    m.lose_markers()
     m.kill_child()
     m.require(_runs_of_the_body(m) >= 1, "a chord gets its body", "")

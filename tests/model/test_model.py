@@ -53,4 +53,5 @@ def test_release_0_6_breaks_each_rule(violations, tmp_path, tmp_path_factory):
         "new_connections_are_refused": "a live worker keeps its claims",
         "claims_stall_again_and_again": "a live worker keeps its claims",
         "a_polling_task_loses_three_workers": "waiting kills nothing",
+        "a_chord_ends_in_an_outage_and_its_worker_dies": "a body runs once",
     }

@@ -3,8 +3,9 @@
 import uuid
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, Literal
 
+from celery import states
 from kombu.exceptions import OperationalError
 
 from operations.celery.calls import signatures
@@ -16,6 +17,8 @@ from operations.states import chords
 
 log = logs.get_logger(__name__)
 
+Ending = Literal["sent", "refused", "failed"]
+
 
 class Body:
     """The body of one chord. Celery's own counting gets its ``signature``, which leads back here.
@@ -26,6 +29,7 @@ class Body:
     def __init__(self, app: Any, marked: Any, *, is_complete: bool = False) -> None:
         mark = signatures.mark_of(marked)
         self._id, self._canvas = mark["id"], mark["canvas"]
+        self._backend = app.backend
         self._is_complete = is_complete
         self._is_reserved = False
         self.signature = app.signature(signatures.unmarked(marked))
@@ -45,9 +49,9 @@ class Body:
                     "chord_body_delayed", extra={"task": self.signature.task, "reason": str(error)}
                 )
                 return
-            self._record(partial(chords.close, self._id, "refused"))
+            self._record("refused")
             raise
-        self._record(partial(chords.close, self._id, "sent"))
+        self._record("sent")
 
     def fail(self, report: Callable[[], object]) -> None:
         """Report the chord's failure, unless another process does.
@@ -59,7 +63,18 @@ class Body:
         keys = str(uuid.uuid5(uuid.UUID(self._id), "failure"))
         with Origin(self._canvas, keys=keys, unsent=self._member_ids()).entered():
             report()
-        self._record(partial(chords.mark_failed, self._id))
+        self._record("failed")
+
+    def catch_up(self) -> bool:
+        """Record an ending that only the result backend knows of, and return whether it has one.
+
+        A worker has then finished the chord during an outage, and was lost before that was over.
+        """
+        ending = self._backend.get_task_meta(self._marker_id(), cache=False)["result"]
+        if ending is None or (ending == "failed" and self._is_complete):  # a replay repaired it
+            return False
+        self._write_of(ending)()
+        return True
 
     def _reserve(self, begin: Callable[[str], bool]) -> bool:
         """Return whether this process may finish the chord.
@@ -72,9 +87,24 @@ class Body:
                 self._is_reserved = recording.now(partial(begin, self._id))
         return self._is_reserved
 
-    def _record(self, write: Callable[[], None]) -> None:
+    def _record(self, ending: Ending) -> None:
+        """Store how the chord has ended. In an outage, leave a marker in the result backend."""
         with recording.outage_logged(self.signature.task):
-            recording.now_or_with_ending(write)
+            recording.now_or_with_ending(self._write_of(ending))
+            return
+        try:
+            self._backend.store_result(self._marker_id(), ending, states.SUCCESS)
+        except Exception as error:  # noqa: BLE001  (Celery would fail a chord whose body is sent)
+            about = {"task": self.signature.task, "reason": str(error)}
+            log.warning("chord_not_counted", extra=about)
+
+    def _write_of(self, ending: Ending) -> Callable[[], None]:
+        if ending == "failed":
+            return partial(chords.mark_failed, self._id)
+        return partial(chords.close, self._id, ending)
+
+    def _marker_id(self) -> str:
+        return str(uuid.uuid5(uuid.UUID(self._id), "ending"))
 
     def _member_ids(self) -> frozenset[str]:
         is_group = signatures.type_of(self.signature) == "group"

@@ -57,6 +57,8 @@ def _finish(app: Any, chord: Row) -> None:
         for part in chord["parts"]
     ]
     body = Body(app, marked, is_complete=is_complete)
+    if body.catch_up():
+        return
     with chain.inheriting(context.get("captured"), context.get("scope", "")):
         try:
             if not is_complete:
