@@ -26,6 +26,7 @@ class OperationsApp(AppConfig):
         register(checks.check_deployed_database, checks.TAG, deploy=True)
         for check in project_checks.ALL:
             register(check, Tags.compatibility)
+        register(lazy.function("operations.api.checks:check_views"), Tags.urls)
         register_guard(lazy.function("operations.attempts.release:operation_is_running"))
         redis_use.decide_by(
             needed=lazy.function("operations.controls.needed_servers:needs_redis"),

@@ -120,6 +120,12 @@ class Submission:
     queue: str | None = None
     #: Its place among the calls that are linked to it.
     canvas: dict[str, Any] | None = None
+    #: For a call that an endpoint makes: the fingerprint of the client's request.
+    fingerprint: str = ""
+    #: What :meth:`accept` has returned.
+    accepted: Accepted | None = None
+    #: The URL parameters that are no fields.
+    _url: Mapping[str, Any] | None = None
 
     def __post_init__(self) -> None:
         if self.kind.alias_of:
@@ -128,20 +134,32 @@ class Submission:
             self.scope = chain.default_scope()
             check_scope(self.scope)
 
-    def validate(
+    @property
+    def shape(self) -> "drf.serializers.Serializer[Any]":
+        """The serializer of the input, for reading its fields."""
+        return shape_of(self.kind.serializer)
+
+    def validate(self, data: Mapping[str, Any]) -> payload.Input:
+        """Validate the input with the kind's serializer.
+
+        :raises ValidationError: errors by field
+        """
+        serializer = self.receive(data)
+        serializer.is_valid(raise_exception=True)
+        return self.take_validated(serializer)
+
+    def receive(
         self,
         data: Mapping[str, Any],
         *,
         url: Mapping[str, Any] | None = None,
         make: Callable[..., Any] | None = None,
-        check: Callable[[Any], object] = lambda made: made.is_valid(raise_exception=True),
-    ) -> payload.Input:
-        """Validate the input with the kind's serializer.
+    ) -> Any:
+        """Note what was sent, which :meth:`earlier` needs, and return a serializer for it.
 
         :param url: URL parameters. A parameter named like a field is the input of that field
         :param make: returns the serializer for ``data=``
-        :param check: runs the validation
-        :raises ValidationError: errors by field
+        :raises ValidationError: the input is no JSON object, or contradicts the URL
         """
         url = url or {}
         if not isinstance(data, Mapping):
@@ -154,15 +172,22 @@ class Submission:
         except (TypeError, ValueError) as error:
             raise drf.ValidationError(str(error)) from error
         if url:
-            fields = fields_of(shape_of(self.kind.serializer))
+            fields = fields_of(self.shape)
             url = {name: value for name, value in url.items() if name not in fields}
             data = {name: plain(value) for name, value in sent.items() if name not in url}
         make = make or partial(self.kind.serializer, context=payload.context_for(self.owner))
         serializer = make(data=data)
         self.is_partial = serializer.partial
-        check(serializer)
-        self.input = payload.from_serializer(self.kind, serializer, sent, url)
+        self._url = url
+        return serializer
+
+    def take_validated(self, serializer: Any) -> payload.Input:
+        """Take the input from the serializer of :meth:`receive`, once that is valid."""
+        self.input = self._input_of(serializer, self.sent or {}, self._url or {})
         return self.input
+
+    def _input_of(self, serializer: Any, sent: Payload, url: Mapping[str, Any]) -> payload.Input:
+        return payload.from_serializer(self.kind, serializer, sent, url)
 
     def read_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> payload.Input:
         """Validate the arguments of a call in Python.
@@ -195,7 +220,8 @@ class Submission:
             raises, a repeated request gets its operation: its unique value is taken by then
         """
         with forks.avoiding_inherited():
-            return self._accept(read)
+            self.accepted = self._accept(read)
+        return self.accepted
 
     def _accept(self, read: Callable[[], object]) -> Accepted:
         try:
@@ -228,16 +254,18 @@ class Submission:
         return None
 
     def _fingerprint(self) -> str:
-        return digest(essential(self.kind, self.sent or {}))
+        return self.fingerprint or digest(essential(self.kind, self.sent or {}))
 
     def _means_the_same(self, found: Accepted) -> bool:
         if found.fingerprint_version > FINGERPRINT_VERSION:
             return self.input is not None  # a later release stored it, so it cannot be compared
+        if self.fingerprint:
+            return False  # the endpoint compares its requests itself
         if self.is_partial:
             return False  # a field that is left out does not stand for its default
         stored = persistently(lambda: acceptance.first_payload(found.operation["id"]))
         stored = stored and payload.under_current_name(self.kind, stored)
-        shape, represented = shape_of(self.kind.serializer), None
+        shape, represented = self.shape, None
         if found.fingerprint_version == 1:
             represented = represent(shape, self.input.data) if self.input else drf.empty
         sent = self.input.sent if self.input else self.sent or {}

@@ -15,6 +15,7 @@ from operations.http.etags import etag
 from operations.models import Operation
 from sekali.celery_kinds import CELERY_PREFIX
 from sekali.task_ids import task_id_of
+from sekali.type_markers import without_markers
 
 #: Bounds of ``Retry-After`` for a client that polls, in seconds.
 MIN_RETRY_AFTER, MAX_RETRY_AFTER = 1, 60
@@ -107,12 +108,23 @@ def represent(row: dict[str, Any]) -> dict[str, Any]:
 def represent_all(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
     """:func:`represent` for a list. The id of a task is read here, since few clients have any."""
     shown = [{name: row[name] for name in OperationRepresentation.NAMES} for row in rows]
-    if calls := {one["id"]: one for one in shown if one["kind"].startswith(CELERY_PREFIX)}:
-        stored = Operation.objects.filter(pk__in=calls).values_list("pk", "payload__celery__id")
-        chosen = persistently(lambda: dict(stored.all()))
-        for id, call in calls.items():
-            call["task_id"] = str(chosen.get(id) or task_id_of(id))
+    task_ids = _task_ids([row for row in rows if row["kind"].startswith(CELERY_PREFIX)])
+    for one in shown:
+        if one["id"] in task_ids:
+            one["task_id"] = task_ids[one["id"]]
+            one["result"] = without_markers(one["result"])
+            if progress := one["progress"]:  # its member "celery" is for ``AsyncResult``
+                one["progress"] = {name: progress[name] for name in progress if name != "celery"}
     return shown
+
+
+def _task_ids(calls: list[dict[str, Any]]) -> dict[Any, str]:
+    """Return the task id of each call. Only the row of a call that was just made includes it."""
+    known = {row["id"]: row.get("task_id") for row in calls}
+    if not all(known.values()):
+        stored = Operation.objects.filter(pk__in=known).values_list("pk", "payload__celery__id")
+        known |= persistently(lambda: dict(stored.all()))
+    return {id: str(task_id or task_id_of(id)) for id, task_id in known.items()}
 
 
 def location(row: dict[str, Any], request: Request) -> str:

@@ -1,10 +1,15 @@
-"""The view that starts an operation. A domain app subclasses it."""
+"""The view that starts an operation or calls a Celery task."""
 
-from typing import Any, ClassVar
+import inspect
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any, ClassVar
 
+from django.core.exceptions import ImproperlyConfigured
 from rest_framework.exceptions import APIException, Throttled
 from rest_framework.request import Request
 from rest_framework.response import Response
+from rest_framework.serializers import Serializer
 
 from operations.api import idempotency_key
 from operations.api.operation_representation import accepted_response, location
@@ -26,20 +31,31 @@ from operations.middleware import chain
 from operations.python_api.enqueueing import Enqueuer
 from operations.states.acceptance import Accepted
 from operations.submission import Submission, check_key, check_scope, owner_id
+from sekali import discovery, lazy
+from sekali.celery_kinds import CELERY_PREFIX
+
+if TYPE_CHECKING:
+    from operations.celery.endpoint.submitting import TaskEndpoint
+
+_kind_of_task = lazy.function("operations.celery.endpoint.submitting:kind_of")
+_task_endpoint = lazy.function("operations.celery.endpoint.submitting:TaskEndpoint")
 
 
 class SubmitView(ApiView):
-    """Accepts operations of one kind::
+    """Accepts operations of one kind, or calls of one durable Celery task::
 
         class RefundView(SubmitView):
             kind = "shop.refund"
 
     URL parameters are part of the input. A repeated request always gets its operation, also when
-    validation, the rate limit, :meth:`check` or the precondition would refuse it by now.
+    validation, a throttle, :meth:`check` or the precondition would refuse it by now.
     """
 
-    #: The name of the kind, or the decorated function.
-    kind: str | Enqueuer[..., Any] = ""
+    #: The name of the kind, the decorated function, or the Celery task.
+    kind: str | Enqueuer[..., Any] | Any = ""
+    #: For a Celery task: validates the input instead of the task's annotations. The validated
+    #: fields become keyword arguments, and a row becomes its primary key.
+    serializer_class: type[Serializer[Any]] | None = None
     #: Whether clients may send the version that they rely on. If so, the view implements
     #: :meth:`current_version`, and the kind has a ``precondition`` that checks
     #: ``claim.precondition["versions"]`` again before the first effect.
@@ -49,10 +65,40 @@ class SubmitView(ApiView):
 
     #: Knows the hidden values of this request.
     _hidden = Filter.of(None)
+    #: The throttles have not seen this request yet, because it may be a repeat.
+    _awaits_throttles = False
 
     def get_kind(self) -> Kind:
         """Return the kind that :attr:`kind` stands for."""
-        return registry.get(self.kind) if isinstance(self.kind, str) else self.kind.kind
+        given = self.kind
+        if isinstance(given, str):
+            if given.startswith(CELERY_PREFIX) and registry.find(given) is None:
+                discovery.finish_for_operators()  # a web process may not have imported the task
+            return registry.get(given)
+        kind = getattr(given, "kind", None)
+        if not isinstance(kind, Kind) and hasattr(given, "apply_async"):
+            kind = _kind_of_task(given)
+        if not isinstance(kind, Kind):
+            raise ImproperlyConfigured(
+                f"kind takes an @operation, its name or a Celery task, not {given!r}."
+            )
+        return kind
+
+    def task_endpoint(self) -> "TaskEndpoint | None":
+        """Return the view's Celery task with its serializer, or None for an operation."""
+        kind = self.get_kind()
+        if kind.parameters is None:
+            return None
+        if self.has_version:
+            raise ImproperlyConfigured(
+                "A Celery task checks no precondition. Remove has_version, or use an @operation."
+            )
+        endpoint: TaskEndpoint = _task_endpoint(kind, self.kind, self.serializer_class)
+        return endpoint
+
+    def input_serializer(self) -> type[Serializer[Any]]:
+        """Return the class of the serializer that validates requests."""
+        return (self.task_endpoint() or self.get_kind()).serializer
 
     def get_scope(self, request: Request) -> str:  # noqa: ARG002
         """Return the tenant or partner whose keys are separate from all others.
@@ -81,7 +127,7 @@ class SubmitView(ApiView):
     def get_serializer(self, *args: Any, **kwargs: Any) -> Any:
         """Return the serializer. Override it to pass an instance or ``partial=True``."""
         kwargs.setdefault("context", self.get_serializer_context())
-        return self.get_kind().serializer(*args, **kwargs)
+        return self.input_serializer()(*args, **kwargs)
 
     def get_serializer_context(self) -> dict[str, Any]:
         """Return the serializer's context, as in DRF's generic views."""
@@ -106,32 +152,31 @@ class SubmitView(ApiView):
         with self._hidden.applied():
             return super().handle_exception(exc)
 
+    def check_throttles(self, request: Request) -> None:
+        """Put off the view's own throttles until :meth:`post` knows that this is no repeat.
+
+        A subclass's own ``post()`` may rely on their protection, so they still run before that.
+        """
+        self._awaits_throttles = (
+            request.method == "POST"
+            and inspect.unwrap(type(self).post) is SubmitView.post
+            and any(type(each) is not rate_limits.ReadLimit for each in self.get_throttles())
+        )
+        if not self._awaits_throttles:
+            super().check_throttles(request)
+
+    def _throttle(self, request: Request) -> None:
+        if self._awaits_throttles:
+            self._awaits_throttles = False
+            super().check_throttles(request)
+
     def post(self, request: Request, *_args: Any, **_kwargs: Any) -> Response:
         """Start an operation, or respond with the earlier one of the same key."""
-        kind, partner = self.get_kind(), self.get_scope(request)
-        scope = partner or chain.default_scope()
         try:
-            check_scope(scope)
-        except ValueError as error:
-            raise ApiProblem(400, "malformed_request", f"The {error}") from error
-        owner, ids = owner_id(self.get_owner(request)), ids_of(request)
-        caller = f"scope:{partner or client_address(request)}" if owner is None else owner
-        wait = rate_limits.count_write(caller, kind.name)
-        submission = Submission(
-            kind, owner=owner, scope=scope, request_id=ids.request_id, traceparent=ids.traceparent
-        )
-        try:
-            accepted = submission.accept(lambda: self._read(request, submission, wait))
-        except KeyReused as error:
-            raise _key_reused(error, request) from error
-        except QuotaUsedUp as error:
-            raise _quota_used_up(error) from error
-        except NotAccepting as error:
-            raise _not_accepting(error) from error
-        except APIException as error:
-            if wait is None:
-                raise
-            raise Throttled(wait) from error
+            submission, accepted = self._accept(request)
+        except Exception:
+            self._throttle(request)  # a refused request counts too, as in any DRF view
+            raise
         row = accepted.operation
         add_log_fields(
             request,
@@ -143,6 +188,36 @@ class SubmitView(ApiView):
             replayed=accepted.replayed,
         )
         return accepted_response(request, row, replayed=accepted.replayed)
+
+    def _accept(self, request: Request) -> tuple[Submission, Accepted]:
+        kind, partner = self.get_kind(), self.get_scope(request)
+        scope = partner or chain.default_scope()
+        try:
+            check_scope(scope)
+        except ValueError as error:
+            raise ApiProblem(400, "malformed_request", f"The {error}") from error
+        owner, ids = owner_id(self.get_owner(request)), ids_of(request)
+        caller = f"scope:{partner or client_address(request)}" if owner is None else owner
+        wait = rate_limits.count_write(caller, kind.name)
+        endpoint = self.task_endpoint()
+        make: Callable[..., Submission] = (
+            endpoint.submission if endpoint else partial(Submission, kind)
+        )
+        submission = make(
+            owner=owner, scope=scope, request_id=ids.request_id, traceparent=ids.traceparent
+        )
+        try:
+            return submission, submission.accept(lambda: self._read(request, submission, wait))
+        except KeyReused as error:
+            raise _key_reused(error, request) from error
+        except QuotaUsedUp as error:
+            raise _quota_used_up(error) from error
+        except NotAccepting as error:
+            raise _not_accepting(error) from error
+        except APIException as error:
+            if wait is None:
+                raise
+            raise Throttled(wait) from error
 
     def _read(
         self, request: Request, submission: Submission, wait: float | None
@@ -159,13 +234,14 @@ class SubmitView(ApiView):
         version = ExpectedVersion.taken_from(body) if self.has_version else None
         if isinstance(signature := submission.kind.signature, BatchSignature):
             body = signature.arguments_in(body, plain(self._url_parameters()))
-        self._hidden = Filter(submission.kind, body)
-        input = submission.validate(
-            body,
-            url=self._url_parameters(),
-            make=self.get_serializer,
-            check=lambda serializer: validate(*([version] if version else []), serializer),
-        )
+        is_task = submission.kind.parameters is not None
+        self._hidden = Filter(submission.kind, {"args": [], "kwargs": body} if is_task else body)
+        serializer = submission.receive(body, url=self._url_parameters(), make=self.get_serializer)
+        if self._awaits_throttles and (earlier := submission.earlier()):
+            return earlier
+        self._throttle(request)
+        validate(*([version] if version else []), serializer)
+        input = submission.take_validated(serializer)
         precondition = precondition_of(request, version)
         # The operation itself has usually changed the version that its request relies on.
         if precondition is not None and (earlier := submission.earlier()):

@@ -15,6 +15,7 @@ from operations.kinds import Kind
 from operations.kinds.batch import BatchSignature
 from operations.kinds.own_serializers import ParameterField
 from operations.kinds.serializer_fields import shape_of
+from sekali.celery_kinds import CELERY_PREFIX
 
 _PARAMETERS = (
     PREFER,
@@ -31,6 +32,8 @@ class _SubmitsOneKind(Protocol):
 
     def get_kind(self) -> Kind: ...
 
+    def input_serializer(self) -> Any: ...
+
 
 class SubmitSchema(AutoSchema):
     """Describes the view by its kind: the serializer is the request, the answers are the same."""
@@ -40,7 +43,7 @@ class SubmitSchema(AutoSchema):
         return cast("_SubmitsOneKind", self.view)
 
     def get_tags(self) -> list[str]:
-        return [self._submits.get_kind().name.partition(".")[0]]
+        return [self._submits.get_kind().name.removeprefix(CELERY_PREFIX).partition(".")[0]]
 
     def get_override_parameters(self) -> Any:
         has_own_key = sum("get_idempotency_key" in vars(cls) for cls in type(self.view).__mro__) > 1
@@ -52,7 +55,7 @@ class SubmitSchema(AutoSchema):
         if isinstance(kind.signature, BatchSignature) and kind.signature.item_fields is not None:
             item = ParameterSchema(ParameterField(kind.signature.item))  # type: ignore[no-untyped-call]
             return {"application/json": item.map_serializer_field(self, "request")}
-        serializer = kind.serializer
+        serializer = self._submits.input_serializer()
         # DRF writes {id} for the parameter pk, which the pattern still names.
         in_url: set[Any] = {
             name

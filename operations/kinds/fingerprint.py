@@ -7,8 +7,10 @@ out a default. It is compared with the stored payload.
 
 import hashlib
 import json
-from decimal import Decimal
+from datetime import UTC, date, datetime
+from decimal import MAX_PREC, Context, Decimal
 from typing import Any
+from uuid import UUID
 
 from django.core import exceptions
 
@@ -19,6 +21,11 @@ from operations.kinds.serializer_fields import MISMATCH, child_of, fields_of, fi
 
 #: Version 1 covered the validated values without defaults, which the payload then held too.
 FINGERPRINT_VERSION = 2
+
+_HALF = 32
+#: The types whose JSON form tells all their values apart. That of a secret is only a mask.
+_SIMPLE = (str, int, float, Decimal, UUID, date)
+_EXACT = Context(prec=MAX_PREC)
 
 _sorted_json = json.JSONEncoder(sort_keys=True, separators=(",", ":")).encode
 
@@ -41,6 +48,47 @@ def _whole_numbers(value: Any) -> Any:
 def essential(kind: Kind, data: Payload) -> Payload:
     """The input without the kind's incidental fields."""
     return {name: value for name, value in data.items() if name not in kind.incidental}
+
+
+def without_payload(shape: Any, sent: Payload) -> str:
+    """Return the fingerprint of a request whose input is not kept, as for a Celery task.
+
+    Its first half covers what was sent. Its second half covers what that means to the serializer
+    ``shape``, and stands in for the payload. Compare two of them with :func:`agree`.
+    """
+    return digest(sent)[:_HALF] + digest(_meaning(shape, sent))[:_HALF]
+
+
+def agree(one: str, other: str) -> bool:
+    """Whether two results of :func:`without_payload` belong to the same request."""
+    return one[:_HALF] == other[:_HALF] or one[_HALF:] == other[_HALF:]
+
+
+def _meaning(field: Any, sent: Any) -> Any:
+    """Return JSON data with its fixed defaults, and with one spelling for each simple value."""
+    if field is None or sent is None:
+        return sent
+    fields, child = fields_of(field), child_of(field)
+    if isinstance(sent, list):
+        return [_meaning(child, item) for item in sent]
+    if isinstance(sent, dict):
+        defaults = {name: fixed_default(inner) for name, inner in fields.items()}
+        return {
+            name: _meaning(fields.get(name, child), value)
+            for name, value in (defaults | sent).items()
+            if value is not drf.empty
+        }
+    if isinstance(field, drf.serializers.RelatedField):
+        return str(sent)  # parsing it would need the row, which may be gone
+    try:
+        value = field.to_internal_value(sent)
+        if isinstance(value, Decimal):
+            value = value.normalize(_EXACT)
+        elif isinstance(value, datetime) and value.tzinfo:
+            value = value.astimezone(UTC)
+        return plain(value) if isinstance(value, _SIMPLE) else sent
+    except (*MISMATCH, drf.ValidationError, exceptions.ValidationError):
+        return sent
 
 
 def means_the_same(field: Any, sent: Any, stored: Any, *, represented: Any = None) -> bool:

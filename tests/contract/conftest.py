@@ -2,7 +2,15 @@ import pytest
 
 from operations.celery.child import claiming
 from tests.contract.jobs import Operations, Tasks
+from tests.contract.site import Site
 from tests.operations.celery_tasks.conftest import _own_applications, durable_app  # noqa: F401
+
+
+@pytest.fixture
+def site(database, cache_server, settings):
+    """Serves a job through a ``SubmitView``."""
+    settings.ROOT_URLCONF = Site()
+    return settings.ROOT_URLCONF
 
 
 @pytest.fixture(params=["operation", "task"])

@@ -24,6 +24,14 @@ def parameters(task: Any) -> inspect.Signature:
     return signature_of(function_of(task))
 
 
+def accepted_parameters(task: Any) -> inspect.Signature:
+    """What a call must fit. A decorator may supply arguments of the function that it wraps."""
+    function = function_of(task)
+    if hasattr(function, "__wrapped__"):
+        return inspect.signature(function, follow_wrapped=False)
+    return parameters(task)
+
+
 def function_of(task: Any) -> Any:
     return getattr(task, "_orig_run", task.run)  # ``autoretry_for`` replaces ``run``
 
@@ -101,11 +109,7 @@ def check(task: Any, payload: dict[str, Any]) -> None:
     if (call := read(payload)) is None:
         raise TypeError("args must be a list, and kwargs must be an object.")
     if task.typing:
-        # A decorator may supply arguments of the function that it wraps.
-        function, signature = function_of(task), parameters(task)
-        if hasattr(function, "__wrapped__"):
-            signature = inspect.signature(function, follow_wrapped=False)
-        signature.bind(*call[0], **call[1])
+        accepted_parameters(task).bind(*call[0], **call[1])
 
 
 @lru_cache(maxsize=1024)

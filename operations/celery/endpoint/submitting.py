@@ -1,0 +1,150 @@
+"""Accepts a client's request by calling its task's own ``apply_async()``."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import Any
+
+from celery import Task
+from django.core.exceptions import ImproperlyConfigured
+from rest_framework.serializers import Serializer
+
+from operations.celery.caller import left_out
+from operations.celery.caller.call import OutgoingCall, before_storing
+from operations.celery.endpoint import parameters
+from operations.celery.tasks import declaration, selection
+from operations.errors import KeyReused
+from operations.kinds import Kind, Payload
+from operations.kinds.fingerprint import agree, without_payload
+from operations.kinds.payload import Input
+from operations.kinds.serializer_fields import shape_of
+from operations.states.acceptance import Accepted
+from operations.submission import Submission
+
+
+def kind_of(task: Any) -> Kind:
+    """Return the kind of a view's task.
+
+    :raises ImproperlyConfigured: it is no task, or its calls are not stored
+    """
+    if not isinstance(task, Task):
+        raise ImproperlyConfigured(
+            "kind takes a Celery task itself, not a signature or a class. To start a chain, "
+            "write a task that calls it."
+        )
+    if not selection.is_durable(task):
+        raise ImproperlyConfigured(
+            f"The calls of {task.name} are not stored, so they can't have a key. Call "
+            "make_durable() for its application, and don't leave the task out with only=, "
+            "exclude= or sekali=False."
+        )
+    kind = declaration.kind_of(task.app.tasks[task.name])
+    assert kind is not None
+    return kind
+
+
+class TaskEndpoint:
+    """The task of a view, with the serializer that validates its requests.
+
+    :param given: the view's ``kind``. Several applications may have a task of the same name
+    :raises ImproperlyConfigured: the view can't work
+    """
+
+    def __init__(self, kind: Kind, given: Any, serializer_class: Any) -> None:
+        task = declaration.tasks[kind.name]
+        if isinstance(given, Task) and given.name == task.name:
+            task = given.app.tasks[task.name]  # ``shared_task`` returns a proxy
+        self.task = task
+        self.kind = kind_of(task)
+        self.uses_annotations = serializer_class is None
+        if self.uses_annotations:
+            serializer_class = parameters.serializer_from_annotations(task)
+        elif not (isinstance(serializer_class, type) and issubclass(serializer_class, Serializer)):
+            raise ImproperlyConfigured("serializer_class takes a subclass of DRF's Serializer.")
+        self.serializer: type[Serializer[Any]] = serializer_class
+
+    def why_not_stored(self) -> str:
+        """Return why the settings of this process keep it from storing the calls, if they do."""
+        app = self.task.app
+        if app.conf.task_always_eager:
+            why = "task_always_eager is set"
+        elif selection.is_relayed(self.task):
+            why = left_out.why_without_store(app)
+        else:
+            why = left_out.why_no_database()
+        return why and (
+            f"The calls of {self.task.name} are not stored, since {why}. A repeated request "
+            "would run the task again, so the view refuses all requests. Use PostgreSQL and a "
+            "real broker's URL without eager mode, and in tests, operations.testing.drain()."
+        )
+
+    def submission(self, **fields: Any) -> "TaskSubmission":
+        """Return the submission of one request, with these fields of :class:`Submission`."""
+        if why := self.why_not_stored():
+            raise ImproperlyConfigured(why)
+        return TaskSubmission(self.kind, endpoint=self, **fields)
+
+
+@dataclass(kw_only=True)
+class TaskSubmission(Submission):
+    """A request for a task. It is compared by what the client sent, and stored as a call."""
+
+    endpoint: TaskEndpoint
+    _kwargs: dict[str, Any] | None = None
+    _call: OutgoingCall | None = None
+
+    @property
+    def shape(self) -> Serializer[Any]:
+        return shape_of(self.endpoint.serializer)
+
+    def _input_of(self, serializer: Any, sent: Payload, url: Mapping[str, Any]) -> Input:
+        validated = passed = serializer.validated_data
+        if self.endpoint.uses_annotations:
+            # Python supplies the defaults, which a message may be unable to carry.
+            passed = {name: value for name, value in validated.items() if name in sent}
+        else:
+            validated = {**url, **validated}
+        self._kwargs = parameters.keyword_arguments(self.endpoint.task, passed, url)
+        return Input(sent, payload="", validated="", data=validated)
+
+    def _fingerprint(self) -> str:
+        return without_payload(None if self.is_partial else self.shape, self.sent or {})
+
+    def _means_the_same(self, found: Accepted) -> bool:
+        return agree(found.fingerprint, self._fingerprint())
+
+    def _store(self) -> Accepted:
+        """Call the task unless the key is known, so a repeat reaches no base class or signal."""
+        if earlier := self.earlier():
+            return earlier
+        task = self.endpoint.task
+        token = before_storing.set(self._adopt)
+        try:
+            task.apply_async((), self._kwargs, key=self.key, scope=self.scope, owner=self.owner)
+        except KeyReused:
+            # A simultaneous request was faster, and may be another spelling of this request.
+            if earlier := self.earlier():
+                return earlier
+            raise
+        finally:
+            before_storing.reset(token)
+        call = self._call
+        accepted = (call.submission.accepted if call else None) or self.earlier()
+        if accepted is None:
+            raise ImproperlyConfigured(
+                f"The apply_async() of {task.name} has stored no call. An endpoint needs a task "
+                "whose base class neither skips nor postpones calls."
+            )
+        if call and call.is_new:
+            row = accepted.operation | {"task_id": call.task_id}
+            return replace(accepted, operation=row, replayed=False)
+        return accepted
+
+    def _adopt(self, call: OutgoingCall) -> None:
+        """Give the task's first call the request's key, even if a base class has dropped it."""
+        if self._call is None and call.task.name == self.endpoint.task.name:
+            self._call = call
+            call.own["key"] = call.submission.key = self.key
+            call.submission.scope = self.scope
+            call.submission.owner = self.owner
+            call.submission.fingerprint = self._fingerprint()
+            call.submission.traceparent = self.traceparent or call.submission.traceparent

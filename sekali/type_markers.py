@@ -1,0 +1,30 @@
+"""The objects with which kombu's JSON marks a decimal, a date or another type that JSON lacks."""
+
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any
+from uuid import UUID
+
+
+def is_marker(data: Mapping[Any, Any]) -> bool:
+    return data.keys() == {"__type__", "__value__"}
+
+
+def without_markers(data: Any) -> Any:
+    """Return JSON data with each marked value as an operation would show it.
+
+    No decoder runs, since one that a project has registered may fail or query the database.
+    """
+    if isinstance(data, list):
+        return [without_markers(item) for item in data]
+    if not isinstance(data, dict):
+        return data
+    if not is_marker(data):
+        return {name: without_markers(item) for name, item in data.items()}
+    match data["__type__"], data["__value__"]:
+        case "uuid", {"hex": str() as digits}:
+            with suppress(ValueError):
+                return str(UUID(digits))
+        case "datetime", str() as text:
+            return text.replace("+00:00", "Z")
+    return without_markers(data["__value__"])

@@ -1,0 +1,222 @@
+"""A ``SubmitView`` responds alike for an operation and for a Celery task."""
+
+import json
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, date, datetime
+from decimal import Decimal
+
+import pytest
+from django.contrib.auth.models import User
+from django.core.cache.backends.locmem import LocMemCache
+from django.db import connection
+from drf_spectacular.generators import SchemaGenerator
+from rest_framework import serializers
+from rest_framework.response import Response
+from rest_framework.throttling import UserRateThrottle
+
+from operations.api import SubmitView, waiting
+from operations.models import IdempotencyRecord, KindControl, Operation
+from tests.contract import feature
+
+
+@pytest.fixture
+def restock(jobs, site):
+    @jobs.declare()
+    def restock(sku: str, price: Decimal = Decimal("1.5"), quantity: int = 1):
+        return [sku, repr(price), quantity]
+
+    site.serve(restock)
+    return restock
+
+
+def problem(response):
+    return response.status_code, response.json()["type"].rpartition(":")[2]
+
+
+@feature("Endpoints")
+def test_a_repeat_gets_the_same_call_before_and_after_its_end(jobs, site, restock):
+    first, repeat = (site.post({"price": "2.50"}) for _ in range(2))
+    assert (first.status_code, repeat.status_code) == (202, 202)
+    assert (first.get("Idempotent-Replayed"), repeat["Idempotent-Replayed"]) == (None, "true")
+    assert first.json() == repeat.json() == site.get(first["Location"]).json()
+    jobs.work()
+    late = site.post({"price": "2.50"})
+    assert (late.status_code, late.json()["result"]) == (200, ["pen", "Decimal('2.50')", 1])
+    assert IdempotencyRecord.objects.get().replays == 2
+    assert Operation.objects.get().request_id == first["X-Request-ID"]
+
+
+@feature("Endpoints")
+def test_only_another_spelling_is_the_same_request(jobs, site, restock):
+    site.post()
+    jobs.work()  # which erases a task's arguments
+    assert site.post({"quantity": 1, "price": "1.50"}).status_code == 200
+    assert problem(site.post({"quantity": 2})) == (422, "idempotency_key_reused")
+    assert problem(site.post(sku="ink")) == (422, "idempotency_key_reused")
+    assert problem(site.post({"typo": 1})) == (400, "invalid_request")
+
+
+@feature("Endpoints")
+def test_invalid_requests_store_nothing(jobs, site, restock):
+    site.serve(jobs.kind_of(restock).name)
+    message = {"args": [], "kwargs": {"sku": "pen"}, "celery": {"callbacks": []}, "queue": "admin"}
+    for body in ({"quantity": "many"}, {"price": "NaN"}, {"sku": "ink"}, message):
+        assert site.post(body).json()["errors"].keys() == body.keys()
+    assert problem(site.post(key=None)) == (400, "idempotency_key_missing")
+    assert not Operation.objects.exists()
+    assert site.post().status_code == 202
+
+
+@feature("Endpoints")
+def test_simultaneous_requests_make_one_call(jobs, site, restock):
+    def post(body):
+        try:
+            return site.post(body)
+        finally:
+            connection.close()
+
+    with ThreadPoolExecutor(4) as pool:
+        responses = list(pool.map(post, [{}, {"quantity": 1}] * 2))
+    assert {each.json()["id"] for each in responses} == {str(Operation.objects.get().id)}
+    assert sum("Idempotent-Replayed" in each for each in responses) == 3
+
+
+@feature("Endpoints")
+def test_each_owner_and_scope_has_its_own_keys(jobs, site, restock):
+    first = site.post()
+    site.user = User.objects.create(username="other")
+    assert site.get(first["Location"]).status_code == 404
+    site.post()
+    site.serve(restock, get_scope=lambda _: "acme")
+    site.post()
+    calls = Operation.objects.order_by("seq").values_list("owner__username", "scope")
+    assert list(calls) == [("buyer", ""), ("other", ""), ("other", "acme")]
+
+
+@feature("Endpoints")
+def test_a_result_is_plain_json(jobs, site):
+    id = uuid.uuid4()
+
+    @jobs.declare()
+    def quote():
+        return {"lines": [Decimal("1.10"), date(2030, 1, 2), datetime(2030, 1, 2, tzinfo=UTC), id]}
+
+    site.serve(quote)
+    site.post()
+    jobs.work()
+    expected = {"lines": ["1.10", "2030-01-02", "2030-01-02T00:00:00Z", str(id)]}
+    assert site.post().json()["result"] == expected
+    assert site.get("/api/operations").json()["results"][0]["result"] == expected
+
+
+@feature("A serializer for the input")
+def test_a_repeat_survives_computed_defaults_and_deleted_rows(jobs, site):
+    class Closing(serializers.Serializer):
+        account = serializers.PrimaryKeyRelatedField(queryset=User.objects.all())
+        author = serializers.HiddenField(default=serializers.CurrentUserDefault())
+        receipt = serializers.UUIDField(default=uuid.uuid4)
+        days = serializers.IntegerField(default=30)
+
+    def close(sku, account, author, receipt, days):
+        return [sku, account, author, receipt.version, days]
+
+    def handler(_claim, data):
+        return close(**data)
+
+    declare = jobs.declare(for_operation={"serializer": Closing})
+    site.serve(declare(close if jobs.is_task else handler), serializer_class=Closing)
+    account = User.objects.create(username="leaving").pk
+    site.post({"account": account})
+    jobs.work()
+    assert site.post({"account": str(account), "days": "30"}).status_code == 200
+    User.objects.filter(pk=account).delete()
+    assert site.post({"account": account}).json()["result"] == ["pen", account, site.user.pk, 4, 30]
+    assert site.post({"account": account}, key="new").status_code == 400
+
+
+@feature("`Prefer: wait`")
+def test_a_request_waits_for_the_result(jobs, site, restock, monkeypatch, settings):
+    settings.SEKALI_MAX_WAIT = 600
+    monkeypatch.setattr(waiting.stopping, "wait", lambda _: jobs.work())
+    response = site.post(HTTP_PREFER="wait=600", **{"wsgi.multithread": True})
+    assert (response.status_code, response.json()["state"]) == (200, "done")
+    assert response["Preference-Applied"] == "wait=600"
+
+
+@feature("Cancelling a call that waits")
+def test_a_cancelled_call_does_not_run(jobs, site, restock):
+    assert site.cancel(site.post()["Location"]).status_code == 200
+    jobs.work()
+    repeat = site.post().json()
+    assert (repeat["state"], repeat["attempts"]) == ("cancelled", 0)
+
+
+@feature("Quotas and throttles")
+def test_a_quota_refuses_only_new_requests(jobs, site, restock, settings):
+    settings.SEKALI_OWNER_OPEN = 1
+    assert [site.post().status_code for _ in range(2)] == [202, 202]
+    assert problem(site.post(key="new")) == (429, "quota_used_up")
+
+
+@feature("Quotas and throttles")
+def test_a_stopped_kind_refuses_only_new_requests(jobs, site, restock):
+    site.post()
+    KindControl.objects.create(kind=jobs.kind_of(restock).name, accepting=False)
+    assert problem(site.post(key="new")) == (503, "not_accepting")
+    assert site.post().status_code == 202
+
+
+@pytest.fixture
+def two_a_day():
+    class TwoADay(UserRateThrottle):
+        rate = "2/day"
+        cache = LocMemCache(uuid.uuid4().hex, {})
+
+    return [TwoADay]
+
+
+@feature("Quotas and throttles")
+def test_a_repeat_passes_a_throttle_and_uses_no_allowance(jobs, site, restock, two_a_day):
+    site.serve(restock, throttle_classes=two_a_day)
+    assert [site.post(key=key).status_code for key in "aaabbca"] == [202] * 5 + [429, 202]
+    assert site.post({"quantity": 1}, key="a").status_code == 202
+    assert site.post({"quantity": 2}, key="a").status_code == 429
+
+
+@feature("Quotas and throttles")
+def test_a_throttle_counts_refused_requests(jobs, site, restock, two_a_day):
+    site.serve(restock, throttle_classes=two_a_day)
+    responses = site.post(key=None), site.post({"typo": 1}), site.post(key=None), site.post()
+    assert [each.status_code for each in responses] == [400, 400, 429, 429]
+
+
+@feature("Quotas and throttles")
+def test_a_throttle_protects_the_post_of_a_subclass(jobs, site, restock, two_a_day):
+    class Preview(SubmitView):
+        def post(self, *_args, **_kwargs):
+            return Response()
+
+    site.serve(restock, Preview, throttle_classes=two_a_day)
+    assert [site.post().status_code for _ in range(3)] == [200, 200, 429]
+
+
+@feature("OpenAPI")
+def test_the_document_describes_the_body(jobs, site, restock):
+    document = SchemaGenerator(patterns=site.urlpatterns[:1]).get_schema(public=True)
+    post = document["paths"]["/stock/{sku}"]["post"]
+    assert post["tags"] == ["contract"]
+    assert "ContractRestockBody" in json.dumps(post["requestBody"])
+    (body,) = (each for name, each in document["components"]["schemas"].items() if "Body" in name)
+    assert body["properties"].keys() == {"price", "quantity"}
+
+
+@feature("`If-Match` and `precondition`")
+def test_only_an_operation_has_versions(jobs, site, restock):
+    site.serve(restock, has_version=True, current_version=lambda *_: 2)
+    if jobs.is_task:
+        (error,) = site.check()
+        assert "Remove has_version" in error.msg
+    else:
+        assert site.check() == []
+        assert site.post({"expected_version": 1}).status_code == 412
