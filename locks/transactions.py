@@ -49,6 +49,11 @@ def is_in_test_case(connection: Any) -> bool:
     return any(block._from_testcase for block in open_blocks(connection))
 
 
+def is_in_own_block(connection: Any) -> bool:
+    """Whether an ``atomic()`` block is open, apart from those of a ``TestCase``."""
+    return any(not block._from_testcase for block in open_blocks(connection))
+
+
 @contextmanager
 def reopened(connection: Any) -> Iterator[None]:
     """Inside ``commit()``, go on with the ``atomic()`` block that Django has just left.

@@ -181,6 +181,7 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[misc, name-defined]
         signals.task_started.send(type(self), task_result=result)
         context = [base.TaskContext(task_result=result)] if takes_context else []
         try:
+            claim.function = result.task.func
             value = claim.result_of(result.task.func(*context, *args, **kwargs))
             value = invocation.encode_result(normalize_json(value))
         except (ClaimLost, NotReady):

@@ -10,7 +10,7 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, Self
 
-from locks.leases import boot_clock, counters, side_thread
+from locks.leases import boot_clock, counters, early_release, jobs, side_thread
 from locks.leases.backends.interface import Backend, Claim, Refused, Release
 from locks.leases.backends.selection import backend_for
 from locks.leases.errors import LeaseError, LeaseHeld, LeaseLost, LeaseUnavailable
@@ -35,6 +35,8 @@ class Lease:
             for row in rows:
                 lease.check()          # raises LeaseLost once the lease has ended
                 fenced_update(Report.objects.filter(pk=42), lease.fence, body=row.body)
+
+    Put the block around a transaction, and not inside it: the next holder must see the changes.
 
     In a coroutine, use ``async with``, which does not hold up the event loop.
 
@@ -80,6 +82,8 @@ class Lease:
         self._named_owner = owner
         self._backend = backend_for(backend)
         self._on_lost = on_lost
+        # ``@leased`` sets this, so that a warning names the decorated function.
+        self._function_name = ""
         self._reset()
 
     def _reset(self) -> None:
@@ -114,7 +118,9 @@ class Lease:
     @property
     def fence(self) -> int:
         """Greater than every fence given out before, for any key; 0 without a fence."""
-        return self._state.fence
+        state = self._state
+        state.is_fence_used = True
+        return state.fence
 
     @property
     def lost(self) -> bool:
@@ -161,7 +167,9 @@ class Lease:
             before = self._latest
             if before.held:
                 raise LeaseHeld(f"The lease on {self.key!r} is held already.")
-            if not before.released and (before is own or not before.lost):
+            # An object that outlives a job must not take the lease in that job's name.
+            fits = before.may_be_stored or _prefix_of(before) == _prefix_of(state)
+            if fits and not before.released and (before is own or not before.lost):
                 state.claim = before.claim  # the store may have the lease under this owner
             state.lock = before.lock
             self._thread.state = self._latest = state
@@ -200,6 +208,7 @@ class Lease:
         )
         if isinstance(answer, Refused):
             state.refuse()
+            state.refusal = answer
             return answer
         self._release_failed = False
         if not state.grant(answer.fence, sent):
@@ -275,6 +284,9 @@ class Lease:
             self._release_or_log()
             raise
         if not acquired:
+            job, refusal = jobs.current.get(), self._state.refusal
+            if job and refusal:
+                job.wait_if_own(self.key, refusal.holder, refusal.remaining)
             raise LeaseHeld(f"Another owner holds the lease on {self.key!r}.")
         keep_renewed(self._state)
         return self
@@ -283,6 +295,8 @@ class Lease:
         """Release. Raises :class:`LeaseLost` if the block succeeded but the lease was lost."""
         stop_renewing(self._state)
         self._release_or_log()
+        if not self._state.is_fence_used:
+            early_release.warn_if_in_transaction(self.key, self._function_name)
         if error_type is None and self.lost:
             reason = self._state.why_not_held()
             raise LeaseLost(f"The lease on {self.key!r} ended before the work did: {reason}.")
@@ -328,4 +342,8 @@ class Lease:
 
 
 def _new_owner() -> str:
-    return secrets.token_hex(16)
+    return jobs.owner_prefix() + secrets.token_hex(16)
+
+
+def _prefix_of(state: LeaseState) -> str:
+    return state.claim.owner.rpartition("/")[0]

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from enum import Enum
 
 from locks.leases import boot_clock, counters
-from locks.leases.backends.interface import Backend, Claim
+from locks.leases.backends.interface import Backend, Claim, Refused
 from sekali.reporting import GuardedLogger
 
 log = GuardedLogger(__name__)
@@ -38,6 +38,10 @@ class LeaseState:
         self.backend = backend
         self.lock = threading.Lock()
         self.fence = 0
+        #: The holder has read the fence, and so is taken to guard its writes with it.
+        self.is_fence_used = False
+        #: The store's last answer, if another owner had the lease.
+        self.refusal: Refused | None = None
         self._on_lost = on_lost
         self._pid = os.getpid()
         self._phase = _Phase.FREE

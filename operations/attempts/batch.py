@@ -28,9 +28,10 @@ class BatchClaim(Claim):
         if row.others:
             self.details["batch"] = {"size": len(row.items), "first": str(row.id)}
 
-    def load_items(self) -> dict[str, list[Any]]:
+    def load_payload(self) -> dict[str, list[Any]]:
         """Return the handler's argument."""
         (name,) = self.kind.field_names
+        self.items = []
         for row in self.row.items:
             try:
                 payload = invocation.load(self.kind, row)

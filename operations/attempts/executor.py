@@ -6,7 +6,7 @@ import secrets
 import time
 import uuid
 from collections.abc import Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from datetime import datetime
 from functools import partial
 from typing import Any, TypeVar
@@ -21,10 +21,11 @@ from operations.attempts.claim import Claim
 from operations.attempts.endings import AnyEnding, DeliveryOutcome
 from operations.attempts.heartbeat import Heartbeat
 from operations.attempts.release import lease_owner, logging_outage, publish_woken
+from operations.attempts.running_job import RunningJob
 from operations.attempts.session import Session
 from operations.attempts.stored_log import StoredLog
 from operations.choices import Category
-from operations.database import Pipelined, RowLocked, persistently
+from operations.database import DatabaseUnavailable, Pipelined, RowLocked, persistently
 from operations.errors import Cancelled, ClaimLost, NotReady
 from operations.kinds import Kind, invocation, is_kind_name, registry
 from operations.middleware import chain
@@ -117,6 +118,10 @@ class Executor:
                     ending = self.settle(claim, self.admit(claim) or self.run(claim))
             except ClaimLost:
                 ending = None
+                # The handler may have committed since the rescue. A fork of it ends no attempt.
+                if os.getpid() == claim.pid:
+                    with suppress(DatabaseUnavailable):
+                        claim.invalidate_unseen_commits()
             finally:
                 self.release(claim)
             stored_log.store(row)
@@ -195,6 +200,7 @@ class Executor:
     def admit(self, claim: Claim) -> AnyEnding | None:
         """Return the ending of an attempt whose handler must not start."""
         if ending := self._obstacle(claim):
+            claim.is_turned_away = True
             patiently(lambda: rates.refund(claim.row))
             return ending
         crash_point("lease.acquired")
@@ -265,12 +271,12 @@ class Executor:
         with (
             self.heartbeat(claim),
             dependencies.calling(retry=is_retry, waited=waited) as caller,
+            RunningJob(claim),
             chain.around(claim),
         ):
             claim.calls = caller.calls
             caller.began = claim.row.received_at  # the timeline places calls from the claim on
-            batch = claim if isinstance(claim, BatchClaim) else None
-            claim.payload = batch.load_items() if batch else invocation.load(kind, claim.row)
+            claim.payload = claim.load_payload()
             if kind.atomic:
                 with claim.fenced():
                     result = _invoke(claim)
@@ -285,8 +291,8 @@ class Executor:
                 raise RuntimeError("The handler returned with a transaction still open.")
             if claim.ended is None:
                 invocation.invalidated_keys(kind, claim)  # in settle(), its error would be lost
-            if batch:
-                return claim.ended or batch.done_with(result)
+            if isinstance(claim, BatchClaim):
+                return claim.ended or claim.done_with(result)
             if isinstance(result, Done):  # a Celery task's, which has no limit of size
                 return claim.ended or result
             return claim.ended or Done(*invocation.store_result(result))
@@ -316,6 +322,8 @@ class Executor:
     def write(self, claim: Claim, ending: AnyEnding) -> AnyEnding:
         self.session.before_commit(type(ending).__name__)
         claim.reporter.flush()
+        if not isinstance(ending, Done):
+            claim.invalidate_unseen_commits()
         match ending:
             case Done():
                 claim.complete(ending)

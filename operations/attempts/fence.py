@@ -22,12 +22,13 @@ from locks.cache import invalidation_records
 from locks.cache.invalidation import collecting, drop
 from locks.database import database_alias
 from locks.transactions import commit_hooks, run_commit_hooks
-from operations.attempts import soft_time_limit
+from operations.attempts import soft_time_limit, unseen_commits
 from operations.attempts.progress import Reporter
+from operations.attempts.release import logging_outage
 from operations.attempts.session import Session
 from operations.database import DatabaseUnavailable, Pipelined, persistently
 from operations.database.deadline import has_expired, unless_busy
-from operations.errors import ClaimLost, Refused
+from operations.errors import ClaimLost, NotReady, Refused
 from operations.kinds import Kind, Payload, invocation
 from operations.middleware import chain
 from operations.observability.redaction import redact, redact_key
@@ -90,6 +91,12 @@ class FencedClaim:
         self.session = session or Session()
         self.reporter = Reporter(row, self.session)
         self.lease: Lease | None = None
+        # The project's function. A handler of Sekali's that calls such a function puts it here.
+        self.function: object = kind.handler
+        # The leases of ``@leased`` on that function, which end with the open transaction.
+        self.kept_leases: dict[str, Lease] = {}
+        # The attempt ends before its handler has started.
+        self.is_turned_away = False
         self.requested_end: Done | Refusal | None = None
         self.ended: Done | Refusal | None = None
         self.woken: list[Envelope] = []
@@ -100,7 +107,7 @@ class FencedClaim:
         self.next_claim: Callable[[], Pipelined | None] | None = None
         self._invalidated: list[str] = []
         self._interruption: BaseException | None = None
-        self._is_fenced = False
+        self.is_fenced = False
 
     @property
     def evicted(self) -> bool:
@@ -144,9 +151,13 @@ class FencedClaim:
             raise Refused("precondition_failed", "What the request relied on has changed.")
 
     def _request_end(self, ending: Done | Refusal) -> None:
-        if not self._is_fenced:
+        if not self.is_fenced:
             raise RuntimeError("Call finish() and refuse() in a step or in 'with claim.fenced():'.")
         self.requested_end = ending
+
+    def load_payload(self) -> Any:
+        # Returns what the handler receives. Each call reads the model instances in it again.
+        return invocation.load(self.kind, self.row)
 
     def raise_interruption(self) -> None:
         if self._interruption is not None:
@@ -190,19 +201,22 @@ class FencedClaim:
             if longer_wait:
                 longer_wait.close()
             self._committed(self.requested_end, keys)
+            # The next holder must read no stale value, and a later hook may send a job that
+            # needs one of these leases.
+            self.release_kept_leases()
 
         with soft_time_limit.postponed() as interruptible:
             try:
                 with self.session.transaction(step):
                     # First, so that the handler's hooks and follow-ups read no stale value.
                     transaction.on_commit(committed)
-                    self._is_fenced = True
+                    self.is_fenced = True
                     try:
                         with collecting() as collected, interruptible():
                             self.check_precondition()
                             yield
                     finally:
-                        self._is_fenced = False
+                        self.is_fenced = False
                     # A step cannot be a dry run: ``before_fence`` refuses its rollback.
                     if not self.session.rollback_requested or checkpoint:
                         keys += {*invocation.invalidated_keys(self.kind, self), *collected.keys()}
@@ -210,6 +224,7 @@ class FencedClaim:
                         hooks += commit_hooks(self.session.db)
                         longer_wait = self._longer_wait(step) if len(hooks) > 1 else None
                         self._fence(checkpoint, keys)
+                        self._check_kept_leases()
                     elif isinstance(self.requested_end, Refusal):
                         raise Refused(self.requested_end.code, self.requested_end.detail)
             except (OperationalError, InterfaceError, DatabaseUnavailable) as error:
@@ -222,8 +237,28 @@ class FencedClaim:
             finally:
                 if longer_wait:
                     longer_wait.close()
+                self.release_kept_leases()
         if self.ended is None:
             soft_time_limit.raise_if_expired()
+
+    def _check_kept_leases(self) -> None:
+        """Roll back if a lease was lost after the job's function had returned.
+
+        A task's ``autoretry_for`` could not see ``LeaseLost`` any more, so the call waits instead.
+        """
+        for lease in self.kept_leases.values():
+            if not lease.held:
+                why = f"The lease on {lease.key} was lost before the commit."
+                raise NotReady(conf.SEKALI_PARK_DELAY, why)
+
+    def release_kept_leases(self) -> None:
+        # No lease may stay renewed if a time limit interrupts the release of another.
+        for lease in self.kept_leases.values():
+            lease.stop_renewing()
+        while self.kept_leases:
+            _, lease = self.kept_leases.popitem()
+            with logging_outage("lease_not_released"):
+                lease.release()
 
     def _longer_wait(self, step: str) -> ExitStack:
         """Leave a COMMIT only the time limit, if giving up its connection would lose its hooks.
@@ -259,7 +294,7 @@ class FencedClaim:
             checkpoint(with_commit=False)
         if ending is None:
             claims.fence(self.row, _left_to_record(keys))
-        elif not self.session.may_commit_early:
+        elif self.kept_leases or not self.session.may_commit_early:  # leases are checked last
             self._end(ending, keys, Along.NOTHING)
         elif self._project_runs_after_commit():
             self._end(ending, keys, Along.COMMIT)
@@ -301,6 +336,11 @@ class FencedClaim:
         if keys:
             self._invalidated += keys
             drop(keys)
+
+    def invalidate_unseen_commits(self) -> None:
+        # For an attempt that ends without success.
+        if not self.is_turned_away:
+            self._invalidated += unseen_commits.invalidate(self.kind, self)
 
     def settle(
         self,

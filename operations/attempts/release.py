@@ -6,6 +6,7 @@ from contextlib import contextmanager
 
 import locks
 from locks.leases.backends.interface import HeldLease
+from operations.attempts import unseen_commits
 from operations.broker import get_broker
 from operations.observability import logs
 from operations.states import claims
@@ -54,6 +55,7 @@ def complete_rescue(
             logging_outage("lease_not_released"),
         ):
             log.warning("operation_rescued", extra={"state": operation.state.value})
+            unseen_commits.invalidate_for_lost(operation.id, operation.kind)
             if operation.resource:
                 locks.release(operation.resource, lease_owner(operation.id, operation.claimed_by))
     if woken:

@@ -51,6 +51,7 @@ def on_failure_of(kind: Kind, callback: Callable[..., Any], defaults: Mapping[st
             enqueuer = using(owner=claim.owner_id, scope=claim.scope, priority=claim.row.priority)
             enqueuer.enqueue(*data, **arguments)
             return None
+        claim.function = callback
         result = callback(*([claim] if takes_claim else []), *data, **arguments)
         return _awaited(result) if inspect.isawaitable(result) else None
 

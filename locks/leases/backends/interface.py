@@ -32,10 +32,12 @@ class Refused:
     """Another owner has the key, for ``remaining`` seconds unless it renews the lease.
 
     ``waiting``: number of owners that wait for the key, as far as the store counts them.
+    ``holder``: the token of that other owner; empty if the store does not tell.
     """
 
     remaining: float
     waiting: int
+    holder: str = ""
 
 
 class Release(Enum):

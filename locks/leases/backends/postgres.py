@@ -43,9 +43,9 @@ class PostgresBackend:
         WHERE key = %(key)s AND (owner = %(owner)s OR expires_at <= clock_timestamp())
         RETURNING fence
     )
-    SELECT fence, NULL FROM granted
+    SELECT fence, NULL, NULL FROM granted
     UNION ALL
-    SELECT NULL, extract(epoch FROM expires_at - clock_timestamp())::float8 FROM locks_lease
+    SELECT NULL, extract(epoch FROM expires_at - clock_timestamp())::float8, owner FROM locks_lease
     WHERE key = %(key)s AND NOT EXISTS (SELECT FROM granted)
     """
 
@@ -71,10 +71,10 @@ class PostgresBackend:
             rows = _run(self._ACQUIRE, parameters)
         if not rows:
             raise LeaseUnavailable(f"The row of {claim.key!r} was pruned meanwhile.")
-        fence, remaining = rows[0]
+        fence, remaining, holder = rows[0]
         if fence is not None:
             return Granted(fence)
-        return Refused(remaining=max(0.0, remaining), waiting=0)
+        return Refused(remaining=max(0.0, remaining), waiting=0, holder=holder)
 
     _RENEW = """
     UPDATE locks_lease AS held

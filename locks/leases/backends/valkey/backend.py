@@ -69,7 +69,7 @@ class ValkeyBackend:
                 answer = _with_new_fences(ask, patience=claim.ttl)
         if answer[0] == b"granted":
             return Granted(int(answer[1]))
-        return Refused(remaining=answer[1] / 1000, waiting=answer[2])
+        return Refused(remaining=answer[1] / 1000, waiting=answer[2], holder=answer[3].decode())
 
     def _ask(
         self, claim: Claim, fenced: bool, wait: float, block: str, counts: list[str | int]

@@ -13,9 +13,9 @@
 -- ARGV[6]  '' or a new block from the database: 'first last mark', with the mark of its request
 -- ARGV[7…] counters to add: name, amount, name, amount, …
 --
--- Returns  {'granted', fence}           fence is '0' for a lease without one
---          {'held', ms left, waiters}   another owner holds it
---          {'block', mark}              fetch a block, then call again with it and the mark
+-- Returns  {'granted', fence}                  fence is '0' for a lease without one
+--          {'held', ms left, waiters, owner}   another owner holds it
+--          {'block', mark}                     fetch a block, then call again with it and the mark
 --
 -- If the first answer was lost and the same owner calls again, it gets the same lease with the
 -- same fence. An expired lease has no owner, because its key is gone.
@@ -55,7 +55,7 @@ if owner then
     redis.call('ZREM', KEYS[2], ARGV[1])
   end
   count()
-  return {'held', redis.call('PTTL', KEYS[1]), redis.call('ZCARD', KEYS[2])}
+  return {'held', redis.call('PTTL', KEYS[1]), redis.call('ZCARD', KEYS[2]), owner}
 end
 
 local fence = '0'

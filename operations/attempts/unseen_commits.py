@@ -1,0 +1,65 @@
+"""Applies ``invalidates=`` after an attempt that has not succeeded.
+
+A handler that is not atomic commits where Sekali does not see it, and so does every Celery task or
+its hooks. However such an attempt ends, it may have changed the source of a cached value.
+"""
+
+import uuid
+from contextlib import suppress
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+
+from locks.cache import invalidation_records
+from locks.cache.invalidation import drop
+from operations.database import DatabaseUnavailable, persistently
+from operations.kinds import Kind, invocation, registry
+from operations.models import Operation
+from operations.observability import logs
+
+log = logs.get_logger(__name__)
+
+
+def invalidate(kind: Kind, claim: Any) -> list[str]:
+    """Delete the kind's entries, record them for the dispatcher, and return their keys."""
+    if not _applies_to(kind):
+        return []
+    try:
+        keys = invocation.invalidated_keys(kind, claim)
+    except Exception as error:  # noqa: BLE001  (the attempt must still get its own ending)
+        _log_skipped(kind, error)
+        return []
+    if keys:
+        drop(keys)
+        persistently(partial(invalidation_records.record, keys))
+    return keys
+
+
+def invalidate_for_lost(id: uuid.UUID, kind_name: str) -> None:
+    """Do the same for an attempt that stores no ending, because its process is gone."""
+    kind = registry.find(kind_name)
+    if kind is None or not _applies_to(kind):
+        return
+    try:
+        row = persistently(Operation.objects.filter(pk=id).first)
+        if row is not None:
+            invalidate(kind, _as_claim(kind, row))
+    except DatabaseUnavailable as error:
+        _log_skipped(kind, error)
+
+
+def _applies_to(kind: Kind) -> bool:
+    return bool(kind.invalidates) and not kind.atomic
+
+
+def _as_claim(kind: Kind, row: Operation) -> SimpleNamespace:
+    """Return what the templates of ``invalidates=`` read from a claim, or from that of a batch."""
+    item = SimpleNamespace(id=row.pk, owner_id=row.owner_id, row=row, payload=row.payload)
+    # The attempt may have deleted a row among its arguments. The JSON still has its primary key.
+    with suppress(Exception):
+        item.payload = invocation.load(kind, row)
+    return SimpleNamespace(items=[item]) if kind.batch else item
+
+
+def _log_skipped(kind: Kind, error: Exception) -> None:
+    log.warning("invalidation_skipped", extra={"task": kind.name, "reason": str(error)})
