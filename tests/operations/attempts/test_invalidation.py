@@ -70,10 +70,10 @@ def test_an_attempt_without_effect_invalidates_nothing(counter: None, step: str)
 def test_every_fenced_transaction_invalidates(counter: None) -> None:
     """The first one has committed, although a later step fails."""
     attempt("scripted.cached-split", "dependency")
-    assert InvalidationRecord.objects.count() == 1
+    assert InvalidationRecord.objects.count() == 2, "for the transaction, and for the failure"
     assert COUNTER.get(name="a") == 2
     attempt("scripted.cached-split")
-    assert InvalidationRecord.objects.count() == 3
+    assert InvalidationRecord.objects.count() == 4
     assert COUNTER.get(name="a") == 4
 
 
