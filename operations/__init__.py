@@ -29,19 +29,26 @@ if TYPE_CHECKING:
         UnknownKind,
         UnusableAnswer,
     )
+    from operations.python_api.current_claim import current_claim
     from operations.python_api.decorator import operation
     from operations.python_api.enqueueing import Enqueuer
     from operations.python_api.handles import Handle, Progress
     from operations.submission import submit
 else:
     _HOMES = ("errors", "database", "submission", "python_api.handles", "dependencies")
-    _API = ("python_api.enqueueing", "attempts.claim", "python_api.decorator")
+    _API = (
+        "python_api.current_claim",
+        "python_api.enqueueing",
+        "attempts.claim",
+        "python_api.decorator",
+    )
     __getattr__ = lazy.exports(__name__, *_HOMES, *_API)
 
 __all__ = [
     # registering a kind
     "Claim",
     "Dependency",
+    "current_claim",
     "operation",
     # starting an operation from code
     "Enqueuer",

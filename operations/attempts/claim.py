@@ -243,9 +243,9 @@ class Claim(FencedClaim):
             self._check_errand.send()
             return
         found = self.session.execute(steps.IS_CANCELLED, claim_parameters(self.row)).fetchone()
-        self._go_on_unless(None if found is None else found[0])
+        self.go_on_unless(None if found is None else found[0])
 
-    def _go_on_unless(self, is_cancelled: bool | None) -> None:
+    def go_on_unless(self, is_cancelled: bool | None) -> None:
         if is_cancelled is None:
             raise ClaimLost(self.id)
         if is_cancelled:
@@ -283,6 +283,12 @@ class Claim(FencedClaim):
         if rows := self._errors.behind(error):
             persistently(lambda: steps.forget(self.row, rows), patience=conf.SEKALI_CLAIM_TTL)
             self._errors.is_retried = True
+
+    def forget_interruption(self) -> None:
+        # Celery has reported how its task has ended, so an error of a step cannot change that.
+        if self._interruption is not None:
+            self._errors.disown(self._interruption)
+            self._interruption = None
 
     def note_raised(self, error: BaseException) -> None:
         """Keep an error for :meth:`drop_tracebacks`. A project's Celery worker frees its own."""
@@ -374,7 +380,7 @@ class Claim(FencedClaim):
         if self._enter(name, "call"):
             return None
         with self._noting_errors(name):
-            self._go_on_unless(persistently(partial(steps.is_cancelled, self.row)))
+            self.go_on_unless(persistently(partial(steps.is_cancelled, self.row)))
             if not self.effects_began:  # even a call that fails may need compensation
                 persistently(lambda: fence(self.row))
                 self.effects_began = True

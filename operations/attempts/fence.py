@@ -363,6 +363,7 @@ class FencedClaim:
             invalidated=_left_to_record(invalidated),
             details={name: values for name, values in details.items() if values},
             is_last=is_last,
+            has_steps=getattr(self.kind.handler, "has_steps", False),
             next_claim=next_claim,
         )
 

@@ -28,6 +28,7 @@ from operations.states.shared_sql import (
     for_a_batch,
     invalidation_parameters,
 )
+from operations.states.task_payloads import ERASE_STEPS
 from sekali.celery_kinds import CELERY_PREFIX
 
 #: A Celery caller has read the result in its result backend, and has already called ``forget()``.
@@ -79,6 +80,9 @@ SETTLE = f"{_SETTLED} SELECT FROM freed"
 SETTLE_LAST = f"{_SETTLED} SELECT operations_abort('{LOST}') WHERE NOT EXISTS (SELECT FROM freed)"
 #: A statement of its own, since the triggers of dead letters also run when no row is inserted.
 SETTLE_DEAD = f"{_SETTLED}, letter AS ({INSERT_DEAD_LETTERS}) SELECT FROM freed"
+#: Any earlier statement would take the results from an attempt that may still have to resume.
+SETTLE_ERASING_STEPS = f"""{_SETTLED}, {ERASE_STEPS.format(ids="ARRAY(SELECT id FROM freed)")}
+SELECT FROM freed"""
 
 
 def settle(
@@ -90,6 +94,7 @@ def settle(
     details: dict[str, Any] | None = None,
     commit: bool = False,  # noqa: ARG001
     is_last: bool = False,
+    has_steps: bool = False,
     next_claim: Callable[[], Pipelined | None] | None = None,
 ) -> list[Envelope]:
     """End the attempt, write its history, and wake the next operation on its resource.
@@ -99,6 +104,7 @@ def settle(
     :param details: what the history keeps of the attempt besides
     :param commit: deprecated and ignored; the enclosing ``atomic()`` commits
     :param is_last: no statement follows in this transaction, so it may commit at once
+    :param has_steps: it is a Celery task with steps, whose results are erased with its arguments
     :param next_claim: returns the worker's next claim, to send behind that commit. A freed
         resource may change what is next, so then the statement that wakes it goes instead
     :returns: messages to publish after the commit
@@ -118,6 +124,8 @@ def settle(
         **invalidation_parameters(invalidated),
     }
     statement = SETTLE_DEAD if isinstance(ending, Dead) else SETTLE
+    if has_steps and isinstance(ending, Done | Refusal) and ending.payload:
+        statement = SETTLE_ERASING_STEPS
     if claim.others:
         _settle_batch(claim, ending, statement, parameters)
     elif is_last and statement is SETTLE:

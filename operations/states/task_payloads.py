@@ -12,6 +12,7 @@ from datetime import datetime, timedelta
 from operations.database import Row, execute, fetch_all, fetch_one
 from operations.states.claimed_row import ClaimedRow
 from operations.states.shared_sql import CLAIM_IS_HELD, claim_parameters
+from operations.states.steps import ERROR
 
 LAST_NOTE = """
 SELECT details ->> 'celery' AS note FROM operations_attempt
@@ -104,15 +105,23 @@ WHERE payload -> 'celery' ? 'delivery_info' AND state IN ('done', 'failed') AND 
   AND finished_at >= %(after)s AND finished_at < statement_timestamp() - %(age)s
 ORDER BY finished_at LIMIT %(limit)s
 """
+#: Two parts of a ``WITH``. The results of steps, and the errors that a task has caught from them,
+#: may quote its arguments. The names and times of the steps stay.
+ERASE_STEPS = f"""step_results AS (
+    UPDATE operations_step SET result = 'null'
+    WHERE operation_id = ANY({{ids}}) AND type <> '{ERROR}'
+), step_errors AS (
+    DELETE FROM operations_step WHERE operation_id = ANY({{ids}}) AND type = '{ERROR}'
+)"""
 #: Each retry has left its arguments in a note, and each edit in a dead letter.
-_ERASE = """
+_ERASE = f"""
 WITH retries AS (
     UPDATE operations_attempt SET details = details - 'celery'
     WHERE operation_id = ANY(%(ids)s) AND outcome = 'retry' AND details ? 'celery'
 ), edits AS (
     UPDATE operations_deadletter SET replaced_payload = %(erased)s::jsonb -> operation_id::text
     WHERE operation_id = ANY(%(ids)s) AND replaced_payload IS NOT NULL
-)
+), {ERASE_STEPS.format(ids="%(ids)s")}
 UPDATE operations_operation SET payload = %(erased)s::jsonb -> id::text, validated = ''
 WHERE id = ANY(%(ids)s)
 """

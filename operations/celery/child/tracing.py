@@ -20,6 +20,7 @@ from operations.celery.caller.hooks import install_for_attempts, store_calls_on_
 from operations.celery.calls import codec, hiding
 from operations.celery.calls.message import Message
 from operations.celery.child.run_endings import ending_of_run, reported_failure
+from operations.celery.child.task_claim import Abandoned
 from operations.celery.tasks import outcomes, places
 from operations.celery.tasks.running import (
     DeliveredMessage,
@@ -58,6 +59,7 @@ def run(task: Any, claim: Claim) -> Done:
     if places.follows_stopped(claim, request):
         raise Cancelled
     this = Run(task, claim, request, args)
+    claim.function = task.run
     calling_attempt.current().can_wait = outcomes.waits_for_dependencies(this)
     if (failure := _kept_failure(this)) is not None:
         this.state, this.error, this.reported = states.IGNORED, Ignore(), (states.FAILURE, failure)
@@ -169,6 +171,8 @@ def _trace(this: Run, args: Any, kwargs: Any, delivery: DeliveredMessage | None)
     try:
         with this.entered():
             outcome = tracer(this.request["id"], args, kwargs, this.request)
+    except Abandoned:
+        raise ClaimLost(this.claim.id) from None
     except Exception as error:  # noqa: BLE001  (from a hook, or from the handling of an error)
         _roll_back(this)
         outcome = this.error = error
@@ -176,6 +180,8 @@ def _trace(this: Run, args: Any, kwargs: Any, delivery: DeliveredMessage | None)
     else:
         if outcome.info is not None:
             this.state, this.error = outcome.info.state, outcome.info.retval
+    finally:
+        this.claim.forget_interruption()
     if isinstance(this.error, BaseException):  # ``Retry`` and ``Ignore`` end here
         this.claim.note_raised(this.error)
     if delivery:
@@ -213,6 +219,7 @@ def _roll_back(this: Run) -> None:
         transaction.set_rollback(True)
         this.savepoint.close()
         this.savepoint = this.success = None
+        this.claim.release_kept_leases()
 
 
 def _committing(task: Any, function: Callable[..., Any]) -> Callable[..., Any]:

@@ -140,6 +140,10 @@ def is_switched_on(task: Any, switch: str) -> bool:
     return bool(options_of(task).get(switch, True))
 
 
+def has_steps(task: Any) -> bool:
+    return bool(options_of(task).get("steps"))
+
+
 def options_needing_row(task: Any) -> set[str]:
     """The task's options that change how it runs, and work only if its call is stored."""
     return options_of(task).keys() - _HARMLESS
