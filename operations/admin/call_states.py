@@ -5,12 +5,12 @@ from typing import Any, NamedTuple
 from uuid import UUID
 
 from django.db import OperationalError
-from django.db.models import Case, Value, When
+from django.db.models import QuerySet
 from psycopg.errors import QueryCanceled
 
 from operations.admin.pages import capped
 from operations.admin.read_only import COUNTED, bounded_count, bounded_queries
-from operations.admin.search import STATES, listed
+from operations.admin.search import listed
 from operations.celery.canvas.outline import CallRow
 from operations.controls import bounded
 from operations.models import Operation
@@ -45,8 +45,10 @@ def state_of(call: Operation | CallRow) -> str:
     return "retrying" if call.attempts else "queued"
 
 
-#: The same as :func:`state_of`, for a query.
-STATE = Case(*(When(STATES[state], then=Value(state)) for state in MEANINGS))
+def states_of(calls: QuerySet[Operation]) -> dict[UUID, str]:
+    """The state of each of these calls by its id. Only the columns that decide it are read."""
+    rows: Any = calls.values_list("id", "state", "asleep", "waiting", "attempts", named=True)
+    return {call.id: state_of(call) for call in rows}
 
 
 class Count(NamedTuple):
@@ -75,7 +77,7 @@ def row(values: dict[str, Any], ids: list[UUID], *, is_complete: bool) -> list[d
         counts[chosen] = Count(len(ids), is_complete)
     elif is_complete or values["q"]:
         with bounded_queries():
-            found = Counter(call_filter.with_ids(ids).values_list(STATE, flat=True))
+            found = Counter(states_of(call_filter.with_ids(ids)).values())
         counts = {state: Count(found[state], is_complete) for state in covered}
     if not values["q"]:  # a search may take seconds, so it is not repeated for other states
         counts |= _count_each([state for state in MEANINGS if state not in counts], values)

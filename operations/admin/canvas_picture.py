@@ -73,7 +73,7 @@ def _drawn(box: Box, centre: int, top: int, shown: uuid.UUID) -> dict[str, Any]:
         "name": box.name,
         "label": Truncator(box.name.rpartition(".")[2]).chars(room // LETTER),
         "summary": box.summary(lambda call: state_label(state_of(call))),
-        "state": "unsent" if box.unsent else next(iter(box.counts)),
+        "state": "unsent" if box.unsent else next(iter(box.counts())),
         "is_shown": any(call.id == shown for call in box.calls),
         "call": box.calls[0] if len(box.calls) == 1 else None,
         "group": box.calls[0].place.get("group") if box.calls else None,
@@ -83,7 +83,7 @@ def _drawn(box: Box, centre: int, top: int, shown: uuid.UUID) -> dict[str, Any]:
 
 def _bar(box: Box, room: int) -> list[tuple[str, int, int]]:
     """The state, start and width of each segment. One part in ten thousand still shows."""
-    least, start, segments, counts = 4, PADDING, [], box.counts
+    least, start, segments, counts = 4, PADDING, [], box.counts()
     for state, count in reversed(counts.items()):
         width = least + (room - least * len(counts)) * count // box.size
         segments.append((state, start, width))

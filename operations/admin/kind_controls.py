@@ -16,9 +16,10 @@ from operations.admin.pages import capped, decisions, finish, refuse, show, with
 from operations.admin.pause_page import pause_page
 from operations.admin.plain_number import PlainNumber
 from operations.admin.reason_field import ReasonField
+from operations.admin.task_health import examine_tasks
 from operations.controls import kind_controls, kind_names
 from operations.dead_letters import access
-from operations.diagnostics.doctor.kinds import KindHealth, examine_kinds
+from operations.diagnostics.doctor.kinds import KindHealth
 from operations.diagnostics.figures import kind_status, pause_notes
 from operations.models import KindControl
 from operations.selection.letter_filter import LetterFilter
@@ -122,7 +123,7 @@ class KindControlAdmin(GuardedAdmin):
             raise PermissionDenied
         if request.GET:
             return refuse(request, "This list has no filters.")
-        kinds = in_use(examine_kinds())
+        kinds = in_use(examine_tasks())
         rows = [(kind, None) for kind in kinds]
         page = show(request, self.admin_site, "kinds", "Tasks", kinds=kinds, rows=rows)
         return with_context(page, extra_context)
@@ -137,7 +138,7 @@ class KindControlAdmin(GuardedAdmin):
             "title": kind_names.label(name),
             "subtitle": None,
             "is_task": kind_names.is_task(name),
-            "kind": next((one for one in examine_kinds() if one.status.kind == name), None),
+            "kind": next((one for one in examine_tasks() if one.status.kind == name), None),
             "letters": capped(letters, COUNTED),
             "charts": charts(period, name),
             "period": period,

@@ -31,7 +31,7 @@ from operations.admin.situation import situation
 from operations.admin.terminate_page import terminate_page
 from operations.admin.timeline import timeline
 from operations.celery.calls.finding import in_canvas_with
-from operations.celery.tasks.describing import HOW_TO_KEEP, Call, erases_arguments
+from operations.celery.tasks.describing import HOW_TO_KEEP, Call, arguments_line, erases_arguments
 from operations.choices import BulkAction, Outcome, State
 from operations.controls import kind_names
 from operations.controls.operation_conditions import STATES, UNFINISHED
@@ -39,6 +39,7 @@ from operations.dead_letters import effects
 from operations.dead_letters.access import CANCEL, RUN_AGAIN, VIEW_SENSITIVE
 from operations.diagnostics.figures.history import (
     find,
+    killed_runs,
     links,
     local_log,
     progress_text,
@@ -88,6 +89,10 @@ _CALL_COLUMNS: dict[str, tuple[str, ...]] = {
 class OperationAdmin(ReadOnlyAdmin):
     filter_form = OperationSearchForm
     change_list_template = "operations/operations.html"
+    search_help_text = (
+        "The search finds a whole id, idempotency key, request id, owner or resource, a task's "
+        "name, or the whole value of an argument. Hidden values are never found."
+    )
     actions = ("run_now", "run_again", "cancel")
     action_permissions: ClassVar = {"run_now": RUN_NOW, "run_again": RUN_AGAIN, "cancel": CANCEL}
 
@@ -116,17 +121,10 @@ class OperationAdmin(ReadOnlyAdmin):
             more = _CALL_COLUMNS.get(state, ("run_time", "accepted"))
             return ("task", "status", "arguments", "runs_on", *more)
         more = _COLUMNS.get(state, ("key", "attempts", "accepted"))
-        return (
-            "operation",
-            "status",
-            *(["arguments"] if "task" in sorts else []),
-            "belongs_to",
-            *more,
-        )
+        return ("operation", "status", "arguments", "belongs_to", *more)
 
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
         context = {
-            "has_tasks": "task" in _sorts(),
             "has_operations": "operation" in _sorts(),
             "how_to_keep": HOW_TO_KEEP if erases_arguments() else "",
         }
@@ -201,11 +199,10 @@ class OperationAdmin(ReadOnlyAdmin):
         return self.operation(row)
 
     def arguments(self, row: Any) -> str:
-        if (call := Call.of(row)) is None:
-            return ""
-        style = "note" if call.is_erased else "values"
-        values = format_html('<div class="{}">{}</div>', style, Truncator(call.line).chars(200))
-        if row.state == State.DONE or not row.errors:
+        call, line = Call.of(row), Truncator(arguments_line(row)).chars(200)
+        style = "note" if call and call.is_erased else "values"
+        values = format_html('<div class="{}">{}</div>', style, line)
+        if not call or row.state == State.DONE or not row.errors:
             return values
         error = row.errors[0]
         return two_lines(values, f"{error.error_type}: {redacted(row, error.message)}")
@@ -348,6 +345,7 @@ class OperationAdmin(ReadOnlyAdmin):
             blocked_by=blocked_by(operation),
             values=values,
             logs=[(log, local_log(log)) for log in logs],
+            killed_runs=killed_runs(operation),
             links=links(operation),
             timeline=timeline(operation, sensitive=sensitive),
             effects=effects.described(operation),

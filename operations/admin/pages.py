@@ -58,9 +58,9 @@ def _escape(response: HttpResponse) -> None:
     response.content = "".join(parts)
 
 
-def refuse(request: HttpRequest, error: object) -> HttpResponse:
+def refuse(request: HttpRequest, error: object, **context: Any) -> HttpResponse:
     """Respond with 400 and no rows, so that nobody acts on the wrong ones."""
-    response = show(request, admin.site, "page", "Cannot show this list", error=error)
+    response = show(request, admin.site, "page", "Cannot show this list", error=error, **context)
     response.status_code = 400
     return response
 

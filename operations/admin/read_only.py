@@ -17,6 +17,7 @@ from django.utils.text import capfirst
 from psycopg.errors import QueryCanceled
 
 from locks.admin import read_only
+from operations.admin.filter_bar import FilterBar
 from operations.admin.pages import capped, finish, refuse
 from operations.controls import bounded
 from operations.dead_letters import access
@@ -59,6 +60,7 @@ class StrictChangeList(ChangeList):
         if hasattr(self, "queryset"):  # an action asks again, outside bounded_queries()
             return self.queryset.all()
         self.form = self.model_admin.filter_form(single_values(request.GET))
+        self.filter_bar = FilterBar(self.form)
         unknown = set(self.get_filters_params())
         for spec in self.get_filters(request)[0]:
             unknown.difference_update(spec.expected_parameters())
@@ -124,11 +126,11 @@ class ListAdmin(read_only.GuardedAdmin):
         except forms.ValidationError:
             return refuse(request, "The selection is invalid.")
         except InvalidFilter as error:
-            return refuse(request, error)
+            return self._refuse_filters(request, error)
         except OperationalError as error:
             if not isinstance(error.__cause__, QueryCanceled):
                 raise
-            return refuse(request, "This query took too long. Narrow the filters.")
+            return self._refuse_filters(request, "This query took too long. Narrow the filters.")
         data = getattr(response, "context_data", {})
         if isinstance(response, TemplateResponse) and "cl" in data:
             if data["cl"].result_count > COUNTED:
@@ -136,6 +138,14 @@ class ListAdmin(read_only.GuardedAdmin):
                 data["selection_note_all"] = "All matching rows are selected"
             finish(request, response)
         return response
+
+    def _refuse_filters(self, request: HttpRequest, error: object) -> HttpResponse:
+        """Show the error above the form with what was typed, so that it can be corrected."""
+        try:
+            form = self.filter_form(request.GET.dict())
+        except InvalidFilter:
+            return refuse(request, error)
+        return refuse(request, error, bar=FilterBar(form), opts=self.opts)
 
 
 class ReadOnlyAdmin(ListAdmin, read_only.ReadOnlyAdmin):

@@ -9,7 +9,7 @@ from django.db.models import QuerySet
 from django.http import HttpRequest, HttpResponse
 from django.utils.html import format_html
 
-from operations.admin.call_states import STATE
+from operations.admin.call_states import states_of
 from operations.admin.confirmation import author_of, confirm
 from operations.admin.pages import badge, link, relative, two_lines
 from operations.controls import audit, kind_names
@@ -37,7 +37,7 @@ def status_of(row: Schedule | StoredSchedule) -> str:
 class ScheduleColumns:
     def annotate_page(self, rows: list[Any]) -> None:
         last = Operation.objects.filter(pk__in=[row.last_operation for row in rows])
-        states = dict(last.values_list("pk", STATE))
+        states = states_of(last)
         late = overdue.overdue()
         for row in rows:
             row.last_state, row.is_overdue = states.get(row.last_operation), row.name in late

@@ -9,7 +9,7 @@ from django.db.models import Q, QuerySet, Value
 from django.http import HttpRequest, HttpResponse
 from django.utils.html import format_html
 
-from operations.admin.call_states import STATE
+from operations.admin.call_states import states_of
 from operations.admin.read_only import ReadOnlyAdmin, SearchForm, StrictChangeList
 from operations.admin.schedule_actions import (
     ACTIONS,
@@ -129,12 +129,12 @@ def _beat(search: str) -> dict[str, Any]:
     ids = [entry.last_task_id for entry in shown if entry.last_task_id]
     named = Q(pk__in=set(map(task_ids.operation_id_of, ids)) - {None})
     named |= Q(request_id__in=[request_id_of(id) for id in ids])
-    calls = (
-        Operation.objects.filter(named)
-        .order_by("seq")
-        .values("pk", "payload__celery__id", shown=STATE)
-    )
-    last = {call["payload__celery__id"]: call for call in calls}
+    calls = Operation.objects.filter(named).order_by("seq")
+    states = states_of(calls)
+    last = {
+        task_id: {"pk": pk, "shown": states[pk]}
+        for pk, task_id in calls.filter(pk__in=states).values_list("pk", "payload__celery__id")
+    }
     return {
         "beat_entries": [(entry, last.get(entry.last_task_id)) for entry in shown],
         "more_beat_entries": len(found) - len(shown),

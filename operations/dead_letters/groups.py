@@ -175,3 +175,10 @@ def look_after(
 def _care(group: LetterGroup) -> dict[str, Any]:
     muted = group.muted_until.isoformat() if group.muted_until else None
     return {"assignee": group.assignee_id, "note": group.note, "muted_until": muted}
+
+
+def described(signature: str) -> str:
+    """The error of the group with this signature, or the signature if there is no such group."""
+    for group in filtered(list(LetterGroup.objects.filter(pk=signature))):
+        return f"{group.error_type or group.category}: {group.message}"
+    return signature

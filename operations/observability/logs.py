@@ -25,6 +25,7 @@ from operations.observability import tracebacks, traces
 from operations.observability.redaction import redact, redact_value
 from operations.observability.stored_text import TEXT_LIMIT
 from operations.observability.visible_text import visible
+from sekali.celery_kinds import CELERY_PREFIX
 from sekali.reporting import GuardedLogger, completers
 from sekali.task_ids import task_id_of
 
@@ -149,12 +150,28 @@ def _extra_of(record: logging.LogRecord) -> dict[str, object]:
 
 
 def plain_text(record: logging.LogRecord) -> str:
-    """The message, the fields of ``extra`` and the traceback, without secrets."""
-    extra = {name: value for name, value in _extra_of(record).items() if name not in _IDS}
+    """The message, the fields of ``extra`` and the traceback, without secrets.
+
+    This is for a call's own page, so it omits that call's ids, and the private fields of libraries.
+    """
+    omitted = {*_IDS, *_fields_naming_own_task(record)}
+    extra = {
+        name: value
+        for name, value in _extra_of(record).items()
+        if name not in omitted and not str(name).startswith("_")
+    }
     text = " ".join([event_of(record), *(f"{n}={_shown(v)}" for n, v in extra.items())])
     if record.exc_info and record.exc_info[1] is not None:
         text += "\n" + _traceback_of(record)
     return text
+
+
+def _fields_naming_own_task(record: logging.LogRecord) -> tuple[str, ...]:
+    """Celery's formatter adds these fields to a record, as ``???`` if it knows of no task."""
+    task = current("kind").removeprefix(CELERY_PREFIX).partition("@")[0]
+    if getattr(record, "task_name", None) in (task, "???"):
+        return "task_id", "task_name"
+    return ("task_id",) if getattr(record, "task_id", None) == current("job_id") else ()
 
 
 class JSONFormatter(logging.Formatter):

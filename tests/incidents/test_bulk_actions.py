@@ -73,6 +73,7 @@ def test_a_run_that_succeeded_with_a_wrong_result(shop, page):
         "Operation.objects.filter(pk=row.pk).update(payload=erased(row.payload))"
     )
     show_calls(page, "price_order", "Done")
+    page.get_by_text("More filters").click()
     page.get_by_label("Argument").fill("order_id=7")
     page.get_by_label("Accepted").select_option(label="Last day")
     click(page, "Search")

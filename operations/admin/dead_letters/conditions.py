@@ -7,7 +7,6 @@ from django.utils.text import Truncator
 from operations.admin.pages import local_text
 from operations.controls import kind_names
 from operations.dead_letters import groups
-from operations.models import LetterGroup
 
 #: Characters of a value that are shown. There may be a thousand ids.
 LONGEST = 100
@@ -24,7 +23,5 @@ def conditions(query: Mapping[str, str]) -> list[tuple[str, str]]:
     if "kind" in shown:
         shown["task"] = kind_names.label(shown.pop("kind"))
     if signature := shown.pop("group", ""):
-        shown["cause"] = signature
-        for group in groups.filtered(list(LetterGroup.objects.filter(pk=signature))):
-            shown["cause"] = f"{group.error_type or group.category}: {group.message}"
+        shown["cause"] = groups.described(signature)
     return [(name, Truncator(value).chars(LONGEST)) for name, value in shown.items()]

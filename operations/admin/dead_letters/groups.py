@@ -20,6 +20,7 @@ from operations.celery.tasks.describing import Call
 from operations.controls import kind_names
 from operations.dead_letters import access, groups
 from operations.diagnostics.figures.history import links, redacted
+from operations.kinds.printed_times import PrintedOrRelativeTime
 from operations.models import DeadLetter, LetterGroup
 from operations.selection.filter_fields import TypedKindName
 from operations.selection.letter_filter import LetterFilter
@@ -43,7 +44,7 @@ class CareForm(LateForm, forms.Form):
     note = forms.CharField(
         required=False, max_length=5_000, widget=forms.Textarea(attrs={"rows": 3})
     )
-    muted_until = forms.DateTimeField(
+    muted_until = PrintedOrRelativeTime(
         required=False,
         help_text="Hide the group in the list until then, e.g. 2026-01-31T08:00Z.",
     )
@@ -102,7 +103,7 @@ class LetterGroupAdmin(ReadOnlyAdmin):
 
     def cause(self, group: LetterGroup) -> str:
         name = " · ".join(filter(None, (group.error_type, group.category, group.dependency)))
-        return two_lines(name, "Newest: " * (group.total > 1) + group.message)
+        return two_lines(name, _message_of(group))
 
     @admin.display(description="Tasks")
     def of_kinds(self, group: LetterGroup) -> str:
@@ -161,6 +162,7 @@ class LetterGroupAdmin(ReadOnlyAdmin):
             f"{group.error_type or group.category} in {self.of_kinds(group) or 'messages'}",
             parents=[(reverse("admin:operations_lettergroup_changelist"), "Causes")],
             group=group,
+            message=_message_of(group),
             kinds=self.of_kinds(group),
             samples=samples,
             newest=_newest(letters, sensitive=request.user.has_perm(access.VIEW_SENSITIVE))
@@ -171,8 +173,13 @@ class LetterGroupAdmin(ReadOnlyAdmin):
         )
 
 
+def _message_of(group: LetterGroup) -> str:
+    """A group keeps the message of its newest letter. The other letters may have other values."""
+    return f"Newest: {group.message}" if group.total > 1 else group.message
+
+
 def _newest(letters: QuerySet[DeadLetter], *, sensitive: bool) -> dict[str, Any]:
-    """All about the newest of these; empty: there is none."""
+    """Return the details of the newest dead letter, which are empty if there is no letter."""
     letter = DeadLetter.objects.filter(pk__in=letters[:1]).select_related("operation").first()
     if letter is None:
         return {}

@@ -11,14 +11,13 @@ from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
 from django.urls import URLPattern, path, reverse
 
 from operations.admin.dead_letters import way_back
-from operations.admin.dead_letters.conditions import conditions
 from operations.admin.dead_letters.decide import decide_page
 from operations.admin.dead_letters.edit import edit_page
 from operations.admin.pages import badge, link, payload_text, relative, show, two_lines
 from operations.admin.read_only import ReadOnlyAdmin
 from operations.admin.timeline import timeline
 from operations.celery.canvas import prospects
-from operations.celery.tasks.describing import Call
+from operations.celery.tasks.describing import Call, arguments_line
 from operations.choices import LetterState
 from operations.controls import kind_names
 from operations.dead_letters import access, effects
@@ -58,9 +57,6 @@ class LetterSearchForm(FilterForm):
     def query(self) -> str:
         return urlencode(self.letter_filter().as_query())
 
-    def conditions(self) -> list[tuple[str, str]]:
-        return conditions(self.letter_filter().as_query())
-
 
 @admin.register(DeadLetter)
 class DeadLetterAdmin(ReadOnlyAdmin):
@@ -93,8 +89,8 @@ class DeadLetterAdmin(ReadOnlyAdmin):
 
     @admin.display(description="Task")
     def of_kind(self, letter: DeadLetter) -> str:
-        call = Call.of(letter.operation)
-        return two_lines(kind_names.label(letter.kind), call.line if call else "")
+        line = arguments_line(letter.operation) if letter.operation else ""
+        return two_lines(kind_names.label(letter.kind), line)
 
     def owner(self, letter: DeadLetter) -> object:
         return letter.operation.owner if letter.operation else None

@@ -73,10 +73,10 @@ class Box:
     calls: list[CallRow] = field(default_factory=list)
     unsent: int = 0
 
-    @property
-    def counts(self) -> dict[str, int]:
-        counts = Counter(call.state for call in self.calls) + Counter({NOT_SENT: self.unsent})
-        return {state: counts[state] for state in STATES if counts[state]}
+    def counts(self, label: Callable[[CallRow], str] = lambda call: call.state) -> dict[str, int]:
+        """Count the calls in each state, which ``label`` names, in the order of ``STATES``."""
+        calls = sorted(self.calls, key=lambda call: STATES.index(call.state))
+        return Counter(map(label, calls)) + Counter({NOT_SENT: self.unsent})
 
     @property
     def size(self) -> int:
@@ -85,9 +85,7 @@ class Box:
     def summary(self, label: Callable[[CallRow], str] = lambda call: call.state) -> str:
         """Say how many calls are in each state, which ``label`` names."""
         if self.size > 1:
-            calls = sorted(self.calls, key=lambda call: STATES.index(call.state))
-            counts = Counter(map(label, calls)) + Counter({NOT_SENT: self.unsent})
-            return ", ".join(f"{count:,} {state}" for state, count in counts.items())
+            return ", ".join(f"{count:,} {state}" for state, count in self.counts(label).items())
         if not self.calls:
             return NOT_SENT
         (call,) = self.calls

@@ -61,6 +61,15 @@ class Call:
         return argument_values.in_line(self.named)
 
 
+def arguments_line(operation: Operation) -> str:
+    """The arguments of a Celery call or of an operation in one line, as viewers may see them."""
+    call = Call.of(operation)
+    if call:
+        return call.line
+    named = Filter.of(operation).payload(limit=_LONGEST)
+    return argument_values.in_line(named) if isinstance(named, dict) else HIDDEN
+
+
 def erases_arguments() -> bool:
     """Whether a task of the project loses its arguments as soon as it succeeds."""
     return any(

@@ -18,7 +18,7 @@ from operations.diagnostics.doctor.finding import Calls, Finding
 from operations.states import deployments
 from sekali.celery_kinds import CELERY_PREFIX
 
-#: So many causes with one exception in one kind are problems of their own.
+#: Report at most this many causes separately for one task and exception type.
 SEPARATE = 5
 #: A group has one counter for all its kinds. With several, so many letters of each are counted.
 COUNTED = 1000
@@ -100,6 +100,8 @@ def check_causes() -> Iterator[Finding]:
                 "Watch for new dead letters: manage.py dead_letters causes",
                 "dead-letters",
                 advice=True,
+                tasks=(cause["name"],),
+                action_on_page="Watch for new dead letters.",
                 stands_for=cause["subject"],
             )
 
@@ -113,6 +115,7 @@ def _finding(cause: Row) -> Finding:
         + (f" (cause {short})." if signature else " with further messages."),
         "Fix the cause, then replay or discard: manage.py dead_letters causes",
         "dead-letters",
+        action_on_page="Fix the cause, then replay or discard.",
         subject=cause["subject"],
         page=("lettergroup", signature) if signature else ("lettergroup",),
         calls=Calls("dead", cause["kind"], cause=signature or "") if cause["kind"] else None,

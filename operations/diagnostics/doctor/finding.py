@@ -69,6 +69,8 @@ class Finding:
     :param stands_for: the same, but only for the problems whose subjects begin with these words
     :param facts: names for what it reports. Checks that see the same problem use the same names
     :param addition: the sentence that is kept if other findings report all its facts
+    :param tasks: the tasks that pages must not call healthy, if their own figures don't show why
+    :param action_on_page: replaces an ``action`` that advises a command, where a page has a button
     """
 
     problem: str
@@ -82,6 +84,8 @@ class Finding:
     calls: Calls | None = None
     facts: tuple[str, ...] = ()
     addition: str = ""
+    tasks: tuple[str, ...] = ()
+    action_on_page: str = ""
 
 
 #: A check finds nothing if all is well. It may raise any exception.

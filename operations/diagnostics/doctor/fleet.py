@@ -139,6 +139,8 @@ def check_hanging() -> Iterator[Finding]:
             + (f" Other calls of it that hang: {len(others):,}." if others else ""),
             f"Read its log, and terminate it if it is stuck: manage.py operation {longest.id}",
             "hanging-task",
+            action_on_page="Read its log, and terminate it if it is stuck.",
+            tasks=(kind,),
             subject=kind,
             page=("operation", str(longest.id)),
             calls=Calls("running", kind) if others else None,
@@ -154,6 +156,7 @@ def check_schedules() -> Iterator[Finding]:
             "Check that a worker that knows its task is running, and read that worker's log.",
             "beat",
             subject=f"schedule {name}",
+            tasks=(name,),
             page=("schedule",),
         )
     entries = beat.entries()
@@ -166,6 +169,7 @@ def check_schedules() -> Iterator[Finding]:
             f"Start it: {workers.celery_command('beat')}",
             "beat",
             subject="beat",
+            tasks=tuple(entry.task for entry in late),
             page=("schedule",),
             stands_for="entry",
         )
@@ -176,6 +180,7 @@ def check_schedules() -> Iterator[Finding]:
             "Read beat's log, and check that it uses the scheduler that holds this entry.",
             "beat",
             subject=f"entry {entry.name}",
+            tasks=(entry.task,),
             page=("schedule",),
         )
 
@@ -192,6 +197,7 @@ def _check_task_names(entries: list[beat.Entry]) -> Iterator[Finding]:
                 f"Beat's entry {name} calls {task}, which is not a task of this project.",
                 "Unless another service runs it, correct the name: manage.py sekali_tasks",
                 "beat",
+                action_on_page="Unless another service runs it, correct the name.",
                 advice=True,
                 page=("schedule",),
             )

@@ -43,6 +43,7 @@ class KindHealth:
     :param breakers: the state of each dependency's circuit breaker
     :param has_worker: False if it has work for a queue that nobody consumes
     :param slow_queues: those of its queues in which a call has waited for too long
+    :param reported: the symptoms that other checks have found
     """
 
     status: kind_status.KindStatus
@@ -51,6 +52,7 @@ class KindHealth:
     has_worker: bool
     has_letters: bool
     slow_queues: tuple[queues.Queue, ...] = ()
+    reported: tuple[str, ...] = ()
 
     @property
     def error_rate(self) -> str:
@@ -68,6 +70,7 @@ class KindHealth:
             "no worker": not self.has_worker,
             "dependency down": {"open", "half-open"} & set(self.breakers.values()),
             "failing": self.recent.errors > FAILING * self.recent.attempts,
+            **dict.fromkeys(self.reported, True),
             "overloaded": status.shedding,
             "delayed": status.worker_wait > START_TIME,
             "paused": status.paused or status.paused_by or "paused" in status.held,
@@ -95,6 +98,7 @@ class KindHealth:
             "paused": of_backlog(
                 f"{name} is {pauses.describe(self.status)}. {waiting}",
                 f"To resume it: {'; '.join(map(pauses.resume_command, self.status.paused_by))}",
+                action_on_page="Resume it when its reason is gone.",
                 advice=self.status.paused_until is not None,
                 facts=tuple(f"pause {each}" for each in self.status.paused_by),
                 addition=f"The same pause holds {name} (backlog: {self.status.pending:,}).",
@@ -102,6 +106,7 @@ class KindHealth:
             "not accepting": of_backlog(
                 f"{name} refuses new calls.",
                 f"To accept them: manage.py kinds accept {name} --reason '...'",
+                action_on_page="To accept them, tick Accepting on its page.",
             ),
         }
         if not self.status.paused:  # the paused queue or task has a finding of its own
@@ -169,6 +174,7 @@ def check_paused_queues() -> Iterator[Finding]:
             f"The queue {queue} is {pauses.describe(pause)}.",
             f"To resume it: {pauses.resume_command(pause.key)}",
             "pause",
+            action_on_page="Resume it when its reason is gone.",
             advice=pause.paused_until is not None,
             calls=Calls("backlog", queue=queue, of_operations=len(pause.holds) > 1),
             facts=(f"pause {pause.key}",),

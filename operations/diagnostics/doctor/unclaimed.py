@@ -39,6 +39,7 @@ def check_unclaimed_calls() -> Iterator[Finding]:
             action,
             "unclaimed-calls",
             subject=f"{kind} {queue}",
+            tasks=(kind,),
             calls=Calls("pending", kind, queue or ""),
             facts=(f"unknown {kind}",) if why == unknown_kinds.NOT_ON_WORKER else (),
         )

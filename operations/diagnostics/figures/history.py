@@ -13,7 +13,7 @@ from django.db.models import Case, Count, Model, Q, QuerySet, When
 from locks import LeaseUnavailable
 from locks.leases.held_leases import held_leases
 from locks.models import InvalidationRecord
-from operations.choices import State
+from operations.choices import Outcome, State
 from operations.controls import kind_names
 from operations.diagnostics.figures import waiting
 from operations.diagnostics.figures.event_text import as_texts, in_words, shown
@@ -98,6 +98,13 @@ def stored_logs(operation: Operation) -> list[AttemptLog]:
     for log in logs:
         log.text = hidden.text(log.text)
     return logs
+
+
+def killed_runs(operation: Operation) -> set[datetime]:
+    """The start of each attempt whose process ended before it could store the rest of its log."""
+    was_killed = Q(outcome__in=(Outcome.LOST, Outcome.REVOKED))
+    was_killed |= Q(error_type__regex=r"(^|\.)(WorkerLostError|TimeLimitExceeded|Terminated)$")
+    return set(operation.history.filter(was_killed).values_list("started_at", flat=True))
 
 
 def local_log(log: AttemptLog) -> str:

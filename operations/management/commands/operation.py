@@ -18,6 +18,7 @@ from operations.diagnostics.figures.history import (
     Event,
     find,
     history,
+    killed_runs,
     links,
     local_log,
     stored_logs,
@@ -124,8 +125,11 @@ class Command(ReportCommand):
             self.stdout.write(one_line(_line(event)))
             if event.traceback:
                 self.stdout.write(quoted(event.traceback))
+        killed = killed_runs(operation)
         for log in stored_logs(operation):
             self.stdout.write(f"\n{log}:\n{quoted(local_log(log))}")
+            if log.started_at in killed:
+                self.stdout.write("This attempt was killed, so its last lines may be missing.")
 
 
 def _fail_unless_stopped(has_stopped: bool, text: str) -> None:

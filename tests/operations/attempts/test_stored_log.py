@@ -249,3 +249,31 @@ def test_a_killed_attempt_keeps_its_log_and_names_its_signal(stack, options):
     assert f"Child process {child} was killed by signal 9 (SIGKILL)." in lost.message
     assert ("Any call in that process" in lost.message) == bool(options)
     assert "hello" in call.logs.get(attempt=1).text
+
+
+@pytest.mark.parametrize(
+    ("ending", "was_killed"),
+    [
+        ({"outcome": "lost"}, True),
+        ({"error_type": "billiard.exceptions.TimeLimitExceeded"}, True),
+        ({"error_type": "billiard.exceptions.SoftTimeLimitExceeded"}, False),
+    ],
+)
+def test_only_the_log_of_a_killed_attempt_may_lack_its_last_lines(failed, ending, was_killed):
+    failed.history.update(**ending)
+    client, out = Client(), io.StringIO()
+    client.force_login(User.objects.create_superuser("root"))
+    call_command("operation", str(failed.pk), stdout=out)
+    page = client.get(f"/admin/operations/operation/{failed.pk}/change/")
+    assert ["may be missing" in text for text in (page.text, out.getvalue())] == [was_killed] * 2
+
+
+def test_a_line_omits_its_own_task_and_private_fields(listen):
+    @operation("t.plan")
+    def plan() -> None:
+        log.warning("own", extra={"task_id": "1", "task_name": "t.plan", "_logger": "x"})
+        log.warning("other", extra={"task_id": 7, "task_name": "Paint"})
+
+    listen()
+    lines = attempt(plan.enqueue()).logs.get().text.splitlines()
+    assert [line.partition(": ")[2] for line in lines] == ["own", "other task_id=7 task_name=Paint"]

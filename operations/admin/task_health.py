@@ -1,0 +1,39 @@
+"""The health of each task as pages show it, which agrees with the findings about that task."""
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+from operations.diagnostics.doctor.finding import Finding
+from operations.diagnostics.doctor.kinds import KindHealth, examine_kinds
+from sekali import lazy
+from sekali.celery_kinds import CELERY_PREFIX
+
+examine = lazy.function("operations.diagnostics.doctor:examine")
+
+#: The checks that see problems of a task which ``KindHealth`` does not, each with its symptom.
+_SYMPTOMS = {
+    "hanging tasks": "hanging",
+    "time limits": "over time limit",
+    "unclaimed calls": "unclaimed",
+    "schedules": "overdue",
+    "causes": "replaying",
+}
+
+
+def examine_tasks(report: Mapping[str, list[Finding]] | None = None) -> list[KindHealth]:
+    """Every registered kind, those with symptoms first.
+
+    :param report: the findings by check, if the page has run the checks already
+    """
+    found = report or dict(examine(_SYMPTOMS))
+
+    def symptoms_of(kind: str) -> tuple[str, ...]:
+        names = {kind, kind.removeprefix(CELERY_PREFIX)}
+        return tuple(
+            symptom
+            for check, symptom in _SYMPTOMS.items()
+            if any(names.intersection(finding.tasks) for finding in found[check])
+        )
+
+    kinds = [replace(each, reported=symptoms_of(each.status.kind)) for each in examine_kinds()]
+    return sorted(kinds, key=lambda each: -len(each.symptoms))
