@@ -29,7 +29,6 @@ class DependencyPacing:
     """Limits what is sent, by the state of the dependencies that each kind calls."""
 
     def __init__(self) -> None:
-        self._dependencies = {kind.name: registered(kind.dependencies) for kind in registry.kinds()}
         #: A token bucket for each dependency that has been limited.
         self._tokens: dict[str, float] = defaultdict(float)
         self._refilled_at: dict[str, float] = defaultdict(time.monotonic)
@@ -44,7 +43,7 @@ class DependencyPacing:
         unlimited: list[str] = []
         limited: dict[tuple[str, ...], list[str]] = defaultdict(list)
         for kind in kinds:
-            names = [dependency.name for dependency in self._dependencies[kind.name]]
+            names = [dependency.name for dependency in registered(kind.dependencies)]
             limiting = tuple(name for name in names if rates[name] is not None)
             (limited[limiting] if limiting else unlimited).append(kind.name)
         if unlimited:
@@ -56,7 +55,7 @@ class DependencyPacing:
     def record_sent(self, envelopes: list[Envelope]) -> None:
         """Count operations that are about to be sent."""
         for envelope in envelopes:
-            for dependency in self._dependencies[envelope.kind]:
+            for dependency in registered(registry.get(envelope.kind).dependencies):
                 if dependency.name in self._tokens:
                     self._tokens[dependency.name] = max(0.0, self._tokens[dependency.name] - 1)
 
@@ -71,7 +70,7 @@ class DependencyPacing:
         dependencies = {
             dependency.name: dependency
             for kind in kinds
-            for dependency in self._dependencies[kind.name]
+            for dependency in registered(kind.dependencies)
         }
         return {name: _rate_towards(dependency) for name, dependency in dependencies.items()}
 

@@ -39,9 +39,10 @@ Totals = dict[str, dict[tuple[str, ...], float]]
 #: is named by its upper bound. Buckets are not cumulative, so that their bounds may change. Each
 #: row is read once: the totals are made from the few groups that remain.
 _SUMS = {
-    "operations_attempt": """
+    "operations_attempt": f"""
 WITH times AS (
-    SELECT kind, outcome, category, dependency, %(bounds)s::float8[] AS bounds,
+    SELECT kind, outcome, CASE WHEN {IS_PLANNED_RETRY} THEN '' ELSE category END AS category,
+        dependency, %(bounds)s::float8[] AS bounds,
         greatest(0, date_part('epoch', finished_at - started_at)) AS ran,
         greatest(0, date_part('epoch', started_at - COALESCE(ready_at, queued_at))) AS waited
     FROM operations_attempt WHERE id > %(after)s AND id <= %(up_to)s

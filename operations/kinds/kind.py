@@ -106,6 +106,8 @@ class Kind:
     is_follow_up: bool = False
     #: Each call has its own message in the project's Celery queue, which only its worker runs.
     relayed: bool = False
+    #: Otherwise a call becomes a dead letter as soon as it loses its worker.
+    reruns_lost: bool = True
     #: Hides the arguments of a payload that does not have them by name; see ``hidden.Filter``.
     shown: Callable[..., Payload] | None = None
     #: For a Celery task: its parameters, and the arguments in a payload by their names.

@@ -77,7 +77,8 @@ LIMITED = _metric(
 ATTEMPTS = _metric(
     "sekali_attempts_total",
     "counter",
-    "Attempts by their outcome: done, refused, retry, dead, lost or revoked.",
+    "Attempts by their outcome: done, refused, retry, dead, lost or revoked. "
+    "A retry without an error, as of a task that polls, has no category.",
     *("kind", "outcome", "category", "dependency"),
 )
 RUN_SECONDS = _metric("sekali_attempt_seconds", "histogram", "Duration of an attempt.", "kind")

@@ -8,6 +8,7 @@ from typing import Any
 
 from operations.choices import Category, Outcome, State
 from operations.database import execute, fetch_all
+from operations.kinds import registry
 from operations.observability.signature import signature
 from operations.states import deployments, operation_errors
 from operations.states.claimed_row import ClaimedRow
@@ -49,7 +50,7 @@ def _failure(category: Category, error_type: str, message: str) -> Failure:
     )
 
 
-_WORKER_LOST = Failure(
+WORKER_LOST = Failure(
     Category.WORKER_LOST,
     "WorkerLost",
     "The worker stopped unexpectedly while it was running this call.",
@@ -57,10 +58,11 @@ _WORKER_LOST = Failure(
     signature="1085272ca50f5e1e3c50a0bebc071235e59b896cde69578694210e9ffdc1529b",
 )
 _CLAIM_EXPIRED = replace(
-    _WORKER_LOST,
+    WORKER_LOST,
     message="The worker's heartbeat stopped, and no signal or exit code was reported. Usually the "
     "whole worker was killed, for lack of memory or by a deploy, or could not reach the database.",
 )
+_STOPPED = replace(WORKER_LOST, message="The worker was stopped while it was running this call.")
 _TIMED_OUT = _failure(
     Category.TIMEOUT,
     "TimeLimitExceeded",
@@ -80,23 +82,25 @@ FROM freed
 #:
 #: In a batch any item may be to blame. It is split, and nothing counts; see ``batches``.
 #:
+#: For the ``final_kinds``, which have ``rerun_lost=False``, any loss is the last.
+#:
 #: It takes the claims of a ``process``, or without one, those that have expired.
 #: ``IS TRUE`` keeps the planner on the primary key, or it would compare all items with all.
 RESCUE = f"""
 WITH lost AS (
     SELECT id, claimed_by, sent_at, epoch, not_before, losses,
-        (batch_size > 1) IS TRUE AS in_batch
+        (batch_size > 1) IS TRUE AS in_batch, kind = ANY(%(final_kinds)s::text[]) AS is_final
     FROM operations_operation AS o
     WHERE {RUNNING} AND (
         starts_with(claimed_by, %(process)s)
         OR %(process)s::text IS NULL AND due_at <= statement_timestamp() AND NOT {CLAIM_IS_ALIVE}
             AND {deployments.IS_OURS}
             AND (statement_timestamp() < %(until)s::timestamptz) IS NOT FALSE
-    )
+    ) AND (NOT %(only_final)s OR kind = ANY(%(final_kinds)s::text[])) IS TRUE
     ORDER BY due_at LIMIT %(limit)s FOR NO KEY UPDATE SKIP LOCKED
 ), judged AS MATERIALIZED (
     SELECT lost.*, is_shared,
-        NOT (is_shared OR in_batch) AND losses + 1 >= %(max_losses)s AS is_last,
+        is_final OR NOT (is_shared OR in_batch) AND losses + 1 >= %(max_losses)s AS is_last,
         statement_timestamp() + is_shared::int * random() * %(spread)s * interval '1 second' AS next
     FROM lost, LATERAL (
         SELECT NOT (%(timed_out)s OR in_batch) AND strpos(claimed_by, '{SHARED}#') > 0 AS is_shared
@@ -162,7 +166,7 @@ def rescue_claims_of(
     :param message: how the process has ended otherwise, if that is known
     :returns: the operations, and messages to publish
     """
-    lost = replace(_WORKER_LOST, message=message) if message else _WORKER_LOST
+    lost = replace(WORKER_LOST, message=message) if message else WORKER_LOST
     return _rescue(_prefix(process), 10_000, _TIMED_OUT if timed_out else lost)
 
 
@@ -215,6 +219,22 @@ def return_claims_of(
     return _rescued(rows), wake_on_commit(row["resource"] for row in rows)
 
 
+def end_stopped_claims_of(
+    process: str, *, revoked: bool = False
+) -> tuple[list[Rescued], list[Envelope]]:
+    """:func:`return_claims_of` for a process that was stopped in the middle of its work.
+
+    A call with ``rerun_lost=False`` must not run again, and becomes a dead letter instead.
+    """
+    dead, woken = _rescue(_prefix(process), 10_000, _STOPPED) if _final_kinds() else ([], [])
+    returned, also_woken = return_claims_of(process, revoked=revoked)
+    return dead + returned, woken + also_woken
+
+
+def _final_kinds() -> list[str]:
+    return [kind.name for kind in registry.kinds() if not kind.reruns_lost]
+
+
 def must_run_alone(claim: ClaimedRow) -> bool:
     """Whether one more loss makes the operation dead, so that the cause must be certain."""
     return claim.losses >= max(conf.SEKALI_MAX_LOSSES - 1, 1)
@@ -248,6 +268,8 @@ def _rescue(
             "until": until,
             **deployments.parameters(),
             "max_losses": conf.SEKALI_MAX_LOSSES,
+            "final_kinds": _final_kinds(),
+            "only_final": failure is _STOPPED,
             "timed_out": failure is _TIMED_OUT,
             "spread": conf.SEKALI_PARK_DELAY,
             "error": json.dumps(operation_errors.of_failure(failure)),

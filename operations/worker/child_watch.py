@@ -58,7 +58,7 @@ def recover_claims(process: str, reason: ExitReason | None, message: str = "") -
             if reason in (None, ExitReason.TIMED_OUT):
                 taken = rescue.rescue_claims_of(process, timed_out=bool(reason), message=message)
             else:
-                taken = rescue.return_claims_of(process, revoked=reason is ExitReason.REVOKED)
+                taken = rescue.end_stopped_claims_of(process, revoked=reason is ExitReason.REVOKED)
         for operation in taken[0]:
             events.ended(operation.id, operation.state.value)
         complete_rescue(*taken, publish_woken)

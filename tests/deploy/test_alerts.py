@@ -141,6 +141,15 @@ CASES = {
     "SekaliMetricsAbsent": Case({UP: "1x50 0x10"}, {UP: "1x60"}),
 }
 
+#: Most tasks declare no dependency. One that only polls has retries without a category.
+STORM_OF_A_TASK = (
+    "SekaliRetryStorm",
+    Case(
+        {'sekali_attempts_total{kind="t",outcome="retry",category="dependency"}': "0x49 0+120x10"},
+        {'sekali_attempts_total{kind="t",outcome="retry"}': "0+120x60"},
+    ),
+)
+
 
 def alerts() -> dict[str, dict[str, Any]]:
     """The rules by name."""
@@ -186,7 +195,7 @@ def test_each_alert_fires_when_it_should_and_only_then(tmp_path: Path) -> None:
                 }
             ],
         }
-        for name, case in [*CASES.items(), *NOT_STUCK]
+        for name, case in [*CASES.items(), *NOT_STUCK, STORM_OF_A_TASK]
         for fires in (True, False)
     ]
     files = []

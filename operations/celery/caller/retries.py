@@ -55,6 +55,7 @@ def take(call: OutgoingCall, run: Run, store: Callable[..., None], producer: Any
             _leave_time_to_raise(call, eta)
         store(producer)
         retry = SeparateRetry(payload, eta, id=call.id)
+    run.has_sent_retry = True
     if can_be_next and (retry.postponed or call.is_new):
         run.separate_retry = retry
 

@@ -28,7 +28,7 @@ from operations.celery.tasks.running import (
     next_call,
     stored_call,
 )
-from operations.celery.tasks.selection import options_of
+from operations.celery.tasks.selection import is_durable, options_of
 from operations.database import DatabaseUnavailable, persistently
 from operations.errors import BadResult, Refused
 from operations.kinds import invocation
@@ -173,9 +173,10 @@ def _is_done(run: Run) -> bool:
 def _is_handed_over(run: Run) -> bool:
     """Whether the task has raised ``Retry``, and another call does its work.
 
-    The retry of a task that is no longer selected has gone to Celery, for example.
+    The retry of a task that is no longer selected has gone to Celery. A base class that sends
+    calls from ``on_commit`` may have lost the retry in a rollback, which needs a dead letter.
     """
-    has_sent_a_call = run.has_called_retry or bool(run.children)
+    has_sent_a_call = run.has_sent_retry or bool(run.children) or not is_durable(run.task)
     return run.state == states.RETRY and run.claim.kind.relayed and has_sent_a_call
 
 

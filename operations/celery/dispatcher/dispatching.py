@@ -15,6 +15,7 @@ from operations.broker import BrokerUnavailable
 from operations.celery.calls import addresses, connections, publishing
 from operations.celery.dispatcher import endings, lost_calls, stored_calls
 from operations.celery.tasks import declaration, selection
+from operations.dispatch.dependency_pacing import DependencyPacing
 from operations.kinds import registry
 from operations.states import deployments, outbox, task_results
 from operations.states.messages import Envelope
@@ -29,6 +30,7 @@ ROUND = 2.0
 @dataclass
 class _Memory:
     search: lost_calls.Search = field(default_factory=lost_calls.Search)
+    pacing: DependencyPacing = field(default_factory=DependencyPacing)
     next_search: float = 0
     last_round: float = -math.inf
     waits_until: float = 0
@@ -76,10 +78,13 @@ def _send_due(kinds: set[str]) -> None:
     while due:
         for kind in due.copy():
             app = selection.app_of(declaration.tasks[kind])
-            if publishing.breaker_of(app).is_open:
+            (allowance,) = _memory.pacing.allowances([registry.get(kind)])
+            limit = BATCH if allowance.limit is None else min(allowance.limit, BATCH)
+            if publishing.breaker_of(app).is_open or not limit:
                 due.remove(kind)
                 continue
-            marked = outbox.enqueue_due([kind], BATCH, paused_queues=publishing.paused_queues(app))
+            marked = outbox.enqueue_due([kind], limit, paused_queues=publishing.paused_queues(app))
+            _memory.pacing.record_sent(marked)
             stored_calls.publish([envelope.id for envelope in marked])
             if len(marked) < BATCH or time.monotonic() > until:
                 due.remove(kind)

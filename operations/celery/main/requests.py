@@ -183,7 +183,7 @@ class StoredRequest:
         """Give back the claim when the worker shuts down at once, or has lost its broker."""
         self._celery.cancel(*args, **options)
         if self.ticket:
-            self._store(partial(_take_back, self.ticket, rescue.return_claims_of))
+            self._store(partial(_take_back, self.ticket, rescue.end_stopped_claims_of))
 
     def _announce_revoked(self, reason: str, terminated: bool, signum: Any, expired: bool) -> None:
         is_news = (
@@ -203,7 +203,7 @@ class StoredRequest:
         assert self.ticket is not None
         message = process_exits.describe(self.worker_pid, process_exits.code_in(error))
         as_lost: Callable[[str], Any] = partial(rescue.rescue_claims_of, message=message)
-        end = rescue.return_claims_of if state.should_terminate else as_lost
+        end = rescue.end_stopped_claims_of if state.should_terminate else as_lost
         return self._store(partial(_take_back, self.ticket, end)) is not False
 
     def _end(self, error: BaseException, as_celery: Callable[[], Any]) -> Any:

@@ -116,6 +116,7 @@ def declare(task: Any, old_names: Sequence[str] = ()) -> Kind:
     handler.is_atomic = bool(is_atomic)  # type: ignore[attr-defined]
     fields = {
         "relayed": relayed,
+        "reruns_lost": selection.is_switched_on(task, "rerun_lost"),
         "shown": partial(hiding.shown, task, frozenset(options_of(task).get("personal", ()))),
     }
     fields["edited"] = partial(_with_copies, task)

@@ -53,9 +53,10 @@ def _on_sekali_worker(task: Any) -> Iterator[str]:
     if not selection.has_base_class(task) and type(task).__base__ is not task.app.Task:
         yield f"its base class {type(task).__mro__[1].__name__} must inherit from DurableTask."
     yield from _locks(task)
-    if not (task.acks_late and task.reject_on_worker_lost):
+    reruns = selection.is_switched_on(task, "rerun_lost")
+    if reruns and not (task.acks_late and task.reject_on_worker_lost):
         yield "it runs again if its worker dies."
-    if declaration.time_limits(task)[0]:
+    if reruns and declaration.time_limits(task)[0]:
         yield "it runs again after its time_limit."
     if task.rate_limit:
         yield f"rate_limit {task.rate_limit} counts for all workers together."

@@ -37,7 +37,7 @@ def retry(original: Callable[[], Any], task: Any, args: Any, options: Any) -> An
             if throws:
                 raise as_retry
             return as_retry
-    run.is_in_retry = run.has_called_retry = True
+    run.is_in_retry = True
     run.goes_on_after_retry = not throws
     try:
         return original()

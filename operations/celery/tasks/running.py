@@ -101,7 +101,8 @@ class Run:
     separate_retry: SeparateRetry | None = None
     #: The last state that the task has reported itself, and its ``meta``.
     reported: tuple[str | None, Any] = (None, None)
-    has_called_retry: bool = False
+    #: A retry has become another call, which is stored, postponed, or sent without a row.
+    has_sent_retry: bool = False
     is_in_retry: bool = False
     #: It is inside ``retry(throw=False)``.
     goes_on_after_retry: bool = False

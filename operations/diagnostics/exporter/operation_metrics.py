@@ -91,6 +91,7 @@ def _watched() -> Iterator[tuple[str, tuple[str, ...]]]:
         yield "attempts", (kind.name, Outcome.DONE, "", "")
         for category in (Category.WORKER_LOST, Category.TIMEOUT):
             yield "attempts", (kind.name, Outcome.LOST, category, "")
+        yield "attempts", (kind.name, Outcome.RETRY, Category.DEPENDENCY, "")
         for dependency in kind.dependencies:
             for category in (Category.DEPENDENCY, Category.TIMEOUT):
                 yield "attempts", (kind.name, Outcome.RETRY, category, dependency)

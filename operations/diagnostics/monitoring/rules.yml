@@ -87,7 +87,8 @@ groups:
           summary: "{{ $value }} attempts of {{ $labels.kind }} run far longer than usual."
           runbook_url: "{{ $externalLabels.runbook }}/hanging-task.md"
       # The share of each kind, since many attempts of others would hide it. Two windows: the long
-      # one says that it matters, the short one that it still goes on.
+      # one says that it matters, the short one that it still goes on. Retries that name no dependency
+      # raise it for their kind. Those without a category had no error, as when a task polls.
       - alert: SekaliRetryStorm
         expr: |
           max by (dependency) (
@@ -100,10 +101,16 @@ groups:
           ) > 0.2
           and on (dependency)
             sum by (dependency) (increase(sekali_attempts_total{outcome="retry", dependency!=""}[30m])) > 10
+          or
+          sum by (kind) (rate(sekali_attempts_total{outcome="retry", dependency="", category!=""}[30m]))
+            / sum by (kind) (rate(sekali_attempts_total[30m])) > 0.2
+          and sum by (kind) (rate(sekali_attempts_total{outcome="retry", dependency="", category!=""}[5m]))
+            / sum by (kind) (rate(sekali_attempts_total[5m])) > 0.2
+          and sum by (kind) (increase(sekali_attempts_total{outcome="retry", dependency="", category!=""}[30m])) > 10
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the attempts of a kind fail at {{ $labels.dependency }} and are retried."
+          summary: "{{ $value | humanizePercentage }} of the attempts of {{ if $labels.kind }}{{ $labels.kind }} fail{{ else }}a kind fail at {{ $labels.dependency }}{{ end }} and are retried."
           runbook_url: "{{ $externalLabels.runbook }}/retry-storm.md"
       - alert: SekaliBreakerOpen
         expr: sekali_breaker_state{state="closed"} == 0
