@@ -1,12 +1,14 @@
 """System checks of the applications that ``make_durable()`` was called for."""
 
 from collections.abc import Iterator
+from datetime import timedelta
 from typing import Any
 
 from django.core import checks
 
 from operations.celery.caller import left_out
-from operations.celery.tasks import discovery, other_applications, selection
+from operations.celery.tasks import declaration, discovery, other_applications, selection
+from operations.kinds import registry
 
 
 def check_selection(**_: Any) -> list[checks.CheckMessage]:
@@ -43,6 +45,19 @@ def _ignored_options(tasks: dict[str, Any]) -> Iterator[checks.CheckMessage]:
                 "options.",
                 id="operations.W034",
             )
+
+
+def check_options(**_: Any) -> list[checks.CheckMessage]:
+    """Warn of a time in ``keep_arguments`` that is ignored. Earlier releases accepted it."""
+    messages: list[checks.CheckMessage] = []
+    tasks = (declaration.tasks.get(kind.name) for kind in registry.kinds())
+    for task in dict.fromkeys(filter(None, tasks)):
+        value = selection.options_of(task).get("keep_arguments")
+        if value and not isinstance(value, bool | timedelta):
+            message = f"{task.name} has keep_arguments={value!r}, which counts as True."
+            hint = "To erase the arguments after some time, pass a timedelta."
+            messages.append(checks.Warning(message, hint=hint, id="operations.W042"))
+    return messages
 
 
 def check_applications(**_: Any) -> list[checks.CheckMessage]:
@@ -84,5 +99,5 @@ def check_store(**_: Any) -> list[checks.CheckMessage]:
 
 def register() -> None:
     """Register the checks, for ``manage.py check`` and for the start of a Celery worker."""
-    for check in (check_selection, check_applications, check_store):
+    for check in (check_selection, check_options, check_applications, check_store):
         checks.register(check, checks.Tags.compatibility)
