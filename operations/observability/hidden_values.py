@@ -147,6 +147,15 @@ def _forms(text: str) -> set[str]:
     if text.isascii() and text.isalnum():
         return {text}
     encoded = quote(text, safe="", errors="replace")
-    forms = {text, repr(text)[1:-1], json.dumps(text)[1:-1], encoded, encoded.replace("%20", "+")}
+    forms = {text, encoded, encoded.replace("%20", "+")}
+    # A logged request escapes a text twice, because it holds the repr() of the arguments.
+    for escaped in _escaped(text) - {text}:
+        forms |= {escaped, *_escaped(escaped)}
     # A short text must not be hidden everywhere because one of its forms is longer.
     return forms if len(text) >= SHORTEST else {text} - {""}
+
+
+def _escaped(text: str) -> set[str]:
+    """Return the text as Python, JSON and Celery's ``saferepr()`` write it between quotes."""
+    beside_double_quote = repr(f'{text}"')[1:-2]  # only then does Python escape an apostrophe
+    return {repr(text)[1:-1], beside_double_quote, json.dumps(text)[1:-1], text.replace("'", "\\'")}

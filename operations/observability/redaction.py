@@ -13,11 +13,8 @@ from decimal import Decimal
 from functools import cache
 from itertools import accumulate, chain
 from typing import Any
-from urllib.parse import unquote, urlsplit
 
-from django.conf import settings
-from django.utils.encoding import force_str
-
+from operations.observability import setting_secrets
 from operations.observability.hidden_values import (
     SHORTEST,
     Values,
@@ -34,8 +31,6 @@ from operations.observability.secret_patterns import (
     name_as_text,
     without_patterns,
 )
-from sekali import env
-from sekali.conf import conf
 
 __all__ = [
     "HIDDEN",
@@ -235,19 +230,14 @@ def _is_long(number: float) -> bool:
 
 @cache
 def _own_secrets() -> Values:
-    """The secrets in the platform's settings. One that names a package or a task is no secret."""
-    read = conf.variables()
-    urls = [each.value for each in read if each.type == env.URL]
-    passwords = (unquote(urlsplit(part).password or "") for url in urls for part in url.split(";"))
-    own = [force_str(each.value, errors="replace") for each in read if each.type == env.SECRET]
-    secrets = {
-        settings.SECRET_KEY,
-        *own,
-        # Some have several parts, such as FLOWER_BASIC_AUTH.
-        *(part for secret in own for part in re.split("[,:]", secret)),
-        *(database.get("PASSWORD") or "" for database in settings.DATABASES.values()),
-        *passwords,
-    }
-    names = " ".join(_task_names)
-    texts = (force_str(secret, errors="replace") for secret in secrets)  # a key may be bytes
-    return Values(s for s in texts if len(s) >= 8 and s not in sys.modules and s not in names)
+    """Return the secrets in the settings, except those that are too ordinary to hide.
+
+    Hiding the name of a package or a task would give the secret away. Hiding the word "password"
+    would keep the patterns from finding what follows it.
+    """
+    names = " ".join([*_task_names, "password", "passphrase"])
+    return Values(
+        secret
+        for secret in setting_secrets.collect()
+        if len(secret) >= 8 and secret not in sys.modules and secret not in names
+    )

@@ -7,6 +7,7 @@ import random
 import sys
 
 import pytest
+from celery.utils.saferepr import saferepr
 from django.conf import settings
 from django.utils.functional import SimpleLazyObject
 from sentry_sdk.types import Event
@@ -193,6 +194,46 @@ def password(settings):
 def test_a_secret_in_the_settings_need_not_be_a_text(password, form):
     password(form("123456789"))
     assert redact("with 123456789") == f"with {HIDDEN}"
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "is_hidden"),
+    [
+        ("FTP_PASSWORD", "quiet river", True),
+        ("GEO_API_KEY", "abcd-efgh-ijkl", True),
+        ("GEO_KEY", "3f9c2a71-0b4e", True),
+        ("PAYMENT_SECRET_LIVE", "abcdefghijklmnopq", True),
+        ("CHAT_WEBHOOK_URL", "https://chat.example/T0A1B2/xyz", True),
+        ("INVITE_TOKEN_MODEL", "accounts.OrganizationInvitation", False),
+        ("PASSWORD_RESET_URL", "/accounts/reset/", False),
+        ("DEFAULT_ROUTING_KEY", "mail.default", False),
+        ("PAYMENT_PUBLIC_KEY", "abcdefghijklmnopq", False),
+        ("RELEASE", "3f9c2a710b4e3f9c2a71", False),
+    ],
+)
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_a_setting_is_hidden_by_its_name(settings, password, name, value, is_hidden, is_nested):
+    if is_nested:
+        settings.SERVICES = {"first": [{name.lower(): value}]}
+    else:
+        setattr(settings, name, value)
+    settings.LAZY_TOKEN = SimpleLazyObject(lambda: pytest.fail("It was evaluated."))
+    password("anything")
+    assert redact(f"GET /?k={value}") == f"GET /?k={HIDDEN if is_hidden else value}"
+    assert redact(settings.AUTH_USER_MODEL) == settings.AUTH_USER_MODEL
+
+
+def test_a_weak_password_in_the_settings_uncovers_no_other(password):
+    password("password")
+    assert redact("password=sesame") == f"password={HIDDEN}"
+
+
+@pytest.mark.parametrize("secret", ["ali's sesame", "a\\b sesame", '"ali\'s" sesame', "é\nsesame"])
+def test_a_secret_is_hidden_when_it_is_escaped_twice(secret):
+    with hiding([secret]):
+        for inner in (repr, saferepr, json.dumps):
+            for outer in (str, repr, json.dumps):
+                assert "sesame" not in redact(outer(inner([secret, 'a "b"'])))
 
 
 def test_a_secret_is_found_again_in_a_result_of_any_depth():
