@@ -81,8 +81,15 @@ def _row(entry: Any, now: datetime) -> tuple[Any, str | None, int | None]:
 
 
 def _options(entry: Any) -> list[tuple[str, Any]]:
-    """Return the entry's options, without the header that Celery adds to them at its first call."""
+    """Return the entry's options, in a form that its calls do not change.
+
+    Celery adds a header at the first call, and Sentry's ``monitor_beat_tasks`` adds three at each
+    call. Any other change to this value would change the keys, and repeat a tick at an upgrade.
+    """
     headers = {**(entry.options.get("headers") or {}), "celery_beat_task": True}
+    if "sentry-monitor-check-in-id" in headers:
+        for name in ("check-in-id", "slug", "config"):
+            headers.pop(f"sentry-monitor-{name}", None)
     return sorted({**entry.options, "headers": headers}.items())
 
 

@@ -13,6 +13,7 @@ import pytest
 from celery import beat
 from celery.schedules import crontab, schedule
 from django.db.models.functions import Now
+from sentry_sdk.integrations.celery.beat import _apply_crons_data_to_schedule_entry
 
 from operations import DatabaseUnavailable
 from operations.celery.beat import entries, process, ticks
@@ -76,6 +77,19 @@ def test_entries_of_one_name_join_only_if_their_calls_agree(app, difference):
     for more in ({}, difference, {}):
         start_beat(app, YEARLY, YEAR, **more)
     assert Operation.objects.count() == 2
+
+
+def test_sentrys_monitoring_does_not_change_the_key_of_a_tick(app):
+    """Sentry leaves the headers of each check-in in the entry's options."""
+    for earlier_ticks in range(3):
+        options = {"headers": {"tenant": "acme"}}
+        entry = SimpleNamespace(name="report", schedule=YEARLY, options=options)
+        sentry = SimpleNamespace(monitor_beat_tasks=True, exclude_beat_tasks=None)
+        for _ in range(earlier_ticks):
+            _apply_crons_data_to_schedule_entry(SimpleNamespace(app=app), entry, sentry)
+            assert len(options["headers"]) > 1
+        start_beat(app, YEARLY, YEAR, options=options)
+    assert Operation.objects.count() == 1
 
 
 def test_a_route_from_the_settings_tells_two_calls_apart(app):
@@ -373,3 +387,29 @@ def test_an_entry_that_django_celery_beat_uses_twice_makes_one_call(site):
                 seen.append(Operation.objects.count())
     """
     assert after_restarts(site, code) == [1, 1, 2, 2]
+
+
+@pytest.mark.full
+def test_a_slower_beat_keeps_a_one_off_entry_from_running_again(site):
+    """The manual describes this race of django-celery-beat. These schedulers are not wrapped."""
+    code = """
+        from django_celery_beat.models import ClockedSchedule
+        clocked = ClockedSchedule.objects.create(clocked_time="2020-01-01T00:00Z")
+        row = PeriodicTask.objects.create(name="once", task="echo", clocked=clocked, one_off=True)
+
+        def read():
+            return DatabaseScheduler.Entry(PeriodicTask.objects.get(pk=row.pk), app=current_app)
+
+        def switch_on():
+            PeriodicTask.objects.update(enabled=True)
+            seen.append(read().is_due().is_due)
+
+        for has_slower_beat in (False, True):
+            faster, slower = next(read()), next(read())
+            faster.is_due()  # switches the row off, and resets its count
+            if has_slower_beat:
+                slower.save()
+            switch_on()
+        switch_on()
+    """
+    assert after_restarts(site, code) == [True, False, True]
