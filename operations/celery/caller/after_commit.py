@@ -89,7 +89,8 @@ def _publish_by_queue(app: Any, waiting: deque[OutgoingCall], given: Any, can_ra
                 refused += [each for each in waiting if each.message.queue == queue]
                 waiting = deque(each for each in waiting if each.message.queue != queue)
     finally:
-        if ids := [call.id for call in (*refused, *waiting) if call.ticket]:
+        ids = [call.id for call in (*refused, *waiting) if call.ticket and not call.is_published]
+        if ids:
             # After an outage, they are found as lost messages.
             leave = partial(delivery.mark_unsent, dict.fromkeys(ids))
             database.write(app, leave, in_outage=lambda _: None)
@@ -120,7 +121,7 @@ def _publish_all(app: Any, producer: Any, waiting: deque[OutgoingCall]) -> None:
             if is_batch and message.queue in declared:  # it would copy the queue each time
                 message = replace(message, declare=[], queue="")
             refusals.despite_earlier(partial(_publish, app, producer, call, message))
-            if call.ticket and message.queue:
+            if call.ticket and message.queue and not call.is_published:
                 declared.add(message.queue)
             if not is_batch:
                 waiting.popleft()
@@ -134,7 +135,8 @@ def _publish(app: Any, producer: Any, call: OutgoingCall, message: Message) -> N
             publishing.connect(producer)
         publishing.check_backend(kept.backend)
         kept.subscribe(producer)
-    if ticket := call.ticket:
+    ticket = call.ticket
+    if ticket and not call.is_published:
         if time.monotonic() > call.publish_by:  # the dispatcher may have sent one too
             ticket = replace(ticket, is_resent=True)
         publishing.publish(app, producer, message, ticket)

@@ -63,6 +63,8 @@ class OutgoingCall:
     publish_by: float = 0
     #: Its caller publishes a probe instead; see ``receipts``.
     needs_probe: bool = False
+    #: The timer of its group has published its message; see ``groups``.
+    is_published: bool = False
 
     def __post_init__(self) -> None:
         headers = self.message.headers
@@ -99,6 +101,15 @@ class OutgoingCall:
     @property
     def has_own_key(self) -> bool:
         return self.own.get("key") is not None
+
+    @property
+    def is_plain_delay(self) -> bool:
+        """Whether the project's code has made the call, and plain Celery would send it at once.
+
+        A link of a task that is not durable shows only in its ``parent_id``.
+        """
+        is_link = bool(self.options.get("parent_id"))
+        return self.cause is Cause.CODE and not (is_link or self.kept.on_commit)
 
     def can_be_held(self) -> bool:
         """Whether its caller can go on before it is stored, since it gets no other call's id."""

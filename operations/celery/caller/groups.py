@@ -9,12 +9,14 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from itertools import groupby
 from typing import Any, TypeVar
 
 from django.db import connection
 
 from operations.celery.caller import database, inserting
 from operations.celery.caller.call import OutgoingCall
+from operations.celery.calls import publishing, refusals
 from operations.database.dedicated import dedicated
 from operations.observability import logs
 
@@ -25,7 +27,7 @@ T = TypeVar("T")
 MOST_CALLS, MOST_BYTES = 1_000, 4_000_000
 #: A generator is slow if it takes so many seconds for one member.
 SLOW = 0.5
-#: The seconds after which a generator's calls are stored even if it never continues.
+#: The seconds after which a generator's calls are sent even if it never continues.
 LONGEST_HOLD = 2.0
 
 
@@ -67,7 +69,7 @@ class Group:
         if is_slow or is_full or self._is_overdue:
             return True
         if self._is_lazy and self._timer is None and database.commits_at_once(connection):
-            self._timer = threading.Timer(LONGEST_HOLD, self._leave_to_dispatcher)
+            self._timer = threading.Timer(LONGEST_HOLD, self._send_overdue)
             self._timer.start()
         return False
 
@@ -84,16 +86,16 @@ class Group:
         yield stored, calls
         self._added_at = time.monotonic()  # the time to store them is not the generator's
 
-    def _leave_to_dispatcher(self) -> None:
-        """Store the held calls, and leave their publishing to the dispatcher.
+    def _send_overdue(self) -> None:
+        """Store and publish the held calls on the timer's thread.
 
-        This runs on the timer's thread, which must not use the caller's connections to the broker.
+        The caller waits for this thread before it sends later calls, so the group keeps its order.
         """
         self._is_overdue = True
         calls = self._held.copy()
 
         def insert() -> None:
-            inserting.insert(calls, can_send=False)
+            inserting.insert(calls, can_send=True)
             self._stored = len(calls)
 
         def warn(error: Exception) -> None:
@@ -105,6 +107,26 @@ class Group:
                 database.write(calls[0].task.app, insert, in_outage=warn)
         except Exception as error:  # noqa: BLE001  (the caller tries again, and gets the error)
             warn(error)
+        if self._stored:
+            _publish_on_new_connection(calls)
+
+
+def _publish_on_new_connection(calls: list[OutgoingCall]) -> None:
+    """Publish stored calls without the caller's connections, which belong to its thread.
+
+    The caller later subscribes to their results, and publishes the calls that have failed here.
+    """
+    try:
+        for app, same in groupby(calls, lambda call: call.task.app):
+            with app.connection_for_write() as broker:
+                producer = app.amqp.Producer(broker, auto_declare=False)
+                for call in same:
+                    if call.ticket and not call.kept.is_drained:
+                        publishing.publish(app, producer, call.message, call.ticket)
+                        call.is_published = True
+    except Exception as error:  # noqa: BLE001  (each transport has its own)
+        about = {"task": calls[0].task.name, "reason": refusals.reason(error)}
+        log.warning("publishing_paused", extra=about)
 
 
 _current: ContextVar[Group | None] = ContextVar("group_of_calls", default=None)

@@ -384,6 +384,26 @@ def test_a_generator_may_wait_for_its_first_members(app, echo, monkeypatch):
     assert (sorted(sent(app)), Operation.objects.count()) == ([1, 2, 3], 3)
 
 
+@pytest.mark.parametrize("can_timer_publish", [True, False])
+def test_a_slow_generator_keeps_its_order(app, echo, monkeypatch, can_timer_publish):
+    monkeypatch.setattr(groups, "LONGEST_HOLD", 0.01)
+    monkeypatch.setattr(groups, "SLOW", PATIENCE)
+    if not can_timer_publish:
+        broken = mock.Mock(**{"publish.side_effect": OperationalError})
+        monkeypatch.setattr(groups, "publishing", broken)
+    early = []
+
+    def members():
+        yield from (echo.s(1), echo.s(2))  # Celery reads one ahead
+        wait_until(Operation.objects.exists)
+        if can_timer_publish:
+            wait_until(lambda: early.extend(sent(app)) or early)
+        yield echo.s(3)
+
+    group(members()).delay()
+    assert early + sent(app) == [1, 2, 3]
+
+
 def test_a_group_that_follows_a_task_is_stored_whole_or_not_at_all(app, echo, monkeypatch):
     last = declare(app, "last")
     submit = inserting._submit
