@@ -455,6 +455,22 @@ def refusal(kind: str, owner: Any) -> tuple[bool, int] | None:
     return None if row is None else (bool(row["overloaded"]), int(row["wait"]))
 
 
+_ADMIT = f"SELECT EXISTS (SELECT FROM {_REFUSING}) AS is_refusing"
+#: Asks whether a kind refuses a call that will be stored later in the transaction.
+ADMIT = f"{_ADMIT}, NULL AS seq"
+#: Also reserves the call's ``seq``. Unlike an INSERT, this needs a privilege on the sequence.
+ADMIT_IN_ORDER = f"""
+{_ADMIT}, CASE WHEN has_sequence_privilege(name, 'USAGE, UPDATE') THEN nextval(name) END AS seq
+FROM pg_get_serial_sequence('operations_operation', 'seq') AS name
+"""
+_TAKE_PLACE = "UPDATE operations_operation SET seq = %(seq)s WHERE id = %(id)s"
+
+
+def take_place(id: uuid.UUID, seq: int) -> None:
+    """Give a new operation the ``seq`` that its transaction has reserved for it."""
+    execute(_TAKE_PLACE, {"id": id, "seq": seq})
+
+
 #: The commit does not wait for the disk: after a crash of the server, at most the last replays are
 #: not counted. In a transaction of the caller it would hold for all that this one commits.
 FIND_BY_KEY = f"""

@@ -3,10 +3,13 @@
 Celery lets async code call ``delay()`` and read results, but Django refuses its queries.
 """
 
+import os
 import time
 from collections.abc import Callable
 from concurrent.futures import wait
 from typing import TypeVar
+
+from django.db import connection
 
 from locks.leases import side_thread
 from operations.attempts import awaiting, event_loop
@@ -23,12 +26,20 @@ _FOR_POOL = 0.005
 
 def query(function: Callable[[], T]) -> T:
     """Call the function. In an event loop, block it meanwhile, as Celery's own calls do."""
-    if not side_thread.has_event_loop():
+    if not side_thread.has_event_loop() or _has_transaction_in_loop():
         with forks.avoiding_inherited():
             return function()
     if event_loop.is_current():
         return _on_own_thread(function)
     return _on_new_thread(function)
+
+
+def _has_transaction_in_loop() -> bool:
+    """Whether the caller has opened a transaction beside its event loop, as a notebook may.
+
+    Another thread would have another connection, and commit a call before that transaction.
+    """
+    return bool(os.environ.get("DJANGO_ALLOW_ASYNC_UNSAFE")) and connection.in_atomic_block
 
 
 def _on_new_thread(function: Callable[[], T]) -> T:

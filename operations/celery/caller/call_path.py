@@ -2,15 +2,17 @@
 
 1. :func:`send` runs all of Celery's own code, with a producer that keeps the finished message.
 2. :func:`_take` decides when the call is stored: now, with its group, or when its task ends.
-3. :func:`_store` inserts it, in the caller's transaction if there is one.
+3. :func:`_store` inserts it, in the caller's transaction if there is one and the task is
+   ``transactional``.
 4. After the commit it is published. If the database is away, it is sent as Celery would send it.
 """
 
 import weakref
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
+from itertools import groupby
 from typing import Any
 
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
@@ -23,6 +25,8 @@ from operations.celery.caller import (
     inserting,
     left_out,
     retries,
+    rollbacks,
+    separate,
 )
 from operations.celery.caller.call import OutgoingCall
 from operations.celery.caller.causes import Cause
@@ -30,7 +34,7 @@ from operations.celery.caller.kept_messages import KeptMessages
 from operations.celery.calls import addresses, publishing, routes
 from operations.celery.calls.message import OWN, Message, arguments_in
 from operations.celery.tasks import declaration, running
-from operations.database import DatabaseUnavailable
+from operations.database import DatabaseUnavailable, forks
 from operations.kinds import Kind
 from operations.observability import logs
 from sekali import task_ids
@@ -39,7 +43,9 @@ log = logs.get_logger(__name__)
 
 #: The option by which ``delay_on_commit()`` passes :attr:`KeptMessages.on_commit`.
 ON_COMMIT = "sekali_on_commit"
-_OWN_OPTIONS = ("key", "scope", "owner", ON_COMMIT)
+#: The option by which it names the kind that has admitted the call, and so cannot refuse it.
+ADMITTED_BY = "sekali_admitted_by"
+_OWN_OPTIONS = ("key", "scope", "owner", ON_COMMIT, ADMITTED_BY)
 
 
 def take_own_options(options: dict[str, Any]) -> dict[str, Any]:
@@ -87,6 +93,7 @@ class StandIn(KeptMessages):
         is_drained = running.current.get() is not None and not running.is_in_worker()
         super().__init__(task.app, is_drained, on_commit=own.pop(ON_COMMIT, None))
         self.task, self.kind, self.id = task, kind, task_ids.new_operation_id()
+        self._is_admitted = own.pop(ADMITTED_BY, None) == kind.name
         self._own, self._options = own, options
         #: The producer of a group or of beat. The pool may allow no second producer.
         self._given = options.get("producer") or options.get("publisher")
@@ -122,6 +129,8 @@ class StandIn(KeptMessages):
             call = OutgoingCall(
                 self.task, self.kind, self.id, message, named, self._own, self._options, self
             )
+            if self._is_admitted:
+                call.submission.can_be_refused = False
             if self.kind.relayed:
                 call.submission.deployment = groups.once(addresses.deployment_of, self.app)
             _take(call, group, self._given)
@@ -185,10 +194,35 @@ def _store(calls: Sequence[OutgoingCall], producer: Any, *, has_returned: bool =
 
     :param has_returned: the code that has made the calls can no longer get an error
     """
+    for is_separate, same in groupby(calls, separate.applies_to):
+        if is_separate:
+            _store_separately(list(same), producer)
+        else:
+            _store_on_connection(list(same), producer, has_returned=has_returned)
+
+
+def _store_separately(calls: Sequence[OutgoingCall], producer: Any) -> None:
+    """Store and publish calls on a separate connection, unless they would wait for their caller."""
+    try:
+        with forks.separate_connection():
+            _store_on_connection(calls, producer, block=separate.without_waiting)
+    except separate.NeedsCallersTransaction as why:
+        for call in calls:
+            log.warning("task_waits_for_commit", extra={"task": call.task.name, "reason": str(why)})
+        _store_on_connection(calls, producer)
+
+
+def _store_on_connection(
+    calls: Sequence[OutgoingCall],
+    producer: Any,
+    *,
+    has_returned: bool = False,
+    block: inserting.Block = nullcontext,
+) -> None:
+    """Do the work of :func:`_store` on the thread's default connection."""
     if database.is_doomed():
         for call in calls:  # an error here would hide the one that has broken the transaction
-            reason = "its transaction has failed"
-            log.warning("task_rolled_back", extra={"task": call.task.name, "reason": reason})
+            rollbacks.report(call.task.name, call.task_id)
         return
 
     def insert() -> list[OutgoingCall]:
@@ -196,7 +230,9 @@ def _store(calls: Sequence[OutgoingCall], producer: Any, *, has_returned: bool =
         # Django has no hook for a commit that the project makes by hand.
         db = connections[DEFAULT_DB_ALIAS]
         is_atomic, is_committed = db.in_atomic_block, database.commits_at_once(db)
-        inserting.insert(calls, can_send=is_atomic or is_committed)
+        inserting.insert(calls, can_send=is_atomic or is_committed, block=block)
+        if is_atomic:
+            rollbacks.watch(db, calls)
         new = [call for call in calls if call.is_new and _has_work_after_commit(call)]
         if new and is_atomic:
             (calls[0].kept.on_commit or transaction.on_commit)(Uncommitted(new))

@@ -11,7 +11,9 @@ from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
 from django.db import DEFAULT_DB_ALIAS, ProgrammingError, connections
+from psycopg import ClientCursor, errors
 from psycopg.pq import TransactionStatus
+from psycopg.rows import dict_row
 
 from locks.cache.breaker import Breaker
 from locks.transactions import close_as_lost
@@ -65,7 +67,7 @@ def write(
     if _is_doomed(db):
         return in_outage(DatabaseUnavailable("The caller's transaction has failed."))
     try:
-        if is_checked or (_is_in_transaction(db) and _may_insert()):
+        if is_checked or (is_in_transaction(db) and _may_insert()):
             with deadline.unless_busy(PATIENCE):  # giving up would end the transaction
                 return statements()
         with _bounded(app, needs_row=needs_row), _workers_own():
@@ -80,7 +82,7 @@ def _outside_transaction(statements: Callable[[], T]) -> T:
     An error does no harm here, so they are tried without checking privileges first.
     """
     db = _default()
-    if not (_is_in_transaction(db) or _is_unusable(db)):
+    if not (is_in_transaction(db) or _is_unusable(db)):
         with forks.avoiding_full_pool(PATIENCE):
             try:
                 if persistently(_connect_to_write):
@@ -173,6 +175,28 @@ def _may_insert() -> bool:
         return persistently(ask)
 
 
+def read_if_permitted(sql: str, parameters: dict[str, Any]) -> dict[str, Any] | None:
+    """Read one row in the caller's ``atomic()`` block. Return None if that cannot run the query.
+
+    A savepoint in the same round trip protects the transaction. The query bypasses Django's log of
+    queries, which the project's tests may count.
+    """
+    db = _default()
+    if _is_doomed(db) or _is_unusable(db):
+        return None
+    with deadline.unless_busy(PATIENCE), db.wrap_database_errors, db.cursor():
+        if db.connection.pgconn.pipeline_status:  # a pipeline takes one statement at a time
+            return None
+        cursor = ClientCursor(db.connection, row_factory=dict_row)
+        try:
+            cursor.execute(f"SAVEPOINT sekali; {sql}; RELEASE SAVEPOINT sekali", parameters)
+        except (errors.ProgrammingError, errors.ReadOnlySqlTransaction):
+            cursor.execute("ROLLBACK TO SAVEPOINT sekali; RELEASE SAVEPOINT sekali")
+            return None
+        cursor.nextset()
+        return cursor.fetchone()
+
+
 def is_doomed() -> bool:
     """Whether the caller is in a transaction, or a savepoint, that can only be rolled back."""
     return _is_doomed(_default())
@@ -196,10 +220,11 @@ def transaction_key() -> object:
     return threading.get_ident(), db.in_atomic_block, *db.savepoint_ids
 
 
-def _is_in_transaction(db: Any) -> bool:
+def is_in_transaction(db: Any) -> bool:
     """Whether the caller is in a transaction, even one begun in SQL and unknown to Django."""
     raw = db.connection
-    has_begun = raw is not None and raw.pgconn.transaction_status == TransactionStatus.INTRANS
+    begun = TransactionStatus.INTRANS, TransactionStatus.INERROR
+    has_begun = raw is not None and raw.pgconn.transaction_status in begun
     return has_begun or not commits_at_once(db)
 
 

@@ -5,7 +5,7 @@ Each wrapper of a public method calls the original, and leaves other application
 
 import json
 import pickle
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, suppress
 from contextvars import copy_context
 from functools import cache, partial, wraps
@@ -22,7 +22,15 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from kombu import serialization
 
 from locks.transactions import commit_hooks, is_in_test_case, reopened
-from operations.celery.caller import after_commit, call_path, database, left_out, results
+from operations.celery.caller import (
+    admitting,
+    after_commit,
+    call_path,
+    database,
+    left_out,
+    results,
+    rollbacks,
+)
 from operations.celery.caller.call import OutgoingCall
 from operations.celery.caller.kept_messages import Hook
 from operations.celery.calls import routes
@@ -30,9 +38,12 @@ from operations.celery.tasks import outcomes, running, selection
 from operations.errors import NotAccepting, QuotaUsedUp
 from operations.middleware import chain
 from operations.observability import logs
-from operations.states import plain_calls
+from operations.states import acceptance, plain_calls
 
 log = logs.get_logger(__name__)
+
+#: Stands for the state of arguments that nothing can change before their call is published.
+_FINAL = object()
 
 
 @cache
@@ -45,6 +56,8 @@ def install() -> None:
     _wrap(DjangoTask, "delay_on_commit", _delay_on_commit)
     _wrap(DjangoTask, "apply_async_on_commit", _apply_async_on_commit)
     _wrap(BaseDatabaseWrapper, "commit", _commit)  # Django has no hook before a commit
+    _wrap(BaseDatabaseWrapper, "rollback", _roll_back)
+    _wrap(BaseDatabaseWrapper, "savepoint_rollback", _roll_back)
 
 
 @cache
@@ -103,14 +116,55 @@ def _apply_async_on_commit(
     if not (db.in_atomic_block and _can_precede_commit(task, options)):
         original()
         return
-    db.on_commit(call := _CallOnCommit(task, given, options))
-    if is_in_test_case(db) and database.transaction_takes_calls():  # no commit will come
+    call = _CallOnCommit(task, given, options)
+    if not is_in_test_case(db):
+        _admit(db, call)
+    elif database.transaction_takes_calls():  # no commit will come
         call.store()
+    db.on_commit(call)
+
+
+def _admit(db: Any, call: "_CallOnCommit") -> None:
+    """Raise the call's refusal now, where its caller can catch it and go on.
+
+    A call that may be refused is made at once, since only that tells. One with a known key, for
+    example, is never refused.
+    """
+    admission = call.ask_for_admission()
+    if admission is None:
+        return
+    if admission.is_refusing:
+        _store_early(db, [call])
+    elif quota := admission.quota():
+        earlier = [each for each in _calls_on_commit(db) if each.will_share_quota(admission)]
+        if admission.exceeds(quota, unstored=len(earlier)):
+            _store_early(db, [*earlier, call])
+
+
+def store_calls_with_ids(task_ids: Iterable[Any]) -> None:
+    """Make the transaction's calls that have these task ids, so that ``revoke()`` finds them."""
+    if not left_out.why_no_database():
+        db, wanted = connections[DEFAULT_DB_ALIAS], set(map(str, task_ids))
+        _store_early(db, [call for call in _calls_on_commit(db) if call.chosen_id() in wanted])
+
+
+def _store_early(db: Any, calls: list["_CallOnCommit"]) -> None:
+    if calls and database.transaction_takes_calls():
+        for call in calls:
+            call.store_early(db)
+
+
+def _roll_back(original: Callable[[], Any], db: Any, _args: Any, _kwargs: Any) -> None:
+    with rollbacks.logging_dropped(db):
+        original()
 
 
 def _commit(original: Callable[[], Any], db: Any, _args: Any, _kwargs: Any) -> None:
     if commit_hooks(db) and not db.in_atomic_block:
         with reopened(db):
+            for hook, is_behind in _hooks_in_order(db):
+                if isinstance(hook, _CallOnCommit):
+                    hook.may_change = is_behind
             store_calls_on_commit(db)
             _allow_time(db)
     original()
@@ -118,8 +172,7 @@ def _commit(original: Callable[[], Any], db: Any, _args: Any, _kwargs: Any) -> N
 
 def store_calls_on_commit(db: Any) -> None:
     """Make the calls that ``delay_on_commit()`` has registered in the open transaction."""
-    # A savepoint that rolls back removes its hooks.
-    calls = [hook for _, hook, _ in commit_hooks(db) if isinstance(hook, _CallOnCommit)]
+    calls = _calls_on_commit(db)
     if calls and database.transaction_takes_calls():
         for call in calls:
             call.store()
@@ -127,17 +180,35 @@ def store_calls_on_commit(db: Any) -> None:
             call.ignore_changes()
 
 
+def _calls_on_commit(db: Any) -> list["_CallOnCommit"]:
+    """Return the transaction's calls. A savepoint that rolls back has removed its hooks."""
+    hooks = [hook for _, hook, _ in commit_hooks(db)]
+    calls = [hook for hook in hooks if isinstance(hook, _CallOnCommit)]
+    for call in calls:
+        call.forget_if_rolled_back(hooks)
+    return calls
+
+
+def _hooks_in_order(db: Any) -> Iterator[tuple[Any, bool]]:
+    """Yield each ``on_commit`` hook, and whether a hook of the project runs before it.
+
+    Sekali's own hooks are quick, and change no arguments.
+    """
+    is_behind = False
+    for _, hook, _ in commit_hooks(db):
+        yield hook, is_behind
+        if not str(getattr(hook, "__module__", "")).startswith("operations."):
+            is_behind = True
+
+
 def _allow_time(db: Any) -> None:
     first: list[OutgoingCall] = []
     behind: list[OutgoingCall] = []
-    is_behind = False
-    for _, hook, _ in commit_hooks(db):
+    for hook, is_behind in _hooks_in_order(db):
         if isinstance(hook, _CallOnCommit):
             (behind if is_behind else first).extend(hook.stored())
         elif isinstance(hook, call_path.Uncommitted):
             first += hook.calls  # Celery would not have waited for any hook
-        elif not str(getattr(hook, "__module__", "")).startswith("operations."):
-            is_behind = True  # Sekali's own hooks are quick
     after_commit.allow_time(first)
     after_commit.allow_time(behind, is_behind_hook=True)
 
@@ -163,14 +234,51 @@ class _CallOnCommit:
         self._task_id: str | None = None
         self._hooks: list[Hook] = []
         self._error: Exception | None = None
+        #: Whether the project's code may still run, and change the arguments, before this hook.
+        self.may_change = True
+        self._admission: admitting.Admission | None = None
+        #: If the call was stored early, a hook that Django discards when that is rolled back.
+        self._savepoint_mark: Hook | None = None
+
+    def ask_for_admission(self) -> admitting.Admission | None:
+        self._admission = admitting.ask(self._task, self._options)
+        return self._admission
+
+    def will_share_quota(self, other: admitting.Admission) -> bool:
+        """Whether the call is not made yet, and has the same kind and owner."""
+        if self._admission is None or self._made_with is not None:
+            return False
+        return (self._admission.kind, self._admission.owner) == (other.kind, other.owner)
+
+    def chosen_id(self) -> str | None:
+        """Return the task id that the caller has passed, by name or as the third argument."""
+        task_id = self._options.get("task_id") or next(iter(self._given[2:]), None)
+        return str(task_id) if task_id else None
+
+    def store_early(self, db: Any) -> None:
+        """Make the call before the commit, possibly in a savepoint that began after the call."""
+        if self._made_with is None:
+            self.store()
+            self._savepoint_mark = lambda: None
+            db.on_commit(self._savepoint_mark)
+
+    def forget_if_rolled_back(self, hooks: list[Any]) -> None:
+        """Let the call be made again if a savepoint has taken its row along."""
+        if self._savepoint_mark and self._savepoint_mark not in hooks:
+            self._forget()
+
+    def _forget(self) -> None:
+        self._made_with = self._error = self._savepoint_mark = None
+        self._hooks = []
 
     def store(self) -> None:
         """Make the call. Its error waits until after the commit, unless it prevents the commit."""
         try:
             if self._is_made() or _is_left_to_celery(self._task, *self._given, **self._options):
                 return
-            self._context.run(self._apply, {call_path.ON_COMMIT: self._hooks.append})
+            self._apply_in_transaction()
         except (NotAccepting, QuotaUsedUp, SoftTimeLimitExceeded):
+            self._forget()
             raise  # the transaction can be tried again, but after its commit the call would be lost
         except Exception as error:  # noqa: BLE001
             self._error = error
@@ -178,9 +286,20 @@ class _CallOnCommit:
             why = f"The call of {self._task.name} has broken the transaction."
             raise self._error or transaction.TransactionManagementError(why)
 
+    def _apply_in_transaction(self) -> None:
+        admission = self._admission
+        options: dict[str, Any] = {call_path.ON_COMMIT: self._hooks.append}
+        if admission and not admission.is_refusing:
+            options[call_path.ADMITTED_BY] = admission.kind
+        self._context.run(self._apply, options)
+        if admission and admission.seq:
+            for call in self.stored():
+                acceptance.take_place(call.id, admission.seq)
+
     def ignore_changes(self) -> None:
         """Ignore what later calls did to shared arguments. Celery sends this call first."""
-        self._made_with = self._made_with and self._context.run(self._state)
+        if self._made_with is not None:
+            self._made_with = self._context.run(self._state) if self.may_change else _FINAL
 
     def __call__(self) -> None:
         if not self._is_made():
@@ -207,7 +326,7 @@ class _CallOnCommit:
             reason = "Its arguments changed after it had begun or ended, or during an outage."
             log.warning("task_not_corrected", extra={"task": self._task.name, "reason": reason})
             return True
-        self._made_with, self._hooks, self._error = None, [], None
+        self._forget()
         return False
 
     def _may_be_joined(self, call: OutgoingCall) -> bool:
@@ -225,6 +344,8 @@ class _CallOnCommit:
 
         The state alone changes when a cache is filled, and the JSON alone may contain the time.
         """
+        if self._made_with is _FINAL:
+            return True
         return self._made_with == self._state() or bool(self._json and self._json == self._encode())
 
     def _state(self) -> object:
@@ -241,7 +362,11 @@ class _CallOnCommit:
         return None
 
     def _note_arguments(self) -> None:
-        self._json, self._made_with = self._encode(), self._state()
+        if self.may_change:
+            self._json = self._encode()
+            self._made_with = self._state()
+        else:
+            self._made_with = _FINAL
 
     def _apply(self, more: dict[str, Any]) -> None:
         with chain.inheriting(*self._captured), ExitStack() as stack:

@@ -2,8 +2,8 @@
 
 import json
 import time
-from collections.abc import Sequence
-from contextlib import nullcontext
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from datetime import UTC, datetime, timedelta
 
 from django.db import IntegrityError, transaction
@@ -21,20 +21,25 @@ _TASK_ID = "SELECT payload #>> '{celery,id}' AS id FROM operations_operation WHE
 #: ``datetime.max`` may stand for "never". Another clock must not carry it past the last year.
 _LATEST = datetime(9999, 1, 1, tzinfo=UTC)
 
+Block = Callable[[], AbstractContextManager[object]]
 
-def insert(calls: Sequence[OutgoingCall], *, can_send: bool) -> None:
+
+def insert(calls: Sequence[OutgoingCall], *, can_send: bool, block: Block = nullcontext) -> None:
     """Store the calls, and set each one's ``task_id`` and, if it is to be published, ``ticket``.
 
     It can be repeated after any error.
 
     :param can_send: otherwise all are left to the dispatcher
+    :param block: surrounds each try
     """
     try:
-        _insert_missing(calls, can_send)
+        with block():
+            _insert_missing(calls, can_send)
     except IntegrityError as error:
         if "operations_operation_pkey" not in str(error):
             raise
-        _insert_missing(calls, can_send)  # an earlier try has committed only now
+        with block():
+            _insert_missing(calls, can_send)  # an earlier try has committed only now
 
 
 def _insert_missing(calls: Sequence[OutgoingCall], can_send: bool) -> None:
@@ -47,6 +52,7 @@ def _insert_missing(calls: Sequence[OutgoingCall], can_send: bool) -> None:
         app, queue = call.task.app, call.submission.queue
         call.submission.send = queue is not None and app in reachable and queue not in paused[app]
         call.publish_by, call.may_be_stored = publish_by, True
+        call.is_new, call.ticket = False, None  # an earlier try may have rolled back
     try:
         if not (all(call.submission.is_plain for call in calls) and _insert_plain(calls)):
             with transaction.atomic() if len(calls) > 1 else nullcontext():

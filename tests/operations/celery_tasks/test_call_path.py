@@ -56,7 +56,8 @@ def test_the_round_trips_of_a_call(echo, database, way, age):
         connected_with(HOST="127.0.0.1", PORT=proxy.port, CONN_MAX_AGE=age),
     ):
         connection.settings_dict["CONN_HEALTH_CHECKS"] = False
-        for block, expected in (nullcontext, 1), (transaction.atomic, 2):
+        in_transaction = 2 if way == "delay" else 3  # it asks at the call whether it is refused
+        for block, expected in (nullcontext, 1), (transaction.atomic, in_transaction):
             round_trips(block, getattr(echo, way))  # a session prepares its statement once
             assert round_trips(block, getattr(echo, way)) - round_trips(block, len) == expected
     assert len(sent(echo.app)) == Operation.objects.count() == 4

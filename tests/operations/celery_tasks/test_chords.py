@@ -197,6 +197,22 @@ def test_without_the_database_celery_counts_alone(tasks):
     assert tasks.bodies == [["a", "b"]]
 
 
+@pytest.mark.parametrize("has_marker", [True, False])
+def test_a_failure_that_was_reported_in_an_outage_is_not_reported_again(tasks, broker, has_marker):
+    tasks.broken = {"a"}
+    chord(tasks.parts("ab"), tasks.body.s().on_error(tasks.errback.s())).delay()
+    outage = mock.Mock(side_effect=DatabaseUnavailable)
+    with mock.patch.multiple(chords, begin_failing=outage, mark_failed=outage):
+        testing.drain()
+    if not has_marker:
+        broker.flush()
+    tasks.work()
+    assert len(tasks.errors) == (1 if has_marker else 2)
+    tasks.replay("a")
+    tasks.work()
+    assert tasks.bodies == [["a", "b"]]
+
+
 def test_results_stay_while_a_part_can_be_replayed(tasks):
     tasks.broken = {"a"}
     chord(tasks.parts("ab"), tasks.body.s()).delay()

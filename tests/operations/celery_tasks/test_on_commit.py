@@ -1,5 +1,6 @@
 """``delay_on_commit()`` makes its call just before the commit, with the context of its caller."""
 
+import asyncio
 import pickle
 import sys
 import threading
@@ -11,14 +12,14 @@ import pytest
 from celery import signals
 from celery.contrib.django.task import DjangoTask
 from celery.exceptions import SoftTimeLimitExceeded
-from django.contrib.auth.models import Group
-from django.db import DatabaseError, transaction
+from django.contrib.auth.models import Group, User
+from django.db import DatabaseError, connection, transaction
 from django.db.models import F
 from django.test import TestCase
 from django.utils import timezone
 from kombu.exceptions import EncodeError
 
-from operations import NotAccepting, operation, testing
+from operations import NotAccepting, QuotaUsedUp, operation, testing
 from operations.attempts import executor
 from operations.celery.dispatcher import dispatching
 from operations.controls import kind_controls
@@ -177,6 +178,98 @@ def test_a_refusal_prevents_the_commit(refused):
         Group.objects.create(name="lost")
         refused.delay_on_commit()
     assert not Group.objects.filter(name="lost").exists()
+
+
+def test_a_refusal_can_be_caught_at_the_call(refused):
+    with transaction.atomic():
+        Group.objects.create(name="kept")
+        with pytest.raises(NotAccepting):
+            refused.delay_on_commit()
+    assert Group.objects.filter(name="kept").exists()
+    assert Operation.objects.count() == 1
+
+
+def test_neither_an_earlier_call_nor_a_known_key_is_refused(echo):
+    echo.apply_async([1], key="known")
+    with transaction.atomic():
+        echo.delay_on_commit(2)
+        kind_controls.change("celery:echo", operator(), reason="test", accepting=False)
+        echo.apply_async_on_commit([1], key="known")
+    assert sent(echo.app) == [1, 2]
+
+
+@pytest.mark.parametrize("quota", ["SEKALI_OWNER_OPEN", "SEKALI_OWNER_DAILY"])
+def test_a_used_up_quota_can_be_caught_at_the_call(echo, settings, quota):
+    setattr(settings, quota, 3)
+    owner = User.objects.create(username="owner")
+    echo.apply_async([1], owner=owner)
+    with transaction.atomic():
+        for number in (2, 3):
+            echo.apply_async_on_commit([number], owner=owner)
+        with pytest.raises(QuotaUsedUp), transaction.atomic():
+            echo.apply_async_on_commit([4], owner=owner)
+    assert (sent(echo.app), Operation.objects.count()) == ([1, 2, 3], 3)
+
+
+def test_a_call_keeps_its_place_on_a_resource_and_its_times_count_from_the_commit(app):
+    ran = []
+    options = {"base": DjangoTask, "sekali": {"resource": "account", "order": "fifo"}}
+    task = celery_tasks.declare(app, lambda what: ran.append(str(what)), name="syncs", **options)
+    with transaction.atomic():
+        task.apply_async_on_commit(["create"], expires=600)
+        task.delay("delete")
+        earliest = timezone.now() + timedelta(seconds=600)
+    assert Operation.objects.earliest("seq").expires_at >= earliest
+    testing.drain()
+    assert ran == ["create", "delete"]
+
+
+@pytest.mark.parametrize(("is_undone", "state"), [(False, "cancelled"), (True, "pending")])
+def test_revoke_finds_a_call_of_its_transaction(echo, is_undone, state):
+    with transaction.atomic():
+        echo.apply_async_on_commit([1], task_id="first", countdown=600)
+        echo.apply_async_on_commit([2], task_id="second", countdown=600)
+        with transaction.atomic():
+            echo.AsyncResult("first").revoke()
+            transaction.set_rollback(is_undone)
+    found = [(row.task_id, row.state) for row in Operation.objects.order_by("seq")]
+    assert found == [("first", state), ("second", "pending")]
+
+
+@pytest.mark.parametrize("way", ["delay", "delay_on_commit"])
+def test_a_call_beside_an_event_loop_waits_for_the_commit(echo, monkeypatch, way):
+    monkeypatch.setenv("DJANGO_ALLOW_ASYNC_UNSAFE", "1")
+    early = []
+
+    async def cell():
+        try:
+            with transaction.atomic():
+                transaction.on_commit(lambda: early.extend(sent(echo.app)))
+                getattr(echo, way)(1)
+        finally:
+            connection.close()
+
+    asyncio.run(cell())
+    assert (early, sent(echo.app)) == ([], [1])
+
+
+def test_arguments_are_encoded_once_unless_a_hook_can_change_them(echo):
+    encodings = []
+
+    class Counted:
+        def __json__(self):
+            encodings.append("json")
+
+        def __reduce__(self):
+            encodings.append("pickle")
+            return int, ()
+
+    with transaction.atomic():
+        echo.delay(0)
+        echo.delay_on_commit(Counted())
+        echo.delay_on_commit(Counted())
+        transaction.on_commit(print)
+    assert encodings == ["json", "json"]
 
 
 def test_a_handler_whose_call_is_refused_is_retried(refused):

@@ -1,0 +1,59 @@
+"""``transactional=False``: which calls leave their caller's transaction, and how they commit."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from django.db import DEFAULT_DB_ALIAS, OperationalError, connections, transaction
+from psycopg.errors import ForeignKeyViolation, LockNotAvailable
+
+from locks.leases import jobs
+from locks.transactions import is_in_test_case
+from operations.celery.caller import database
+from operations.celery.caller.call import OutgoingCall
+from operations.celery.tasks import selection
+from operations.database import execute
+
+#: Other calls hold a lock for milliseconds, while the caller would hold its own for ever.
+#: PostgreSQL cannot detect that deadlock. The owner is checked at once, and not at the commit.
+_LIMITS = "SET LOCAL lock_timeout = '250ms'; SET CONSTRAINTS ALL IMMEDIATE"
+
+
+class NeedsCallersTransaction(Exception):
+    """The call cannot be stored before its caller commits. The argument says why."""
+
+
+def applies_to(call: OutgoingCall) -> bool:
+    """Whether the call is to be stored outside a transaction that its caller has open."""
+    if selection.is_switched_on(call.task, "transactional") or not call.is_plain_delay:
+        return False
+    db = connections[DEFAULT_DB_ALIAS]
+    if not database.is_in_transaction(db) or is_in_test_case(db):
+        return False
+    if "transactional" in selection.own_options_of(call.task):
+        return True
+    # Each retry of an atomic job or a step would repeat the call.
+    job = jobs.current.get()
+    return job is None or not job.is_in_own_transaction
+
+
+@contextmanager
+def without_waiting() -> Iterator[None]:
+    """A transaction on the separate connection, which does not wait for the caller's.
+
+    :raises NeedsCallersTransaction: nothing was stored
+    """
+    try:
+        with transaction.atomic():
+            execute(_LIMITS, {})
+            yield
+    except (OperationalError, ValueError) as error:
+        cause: BaseException = error
+        while cause.__cause__:
+            cause = cause.__cause__
+        if isinstance(cause, LockNotAvailable):
+            why = "An open transaction has locked a row that it needs, such as its owner or key."
+        elif isinstance(cause, ForeignKeyViolation):
+            why = "Its owner is not committed yet."
+        else:
+            raise
+        raise NeedsCallersTransaction(why) from error
