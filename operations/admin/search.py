@@ -15,10 +15,10 @@ from django.db.models import Q, QuerySet
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.utils.html import format_html
 
-from operations.admin.read_only import SearchForm, bounded_count
+from operations.admin.read_only import SearchForm
 from operations.celery.calls import finding
 from operations.choices import OPEN
-from operations.controls import kind_names, value_search
+from operations.controls import kind_names
 from operations.controls.operation_conditions import STATES as STATES  # noqa: PLC0414
 from operations.controls.operation_conditions import first_id
 from operations.kinds import registry
@@ -27,17 +27,14 @@ from operations.models.canvas_lookups import in_canvas, in_group
 from operations.models.operation import HAS_ENDED
 from operations.selection import call_filter
 from operations.selection.call_filter import CallFilter, Where
-from operations.selection.filter_fields import CallFields, Instant, InvalidFilter, TypedKindName
+from operations.selection.filter_fields import CallFields, Instant, TypedKindName
 from operations.states import loops
 from sekali.celery_kinds import CELERY_PREFIX
 
-#: Payloads have no index, so one search reads at most this many.
-PAYLOADS = 200_000
 #: Calls that one search by argument lists.
 MATCHES = 1_000
 PERIODS = {"hour": 3_600, "day": 86_400, "week": 7 * 86_400, "month": 30 * 86_400}
 
-_FEW = 1_000
 #: Celery's own tasks, except those that run the project's code, as ``map`` does.
 _CHORES = [
     f"{CELERY_PREFIX}celery.{name}" for name in ("accumulate", "backend_cleanup", "chord_unlock")
@@ -98,8 +95,7 @@ def or_named_task(request: HttpRequest, page: HttpResponse) -> HttpResponse:
 def by_argument(rows: QuerySet[Any], values: dict[str, Any]) -> finding.Found | None:
     """The calls that have the form's text in an argument or link; None if it asks for none."""
     text, kind, period = values["q"], values["kind"], values["period"]
-    kinds = [kind] if kind else [each.name for each in registry.kinds()]
-    if not (text and any(map(kind_names.is_task, kinds))):
+    if not text:
         return None
     with suppress(ValueError):
         if rows.filter(pk=uuid.UUID(text)).exists():
@@ -160,7 +156,6 @@ def matching(
     """Apply the values of :class:`OperationSearchForm`.
 
     :param calls: those that :func:`by_argument` has found
-    :raises InvalidFilter: a search would have to read too many payloads
     """
     kinds = (kind,) if kind else ()
     narrowed = rows.filter(
@@ -170,17 +165,7 @@ def matching(
     )
     if not q:
         return narrowed
-    found = _identified_by(q) | Q(pk__in=calls)
-    if kind and not kind_names.is_task(kind) and (period or since):
-        # Finding the operations of a rare kind reads all sleeping ones, so do it only once.
-        ids = list(narrowed.order_by().values_list("pk", flat=True)[:_FEW])
-        if len(ids) < _FEW:
-            narrowed = rows.filter(pk__in=ids)
-        if bounded_count(narrowed, PAYLOADS) > PAYLOADS:
-            text = f"A search reads at most {PAYLOADS:,} payloads. Choose a shorter period."
-            raise InvalidFilter({"period": [text]})
-        found |= Q(pk__in=value_search.containing(narrowed, q, of_tasks=False))
-    return narrowed.filter(found)
+    return narrowed.filter(_identified_by(q) | Q(pk__in=calls))
 
 
 def start_of(period: str, since: datetime | None) -> datetime | None:

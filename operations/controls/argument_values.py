@@ -18,9 +18,11 @@ from typing import Any
 from uuid import UUID
 
 from django import forms
+from django.db import OperationalError
 from django.db.models import Q, QuerySet
+from psycopg.errors import QueryCanceled
 
-from operations.controls import kind_names, value_search
+from operations.controls import bounded, kind_names, value_search
 from operations.kinds import Kind, registry
 from operations.kinds.hidden import Filter
 from operations.kinds.value_reader import FROM_TEXT, Ambiguous, Reader
@@ -30,7 +32,6 @@ from operations.observability import redaction
 from operations.observability.redaction import HIDDEN
 from operations.observability.stored_text import storable
 from operations.states import loops
-from sekali.celery_kinds import CELERY_PREFIX
 
 #: How many payloads are in memory at once.
 LOADED = 200
@@ -38,6 +39,11 @@ LOADED = 200
 SAMPLE = 100_000
 #: Stands for the value of an argument that a call does not have.
 NOT_PASSED = "(not passed)"
+
+#: Milliseconds in which a text that looks like a mistake must be found, to be taken as it is.
+_LOOKUP_TIME = 5_000
+_ID = r"(?:[0-9a-fA-F-]{32,36}|#?[0-9]++|\"[^\"]*+\")"
+_SEVERAL_IDS = re.compile(rf"(?:{_ID}(?: or | and |[,;|\s]++))++{_ID}?")
 
 
 def has_parameter(kind: Kind, name: str) -> bool:
@@ -105,7 +111,47 @@ def parse(text: str, kinds: Collection[str] = ()) -> tuple[str, str]:
     errors = [error for reader in readers if (error := _misspelling(reader, typed))]
     if errors and len(errors) == len(readers):
         raise errors[0]
+    advice = _misreading(typed.strip(), readers, named)
+    if advice and not _is_stored(wanted, kinds):
+        raise forms.ValidationError(f"{advice} If you mean this very text, put it in quotes.")
     return name, wanted
+
+
+def _misreading(text: str, readers: list[Reader], kinds: list[Kind]) -> str:
+    """Return advice if a text seems to be something else than one value, such as ``7, 8``."""
+    value = parsed(text)
+    several = "A condition takes one value, so repeat the action for each."
+    if isinstance(value, list):
+        takes_lists = any(
+            list in reader.types or not (reader.types and reader.is_strict) for reader in readers
+        )
+        return "" if takes_lists else several
+    if value is not text:
+        return ""
+    further = re.search(r"[,;&\s](\w+) ?=", text)
+    if further and any(has_parameter(kind, further[1]) for kind in kinds):
+        return "A condition names one argument. A command takes --where once for each."
+    if any(str in reader.types for reader in readers):
+        return ""
+    if _SEVERAL_IDS.fullmatch(text):
+        return several
+    takes_numbers = all(reader.types.keys() & {int, float} for reader in readers)
+    number = re.fullmatch(r"[#+]?0*([0-9]{1,30})\.?", text)
+    if number and (takes_numbers or text.startswith("#")):
+        return f"Write this number as {number[1]}."
+    return ""
+
+
+def _is_stored(text: str, kinds: Collection[str]) -> bool:
+    """Return whether a call is found that has this text. Celery lets a caller pass anything."""
+    rows = Operation.objects.filter(Q(kind__in=[*kinds, *loops.KINDS]) if kinds else Q())
+    try:
+        with bounded.within(_LOOKUP_TIME):
+            return bool(value_search.containing(rows, text, limit=1))
+    except OperationalError as error:
+        if not isinstance(error.__cause__, QueryCanceled):
+            raise
+        return False
 
 
 def _misspelling(reader: Reader, text: str) -> forms.ValidationError | None:
@@ -154,11 +200,7 @@ def matches(kind_name: str, named: Mapping[str, Any], wanted: Sequence[tuple[str
 
 def may_match(wanted: Sequence[tuple[str, str]]) -> Q:
     """The part of the conditions that PostgreSQL can check. :func:`matches` has the last word."""
-    is_task, found = Q(kind__startswith=CELERY_PREFIX), Q()
-    for _, text in wanted:
-        in_call, in_operation = (value_search.holding(text, of_tasks=one) for one in (True, False))
-        found &= Q(is_task, in_call) | Q(~is_task, in_operation)
-    return found
+    return Q(*(value_search.holding(text) for _, text in wanted))
 
 
 def calls_in(row: Any, only: Collection[str] = ()) -> list[tuple[str, dict[str, Any] | None]]:
@@ -168,12 +210,23 @@ def calls_in(row: Any, only: Collection[str] = ()) -> list[tuple[str, dict[str, 
     """
     inner = registry.find(loops.inner_kind(row.kind, row.payload))
     if not (inner and inner.by_name):
-        return [(row.kind, named_of(row, only))]
+        return [(row.kind, _certain(registry.find(row.kind), row.payload, named_of(row, only)))]
     items, by_name = (named_of(row, ["it"]) or {}).get("it"), inner.by_name
     if not isinstance(items, list):
         return [(inner.name, None)]
     calls = ([item] if row.kind.endswith(".map") else item for item in items)
-    return [(inner.name, by_name({"args": args, "kwargs": {}})) for args in calls]
+    payloads = ({"args": args, "kwargs": {}} for args in calls)
+    return [(inner.name, _certain(inner, payload, by_name(payload))) for payload in payloads]
+
+
+def _certain(
+    kind: Kind | None, payload: dict[str, Any], named: dict[str, Any] | None
+) -> dict[str, Any] | None:
+    """Leave out the arguments that a decorator may pass to another parameter."""
+    if not (named and kind and kind.doubtful_names):
+        return named
+    doubtful = kind.doubtful_names(payload)
+    return {name: value for name, value in named.items() if name not in doubtful}
 
 
 def _read(ids: Sequence[UUID]) -> Iterator[Any]:

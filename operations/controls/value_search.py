@@ -14,7 +14,7 @@ from functools import lru_cache
 from typing import Any
 from uuid import UUID
 
-from django.db.models import BooleanField, QuerySet
+from django.db.models import BooleanField, Q, QuerySet
 from django.db.models.expressions import RawSQL
 from django.utils.timezone import get_default_timezone
 
@@ -24,12 +24,15 @@ from operations.kinds.value_reader import FROM_TEXT
 from operations.kinds.value_text import loaded, parsed, plain, printed
 from operations.observability.redaction import HIDDEN
 from operations.observability.stored_text import storable
+from sekali.celery_kinds import CELERY_PREFIX
 
 #: A task's arguments are one JSON text if PostgreSQL cannot store them as they are.
 _IN_CALL = (
     "strict $ ? (exists(@.args.** ? ({same})) || exists(@.kwargs.** ? ({same})) "
     '|| @.args starts with "[" || @.kwargs starts with "{{")'
 )
+#: JSON writes such a number without an exponent.
+_PLAIN_NUMBER = r"-?[0-9]{1,15}(\.[0-9]{1,4})?"
 _UUID = re.compile(r"[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12}", re.IGNORECASE)
 
 
@@ -92,11 +95,31 @@ class Wanted:
                 tests.append(
                     f'@ == {whole}.{fraction}0 || @ == "{whole}" || @ starts with "{start}"'
                 )
-        return " || ".join(tests) or "@ == null"
+        return " || ".join(dict.fromkeys(tests)) or "@ == null"
+
+    @property
+    def fragments(self) -> set[str]:
+        """Texts of which the JSON of each matching value contains one. Empty if none are known."""
+        found = {_longest_word(text) for text in self.texts}
+        for value in self.values:
+            if isinstance(value, UUID):
+                found |= {value.hex[:8], value.hex[:8].upper()}
+            elif type(value) in (int, float, Decimal) and re.fullmatch(_PLAIN_NUMBER, str(value)):
+                found.add(str(abs(int(value))))
+            else:
+                return set()
+        return set() if "" in found else found
 
 
 #: Reading a text takes far longer than comparing one value with it.
 wanted_by: Callable[[str], Wanted] = lru_cache(maxsize=64)(Wanted)
+
+
+def _longest_word(text: str) -> str:
+    """Return the longest part of a text that JSON never escapes."""
+    if "\\" in text:  # it may be the escape with which a page shows another character
+        return ""
+    return max(re.findall("[A-Za-z0-9@._-]+", text), key=len, default="")
 
 
 def _condition_for_items(value: Any) -> str:
@@ -125,12 +148,12 @@ def _key(value: Any) -> Any:
     return isinstance(value, bool), value
 
 
-def containing(rows: QuerySet[Any], text: str, *, of_tasks: bool, limit: int = 0) -> list[UUID]:
+def containing(rows: QuerySet[Any], text: str, *, limit: int = 0) -> list[UUID]:
     """The ids of those operations that show this value, newest first. It reads all ``rows``.
 
     :param limit: stop after so many; 0: find all
     """
-    rows = rows.filter(holding(text, of_tasks=of_tasks))
+    rows = rows.filter(holding(text))
     candidates = sorted(rows.order_by().values_list("pk", flat=True), reverse=True)
     wanted, found = wanted_by(text), []
     for start in range(0, len(candidates), 200):  # payloads may be large
@@ -145,10 +168,32 @@ def containing(rows: QuerySet[Any], text: str, *, of_tasks: bool, limit: int = 0
     return found
 
 
-def holding(text: str, *, of_tasks: bool) -> RawSQL:
-    """The condition that a payload may have this value, whether it is hidden or not."""
-    same = wanted_by(text).condition
-    return at(_IN_CALL.format(same=same) if of_tasks else f"strict $.** ? ({same})")
+def holding(text: str) -> Q:
+    """Return the condition that a call or an operation may have this value, even a hidden one."""
+    is_call = Q(kind__startswith=CELERY_PREFIX)
+    return Q(is_call, _in_payload(text, of_tasks=True)) | Q(
+        ~is_call, _in_payload(text, of_tasks=False)
+    )
+
+
+def _in_payload(text: str, *, of_tasks: bool) -> RawSQL:
+    """Return the condition that a payload of a Celery call, or of an operation, has this value.
+
+    A JSON path costs several times as much as a search for a text, so that search comes first.
+    """
+    wanted = wanted_by(text)
+    path = _IN_CALL if of_tasks else "strict $.** ? ({same})"
+    exact = at(path.format(same=wanted.condition))
+    fragments = sorted(wanted.fragments)
+    if not fragments:
+        return exact
+    parts = (" ->> 'args'", " ->> 'kwargs'") if of_tasks else ("::text",)
+    quick = " OR ".join(
+        f"strpos(operations_operation.payload{part}, %s) > 0" for part in parts for _ in fragments
+    )
+    # With AND, the planner would put the path first.
+    sql = f"CASE WHEN {quick} THEN {exact.sql} ELSE false END"
+    return RawSQL(sql, (*fragments * len(parts), *exact.params), BooleanField())  # noqa: S611
 
 
 def at(path: str) -> RawSQL:

@@ -113,6 +113,8 @@ class Kind:
     #: For a Celery task: its parameters, and the arguments in a payload by their names.
     parameters: Callable[[], inspect.Signature] | None = None
     by_name: Callable[[Payload], dict[str, Any] | None] | None = None
+    #: For a Celery task under a decorator: the names by which a payload must not be selected.
+    doubtful_names: Callable[[Payload], set[str]] | None = None
     #: Completes a payload that an operator has edited. It raises TypeError if that does not fit.
     edited: Callable[[Payload], Payload] | None = None
 

@@ -8,11 +8,15 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandError
 
 from operations.celery.calls.finding import find
-from operations.celery.tasks.describing import HOW_TO_KEEP, Call, erases_arguments
+from operations.celery.tasks.describing import HOW_TO_KEEP, Call, arguments_line, erases_arguments
+from operations.controls import argument_values
+from operations.controls.kind_names import is_task
+from operations.kinds import registry
 from operations.management.selecting import limit_of
 from operations.models import Operation
 from operations.observability.durations import local
 from operations.observability.stored_text import storable
+from sekali.celery_kinds import CELERY_PREFIX
 from sekali.one_line import one_line
 
 LIMIT = 100
@@ -30,7 +34,10 @@ def add_arguments(parser: ArgumentParser) -> None:
 def write(command: BaseCommand, value: str, options: dict[str, Any]) -> None:
     if not value or storable(value) != value:
         raise CommandError("Give the value to look for, as valid text.")
-    found = find(value, limit=limit_of(options) or LIMIT, before=options["before"])
+    among = Operation.objects.all()
+    if not options["operations"]:  # a script that cancels what it finds expects Celery calls
+        among = among.filter(kind__startswith=CELERY_PREFIX)
+    found = find(value, limit=limit_of(options) or LIMIT, among=among, before=options["before"])
     calls = [Call(row) for row in Operation.objects.filter(pk__in=found.ids).order_by("-pk")]
     if options.get("json"):
         report = {"calls": [_report(call) for call in calls], "before": found.before}
@@ -38,7 +45,8 @@ def write(command: BaseCommand, value: str, options: dict[str, Any]) -> None:
         return
     for call in calls:
         at = f"{local(call.operation.created_at):%Y-%m-%d %H:%M:%S}"
-        cells = at, call.task_id, call.operation.state, f"{call.name}({call.line[:500]})"
+        line = arguments_line(call.operation)[:500]
+        cells = at, _id_of(call), call.operation.state, f"{call.name}({line})"
         command.stdout.write("\t".join(map(one_line, cells)))
     notes = []
     if found.back_to:
@@ -48,18 +56,25 @@ def write(command: BaseCommand, value: str, options: dict[str, Any]) -> None:
         )
     elif not calls:
         notes.append("No call has this value in an argument that is not hidden.")
+    if not options["operations"] and not all(is_task(kind.name) for kind in registry.kinds()):
+        notes.append("To search operations too, add: --operations")
     if erases_arguments():
         notes.append(f"Successes are found only if you keep their arguments: {HOW_TO_KEEP}")
     for note in notes:
         command.stderr.write(note, str)
 
 
+def _id_of(call: Call) -> str:
+    return call.task_id if is_task(call.operation.kind) else str(call.operation.pk)
+
+
 def _report(call: Call) -> dict[str, Any]:
+    is_call = is_task(call.operation.kind)
     return {
         "id": call.operation.pk,
         "task": call.name,
-        "task_id": call.task_id,
+        "task_id": _id_of(call),
         "state": call.operation.state,
         "created_at": call.operation.created_at.isoformat(),
-        "arguments": call.named,
+        "arguments": call.named if is_call else argument_values.named_of(call.operation),
     }

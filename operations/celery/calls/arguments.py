@@ -1,6 +1,7 @@
 """The arguments of a stored call by the names of its task's parameters, as people know them.
 
-Further positional arguments are one list, whose name begins with a star.
+Further positional arguments are one list, whose name begins with a star. So are all positional
+arguments if a decorator supplies one, because nothing says which.
 """
 
 import inspect
@@ -17,6 +18,8 @@ from sekali.annotations import signature_of
 from sekali.celery_kinds import is_opaque as is_opaque  # noqa: PLC0414
 
 _JSON_TYPES = {str, int, float, bool, list, dict, type(None)}
+#: The decorators of these packages move no argument. ``transaction.atomic`` is contextlib's.
+_KEEPING_POSITIONS = {"celery", "contextlib", "django", "locks", "operations", "sentry_sdk"}
 
 
 @cache
@@ -50,11 +53,59 @@ def read(payload: dict[str, Any]) -> tuple[list[Any], dict[str, Any]] | None:
 
 
 @cache
-def positions(task: Any) -> tuple[tuple[str, ...], str]:
+def is_decorated(task: Any) -> bool:
+    """Return whether a decorator may change the arguments on their way to the task's function.
+
+    With ``functools.wraps()``, such a task has the signature of the inner function. A decorator
+    that sets ``__signature__`` has said what callers pass.
+    """
+    function = function_of(task)
+    while hasattr(function, "__wrapped__") and not hasattr(function, "__signature__"):
+        package = getattr(function, "__globals__", {}).get("__name__", "").partition(".")[0]
+        if package not in _KEEPING_POSITIONS:
+            return True
+        function = function.__wrapped__
+    return False
+
+
+@cache
+def _positions(task: Any) -> tuple[tuple[str, ...], str]:
     """The names of the positional parameters, and the name of the arguments beyond them."""
     declared = parameters(task).parameters.values()
     rest = next((each.name for each in declared if each.kind == each.VAR_POSITIONAL), "args")
     return tuple(each.name for each in declared if each.kind < each.VAR_POSITIONAL), f"*{rest}"
+
+
+def _fits(task: Any, count: int, kwargs: dict[str, Any]) -> bool:
+    """Return whether so many positional arguments, and these keywords, fill the positions."""
+    names, rest = _positions(task)
+    declared = parameters(task).parameters
+    if (count > len(names) and rest[1:] not in declared) or kwargs.keys() & names[:count]:
+        return False
+    left_out = [declared[name] for name in names[count:] if name not in kwargs]
+    return all(each.default is not each.empty for each in left_out)
+
+
+def _names_of(task: Any, args: list[Any], kwargs: dict[str, Any]) -> tuple[str, ...]:
+    """Return the names for a call's positions. There are none if a decorator has moved them."""
+    if is_decorated(task) and not _fits(task, len(args), kwargs):
+        return ()
+    return _positions(task)[0]
+
+
+def doubtful_names(task: Any, payload: dict[str, Any]) -> set[str]:
+    """Return the parameters whose values a decorated task's call does not tell for certain.
+
+    A call that leaves out a default would also fit if the decorator supplied the first argument.
+    Whoever selects by the first parameter knows that callers pass it, so that name is certain.
+    """
+    args, kwargs = read(payload) or ([], {})
+    names = _positions(task)[0]
+    if args and not _fits(task, len(args), kwargs):
+        return set(names) - kwargs.keys()
+    if args and _fits(task, len(args) + 1, kwargs):
+        return set(names[1 : len(args) + 1])
+    return set()
 
 
 def by_name(task: Any, payload: dict[str, Any]) -> dict[str, Any] | None:
@@ -64,7 +115,8 @@ def by_name(task: Any, payload: dict[str, Any]) -> dict[str, Any] | None:
     """
     if (call := read(payload)) is None:
         return None
-    (args, kwargs), (names, rest) = call, positions(task)
+    args, kwargs = call
+    names, rest = _names_of(task, args, kwargs), _positions(task)[1]
     named = dict(zip(names, args, strict=False))
     if further := args[len(names) :]:
         named[rest] = further
@@ -83,7 +135,9 @@ def replaced(task: Any, payload: dict[str, Any], named: dict[str, Any]) -> dict[
     for name, value in named.items():
         if name not in old or repr(old[name]) != repr(value):
             _check_type(task, name, value)
-    names, rest = positions(task)
+    names, rest = _positions(task)
+    if rest in old:
+        names = _names_of(task, *(read(payload) or ([], {})))
     kwargs = dict(named)
     if not isinstance(further := kwargs.pop(rest, []), list):
         raise TypeError(f"{rest} must be a list.")
@@ -138,7 +192,7 @@ def _check_type(task: Any, name: str, value: Any) -> None:
     declared = parameters(task).parameters
     if name not in declared:
         takes_any = any(each.kind == each.VAR_KEYWORD for each in declared.values())
-        if task.typing and not takes_any and name != positions(task)[1]:
+        if task.typing and not takes_any and name != _positions(task)[1]:
             raise TypeError(f"there is no parameter {name!r}. It has: {', '.join(declared)}.")
         return
     expected = reader(task, name)

@@ -1,4 +1,4 @@
-"""The search for calls by the value of an argument, over all tasks, and by an id in their canvas.
+"""The search for calls and operations by an argument's value, and by an id in their canvas.
 
 An index of values would slow down every call, and would hold secrets. So the search reads the calls
 that still have their arguments, newest first and a window at a time. When its time is up, it says
@@ -18,6 +18,9 @@ from django.db.models import Q, QuerySet
 from psycopg.errors import QueryCanceled
 
 from operations.controls import bounded, value_search
+from operations.controls.kind_names import is_task
+from operations.controls.operation_conditions import STATES
+from operations.kinds import registry
 from operations.models import Operation
 from operations.models.canvas_lookups import in_canvas, in_group
 from operations.models.operation import HAS_ENDED, IS_READY, NOT_DONE
@@ -66,31 +69,38 @@ def find(
     before: UUID | None = None,
     since: UUID = _FIRST,
 ) -> Found:
-    """Find calls that have this value in an argument that is not hidden.
+    """Find the calls and operations that have this value in an argument that is not hidden.
 
+    :param among: search only these rows
     :param before: continue an earlier search
     :param since: stop at this id
     """
     deadline, rows = time.monotonic() + TIME_LIMIT, Operation.objects.order_by()
-    calls = (rows if among is None else among).filter(kind__startswith=CELERY_PREFIX)
-    search = partial(value_search.containing, text=text, of_tasks=True)
+    calls = rows if among is None else among
+    search = partial(value_search.containing, text=text)
     top, size = before or _LAST, WINDOWS[0]
-    found, walked, of_open = set[UUID](), Q(), []
+    found: set[UUID] = set()
+    of_open: list[UUID] = []
+    parts = [Q()]
     try:
         with bounded.within(int(TIME_LIMIT * 500) + 1):
             if rows.filter(_OPEN).values("pk")[: FEW_OPEN + 1].count() <= FEW_OPEN:
                 open_calls = calls.filter(_OPEN, Q(pk__lt=before) if before else Q())
-                of_open, walked = search(open_calls, limit=limit + 1), _KEPT
+                of_open = search(open_calls, limit=limit + 1)
+                parts = [_KEPT, *_ended_operations()]
     except OperationalError as error:
         _raise_unless_late(error)  # the windows then take in every row
+    # Only the primary key has the rows of several parts in one order.
+    walked = parts[0] if len(parts) == 1 else Q()
     try:
         while top > since and len(found) <= limit:
             began = time.monotonic()
             with bounded.within(max(1, int((deadline - began) * 1000))):
                 older = rows.filter(walked, pk__lt=top).order_by("-pk").values_list("pk", flat=True)
                 bottom = next(iter(older[size - 1 : size]), _FIRST)
-                window = calls.filter(walked, pk__gte=bottom, pk__lt=top)
-                found.update(search(window, limit=limit + 1))
+                for part in parts:
+                    window = calls.filter(part, pk__gte=bottom, pk__lt=top)
+                    found.update(search(window, limit=limit + 1))
             found.update(id for id in of_open if id >= bottom)
             top = bottom
             if time.monotonic() > deadline - TIME_LIMIT / 5:
@@ -103,6 +113,13 @@ def find(
     if len(ids) > limit:
         return Found(ids[:limit], ids[limit - 1])
     return Found(ids, top if top > since else None)
+
+
+def _ended_operations() -> list[Q]:
+    """Return a condition for each index that holds ended operations, other than Celery calls."""
+    kinds = [kind.name for kind in registry.kinds() if not is_task(kind.name)]
+    parts = [Q(state, kind__in=kinds) for state in (STATES["done"], NOT_DONE)]
+    return [part for part in parts if Operation.objects.filter(part).exists()]
 
 
 def in_canvas_with(id: str) -> list[Operation]:

@@ -122,6 +122,8 @@ def declare(task: Any, old_names: Sequence[str] = ()) -> Kind:
     fields["edited"] = partial(_with_copies, task)
     fields["parameters"] = partial(arguments.parameters, task)
     fields["by_name"] = partial(arguments.by_name, task)
+    if arguments.is_decorated(task):
+        fields["doubtful_names"] = partial(arguments.doubtful_names, task)
 
     def register(queue: str | None) -> Kind:
         name, *aliases = (kind_name(each, queue) for each in (task.name, *old_names))

@@ -18,7 +18,8 @@ from operations.states import deployments
 _BULK = ("waiting", "cancel", "run-again")
 #: The actions that take each option. Ignoring a filter could act on the wrong calls.
 _ONLY_FOR = {
-    **dict.fromkeys((*bulk_actions.FILTERS, "operations"), _BULK),
+    **dict.fromkeys(bulk_actions.FILTERS, _BULK),
+    "operations": (*_BULK, "find"),
     **dict.fromkeys(("rate", "canary", "failure_limit"), ("run-again",)),
     **dict.fromkeys(("set", "owner"), ("run",)),
     "id": ("waiting", "cancel"),

@@ -60,7 +60,7 @@ def test_one_box_finds_an_operation_by_any_identifier(chief, end):
     assert found(chief, q="order") == set()
 
 
-def test_payloads_are_searched_within_a_kind_and_period(chief, monkeypatch):
+def test_payloads_are_searched(chief):
     id = accept(publish=False, label='a "b" é😀', number=4711, extra={"lines": [{"sku": "x%"}]})
     accept(publish=False)
     for term in ('a "b" é😀', "4711", "x%"):
@@ -68,8 +68,7 @@ def test_payloads_are_searched_within_a_kind_and_period(chief, monkeypatch):
     for term in ("sku", "9" * 500, "\\", '") || (1 == 1', "007"):
         assert found(chief, q=term, kind=KIND, period="day") == set()
     assert found(chief, q="4711", kind=KIND, since="1900-01-01", until="2001-01-01") == set()
-    monkeypatch.setattr(search, "PAYLOADS", 1)
-    assert "shorter period" in chief.get(LIST, {"q": "x", "kind": KIND, "period": "day"}).text
+    assert found(chief, q="4711") == {id}
 
 
 def test_periods_apply_to_the_backlog_as_to_other_lists(chief):

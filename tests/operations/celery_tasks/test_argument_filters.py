@@ -1,0 +1,125 @@
+"""A filter by argument selects what its author means, or says what it has left out."""
+
+import inspect
+import json
+from functools import partial, wraps
+
+import pytest
+from django.core.management import CommandError
+from django.db import transaction
+
+from operations import Refused, operation, testing
+from operations.celery.calls import arguments
+from operations.controls.filter_remarks import remarks
+from operations.models import Operation
+from tests.operations.admin.conftest import chief, staff
+from tests.operations.admin.test_operations import found
+from tests.operations.celery_tasks import declare
+from tests.operations.celery_tasks.test_console import command
+
+__all__ = ["chief", "staff"]
+
+pytestmark = pytest.mark.usefixtures("database", "locks")
+
+
+@pytest.fixture
+def task(durable_app):
+    return partial(declare, durable_app, name="shop.ship")
+
+
+def preview(condition):
+    return command("sekali_tasks", "cancel", "shop.ship", "--where", condition)
+
+
+def remarks_on(name, text):
+    return " ".join(remarks(Operation.objects.all(), [], [(name, text)]))
+
+
+def supplying(function, *supplied):
+    return wraps(function)(lambda *args, **kwargs: function(*supplied, *args, **kwargs))
+
+
+def ship(carrier, shop, parcel=None):
+    pass
+
+
+@pytest.mark.parametrize("args", [[5], [9, 5]])
+def test_no_position_is_guessed_under_a_decorator(task, args):
+    shipping = task(supplying(ship, "post"))
+    shipping.delay(*args)
+    assert "cancel: 0" in preview("shop=5")
+    assert "Not selected: 1 call of shop.ship" in remarks_on("shop", "5")
+    shipping.delay(shop=5)
+    assert "cancel: 1" in preview("shop=5")
+
+
+def test_moved_arguments_are_shown_and_edited_without_names(task):
+    shipping = task(supplying(ship, "post"))
+    shipping.delay(5)
+    payload = Operation.objects.get().payload
+    assert arguments.by_name(shipping, payload) == {"*args": [5]}
+    assert arguments.replaced(shipping, payload, {"*args": [6]})["args"] == [6]
+
+
+@pytest.mark.parametrize(
+    ("decorator", "args", "condition"),
+    [
+        (transaction.atomic, ["post", 5], "shop=5"),
+        (supplying, ["post", 5, 1], "shop=5"),
+        (supplying, ["post", 5], "carrier=post"),
+    ],
+)
+def test_a_certain_position_keeps_its_name(task, decorator, args, condition):
+    task(decorator(ship)).delay(*args)
+    assert "cancel: 1" in preview(condition)
+
+
+def test_a_decorator_can_say_what_callers_pass(task):
+    wrapper = supplying(ship, "post")
+    wrapper.__signature__ = inspect.signature(partial(ship, "post"))
+    task(wrapper).delay(9, 5)
+    assert "cancel: 1" in preview("shop=9")
+    assert "cancel: 0" in preview("shop=5")
+
+
+@pytest.mark.parametrize("text", ["5, 6", "5 or 6", "5,", "#5", "5, parcel=1"])
+def test_several_values_are_refused_unless_a_call_has_that_text(task, text):
+    shipping = task(ship)
+    shipping.delay("post", 5, 1)
+    with pytest.raises(CommandError, match="put it in quotes"):
+        preview(f"shop={text}")
+    assert "cancel: 0" in preview(f'shop="{text}"')
+    shipping.delay("post", text)
+    assert "cancel: 1" in preview(f"shop={text}")
+
+
+def test_calls_that_leave_out_the_argument_are_counted(task):
+    shipping = task(ship)
+    shipping.delay("its arguments will be erased", 1, 1)
+    testing.drain()
+    shipping.delay("post", 1, None)
+    shipping.delay("post", 2, parcel=None)
+    assert remarks_on("parcel", "None") == ""
+    shipping.delay("post", 3)
+    assert remarks_on("parcel", "None") == "Not selected: 1 call that left parcel at its default."
+
+
+def test_one_search_finds_calls_and_operations_in_every_state(task, chief):
+    @operation("shop.weigh", max_retries=0)
+    def weigh(parcel: int, grams: int) -> float:
+        if grams < 0:
+            raise Refused("negative", "A parcel has a weight.")
+        return 1 / grams
+
+    for grams in (1, 0, -1):
+        weigh.enqueue(5150, grams)
+    other = weigh.enqueue(51500, 1)
+    testing.drain()
+    weigh.enqueue(5150, 2)
+    task(ship).delay("post", 1, 5150)
+    wanted = Operation.objects.exclude(pk=other.id)
+    assert {row.state for row in wanted} == {"done", "dead", "failed", "pending"}
+    assert found(chief, q="5150") == {row.pk for row in wanted}
+    for options, count in (([], 1), (["--operations"], 5)):
+        calls = json.loads(command("sekali_tasks", "find", "5150", "--json", *options))["calls"]
+        assert [call["arguments"]["parcel"] for call in calls] == [5150] * count
