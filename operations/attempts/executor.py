@@ -38,6 +38,7 @@ from operations.states import (
     deferral,
     rates,
     reading,
+    rescue,
     steps,
     unknown_kinds,
 )
@@ -209,6 +210,8 @@ class Executor:
     def _obstacle(self, claim: Claim) -> AnyEnding | None:
         if claim.row.cancel_requested:
             return Cancelled()
+        if claim.row.losses and not claim.kind.reruns_lost:  # its rescuer did not know the option
+            return Dead(rescue.WORKER_LOST)
         revision, known = claim.row.payload_revision, claim.kind.payload_revision
         try:
             if revision > known:  # a deploy may be under way

@@ -1,0 +1,162 @@
+"""Each exception means the same in an operation and in a Celery task."""
+
+import pytest
+from django.contrib.auth.models import Group
+from django.db import OperationalError
+
+from locks import LeaseHeld, LeaseLost
+from operations import Dependency, DependencyError, NotReady, Refused, states, testing
+from operations.controls.audit import Author
+from operations.dependencies import BreakerPolicy, bulkhead, dependency
+from operations.errors import BadPayload, UnusableAnswer
+from operations.models import DeadLetter
+from operations.selection.run_again import run_again
+from tests.contract import feature
+from tests.contract.jobs import fresh
+
+
+def retrying(*errors, times=1):
+    options = {"autoretry_for": errors, "max_retries": times}
+    return {"for_operation": options, "for_task": options}
+
+
+@pytest.fixture
+def courier(jobs, monkeypatch):
+    monkeypatch.setattr(dependency, "_registered", {})
+    monkeypatch.setattr(dependency, "STATE_TTL", 0)
+    policy = BreakerPolicy(minimum=1, window=600, cooldown=600, longest_cooldown=600)
+    return Dependency("courier", connect_timeout=1, total_timeout=60, breaker=policy)
+
+
+@feature("`NotReady`")
+@pytest.mark.parametrize("retried", [OSError, Exception])
+def test_not_ready_rolls_back_and_waits_without_using_a_retry(jobs, retried):
+    runs = []
+
+    @jobs.declare(atomic=True, **retrying(retried, times=0))
+    def export():
+        runs.append(Group.objects.create(name="once"))
+        if len(runs) < 3:
+            raise NotReady(600, "The file has not arrived.")
+
+    row = jobs.attempt(jobs.call(export))
+    assert (row.state, row.attempts, row.deferred_why) == (
+        "pending",
+        0,
+        "The file has not arrived.",
+    )
+    testing.drain(skip_waits=True)
+    assert (fresh(row).state, fresh(row).attempts, len(runs)) == ("done", 1, 3)
+
+
+@feature("`NotReady`")
+def test_a_call_that_is_never_ready_becomes_a_dead_letter(jobs, settings):
+    settings.SEKALI_DEFER_LIMIT = 1000
+
+    @jobs.declare()
+    def export():
+        raise NotReady(600, dependency="bank")
+
+    jobs.call(export)
+    testing.drain(skip_waits=True)
+    cause = DeadLetter.objects.values_list("error_type", "category", "dependency").get()
+    assert cause == ("DeferredTooLong", "dependency", "bank")
+
+
+@feature("`Refused`")
+def test_refused_is_final_and_the_call_can_be_run_again(jobs):
+    seen = []
+
+    @jobs.declare(**retrying(Exception))
+    def buy(sku: str):
+        seen.append(sku)
+        raise Refused("out_of_stock", "Sold out.")
+
+    row = jobs.attempt(jobs.call(buy, "tea"))
+    assert (row.state, row.error["code"], row.error["detail"]) == (
+        "failed",
+        "out_of_stock",
+        "Sold out.",
+    )
+    run_again(row.id, Author("test"), "It is back in stock.")
+    testing.drain(skip_waits=True)
+    assert (seen, DeadLetter.objects.count()) == (["tea", "tea"], 0)
+
+
+@feature("Categories of failures")
+def test_attempts_and_letters_have_the_category_and_dependency_of_their_error(jobs):
+    causes = [
+        (DependencyError("bank", "503"), "dependency", "bank"),
+        (ConnectionError(), "dependency", "supplier"),
+        (OperationalError(), "dependency", "database"),
+        (LeaseHeld("stock"), "lock", ""),
+        (LeaseLost("stock"), "lock", ""),
+        (BadPayload(), "data", ""),
+        (UnusableAnswer("bank", "It is no JSON."), "data", "bank"),
+        (KeyError(), "bug", ""),
+    ]
+
+    @jobs.declare(
+        dependencies=["supplier"], **retrying(DependencyError, ConnectionError, LeaseHeld)
+    )
+    def fail(number: int):
+        raise causes[number][0]
+
+    rows = [jobs.call(fail, number) for number in range(len(causes))]
+    testing.drain(skip_waits=True)
+    for row, (error, *cause) in zip(rows, causes, strict=True):
+        for records in (row.history, DeadLetter.objects.filter(operation=row)):
+            assert set(records.values_list("category", "dependency")) == {tuple(cause)}, error
+
+
+@feature("Circuit breakers and `dependencies`")
+@pytest.mark.parametrize(
+    "options",
+    [{"dependencies": ["courier"]}, retrying(DependencyError), {}],
+    ids=["declared", "retrying", "neither"],
+)
+def test_an_open_breaker_makes_a_call_wait_if_it_may_start_again(jobs, courier, options):
+    @jobs.declare(**options)
+    def label():
+        with courier.call():
+            pass
+
+    with pytest.raises(DependencyError), courier.call():
+        raise DependencyError("courier", "503")
+    row = jobs.attempt(jobs.call(label))
+    may_start_again = options or not jobs.is_task
+    assert (row.state, row.attempts) == (("pending", 0) if may_start_again else ("dead", 1))
+
+
+@feature("Bulkheads")
+@pytest.mark.parametrize("share", [0.75, None])
+@pytest.mark.parametrize("options", [retrying(OSError), {}], ids=["retrying", "plain"])
+def test_a_full_bulkhead_makes_a_call_wait(jobs, courier, monkeypatch, share, options):
+    bank = Dependency("bank", connect_timeout=1, total_timeout=60, share=share)
+
+    @jobs.declare(**options)
+    def pay():
+        with bank.call():
+            pass
+
+    pool = bulkhead._Pool(-1, processes=1, threads=4, worker="w", is_projects=jobs.is_task)
+    monkeypatch.setattr(bulkhead, "_pool", pool)
+    with bank._bulkhead.place("a"), bank._bulkhead.place("b"), bank._bulkhead.place("c"):
+        row = jobs.attempt(jobs.call(pay))
+    is_limited = not jobs.is_task or (share and options)
+    assert (row.state, row.attempts) == (("pending", 0) if is_limited else ("done", 1))
+
+
+@feature("`rerun_lost`")
+def test_only_a_task_can_choose_not_to_run_again(jobs):
+    def pay_out():
+        pass
+
+    if jobs.is_task:
+        row = jobs.call(jobs.declare(rerun_lost=False)(pay_out))
+        assert states.claim(row.id, row.kind, claimed_by="gone#1", fifo=False)
+        states.rescue_claims_of("gone")
+        assert DeadLetter.objects.get().category == "worker_lost"
+    else:
+        with pytest.raises((TypeError, ValueError), match="rerun_lost"):
+            jobs.declare(rerun_lost=False)(pay_out)
