@@ -29,7 +29,7 @@ OPTIONS = frozenset(
     {"atomic", "queues", "resource", "concurrency", "order", "on_dead", "unique", "debounce"}
     | {"max_delay", "rate", "rate_key", "expires", "dependencies", "invalidates", "personal"}
     | {"key_retention", "retention", "critical", "cancellable", "keep_arguments"}
-    | {"dead_letter_retention", *selection.SWITCHES}
+    | {"dead_letter_retention", "steps", *selection.SWITCHES}
 )
 #: The options that can name a task's parameters.
 _NAMING = frozenset({"personal", "resource", "unique", "rate_key", "invalidates"})
@@ -92,7 +92,7 @@ def declare(task: Any, old_names: Sequence[str] = ()) -> Kind:
     relayed = selection.is_relayed(task)
     options: Any = dict(options_of(task))
     is_atomic, others = options.pop("atomic", False), options.pop("queues", ())
-    for name in ("keep_arguments", "dead_letter_retention", *selection.SWITCHES):
+    for name in ("keep_arguments", "dead_letter_retention", "steps", *selection.SWITCHES):
         options.pop(name, None)  # these are read from the task, and are no options of a kind
     options |= {
         "atomic": False,  # the hooks of a failed task must outlast its transaction
@@ -114,6 +114,7 @@ def declare(task: Any, old_names: Sequence[str] = ()) -> Kind:
         [inspect.Parameter(name, inspect.Parameter.POSITIONAL_OR_KEYWORD) for name in names]
     )
     handler.is_atomic = bool(is_atomic)  # type: ignore[attr-defined]
+    handler.has_steps = selection.has_steps(task)  # type: ignore[attr-defined]
     fields = {
         "relayed": relayed,
         "reruns_lost": selection.is_switched_on(task, "rerun_lost"),
@@ -172,6 +173,10 @@ def problems_with(task: Any) -> Iterator[str]:
     yield from selection.problems_with_switches(options_of(task))
     if isinstance(options_of(task).get("queues"), str):
         yield "queues takes a list."
+    if not isinstance(options_of(task).get("steps", False), bool):
+        yield "steps takes True or False."
+    elif selection.has_steps(task) and options_of(task).get("atomic"):
+        yield "steps and atomic exclude each other, since each step has a transaction of its own."
     yield from _problems_with_parameters(task)
 
 

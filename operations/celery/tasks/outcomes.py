@@ -14,6 +14,7 @@ from celery.exceptions import Retry, TaskPredicate
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 
 from operations.celery.tasks.running import Run, run_of
+from operations.celery.tasks.selection import has_steps
 from operations.errors import NotReady, Refused
 
 _RETRY_PARAMETERS = ("args", "kwargs", "exc", "throw", "eta", "countdown", "max_retries")
@@ -28,6 +29,8 @@ def retry(original: Callable[[], Any], task: Any, args: Any, options: Any) -> An
         return original()
     given = dict(zip(_RETRY_PARAMETERS, args, strict=False)) | options
     error, throws = given.get("exc"), given.get("throw", True)
+    if has_steps(task):
+        _check_retry_with_steps(run, given)
     is_same_call = all(name in _SAME_CALL or value is None for name, value in given.items())
     if is_same_call and not is_retried_by_name(task, type(error)):
         if isinstance(error, Refused):
@@ -47,6 +50,25 @@ def retry(original: Callable[[], Any], task: Any, args: Any, options: Any) -> An
         raise
     finally:
         run.is_in_retry = run.goes_on_after_retry = False
+
+
+def _check_retry_with_steps(run: Run, given: dict[str, Any]) -> None:
+    """Allow only a retry that continues this call, to which the stored steps belong."""
+    task, args, kwargs = run.task, given.get("args"), given.get("kwargs")
+    has_other_args = args is not None and list(args) != list(task.request.args)
+    if has_other_args or (kwargs is not None and kwargs != task.request.kwargs):
+        raise RuntimeError(
+            f"The task {task.name} has steps, so it cannot retry with other arguments: it would "
+            "get the results of the old ones. Make a new call with delay() or replace()."
+        )
+    if not given.get("throw", True):
+        raise RuntimeError(
+            f"The task {task.name} has steps, so it cannot use retry(throw=False): that makes "
+            "another call, which would repeat them. Use 'raise self.retry()'."
+        )
+    if run.will_run_again:
+        # The task has caught its own ``Retry``. A second retry would become another call too.
+        raise Retry(exc=given.get("exc"), when=run.delay)
 
 
 def handle_error(original: Callable[[], Any], info: Any, args: Any, _options: Any) -> Any:
