@@ -26,6 +26,9 @@ from operations.models import Operation, Overview, Queue, Worker
 from sekali import lazy
 
 examine = lazy.function("operations.diagnostics.doctor:examine")
+leases_are_quick_to_check = lazy.function(
+    "operations.diagnostics.doctor.work:leases_are_quick_to_check"
+)
 MarkdownIt = lazy.function("markdown_it:MarkdownIt")
 
 #: Operations that the overview counts in each state.
@@ -43,6 +46,7 @@ _CHECKS = {
     "dependencies": "kindcontrol",
     "dead letters": "lettergroup",
     "replay runs": "replayrun",
+    "leases": "../locks/leaserow",
     "causes": "lettergroup",
 }
 
@@ -80,8 +84,9 @@ class OverviewAdmin(PageAdmin):
             return refuse(request, "period: Choose hour, day or week.")
         if (order := request.GET.get("sort", "health")) not in ORDERS:
             return refuse(request, f"sort: Choose one of {', '.join(ORDERS)}.")
+        checks = [name for name in _CHECKS if name != "leases" or leases_are_quick_to_check()]
         with backlog.Snapshot().shared():
-            kinds, report, groups = examine_kinds(), dict(examine(_CHECKS)), backlog.count()
+            kinds, report, groups = examine_kinds(), dict(examine(checks)), backlog.count()
         report["operations"] = [one for kind in kinds for one in kind.findings()]
         report["causes"] = report.pop("causes")  # last, since there may be more than the page shows
         findings = [(one, _page_of(one, name)) for name, one in merged(report)]

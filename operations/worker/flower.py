@@ -1,4 +1,4 @@
-"""Every hook into Flower, which has no option for either. ``test_flower.py`` covers them."""
+"""Every hook into Flower, which has no option for any of them. ``test_flower.py`` covers them."""
 
 import asyncio
 import secrets
@@ -7,19 +7,29 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from celery import Celery
 from django.conf import settings
 from django.db import Error, connection
 from django.http.request import split_domain_port, validate_host
 from flower.api import BaseApiHandler
+from flower.app import Flower
+from flower.events import Events
 from flower.views import BaseHandler
 from flower.views.monitor import Healthcheck, Metrics
 from tornado.web import HTTPError
 
 from operations.broker import BrokerUnavailable, get_broker
 from operations.broker.queue_names import DEAD_LETTER, HOUSEKEEPING
+from operations.celery.calls import addresses, connections
+from operations.choices import LetterState
+from operations.controls.needed_servers import needs_own_broker
 from operations.diagnostics.figures.kind_status import list_kinds
 from operations.kinds import registry
-from sekali import env
+from operations.models import DeadLetter
+from operations.states import deployments
+from sekali import discovery, env
+from sekali.celery import app as sekali_app
+from sekali.celery_settings import name_prefix
 
 #: What leads here through a tunnel, such as that of ``kubectl port-forward``. No website can have
 #: one of these names.
@@ -57,8 +67,43 @@ def _after_checks(prepare: Callable[[Any], None]) -> Callable[[Any], None]:
     return checked
 
 
+def watch_all_workers() -> Celery:
+    """Let Flower see the workers of Sekali and of each durable application.
+
+    Flower takes a single application, which this returns. The events of the others are added to
+    that application's, and its commands are sent to the others too.
+    """
+    first, *others = _applications()
+    start = Flower.start
+    broadcasts = [app.control.broadcast for app in (first, *others)]
+
+    def start_with_others(flower: Any) -> None:
+        for app in others:
+            events = Events(app, flower.io_loop, enable_events=False, max_tasks_in_memory=1)
+            events.state = flower.events.state
+            events.start()
+        start(flower)
+
+    def broadcast_to_all(*args: Any, **kwargs: Any) -> list[Any]:
+        return [reply for broadcast in broadcasts for reply in broadcast(*args, **kwargs) or ()]
+
+    Flower.start = start_with_others
+    first.control.broadcast = broadcast_to_all
+    return first
+
+
+def _applications() -> list[Celery]:
+    """Return one application for each set of workers, so that no worker gets a command twice."""
+    discovery.finish()
+    own = [sekali_app] if needs_own_broker() else []
+    by_channel: dict[tuple[str, str], Celery] = {}
+    for app in (*own, *deployments.applications):
+        by_channel.setdefault((addresses.address_of(app), app.conf.control_exchange), app)
+    return list(by_channel.values())
+
+
 class Queues:
-    """Gives a kind's queue the length of its backlog, which waits in PostgreSQL.
+    """Counts what waits in PostgreSQL too: the backlog of operations, and open dead letters.
 
     Flower itself would count the few wake-ups. It also needs the management plugin of RabbitMQ, and
     knows only queues that a worker has named.
@@ -66,21 +111,50 @@ class Queues:
 
     async def queues(self, names: Iterable[str]) -> list[dict[str, Any]]:
         """What waits in each queue: these, and all of the platform."""
-        ours = (*registry.queues(), HOUSEKEEPING, DEAD_LETTER)
-        names = [name.removeprefix(get_broker().prefix) for name in names]
-        return await asyncio.to_thread(_count, sorted({*names, *ours}))
+        return await asyncio.to_thread(_count, set(names))
 
 
-def _count(names: Iterable[str]) -> list[dict[str, Any]]:
-    broker, backlogs = get_broker(), Counter[str]()
+def _count(names: set[str]) -> list[dict[str, Any]]:
+    prefix = name_prefix()
+    of_tasks = {kind.queue for kind in registry.kinds() if kind.relayed and kind.queue}
+    of_tasks |= {name for name in names if not name.startswith(prefix)}
+    own = {name.removeprefix(prefix) for name in names if name.startswith(prefix)}
+    own |= {*registry.queues(), HOUSEKEEPING, DEAD_LETTER}
+    if not prefix:  # all applications then share their queues
+        of_tasks -= own
     try:
-        for kind in list_kinds():
-            backlogs[kind.queue] += kind.pending if registry.find_pulled(kind.kind) else 0
-        counts = [(name, backlogs[name] or broker.count_ready(name)) for name in names]
+        counts = _count_task_queues(of_tasks)
+        if needs_own_broker():
+            counts.update(_count_own_queues(own))
+        counts[DEAD_LETTER] += DeadLetter.objects.filter(state=LetterState.OPEN).count()
     except Error as error:
         raise HTTPError(503, "The database does not respond.") from error
     except BrokerUnavailable as error:
         raise HTTPError(503, "The broker does not respond.") from error
     finally:
         connection.close()  # each request may get another thread
-    return [{"name": name, "messages": n, "messages_ready": n} for name, n in counts]
+    return [
+        {"name": name, "messages": count, "messages_ready": count}
+        for name, count in sorted(counts.items())
+    ]
+
+
+def _count_own_queues(names: Iterable[str]) -> dict[str, int]:
+    backlogs = Counter[str]()
+    for kind in list_kinds():
+        backlogs[kind.queue] += kind.pending if registry.find_pulled(kind.kind) else 0
+    return {name: backlogs[name] or get_broker().count_ready(name) for name in names}
+
+
+def _count_task_queues(names: set[str]) -> Counter[str]:
+    """Ask the project's brokers, where each call has a message, whether or not it is stored."""
+    counts = Counter[str]()
+    by_broker = {addresses.address_of(app): app for app in list(deployments.applications)}
+    for address, app in by_broker.items():
+        try:
+            with connections.new_producer(app) as producer:
+                for name in names:
+                    counts[name] += connections.state_of(app, producer, name).length
+        except Exception as error:
+            raise BrokerUnavailable(address) from error
+    return counts

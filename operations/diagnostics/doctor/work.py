@@ -5,7 +5,9 @@ from collections.abc import Iterator
 from django.template.defaultfilters import pluralize
 from django.utils import timezone
 
+from locks import LeaseUnavailable
 from locks.cache import invalidation_records
+from locks.leases.backends.valkey.server import server_for
 from locks.leases.held_leases import held_leases, is_old
 from operations import dependencies
 from operations.choices import LetterState, RunState
@@ -179,6 +181,23 @@ def check_leases() -> Iterator[Finding]:
             "Check whether that process hangs: manage.py leases",
             "leases",
         )
+
+
+#: A page lists the leases only if their Redis database has at most this many keys.
+SCANNED_KEYS = 250_000
+
+
+def leases_are_quick_to_check() -> bool:
+    """Whether a page can wait for :func:`check_leases`, which on Redis scans every key.
+
+    The leases may share their database with millions of results or cached values.
+    """
+    if conf.LOCKS_BACKEND == "postgres":
+        return True
+    try:
+        return needs_redis() and server_for().call("DBSIZE") <= SCANNED_KEYS
+    except LeaseUnavailable:
+        return False
 
 
 def check_invalidations() -> Iterator[Finding]:

@@ -1,4 +1,4 @@
-"""``manage.py sekali_flower``: Flower for Sekali's Celery application."""
+"""``manage.py sekali_flower``: one Flower for Sekali's workers and the project's."""
 
 import os
 from importlib.util import find_spec
@@ -8,11 +8,10 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.utils.module_loading import import_string
 
 from operations.diagnostics.checks import TAGS
-from sekali.celery import app
 
 
 class Command(BaseCommand):
-    help = "Show Sekali's workers, queues and tasks in Flower. Other options: FLOWER_* variables."
+    help = "Show all workers, queues and tasks in Flower. Other options: FLOWER_* variables."
     requires_system_checks = TAGS
 
     def add_arguments(self, parser: CommandParser) -> None:
@@ -27,5 +26,7 @@ class Command(BaseCommand):
             raise CommandError("Flower is not installed. Run: pip install flower")
         logins = import_string("operations.worker.flower.prepare")()
         options = [f"--address={address}", f"--port={port}", f"--basic_auth={','.join(logins)}"]
+        app = import_string("operations.worker.flower.watch_all_workers")()
+        os.environ.pop("CELERY_APP", None)  # Celery's command line would prefer it to ``app``
         # A flowerconfig.py in the project is meant for the project's own Flower.
-        app.start(["--app", "sekali.celery:app", "flower", f"--conf={os.devnull}", *options])
+        app.start(["flower", f"--conf={os.devnull}", *options])

@@ -4,6 +4,7 @@ import json
 import re
 from datetime import timedelta
 from html import unescape
+from urllib.parse import urljoin
 
 import pytest
 from django.contrib.auth.models import AnonymousUser, User
@@ -11,6 +12,7 @@ from django.core.exceptions import PermissionDenied
 from django.db import connection, transaction
 from django.db.models.functions import Now
 
+from locks import Lease
 from operations.admin.live_numbers import live_numbers
 from operations.diagnostics.doctor.kinds import examine_kinds
 from operations.http import tokens
@@ -156,3 +158,16 @@ def test_the_deprecated_live_numbers_view_still_works(rf):
     request.user = AnonymousUser()
     with pytest.raises(PermissionDenied):
         live_numbers(request)
+
+
+def test_an_old_lease_needs_attention_unless_finding_it_would_take_long(
+    chief, settings, monkeypatch
+):
+    overview = f"{ADMIN}overview/"
+    with Lease("account-1", ttl=600):
+        assert "account-1" not in chief.get(overview).text
+        settings.LOCKS_OLD_AFTER = 0
+        (link,) = re.findall(r'href="([^"]+)">[^<]*has held account-1', chief.get(overview).text)
+        assert "account-1" in chief.get(urljoin(overview, link)).text
+        monkeypatch.setattr("operations.diagnostics.doctor.work.SCANNED_KEYS", 0)
+        assert "account-1" not in chief.get(overview).text
