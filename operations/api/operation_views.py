@@ -23,6 +23,7 @@ from operations.api.waiting import wait_if_preferred
 from operations.broker.after_commit import publish_on_commit
 from operations.choices import OPEN, State
 from operations.database import persistently
+from operations.database.stale_reads import confirming_absence
 from operations.http import rate_limits, schema
 from operations.http.api_view import ApiView
 from operations.http.authentication import owner_of
@@ -172,7 +173,7 @@ def _find(request: Request, id: str) -> dict[str, Any]:
     :raises ApiProblem: 404
     """
     known = _read_id(request, id)
-    row = persistently(lambda: reading.find(known, owner=owner_of(request)))
+    row = confirming_absence(lambda: reading.find(known, owner=owner_of(request)))
     if row is None:
         raise _not_found(id)
     return row

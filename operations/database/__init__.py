@@ -64,6 +64,8 @@ class Pipelined:
     #: It has run, or may have although its response is lost.
     may_have_run: bool = False
     rows: list[Row] | None = None
+    #: When the rows came, on the monotonic clock.
+    received_at: float = 0
 
 
 @dataclass
@@ -227,6 +229,7 @@ def _run_prepared(
     session = database.connection
     if pipelined and not session.closed:
         pipelined.may_have_run, pipelined.rows = not error, None if error else results[-1].rows
+        pipelined.received_at = time.monotonic()
     if isinstance(error, _OUTDATED):
         plans.forget()
     if error is None or len(results) >= len(statements):  # its sender will try again

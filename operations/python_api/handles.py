@@ -14,6 +14,7 @@ from django.db import connection
 from operations.broker.after_commit import publish_on_commit
 from operations.choices import OPEN, State
 from operations.database import fetch_one, forks, persistently
+from operations.database.stale_reads import confirming_absence
 from operations.errors import OperationFailed, OperationNotFound, UnknownKind
 from operations.kinds import invocation, registry
 from operations.states import cancellation, steps
@@ -104,7 +105,7 @@ class Handle(Generic[R]):
         :raises OperationNotFound: it was rolled back or pruned
         """
         with forks.avoiding_inherited():
-            row = persistently(lambda: fetch_one(_READ, {"id": self.id}))
+            row = confirming_absence(lambda: fetch_one(_READ, {"id": self.id}))
         if row is None:
             raise OperationNotFound(f"There is no operation {self.id}.")
         self._row = row

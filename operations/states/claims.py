@@ -10,6 +10,7 @@ from psycopg.errors import UniqueViolation
 
 from operations.database import Pipelined, Row, array, execute, fetch_all, fetch_one, read_committed
 from operations.database.prepared import Statement
+from operations.database.stale_reads import ON_WRITABLE_SERVER
 from operations.errors import ClaimLost
 from operations.kinds import registry
 from operations.states import loops, next_up, rates
@@ -99,11 +100,15 @@ class ClaimRequest:
                 rows = fetch_all(*self.statement(ids, on_resources=on_resources), prepared=True)
             if rows and rows[0]["has_resource"] and not on_resources:
                 return self.first_of(ids)
-            return self.outcome(rows)
+            tried, claimed = self.outcome(rows)
         except IntegrityError as error:
             if not isinstance(error.__cause__, UniqueViolation):
                 raise
             return ids[0], None  # another operation took the resource at the same moment
+        if claimed and pipelined and rows is pipelined.rows and rows[0]["epoch"] is not None:
+            # The previous attempt has ended since then, and its receivers may have taken long.
+            claimed.received_at = pipelined.received_at
+        return tried, claimed
 
     def parameters(self) -> Row:
         """Return the parameters of ``claim_parts``, for a try without locks."""
@@ -215,7 +220,7 @@ FIND_CLAIM = f"""
 SELECT o.id, {CLAIMED_COLUMNS}, o.epoch AS prior_epoch, o.started_at AS prior_started_at
 FROM operations_operation AS o
 WHERE (%(id)s::uuid IS NULL OR o.id = %(id)s::uuid)
-  AND {RUNNING} AND o.claimed_by = %(claimed_by)s
+  AND {RUNNING} AND o.claimed_by = %(claimed_by)s AND {ON_WRITABLE_SERVER}
 ORDER BY o.priority DESC, o.seq
 """
 

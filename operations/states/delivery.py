@@ -24,6 +24,7 @@ from typing import NamedTuple
 
 from operations.database import Row, array, execute, fetch_all, fetch_one
 from operations.database.index_order import fetch_in_index_order
+from operations.database.stale_reads import ON_WRITABLE_SERVER
 from operations.states import deployments, new_rows
 from operations.states.shared_sql import DEPLOYMENT, IS_IN_QUEUE
 from operations.states.task_payloads import IS_REPLAY, NOTE
@@ -91,7 +92,7 @@ class Found(NamedTuple):
 
 _FIND = f"""
 SELECT {_STAGE} AS stage, COALESCE(epoch, 0) AS epoch, sent_at, queue, captured, scope
-FROM operations_operation WHERE id = %(id)s
+FROM operations_operation WHERE id = %(id)s AND {ON_WRITABLE_SERVER}
 """
 
 

@@ -4,6 +4,7 @@ import uuid
 from typing import Any
 
 from operations.database import execute, fetch_one
+from operations.database.stale_reads import ON_WRITABLE_SERVER
 from operations.states.claimed_row import ClaimedRow
 from operations.states.delivery import wait_for_commit
 from operations.states.next_up import TENANT
@@ -24,7 +25,8 @@ NAMED = f"""
 SELECT id, resource, seq, due_at, priority * -1 AS rank, {TENANT} AS tenant,
     state = 'pending' AND sent_at IS NOT NULL AS is_marked,
     state = 'pending' AND NOT parked AND due_at <= statement_timestamp() AS is_due
-FROM operations_operation WHERE id = %(id)s AND kind IS NOT DISTINCT FROM %(kind)s
+FROM operations_operation
+WHERE id = %(id)s AND kind IS NOT DISTINCT FROM %(kind)s AND {ON_WRITABLE_SERVER}
 """
 
 

@@ -27,6 +27,7 @@ from operations.database import (
     persistently,
     poolers,
 )
+from operations.database.stale_reads import reports_read_only
 from sekali.conf import conf
 
 T = TypeVar("T")
@@ -115,8 +116,7 @@ def _connect_to_write() -> bool:
             pid = poolers.server_pid(db.connection)
         if poolers.is_direct(db.connection, pid):
             _without_pooler.add(server)
-    reported = session.parameter_status
-    return b"on" not in (reported(b"default_transaction_read_only"), reported(b"in_hot_standby"))
+    return not reports_read_only(db.connection)
 
 
 @contextmanager

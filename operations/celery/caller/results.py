@@ -21,6 +21,7 @@ from operations.celery.calls.message import request_id_of
 from operations.celery.tasks import running, selection
 from operations.choices import OPEN, Category, State
 from operations.database import DatabaseUnavailable, Row, fetch_all, persistently
+from operations.database.stale_reads import confirming_absence
 from operations.errors import OperationFailed
 from operations.kinds import invocation
 from operations.observability import logs
@@ -55,7 +56,7 @@ def about_task(sql: str, task_id: Any) -> list[Row]:
     """Run a query that contains ``OF_TASK``."""
     if not _can_be_stored(task_id):
         return []
-    return blocking.query(lambda: persistently(partial(fetch_all, sql, ids_of(str(task_id)))))
+    return blocking.query(lambda: confirming_absence(partial(fetch_all, sql, ids_of(str(task_id)))))
 
 
 def _can_be_stored(task_id: Any) -> bool:

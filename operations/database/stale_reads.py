@@ -1,0 +1,40 @@
+"""Keeps a read from trusting a server that is no longer the primary.
+
+After a switchover, new connections lead to the new primary. Open ones may stay on the old one,
+which is read-only and lacks the new rows. A write fails there, and ``persistently`` then connects
+again. A read would succeed, so it needs one of these.
+"""
+
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+import psycopg
+from django.db import connection
+
+from operations.database import forks, persistently
+
+T = TypeVar("T")
+
+#: An SQL condition that is always true, but that a read-only server refuses like a write. It reads
+#: and locks no row. It is for workers, which cannot go on without a writable server anyway.
+ON_WRITABLE_SERVER = "NOT EXISTS (SELECT FROM operations_operation WHERE false FOR KEY SHARE)"
+
+
+def reports_read_only(raw: psycopg.Connection[Any]) -> bool:
+    """Whether the server has said that this session is read-only. This needs no round trip."""
+    reported = raw.pgconn.parameter_status
+    return b"on" in (reported(b"default_transaction_read_only"), reported(b"in_hot_standby"))
+
+
+def confirming_absence(read: Callable[[], T]) -> T:
+    """Return what ``read`` finds. If a read-only session finds nothing, ask a new connection.
+
+    This is for callers, whose reads must go on working while the only server is read-only.
+
+    :raises DatabaseUnavailable: no try succeeded
+    """
+    found = persistently(read)
+    if found or connection.connection is None or not reports_read_only(connection.connection):
+        return found
+    with forks.separate_connection():
+        return persistently(read)
