@@ -18,7 +18,7 @@ export PYTHONDONTWRITEBYTECODE =
 
 # Each test process has its own servers, and spends much of its time waiting for them.
 PROCESSES = 4
-coverage: PROCESSES = 3
+test coverage: PROCESSES = 3
 PARALLEL ?= --numprocesses $(PROCESSES) --dist loadfile --no-loadscope-reorder
 PYTEST = -m pytest $(PARALLEL) $(TESTS)
 
@@ -44,10 +44,10 @@ demo: $(INSTALLED) ## beside `make up`: many purchases while the gateway loses r
 	@$(BIN)/python -m deploy.local.make_demo
 
 test: $(INSTALLED_DEV) ## the quick tests of every feature; TESTS=tests/locks selects some
-	$(BIN)/python $(PYTEST) -m "not full and not release"
+	$(BIN)/python $(PYTEST) --suite quick
 
-test-slow: $(INSTALLED_DEV) ## matrices and real-time drills; needs `make system-tools`
-	$(BIN)/python $(PYTEST) -m "full and not release"
+test-slow: $(INSTALLED_DEV) ## all other tests of CI; needs `make system-tools`
+	$(BIN)/python $(PYTEST) --suite slow
 
 test-full: $(INSTALLED_DEV) ## the quick and the slow tests
 	$(BIN)/python $(PYTEST) -m "not release"
@@ -62,7 +62,7 @@ test-release: $(INSTALLED_DEV) ## what is too long for CI: matrices, Celery's ow
 	$(MAKE) chaos
 	$(MAKE) soak
 
-coverage: $(INSTALLED_DEV) ## the quick and the slow tests, with branch coverage of every process
+coverage: $(INSTALLED_DEV) ## branch coverage of every process; TESTS=--suite=quick selects
 	$(BIN)/coverage erase
 	$(BIN)/coverage run $(PYTEST) -m "not release"
 	$(BIN)/coverage combine --quiet

@@ -29,6 +29,17 @@ def test_a_full_process_leaves_work_to_the_other_and_both_get_their_grace(stack,
     assert all(map(is_gone, children))
 
 
+def test_the_job_of_a_killed_process_commits_once(stack, tmp_path):
+    start(stack, "--threads", "2")
+    rows = jobs("atomic", gate=(gate := tmp_path / "gate"))
+    (pid,) = at_gate(gate, 1)
+    os.kill(pid, signal.SIGKILL)
+    wait_until(lambda: is_gone(pid))
+    gate.touch()
+    assert [(row.state, row.attempts) for row in ended(rows)] == [("done", 2)]
+    assert len(labels(rows)) == 1
+
+
 @pytest.mark.full
 def test_after_the_grace_attempts_are_handed_back_uncounted(stack, tmp_path):
     worker = start(stack, "--threads", "2", SEKALI_SHUTDOWN_GRACE="0.5")
