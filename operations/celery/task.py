@@ -22,6 +22,8 @@ class DurableTask(DjangoTask):
     of :func:`operations.operation`, such as ``{"atomic": True}``; False leaves the task to Celery.
     ``apply_async()`` also takes the ``key``, ``scope`` and ``owner`` of :meth:`Enqueuer.using`.
     After :func:`make_durable`, the project's own workers run it.
+
+    This class is deprecated in favour of :func:`make_durable`, and keeps working.
     """
 
     sekali: Any = None

@@ -30,7 +30,7 @@ def test_the_operation_in_the_readme_works(db):
     with connection.schema_editor() as editor:
         editor.create_model(Customer)
     Customer.objects.create(pk=7)
-    _, _, code = blocks(read("../README"))[1]
+    (code,) = (code for _, _, code in blocks(read("../README")) if "@operation" in code)
     enqueue = code.splitlines(keepends=True)[-1]
     exec(code + enqueue * 9, {"__name__": "shop", "Customer": Customer, "F": models.F})  # noqa: S102
     testing.drain(crash=True)

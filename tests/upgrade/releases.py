@@ -13,6 +13,7 @@ COMMITS = {
     "0.5.0": "19dd0b3",
     "0.6.0": "e14e25d",
     "0.7.0": "b17c8f7",
+    "0.8.0": "91e4cc3",
 }
 PREVIOUS = [*COMMITS.values()][-1]
 #: Apps that were written for them.
