@@ -1,0 +1,44 @@
+"""Bulk actions select what they did in release 0.8.0, and finish the runs that it has begun."""
+
+import json
+import sys
+
+import pytest
+
+from deploy.local import TREE
+from tests.host.installation import WHEEL, Project
+from tests.upgrade.releases import check_out
+from tests.upgrade.test_same_results import PROJECT, differences
+
+pytestmark = pytest.mark.full
+ACTIONS = {"cancel", "run_again", "replay", "discard"}
+
+
+def test_selections_and_runs_are_those_of_0_8(lab, postgres, broker, tmp_path, tmp_path_factory):
+    database = postgres.create("selections")
+    trees = {"old": check_out("91e4cc3b", tmp_path_factory), "new": TREE}
+    for release, tree in trees.items():
+        (tmp_path / release).mkdir()
+        for package in WHEEL:
+            (tmp_path / release / package).symlink_to(tree / package)
+
+    def run(release, *steps):
+        packages = tmp_path / release
+        env = {"PYTHONPATH": f"{packages}:{PROJECT}", "DJANGO_SETTINGS_MODULE": "settings"}
+        project = Project(lab, sys.executable, packages, database, REDIS_URL=broker.url, **env)
+        return json.loads(project.run(PROJECT / "selections.py", *steps).splitlines()[-1])
+
+    before, after = run("old", "migrate", "fill", "play"), run("new", "migrate", "play")
+    for line, old in before.items():
+        new, examples = after[line], str(old["outputs"]["preview"])
+        assert list(differences(old["outputs"], new["outputs"], examples)) == [], line
+        assert (new["runs"], new["calls"]) == (old["runs"], old["calls"]), line
+    runs = [each for scene in before.values() for each in scene["runs"]]
+    assert {each["stored"][0] for each in runs if each["items"]} == ACTIONS
+    assert {scene["outputs"]["start"]["exit"] for scene in before.values()} == {0, 1}
+
+    assert [each["stored"][1] for each in run("old", "begin")] == ["running"] * 8
+    for each in run("new", "finish"):
+        waiting, in_progress, succeeded, failed, _ = each["counts"]
+        assert (each["stored"][1], waiting, in_progress, failed) == ("done", 0, 0, 0), each
+        assert succeeded, each
