@@ -59,17 +59,15 @@ MOVED = {
     "operations.controls.queues": "operations.diagnostics.figures.queues",
     "operations.controls.waiting": "operations.diagnostics.figures.waiting",
     "operations.crashpoints": "sekali.crashpoints",
-    "operations.dead_letters.bulk_runs": "operations.selection.bulk_runs",
-    "operations.dead_letters.bulk_steps": "operations.selection.bulk_steps",
     "operations.dead_letters.call_filter": "operations.selection.call_filter",
     "operations.dead_letters.followed_operations": "operations.selection.followed_operations",
     "operations.dead_letters.holds": "operations.selection.holds",
     "operations.dead_letters.interventions": "operations.selection.interventions",
     "operations.dead_letters.letter_filter": "operations.selection.letter_filter",
-    "operations.dead_letters.replay_runs": "operations.selection.replay_runs",
+    "operations.dead_letters.replay_runs": "operations.selection.runs",
     "operations.dead_letters.run_again": "operations.selection.run_again",
     "operations.dead_letters.run_preview": "operations.selection.run_preview",
-    "operations.dead_letters.run_progress": "operations.selection.run_progress",
+    "operations.dead_letters.run_progress": "operations.selection.progress",
     "operations.dead_letters.run_results": "operations.selection.run_results",
     "operations.dead_letters.unfinished_runs": "operations.selection.unfinished_runs",
     "operations.decorator": "operations.python_api.decorator",
@@ -80,12 +78,20 @@ MOVED = {
     "operations.handles": "operations.python_api.handles",
     "operations.history": "operations.diagnostics.figures.history",
     "operations.refused_servers": "operations.diagnostics.checks.refused_servers",
+    "operations.selection.replay_runs": "operations.selection.runs",
+    "operations.selection.run_progress": "operations.selection.progress",
     "operations.stored_errors": "operations.states.stored_errors",
     "operations.stored_schedules.changes": "operations.schedules.stored",
     "operations.stored_schedules.ticks": "operations.schedules.ticks",
     "operations.worker.migrating": "operations.dispatch.migrating",
     "operations.worker.project_worker": "operations.celery.main.upkeep",
 }
+
+_BULK_RUNS = [
+    f"operations.selection.{name}"
+    for name in ("actions", "plan", "run_preview", "runs", "surprises")
+]
+_BULK_STEPS = ["operations.selection.plan", "operations.selection.progress"]
 
 #: Modules that no longer exist, and the modules that have their contents now.
 MODULES = {
@@ -114,9 +120,13 @@ MODULES = {
     "operations.celery.caller.corrections": [],
     "operations.claim": ["operations"],
     "operations.controls.kind_limits": [],
+    "operations.dead_letters.bulk_runs": _BULK_RUNS,
+    "operations.dead_letters.bulk_steps": _BULK_STEPS,
     "operations.intake": ["operations", "operations.submission"],
     "operations.logs": ["operations.observability.logs"],
     "operations.registry": ["operations.kinds.registry", "operations.kinds"],
+    "operations.selection.bulk_runs": _BULK_RUNS,
+    "operations.selection.bulk_steps": _BULK_STEPS,
     "operations.stored_schedules": [],
     "operations.tokens": ["operations.http.tokens"],
 }

@@ -1,14 +1,32 @@
 """The audit log: who decided what, and why."""
 
 import re
+from typing import Any
 
+from django import forms
 from django.contrib import admin
+from django.db.models import Q
+from django.http import HttpRequest
+from django.urls import reverse
 from django.utils.html import format_html
 
 from operations.admin.audit_text import sentence
 from operations.admin.pages import link
 from operations.admin.read_only import ReadOnlyAdmin, SearchForm
 from operations.models import AuditEntry
+from operations.selection.letter_filter import LARGEST_ID
+from operations.selection.run_again import REPEAT
+
+#: The entries that a run has made, one for each call or dead letter.
+_BY_A_RUN = Q(after__isnull=False, after__has_key="run") & (
+    Q(action__startswith="operation.") | Q(action__startswith="letter.")
+)
+
+
+class AuditSearchForm(SearchForm):
+    run = forms.IntegerField(
+        required=False, min_value=1, max_value=LARGEST_ID, widget=forms.HiddenInput
+    )
 
 
 @admin.register(AuditEntry)
@@ -16,12 +34,27 @@ class AuditEntryAdmin(ReadOnlyAdmin):
     list_display = ("at", "decision", "reason")
     fields = ("decision", "reason", "at", "author", "action", "subject", "before", "after")
     list_filter = ("action",)
-    filter_form = SearchForm
+    filter_form = AuditSearchForm
     search_fields = ("subject", "author_name", "reason")
     ordering = ("-pk",)
+
+    def filter_rows(self, request: HttpRequest, rows: Any, values: dict[str, Any]) -> Any:
+        """The start of a run stands for all that it has done, except in a search or a filter."""
+        if values["run"]:
+            about_run = AuditEntry.objects.filter(subject=f"run:{values['run']}")
+            start = min(about_run.values_list("pk", flat=True), default=0)
+            # A call that has run again has a second entry, about its repeat.
+            made = rows.filter(_BY_A_RUN, pk__gt=start, after__run=values["run"])
+            return made.exclude(action=REPEAT)
+        return rows if values["q"] or "action" in request.GET else rows.exclude(_BY_A_RUN)
 
     def decision(self, entry: AuditEntry) -> str:
         text = sentence(entry)
         if call := re.fullmatch("operation:([0-9a-f-]{36})", entry.subject):
             text = link("operation", call[1], text)
+        elif letter := re.fullmatch("letter:([0-9]+)", entry.subject):
+            text = link("deadletter", letter[1], text)
+        elif entry.action == "run.start" and (run := re.fullmatch("run:([0-9]+)", entry.subject)):
+            calls = reverse("admin:operations_auditentry_changelist", query={"run": run[1]})
+            text = format_html('{} <a href="{}">Show its calls</a>', text, calls)
         return format_html('<div class="message">{}</div>', text)

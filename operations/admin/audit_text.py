@@ -87,6 +87,9 @@ def _deed(
             return f"{done}, which repeats call {old}"
         case "operation.signal", {"signal": name}:
             return f"sent the signal {name} to {subject}"
+        case "operation.cancel" | "letter.replay" | "letter.edit" | "letter.discard", {"run": run}:
+            changes = {name: value for name, value in after.items() if name != "run"}
+            return _with_changes(f"{done} in run {run}", subject, before, changes)
         case "letters.expire", counts:
             return f"{done} ({_text(counts)})"
         case "run.start", {"action": what}:

@@ -12,6 +12,7 @@ from itertools import accumulate, pairwise
 from typing import Any
 from urllib.parse import urlencode
 
+from django import forms
 from django.contrib import admin, messages
 from django.core import signing
 from django.core.exceptions import PermissionDenied
@@ -32,7 +33,7 @@ from operations.choices import BulkAction, RunAction, State
 from operations.controls import argument_values, kind_names
 from operations.dead_letters import access
 from operations.observability.redaction import HIDDEN
-from operations.selection import bulk_runs, call_filter
+from operations.selection import actions, call_filter, run_preview, runs, surprises
 from operations.selection.call_filter import CallFilter
 from operations.selection.filter_fields import InvalidFilter, single_values
 from operations.selection.letter_filter import LetterFilter
@@ -44,6 +45,7 @@ LIMITS = call_filter.FOR_A_PAGE
 SHOWN_VALUES = 5
 
 _FILTERS = ("kind", "state", "since", "until", "queue", "scope", "where")
+_INCLUDE = "include_surprises"
 
 #: Running a dead call again is its replay.
 _OF_DEAD = {
@@ -142,13 +144,24 @@ def bulk_page(request: HttpRequest) -> HttpResponse:
         needed = access.needed_for(action)
         author = access.require(request.user, needed, "run.start", "operation:matching")
     calls = _filter_of(request.GET)
-    bulk_runs.check(action, calls)
+    actions.check(action, calls)
     if form.is_valid():
         try:
             pace = form.pace() if action == BulkAction.RUN_AGAIN else None
             reason = form.cleaned_data["reason"]
+            # A script that posts without the page keeps its whole selection.
+            skips = "skip_surprises" in request.POST and not form.cleaned_data.get(_INCLUDE)
             shown, counted = _as_shown(request, calls)
-            run, is_new = bulk_runs.start(action, shown, author, reason, pace=pace, counted=counted)
+            run, is_new = runs.start(
+                action,
+                shown,
+                author,
+                reason,
+                pace=pace,
+                limits=LIMITS,
+                counted=counted,
+                skip_surprises=skips,
+            )
         except ValueError as error:
             form.add_error(None, str(error))
         else:
@@ -158,7 +171,9 @@ def bulk_page(request: HttpRequest) -> HttpResponse:
             return redirect("admin:operations_operation_changelist")
     began = timezone.now()
     with bounded_queries():
-        found = bulk_runs.preview(action, calls, LIMITS)
+        found = run_preview.preview(action, calls, LIMITS, skip_surprises=True)
+    if found.is_complete and not found.surprises:
+        form.fields.pop(_INCLUDE, None)
     return _show(
         request,
         "bulk",
@@ -170,6 +185,8 @@ def bulk_page(request: HttpRequest) -> HttpResponse:
         shown=_what_is_shown(request, found, began),
         kinds=found.kinds.items(),
         scopes=found.scopes.items(),
+        surprises=surprises.sentences(found.surprises),
+        left_out=sum(found.surprises.values()),
         skipped=found.skipped.items(),
         examples=[(row, argument_values.summary(row)) for row in found.examples],
         of_successes=calls.state == State.DONE,
@@ -179,7 +196,7 @@ def bulk_page(request: HttpRequest) -> HttpResponse:
     )
 
 
-def _what_is_shown(request: HttpRequest, found: bulk_runs.Preview, began: datetime) -> str:
+def _what_is_shown(request: HttpRequest, found: run_preview.Preview, began: datetime) -> str:
     """The value of the hidden field that binds the run to this preview.
 
     It names each call by its distance from the one before, which compresses well. If counting has
@@ -212,6 +229,12 @@ def _form(action: str, data: Any) -> DecisionForm:
     form = DecisionForm(action, data)
     form.fields["reason"].required = True
     form.fields["rate"].help_text = "Maximum new calls per second."
+    form.fields[_INCLUDE] = forms.BooleanField(
+        required=False,
+        label="Include repeats and revoked calls",
+        help_text="Their work has been repeated once, or the application no longer wanted it.",
+    )
+    form.order_fields(["reason", _INCLUDE])
     unused = form.fields.keys() - {"reason"} if action == BulkAction.CANCEL else {"force", "newest"}
     for name in unused:
         del form.fields[name]

@@ -24,7 +24,13 @@ from operations.admin import bulk_pages, call_facts, call_states, canvas
 from operations.admin.by_hand_page import by_hand_page
 from operations.admin.confirmation import author_of, confirm
 from operations.admin.pages import badge, json_text, relative, show, two_lines
-from operations.admin.read_only import COUNTED, ReadOnlyAdmin, SearchForm
+from operations.admin.read_only import (
+    COUNTED,
+    ReadOnlyAdmin,
+    SearchForm,
+    bounded_count,
+    bounded_queries,
+)
 from operations.admin.search import OperationSearchForm, by_argument, listed, or_named_task
 from operations.admin.signal_page import signal_page
 from operations.admin.situation import situation
@@ -32,7 +38,7 @@ from operations.admin.terminate_page import terminate_page
 from operations.admin.timeline import timeline
 from operations.celery.calls.finding import in_canvas_with
 from operations.celery.tasks.describing import HOW_TO_KEEP, Call, arguments_line, erases_arguments
-from operations.choices import BulkAction, Outcome, State
+from operations.choices import BulkAction, LetterState, Outcome, RunAction, State
 from operations.controls import kind_names
 from operations.controls.operation_conditions import STATES, UNFINISHED
 from operations.dead_letters import effects
@@ -50,9 +56,10 @@ from operations.diagnostics.figures.history import (
 from operations.diagnostics.figures.waiting import blocked_by
 from operations.kinds import registry
 from operations.kinds.hidden import Filter
-from operations.models import Attempt, IdempotencyRecord, Operation
+from operations.models import Attempt, DeadLetter, IdempotencyRecord, Operation
 from operations.models.operation import NOT_DONE
-from operations.selection import bulk_runs, call_filter, interventions, run_again
+from operations.selection import call_filter, interventions, run_again, surprises
+from operations.selection.actions import ALLOWED_STATES
 
 RUN_NOW = "operations.run_operation"
 VIEW_LOGS = "operations.view_attemptlog"
@@ -60,6 +67,8 @@ VIEW_LOGS = "operations.view_attemptlog"
 BATCH = 500
 #: An action on more rows of a filter than these becomes a run in the background.
 FEW = 500
+#: Dead letters whose ids fit into the address of their replay.
+REPLAYED = 200
 #: Seconds after which an action stops and says so, before the web server would kill it.
 ACTION_TIME = 15
 
@@ -141,7 +150,7 @@ class OperationAdmin(ReadOnlyAdmin):
         # With another filter, the list of all states can cancel those that are unfinished.
         state = values["state"] or (State.PENDING if changelist.bulk_query else "")
         changelist.bulk_actions = [
-            action for action, states in bulk_runs.ALLOWED_STATES.items() if state in states
+            action for action, states in ALLOWED_STATES.items() if state in states
         ]
         if request.method == "GET":
             ids, search = request.META[_IDS], changelist.by_argument
@@ -275,6 +284,7 @@ class OperationAdmin(ReadOnlyAdmin):
     def run_again(self, request: HttpRequest, rows: QuerySet[Any]) -> HttpResponse | None:
         if page := _for_all(request, BulkAction.RUN_AGAIN):
             return page
+        dead = rows.filter(STATES["dead"])
         # Successes run again only from their own list, so that nobody repeats them by accident.
         if successes := request.GET.get("state") == State.DONE:
             rows, which = rows.exclude(run_again.IS_REPEATED), "one has succeeded, and"
@@ -286,8 +296,24 @@ class OperationAdmin(ReadOnlyAdmin):
             "arguments and owner. It starts from the beginning, and repeats any steps that the old "
             "one had finished. A client or parent of the old one does not learn the new result."
         )
-        act = partial(_run_again, request, rows, successes)
-        return confirm(request, [rows], "Run again", text, act)
+        with bounded_queries():
+            dead_count = bounded_count(dead)
+            counts = Counter(rows.order_by().values_list(surprises.SURPRISE, flat=True)[:COUNTED])
+        unexpected = surprises.sentences(counts)
+        needs_preview = bool(unexpected) or request.GET.get("state") == State.DEAD
+        if page := _for_all(request, BulkAction.RUN_AGAIN, needs_preview=needs_preview):
+            return page
+        if dead_count and not counts:
+            return _replay_of(request, dead)
+        text += "".join(f" Among these calls, {sentence}" for sentence in unexpected)
+        if dead_count:
+            text += f" The next page shows the replay of the dead ones ({dead_count:,})."
+
+        def act(reason: str, shown_at: datetime) -> HttpResponse | None:
+            page = _run_again(request, rows, successes, reason, shown_at)
+            return _replay_of(request, dead) if dead_count else page
+
+        return confirm(request, [rows | dead if dead_count else rows], "Run again", text, act)
 
     @admin.action(description="Cancel selected calls", permissions=["cancel"])
     def cancel(self, request: HttpRequest, rows: QuerySet[Any]) -> HttpResponse | None:
@@ -367,16 +393,35 @@ def _latest(row: Operation) -> Attempt | None:
     return next(iter(getattr(row, "latest", ())), None)
 
 
-def _for_all(request: HttpRequest, action: BulkAction) -> HttpResponse | None:
-    """An action on more than a few rows of a filter leads to the page of a bulk run."""
+def _for_all(
+    request: HttpRequest, action: BulkAction, *, needs_preview: bool = False
+) -> HttpResponse | None:
+    """An action on more than a few rows of a filter leads to the page of a bulk run.
+
+    :param needs_preview: a few rows lead there too
+    """
     across = request.POST.get("select_across")
     query, is_all = request.META[_BULK_QUERY], forms.BooleanField().to_python(across)
     needs_run = len(request.META[_IDS]) > FEW or any(
         map(request.META.get, (_IS_PARTIAL, _HAS_MIXED))
     )
-    if query is None or not (is_all and needs_run) or "reason" in request.POST:
+    if query is None or not (is_all and (needs_run or needs_preview)) or "reason" in request.POST:
         return None
     return redirect(f"{reverse('admin:operations_operation_bulk')}?action={action}&{query}")
+
+
+def _replay_of(request: HttpRequest, dead: QuerySet[Any]) -> HttpResponse | None:
+    """Lead to the preview of the replay of these dead calls."""
+    letters = DeadLetter.objects.filter(state=LetterState.OPEN, operation__in=dead.order_by())
+    ids = list(letters.order_by("pk").values_list("pk", flat=True)[: REPLAYED + 1])
+    if not ids:
+        messages.warning(request, "The dead calls have been replayed or discarded already.")
+        return None
+    if len(ids) > REPLAYED:
+        text = f"This replay takes the first {REPLAYED} dead calls. Repeat the action for the rest."
+        messages.warning(request, text)
+    query = {"action": RunAction.REPLAY.value, "id": ",".join(map(str, ids[:REPLAYED]))}
+    return redirect(reverse("admin:operations_deadletter_decide", query=query))
 
 
 def _batches(

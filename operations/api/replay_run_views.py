@@ -1,6 +1,5 @@
 """For staff: start replay runs, look at them and control them."""
 
-from dataclasses import asdict
 from typing import Any
 from urllib.parse import urlencode
 
@@ -30,11 +29,11 @@ from operations.http.problem import ApiProblem
 from operations.kinds import Payload
 from operations.kinds.fields import BooleanField, IntegerField, NumberField, TextField
 from operations.models import ReplayRun
-from operations.selection import replay_runs
+from operations.selection import runs
 from operations.selection.letter_filter import LetterFilter
-from operations.selection.replay_runs import KeyReused, Pace, WrongState
 from operations.selection.representation import RunDetails, RunRepresentation
-from operations.selection.run_preview import COUNTED, preview
+from operations.selection.run_preview import COUNTED, OF_LETTERS, preview
+from operations.selection.runs import KeyReused, Pace, WrongState
 
 _DEFAULT = Pace()
 
@@ -51,13 +50,13 @@ class RunStart(serializers.Serializer[Any]):
     canary = IntegerField(
         default=_DEFAULT.canary,
         min_value=0,
-        max_value=replay_runs.LARGEST_CANARY,
+        max_value=runs.LARGEST_CANARY,
         help_text="Replay this many first.",
     )
     rate = NumberField(
         default=_DEFAULT.rate,
-        min_value=replay_runs.MIN_RATE,
-        max_value=replay_runs.MAX_RATE,
+        min_value=runs.MIN_RATE,
+        max_value=runs.MAX_RATE,
         help_text="Maximum dead letters per second.",
     )
     failure_limit = NumberField(
@@ -84,8 +83,8 @@ class RunChange(serializers.Serializer[Any]):
     cancelled = BooleanField(default=False, help_text="True cancels the run.")
     rate = NumberField(
         required=False,
-        min_value=replay_runs.MIN_RATE,
-        max_value=replay_runs.MAX_RATE,
+        min_value=runs.MIN_RATE,
+        max_value=runs.MAX_RATE,
         help_text="Maximum dead letters per second.",
     )
     reason = TextField(max_length=1_000, default="")
@@ -149,6 +148,8 @@ class RunList(ApiView):
     def post(self, request: Request) -> Response:
         """Start a run. If an equal one is active, or the key is known, the response is that run.
 
+        An equal run that has paused itself after failures is cancelled, and a new one starts.
+
         This needs the permissions to see dead letters and runs, and to replay or discard. With
         `payload` or `done_by_hand` it needs the one to see personal data, too.
         """
@@ -169,14 +170,14 @@ class RunList(ApiView):
             payload = _payload(letters, values)
         except (CannotReplay, ValidationError) as error:
             # The first request with this key may have changed what refuses this one.
-            if known := replay_runs.find_by_key(author, key):
+            if known := runs.find_by_key(author, key):
                 return _answer(request, known, is_new=False)
             if isinstance(error, CannotReplay):
                 title = "The payload cannot be changed"
                 raise ApiProblem(422, "cannot_replay", str(error), title=title) from error
             raise
         try:
-            run, is_new = replay_runs.start(
+            run, is_new = runs.start(
                 RunAction(values["action"]),
                 letters,
                 author,
@@ -217,7 +218,7 @@ class RunPreview(ApiView):
             raise ValidationError({"action": [ErrorDetail("Choose 'replay' or 'discard'.")]})
         if force not in ("true", "false"):
             raise ValidationError({"force": [ErrorDetail("Choose 'true' or 'false'.")]})
-        return Response(asdict(preview(action, letters, force=force == "true")))
+        return Response(preview(action, letters, force=force == "true").as_json(OF_LETTERS))
 
 
 class RunDetail(ApiView):
@@ -256,11 +257,11 @@ class RunDetail(ApiView):
         )
         try:
             if rate is not None:
-                run = replay_runs.change_rate(id, author, rate, reason)
+                run = runs.change_rate(id, author, rate, reason)
             if values["cancelled"]:
-                run = replay_runs.cancel(id, author, reason)
+                run = runs.cancel(id, author, reason)
             elif paused is not None:
-                control = replay_runs.pause if paused else replay_runs.resume
+                control = runs.pause if paused else runs.resume
                 run = control(id, author, reason)
         except WrongState as error:
             raise ApiProblem(409, "run_has_ended", str(error), title="The run has ended") from error

@@ -23,10 +23,12 @@ class Author:
     """The person who decides: a user, or somebody at the command line.
 
     :param user: primary key; None at the command line
+    :param run: the run that acts for this person. Its entries have its id in ``after``
     """
 
     name: str
     user: int | None = None
+    run: int | None = None
 
 
 def record(
@@ -57,6 +59,9 @@ def record_all(author: Author, entries: Iterable[dict[str, Any]], *, reason: str
     """Add entries that differ in more than their subject. Each has the arguments of a record."""
     if not reason.strip():
         raise ValueError("A decision needs a reason.")
+    if author.run is not None:
+        of_run = {"run": author.run}
+        entries = [entry | {"after": (entry.get("after") or {}) | of_run} for entry in entries]
     by = {"user": author.user, "name": author.name[:200], "reason": reason.strip()}
     with sql_cursor() as cursor:
         cursor.execute(_INSERT, {**by, "entries": json.dumps(list(entries))})

@@ -1,5 +1,7 @@
 """The names of kinds as people write them. They know a Celery task without ``celery:``."""
 
+from fnmatch import fnmatchcase
+
 from operations.controls.operation_conditions import selecting
 from operations.kinds import registry
 from operations.models import DeadLetter, KindControl, Operation
@@ -55,6 +57,14 @@ def ending_with(name: str) -> list[str]:
         or Operation.objects.filter(selecting("", whole, None, None, "")).exists()
     )
     return [] if is_stored else sorted(found)
+
+
+def fits(kind: str, pattern: str) -> bool:
+    """Whether a pattern such as ``celery:shop.mail.*`` names this kind.
+
+    The kinds for the further queues of a ``DurableTask`` also fit by the task's name.
+    """
+    return fnmatchcase(kind, pattern) or (is_task(kind) and fnmatchcase(kind, f"{pattern}@*"))
 
 
 def is_task(kind: str) -> bool:

@@ -11,7 +11,6 @@ to, one of them has paused or resumed, before an upgrade or during it, and the p
 import math
 from collections.abc import Collection, Iterable
 from datetime import datetime, timedelta
-from fnmatch import fnmatchcase
 from typing import Self
 
 from django.db.models import Q, QuerySet
@@ -66,9 +65,12 @@ def kinds_like(pattern: str) -> list[str]:
 
     def matches(kind: Kind) -> bool:
         name = kind.alias_of or kind.name
-        names = {name, name.partition("@")[0]} if kind_names.is_task(name) else {name}
-        return pattern in (kind.name, kind_names.label(kind.name)) or any(
-            fnmatchcase(each, pattern) for each in (*names, *map(kind_names.label, names))
+        # With its prefix, a task fits even if an operation has the same name.
+        has_namesake = kind_names.is_task(kind_names.label(name))
+        return (
+            pattern in (kind.name, kind_names.label(kind.name))
+            or kind_names.fits(name, pattern)
+            or (not has_namesake and kind_names.fits(name, CELERY_PREFIX + pattern))
         )
 
     return [kind.name for kind in registry.kinds() if matches(kind)]

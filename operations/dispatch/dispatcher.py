@@ -32,7 +32,7 @@ from operations.kinds import registry
 from operations.observability import logs, process_counts
 from operations.observability.metrics import ROUNDS
 from operations.schedules import Scheduler
-from operations.selection.run_progress import advance_runs
+from operations.selection.progress import advance_runs
 from operations.states import expiry, next_up, outbox, rates, rescue, unknown_kinds
 from operations.states.steps import deliver_signals, wake_parents
 from sekali.conf import conf

@@ -3,7 +3,6 @@
 import argparse
 import json
 from dataclasses import replace
-from fnmatch import fnmatchcase
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError
@@ -22,11 +21,11 @@ from operations.management.author import author_of
 from operations.management.names import whole_name
 from operations.models import Operation, ReplayRun
 from operations.observability.durations import local
-from operations.selection import bulk_runs, call_filter, interventions
+from operations.selection import actions, call_filter, interventions, run_preview, runs, surprises
 from operations.selection.call_filter import Limits
 from operations.selection.letter_filter import LetterFilter
-from operations.selection.replay_runs import Pace
 from operations.selection.run_results import not_succeeded
+from operations.selection.runs import Pace
 from sekali.celery_kinds import CELERY_PREFIX
 from sekali.one_line import one_line
 
@@ -92,11 +91,9 @@ class BulkActions:
         # A ``DurableTask`` has a kind for each further queue.
         if not any(name.startswith(f"{CELERY_PREFIX}{pattern}@") for name in names):
             pattern = whole_name(pattern, is_bulk_action=self.options["action"] != "waiting")
-        patterns = CELERY_PREFIX + pattern, f"{CELERY_PREFIX}{pattern}@*"
-        tasks = [name for name in names if any(fnmatchcase(name, each) for each in patterns)]
-        operations = [
-            name for name in names if not kind_names.is_task(name) and fnmatchcase(name, pattern)
-        ]
+        tasks = [name for name in names if kind_names.fits(name, CELERY_PREFIX + pattern)]
+        others = [name for name in names if not kind_names.is_task(name)]
+        operations = [name for name in others if kind_names.fits(name, pattern)]
         self.fits_only_operations = bool(operations and not tasks)
         has_filter = any(self.options[name] is not None for name in (*FILTERS, "group_by"))
         may_fall_back = self.is_again or (self.options["action"] == "waiting" and has_filter)
@@ -144,7 +141,7 @@ class BulkActions:
     def _write_total(self, count: int) -> None:
         self.out.write(f"{'Calls' if self.calls.state in ENDED else 'Waiting calls'}: {count}.")
         if self.calls.state == State.FAILED and self.kinds and not count:
-            for note in _about_dead(bulk_runs.count_dead(self.calls, LIMITS)):
+            for note in _about_dead(run_preview.count_dead(self.calls, LIMITS)):
                 self.err.write(note, str)
 
     def _write_values(self, name: str, limit: int) -> None:
@@ -174,7 +171,7 @@ class BulkActions:
         """Cancel or run again. Without a reason, only show what that would do."""
         options, is_replay = self.options, self.is_again and self.calls.state == State.DEAD
         if not is_replay:
-            bulk_runs.check(self.action, self.calls)
+            actions.check(self.action, self.calls)
         if not (options["pattern"] or options["id"]):
             by_id = "" if self.is_again else " or by --id"
             raise CommandError(f"Name the calls by a pattern{by_id}. '*' stands for all.")
@@ -225,7 +222,7 @@ class BulkActions:
 
     def _write_preview(self) -> None:
         began, limits = timezone.now(), Limits() if self.limit else LIMITS
-        found = bulk_runs.preview(self.action, self.calls, limits, limit=self.limit)
+        found = run_preview.preview(self.action, self.calls, limits, limit=self.limit)
         examples = [
             {
                 "task": kind_names.label(row.kind),
@@ -236,8 +233,8 @@ class BulkActions:
             for row in found.examples
         ]
         if self.options["json"]:
-            report = {name: value for name, value in vars(found).items() if name != "counted"}
-            self.out.write(json.dumps(report | {"count": found.count, "examples": examples}))
+            report = found.as_json(run_preview.OF_CALLS)
+            self.out.write(json.dumps(report | {"examples": examples}))
             return
         self.out.write(f"Calls to {'run again' if self.is_again else 'cancel'}: {found.total}.")
         for each in examples:
@@ -251,9 +248,10 @@ class BulkActions:
                 f"To spare calls that arrive from now on, add: --until {began.isoformat()}"
             )
 
-    def _notes(self, found: bulk_runs.Preview) -> list[str]:
+    def _notes(self, found: run_preview.Preview) -> list[str]:
         notes = selecting.tenants(found.scopes) + _about_dead(found.dead)
-        notes += [f"{count:,} would be skipped: {why}" for why, count in found.skipped.items()]
+        notes += selecting.notes(found)
+        notes += [f"Among these calls, {text}" for text in surprises.sentences(found.surprises)]
         if found.erased:
             unknown = " The filter by an argument could not be applied there." * bool(
                 self.calls.where
@@ -271,7 +269,7 @@ class BulkActions:
     def _start(self, pace: Pace | None, counted: list[int] | None = None) -> tuple[ReplayRun, bool]:
         author, reason = author_of(self.options["by"]), self.options["reason"]
         try:
-            return bulk_runs.start(
+            run, is_new = runs.start(
                 self.action,
                 self.calls,
                 author,
@@ -283,19 +281,20 @@ class BulkActions:
             )
         except ValueError as error:
             raise CommandError(str(error)) from error
+        if not is_new:
+            run_output.report_equal_run(self.command, run)
+        return run, is_new
 
     def _run_again(self, pace: Pace) -> None:
-        found = bulk_runs.preview(
+        found = run_preview.preview(
             self.action, self.calls, Limits(rows=200_000, seconds=5), limit=self.limit
         )
         if found.is_complete and not found.count:
             raise CommandError(" ".join(["No such call can run again.", *self._notes(found)]))
         # If a dispatcher of release 0.7 looked for the calls, it would take these repeats too.
-        is_listed = found.is_complete and bulk_runs.OWN_REPEAT in found.skipped
+        is_listed = found.is_complete and surprises.OWN_REPEAT in found.skipped
         run, is_new = self._start(pace, found.counted if is_listed else None)
-        for note in (
-            self._notes(found) if is_new else ["An identical run has already been started."]
-        ):
+        for note in self._notes(found) if is_new else ():
             self.err.write(note, str)
         run_output.report_start(self.command, run, self.options)
 

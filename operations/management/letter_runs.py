@@ -1,7 +1,6 @@
 """How commands preview and start a run over dead letters."""
 
 import json
-from dataclasses import asdict
 from typing import Any
 
 from django.core.management.base import BaseCommand
@@ -10,12 +9,12 @@ from operations.celery.canvas import prospects
 from operations.choices import RunAction
 from operations.kinds import Payload
 from operations.management.author import author_of
-from operations.management.run_output import report_start
-from operations.management.selecting import tenants
-from operations.selection import replay_runs
+from operations.management.run_output import report_equal_run, report_start
+from operations.management.selecting import notes, tenants
+from operations.selection import runs
 from operations.selection.letter_filter import LetterFilter
-from operations.selection.replay_runs import Pace
-from operations.selection.run_preview import preview
+from operations.selection.run_preview import OF_LETTERS, preview
+from operations.selection.runs import Pace
 from sekali.one_line import one_line
 
 
@@ -24,7 +23,7 @@ def write_preview(
 ) -> None:
     found = preview(action, letters, force=options.get("force", False))
     if options["json"]:
-        command.stdout.write(json.dumps(asdict(found)))
+        command.stdout.write(json.dumps(found.as_json(OF_LETTERS)))
         return
     least = "at least " if found.more else ""
     kinds = ", ".join(f"{least}{count} {kind}" for kind, count in found.kinds.items())
@@ -42,10 +41,8 @@ def write_preview(
     if action == RunAction.REPLAY:
         for sentence in prospects.after_replay(letters.letters()):
             command.stdout.write(one_line(sentence))
-    for reason, count in found.held.items():
-        command.stdout.write(f"{count} would pause the run: {reason}")
-    for reason, count in found.skipped.items():
-        command.stdout.write(f"{count} would be skipped: {one_line(reason)}")
+    for line in notes(found):
+        command.stdout.write(line)
 
 
 def start(
@@ -56,7 +53,7 @@ def start(
     pace: Pace,
     payload: Payload | None = None,
 ) -> None:
-    run, is_new = replay_runs.start(
+    run, is_new = runs.start(
         action,
         letters,
         author_of(options["by"]),
@@ -66,7 +63,7 @@ def start(
         payload=payload,
     )
     if not is_new:
-        command.stderr.write("An identical run has already been started.")
+        report_equal_run(command, run)
     elif not letters.letters().exists():
         command.stderr.write("Warning: no open dead letters match, so this run will do nothing.")
     report_start(command, run, options)

@@ -5,13 +5,15 @@ import sys
 import time
 from typing import Any
 
-from django.core.management.base import BaseCommand, OutputWrapper
+from django.core.management.base import BaseCommand, CommandError, OutputWrapper
 from tqdm import tqdm
 
 from operations.choices import RunState
 from operations.models import ReplayRun
+from operations.selection import stored
+from operations.selection.actions import ACTIONS
+from operations.selection.progress import advance_run, shortfall
 from operations.selection.representation import RunDetails, RunRepresentation
-from operations.selection.run_progress import advance_run, shortfall, uncollected
 from operations.selection.run_results import not_succeeded
 from sekali.one_line import one_line
 
@@ -32,24 +34,19 @@ def write_runs(out: OutputWrapper, runs: list[ReplayRun], *, as_json: bool) -> N
         return
     for run in runs:
         why = f" ({run.pause_reason})" if run.pause_reason else ""
-        found = _uncollected(run)
-        what, failed = ("calls", "failed") if run.is_bulk else ("letters", "dead again")
-        what += " so far" * (run.is_bulk and not run.collected)
+        found = stored.count_uncollected(run)
+        action = ACTIONS[run.action]
+        what = "calls so far" if action.unit == "call" and not run.collected else f"{action.unit}s"
         out.write(
             f"{run.pk}\t{run.action}\t{run.state}{one_line(why)}\t{run.total + found} {what}: "
             f"{run.waiting + found} waiting, {run.in_progress} in progress, "
-            f"{run.succeeded} succeeded, {run.failed} {failed}, "
+            f"{run.succeeded} succeeded, {run.failed} {action.failed}, "
             f"{run.skipped} skipped\t{one_line(run.author_name)}"
         )
 
 
 def _as_json(representation: type[RunRepresentation], run: ReplayRun) -> dict[str, Any]:
     return {**representation(run).data, "filter": run.selection or run.filter}
-
-
-def _uncollected(run: ReplayRun) -> int:
-    """A new run's counters are zero until a dispatcher has collected its letters."""
-    return 0 if run.collected or run.finished_at or run.is_bulk else uncollected(run).count()
 
 
 def write_run(out: OutputWrapper, run: ReplayRun, *, as_json: bool) -> None:
@@ -63,6 +60,21 @@ def write_run(out: OutputWrapper, run: ReplayRun, *, as_json: bool) -> None:
     for result in not_succeeded(run):
         why = one_line(result.why.replace("\n", " "))
         out.write(f"\t{result.number} {result.state}, e.g. {result.example}: {why}")
+
+
+def report_equal_run(command: BaseCommand, run: ReplayRun) -> None:
+    """Say that a command has found this run instead of starting one.
+
+    :raises CommandError: a person has paused the run, so the command's work would not be done
+    """
+    if stored.is_paused_by_person(run):
+        raise CommandError(
+            f"Nothing was started, because the identical run {run.pk} is paused. "
+            f"{one_line(run.pause_reason)} Cancel it, or: manage.py replay_runs resume {run.pk}"
+        )
+    command.stderr.write(
+        "An identical run has already been started. It takes only what matched at that time."
+    )
 
 
 def report_start(command: BaseCommand, run: ReplayRun, options: dict[str, Any]) -> None:
@@ -83,8 +95,8 @@ def wait_for_end(run: ReplayRun, *, helping: bool = False) -> ReplayRun:
     """
     step, since = run.advanced_at, time.monotonic()
     has_told = False
-    total = run.total + _uncollected(run)
-    unit = "call" if run.is_bulk else "letter"
+    total = run.total + stored.count_uncollected(run)
+    unit = ACTIONS[run.action].unit
     with tqdm(desc=str(run), total=total, unit=unit, disable=None) as bar:  # terminals only
         while run.state == RunState.RUNNING:
             if helping:

@@ -1,4 +1,4 @@
-"""The options that select calls in every command, and the tenants of a preview."""
+"""The options that select calls in every command, and the lines of every preview."""
 
 import argparse
 from collections.abc import Iterator, Mapping
@@ -7,7 +7,9 @@ from typing import Any
 
 from django.core.management.base import CommandError
 
+from operations.observability.durations import local
 from operations.selection.filter_fields import CallFields, InvalidFilter
+from operations.selection.run_preview import Preview
 from sekali.one_line import one_line
 
 #: Tenants that a preview names.
@@ -45,3 +47,16 @@ def tenants(scopes: Mapping[str, int]) -> list[str]:
     more = f", and {len(named) - TENANTS:,} more" * (len(named) > TENANTS)
     line = f"By tenant: {', '.join(named[:TENANTS])}{more}. To choose one, add --scope."
     return [one_line(line)] if named else []
+
+
+def notes(found: Preview) -> list[str]:
+    """The lines about what a preview has not reached, and what would hold up or skip items."""
+    lines = list(found.remarks)
+    if found.back_to:
+        lines.append(
+            f"Arguments were compared back to {local(found.back_to):%Y-%m-%d %H:%M:%S}. The action "
+            f"takes older calls too. To count those, add: --until {found.back_to.isoformat()}"
+        )
+    lines += [f"{count:,} would pause the run: {why}" for why, count in found.held.items()]
+    lines += [f"{count:,} would be skipped: {why}" for why, count in found.skipped.items()]
+    return [one_line(line) for line in lines]

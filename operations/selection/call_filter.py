@@ -1,10 +1,11 @@
 """Which calls or operations a person means, in any state. Every list and action uses this."""
 
 import math
+import sys
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, replace
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Any
 from uuid import UUID
 
@@ -19,11 +20,14 @@ from operations.kinds import Kind, registry
 from operations.models import Operation, ReplayRun
 from operations.selection.filter_fields import Instant, InvalidFilter
 from operations.states import loops
+from sekali.task_ids import timestamp_of
 
 #: The fewest and the most payloads that one statement loads for a comparison.
 LOADED = 4, 500
 #: More are loaded next time if that, with the comparison, has taken fewer seconds than these.
 QUICK = 0.1
+#: Consecutive operations whose payloads one statement searches, before the clock is read.
+SEARCHED_AT_ONCE = 20_000
 #: Why an action leaves a loop alone.
 MIXED = "It is a chunk or a map that also holds calls with other arguments."
 
@@ -138,6 +142,10 @@ def parse(
         if values.get(name) is not None
     }
     pairs = {cleaned("where", argument, text) for text in where}
+    names = [pair[0] for pair in pairs if pair]
+    if len(set(names)) < len(names):
+        name = max(names, key=names.count)
+        errors["where"] = [f"A call has only one value of {name}. Select one value at a time."]
     if given.get("since") and given.get("until") and given["since"] >= given["until"]:
         errors["until"] = ["The period ends before this time, which must be later than since."]
     if errors:
@@ -169,7 +177,7 @@ def with_argument(kinds: Collection[str], name: str, *, field: str) -> tuple[str
 
 @dataclass(frozen=True)
 class Limits:
-    """How many operations somebody who waits for the answer may have read, and for how long."""
+    """How many matches are read for somebody who waits for the answer, and for how long."""
 
     rows: int | None = None
     seconds: float = math.inf
@@ -192,11 +200,18 @@ class Found:
 
     :param mixed: further ones, in whose loop only some of the calls have them
     :param is_complete: all rows were read
+    :param reached: otherwise, the id at which the comparison of arguments has stopped
     """
 
     ids: list[UUID]
     mixed: list[UUID]
     is_complete: bool
+    reached: UUID | None = None
+
+
+def time_of(id: UUID | None) -> datetime | None:
+    """When the operation with this id was accepted."""
+    return datetime.fromtimestamp(min(timestamp_of(id), time.time()), UTC) if id else None
 
 
 def find(
@@ -204,14 +219,55 @@ def find(
 ) -> Found:
     """Compare the arguments of the rows, newest first, if any are wanted.
 
+    PostgreSQL first finds the payloads that may match, and only those count towards the limits.
+
     :param enough: stop after so many matches
     """
+    if not where:
+        ids = list(rows.values_list("pk", flat=True)[: limits.rows])
+        return Found(ids, [], len(ids) != limits.rows)
+    deadline, left = time.monotonic() + limits.seconds, limits.rows or sys.maxsize
+    whole: list[UUID] = []
+    mixed: list[UUID] = []
+    for part, oldest in _newest_first(rows.order_by()):
+        possible = part.filter(argument_values.may_match(where))
+        ids = sorted(possible.values_list("pk", flat=True), reverse=True)
+        more_whole, more_mixed, read = compare(ids[:left], where, deadline, enough - len(whole))
+        whole += more_whole
+        mixed += more_mixed
+        left -= read
+        if read < len(ids):
+            return Found(whole, mixed, False, ids[read - 1])
+        if oldest and (not left or len(whole) >= enough or time.monotonic() > deadline):
+            return Found(whole, mixed, False, oldest)
+    return Found(whole, mixed, True)
+
+
+def _newest_first(rows: QuerySet[Operation]) -> Iterator[tuple[QuerySet[Operation], UUID | None]]:
+    """Divide many rows by ranges of the primary key, so that no statement takes long.
+
+    Each part comes with the id at which its range begins, and the last one with None.
+    """
+    older = Q()
+    if rows.values("pk")[: SEARCHED_AT_ONCE + 1].count() > SEARCHED_AT_ONCE:
+        ids = Operation.objects.order_by("-pk").values_list("pk", flat=True)
+        while oldest := ids.filter(older)[SEARCHED_AT_ONCE - 1 :].first():
+            yield rows.filter(older, pk__gte=oldest), oldest
+            older = Q(pk__lt=oldest)
+    yield rows.filter(older), None
+
+
+def find_oldest(rows: QuerySet[Operation], where: Where, limits: Limits) -> Found:
+    """Compare the arguments of the oldest rows, for a dispatcher that goes on in its next step.
+
+    Its statements must be short even if payloads are large, so it searches few of them at a time.
+    """
     deadline = time.monotonic() + limits.seconds
-    ids = list(
-        (rows.order_by("-seq") if where else rows).values_list("pk", flat=True)[: limits.rows]
-    )
-    whole, mixed, read = compare(ids, where, deadline, enough) if where else (ids, [], len(ids))
-    return Found(whole, mixed, read == len(ids) != limits.rows)
+    ids = list(rows.order_by("pk").values_list("pk", flat=True)[: limits.rows])
+    whole, mixed, read = compare(ids, where, deadline)
+    if read == len(ids) != limits.rows:
+        return Found(whole, mixed, True)
+    return Found(whole, mixed, False, ids[read - 1])
 
 
 def compare(

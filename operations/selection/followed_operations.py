@@ -6,6 +6,8 @@ from typing import Any
 
 from operations.kinds import registry
 from operations.models import ReplayRun
+from operations.selection.actions import ACTIONS
+from operations.selection.stored import IS_LATER_LETTER
 from operations.states.shared_sql import BLOCKED_BY_DEAD, IS_READY, START_ORDER
 from sekali.database import sql_cursor
 
@@ -40,10 +42,9 @@ WITH seen AS (
         )) AS queued,
         o.started_at > %(last_step)s AS begun,
         CASE
-            WHEN EXISTS (SELECT 1 FROM operations_deadletter AS later
-                         WHERE later.operation_id = item.operation AND later.id > item.letter)
+            WHEN EXISTS (SELECT 1 FROM operations_deadletter AS later WHERE {IS_LATER_LETTER})
                 THEN 'failed'
-            WHEN o.state IN ('failed', 'cancelled') AND %(is_bulk)s THEN 'failed'
+            WHEN o.state = ANY(%(failing_states)s::text[]) THEN 'failed'
             WHEN o.state = 'cancelled' THEN 'skipped'
             WHEN o.id IS NULL OR o.state IN ('done', 'failed') THEN 'succeeded'
             WHEN o.state = 'pending' AND {BLOCKED_BY_DEAD} THEN 'skipped'
@@ -70,10 +71,11 @@ def follow(run: ReplayRun) -> Progress:
     """Mark the items whose operations have ended, and count all that were in progress."""
     if not run.in_progress:
         return Progress()
+    action = ACTIONS[run.action]
     parameters: dict[str, Any] = {
         "run": run.pk,
-        "is_bulk": run.is_bulk,
-        "it_is": "It is enqueued again" if run.is_bulk else "It is replayed",
+        "failing_states": list(action.failing_states),
+        "it_is": f"It is {action.acted}",
         "last_step": run.advanced_at,
         "blockable_kinds": registry.blockable(),
     }

@@ -1,81 +1,58 @@
-"""What a replay run has to wait for: a kind that is paused, or a dependency that is down.
+"""What a run has to wait for: a kind that is paused, or a dependency that is down.
 
-Both will be over. So the run pauses itself and keeps these dead letters, while those with an
-obstacle (``obstacles``) are skipped.
+Both will be over, so the run pauses itself and keeps its items. After the pause of a kind it goes
+on by itself. After an outage, an operator decides when the dependency can take the load.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable, Iterator
+from datetime import timedelta
 from functools import cache
 
 from django.db.models import Q
+from django.db.models.functions import Now
 
-from operations.choices import Category, ItemState, LetterState, RunAction
+from operations.choices import RunState
 from operations.controls import kind_controls
-from operations.dead_letters import drift
 from operations.dependencies import registered
 from operations.kinds import UnknownKind, registry
-from operations.kinds.compensation import COMPENSATION_SUFFIX
-from operations.models import DeadLetter, Operation, ReplayRun
+from operations.models import ReplayRun
+from operations.selection import stored
+
+#: The runs that go on when the pause of a kind ends. Dispatchers keep making their steps. Earlier
+#: releases did not, and a run that one of them has left long ago must not start with an upgrade.
+WAITS_FOR_KIND = Q(
+    state=RunState.PAUSED,
+    pause_reason__regex=stored.AWAITED_KIND,
+    advanced_at__gt=Now() - timedelta(days=1),
+)
 
 
-def hold_of(run: ReplayRun, upcoming: int, *, is_full: bool) -> str:
-    """Tell what a run has to wait for before it decides about more; empty: nothing.
-
-    :param upcoming: how many dead letters are next. The first one counts also if none is allowed
-        now
-    :param is_full: the run waits for what is in progress, such as its canary. Then that counts too
-    """
-    items = run.items.order_by("seq", "letter")
-    items = items.values_list("operation" if run.is_bulk else "letter", flat=True)
-    waiting = items.filter(state=ItemState.WAITING)[: max(1, upcoming)]
-    current = items.filter(state=ItemState.IN_PROGRESS) if is_full else items.none()
-    if run.is_bulk:
-        operations = Operation.objects.filter(pk__in=[*waiting, *current])
-        kinds = operations.values_list("kind", flat=True)
-        return next(filter(None, map(_hold_by_kind(), kinds)), "")
-    # Somebody may have decided about one that waits. The run skips it.
-    matters = Q(pk__in=list(waiting), state=LetterState.OPEN) | Q(pk__in=list(current))
-    letters = DeadLetter.objects.filter(matters).select_related("operation")
-    # Without the payloads, which may be large.
-    small = letters.only("kind", "category", "operation__kind", "operation__effects_began")
-    return next(iter(find_holds(small, run.action).values()), "")
-
-
-def find_holds(letters: Iterable[DeadLetter], action: str) -> dict[int, str]:
-    """Find the dead letters whose decision starts an operation that cannot run now, and why.
-
-    :param letters: with ``operation`` selected
-    :param action: a :class:`RunAction`
-    :returns: a sentence for each of them, by primary key
-    """
-    hold = _hold_by_kind()
-    found = {letter.pk: hold(_started_kind(letter, action)) for letter in letters}
-    return {letter: reason for letter, reason in found.items() if reason}
-
-
-def _hold_by_kind() -> Callable[[str], str]:
-    """A function that tells why operations of a kind cannot run now."""
-    controls = kind_controls.held_kinds()
+def reasons(kinds: Iterable[str]) -> Iterator[str]:
+    """Yield a sentence for each of these kinds whose operations cannot run now."""
+    paused = _paused_kinds()
 
     @cache
-    def hold(kind: str) -> str:
-        if kind in controls and controls[kind].paused:
-            return f"The kind {kind} is paused. Resume it first."
-        return _open_breaker(kind)
+    def reason(kind: str) -> str:
+        return stored.KIND_IS_PAUSED.format(kind) if kind in paused else _open_breaker(kind)
 
-    return hold
+    return filter(None, map(reason, kinds))
 
 
-def _started_kind(letter: DeadLetter, action: str) -> str:
-    """The kind of the operation that the decision starts; empty: it starts none."""
-    operation = letter.operation
-    if action == RunAction.REPLAY:
-        if operation:
-            return operation.kind
-        return (letter.category == Category.DRIFT and drift.recheck_kind_of(letter.kind)) or ""
-    if operation is None or not operation.effects_began:
-        return ""
-    return operation.kind + COMPENSATION_SUFFIX
+def waits_for_kind(run: ReplayRun) -> bool:
+    """Whether this run is paused, and goes on by itself."""
+    waiting = ReplayRun.objects.filter(WAITS_FOR_KIND, pk=run.pk)
+    return run.state == RunState.PAUSED and waiting.exists()
+
+
+def end_wait(run: ReplayRun) -> None:
+    """Let a run go on if the kind for which it waits is no longer paused. The caller saves it."""
+    kind = stored.awaited_kind(run)
+    if kind and kind not in _paused_kinds():
+        run.state, run.pause_reason = RunState.RUNNING, ""
+
+
+def _paused_kinds() -> set[str]:
+    return {kind for kind, control in kind_controls.held_kinds().items() if control.paused}
 
 
 def _open_breaker(kind: str) -> str:

@@ -93,10 +93,13 @@ class LetterFilter:
         oldest = whole.order_by("pk").values_list("pk", flat=True)[:count]
         return replace(self, newest=max(oldest, default=0), at_most=count)
 
+    def dead_calls(self) -> QuerySet[Operation]:
+        """The calls of the letters, before their arguments are compared."""
+        return Operation.objects.filter(pk__in=self._candidates().values("operation"))
+
     @cached_property
     def _compared(self) -> Found:
-        dead = Operation.objects.filter(pk__in=self._candidates().values("operation"))
-        found = call_filter.find(dead, self.calls.where, self.limits)
+        found = call_filter.find(self.dead_calls(), self.calls.where, self.limits)
         if not found.is_complete:
             text = "There are too many calls to compare. Narrow the filter, or use the command."
             raise InvalidFilter({"where": [text]})

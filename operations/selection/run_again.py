@@ -52,6 +52,11 @@ ERASED, REPEATED = "Its arguments are no longer stored.", "It has been run again
 _MAPS = (f"{CELERY_PREFIX}celery.map", f"{CELERY_PREFIX}celery.starmap")
 
 
+def has_entry(*actions: str) -> Exists:
+    """The condition that the audit log has one of these actions for an operation."""
+    return Exists(AuditEntry.objects.filter(action__in=actions, subject=_SUBJECT))
+
+
 def successor(operation: Operation) -> str:
     """The id of the operation that has run this one again; empty if there is none."""
     after = _LINKS.filter(subject=f"operation:{operation.pk}").values_list("after", flat=True)

@@ -1,129 +1,189 @@
-"""What a replay run would do, before anybody starts it."""
+"""What a run would do, before anybody starts it: the counts of its scan."""
 
 from collections import Counter
-from dataclasses import dataclass, field
+from collections.abc import Iterable
+from dataclasses import dataclass, field, replace
+from datetime import datetime
+from math import ceil
+from typing import Any
 
-from django.db.models import Value
-from django.db.models.functions import Coalesce
-
-from operations.choices import LetterState
+from operations.choices import State
 from operations.dead_letters import effects
-from operations.dead_letters.obstacles import find_obstacles
-from operations.selection.call_filter import MIXED
-from operations.selection.holds import find_holds
-from operations.selection.letter_filter import LetterFilter
-from sekali.database import sql_cursor
+from operations.models import Operation
+from operations.selection import call_filter, holds, plan, run_again
+from operations.selection.actions import ACTIONS, Action, RunAgain
+from operations.selection.call_filter import CallFilter, Limits
+from operations.selection.query import Filter, Item, Selection
 
 #: Dead letters that are counted at most.
 COUNTED = 100_000
 #: Dead letters that are looked at one by one. Of more, every n-th is looked at.
 EXAMINED = 200
-#: How many of them are in memory at once: a payload may be large.
+#: How many items are examined at once. A dead letter is loaded with its payload for that.
 LOADED = 100
-#: Users who are named, those with the most operations first.
+#: How many owners a preview names, and how many calls it shows.
 NAMED = 5
+BEYOND_LIMIT = "It is beyond the limit."
+
+#: The members of a preview in JSON, for dead letters and for calls.
+OF_LETTERS = (
+    *("count", "more", "kinds", "examined", "held", "skipped", "owners", "largest_owners"),
+    *("with_effects", "unknown_effects", "scopes"),
+)
+OF_CALLS = (
+    *("kinds", "scopes", "skipped", "erased", "is_complete", "in_chords", "dead", "count"),
+    *("held", "surprises", "remarks"),
+)
 
 
-@dataclass(frozen=True)
+@dataclass
 class Preview:
-    """
-    :param count: how many dead letters match; at most :data:`COUNTED`
-    :param more: more match than were counted
-    :param kinds: how many of each kind were counted
-    :param examined: how many were looked at; the other values are about these
-    :param held: how many would make the run pause itself, by reason
-    :param skipped: how many would be skipped, by reason
-    :param owners: how many users own the operations
-    :param largest_owners: the names of those with the most operations, and how many they own
-    :param with_effects: operations that have had effects, and continue with what they find
-    :param unknown_effects: operations that are not atomic, and may have had effects
-    :param scopes: how many of each tenant were counted, if there are several
+    """What a run would do.
+
+    Every call is examined, and only those on which the run would act are counted. Of dead letters
+    a sample is examined, so all that match are counted.
     """
 
-    count: int
-    more: bool
-    kinds: dict[str, int]
-    examined: int
-    held: dict[str, int]
-    skipped: dict[str, int]
-    owners: int
-    largest_owners: dict[str, int]
-    with_effects: int
-    unknown_effects: int = 0
+    #: Otherwise counting has stopped at its limits, and there may be more.
+    is_complete: bool
+    #: The time back to which arguments were compared, if that has stopped early.
+    back_to: datetime | None = None
+    #: The count, for people.
+    total: str = ""
+    #: The counts by kind, and by tenant if there are several.
+    kinds: dict[str, int] = field(default_factory=dict)
     scopes: dict[str, int] = field(default_factory=dict)
+    #: How many were examined, and by reason how many of them would be skipped or pause the run.
+    examined: int = 0
+    skipped: dict[str, int] = field(default_factory=dict)
+    held: dict[str, int] = field(default_factory=dict)
+    #: Sentences about the calls that a filter by an argument has not matched.
+    remarks: list[str] = field(default_factory=list)
+
+    #: Of calls: the ``seq`` of each counted one in ascending order, and the first few.
+    counted: list[int] = field(default_factory=list)
+    examples: list[Operation] = field(default_factory=list)
+    #: How many counted calls would surprise, by the keys of ``surprises.NOTES``.
+    surprises: dict[str, int] = field(default_factory=dict)
+    #: How many counted calls were parts of a chord that they have failed. It stays failed.
+    in_chords: int = 0
+    #: How many more calls have lost their arguments, and how many more are dead.
+    erased: int = 0
+    dead: int = 0
+
+    #: Of examined letters: how many users own their operations, and who owns the most.
+    owners: int = 0
+    largest_owners: dict[str, int] = field(default_factory=dict)
+    #: How many of these operations have had effects, and how many may have, as they are not atomic.
+    with_effects: int = 0
+    unknown_effects: int = 0
 
     @property
-    def total(self) -> str:
-        """How many match, for people."""
-        return f"more than {self.count:,}" if self.more else str(self.count)
+    def count(self) -> int:
+        return sum(self.kinds.values())
+
+    @property
+    def more(self) -> bool:
+        return not self.is_complete
+
+    @property
+    def chord_warning(self) -> str:
+        """A sentence about ``in_chords``, for people; empty if there are none."""
+        were = "was a part" if self.in_chords == 1 else "were parts"
+        warning = f"{self.in_chords:,} {were} of a chord, whose body will not run."
+        return warning if self.in_chords else ""
+
+    def as_json(self, members: Iterable[str]) -> dict[str, Any]:
+        return {name: getattr(self, name) for name in members}
 
 
-def preview(action: str, letters: LetterFilter, *, force: bool = False) -> Preview:
-    """Look at what matches now, with a bounded number of statements. Nothing is changed.
+def preview(
+    action: str,
+    chosen: Filter,
+    limits: Limits | None = None,
+    *,
+    limit: int | None = None,
+    force: bool = False,
+    skip_surprises: bool = False,
+) -> Preview:
+    """Count what matches now. Nothing is changed. The options are those of :class:`Selection`.
 
-    :param action: a :class:`operations.choices.RunAction`
-    :param force: as for the start of a run
+    With ``skip_surprises`` those calls stay in ``counted``, so that the operator can include them.
+
+    :raises InvalidFilter: the action does not apply to the filter, or that needs too much reading
     """
-    kinds, scopes, more, ids = _count(letters)
-    found = letters.letters().filter(state=LetterState.OPEN).order_by("pk")
-    mixed = letters.mixed()
-    held: Counter[str] = Counter()
-    skipped: Counter[str] = Counter()
+    selection = Selection.of(chosen, limit=limit, force=force)
+    planned = ACTIONS[action](selection)
+    limits = limits or Limits(rows=COUNTED)
+    # Erased calls are counted apart, so that they do not use up the limits.
+    within = [~run_again.IS_ERASED] if isinstance(planned, RunAgain) else []
+    scan = plan.scan(planned, limits, *within)
+    found = Preview(scan.is_complete, call_filter.time_of(scan.reached))
+    items = sorted(scan.items, key=lambda item: (item.seq, item.id))
+    if selection.letters:
+        step = max(1, ceil(len(items) / EXAMINED))
+        sample, counted = items[step - 1 :: step], items
+        _examine(found, planned, sample)
+        found.total = f"more than {len(items):,}" if found.more else str(len(items))
+    else:
+        _examine(found, planned, items)
+        sample, counted = items, _take_calls(found, items, limit, skip_surprises)
+        found.total = f"at least {len(counted):,}" if found.more else f"{len(counted):,}"
+
+    found.kinds = _tally(item.kind for item in counted)
+    scopes = _tally(item.scope for item in counted)
+    found.scopes = scopes if len(scopes) > 1 else {}
+    found.skipped = _tally(item.note for item in sample if item.note)
+    started = planned.started_kinds(sample if selection.letters else counted)
+    found.held = _tally(holds.reasons(started))
+    calls = selection.calls
+    if isinstance(planned, RunAgain):
+        erased = planned.rows().filter(run_again.IS_ERASED)
+        found.erased = erased.values("pk")[: limits.rows].count()
+        found.dead = count_dead(calls, limits) if calls.state in ("", State.FAILED) else 0
+    return found
+
+
+def _examine(found: Preview, action: Action, items: list[Item]) -> None:
+    """Skip the items to which the action cannot be applied, and count what their letters show."""
     owners: Counter[str] = Counter()
-    examined = with_effects = unknown_effects = 0
-    for start in range(0, len(ids), LOADED):
-        part = ids[start : start + LOADED]
-        loaded = list(
-            found.filter(pk__in=part)
-            .select_related("operation__record", "operation__owner")
-            .defer("traceback", "body", "headers")
-        )
-        held.update(find_holds(loaded, action).values())
-        obstacles = find_obstacles(loaded, action, force=force)
-        skipped.update((obstacles | dict.fromkeys(mixed.intersection(part), MIXED)).values())
-        operations = [letter.operation for letter in loaded if letter.operation]
-        owners.update(one.owner.get_username() for one in operations if one.owner)
-        with_effects += sum(operation.effects_began for operation in operations)
-        unknown_effects += sum(map(effects.are_unknown, operations))
-        examined += len(loaded)
-    return Preview(
-        count=sum(kinds.values()),
-        more=more,
-        kinds=kinds,
-        examined=examined,
-        held=dict(held.most_common()),
-        skipped=dict(skipped.most_common()),
-        owners=len(owners),
-        largest_owners=dict(owners.most_common(NAMED)),
-        with_effects=with_effects,
-        unknown_effects=unknown_effects,
-        scopes=scopes if len(scopes) > 1 else {},
-    )
+    for start in range(0, len(items), LOADED):
+        part = items[start : start + LOADED]
+        reasons = action.why_not(part)
+        for item in part:
+            item.skip(reasons.get(item.id, ""))
+            operation = item.letter.operation if item.letter else None
+            item.letter = None  # frees the payload
+            if operation:
+                found.with_effects += operation.effects_began
+                found.unknown_effects += effects.are_unknown(operation)
+                owners.update([operation.owner.get_username()] if operation.owner else [])
+    found.examined = len(items)
+    found.owners, found.largest_owners = len(owners), dict(owners.most_common(NAMED))
 
 
-_COUNT = """
-WITH found AS ({found}), counted AS (SELECT *, row_number() OVER () AS number FROM found)
-SELECT kind, scope, count(*), (SELECT count(*) > {counted} FROM found), array_agg(id) FILTER (
-    WHERE number %% (SELECT (least(count(*), {counted}) - 1) / {examined} + 1 FROM found) = 0)
-FROM counted WHERE number <= {counted} GROUP BY kind, scope
-"""
+def _take_calls(
+    found: Preview, items: list[Item], limit: int | None, skip_surprises: bool
+) -> list[Item]:
+    """Describe and return the calls on which the run would act."""
+    possible = [item for item in items if item.is_waiting]
+    taken = possible[:limit]
+    for item in possible[len(taken) :]:
+        item.skip(BEYOND_LIMIT)
+    found.counted = [item.seq for item in taken]
+    found.surprises = _tally(item.surprise for item in taken if item.surprise)
+    if skip_surprises:
+        taken = [item for item in taken if not item.surprise]
+    found.examples = list(call_filter.with_ids([item.id for item in taken[:NAMED]]).order_by("seq"))
+    found.in_chords = sum(item.is_in_chord for item in taken)
+    return taken
 
 
-def _count(letters: LetterFilter) -> tuple[dict[str, int], dict[str, int], bool, list[int]]:
-    """How many of each kind and tenant match, whether there are more, and which to look at."""
-    open_ones = letters.letters().filter(state=LetterState.OPEN)
-    columns = open_ones.values("id", "kind", scope=Coalesce("operation__scope", Value("")))
-    found, parameters = columns[: COUNTED + 1].query.sql_with_params()
-    with sql_cursor() as cursor:
-        cursor.execute(_COUNT.format(found=found, counted=COUNTED, examined=EXAMINED), parameters)
-        rows = cursor.fetchall()
-    kinds, scopes = Counter[str](), Counter[str]()
-    for kind, scope, count, *_ in rows:
-        kinds[kind] += count
-        scopes[scope] += count
-    return (
-        dict(kinds.most_common()),
-        dict(scopes.most_common()),
-        any(more for *_, more, _ in rows),
-        sorted(id for *_, ids in rows for id in ids or ()),
-    )
+def _tally(values: Iterable[str]) -> dict[str, int]:
+    return dict(Counter(values).most_common())
+
+
+def count_dead(calls: CallFilter, limits: Limits) -> int:
+    """How many dead calls the filter would match. To a user of Celery, these have failed."""
+    found = call_filter.find(replace(calls, state=State.DEAD).rows(), calls.where, limits)
+    return len(found.ids) + len(found.mixed)

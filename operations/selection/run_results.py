@@ -3,6 +3,8 @@
 from typing import NamedTuple
 
 from operations.models import ReplayRun
+from operations.selection.actions import ACTIONS
+from operations.selection.stored import IS_LATER_LETTER
 from sekali.database import sql_cursor
 
 #: Causes that are told, the most frequent first.
@@ -26,7 +28,7 @@ class Result(NamedTuple):
 
 
 # A new dead letter may be of an operation, or of the compensation that was to undo it.
-_RESULTS = """
+_RESULTS = f"""
 SELECT item.state, CASE WHEN item.note <> '' AND letter.id IS NULL THEN item.note
         ELSE concat_ws(': ', nullif(letter.error_type, ''), letter.message) END,
     item.count, item.example, coalesce(letter.signature, ''), item.operation
@@ -35,8 +37,8 @@ FROM (
         max(coalesce(later.id, item.letter)) AS example, max(item.operation::text) AS operation
     FROM operations_replayitem AS item
     LEFT JOIN LATERAL (
-        SELECT id, signature FROM operations_deadletter
-        WHERE operation_id = item.operation AND id > item.letter AND item.state = 'failed'
+        SELECT id, signature FROM operations_deadletter AS later
+        WHERE {IS_LATER_LETTER} AND item.state = 'failed'
         ORDER BY id LIMIT 1
     ) AS later ON true
     WHERE item.run_id = %(run)s AND item.state IN ('failed', 'skipped')
@@ -51,10 +53,11 @@ def not_succeeded(run: ReplayRun) -> list[Result]:
     """The most frequent causes. One statement."""
     if not (run.failed or run.skipped):
         return []
-    default = "It has ended as failed, without a dead letter." if run.is_bulk else ""
+    of_calls = ACTIONS[run.action].unit == "call"
+    default = "It has ended as failed, without a dead letter." if of_calls else ""
     with sql_cursor() as cursor:
         cursor.execute(_RESULTS, {"run": run.pk, "shown": SHOWN})
         return [
-            Result(state, why or default, number, operation if run.is_bulk else letter, group)
+            Result(state, why or default, number, operation if of_calls else letter, group)
             for state, why, number, letter, group, operation in cursor.fetchall()
         ]

@@ -157,9 +157,9 @@ def test_release_0_6_leaves_a_bulk_run_alone(shop, tmp_path, tmp_path_factory, m
     id = shop.do(
         "from django.test import override_settings\n"
         "from operations.controls.audit import Author\n"
-        "from operations.selection import bulk_runs, call_filter\n"
+        "from operations.selection import call_filter, runs\n"
         "with override_settings(SEKALI_UNDO_TIME=3600):\n"
-        "    print(bulk_runs.start('cancel', call_filter.CallFilter(), Author('ada'), 'r')[0].pk)"
+        "    print(runs.start('cancel', call_filter.CallFilter(), Author('ada'), 'r')[0].pk)"
     )
     for name in WHEEL:
         (tmp_path / name).symlink_to(check_out("e14e25d", tmp_path_factory) / name)

@@ -23,11 +23,11 @@ from operations.celery.canvas import prospects
 from operations.choices import RunAction
 from operations.dead_letters import access, effects
 from operations.models import ReplayRun
-from operations.selection import letter_filter, replay_runs
+from operations.selection import letter_filter, runs
 from operations.selection.filter_fields import InvalidFilter, single_values
 from operations.selection.letter_filter import LetterFilter
-from operations.selection.replay_runs import Pace
 from operations.selection.run_preview import preview
+from operations.selection.runs import Pace
 
 _DEFAULT = Pace()
 
@@ -96,7 +96,7 @@ def decide(
         author = access.require(request.user, access.needed_for(action), "run.start", subject)
         if form.is_valid():
             try:
-                run, is_new = replay_runs.start(
+                run, is_new = runs.start(
                     action,
                     replace(letters, newest=form.cleaned_data["newest"]),
                     author,

@@ -25,7 +25,7 @@ from operations.kinds import Payload, drf
 from operations.kinds.compensation import COMPENSATION_SUFFIX
 from operations.kinds.hidden import Filter
 from operations.models import DeadLetter
-from operations.selection import replay_runs
+from operations.selection import runs
 
 #: The names of the form's own fields. No field of a payload can have them: they hold a hyphen.
 REASON, SHOWN = "decision-reason", "decision-shown"
@@ -49,7 +49,7 @@ def edit_page(request: HttpRequest, letter: int) -> HttpResponse:
     if request.method == "POST":
         payload = _new_payload(found, form, editor)
         if payload is not None and request.POST.get(SHOWN) == _digest(payload):
-            run, is_new = replay_runs.start(
+            run, is_new = runs.start(
                 RunAction.REPLAY,
                 one_letter(letter),
                 author,

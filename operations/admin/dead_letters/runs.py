@@ -20,14 +20,15 @@ from operations.admin.pages import badge, decisions, show, two_lines
 from operations.admin.plain_number import Number
 from operations.admin.read_only import ReadOnlyAdmin
 from operations.admin.reason_field import ReasonField
-from operations.choices import BulkAction, RunState
+from operations.choices import RunState
 from operations.dead_letters import access
 from operations.models import AuditEntry, ReplayRun
 from operations.observability.durations import duration
-from operations.selection import replay_runs
+from operations.selection import holds, runs
+from operations.selection.actions import ACTIONS
 from operations.selection.call_filter import CallFilter
-from operations.selection.replay_runs import WrongState
-from operations.selection.run_progress import shortfall
+from operations.selection.progress import shortfall
+from operations.selection.runs import WrongState
 from sekali import lazy
 
 RunDetails = lazy.function("operations.selection.representation:RunDetails")
@@ -70,8 +71,9 @@ class ReplayRunAdmin(ReadOnlyAdmin):
             _control(request, found)
             return HttpResponseRedirect(request.get_full_path())
         now = timezone.now()
+        action = ACTIONS[found.action]
         is_active = found.state == RunState.RUNNING
-        calls = CallFilter.of(found) if found.is_bulk or found.selection else None
+        calls = CallFilter.of(found) if found.selection is not None else None
         return show(
             request,
             self.admin_site,
@@ -81,10 +83,12 @@ class ReplayRunAdmin(ReadOnlyAdmin):
             list=way_back.address(request) if "list" in request.GET else "",
             run=RunDetails(found).data,
             conditions=call_conditions(calls) if calls else conditions(found.filter),
-            is_bulk=found.is_bulk,
+            items="Calls" if action.unit == "call" else "Dead letters",
+            failed=action.failed.capitalize(),
+            is_waiting=holds.waits_for_kind(found),
             is_of_calls=calls is not None,
             shortfall=shortfall(found),
-            is_paced=found.action != BulkAction.CANCEL,
+            is_paced=action.is_paced,
             calls=list_address(calls) if calls else "",
             query=urlencode(found.filter),
             started=found.starts_at <= now,
@@ -129,13 +133,13 @@ def _control(request: HttpRequest, run: ReplayRun) -> None:
     try:
         match action:
             case "pause":
-                replay_runs.pause(run.pk, author, reason)
+                runs.pause(run.pk, author, reason)
             case "resume":
-                replay_runs.resume(run.pk, author, reason, rate=rate)
+                runs.resume(run.pk, author, reason, rate=rate)
             case "rate":
-                replay_runs.change_rate(run.pk, author, rate, reason)
+                runs.change_rate(run.pk, author, rate, reason)
             case "cancel":
-                replay_runs.cancel(run.pk, author, reason)
+                runs.cancel(run.pk, author, reason)
     except (WrongState, ValueError) as error:
         messages.error(request, str(error))
 
@@ -150,5 +154,5 @@ def _time_left(run: ReplayRun, now: datetime) -> str:
     if run.state != RunState.RUNNING or not (ended and run.collected) or passed <= 0:
         return ""
     left = (run.waiting + run.in_progress) * passed / ended
-    at_its_rate = 0 if run.action == BulkAction.CANCEL else run.waiting / run.rate
+    at_its_rate = run.waiting / run.rate if ACTIONS[run.action].is_paced else 0
     return duration(ceil(max(left, at_its_rate)))

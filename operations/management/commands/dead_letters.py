@@ -42,7 +42,7 @@ from operations.selection import letter_filter
 from operations.selection.call_filter import Limits
 from operations.selection.filter_fields import CallFields
 from operations.selection.letter_filter import FilterForm, LetterFilter
-from operations.selection.replay_runs import Pace
+from operations.selection.runs import Pace
 from sekali.one_line import one_line, quoted
 
 _PACE = Pace()

@@ -14,8 +14,8 @@ from operations.management.run_output import (
     write_runs,
 )
 from operations.models import ReplayRun
-from operations.selection import replay_runs
-from operations.selection.replay_runs import WrongState
+from operations.selection import runs
+from operations.selection.runs import WrongState
 
 _HELP = {
     "pause": "Pause a run.",
@@ -55,8 +55,8 @@ class Command(ReportCommand):
 
     def handle(self, *_: Any, **options: Any) -> None:
         if options["action"] == "list":
-            runs = list(ReplayRun.objects.order_by("-pk")[:100])
-            write_runs(self.stdout, runs, as_json=options["json"])
+            latest = list(ReplayRun.objects.order_by("-pk")[:100])
+            write_runs(self.stdout, latest, as_json=options["json"])
             return
         try:
             run = self._run(options)
@@ -79,10 +79,10 @@ class Command(ReportCommand):
         author, reason = author_of(options["by"]), options["reason"]
         match options["action"]:
             case "pause":
-                return replay_runs.pause(id, author, reason)
+                return runs.pause(id, author, reason)
             case "resume":
-                return replay_runs.resume(id, author, reason, rate=options["rate"])
+                return runs.resume(id, author, reason, rate=options["rate"])
             case "rate":
-                return replay_runs.change_rate(id, author, options["rate"], reason)
+                return runs.change_rate(id, author, options["rate"], reason)
             case _:
-                return replay_runs.cancel(id, author, reason)
+                return runs.cancel(id, author, reason)

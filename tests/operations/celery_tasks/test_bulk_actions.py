@@ -26,10 +26,9 @@ from operations.controls.audit import Author
 from operations.kinds import registry
 from operations.models import AuditEntry, Operation, ReplayRun
 from operations.selection import (
-    bulk_runs,
-    bulk_steps,
     call_filter,
     interventions,
+    plan,
     replay_runs,
     run_again,
     run_progress,
@@ -221,9 +220,9 @@ def test_an_empty_reason_never_turns_an_action_into_its_preview(export, reason):
 
 
 def test_a_run_walks_in_windows_and_spares_what_arrives_later(export, monkeypatch):
-    monkeypatch.setattr(bulk_steps, "WINDOW", 4)
-    monkeypatch.setattr(bulk_steps, "COLLECTED_AT_ONCE", 3)
-    monkeypatch.setattr(bulk_steps, "CANCELLED_AT_ONCE", 2)
+    monkeypatch.setattr(plan, "WINDOW", 4)
+    monkeypatch.setattr(run_progress, "CALLS_AT_ONCE", 3)
+    monkeypatch.setattr(run_progress, "CANCELLED_AT_ONCE", 2)
     for number in range(14):
         export.delay(number % 2)
     command("cancel", "shop.*", "--where=customer_id=1", "--no-wait", "--reason=r")
@@ -256,8 +255,8 @@ def test_only_a_process_that_knows_the_task_compares_its_arguments(export, monke
 
 def test_release_0_6_finds_no_bulk_run_to_advance_or_resume(export):
     export.delay(1)
-    run, _ = bulk_runs.start("cancel", call_filter.CallFilter(), ADA, "r")
-    assert bulk_runs.start("cancel", call_filter.CallFilter(), ADA, "r") == (run, False)
+    run, _ = replay_runs.start("cancel", call_filter.CallFilter(), ADA, "r")
+    assert replay_runs.start("cancel", call_filter.CallFilter(), ADA, "r") == (run, False)
     as_it_asks = "SELECT id FROM operations_replayrun WHERE state IN ('running', 'paused')"
     for change, state in (replay_runs.pause, "paused"), (replay_runs.resume, "running"):
         assert change(run.pk, ADA).state == ReplayRun.objects.get(state=state).state == state

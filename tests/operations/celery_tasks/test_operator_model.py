@@ -24,7 +24,7 @@ from operations.controls import pause_set, pauses
 from operations.controls.audit import Author
 from operations.kinds import registry
 from operations.models import Operation, Pause
-from operations.selection import bulk_runs, call_filter, replay_runs, run_preview, run_progress
+from operations.selection import call_filter, replay_runs, run_preview, run_progress
 from operations.selection.call_filter import Limits
 from operations.selection.letter_filter import LetterFilter
 from operations.states import loops
@@ -248,7 +248,7 @@ class Game:
         action = BulkAction.CANCEL if chosen.state == "pending" else BulkAction.RUN_AGAIN
         limit = self.random.choice([None, None, 2])
         places = [place for place, call in enumerate(self.calls) if chosen.matches(call)][:limit]
-        found, rows = bulk_runs.preview(action, chosen.real(), Limits(), limit=limit), self.rows()
+        found, rows = run_preview.preview(action, chosen.real(), Limits(), limit=limit), self.rows()
         assert found.counted == [rows[place][0] for place in places], "the preview differs"
         tenants = Counter(self.calls[place].tenant for place in places)
         assert (found.count, found.scopes) == (len(places), tenants if len(tenants) > 1 else {})
@@ -265,9 +265,9 @@ class Game:
         calls = [self.calls[place] for place in places if chosen.matches(self.calls[place])]
         if not any(self.calls[place].state == chosen.state for place in places):
             with pytest.raises(ValueError, match="No such call"):
-                bulk_runs.start(action, chosen.real(), ADA, "r", counted=counted)
+                replay_runs.start(action, chosen.real(), ADA, "r", counted=counted)
             return
-        run, _ = bulk_runs.start(action, chosen.real(), ADA, "r", pace=PACE, counted=counted)
+        run, _ = replay_runs.start(action, chosen.real(), ADA, "r", pace=PACE, counted=counted)
         self.carry_out(run)
         self.seen[str(action)] += len(calls)
         if action == BulkAction.CANCEL:

@@ -13,7 +13,7 @@ from operations.admin import bulk_pages
 from operations.celery.tasks import declaration, places
 from operations.controls import argument_values
 from operations.models import DeadLetter, Operation, ReplayRun
-from operations.selection import bulk_steps, call_filter, letter_filter
+from operations.selection import actions, call_filter, letter_filter, plan, stored
 from operations.selection.call_filter import Limits
 from operations.selection.filter_fields import InvalidFilter
 from operations.selection.representation import RunRepresentation
@@ -230,7 +230,7 @@ def test_a_step_that_is_out_of_time_compares_one_call_and_misses_none(export, mo
         argument_values, "named_of", lambda row, only: compared.append(row) or named_of(row, only)
     )
     for steps in range(1, 5):
-        bulk_steps.collect(run, deadline=0)
+        plan.collect(run, actions.Cancel(stored.selection_of(run)), 100, deadline=0)
         assert (len(compared), run.collected) == (steps, steps == 4)
     assert run.waiting == 3
 

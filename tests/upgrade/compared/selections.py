@@ -133,7 +133,7 @@ def begin():
 
 
 def finish():
-    for _ in range(4):
+    for _ in range(8):
         advance(2)
         testing.drain()
     return runs()

@@ -1,0 +1,320 @@
+"""The four actions: cancel and run again for calls, replay and discard for dead letters.
+
+Everything in which their previews and runs differ is here.
+"""
+
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from datetime import datetime
+from functools import cache, partial
+from typing import Any, ClassVar
+from uuid import UUID
+
+from django.db import InterfaceError, OperationalError
+from django.db.models import BooleanField, Case, F, Q, QuerySet, Value, When
+from django.db.models.expressions import RawSQL
+from django.db.models.functions import Coalesce
+from uuid_utils.compat import uuid7
+
+from operations.choices import BulkAction, Category, ItemState, LetterState, RunAction, State
+from operations.controls.audit import Author
+from operations.controls.operation_conditions import STATES, UNFINISHED
+from operations.dead_letters import drift, review
+from operations.dead_letters.obstacles import CannotReplay, find_obstacles
+from operations.errors import NotAccepting
+from operations.kinds.compensation import COMPENSATION_SUFFIX
+from operations.models import DeadLetter, Operation
+from operations.models.operation import NOT_DONE
+from operations.observability import logs
+from operations.selection import call_filter, interventions, run_again, surprises
+from operations.selection.call_filter import CallFilter
+from operations.selection.filter_fields import InvalidFilter
+from operations.selection.query import Item, Selection
+
+log = logs.get_logger(__name__)
+
+_ENDED = (State.DONE, State.FAILED, State.CANCELLED)
+#: The states that a filter of calls may have, by action.
+ALLOWED_STATES = {
+    BulkAction.CANCEL.value: [name for name in STATES if name not in (*_ENDED, State.DEAD)],
+    BulkAction.RUN_AGAIN.value: [state.value for state in _ENDED],
+}
+
+
+def check(action: str, calls: CallFilter) -> None:
+    """:raises InvalidFilter: the action does not apply to calls in the filter's state"""
+    if calls.state and calls.state not in ALLOWED_STATES[action]:
+        text = f"Choose from: {', '.join(ALLOWED_STATES[action])}."
+        if calls.state == State.DEAD:
+            text += " Dead ones are replayed or discarded as dead letters."
+        raise InvalidFilter({"state": [text]})
+
+
+def unexpected(error: Exception) -> str:
+    return f"Unexpected error (see the log): {type(error).__name__}"
+
+
+class Action(ABC):
+    """What is done with the items of one selection."""
+
+    name: ClassVar[str]
+    #: What people call an item, an item that has failed, and an item on which the run has acted.
+    unit: ClassVar[str]
+    failed: ClassVar[str]
+    acted: ClassVar[str]
+    #: Follows "3 of 10" in the reason why a run has paused itself.
+    failures: ClassVar[str]
+    #: The error for a start without a reason; empty if none is needed.
+    needs_reason: ClassVar[str] = ""
+    #: The error for a start without items; empty if such a run may start.
+    nothing_to_do: ClassVar[str] = ""
+    #: The states, besides ``dead``, in which an operation that the run has started has failed.
+    failing_states: ClassVar[Sequence[str]] = ()
+    #: The action starts operations, so its run has a canary and a rate.
+    is_paced: ClassVar[bool] = True
+
+    def __init__(self, selection: Selection) -> None:
+        self.selection = selection
+
+    @abstractmethod
+    def rows(self) -> QuerySet[Any]:
+        """The calls or letters to which the action applies, before a scan compares arguments."""
+
+    @abstractmethod
+    def columns(self) -> dict[str, Any]:
+        """The expressions from which a scan fills the fields of each :class:`Item`."""
+
+    def existed_at(self, _confirmed: datetime, /) -> Q:
+        """The condition for the rows that were there to select when a run was confirmed."""
+        return Q()
+
+    @abstractmethod
+    def why_not(self, items: Sequence[Item]) -> dict[Any, str]:
+        """Tell by id why the action cannot be applied to items now. An empty reason is none.
+
+        A preview asks this, and a run asks again just before :meth:`apply`.
+        """
+
+    def started_kinds(self, _items: Sequence[Item], /) -> list[str]:
+        """The kind of each operation that the action starts for these items."""
+        return []
+
+    @abstractmethod
+    def apply(self, items: Sequence[Item], author: Author, reason: str) -> str:
+        """Act on the items, and give each its new state. Those that stay waiting are tried again.
+
+        :returns: why the run must pause; or nothing
+        :raises OperationalError: the database does not answer, or a row is locked
+        """
+
+
+class _OnCalls(Action):
+    unit = "call"
+    failed = "failed"
+    needs_reason = "A bulk action needs a reason. It is recorded in the audit log."
+
+    def __init__(self, selection: Selection) -> None:
+        check(self.name, selection.calls)
+        super().__init__(selection)
+
+    def _matching(self, calls: CallFilter, default_states: Q) -> QuerySet[Operation]:
+        rows = calls.rows() if calls.state else calls.rows().filter(default_states)
+        counted = self.selection.counted
+        if counted is None:
+            return rows
+        return rows.filter(RawSQL("seq = ANY(%s::bigint[])", [counted], BooleanField()))
+
+    def columns(self) -> dict[str, Any]:
+        return {name: F(name) for name in ("id", "seq", "kind", "scope")}
+
+
+class Cancel(_OnCalls):
+    name = BulkAction.CANCEL
+    nothing_to_do = "No such call is waiting."
+    is_paced = False
+
+    def rows(self) -> QuerySet[Operation]:
+        calls = self.selection.calls
+        if self.selection.counted is not None:
+            # A call may have gone from one sort of waiting to another since it was counted.
+            calls = CallFilter(calls.kinds)
+        return self._matching(calls, UNFINISHED).filter(cancel_requested=False)
+
+    def existed_at(self, confirmed: datetime) -> Q:
+        return Q(created_at__lte=confirmed)
+
+    def why_not(self, items: Sequence[Item]) -> dict[Any, str]:
+        ids = (item.id for item in items if item.kind.endswith(COMPENSATION_SUFFIX))
+        return dict.fromkeys(ids, "A compensation cannot be cancelled.")
+
+    def apply(self, items: Sequence[Item], author: Author, reason: str) -> str:
+        """A call whose row is locked keeps waiting for a later step."""
+        applies = UNFINISHED if self.selection.calls.state in ("", "running") else STATES["pending"]
+        rows = call_filter.with_ids([item.id for item in items]).filter(cancel_requested=False)
+        pairs = rows.annotate(applies=applies).values_list("pk", "applies")
+        free = dict(pairs.select_for_update(skip_locked=True, no_key=True))
+        others = pairs.exclude(pk__in=free) if len(free) < len(items) else ()
+        locked = {id for id, is_due in others if is_due}
+        due = [id for id, is_due in free.items() if is_due]
+        cancelled = set(interventions.apply_to("cancel", due, author, reason))
+        for item in items:
+            if item.id in cancelled:
+                item.state = ItemState.SUCCEEDED
+            elif item.id not in locked:
+                item.skip("It has started or ended in the meantime.")
+        return ""
+
+
+class RunAgain(_OnCalls):
+    name = BulkAction.RUN_AGAIN
+    acted = "enqueued again"
+    failures = "have failed when they ran again"
+    nothing_to_do = "No such call has ended."
+    failing_states = (State.FAILED.value, State.CANCELLED.value)
+
+    def rows(self) -> QuerySet[Operation]:
+        """Successes run again only if the filter asks for them."""
+        return self._matching(self.selection.calls, Q(NOT_DONE, state__in=run_again.STATES))
+
+    def columns(self) -> dict[str, Any]:
+        return super().columns() | {
+            "note": Case(
+                When(run_again.IS_ERASED, then=Value(run_again.ERASED)),
+                When(run_again.IS_REPEATED, then=Value(run_again.REPEATED)),
+                default=Value(""),
+            ),
+            "surprise": surprises.SURPRISE,
+            "is_in_chord": Case(
+                When(NOT_DONE, canvas__has_key="part_of", then=True), default=False
+            ),
+        }
+
+    def existed_at(self, confirmed: datetime) -> Q:
+        """A call that has ended since then has run the present code."""
+        return Q(finished_at__lte=confirmed)
+
+    def why_not(self, items: Sequence[Item]) -> dict[Any, str]:
+        has_succeeded = self.selection.calls.state == State.DONE
+        obstacle = cache(partial(run_again.obstacle_of_kind, has_succeeded=has_succeeded))
+        return {item.id: obstacle(item.kind) for item in items if item.kind}
+
+    def started_kinds(self, items: Sequence[Item]) -> list[str]:
+        return [item.kind for item in items]
+
+    def apply(self, items: Sequence[Item], author: Author, reason: str) -> str:
+        ids, refusal = [item.id for item in items], ""
+        outcomes = run_again.run_all_again(ids, author, reason, successes=True)
+        for item, outcome in zip(items, outcomes, strict=True):
+            if isinstance(outcome, UUID):
+                item.operation, item.state = outcome, ItemState.IN_PROGRESS
+            elif isinstance(outcome.__cause__, NotAccepting):
+                refusal = str(outcome)
+            elif isinstance(outcome, interventions.NotPossible):
+                item.skip(outcome.in_general)
+            else:
+                about = {"operation_id": item.id, "run": author.run}
+                log.error("not_run_again", exc_info=outcome, extra=about)
+                item.skip(unexpected(outcome))
+        return refusal
+
+
+class _OnLetters(Action):
+    unit = "letter"
+    failed = "dead again"
+    acted = "replayed"
+
+    def rows(self) -> QuerySet[DeadLetter]:
+        assert self.selection.letters is not None
+        return self.selection.letters.letters().filter(state=LetterState.OPEN)
+
+    def columns(self) -> dict[str, Any]:
+        return {"id": F("id"), "kind": F("kind"), "scope": Coalesce("operation__scope", Value(""))}
+
+    def why_not(self, items: Sequence[Item]) -> dict[Any, str]:
+        """This loads the ``letter`` of each item."""
+        rows = DeadLetter.objects.select_related("operation__record", "operation__owner")
+        letters = rows.defer("traceback", "body").in_bulk([item.id for item in items])
+        reasons, open_letters = {}, []
+        for item in items:
+            item.letter = letters.get(item.id)
+            if item.letter is None:
+                reasons[item.id] = "Its operation has been pruned."
+            elif item.letter.state != LetterState.OPEN:
+                reasons[item.id] = f"It is {item.letter.state} already."
+            else:
+                open_letters.append(item.letter)
+        if self.selection.payload is None:
+            reasons |= find_obstacles(open_letters, self.name, force=self.selection.force)
+        return reasons
+
+    def started_kinds(self, items: Sequence[Item]) -> list[str]:
+        """A waiting letter about which somebody else has decided starts nothing."""
+        begun = [item.id for item in items if item.state == ItemState.IN_PROGRESS]
+        letters = DeadLetter.objects.select_related("operation").filter(
+            Q(state=LetterState.OPEN) | Q(pk__in=begun), pk__in=[item.id for item in items]
+        )
+        without_payloads = "kind", "category", "operation__kind", "operation__effects_began"
+        return [self._started_kind(letter) for letter in letters.only(*without_payloads)]
+
+    def apply(self, items: Sequence[Item], author: Author, reason: str) -> str:
+        for item in items:
+            assert item.letter is not None
+            try:
+                self._decide(item, item.letter, author, reason)
+            except CannotReplay as refusal:
+                item.skip(str(refusal))
+            except (OperationalError, InterfaceError):
+                raise
+            except Exception as error:  # a letter that always fails must not stop the others
+                about = {"letter": item.id, "run": author.run}
+                log.exception("dead_letter_not_decided", extra=about)
+                item.skip(unexpected(error))
+            if item.is_waiting:
+                item.skip("Someone else has replayed or discarded it.")
+        return ""
+
+    @abstractmethod
+    def _started_kind(self, letter: DeadLetter) -> str:
+        """The kind of the operation that the decision starts; empty if it starts none."""
+
+    @abstractmethod
+    def _decide(self, item: Item, letter: DeadLetter, author: Author, reason: str) -> None:
+        """Act on one letter. The item stays waiting if the letter is no longer open."""
+
+
+class Replay(_OnLetters):
+    name = RunAction.REPLAY
+    failures = "operations are dead again"
+
+    def _started_kind(self, letter: DeadLetter) -> str:
+        if letter.operation:
+            return letter.operation.kind
+        return (letter.category == Category.DRIFT and drift.recheck_kind_of(letter.kind)) or ""
+
+    def _decide(self, item: Item, letter: DeadLetter, author: Author, reason: str) -> None:
+        if review.replay(letter, by=author, reason=reason, payload=self.selection.payload):
+            item.state = ItemState.IN_PROGRESS if letter.operation_id else ItemState.SUCCEEDED
+
+
+class Discard(_OnLetters):
+    name = RunAction.DISCARD
+    failures = "discards have failed: the compensations are dead"
+    needs_reason = "A discard needs a reason. It is recorded in the audit log."
+
+    def _started_kind(self, letter: DeadLetter) -> str:
+        if letter.operation and letter.operation.effects_began:
+            return letter.operation.kind + COMPENSATION_SUFFIX
+        return ""
+
+    def _decide(self, item: Item, letter: DeadLetter, author: Author, reason: str) -> None:
+        compensation = uuid7()
+        state = review.discard(letter, by=author, reason=reason, compensation=compensation)
+        if state == LetterState.DISCARDING:
+            item.operation, item.state = compensation, ItemState.IN_PROGRESS
+        elif state:
+            item.state = ItemState.SUCCEEDED
+
+
+_ALL: tuple[type[Action], ...] = Cancel, RunAgain, Replay, Discard
+#: The actions by the name that a run stores.
+ACTIONS = {action.name: action for action in _ALL}

@@ -1,0 +1,88 @@
+"""What an operator has selected for an action: calls or dead letters, with the same options."""
+
+from dataclasses import dataclass
+from typing import Any
+from uuid import UUID
+
+from operations.choices import ItemState
+from operations.kinds import Payload
+from operations.models import DeadLetter
+from operations.selection.call_filter import CallFilter, Where
+from operations.selection.letter_filter import LetterFilter
+
+Filter = CallFilter | LetterFilter
+
+
+@dataclass(frozen=True)
+class Selection:
+    """A filter, and the options that narrow or widen it.
+
+    :param letters: the filter, if it selects dead letters. Their calls then match ``calls``
+    :param limit: take only so many, the oldest first
+    :param counted: the ``seq`` of each call that a preview has counted. No other call is selected
+    :param skip_surprises: leave out the calls that ``surprises`` describes
+    :param force: replay outdated letters too
+    :param payload: the new payload of the one selected letter, from ``payload_edit``
+    """
+
+    calls: CallFilter
+    letters: LetterFilter | None = None
+    limit: int | None = None
+    counted: list[int] | None = None
+    skip_surprises: bool = False
+    force: bool = False
+    payload: Payload | None = None
+
+    @classmethod
+    def of(cls, chosen: Filter, *, limit: int | None = None, **options: Any) -> "Selection":
+        if isinstance(chosen, CallFilter):
+            return cls(chosen, None, limit, **options)
+        letters = chosen.first(limit) if limit else chosen
+        return cls(letters.calls, letters, letters.at_most, **options)
+
+    @property
+    def to_compare(self) -> Where:
+        """The arguments that a scan has to compare.
+
+        A filter of letters compares them itself, and a preview has done so for counted calls.
+        """
+        return self.calls.where if self.letters is None and self.counted is None else ()
+
+
+@dataclass(slots=True)
+class Item:
+    """One selected call or dead letter, and what has become of it.
+
+    :param id: the primary key of the call, or of the letter
+    :param seq: the place of the call in the order of acceptance
+    :param kind: empty if the call has been pruned
+    :param note: why the item is skipped
+    :param surprise: a key of ``surprises.NOTES``; empty for an ordinary call
+    :param is_in_chord: the call was a part of a chord, which it has failed
+    """
+
+    id: Any
+    seq: int = 0
+    kind: str = ""
+    scope: str = ""
+    note: str = ""
+    surprise: str = ""
+    is_in_chord: bool = False
+    state: str = ItemState.WAITING
+
+    #: The primary key of the item's row, once a run has stored it.
+    row: int = 0
+    #: The operation whose end the run waits for, and the revision of its payload.
+    operation: UUID | None = None
+    payload_revision: int = 0
+    #: The dead letter, once an action has loaded it.
+    letter: DeadLetter | None = None
+
+    def skip(self, why: str) -> None:
+        """Mark the item as skipped, unless ``why`` is empty. The first reason stays."""
+        if why and self.is_waiting:
+            self.state, self.note = ItemState.SKIPPED, why
+
+    @property
+    def is_waiting(self) -> bool:
+        return self.state == ItemState.WAITING

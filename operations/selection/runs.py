@@ -1,0 +1,339 @@
+"""Runs: people start, pause, resume and cancel them. The dispatcher carries them out.
+
+A run is one decision about all calls or dead letters of a selection, also if that is only one. It
+takes effect after ``SEKALI_UNDO_TIME`` seconds; a cancel before that undoes it. Each call here is
+in the audit log.
+"""
+
+import time
+from dataclasses import asdict, dataclass, replace
+from datetime import timedelta
+from typing import Any
+
+from django.db import IntegrityError, transaction
+from django.db.models import CharField, F, Q
+from django.db.models.functions import Cast, Now
+
+from operations.choices import LetterState, RunState, State
+from operations.controls import audit
+from operations.controls.audit import Author
+from operations.controls.users import find_user
+from operations.models import ReplayRun, ReplayRunKey
+from operations.selection import call_filter, holds, plan, stored
+from operations.selection.actions import ACTIONS, Action, Cancel
+from operations.selection.call_filter import Limits
+from operations.selection.query import Filter, Item, Selection
+from operations.selection.run_preview import preview
+from sekali.conf import conf
+
+#: Bounds of the rate, in items a second.
+MIN_RATE, MAX_RATE = 0.01, 1_000.0
+LARGEST_CANARY = 10_000
+#: How often a start is tried, when the equal run that prevents it ends at the same moment.
+TRIES = 5
+#: Unique calls that one statement closes to later calls.
+CLOSED_AT_ONCE = 1_000
+
+
+@dataclass(frozen=True)
+class Pace:
+    """How carefully a run proceeds.
+
+    :param canary: the run waits for the end of this many operations before it replays more
+    :param rate: items on which it acts in a second, at most
+    :param failure_limit: the share of operations that may die again; above it the run pauses
+    """
+
+    canary: int = 10
+    rate: float = 20.0
+    failure_limit: float = 0.2
+
+    def __post_init__(self) -> None:
+        if not 0 <= self.canary <= LARGEST_CANARY:
+            raise ValueError(f"The canary must be at least 0 and at most {LARGEST_CANARY}.")
+        check_rate(self.rate)
+        if not 0 <= self.failure_limit <= 1:
+            raise ValueError("The failure limit must be a fraction between 0 and 1.")
+
+
+class KeyReused(Exception):
+    """The idempotency key belongs to a run with another decision.
+
+    :param run: that run
+    """
+
+    def __init__(self, run: ReplayRun) -> None:
+        super().__init__(run.pk)
+        self.run = run
+
+
+class WrongState(Exception):
+    """The run cannot do this in its present state. The text tells the operator why."""
+
+
+def start(
+    action: str,
+    chosen: Filter,
+    author: Author,
+    reason: str,
+    *,
+    pace: Pace | None = None,
+    at_once: bool = False,
+    idempotency_key: str = "",
+    limits: Limits | None = None,
+    **options: Any,
+) -> tuple[ReplayRun, bool]:
+    """Start a run over what matches now, or find the equal run that goes on.
+
+    An equal run that has paused itself is cancelled and replaced, since it would not go on, and
+    lacks what has failed in it. One that a person has paused is returned as it is.
+
+    :param pace: by default ``Pace()``
+    :param at_once: leave no time to undo it
+    :param idempotency_key: the same key of the same author starts one run
+    :param limits: for the unique calls that a cancel closes to later calls
+    :param options: those of :class:`Selection`
+    :returns: the run, and whether it is new
+    :raises ValueError: the reason is missing, the filter does not fit, or no call matches it
+    :raises KeyReused: the key belongs to another run
+    """
+    selection = Selection.of(chosen, **options)
+    if selection.letters and selection.letters.state != LetterState.OPEN:
+        raise ValueError(
+            "Only open dead letters can be replayed or discarded. Choose the state 'open'."
+        )
+    if ACTIONS[action].needs_reason and not reason.strip():
+        raise ValueError(ACTIONS[action].needs_reason)
+    if selection.limit and not selection.letters:
+        first = preview(action, chosen, Limits(), limit=selection.limit)
+        selection = replace(selection, counted=first.counted)
+    planned = ACTIONS[action](selection)
+
+    columns, items = _contents(planned)
+    delay = timedelta(seconds=0 if at_once else conf.SEKALI_UNDO_TIME)
+    columns |= asdict(pace or Pace()) | {"starts_at": Now() + delay, "digest": _digest(planned)}
+    for _ in range(TRIES):
+        try:
+            run, is_new = _start_once(planned, columns, items, author, reason, idempotency_key)
+        except IntegrityError:
+            continue  # Somebody started the equal run, or used the key, at the same moment.
+        if isinstance(planned, Cancel):
+            _close_unique_calls(run, planned, limits or Limits())
+        return run, is_new
+    raise WrongState("An identical run was starting or ending at the same time. Try again.")
+
+
+def _contents(action: Action) -> tuple[dict[str, Any], list[Item] | None]:
+    """The columns that say what a new run selects, and its items unless a dispatcher finds them."""
+    selection = action.selection
+    columns = stored.columns_of(action.name, selection)
+    if not stored.can_be_collected(selection):
+        items = plan.scan(action, Limits()).items
+        if action.nothing_to_do and not items:
+            raise ValueError(action.nothing_to_do)
+        return columns, items
+    if selection.letters:
+        return columns, None
+    extent = plan.extent(action)
+    if not extent:
+        raise ValueError(action.nothing_to_do)
+    return columns | stored.range_of(selection.calls, extent), None
+
+
+def _digest(action: Action) -> str:
+    selection = action.selection
+    options = stored.options_of(selection)
+    if isinstance(action, Cancel) and selection.counted:
+        # An earlier cancel with the same filter lacks the calls that came after its preview.
+        options.setdefault("limit", selection.counted)
+    return stored.digest_of(stored.decision_of(action.name, selection) | options)
+
+
+@transaction.atomic
+def _start_once(
+    action: Action,
+    columns: dict[str, Any],
+    items: list[Item] | None,
+    author: Author,
+    reason: str,
+    key: str,
+) -> tuple[ReplayRun, bool]:
+    if known := find_by_key(author, key, digest=columns["digest"]):
+        return known, False
+    run = _equal_run(columns["digest"], author)
+    is_new = run is None
+    if run is None:
+        run = _insert(columns, items, author, reason)
+        _record(run, author, "run.start", reason, _logged(action))
+    if key and author.user is not None:
+        ReplayRunKey.objects.create(author_id=author.user, key=key, run=run)
+    return run, is_new
+
+
+def _close_unique_calls(run: ReplayRun, action: Cancel, limits: Limits) -> None:
+    """Let no later call join a ``unique`` call that the run will cancel, and be lost with it.
+
+    The run is stored first, so that no amount of unique calls can prevent a cancel.
+    """
+    can_be_joined = Q(state=State.PENDING, unique_key__isnull=False)
+    found = plan.scan(action, limits, can_be_joined, action.existed_at(run.created_at))
+    ids = [item.id for item in found.items if item.is_waiting]
+    deadline = time.monotonic() + limits.seconds
+    while ids and time.monotonic() < deadline:
+        rows = call_filter.with_ids(ids[:CLOSED_AT_ONCE]).filter(can_be_joined)
+        del ids[:CLOSED_AT_ONCE]
+        with transaction.atomic():
+            # A caller that has debounced a call may hold its row for the length of a transaction.
+            free = rows.select_for_update(skip_locked=True, no_key=True)
+            locked = call_filter.with_ids(list(free.values_list("pk", flat=True)))
+            locked.update(unique_key=Cast("pk", CharField()))
+
+
+def find_by_key(author: Author, key: str, *, digest: str = "") -> ReplayRun | None:
+    """Find the run that an author has started with this idempotency key.
+
+    :param digest: the decision that the key must stand for; empty: any
+    :raises KeyReused: it stands for another one
+    """
+    known = ReplayRunKey.objects.filter(author_id=author.user, key=key).select_related("run")
+    found = known.first() if key else None
+    if found is None:
+        return None
+    if digest and found.run.digest != digest:
+        raise KeyReused(found.run)
+    return found.run
+
+
+def _equal_run(digest: str, author: Author) -> ReplayRun | None:
+    """The active run with this digest, unless it has paused itself. That one is cancelled."""
+    equal = ReplayRun.objects.filter(digest=digest)
+    paused = equal.filter(state=RunState.PAUSED).select_for_update().first()
+    if paused and holds.waits_for_kind(paused):
+        holds.end_wait(paused)
+        paused.save()
+    elif paused and not stored.is_paused_by_person(paused):
+        cancel(paused.pk, author, "It had paused itself, and an identical run replaces it.")
+    return equal.filter(state__in=(RunState.RUNNING, RunState.PAUSED)).first()
+
+
+def _insert(
+    columns: dict[str, Any], items: list[Item] | None, author: Author, reason: str
+) -> ReplayRun:
+    run = ReplayRun.objects.create(
+        **columns,
+        author_id=author.user,
+        author_name=author.name[:200],
+        reason=reason.strip(),
+        state=RunState.RUNNING,
+        tokens=1,
+    )
+    run.refresh_from_db()
+    if items is not None:
+        stored.add_items(run, items)
+        run.collected = True
+        run.save()
+    return run
+
+
+def _logged(action: Action) -> dict[str, Any]:
+    """The decision without personal data: more people read the audit log, and nobody can erase it.
+
+    It has the names of the payload's members, and the id of the owner.
+    """
+    selection = action.selection
+    logged = stored.decision_of(action.name, selection) | stored.options_of(selection)
+    if selection.letters:
+        logged["payload"] = sorted(selection.payload or [])
+        if selection.letters.owner:
+            owner = find_user(selection.letters.owner)
+            logged["filter"]["owner"] = f"user:{owner.pk}" if owner else "unknown"
+    return logged
+
+
+def pause(run: int, author: Author, reason: str = "") -> ReplayRun:
+    """Act on no more items. The operations that the run has started go on.
+
+    :raises ReplayRun.DoesNotExist: there is no such run
+    :raises WrongState: it has ended
+    """
+    why = stored.PAUSED_BY.format(author.name)
+    return _change(run, author, "run.pause", reason, state=RunState.PAUSED, pause_reason=why)
+
+
+def resume(run: int, author: Author, reason: str = "", *, rate: float | None = None) -> ReplayRun:
+    """Go on, and look at the failures from now on only.
+
+    :param rate: items a second; None: as before
+    :raises ReplayRun.DoesNotExist: there is no such run
+    :raises WrongState: it has ended
+    :raises ValueError: the rate is out of bounds
+    """
+    check_rate(rate)
+    return _change(
+        run,
+        author,
+        "run.resume",
+        reason,
+        state=RunState.RUNNING,
+        pause_reason="",
+        succeeded_before=F("succeeded"),
+        failed_before=F("failed"),
+        **({} if rate is None else {"rate": rate}),
+    )
+
+
+def change_rate(run: int, author: Author, rate: float, reason: str = "") -> ReplayRun:
+    """Make a run slower or quicker.
+
+    :param rate: items a second
+    :raises ReplayRun.DoesNotExist: there is no such run
+    :raises WrongState: it has ended
+    :raises ValueError: the rate is out of bounds
+    """
+    check_rate(rate)
+    return _change(run, author, "run.rate", reason, rate=rate)
+
+
+def cancel(run: int, author: Author, reason: str = "") -> ReplayRun:
+    """End a run. What it has not decided stays open. Before its start this undoes the decision.
+
+    :raises ReplayRun.DoesNotExist: there is no such run
+    :raises WrongState: it has ended
+    """
+    return _change(run, author, "run.cancel", reason, state=RunState.CANCELLED, finished_at=Now())
+
+
+def check_rate(rate: float | None) -> None:
+    """
+    :raises ValueError: the rate is out of bounds
+    """
+    if rate is not None and not MIN_RATE <= rate <= MAX_RATE:
+        raise ValueError(
+            f"The rate must be at least {MIN_RATE:g} and at most {MAX_RATE:g} a second."
+        )
+
+
+def _change(id: int, author: Author, action: str, reason: str, **values: Any) -> ReplayRun:
+    with transaction.atomic():
+        run = ReplayRun.objects.select_for_update().get(pk=id)
+        if run.state not in (RunState.RUNNING, RunState.PAUSED):
+            raise WrongState(f"Run {id} is {run.state}, and can no longer be changed.")
+        before = {"state": run.state, "rate": run.rate}
+        if "state" in values:
+            values |= stored.state_column(run.action, values["state"])
+        ReplayRun.objects.filter(pk=id).update(**values)
+        run.refresh_from_db()
+        _record(run, author, action, reason, {"state": run.state, "rate": run.rate}, before)
+    return run
+
+
+def _record(
+    run: ReplayRun,
+    author: Author,
+    action: str,
+    reason: str,
+    after: dict[str, Any],
+    before: dict[str, Any] | None = None,
+) -> None:
+    reason = reason.strip() or "None was given."
+    audit.record(author, action, f"run:{run.pk}", reason=reason, before=before, after=after)

@@ -1,0 +1,75 @@
+"""The calls that match a filter, but that an operator would not expect to run again."""
+
+from collections.abc import Mapping
+from uuid import UUID
+
+from django.db.models import Case, Exists, OuterRef, Q, Value, When
+
+from operations.choices import BulkAction, RunState, State
+from operations.models import Attempt, DeadLetter, ReplayRun
+from operations.selection import run_again, stored
+from operations.selection.call_filter import CallFilter
+from operations.selection.query import Selection
+
+#: Why such a call is skipped, if the operator leaves it out.
+NOTES = {
+    "repeats": "It is itself a repeat of an earlier call.",
+    "revoked": "The application has revoked it.",
+}
+OWN_REPEAT = "It is itself a repeat, made by a run that was stopped or limited."
+#: What a preview says of one such call, and of several.
+_COUNTED = {
+    "repeats": ("is itself a repeat of an earlier call", "are themselves repeats of earlier calls"),
+    "revoked": ("was revoked by the application", "were revoked by the application"),
+}
+
+#: ``revoke()`` leaves no record, so this rules out the other causes of a cancel: an operator, an
+#: expiry, a discard, a cancelled parent, and a cancelled chain, whose next link is claimed in vain.
+_IS_REVOKED = Q(
+    Q(state=State.CANCELLED, parent_step=None),
+    ~run_again.has_entry("operation.cancel", "operation.terminate"),
+    Q(error__isnull=True) | Q(error__category="revoked"),
+    ~Exists(DeadLetter.objects.filter(operation=OuterRef("pk"))),
+    Q(epoch=None) | Exists(Attempt.objects.filter(operation=OuterRef("pk"))),
+)
+#: A call's key in ``NOTES``; empty if it is no surprise.
+SURPRISE = Case(
+    When(_IS_REVOKED, then=Value("revoked")),
+    When(run_again.has_entry(run_again.REPEAT), then=Value("repeats")),
+    default=Value(""),
+)
+
+
+def sentences(counts: Mapping[str, int]) -> list[str]:
+    """Say how many calls there are of each key in ``NOTES``."""
+    return [f"{count:,} {_COUNTED[key][count > 1]}." for key, count in counts.items() if key]
+
+
+def repeats_of_stopped_runs(calls: CallFilter, before: int | None = None) -> set[UUID]:
+    """The successes that a run must leave alone, because it continues the run that has made them.
+
+    Those match the same filter as the calls that they repeat. A run that was stopped or limited
+    counts as continued until one with its filter, or with this one, has gone through all its calls.
+
+    :param before: the id of the run, if it has started
+    """
+    if calls.state != State.DONE:
+        return set()
+    runs = ReplayRun.objects.filter(Q(pk__lt=before) if before else Q(), selection__state="done")
+    if calls.since:  # a run that is older than the period has none of its calls left in it
+        runs = runs.filter(created_at__gt=calls.since)
+    wanted = _digest(calls)
+    stopped: dict[int, str] = {}
+    for run in runs.order_by("pk"):
+        earlier = stored.selection_of(run)
+        digest = _digest(earlier.calls) if stored.options_of(earlier) else run.digest
+        if earlier.limit or run.state != RunState.DONE:
+            stopped[run.pk] = digest
+        else:
+            stopped = {id: each for id, each in stopped.items() if digest not in (each, wanted)}
+    return stored.repeats_made_by(stopped)
+
+
+def _digest(calls: CallFilter) -> str:
+    """The digest of a run with this filter and no options."""
+    return stored.digest_of(stored.decision_of(BulkAction.RUN_AGAIN, Selection(calls)))
