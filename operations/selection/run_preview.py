@@ -8,6 +8,7 @@ from math import ceil
 from typing import Any
 
 from operations.choices import State
+from operations.controls.filter_remarks import remarks
 from operations.dead_letters import effects
 from operations.models import Operation
 from operations.selection import call_filter, holds, plan, run_again
@@ -137,6 +138,9 @@ def preview(
     started = planned.started_kinds(sample if selection.letters else counted)
     found.held = _tally(holds.reasons(started))
     calls = selection.calls
+    if calls.where:
+        rows = selection.letters.dead_calls() if selection.letters else planned.rows()
+        found.remarks = remarks(rows.filter(*within), calls.kinds, calls.where)
     if isinstance(planned, RunAgain):
         erased = planned.rows().filter(run_again.IS_ERASED)
         found.erased = erased.values("pk")[: limits.rows].count()
