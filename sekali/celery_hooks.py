@@ -2,6 +2,7 @@
 
 Celery may drop such a name in any release. A worker would then fail with an unrelated error, or
 silently skip a method that Sekali has overridden. So each worker checks its names when it starts.
+It cannot check the attributes of objects that are made later, such as the pool.
 A test compares these lists with ``docs/reference/hooks.md``.
 """
 
@@ -45,7 +46,7 @@ CELERY_WORKER = (
     *_names("celery.backends.base:Backend.", "apply_chord set_chord_size on_chord_part_return"),
     *_names("celery.backends.base:Backend.", "add_to_chord mark_as_failure"),
     *_names("celery.beat:Scheduler.", "reserve apply_async"),
-    *_names("celery.canvas:group.", "apply_async"),
+    *_names("celery.canvas:", "group.apply_async Signature.delay"),
     *_names("celery.contrib.django.task:DjangoTask.", "delay_on_commit apply_async_on_commit"),
     *_names("celery.fixups.django:DjangoFixup.", "on_import_modules"),
     *_names("celery.fixups.django:DjangoWorkerFixup.", "_close_database"),

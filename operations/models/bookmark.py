@@ -24,7 +24,7 @@ class ResourceBookmark(PinnedModel):
 
 
 class KindBookmark(PinnedModel):
-    """Unused. The table stays for one release, since the dumps of 0.5.0 include it."""
+    """Unused. The table must stay, because old dumps include it and would not load without it."""
 
     kind = models.CharField(max_length=100, primary_key=True)
     first_sent_at = models.DateTimeField(help_text="That of the oldest message in the broker.")
