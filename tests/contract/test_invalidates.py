@@ -1,0 +1,71 @@
+import pytest
+
+from locks import Lease
+from locks.models import InvalidationRecord
+from operations import Cancelled, NotReady, Refused
+from operations.attempts import complete_rescue
+from operations.states import claims, rescue
+from tests.contract import feature
+from tests.lab.scripted.caches import COUNTER
+from tests.lab.scripted.models import Counter
+
+INVALIDATES = "`invalidates`"
+OPTIONS = {"atomic": False, "invalidates": [COUNTER.on(name="{name}")]}
+
+
+@pytest.fixture(autouse=True)
+def _cached_counter(jobs):
+    Counter.objects.create(name="a", value=1)
+    assert COUNTER.get(name="a") == 1
+
+
+@feature(INVALIDATES)
+def test_every_ending_invalidates_what_the_attempt_has_committed(jobs):
+    errors = [None, LookupError(), ConnectionError(), Refused("no"), NotReady(600), Cancelled()]
+
+    @jobs.declare(**OPTIONS, for_task={"autoretry_for": (ConnectionError,)})
+    def write(name: str, index: int):
+        Counter.objects.update(value=10 + index)
+        if errors[index]:
+            raise errors[index]
+
+    for index, error in enumerate(errors):
+        jobs.attempt(jobs.call(write, "a", index))
+        assert COUNTER.get(name="a") == 10 + index, error
+        assert InvalidationRecord.objects.count() == index + 1
+
+
+@feature(INVALIDATES)
+def test_the_rescue_invalidates_for_a_killed_attempt(jobs):
+    @jobs.declare(**OPTIONS)
+    def write(name: str):
+        pass
+
+    row = jobs.call(write, "a")
+    assert claims.claim(row.id, row.kind, claimed_by="killed#1", fifo=False)
+    Counter.objects.update(value=2)
+    assert COUNTER.get(name="a") == 1
+    complete_rescue(*rescue.rescue_claims_of("killed"), lambda _: None)
+    assert COUNTER.get(name="a") == 2
+
+
+@feature(INVALIDATES)
+def test_an_attempt_invalidates_what_it_wrote_after_losing_its_claim(jobs):
+    @jobs.declare(**OPTIONS)
+    def write(name: str):
+        rescue.rescue_claims_of("contract")
+        Counter.objects.update(value=2)
+
+    assert jobs.attempt(jobs.call(write, "a")).state == "pending"
+    assert COUNTER.get(name="a") == 2
+
+
+@feature(INVALIDATES)
+def test_a_call_that_could_not_start_invalidates_nothing(jobs):
+    @jobs.declare(**OPTIONS, resource="counter:{name}")
+    def write(name: str):
+        pass
+
+    with Lease("counter:a", ttl=600):
+        assert jobs.attempt(jobs.call(write, "a")).deferrals == 1
+    assert not InvalidationRecord.objects.exists()

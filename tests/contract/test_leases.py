@@ -1,0 +1,164 @@
+from contextlib import nullcontext, suppress
+from functools import wraps
+
+import pytest
+from django.db import transaction
+
+from locks import Lease, LeaseHeld, LeaseLost, leased, release
+from locks.leases.held_leases import held_leases
+from operations.attempts import fence
+from operations.states import cancellation, rescue
+from tests.contract import feature
+from tests.contract.jobs import fresh
+from tests.lab.scripted.models import Counter
+
+COVERS = "`@leased` covers the job's transaction"
+WAITS = "A call waits for the lease of its own lost attempt"
+
+
+def held():
+    return sorted(lease.key for lease in held_leases())
+
+
+@pytest.fixture
+def before_commit(monkeypatch):
+    """Functions to call between the last statement of a job's transaction and its COMMIT."""
+    functions = []
+    write_last = fence.FencedClaim._fence
+
+    def write_and_call(*args):
+        write_last(*args)
+        for function in functions:
+            function()
+
+    monkeypatch.setattr(fence.FencedClaim, "_fence", write_and_call)
+    return functions
+
+
+@feature(COVERS)
+def test_only_the_jobs_own_leases_last_until_the_commit(jobs, before_commit):
+    seen = []
+    before_commit.append(lambda: seen.append(held()))
+
+    @leased("helper", ttl=600)
+    def helper():
+        pass
+
+    @jobs.declare(atomic=True)
+    @leased("outer:{depth}", ttl=600)
+    @leased("inner:{depth}", ttl=600)
+    def descend(depth: int):
+        with Lease("block", ttl=600):
+            helper()
+        if depth:
+            descend(depth - 1)
+            transaction.on_commit(lambda: seen.append(held()))
+
+    assert jobs.attempt(jobs.call(descend, 1)).state == "done"
+    assert seen == [["inner:1", "outer:1"], []]
+
+
+@feature(COVERS)
+def test_a_rollback_releases_the_lease(jobs):
+    @jobs.declare(atomic=True)
+    @leased("a", ttl=600)
+    def fail():
+        Counter.objects.create(name="a")
+        raise LookupError
+
+    row = jobs.attempt(jobs.call(fail))
+    assert (row.history.get().error_type, held(), Counter.objects.count()) == ("LookupError", [], 0)
+
+
+@feature(COVERS)
+def test_a_held_lease_reaches_autoretry_for(jobs):
+    retrying = {"autoretry_for": (LeaseHeld,)}
+
+    @jobs.declare(atomic=True, for_operation=retrying, for_task=retrying)
+    @leased("a", ttl=600)
+    def work():
+        pass
+
+    with Lease("a", ttl=600):
+        row = jobs.attempt(jobs.call(work))
+    assert list(row.history.values_list("outcome", "error_type")) == [("retry", "LeaseHeld")]
+
+
+@feature(COVERS)
+@pytest.mark.parametrize("has_returned", [False, True])
+def test_a_lost_lease_rolls_the_job_back(jobs, before_commit, has_returned):
+    retrying = {"autoretry_for": (LeaseLost,)}
+
+    def lose(lease):
+        release(lease.key, lease.owner)
+        with suppress(LeaseLost):
+            lease.renew()
+
+    @jobs.declare(atomic=True, for_operation=retrying, for_task=retrying)
+    @leased("a", ttl=600)
+    def write(*, lease):
+        Counter.objects.create(name="a")
+        if has_returned:
+            before_commit.append(lambda: lose(lease))
+        else:
+            lose(lease)
+
+    row = jobs.attempt(jobs.call(write))
+    assert (row.state, row.deferrals, Counter.objects.count()) == ("pending", has_returned, 0)
+
+
+@feature(COVERS)
+def test_a_decorator_above_it_may_call_the_function_again(jobs):
+    def twice(function):
+        return wraps(function)(lambda: [function(), function()])
+
+    @jobs.declare(atomic=True)
+    @twice
+    @leased("a", ttl=600)
+    def look():
+        return held()
+
+    assert jobs.attempt(jobs.call(look)).result == [["a"], ["a"]]
+    assert held() == []
+
+
+@feature(WAITS)
+@pytest.mark.parametrize("backend", ["valkey", "postgres"])
+@pytest.mark.parametrize("as_block", [False, True])
+def test_a_call_waits_for_its_old_lease_and_another_call_does_not(
+    jobs, monkeypatch, backend, as_block
+):
+    options, runs = {"ttl": 600, "backend": backend}, []
+
+    def build():
+        with Lease("a", **options) if as_block else nullcontext():
+            if not runs:
+                rescue.rescue_claims_of("contract")
+            runs.append("built")
+
+    job = jobs.declare(atomic=False)(build if as_block else leased("a", **options)(build))
+    with monkeypatch.context() as killed:
+        killed.setattr(Lease, "release", lambda _: False)
+        row = jobs.attempt(jobs.call(job))
+    row = jobs.attempt(row)
+    assert (row.state, row.attempts, row.deferrals) == ("pending", 1, 1)
+    assert "still holds the lease on a" in row.deferred_why
+
+    other = jobs.attempt(jobs.call(job))
+    assert other.history.get().error_type == "LeaseHeld"
+    cancellation.cancel_for_operator([other.id])
+
+    release("a", held_leases(backend)[0].owner, backend=backend)
+    jobs.skip_wait()
+    jobs.work()
+    assert (fresh(row).state, len(runs)) == ("done", 2)
+
+
+@feature(WAITS)
+def test_a_lease_of_the_same_attempt_is_no_reason_to_wait(jobs):
+    @jobs.declare(atomic=False)
+    def nested():
+        with Lease("a", ttl=600), Lease("a", ttl=600):
+            pass
+
+    assert jobs.attempt(jobs.call(nested)).history.get().error_type == "LeaseHeld"

@@ -1,0 +1,149 @@
+import pytest
+
+from operations import Handle, NotReady, current_claim
+from operations.models import DeadLetter
+from operations.states import dead_letters, rescue
+from operations.testing import drain
+from tests.contract import feature
+from tests.contract.jobs import fresh
+from tests.lab.scripted.models import Counter
+
+STEPS = "`steps`"
+WAITS = "`sleep()`, `wait_for()` and `map()`"
+PROGRESS = "`progress()` and `check_cancelled()`"
+
+
+def with_steps(jobs):
+    retrying = {"autoretry_for": (ConnectionError,), "max_retries": 1, "retry_backoff": 500}
+    retrying["retry_jitter"] = False
+    return jobs.declare(
+        for_operation=retrying | {"atomic": False}, for_task=retrying | {"sekali": {"steps": True}}
+    )
+
+
+def create(name):
+    return Counter.objects.create(name=name).name
+
+
+@feature(STEPS)
+def test_a_job_resumes_after_a_wait_a_retry_and_a_replay(jobs):
+    keys, errors = [], [NotReady(500), ConnectionError(), ConnectionError()]
+
+    def charge(key):
+        keys.append(key)
+        if errors:
+            raise errors.pop(0)
+        return "paid"
+
+    @with_steps(jobs)
+    def fulfil():
+        claim = current_claim()
+        return [claim.step("reserve", create, "a"), claim.call("charge", charge)]
+
+    row = jobs.attempt(jobs.call(fulfil))
+    for _ in range(2):
+        jobs.skip_wait()
+        jobs.work()
+    assert dead_letters.replay(DeadLetter.objects.get().pk, by=None)
+    assert jobs.attempt(row).result == ["a", "paid"]
+    assert (Counter.objects.count(), keys) == (1, [keys[0]] * 4)
+
+
+@feature(STEPS)
+def test_the_crash_test_repeats_only_what_is_outside_steps(jobs):
+    runs, keys = [], []
+
+    @with_steps(jobs)
+    def fulfil():
+        runs.append("run")
+        current_claim().step("reserve", create, "a")
+        current_claim().call("charge", keys.append)
+
+    row = jobs.call(fulfil)
+    drain(crash=True)
+    assert (fresh(row).state, Counter.objects.count()) == ("done", 1)
+    assert (len(runs), keys) == (4, [keys[0]] * 2)
+
+
+@feature(STEPS)
+def test_the_crash_test_notices_another_path(jobs):
+    names = iter("abc")
+
+    @with_steps(jobs)
+    def wander():
+        current_claim().step(next(names), int)
+
+    jobs.call(wander)
+    with pytest.raises(AssertionError, match="another path"):
+        drain(crash=True)
+
+
+@feature(STEPS)
+def test_a_later_run_takes_the_same_fallback(jobs):
+    tries, errors = [], [ConnectionError()]
+
+    def decline(key):
+        tries.append(key)
+        raise LookupError
+
+    @with_steps(jobs)
+    def pay():
+        try:
+            current_claim().call("card", decline)
+        except LookupError:
+            current_claim().step("invoice", create, "a")
+        if errors:
+            raise errors.pop()
+
+    row = jobs.call(pay)
+    drain(skip_waits=True)
+    assert (fresh(row).state, len(tries)) == ("done", 1)
+
+
+@feature(STEPS)
+def test_a_step_commits_nothing_without_the_claim(jobs):
+    @with_steps(jobs)
+    def late():
+        rescue.rescue_claims_of("contract")
+        current_claim().step("reserve", create, "a")
+
+    assert (jobs.attempt(jobs.call(late)).state, Counter.objects.count()) == ("pending", 0)
+
+
+@feature(WAITS)
+def test_only_an_operation_can_sleep(jobs):
+    def task():
+        current_claim().sleep("nap", 500)
+
+    def handler(claim):
+        claim.sleep("nap", 500)
+
+    row = jobs.attempt(jobs.call(with_steps(jobs)(task if jobs.is_task else handler)))
+    if jobs.is_task:
+        assert "For sleep(), declare an @operation" in row.history.get().message
+    else:
+        assert row.waiting["name"] == "nap"
+
+
+@feature(PROGRESS)
+@pytest.mark.parametrize("atomic", [False, True])
+def test_any_job_reports_progress(jobs, atomic):
+    @jobs.declare(atomic=atomic)
+    def count():
+        current_claim().progress(2, 3, "rows")
+        current_claim().check_cancelled()
+
+    row = jobs.attempt(jobs.call(count))
+    assert (row.state, row.progress) == ("done", {"done": 2, "total": 3, "message": "rows"})
+
+
+@feature(PROGRESS)
+def test_a_cancelled_job_stops_at_its_check(jobs):
+    @jobs.declare(atomic=False, for_task={"autoretry_for": (Exception,)})
+    def count():
+        Handle(row.id).cancel()
+        current_claim().check_cancelled()
+        create("too late")
+
+    row = jobs.call(count)
+    assert (jobs.attempt(row).state, Counter.objects.count()) == ("cancelled", 0)

@@ -1,0 +1,94 @@
+"""An operation under ``@leased`` gets its rows as the previous holder has left them."""
+
+from dataclasses import dataclass
+
+import pytest
+from django.db.models import F
+from rest_framework import serializers
+
+from locks import Lease, leased
+from operations import Refused, operation
+from operations.testing import drain
+from tests.lab.scripted.models import Counter
+
+pytestmark = pytest.mark.usefixtures("own_kinds")
+
+
+@dataclass
+class Line:
+    counter: Counter
+
+
+class CounterInput(serializers.Serializer):
+    counter = serializers.PrimaryKeyRelatedField(queryset=Counter.objects.all())
+
+
+@pytest.fixture
+def counter(database, locks, monkeypatch):
+    """A counter at 1, which goes up while a job waits for a lease."""
+    acquire = Lease.acquire
+
+    def acquire_after_another_holder(lease):
+        Counter.objects.update(value=F("value") + 1)
+        return acquire(lease)
+
+    monkeypatch.setattr(Lease, "acquire", acquire_after_another_holder)
+    return Counter.objects.create(name="a", value=1)
+
+
+def result_of(handle):
+    drain()
+    return handle.wait(timeout=0)
+
+
+@pytest.mark.parametrize("atomic", [True, False])
+def test_rows_are_read_again_wherever_they_are(counter, broker, atomic):
+    @operation("t.read", atomic=atomic)
+    @leased("counter:{one.pk}", ttl=600)
+    def read(claim, one: Counter, lines: list[Line], label: str):
+        return [one.value, lines[0].counter.value, claim.payload["one"].value, label]
+
+    assert result_of(read.enqueue(counter, [Line(counter)], "x")) == [2, 2, 2, "x"]
+
+
+def test_a_lease_inside_the_function_leaves_its_arguments_stale(counter, broker):
+    @operation("t.read")
+    def read(one: Counter):
+        with Lease("counter", ttl=600):
+            return one.value
+
+    assert result_of(read.enqueue(counter)) == 1
+
+
+def test_the_data_of_a_serializer_is_read_again(counter, broker):
+    @operation("t.read", serializer=CounterInput)
+    @leased("counter", ttl=600)
+    def read(claim, data):
+        return data["counter"].value
+
+    assert result_of(read.enqueue(counter=counter.pk)) == 2
+
+
+def test_the_items_of_a_batch_are_read_again(counter, broker):
+    @operation("t.read", batch=5)
+    @leased("counter", ttl=600)
+    def read(counters: list[Counter]):
+        return [each.value for each in counters]
+
+    assert result_of(read.enqueue_many([counter, counter])[1]) == 2
+
+
+def test_on_failure_is_a_jobs_function_too(counter, broker):
+    seen = []
+
+    @leased("counter", ttl=600)
+    def tell(one, error):
+        seen.append(one.value)
+
+    @operation("t.refuse", on_failure=tell)
+    def refuse(one: Counter):
+        raise Refused("no")
+
+    refuse.enqueue(counter)
+    drain()
+    assert seen == [2]

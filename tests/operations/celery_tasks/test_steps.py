@@ -1,0 +1,178 @@
+"""What only a Celery task can get wrong with steps. ``tests/contract`` has the rest."""
+
+from contextlib import suppress
+
+import pytest
+from celery import Task
+from celery.exceptions import Retry
+from django.core.exceptions import ImproperlyConfigured
+
+from operations import BadResult, current_claim, operation
+from operations.celery.tasks import declaration, selection
+from operations.models import DeadLetter, Operation, Step
+from operations.states import rescue, task_payloads
+from operations.testing import drain
+
+
+@pytest.fixture
+def task(db, durable_app):
+    """Declares a bound task with steps."""
+
+    def declare(function, **options):
+        options = {"bind": True, "shared": False, "sekali": {"steps": True}} | options
+        return durable_app.task(name=f"steps.{function.__name__}", lazy=False, **options)(function)
+
+    return declare
+
+
+def double(self, number):
+    return current_claim().step("double", lambda: 2 * number)
+
+
+def error_of_only_call():
+    drain(skip_waits=True)
+    assert Operation.objects.count() == 1
+    return DeadLetter.objects.get().message
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"args": [2]}, "other arguments"),
+        ({"kwargs": {"size": 2}}, "other arguments"),
+        ({"throw": False}, "throw=False"),
+    ],
+)
+def test_a_retry_must_continue_the_same_call(task, options, message):
+    @task
+    def load(self, page, size=1):
+        self.retry(**options)
+
+    load.delay(1)
+    assert message in error_of_only_call()
+
+
+def test_a_retry_may_spell_out_its_arguments_and_be_asked_for_twice(task):
+    keys = []
+
+    @task
+    def load(self, page):
+        current_claim().call("fetch", keys.append)
+        if not self.request.retries:
+            with suppress(Retry):
+                self.retry(args=(page,), kwargs={})
+            self.retry()
+
+    load.delay(1)
+    drain(skip_waits=True)
+    assert (Operation.objects.get().state, len(keys)) == ("done", 1)
+
+
+@pytest.mark.parametrize("how", ["directly", "eagerly", "itself"])
+def test_a_task_inside_another_gets_no_steps(task, how):
+    inner = task(double)
+
+    @task
+    def outer(self, number):
+        if number == 0:
+            return double(self, number)
+        if how == "eagerly":
+            return inner.apply([0], throw=True)
+        return self(0) if how == "itself" else inner(0)
+
+    outer.delay(1)
+    assert "inside another job" in error_of_only_call()
+
+
+def test_a_task_inside_an_operation_gets_no_steps(task):
+    inner = task(double)
+    operation("t.outer", atomic=False, max_retries=0)(lambda: inner(1)).enqueue()
+    assert "inside another job" in error_of_only_call()
+
+
+def test_a_base_class_with_its_own_call_is_no_nesting(task):
+    class Wrapping(Task):
+        def __call__(self, *args, **kwargs):
+            return super().__call__(*args, **kwargs)
+
+    task(double, base=Wrapping).delay(2)
+    drain()
+    assert Operation.objects.get().result == 4
+
+
+def test_a_task_cannot_end_its_call_behind_celerys_back(task):
+    @task
+    def hasty(self):
+        current_claim().step("last", lambda: current_claim().finish())
+
+    hasty.delay()
+    assert "For finish(), declare an @operation" in error_of_only_call()
+
+
+def test_a_lost_claim_is_neither_a_failure_nor_a_retry(task):
+    runs, hooks = [], []
+
+    def unlucky(self):
+        runs.append(self.request.retries)
+        if len(runs) == 1:
+            rescue.return_claims_of(Operation.objects.get().claimed_by)
+        return double(self, 1)
+
+    def note(*args):
+        hooks.append(args)
+
+    task(unlucky, autoretry_for=(Exception,), on_retry=note, on_failure=note).delay()
+    drain(skip_waits=True)
+    assert (Operation.objects.get().result, runs, hooks) == (2, [0, 0], [])
+
+
+def test_celerys_rules_decide_about_a_result_that_cannot_be_stored(task):
+    @task
+    def odd(self):
+        current_claim().call("fetch", lambda _: "x" * 300_000)
+
+    odd.delay()
+    drain()
+    assert DeadLetter.objects.get().error_type == BadResult.__name__
+
+
+def test_steps_must_be_declared(task):
+    task(double, sekali={}).delay(1)
+    assert "sekali={'steps': True}" in error_of_only_call()
+
+
+def test_a_call_with_steps_needs_its_row(task):
+    assert selection.options_needing_row(task(double)) == {"steps"}
+
+
+@pytest.mark.parametrize("options", [{"steps": True, "atomic": True}, {"steps": "yes"}])
+def test_a_wrong_declaration_is_refused(task, options):
+    with pytest.raises(ImproperlyConfigured, match=r": steps (and atomic|takes)"):
+        declaration.declare(task(double, sekali=options))
+
+
+def test_without_a_stored_call_only_steps_raise(task):
+    @task
+    def report(self):
+        current_claim().progress(1, 2)
+        current_claim().check_cancelled()
+        current_claim().call("send", str)
+
+    for run in (report, lambda: report.apply(throw=True)):
+        with pytest.raises(RuntimeError, match=r"operations\.testing\.drain\(\)"):
+            run()
+
+
+@pytest.mark.parametrize("keeps", [False, True])
+def test_results_and_caught_errors_are_erased_with_the_arguments(task, keeps):
+    def greet(self, name):
+        with suppress(ValueError):
+            current_claim().step("parse", int, name)
+        current_claim().step("copy", str, name)
+
+    task(greet, sekali={"steps": True, "keep_arguments": keeps}).delay("Ada")
+    drain(crash=True)
+    if keeps:
+        assert Step.objects.filter(result__contains="Ada").count() == 2
+        task_payloads.erase_arguments({Operation.objects.get().pk: {}})
+    assert list(Step.objects.values_list("name", "result")) == [("copy", "null")]
