@@ -26,6 +26,7 @@ from celery.states import FAILURE, REJECTED
 from celery.worker import state
 
 import locks
+from operations.attempts import unseen_commits
 from operations.attempts.claim import Claim
 from operations.attempts.endings import Decided
 from operations.attempts.release import complete_rescue, lease_owner, logging_outage, publish_woken
@@ -268,6 +269,8 @@ def _cancel(ticket: Ticket, expired: bool) -> bool:
     revoked = announcements.revoke(
         ticket.id, epoch=ticket.epoch, claimed_by=ticket.claimed_by, expired=expired
     )
+    if revoked.resources:
+        unseen_commits.invalidate_for_lost(ticket.id, ticket.kind)
     for resource in revoked.resources:
         _free(resource, ticket.id, ticket.claimed_by)
     publish_woken(wake_on_commit(revoked.resources))
