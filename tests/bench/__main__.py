@@ -151,7 +151,7 @@ def _export(commit, directory):
 def _in_pairs(cases, earlier, label):
     pairs = {}
     for name, case in cases.items():
-        if case.side.tool == "sekali" and not case.side.source:
+        if case.side.tool == "sekali":
             pairs |= {name: case, name + label: replace(earlier[name], rounds=case.rounds)}
     return pairs
 

@@ -49,7 +49,8 @@ class Result:
         if not self.values:
             return "**not measured**"
         if asked.must is None:
-            return ""
+            is_reached = asked.aim is not None and asked.reaches(self.median, asked.aim)
+            return "aim reached" if is_reached else ""
         if not asked.reaches(self.median, asked.must):
             return "**missed**"
         if asked.aim is None:
@@ -64,7 +65,9 @@ def main_cases(comparisons):
 
 def with_earlier(comparisons, label):
     """Compare each measured case with itself in an earlier commit, whose cases end in ``label``."""
-    measured = {(one.measured, one.unit): None for one in comparisons if one.base}
+    measured = {
+        (one.measured, one.unit): None for one in comparisons if one.base or one.unit == CPU
+    }
     return [Comparison(name, name + label, 1.0, unit=unit, is_main=True) for name, unit in measured]
 
 

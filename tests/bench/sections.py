@@ -19,7 +19,7 @@ from tests.bench.load import Request, send, send_orders
 from tests.bench.report import BUFFERS, CLAIMS, CPU, RATE, ROWS, Comparison
 from tests.bench.rounds import Case
 from tests.bench.shop import BATCH, BUSY_KINDS, GROUP, QUEUES, STARTS_PER_SECOND
-from tests.bench.side import CELERY, EVERY_CALL_WAKES, ORDERS, WORKERS
+from tests.bench.side import CELERY, EVERY_CALL_WAKES, ORDERS, WORKERS, per_job
 from tests.lab.waiting import poll
 
 _IN_POSTGRES = {"Procrastinate": "procrastinate", "django-tasks-db": "django_tasks", "DBOS": "dbos"}
@@ -28,8 +28,6 @@ _EVENTS = {"BENCH_EVENTS": "1"}
 _POOL = {"BENCH_POOL": "10"}
 #: The defaults of Django and Celery, with which each request and each task connects anew.
 _AS_INSTALLED = {"BENCH_AS_INSTALLED": "1"}
-#: The commit with which the idle cases are compared.
-RELEASE_0_7 = "b17c8f70"
 _main = partial(Comparison, is_main=True)
 
 
@@ -74,6 +72,50 @@ def baselines(side, options):
         _main("Durable purchases, tuned", tuned, 0.62, 0.75),
         Comparison("Durable purchases, tuned", history),
     ]
+
+
+def task_endpoint(side, options):
+    """From the first POST until the last result is stored, while API and worker run together."""
+    count, warm_up = _size(options, 600), _size(options, 100)
+
+    def measure(results, side):
+        url = side.url + ORDERS
+
+        def complete(number):
+            jobs, stored = side.wait_for_jobs(0)[1], side.count(results)
+            began = send_orders(url, side.customers, number, 1e9)[0]
+            side.wait_for_jobs(jobs + number)
+            side.wait_for_rows(results, stored + number)
+            return time.time() - began
+
+        side.empty_broker()
+        with side.workers():
+            complete(warm_up)
+            before = side.cpu()
+            seconds = complete(count)
+            return {RATE: count / seconds, **per_job(side.cpu() - before, count)}
+
+    def case(tool, module, results, **more):
+        workers = [line.replace("tools.celery", f"tools.{module}") for line in WORKERS["celery"]]
+        return Case(
+            side(tool, workers=workers, BENCH_JOBS=module, **more), partial(measure, results)
+        )
+
+    ours = partial(case, "sekali", "task_endpoint", "operations_operation WHERE state = 'done'")
+    by_hand = partial(
+        case,
+        "celery",
+        "hand_built",
+        "django_celery_results_taskresult WHERE status = 'SUCCESS'",
+        prepare=methodcaller("call", "migrate"),
+        BENCH_RESULTS="1",
+    )
+    installed = {
+        "Task endpoint, as installed": ours(**_AS_INSTALLED),
+        "Built by hand, as installed": by_hand(**_AS_INSTALLED),
+    }
+    tuned = {"Task endpoint, tuned": ours(), "Built by hand, tuned": by_hand()}
+    return installed | tuned, [_main(*installed, 1.0, 1.5), _main(*tuned, aim=1.0)]
 
 
 def callers(side, options):
@@ -514,15 +556,12 @@ def idle(side, options):
                 client.lpush(queue, "stands for the published calls")
         return side.idle(4 * options.seconds)
 
-    def both(name, make):
-        makers = {name: side, f"{name}, 0.7.0": partial(side, commit=RELEASE_0_7)}
-        return {title: Case(make(each), measure) for title, each in makers.items()}
-
-    alone = both("An idle worker with 100 tasks", partial(_durable, BENCH_TASKS="100"))
-    beside = both(
-        "An idle dispatcher beside a backlog", partial(_with_backlog, count=10_000, way="published")
-    )
-    return alone | beside, [_main(*alone, 0.5, 0.2, unit=CPU), _main(*beside, 0.4, 0.1, unit=CPU)]
+    sides = {
+        "An idle worker with 100 tasks": _durable(side, BENCH_TASKS="100"),
+        "An idle dispatcher beside a backlog": _with_backlog(side, 10_000, "published"),
+    }
+    cases = {name: Case(one, measure) for name, one in sides.items()}
+    return cases, [_main(name, None, unit=CPU) for name in cases]
 
 
 def backlog(side, options):
@@ -563,6 +602,7 @@ class Section(NamedTuple):
 
 SECTIONS = {
     "baselines": Section("Purchases, beside three set-ups of Celery", baselines, 150),
+    "task-endpoint": Section("A Celery task, from POST to done", task_endpoint, 170),
     "callers": Section("What `make_durable` costs a caller", callers, 60),
     "idle": Section("One second of an idle worker", idle, 80),
     "processes": Section("Empty jobs on few and many processes", processes, 45),

@@ -204,7 +204,7 @@ class Side(ExitStack):
             cpu += self.cpu() - before
             self.discard_backlog()
         yield  # so that no side goes on while another still empties the broker
-        return {RATE: served / seconds, **_per_job(cpu, served)}
+        return {RATE: served / seconds, **per_job(cpu, served)}
 
     def enqueue(self, seconds, *, backlog=True, loop="keep_enqueueing"):
         """Measure a loop that enqueues while no worker runs, for one second in each turn."""
@@ -227,7 +227,7 @@ class Side(ExitStack):
                 raise RuntimeError(f"{self.tool} did not keep enqueueing")
         yield  # so that no side empties the broker while another is measured
         self.discard_backlog()
-        return {RATE: jobs / elapsed, **_per_job(cpu, jobs)}
+        return {RATE: jobs / elapsed, **per_job(cpu, jobs)}
 
     def discard_backlog(self):
         time.sleep(0.1)  # for requests that are still under way
@@ -313,7 +313,7 @@ class Side(ExitStack):
             self.wait_for_rows(table, rows)
         if not (jobs := last - first):
             raise RuntimeError(f"{count} jobs are too few to measure")
-        return {RATE: jobs / (ended - began), **peaks, **_per_job(cpu, jobs)}
+        return {RATE: jobs / (ended - began), **peaks, **per_job(cpu, jobs)}
 
     def idle(self, seconds):
         """Measure one second of workers that have nothing to do. They stay for the next round.
@@ -335,7 +335,7 @@ class Side(ExitStack):
         time.sleep(max(began + seconds - time.monotonic(), 0))
         used = self.cpu(sessions) - before
         used["broker"] = 0  # the sides share it
-        return _per_job(used, time.monotonic() - began)
+        return per_job(used, time.monotonic() - began)
 
     def drain_counting_claims(self, job, count):
         """Also those that found nothing count, from the workers' start to their end."""
@@ -426,6 +426,6 @@ def _signal(processes, number):
             process.send_signal(number)
 
 
-def _per_job(cpu, count):
+def per_job(cpu, count):
     parts = {f"{CPU} ({name})": 1000 * cpu[name] / count for name in _PARTS}
     return {CPU: sum(parts.values()), **parts}

@@ -3,6 +3,7 @@
 The managers are declared for mypy, which knows only those of installed apps.
 """
 
+import uuid
 from typing import ClassVar
 
 from django.conf import settings
@@ -43,3 +44,18 @@ class Payment(models.Model):
 
     def __str__(self) -> str:
         return str(self.amount)
+
+
+class RequestKey(models.Model):
+    """An idempotency key of the hand-built endpoint. Its id is that of the task."""
+
+    id = models.UUIDField(primary_key=True, default=uuid.uuid4)
+    user = models.ForeignKey(settings.AUTH_USER_MODEL, on_delete=models.CASCADE)
+    key = models.CharField(max_length=255)
+    digest = models.CharField(max_length=64)
+
+    class Meta:
+        unique_together = (("user", "key"),)
+
+    def __str__(self) -> str:
+        return self.key

@@ -41,6 +41,8 @@ if MODULE == "sekali":
     from operations.api import SubmitView
 
     urlpatterns = [path("orders", SubmitView.as_view(kind="bench.order"))]
+elif MODULE in ("task_endpoint", "hand_built"):
+    urlpatterns = [path("orders", tool().view())]
 else:
     urlpatterns = [
         path("orders", Purchase.as_view(send=tool().send)),

@@ -10,6 +10,9 @@ from rest_framework import serializers
 from tests.bench.shop import CUSTOMERS
 from tests.bench.shop.models import Order, Payment, Product
 
+#: The options of a Celery task behind an endpoint. Its client asks for the result.
+ENDPOINT_TASK = {"retry_backoff": 1, "retry_jitter": True, "ignore_result": False}
+
 
 class PurchaseRequest(serializers.Serializer):
     sku = serializers.CharField(max_length=64)
@@ -41,6 +44,15 @@ def purchase(number: int):
         if order.status == "pending":
             Order.objects.filter(pk=number).update(status="done")
             pay(order)
+
+
+def sell(sku, quantity):
+    """A purchase whose view has stored no order: three queries in one transaction."""
+    with transaction.atomic(savepoint=False):
+        customer = 1 + quantity % CUSTOMERS
+        order = Order.objects.create(user_id=customer, sku=sku, quantity=quantity, status="done")
+        pay(order)
+    return order.pk
 
 
 def noop(number: int):
