@@ -25,6 +25,7 @@ nav:
   - I have Celery tasks:
       - Tutorial: celery-tutorial.md
       - Moving your project: how-to/move-from-celery.md
+      - From a POST to a task: how-to/task-endpoint.md
       - The exact rules: reference/celery.md
   - I am writing new jobs:
       - Tutorial: tutorial.md
