@@ -71,7 +71,7 @@ coverage: $(INSTALLED_DEV) ## branch coverage of every process; TESTS=--suite=qu
 SECONDS ?= 600
 chaos: $(INSTALLED_DEV) ## random faults on each broker; SECONDS=600 SEED=7 repeats a run
 	CHAOS_SECONDS=$(SECONDS) CHAOS_SEED=$(SEED) $(BIN)/python -m pytest -s \
-		tests/failure_lab/test_failure_lab.py
+		tests/failure_lab/test_failure_lab.py tests/failure_lab/test_task_endpoint.py
 
 OPERATIONS ?= 100000
 soak: $(INSTALLED_DEV) ## a long run that looks for leaks; OPERATIONS=100000 SEED=7 THREADS=8

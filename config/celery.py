@@ -1,4 +1,4 @@
-"""For ``celery -A config``. This project has no Celery application besides Sekali's."""
+"""For ``celery -A config``: Sekali's application. ``inventory.restocking`` has a stock one."""
 
 import os
 

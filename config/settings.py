@@ -303,6 +303,15 @@ SUPPLIER_URL = env.url(
     schemes=("http", "https"),
 )
 SUPPLIER_TIMEOUT = env.seconds("SUPPLIER_TIMEOUT", 10, "One call to the supplier.")
+RESTOCKING = env.flag(
+    "RESTOCKING",
+    False,
+    "Serve POST /api/v1/inventory/restock. Set it for all roles, and run the role restocking.",
+)
+if RESTOCKING:
+    INSTALLED_APPS.append("inventory.restocking")
+    # The Celery tasks of EXTRA_APPS stay on Sekali's application, without make_durable().
+    SILENCED_SYSTEM_CHECKS = ["operations.W035"]
 
 # --- Flower --------------------------------------------------------------------------
 

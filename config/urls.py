@@ -16,6 +16,7 @@ from operations.http import error_handlers
 _v1 = [
     "operations.api.urls",
     "inventory.urls",
+    *(["inventory.restocking.urls"] if settings.RESTOCKING else []),
     "purchases.urls",
     *(f"{app}.urls" for app in settings.EXTRA_APPS if find_spec(f"{app}.urls")),
 ]

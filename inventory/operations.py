@@ -1,5 +1,7 @@
 """The operation that updates a user's inventory from the supplier."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from django.conf import settings
@@ -54,8 +56,8 @@ def sync(claim: Claim, _payload: Payload) -> None:
     owner = _owner_of(claim)
     user = get_user_model().objects.get(pk=owner).get_username()
     try:
-        with SUPPLIER.call():
-            snapshot = _fetch(user)
+        with calling_supplier():
+            snapshot = supplier.fetch(user)
     except supplier.SupplierRefused as error:
         raise Refused("supplier_refused", str(error)) from error
     crash_point("sync.fetched")
@@ -66,15 +68,20 @@ def sync(claim: Claim, _payload: Payload) -> None:
         )
 
 
-def _fetch(user: str) -> supplier.Snapshot:
-    try:
-        return supplier.fetch(user)
-    except supplier.SupplierUnavailable as error:
-        raise DependencyError(SUPPLIER.name, str(error), retry_after=error.retry_after) from error
-    except supplier.SupplierUnusable as error:
-        raise UnusableAnswer(SUPPLIER.name, str(error)) from error
-    except supplier.SnapshotChanging as error:
-        raise NotReady(CHANGING_DELAY, str(error)) from error
+@contextmanager
+def calling_supplier() -> Iterator[None]:
+    """Call the supplier under its circuit breaker, and translate its errors into Sekali's."""
+    with SUPPLIER.call():
+        try:
+            yield
+        except supplier.SupplierUnavailable as error:
+            raise DependencyError(
+                SUPPLIER.name, str(error), retry_after=error.retry_after
+            ) from error
+        except supplier.SupplierUnusable as error:
+            raise UnusableAnswer(SUPPLIER.name, str(error)) from error
+        except supplier.SnapshotChanging as error:
+            raise NotReady(CHANGING_DELAY, str(error)) from error
 
 
 def _owner_of(claim: Claim) -> int:

@@ -20,6 +20,7 @@ x-platform: &platform
     CACHE_URL: redis://:${VALKEY_PASSWORD}@cache/0
     # The network between these containers does not leave the machine.
     PRIVATE_HOSTS: postgres,broker,cache,rabbitmq
+    RESTOCKING: "1"
     METRICS_TOKEN: ${METRICS_TOKEN:?see docs/example/deploy.md}
     FLOWER_BASIC_AUTH: admin:${FLOWER_PASSWORD:?see docs/example/deploy.md}
   depends_on:
@@ -74,6 +75,13 @@ services:
       interval: 30s
       timeout: 5s
       start_period: 30s
+
+  restocking:
+    <<: *platform
+    command: [restocking]
+    # Longer than SUPPLIER_TIMEOUT, since Celery lets running tasks end.
+    stop_grace_period: 20s
+    healthcheck: *alive
 
   dispatcher:
     <<: *platform

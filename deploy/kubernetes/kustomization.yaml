@@ -7,6 +7,7 @@ resources:
   - migrate.yaml
   - api.yaml
   - worker.yaml
+  - restocking.yaml
   - dispatcher.yaml
   - exporter.yaml
   - flower.yaml
@@ -15,4 +16,4 @@ patches:
   - {target: {kind: Deployment}, path: common.yaml}
   - {target: {kind: Job}, path: common.yaml}
 images:
-  - {name: sekali, newName: registry.example.org/sekali, newTag: "0.8.0"}
+  - {name: sekali, newName: registry.example.org/sekali, newTag: "0.9.0"}

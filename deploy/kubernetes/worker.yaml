@@ -1,6 +1,5 @@
 # For a group of queues of its own, copy the Deployment and add the arguments --queues NAME,NAME.
 # For kinds that mostly wait, also add --threads 50.
-# The probes also fit a `celery worker` under make_durable(), if its image sets SEKALI_ALIVE_PATH.
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: worker}

@@ -1,7 +1,8 @@
 """``make demo``: many purchases on a bad day, beside ``make up``.
 
 Each purchase is sent one to three times, all at once, while the gateway loses answers after it has
-charged. In the end each customer has paid once.
+charged. In the end each customer has paid once. Then the supplier refuses a restock, which leaves
+a dead letter to replay.
 """
 
 import argparse
@@ -43,12 +44,16 @@ def main() -> int:
     ):
         try:
             sandbox.put("/faults", json=_FAULTS).raise_for_status()
-            return _show(api, sandbox, min(options.purchases, 200))
+            exit_code = _show(api, sandbox, min(options.purchases, 200))
+            _leave_dead_letter(api, sandbox)
         except httpx.HTTPError as error:
             print(f"The platform does not respond: {error}", file=sys.stderr)
             return 1
         finally:
             sandbox.delete("/faults")
+    print(f"\nLook at it all: {run['API_URL']}/admin/operations/overview/")
+    print("The password is in .local/run.env.")
+    return exit_code
 
 
 def _show(api: httpx.Client, sandbox: httpx.Client, purchases: int) -> int:
@@ -56,7 +61,7 @@ def _show(api: httpx.Client, sandbox: httpx.Client, purchases: int) -> int:
     print("From now on the gateway charges, but loses a quarter of its responses.")
     requests = _requests(purchases)
     with ThreadPoolExecutor(16) as clients:
-        answers = list(clients.map(lambda request: _send(api, *request), requests))
+        answers = list(clients.map(lambda request: _send(api, "purchases", *request), requests))
     ids = {answer["id"] for answer in answers}
     print(f"{len(requests)} requests for {purchases} purchases made {len(ids)} operations.\n")
     operations = _follow(api, ids)
@@ -76,10 +81,18 @@ def _show(api: httpx.Client, sandbox: httpx.Client, purchases: int) -> int:
         print(f"{count} were refused: {code}.")
     print(f"{len(done)} are done, and {sum(paid[id] == 1 for id in done)} of them were paid once.")
     print(f"{len(twice)} were paid twice.")
-    print(
-        f"\nLook at them: {api.base_url}/admin/operations/operation/ (password in .local/run.env)"
-    )
     return 1 if twice or any(paid[id] != 1 for id in done) else 0
+
+
+def _leave_dead_letter(api: httpx.Client, sandbox: httpx.Client) -> None:
+    print("\nNow a Celery task restocks sku-scarce, but the supplier refuses the order.")
+    sandbox.put("/faults", json={"supplier": {"mode": "decline"}}).raise_for_status()
+    body = {"sku": "sku-scarce", "up_to": 25}
+    call = _send(api, "inventory/restock", f"demo-{uuid.uuid4()}", body)
+    (call,) = _follow(api, {call["id"]})
+    print(f"\nThe call is {call['state']}. The supplier takes orders again, so replay the call")
+    print("in the admin, or with this command:\n")
+    print("  .venv/bin/python manage.py dead_letters replay --kind inventory.restock --reason demo")
 
 
 def _requests(purchases: int) -> list[tuple[str, dict[str, Any]]]:
@@ -92,9 +105,9 @@ def _requests(purchases: int) -> list[tuple[str, dict[str, Any]]]:
     return requests
 
 
-def _send(api: httpx.Client, key: str, body: dict[str, Any]) -> dict[str, Any]:
+def _send(api: httpx.Client, path: str, key: str, body: dict[str, Any]) -> dict[str, Any]:
     while True:
-        answer = api.post("/api/v1/purchases", json=body, headers={"Idempotency-Key": key})
+        answer = api.post(f"/api/v1/{path}", json=body, headers={"Idempotency-Key": key})
         if answer.status_code not in {429, 503}:
             operation: dict[str, Any] = answer.raise_for_status().json()
             return operation

@@ -96,9 +96,12 @@ def _environment(
         "WORKER_REMOTE_CONTROL": "1",
         "WORKER_EVENTS": "1",
         "SUPPLIER_URL": f"{sandbox}/supplier",
+        # Stored calls stay ours when the broker gets another port in the next run.
+        "SEKALI_DEPLOYMENT": "make-up",
         **os.environ,
         **urls,
         "DJANGO_SETTINGS_MODULE": "config.settings",
+        "RESTOCKING": "1",
     }
     # A proxy cannot reach what runs here.
     no_proxy = f"{env.get('no_proxy') or env.get('NO_PROXY', '')},localhost,{HOST}".strip(",")
@@ -135,6 +138,7 @@ def _platform(
             Program(platform_commands.sekali_worker(env, name, *options), ready_line="ready.")
             for name, options in workers.items()
         ),
+        Program(platform_commands.restocking(env), ready_line="ready."),
         # For the periodic Celery tasks of EXTRA_APPS.
         Program(platform_commands.beat(env, local.path / "beat")),
         Program(

@@ -50,6 +50,19 @@ def sekali_worker(env: Mapping[str, str], name: str, *options: str) -> Command:
     return _command(name, "worker", env, *arguments, stage=2, grace_s=15)
 
 
+def restocking(env: Mapping[str, str], name: str = "restocking") -> Command:
+    """A stock Celery worker, for the task of ``inventory.restocking``."""
+    return _command(
+        name,
+        "worker",
+        env,
+        *_module("celery", "-A", "inventory.restocking", "worker", "-n", f"{name}@%h"),
+        *("--concurrency", "2", "--loglevel", "INFO", "--without-gossip", "--without-mingle"),
+        stage=2,
+        grace_s=15,
+    )
+
+
 def beat(env: Mapping[str, str], schedule: Path) -> Command:
     """Celery beat. ``schedule`` is the file in which it stores its last runs."""
     return _command(

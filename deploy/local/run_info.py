@@ -13,11 +13,11 @@ _DEMO = ("USER_TOKEN", "USER_TOKEN_2", "OTHER_TOKEN", "ADMIN_USER", "ADMIN_PASSW
 #: Prefixes of the variables that ``manage.py`` takes over from the shell that ran ``make up``.
 _SETTINGS = (
     *("SEKALI_", "DATABASE_", "BROKER_", "CACHE_", "LOCKS_", "STRIPE_", "SUPPLIER_", "WORKER_"),
-    *("ADMIN_SECOND_FACTOR", "EXTRA_APPS", "SECRET_KEY"),
+    *("ADMIN_SECOND_FACTOR", "EXTRA_APPS", "RESTOCKING", "SECRET_KEY"),
 )
 _SCREEN = """
   API docs  {API_URL}/api/docs
-  Admin     {API_URL}/admin/   {ADMIN_USER}:{ADMIN_PASSWORD}
+  Admin     {API_URL}/admin/operations/overview/   {ADMIN_USER}:{ADMIN_PASSWORD}
   Flower    {FLOWER_URL}          {FLOWER_BASIC_AUTH}
   Charges   {SANDBOX_URL}/ledger
   Metrics   {METRICS_URL}

@@ -37,5 +37,7 @@ Controls, all JSON:
 - ``PUT /supplier/users/{user}`` with ``{"revision": 2, "items": [{"sku", "quantity"}]}``
   sets what ``GET /supplier/users/{user}/items?page=&page_size=`` returns. By default a user
   owns one ``sku-1`` and one ``sku-scarce`` at revision 1.
+- ``PUT /supplier/orders/{key}`` with ``{"sku", "quantity"}`` delivers these pieces once for each
+  key. ``GET /supplier/orders`` lists the deliveries, and ``DELETE /ledger`` removes them.
 - ``GET /healthz``.
 """

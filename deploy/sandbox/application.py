@@ -55,10 +55,10 @@ class Sandbox:
         return json_response(200, {"charges": charges, "supplier_calls": self._supplier.calls()})
 
     async def _empty(self, request: Request, path: Mapping[str, str]) -> Response:
-        """Remove all payments, keys, counts and the webhook. Faults and snapshots stay."""
+        """Remove payments, orders, keys, counts and the webhook. Faults and snapshots stay."""
         payments = ("charge", "refund", "dispute", "intent", "answer")
         with self._database.transaction():
-            for table in (*payments, "event", "webhook", "counter"):
+            for table in (*payments, "event", "webhook", "counter", "delivery"):
                 self._database.execute(f"DELETE FROM {table}")  # noqa: S608  # the names are ours
         return await self._ledger(request, path)
 

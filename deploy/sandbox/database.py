@@ -84,6 +84,12 @@ CREATE TABLE IF NOT EXISTS snapshot (
     revision INTEGER NOT NULL,
     items TEXT NOT NULL
 );
+-- What the supplier has delivered for each order.
+CREATE TABLE IF NOT EXISTS delivery (
+    key TEXT PRIMARY KEY,
+    sku TEXT NOT NULL,
+    quantity INTEGER NOT NULL
+);
 CREATE TABLE IF NOT EXISTS counter (name TEXT PRIMARY KEY, value INTEGER NOT NULL);
 CREATE INDEX IF NOT EXISTS charge_intent ON charge (intent);
 CREATE INDEX IF NOT EXISTS refund_intent ON refund (intent);

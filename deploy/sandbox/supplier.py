@@ -1,9 +1,9 @@
-"""The supplier: returns what each user owns, in pages."""
+"""The supplier: returns what each user owns, in pages, and delivers orders."""
 
 import asyncio
 import json
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 from urllib.parse import parse_qsl
 
@@ -21,6 +21,7 @@ DEFAULT_ITEMS: Sequence[Mapping[str, Any]] = (
 )
 DEFAULT_PAGE_SIZE = 100
 LARGEST_PAGE_SIZE = 1000
+LARGEST_ORDER = 10**9
 
 
 class Supplier:
@@ -39,6 +40,8 @@ class Supplier:
         return [
             Route("GET", "/supplier/users/{user}/items", self._items),
             Route("PUT", "/supplier/users/{user}", self._set),
+            Route("PUT", "/supplier/orders/{key}", self._order),
+            Route("GET", "/supplier/orders", self._deliveries),
         ]
 
     def calls(self) -> int:
@@ -52,18 +55,45 @@ class Supplier:
             page, size = _page(request.query)
         except ValueError as error:
             return error_response(400, str(error))
+
+        def read() -> dict[str, Any]:
+            revision, items = self._snapshot(path["user"])
+            shown = items[(page - 1) * size : page * size]
+            following = page + 1 if page * size < len(items) else None
+            return {"revision": revision, "items": shown, "next": following}
+
+        return await self._with_faults(read)
+
+    async def _order(self, request: Request, path: Mapping[str, str]) -> Response | None:
+        self._count()
+        try:
+            item = read_json(request.body)
+        except BadBodyError as error:
+            return error_response(400, str(error))
+        if not _is_item(item) or item["quantity"] > LARGEST_ORDER:
+            return error_response(400, f"Send a sku, and a quantity from 0 to {LARGEST_ORDER}.")
+
+        def deliver() -> dict[str, Any]:
+            insert = "INSERT OR IGNORE INTO delivery (key, sku, quantity) VALUES (?, ?, ?)"
+            self._database.execute(insert, path["key"], item["sku"], item["quantity"])
+            (row,) = self._database.rows("SELECT * FROM delivery WHERE key = ?", path["key"])
+            return dict(row)
+
+        return await self._with_faults(deliver)
+
+    async def _deliveries(self, _request: Request, _path: Mapping[str, str]) -> Response:
+        rows = self._database.rows("SELECT * FROM delivery ORDER BY rowid")
+        return json_response(200, {"deliveries": [dict(row) for row in rows]})
+
+    async def _with_faults(self, act: Callable[[], dict[str, Any]]) -> Response | None:
         fault = self._faults.draw("supplier", MODES)
         await asyncio.sleep(fault.delay_s)
         if fault.mode == "error":
             return error_response(500, "The supplier failed on purpose.")
         if fault.mode == "decline":
             return error_response(403, "The supplier refuses requests for this user.")
-        if fault.mode == "drop_reply":
-            return None
-        revision, items = self._snapshot(path["user"])
-        shown = items[(page - 1) * size : page * size]
-        following = page + 1 if page * size < len(items) else None
-        return json_response(200, {"revision": revision, "items": shown, "next": following})
+        content = act()
+        return None if fault.mode == "drop_reply" else json_response(200, content)
 
     async def _set(self, request: Request, path: Mapping[str, str]) -> Response:
         try:

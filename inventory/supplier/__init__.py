@@ -1,7 +1,7 @@
-"""The supplier, an outside service that knows what each user owns.
+"""The supplier, an outside service that knows what each user owns, and delivers stock.
 
 ===========  =====================================================================
-``client``   fetches the snapshot of a user, page by page
+``client``   fetches the snapshot of a user, page by page, and places orders
 ``page``     reads one page, as it was meant
 ``errors``   why there is no snapshot
 ===========  =====================================================================
@@ -13,6 +13,7 @@ from inventory.supplier.client import (
     PAGE_SIZE,
     Snapshot,
     fetch,
+    order,
 )
 from inventory.supplier.errors import (
     SnapshotChanging,
@@ -25,6 +26,7 @@ from inventory.supplier.page import MAX_PAGE_BYTES
 
 __all__ = [
     "fetch",
+    "order",
     "Snapshot",
     # what it raises
     "SnapshotChanging",

@@ -6,6 +6,7 @@ revisions are never combined.
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import Any
 from urllib.parse import quote
 
 import httpx
@@ -18,7 +19,7 @@ from inventory.supplier.errors import (
     SupplierUnavailable,
     SupplierUnusable,
 )
-from inventory.supplier.page import MAX_PAGE_BYTES, Page, read_page
+from inventory.supplier.page import MAX_PAGE_BYTES, Page, read_delivery, read_page
 from operations.dependencies.deadline import within
 from operations.dependencies.http_client import BoundedClient
 from operations.dependencies.retry_after import seconds_of
@@ -67,6 +68,18 @@ def fetch(user: str) -> Snapshot:
     raise AssertionError("The last try returns or raises.")
 
 
+def order(key: str, sku: str, quantity: int) -> int:
+    """Order pieces, and return how many were delivered.
+
+    A repeated ``key`` orders nothing, and returns the first delivery.
+
+    :raises SupplierError: any but ``SnapshotChanging``
+    """
+    with within(float(settings.SUPPLIER_TIMEOUT)):
+        wanted = {"sku": sku, "quantity": quantity}
+        return read_delivery(_request("PUT", f"orders/{_segment(key)}", json=wanted))
+
+
 def _fetch(user: str) -> Snapshot:
     revision: int | None = None
     items: dict[str, int] = {}
@@ -95,13 +108,19 @@ def _add(items: dict[str, int], page: Page, number: int) -> None:
 
 
 def _page(user: str, number: int) -> Page:
-    url = f"{settings.SUPPLIER_URL.rstrip('/')}/users/{_segment(user)}/items"
     question = {"page": number, "page_size": PAGE_SIZE}
+    body = _request("GET", f"users/{_segment(user)}/items", page=number, params=question)
+    return read_page(body, number)
+
+
+def _request(method: str, path: str, *, page: int = 1, **options: Any) -> bytes:
+    """Return the body of the response. ``page`` is for messages."""
+    url = f"{settings.SUPPLIER_URL.rstrip('/')}/{path}"
     try:
-        with _HTTP.of_this_process().stream("GET", url, params=question) as response:
+        with _HTTP.of_this_process().stream(method, url, **options) as response:
             if response.status_code != 200:
                 raise _refusal(response)
-            return read_page(_body(response, number), number)
+            return _body(response, page)
     except httpx.TimeoutException as error:
         raise SupplierUnavailable(
             f"The supplier took longer than {settings.SUPPLIER_TIMEOUT} s: {error!r}."
@@ -110,9 +129,9 @@ def _page(user: str, number: int) -> Page:
         raise SupplierUnavailable(f"No response from the supplier: {error!r}.") from error
 
 
-def _segment(user: str) -> str:
-    """The user name as one segment of a path, also if it is ``..``."""
-    return quote(user, safe="") if user.strip(".") else "%2E" * len(user)
+def _segment(name: str) -> str:
+    """The name as one segment of a path, also if it is ``..``."""
+    return quote(name, safe="") if name.strip(".") else "%2E" * len(name)
 
 
 def _body(response: httpx.Response, number: int) -> bytes:

@@ -52,6 +52,12 @@ def read_page(body: bytes, number: int) -> Page:
     )
 
 
+def read_delivery(body: bytes) -> int:
+    """Read how many pieces an order has delivered. It raises what :func:`read_page` raises."""
+    content = _parse(_decompress(body, 1), 1)
+    return _whole(content.get("quantity"), "The delivered quantity")
+
+
 def _decompress(body: bytes, number: int) -> bytes:
     plain = b""
     while body.startswith(_GZIP_MAGIC):  # it may have several parts

@@ -138,7 +138,7 @@ def test_selectors_settings_and_metrics_exist() -> None:
     assert named <= {metric.name for metric in METRICS.values()}
 
 
-@pytest.mark.parametrize("name", ["worker", "dispatcher"])
+@pytest.mark.parametrize("name", ["worker", "restocking", "dispatcher"])
 def test_a_release_that_crashes_on_start_replaces_no_pod(name, tmp_path):
     spec = ALL["Deployment", name]["spec"]
     assert spec["strategy"]["rollingUpdate"]["maxUnavailable"] == 0

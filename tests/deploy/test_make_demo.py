@@ -9,7 +9,11 @@ from pathlib import Path
 import pytest
 
 from deploy.local import TREE
+from inventory.models import Product
+from operations.models import DeadLetter
+from tests.inventory.restocking import add_restocking_worker
 from tests.lab.processes import Stack
+from tests.lab.waiting import wait_until
 
 
 def run_demo(run_env: Path) -> subprocess.CompletedProcess[str]:
@@ -32,8 +36,10 @@ def test_without_a_platform_it_names_the_remedy(tmp_path: Path) -> None:
 
 @pytest.mark.full
 def test_each_purchase_is_paid_once(stack: Stack, tmp_path: Path) -> None:
+    stack.env["RESTOCKING"] = "1"
     tokens = json.loads(stack.manage("demo"))
     stack.start()
+    add_restocking_worker(stack)
     run_env = tmp_path / "run.env"
     variables = {**tokens, "API_URL": stack.api_url, "SANDBOX_URL": stack.sandbox_url}
     run_env.write_text("".join(f"{name}={value}\n" for name, value in variables.items()))
@@ -44,3 +50,8 @@ def test_each_purchase_is_paid_once(stack: Stack, tmp_path: Path) -> None:
     retried = re.search(r"(\d+) needed more than one attempt", done.stdout)
     assert retried
     assert int(retried[1]) > 0
+
+    assert f"{stack.api_url}/admin/operations/overview/" in done.stdout
+    assert DeadLetter.objects.filter(kind="celery:inventory.restock", state="open").count() == 1
+    stack.manage(*re.findall(r"manage\.py (.*)", done.stdout)[0].split())
+    wait_until(lambda: Product.objects.get(sku="sku-scarce").available == 25)

@@ -23,6 +23,7 @@ import pytest
 from deploy.local import TREE
 from deploy.local.ports import Ports
 from tests.deploy.small_programs import has_ended
+from tests.docs.pages import blocks, read
 from tests.lab.receiver import receiver
 from tests.lab.waiting import wait_until
 from tests.lab.without_tls import WITHOUT_TLS
@@ -186,12 +187,28 @@ def test_on_a_fresh_clone_ten_requests_make_one_charge_and_report_to_sentry(tree
     )
 
 
+def test_a_stock_celery_worker_restocks_as_the_manual_says_and_flower_shows_it(tree):
+    tree.ensure_up()
+    given = tree.addresses
+    (example,) = (code for _, _, code in blocks(read("example/README")) if "/restock" in code)
+
+    def printed():
+        return tree.run("sh", "-c", f". .local/run.env\n{example}").stdout.replace(" ", "")
+
+    wait_until(lambda: re.search(r'"delivered":10\b.*"available":20\b', printed()), every=0.5)
+    assert len(get(f"{given['SANDBOX_URL']}/supplier/orders").json()["deliveries"]) == 1
+    workers = f"{given['FLOWER_URL']}/api/workers?refresh=1"
+    login = tuple(given["FLOWER_BASIC_AUTH"].split(":"))
+    wait_until(lambda: "restocking@" in get(workers, auth=login).text)
+
+
 def test_the_output_is_one_screen_with_a_command_that_works(tree):
     tree.ensure_up()
     screen = tree.log.read_text().partition("Starting the servers")[2]
 
     assert len(screen.splitlines()) <= 24
     assert tree.addresses["ADMIN_PASSWORD"] in screen
+    assert "/admin/operations/overview/ " in screen
     assert "ready." in (tree.path / ".local/logs/worker-1.log").read_text()
     curl = re.search(r"curl .*?\n\n", screen, re.DOTALL)[0]
     wait_until(lambda: json.loads(tree.run("sh", "-c", curl).stdout)["state"] == "done", every=0.5)

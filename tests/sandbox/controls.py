@@ -28,6 +28,10 @@ class SandboxControls:
         """How often the supplier was called."""
         return int(self.http.get("/ledger").json()["supplier_calls"])
 
+    def deliveries(self) -> list[dict[str, Any]]:
+        """What the supplier has delivered, oldest first."""
+        return self.http.get("/supplier/orders").json()["deliveries"]
+
     def faults(self, **parts: Mapping[str, Any]) -> None:
         """Replace all faults, e.g. ``faults(gateway={"mode": "error"})``."""
         self.http.put("/faults", json=parts).raise_for_status()

@@ -41,6 +41,9 @@ def declare_at_start(*, is_imported: bool) -> None:
 
     :param is_imported: the project has imported ``operations.celery``
     """
+    # A shared ``DurableTask`` has a copy in each application. Callers use that of the current
+    # application, so that copy must be the first to declare the kind and its queue.
+    _declare_current_application(is_imported=is_imported)
     for app in list(selection.applications):
         for module in (*app.conf.imports, *app.conf.include):
             try:
@@ -48,6 +51,10 @@ def declare_at_start(*, is_imported: bool) -> None:
             except Exception as error:  # noqa: BLE001  (only workers imported it until now)
                 discovery.skipped[module] = f"{type(error).__name__}: {error}"
         declaration.declare_all(_create_tasks(app))
+
+
+def _declare_current_application(*, is_imported: bool) -> None:
+    """Declare the ``DurableTask`` tasks of a current application without ``make_durable()``."""
     if not is_imported and _state.default_app is None and _state._tls.current_app is None:
         return  # asking for the current application would create one
     app = _state.get_current_app()

@@ -8,7 +8,8 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
-from django.contrib.auth.models import User
+from django.conf import settings
+from django.contrib.auth.models import Permission, User
 from django.core.management.base import BaseCommand, CommandError
 from django.db import transaction
 from django.utils import timezone
@@ -51,6 +52,8 @@ class Command(BaseCommand):
                 PRODUCT_PAGE.every_key(), *(PRODUCT.key(sku=product.sku) for product in PRODUCTS)
             )
         shown = {name: _token(name, user, kept) for name, user in CLIENTS.items()}
+        if settings.RESTOCKING:
+            _allow_restocking(CLIENTS["USER_TOKEN"])
         shown |= {"ADMIN_USER": ADMIN, "ADMIN_PASSWORD": _admin_password(kept)}
         if tokens_file is not None and shown != kept:
             _write(tokens_file, shown)
@@ -68,6 +71,11 @@ def _token(name: str, username: str, kept: dict[str, Any]) -> str:
     ):
         return token
     return tokens.issue(user, f"demo: {name}", LIFETIME)
+
+
+def _allow_restocking(username: str) -> None:
+    permission = Permission.objects.get_by_natural_key("change_product", "inventory", "product")
+    User.objects.get(username=username).user_permissions.add(permission)
 
 
 def _admin_password(kept: dict[str, Any]) -> str:
