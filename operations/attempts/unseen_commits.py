@@ -42,7 +42,7 @@ def invalidate_for_lost(id: uuid.UUID, kind_name: str) -> None:
         return
     try:
         row = persistently(Operation.objects.filter(pk=id).first)
-        if row is not None:
+        if row is not None and row.epoch is not None:  # without an epoch, it has never started
             invalidate(kind, _as_claim(kind, row))
     except DatabaseUnavailable as error:
         _log_skipped(kind, error)
