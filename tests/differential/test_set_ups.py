@@ -78,6 +78,24 @@ def test_what_sqs_will_never_take_raises_and_holds_up_nothing(new_service, sqs, 
         assert shop.column("SELECT count(*) FROM operations_operation") == [5]
 
 
+@pytest.mark.parametrize("is_durable", [True])
+def test_purged_calls_on_sqs_all_run_once_a_worker_starts(new_service, sqs):
+    """Until then their queue gets one probe for all of them, which is enough for an autoscaler."""
+    queues = {name: {"url": new_sqs_queue(sqs)} for name in ("celery", "other")}
+    shop = on_sqs(new_service, sqs, predefined_queues=queues)
+    shop.env["SEKALI_LOST_MESSAGE_AGE"] = "2"
+    shop.call(
+        "from django.db import transaction",
+        "for number in range(5): note.delay(f'purged {number}')",
+        "with transaction.atomic(): note.apply_async(['unknown'], queue='unknown')",
+        "assert app.control.purge()",
+    )
+    dispatching = shop.worker("-c 1 -Q other")
+    wait_until(lambda: "once a worker with make_durable() reads it" in dispatching.output())
+    shop.worker("-c 1")
+    assert shop.runs(5) == [("shop", f"purged {number}") for number in range(5)]
+
+
 def test_a_full_queue_holds_up_no_other(new_service, rabbit, is_durable):
     shop = new_service("shop", rabbit.url, broker_transport_options={"confirm_publish": True})
     shop.env["SEKALI_PUBLISH_PAUSE"] = "1"
