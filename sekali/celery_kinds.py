@@ -8,9 +8,12 @@ CELERY_PREFIX = "celery:"
 NO_LIMIT = 10**9
 #: The control of a queue is named by this and the queue. No kind has a space in its name.
 QUEUE_CONTROL = "queue "
+#: The error type of an attempt that called ``retry()`` without having an error.
+PLANNED_RETRY = "Retry"
 #: SQL for an attempt that called ``retry()`` without an exception, as a task that polls does.
 IS_PLANNED_RETRY = (
-    f"(outcome = 'retry' AND error_type = 'Retry' AND starts_with(kind, '{CELERY_PREFIX}'))"
+    f"(outcome = 'retry' AND error_type = '{PLANNED_RETRY}' "
+    f"AND starts_with(kind, '{CELERY_PREFIX}'))"
 )
 #: The members of a payload's ``celery`` that name a call. They outlast a debounce.
 IDENTITY = ("id", "correlation_id", "root_id", "parent_id")

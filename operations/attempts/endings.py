@@ -6,7 +6,6 @@ import signal
 from dataclasses import replace
 
 from billiard.exceptions import SoftTimeLimitExceeded
-from celery.exceptions import Retry as CeleryRetry
 from django.db import InterfaceError, OperationalError
 
 from locks import LeaseHeld, LeaseLost, LeaseUnavailable
@@ -38,6 +37,7 @@ from operations.observability.stored_text import (
 )
 from operations.states.ending_types import Dead, Defer, Done, Ending, Failure, Refusal, Retry
 from operations.states.steps import Suspended
+from sekali.celery_kinds import PLANNED_RETRY
 from sekali.conf import conf
 
 _DATABASES = (OperationalError, InterfaceError, DatabaseUnavailable)
@@ -93,7 +93,7 @@ class Decided(Exception):
 
 def handed_over(why: Failure, payload: str | None) -> Done | Refusal:
     """Return the ending of a Celery call whose retry runs as another call."""
-    if why.error_type == CeleryRetry.__name__:  # it has had no error, as when a task polls
+    if why.error_type == PLANNED_RETRY:  # it has had no error, as when a task polls
         return Done(None, payload=payload)
     return Refusal("retried", "It has failed, and its retry runs as another call.", payload, why)
 
@@ -193,7 +193,7 @@ def _cause_of(error: BaseException, kind: Kind, *, is_retried: bool) -> tuple[Ca
             return Category.TIMEOUT, dependency
         case _ if is_retried:
             # Celery's bare ``Retry`` says nothing against the dependency.
-            is_known = len(kind.dependencies) == 1 and not isinstance(error, CeleryRetry)
+            is_known = len(kind.dependencies) == 1 and type(error).__qualname__ != PLANNED_RETRY
             return Category.DEPENDENCY, kind.dependencies[0] if is_known else ""
         case _ if isinstance(error, _DATABASES) or is_read_only(error) or was_idle_too_long(error):
             # A lost connection, a deadlock or a lock time-out is not a bug in the handler.
