@@ -16,16 +16,16 @@ from operations.admin.kind_controls import in_use
 from operations.admin.pages import capped, refuse, show, with_context
 from operations.admin.read_only import bounded_count, bounded_queries
 from operations.admin.search import listed
+from operations.admin.task_health import examine, examine_tasks
 from operations.admin.worker_time import ORDERS, compared
 from operations.choices import State
 from operations.controls import backlog, pauses, workers
+from operations.dead_letters import access
 from operations.diagnostics.doctor.finding import RUNBOOK, Finding, merged
-from operations.diagnostics.doctor.kinds import examine_kinds
 from operations.diagnostics.figures import cancelled_messages, hanging, queues
 from operations.models import Operation, Overview, Queue, Worker
 from sekali import lazy
 
-examine = lazy.function("operations.diagnostics.doctor:examine")
 leases_are_quick_to_check = lazy.function(
     "operations.diagnostics.doctor.work:leases_are_quick_to_check"
 )
@@ -40,6 +40,7 @@ _CHECKS = {
     "paused queues": "queue",
     "dispatcher": "worker",
     "deployments": "worker",
+    "unclaimed calls": "queue",
     "time limits": "worker",
     "hanging tasks": "worker",
     "schedules": "schedule",
@@ -86,10 +87,11 @@ class OverviewAdmin(PageAdmin):
             return refuse(request, f"sort: Choose one of {', '.join(ORDERS)}.")
         checks = [name for name in _CHECKS if name != "leases" or leases_are_quick_to_check()]
         with backlog.Snapshot().shared():
-            kinds, report, groups = examine_kinds(), dict(examine(checks)), backlog.count()
+            report = dict(examine(checks))
+            kinds, groups = examine_tasks(report), backlog.count()
         report["operations"] = [one for kind in kinds for one in kind.findings()]
         report["causes"] = report.pop("causes")  # last, since there may be more than the page shows
-        findings = [(one, _page_of(one, name)) for name, one in merged(report)]
+        findings = [(one, _page_of(request, one, name)) for name, one in merged(report)]
         retried = sum(group.retried for group in groups)
         known = {"queued": sum(group.number for group in groups) - retried, "retrying": retried}
         with bounded_queries():
@@ -120,8 +122,11 @@ class OverviewAdmin(PageAdmin):
         return show(request, self.admin_site, "runbook", title.lstrip("# "), html=html)
 
 
-def _page_of(finding: Finding, check: str) -> str:
-    """Where its details are, relative to the app's index."""
+def _page_of(request: HttpRequest, finding: Finding, check: str) -> str:
+    """Where its button or its details are, relative to the app's index."""
+    is_pause = any(fact.startswith("pause ") for fact in finding.facts)
+    if is_pause and request.user.has_perm(access.CONTROL):
+        return "kindcontrol/pause"
     match finding.page:
         case model, pk:
             return f"{model}/{quote(pk)}/change"

@@ -136,6 +136,7 @@ def check_dead_letters() -> Iterator[Finding]:
             f"{count:,} dead letter{pluralize(count, ' is,s are')} open, the oldest for {age}.",
             "Fix the cause, then replay or discard: manage.py dead_letters causes",
             "dead-letters",
+            action_on_page="Fix the cause, then replay or discard.",
             facts=("dead letters",),
         )
 
@@ -168,6 +169,7 @@ def check_runs() -> Iterator[Finding]:
             f"Run {run.pk} is paused. {run.pause_reason}",
             f"Resume or cancel it: manage.py replay_runs resume {run.pk}",
             "dead-letters",
+            action_on_page="Resume or cancel it.",
             page=("replayrun", str(run.pk)),
         )
 
@@ -282,6 +284,8 @@ def check_time_limits() -> Iterator[Finding]:
                     f"An attempt of {kind} has run for {duration(seconds)}, over its time limit.",
                     f"Look at manage.py operation {id}, and restart the worker that holds it.",
                     "backlog",
+                    action_on_page="Terminate it, or restart the worker that holds it.",
+                    tasks=(kind,),
                     page=("operation", str(id)),
                     facts=(f"slow {id}",),
                 )
