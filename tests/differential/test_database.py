@@ -7,6 +7,7 @@ import time
 from functools import partial
 from urllib.parse import urlsplit
 
+import psutil
 import psycopg
 import pytest
 from kombu import Connection, Exchange, Queue
@@ -22,6 +23,9 @@ POOLS = [
     "prefork",
     *(pytest.param(pool, marks=pytest.mark.release) for pool in ("threads", "gevent", "solo")),
 ]
+#: With these, 15 seconds before a time limit is "just in time". A usual wait for the database would
+#: overrun the limit, and a machine that stalls for a few seconds does not.
+SLOW_MOTION = {"BRIEF": "20", "TOO_CLOSE": "6"}
 
 
 @pytest.fixture
@@ -37,7 +41,7 @@ def shop(new_service, broker):
 
 def test_limits_ping_and_calls_work_while_the_database_hangs(shop, is_durable):
     worker = shop.worker("-c 1")
-    shop.call("wait.apply_async(['endless'], time_limit=5)")
+    shop.call("wait.apply_async(['endless'], time_limit=10)")
     shop.runs(1)
     shop.proxy.black_hole()
     ping = "print(*app.control.ping(timeout=120, limit=1)[0])"
@@ -200,6 +204,37 @@ def test_a_short_outage_changes_neither_order_nor_queue_nor_time_limits(shop, br
 
 
 @pytest.mark.parametrize("is_durable", [True])
+@pytest.mark.parametrize("pool", ["prefork", "threads"])
+def test_a_call_that_is_revoked_while_it_waits_for_the_database_does_not_run(shop, pool):
+    shop.env |= {"PATIENCE": "600", "SEKALI_LOST_MESSAGE_AGE": "600"}
+    (id,) = shop.call("wait.delay('first')", "print(note.delay('no').id)", "note.delay('last')")
+    worker = shop.worker(f"-P {pool} -c 1")
+    shop.runs(1)
+    cut_off(shop)
+    shop.open_gate()
+    wait_until(lambda: "attempt_interrupted" in worker.output())
+    shop.call(f"app.control.revoke({id!r}, reply=True, limit=1, timeout=120)")
+    shop.proxy.lead_to(shop.database)
+    assert shop.endings() == ["done", "cancelled", "done"]
+    assert shop.order(2) == ["first", "last"]
+
+
+@pytest.mark.parametrize("is_durable", [True])
+def test_a_task_that_logs_and_makes_calls_leaves_its_child_one_connection(shop):
+    def connections():
+        return sum(each.raddr[1:] == (shop.proxy.port,) for each in child.net_connections())
+
+    shop.call("fan_out.delay()")
+    shop.proxy.delay(0.05)  # so the task nearly always has its connection when the log is stored
+    shop.worker("-c 1 -Q celery")
+    child = psutil.Process(*shop.order(1))
+    wait_until(lambda: shop.column("SELECT text FROM operations_attemptlog"))
+    shop.open_gate()
+    wait_until(lambda: "done" in shop.column("SELECT state FROM operations_operation"))
+    wait_until(lambda: connections() <= 1)
+
+
+@pytest.mark.parametrize("is_durable", [True])
 def test_a_claim_waits_a_moment_for_a_locked_row_and_then_goes_on(new_service, broker):
     shop = new_service("shop", broker.url)
     shop.env["SEKALI_LOST_MESSAGE_AGE"] = "600"
@@ -264,8 +299,9 @@ def test_a_child_that_cannot_connect_does_not_stop_the_others(new_service, broke
 
 
 def test_a_task_that_returns_just_in_time_is_done_although_the_database_hangs(shop, is_durable):
+    shop.env |= SLOW_MOTION
     worker = shop.worker("-c 1")
-    shop.call("return_after.apply_async([6], time_limit=8, link=note.si('link'))")
+    shop.call("return_after.apply_async([6], time_limit=21, link=note.si('link'))")
     shop.runs(1)
     shop.proxy.black_hole()
     shop.call("note.delay('next')")
@@ -277,8 +313,9 @@ def test_a_task_that_returns_just_in_time_is_done_although_the_database_hangs(sh
 
 
 def test_an_ending_respects_the_time_limit_of_the_command_line(shop, is_durable):
-    shop.call("return_after.delay(6.2)")
-    worker = shop.worker("-c 1 --time-limit 8")
+    shop.call("return_after.delay(6)")
+    shop.env |= SLOW_MOTION
+    worker = shop.worker("-c 1 --time-limit 21")
     shop.runs(1)
     shop.proxy.black_hole()
     lines = "Hard time limit", "attempt_not_settled" if is_durable else "succeeded"
@@ -292,10 +329,11 @@ def test_several_slow_responses_do_not_use_up_the_time_limit_of_a_task_that_has_
     shop, is_durable
 ):
     """Each of them alone takes less than a third of the time that is left."""
-    shop.call("log_and_return.apply_async([6], time_limit=12)")
+    shop.call("log_and_return.apply_async([6], time_limit=21)")
+    shop.env |= SLOW_MOTION
     worker = shop.worker("-c 1")
     shop.runs(1)
-    shop.proxy.delay(1.8)
+    shop.proxy.delay(4.5)
     shop.call("note.delay('next')")
     wait_until(lambda: ("shop", "next") in shop.runs() or "Hard time limit" in worker.output())
     shop.proxy.heal()
@@ -305,7 +343,7 @@ def test_several_slow_responses_do_not_use_up_the_time_limit_of_a_task_that_has_
 
 SLOW_CHANGES = """
 CREATE FUNCTION slowly() RETURNS trigger LANGUAGE plpgsql
-AS 'BEGIN PERFORM pg_sleep(3); RETURN NULL; END';
+AS 'BEGIN PERFORM pg_sleep(7); RETURN NULL; END';
 CREATE TRIGGER slowly AFTER UPDATE OF state ON operations_operation
 FOR EACH ROW EXECUTE FUNCTION slowly()
 """
@@ -316,12 +354,14 @@ def test_a_slow_database_does_not_stop_the_work(new_service, broker, is_durable,
     """Although each child runs one task, and the claim takes longer than the time limit spares."""
     shop = new_service("shop", broker.url)
     if what == "connections":
-        shop.call("return_after.apply_async([0], time_limit=2)")
-        shop.env["PGOPTIONS"] = "-c post_auth_delay=3"
+        shop.call("return_after.apply_async([0], time_limit=6)")
+        shop.env["PGOPTIONS"] = "-c post_auth_delay=6"
     else:
-        shop.call("return_after.apply_async([3], time_limit=5)")
+        shop.call("return_after.apply_async([1], time_limit=8)")
+        shop.env["PATIENCE"] = "60"  # for a try of 2 seconds, one of 4 and one of 8
         with psycopg.connect(shop.database) as session:
             session.execute(SLOW_CHANGES)
+    shop.env["TOO_CLOSE"] = SLOW_MOTION["TOO_CLOSE"]
     shop.worker("-c 1 --max-tasks-per-child 1")
     assert shop.endings() == ["done"] * is_durable
     assert shop.runs(1) == [("shop", "return_after")]
@@ -416,8 +456,9 @@ def test_a_redelivered_call_runs_although_each_response_is_slow(shop, broker):
 
 @pytest.mark.parametrize("links", [0, 1])
 def test_greenlets_do_not_time_out_while_they_wait_for_a_connection(shop, is_durable, links):
-    options = f"time_limit=8, link=[note.si('link')] * {links}"
+    options = f"time_limit=14, link=[note.si('link')] * {links}"
     shop.call(f"for n in range(200): return_after.apply_async([4], {options})")
+    shop.env["TOO_CLOSE"] = SLOW_MOTION["TOO_CLOSE"]
     shop.proxy.delay(0.1)
     log = shop.worker("-P gevent -c 200").output
     wait_until(lambda: "Hard time" in log() or log().count("succeeded") >= 200, every=0.2)
@@ -426,6 +467,22 @@ def test_greenlets_do_not_time_out_while_they_wait_for_a_connection(shop, is_dur
     runs = [("shop", "link")] * 200 * links + [("shop", "return_after")] * 200
     assert shop.runs(len(runs)) == runs
     assert "Hard time" not in log()
+
+
+@pytest.mark.parametrize("is_durable", [True])
+def test_a_shutdown_gives_back_the_calls_that_have_lined_up_again(shop):
+    """Most greenlets get no connection within a tenth of their limit, and lose their slots."""
+    shop.env |= {"SEKALI_LOST_MESSAGE_AGE": "600", "SEKALI_CLAIM_TTL": "600"}
+    shop.call("for n in range(150): note.apply_async([str(n)], time_limit=20)")
+    shop.proxy.delay(0.2)
+    worker = shop.worker("-P gevent -c 50")
+    shop.runs(20)
+    os.kill(worker.pid, signal.SIGTERM)
+    shop.proxy.heal()
+    wait_until(lambda: not worker.is_running)
+    shop.worker()
+    assert shop.endings() == ["done"] * 150
+    assert len(shop.runs()) == 150
 
 
 def test_a_backlog_with_priorities_stays_in_the_lists_of_its_queue(shop, broker, is_durable):

@@ -146,6 +146,13 @@ def test_by_default_a_busy_worker_keeps_a_session_and_an_idle_one_none(shop_with
     wait_until_ended(postgres, visits(shop, 10))
 
 
+def test_only_five_quick_connections_in_a_row_make_a_child_busy(shop_with, other):
+    shop = shop_with("durable", other, LONGEST_IDLE="3600", OLDEST="3600")
+    calls = [["default"]] * 7
+    assert sessions(visit(shop, *calls, BUSY="3600")) == 5
+    assert sessions(visit(shop, *calls, BUSY="0")) == 7
+
+
 def test_a_child_keeps_no_more_sessions_than_one_task_has_needed(shop_with, other, postgres):
     """With a database for each tenant, a session for each of them would fill the server."""
     shop = shop_with("durable", other, **PATIENT)

@@ -85,12 +85,17 @@ def _refuse_first_child(**_):
 
 @signals.worker_init.connect
 def _change_waits(**_):
-    """The environment may say how long a claim waits for the database, and for a locked row."""
+    """The environment may say how long a child waits for the database, and for a locked row."""
     if OPTIONS["is_durable"]:
         from operations.celery.child import executor
         from operations.celery.tasks import own_connection
 
-        for module, name in ((own_connection, "PATIENCE"), (executor, "LOCKED_ROW")):
+        for module, name in (
+            (own_connection, "PATIENCE"),
+            (own_connection, "BRIEF"),
+            (executor, "LOCKED_ROW"),
+            (executor, "TOO_CLOSE"),
+        ):
             setattr(module, name, float(os.environ.get(name, getattr(module, name))))
 
 
@@ -104,6 +109,15 @@ def return_after(seconds):
 def log_and_return(seconds):
     logging.getLogger(__name__).warning("This line is stored with the attempt.")
     return_after(seconds)
+
+
+@app.task
+def fan_out():
+    """Logs and makes calls until the test opens the gate."""
+    note(os.getpid())
+    while not Path(OPTIONS["directory"], "gate").exists():
+        logging.getLogger(__name__).warning("Another call follows.")
+        note.apply_async(["unused"], queue="other")
 
 
 @app.task

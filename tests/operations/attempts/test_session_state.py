@@ -344,6 +344,22 @@ def test_no_reset_undoes_a_setting_that_a_table_makes_for_one_transaction(
     assert (judge("DELETE FROM used"), judge("DELETE FROM auth_group")) == (is_undone, True)
 
 
+@pytest.mark.parametrize("type", ["paid.amount%TYPE", '"paid" % ROWTYPE', "paid"])
+def test_no_reset_undoes_a_compiled_type_that_differs_between_tenants(db, type):
+    sql(f"""
+        CREATE TABLE paid (amount numeric(9, 2));
+        CREATE FUNCTION shared() RETURNS void LANGUAGE plpgsql
+            AS $$ DECLARE value {type}; BEGIN END $$;
+        CREATE FUNCTION on_paid() RETURNS trigger LANGUAGE plpgsql
+            AS $$ BEGIN PERFORM shared(); RETURN OLD; END $$;
+        CREATE TRIGGER on_paid BEFORE DELETE ON paid FOR EACH ROW EXECUTE FUNCTION on_paid()
+    """)
+    assert session_changes.undone_by_reset(connection.connection)("DELETE FROM paid")
+    sql("CREATE SCHEMA second; CREATE TABLE second.paid (amount numeric(9, 3))")
+    judge = session_changes.undone_by_reset(connection.connection)
+    assert (judge("DELETE FROM paid"), judge("DELETE FROM auth_group")) == (False, True)
+
+
 def test_no_reset_restores_what_a_login_trigger_has_set(postgres):
     """Before version 17, PostgreSQL accepts the event only directly in the catalogue."""
     with postgres.connect() as raw, raw.transaction(force_rollback=True):

@@ -1,6 +1,7 @@
 """The last statement, the COMMIT and the next claim are sent together."""
 
 import math
+import time
 import uuid
 from contextlib import nullcontext
 
@@ -15,9 +16,10 @@ from operations.attempts.session import Session
 from operations.celery.caller import hooks
 from operations.database.prepared import Plans
 from operations.kinds import registry
-from operations.models import Attempt, KindControl, Operation
+from operations.models import Attempt, Heartbeat, KindControl, Operation
 from operations.states import candidates, next_up
 from operations.worker import pulling
+from tests.lab.waiting import wait_until
 from tests.operations.attempts.running import elsewhere, failures, row, sql, write, written
 
 pytestmark = pytest.mark.usefixtures("own_kinds", "locks")
@@ -213,3 +215,24 @@ def test_a_wait_for_max_running_is_no_wait_for_a_worker(max_running):
     pull(first)
     before, after = (row(each).history.get() for each in (first, second))
     assert (after.queued_at > before.started_at) == bool(max_running)
+
+
+def test_a_claim_behind_a_commit_counts_from_that_commit():
+    claimed_at, ended_at = [], []
+    first, _ = two_of(lambda claim: claimed_at.append(claim.row.received_at))
+    pull(first, after_each=lambda: ended_at.append(time.monotonic()))
+    assert claimed_at[0] < claimed_at[1] < ended_at[0]
+
+
+def test_the_heartbeat_counts_from_the_claim_and_not_from_the_handlers_start(settings):
+    settings.SEKALI_CLAIM_TTL = 3000
+
+    @operation("trip.late", atomic=False)
+    def late():
+        wait_until(Heartbeat.objects.exists)
+
+    handle, executor = late.enqueue(), Executor("test:1", Session())
+    claim = executor.claim(handle.id, registry.get(handle.kind), None)
+    claim.row.received_at -= 2000
+    executor.attempt(claim)
+    assert row(handle).state == "done"

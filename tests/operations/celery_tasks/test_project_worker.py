@@ -184,7 +184,7 @@ def test_a_hard_time_limit_is_final_and_calls_link_error(tasks, notes):
 
 
 def test_a_retry_outlasts_the_time_limit_of_the_run_that_made_it(tasks, notes):
-    result = tasks.retries_then_hangs.apply_async(time_limit=5)
+    result = tasks.retries_then_hangs.apply_async(time_limit=10)
     wait_until(lambda: Operation.objects.get(pk=result.id).state == "dead")
     wait_until(lambda: "retried" in notes.of(result.id))
 

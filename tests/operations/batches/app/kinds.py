@@ -31,5 +31,5 @@ def declare():
         prompt=operation("batches.prompt", batch=4, max_retries=0, time_limit=300)(store),
         patient=operation("batches.patient", batch=3, batch_wait=3600)(store),
         brief=operation("batches.brief", batch=3, batch_wait=1)(store),
-        hurried=operation("batches.hurried", batch=2, time_limit=3)(store),
+        hurried=operation("batches.hurried", batch=2, time_limit=8)(store),
     )

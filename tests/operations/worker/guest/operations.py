@@ -45,7 +45,7 @@ def pool(claim, payload):
         return {"values": processes.map(abs, [-1, -2])}
 
 
-@operation("guest.hang", serializer=Text, soft_time_limit=2, time_limit=5, max_retries=0)
+@operation("guest.hang", serializer=Text, soft_time_limit=6, time_limit=12, max_retries=0)
 def hang(claim, payload):
     """Starts a shell with a child. For a file named ``hard``, only after the soft limit."""
     if claim.attempt > 1:

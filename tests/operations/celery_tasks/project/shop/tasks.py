@@ -155,7 +155,7 @@ def dies_once(self):
     return self.request.retries
 
 
-@shared_task(time_limit=4)
+@shared_task(time_limit=8)
 def hangs_once():
     if not Path("hung").exists():
         Path("hung").touch()
