@@ -105,7 +105,7 @@ class Side(ExitStack):
     def __init__(self, lab, broker, tool, *, workers=None, prepare=None, source=None, **env):
         super().__init__()
         self.lab, self.broker, self.tool, self.prepare = lab, broker, tool, prepare
-        self.source, self.worker_lines = source, workers or WORKERS[tool]
+        self.worker_lines = workers or WORKERS[tool]
         self.name = f"{tool}_{next(_numbers)}"
         self.tally = lab.directory / f"{self.name}.tally"
         self.env = {
