@@ -17,7 +17,7 @@ _POSITION = ("p", "before")
 _LABELS = {"kind": "Task", "group": "Cause"}
 _HINTS = {
     "where": "As name=value",
-    **dict.fromkeys(("since", "until"), "As YYYY-MM-DD HH:MM, or 2 h ago"),
+    **dict.fromkeys(("since", "until"), "As YYYY-MM-DD HH:MM"),
 }
 
 

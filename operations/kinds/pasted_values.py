@@ -88,6 +88,8 @@ class PastedValues:
 
     def _check_that_text_is_meant(self, text: str, cell: str) -> None:
         items = _items_in(cell)
+        if len(items) > 2 and not _IDENTIFIER.fullmatch(items[0]):
+            del items[0]  # the heading of a column
         as_list = self._as_list(items) if all(map(_IDENTIFIER.fullmatch, items)) else None
         if as_list:
             readings, looks_like = [printed(as_list)], "a list, which is written as [1, 2]"

@@ -182,6 +182,7 @@ def check_leases() -> Iterator[Finding]:
             f"{lease.process} on {lease.host} has held {lease.key} for {duration(lease.age)}.",
             "Check whether that process hangs: manage.py leases",
             "leases",
+            action_on_page="Check whether that process hangs.",
         )
 
 

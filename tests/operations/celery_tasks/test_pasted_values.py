@@ -59,7 +59,7 @@ def test_what_has_one_meaning_is_read_without_a_question(annotation, default, te
     assert repr(in_command(text, annotation, default)) == repr((value, False))
 
 
-@pytest.mark.parametrize("text", [*LISTS, "4711 4712", "a@b.de; c@d.de", "NULL"])
+@pytest.mark.parametrize("text", [*LISTS, "4711 4712", "id\n1\n2", "a@b.de; c@d.de", "NULL"])
 def test_where_a_text_could_be_meant_a_form_asks_and_a_command_warns(text):
     with pytest.raises(forms.ValidationError, match=r'could mean (\[.*\]|None) or .*"'):
         in_form(text)
