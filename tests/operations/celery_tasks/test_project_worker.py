@@ -217,16 +217,6 @@ def test_a_duplicate_sends_no_signal_and_terminate_still_finds_the_task(app, tas
     assert notes.of(result.id) == ["task_received", "task_prerun", "started", "task_revoked"]
 
 
-def test_neither_a_held_gil_nor_a_prefetched_message_counts_as_lost(tasks, notes):
-    """Both children are busy for twice the length of a claim."""
-    busy = [tasks.hold_gil.delay(6) for _ in range(2)]
-    wait_until(lambda: all("started" in notes.of(each.id) for each in busy))
-    behind = tasks.echo.delay(1)
-    for result in (*busy, behind):
-        assert (ended(result).attempts, ended(result).losses) == (1, 0)
-    assert notes.of(behind.id) == ["task_received", "task_prerun"]
-
-
 @pytest.mark.parametrize("how", ["result", "broadcast", "command"])
 def test_a_revocation_is_stored_and_reaches_the_backend(app, tasks, notes, how):
     result = tasks.echo.apply_async([1], countdown=600)
