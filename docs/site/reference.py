@@ -38,7 +38,7 @@ INTERNAL = {
     *("check_precondition", "declared_by", "declared_in", "evicted", "handle_exception"),
     *("is_operation", "load_from_source", "longest_ttl", "never_hides", "post", "refusal"),
     *("drop_tracebacks", "note_raised", "retry_step_of", "ttl_of", "version_key", "version_ttl"),
-    *("check_throttles", "input_serializer", "task_endpoint"),
+    *("check_throttles", "serializer_of_kind", "task_endpoint"),
 }
 #: The page of settings explains these types once.
 TYPES = {

@@ -39,7 +39,7 @@ def _views(
     """Yield each view whose kind is fixed, with its route and the names of its URL parameters."""
     for entry in resolver.url_patterns:
         if not isinstance(entry, URLResolver | URLPattern):
-            continue  # type: ignore[unreachable]  # Django's own check reports it
+            continue  # Django's own check reports it
         route = f"{prefix}{entry.pattern}"
         names = outer.union(entry.pattern.regex.groupindex)
         if isinstance(entry, URLResolver):
@@ -53,10 +53,10 @@ def _views(
 
 
 def _has_fixed_kind(view: "api.SubmitView") -> bool:
-    """Whether the kind is known without a request. A subclass may choose it for each one."""
+    """Whether kind and serializer are known without a request."""
     cls = type(view)
-    declared: object = cls.kind
-    if _overrides(view, "get_kind") or isinstance(declared, _COMPUTED):
+    declared: list[object] = [cls.kind, cls.serializer_class]
+    if _overrides(view, "get_kind") or any(isinstance(each, _COMPUTED) for each in declared):
         return False
     return cls is api.SubmitView or view.kind != ""
 

@@ -96,7 +96,7 @@ class SubmitView(ApiView):
         endpoint: TaskEndpoint = _task_endpoint(kind, self.kind, self.serializer_class)
         return endpoint
 
-    def input_serializer(self) -> type[Serializer[Any]]:
+    def serializer_of_kind(self) -> type[Serializer[Any]]:
         """Return the class of the serializer that validates requests."""
         return (self.task_endpoint() or self.get_kind()).serializer
 
@@ -127,7 +127,7 @@ class SubmitView(ApiView):
     def get_serializer(self, *args: Any, **kwargs: Any) -> Any:
         """Return the serializer. Override it to pass an instance or ``partial=True``."""
         kwargs.setdefault("context", self.get_serializer_context())
-        return self.input_serializer()(*args, **kwargs)
+        return self.serializer_of_kind()(*args, **kwargs)
 
     def get_serializer_context(self) -> dict[str, Any]:
         """Return the serializer's context, as in DRF's generic views."""

@@ -32,7 +32,7 @@ class _SubmitsOneKind(Protocol):
 
     def get_kind(self) -> Kind: ...
 
-    def input_serializer(self) -> Any: ...
+    def serializer_of_kind(self) -> Any: ...
 
 
 class SubmitSchema(AutoSchema):
@@ -55,7 +55,7 @@ class SubmitSchema(AutoSchema):
         if isinstance(kind.signature, BatchSignature) and kind.signature.item_fields is not None:
             item = ParameterSchema(ParameterField(kind.signature.item))  # type: ignore[no-untyped-call]
             return {"application/json": item.map_serializer_field(self, "request")}
-        serializer = self._submits.input_serializer()
+        serializer = self._submits.serializer_of_kind()
         # DRF writes {id} for the parameter pk, which the pattern still names.
         in_url: set[Any] = {
             name

@@ -15,6 +15,7 @@ from operations.kinds.serializer_fields import shape_of, value_of
 from operations.kinds.signature import result_hint
 from operations.observability import logs
 from sekali.conf import conf
+from sekali.type_markers import without_markers
 
 __all__ = ["call", "encode_result", "invalidated_keys", "load", "personal_values"]
 
@@ -161,5 +162,7 @@ def _keys(kind: Kind, claim: Any) -> list[str]:
             if value is drf.empty:
                 continue  # an optional field that was left out names no entry
         values[name] = value.pk if isinstance(value, Model) else value
+    if kind.parameters:  # a Celery task's values are as its message has them
+        values = without_markers(values)
     values = kind.with_own_fields(values, claim.id, claim.owner_id)
     return [target.key(values) for target in kind.invalidates if target.fields <= values.keys()]

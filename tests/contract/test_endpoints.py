@@ -5,6 +5,7 @@ import uuid
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, date, datetime
 from decimal import Decimal
+from unittest import mock
 
 import pytest
 from django.contrib.auth.models import User
@@ -16,6 +17,7 @@ from rest_framework.response import Response
 from rest_framework.throttling import UserRateThrottle
 
 from operations.api import SubmitView, waiting
+from operations.http import request_counts
 from operations.models import IdempotencyRecord, KindControl, Operation
 from tests.contract import feature
 
@@ -108,6 +110,14 @@ def test_a_result_is_plain_json(jobs, site):
     expected = {"lines": ["1.10", "2030-01-02", "2030-01-02T00:00:00Z", str(id)]}
     assert site.post().json()["result"] == expected
     assert site.get("/api/operations").json()["results"][0]["result"] == expected
+
+
+@feature("Endpoints")
+def test_the_metrics_tell_a_repeat_from_a_new_request(jobs, site, restock):
+    with mock.patch.object(request_counts, "count", wraps=request_counts.count) as count:
+        site.post()
+        site.post()
+    assert [call.args[-1] for call in count.call_args_list] == [False, True]
 
 
 @feature("A serializer for the input")

@@ -6,6 +6,7 @@ from importlib import import_module
 from pathlib import Path
 
 from deploy.local import TREE
+from operations.celery.tasks.declaration import OPTIONS
 
 
 def rows():
@@ -27,6 +28,10 @@ def contract_tests():
 def test_the_table_lists_exactly_the_features_that_are_tested_for_both():
     tested = {row for test in contract_tests() for row in getattr(test, "features", ())}
     assert set(rows()) == tested
+
+
+def test_each_option_of_a_task_has_a_row():
+    assert OPTIONS - set(re.findall(r"`(\w+)`", " ".join(rows()))) == set()
 
 
 def test_each_test_names_its_feature():

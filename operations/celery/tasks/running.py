@@ -138,10 +138,15 @@ class Run:
             next((known[name] for name in names if _is_count(known.get(name))), None)
             for names in (("current", "done"), ("total",))
         )
+        progress = done or 0, total, str(state or "")
+        if self.claim.kind.relayed and has_backend(self.task):
+            # ``AsyncResult`` reads ``meta`` from the backend, so the row needs no copy.
+            self.claim.reporter.report(progress)
+            return
         if isinstance(meta, BaseException):
             meta = DisabledBackend(self.task.app).prepare_exception(meta, "json")
         custom = {"epoch": self.claim.epoch, "state": state, "meta": as_data(self.task, meta)}
-        self.claim.reporter.report((done or 0, total, str(state or "")), celery=json.dumps(custom))
+        self.claim.reporter.report(progress, celery=json.dumps(custom))
 
     @contextmanager
     def entered(self) -> Iterator[None]:
