@@ -117,7 +117,7 @@ def test_the_metrics_tell_a_repeat_from_a_new_request(jobs, site, restock):
     with mock.patch.object(request_counts, "count", wraps=request_counts.count) as count:
         site.post()
         site.post()
-    assert [call.args[-1] for call in count.call_args_list] == [False, True]
+    assert [call.kwargs["replayed"] for call in count.call_args_list] == [False, True]
 
 
 @feature("A serializer for the input")
