@@ -25,7 +25,11 @@ _BY_A_RUN = Q(after__isnull=False, after__has_key="run") & (
 
 class AuditSearchForm(SearchForm):
     run = forms.IntegerField(
-        required=False, min_value=1, max_value=LARGEST_ID, widget=forms.HiddenInput
+        label="Bulk action",
+        required=False,
+        min_value=1,
+        max_value=LARGEST_ID,
+        widget=forms.TextInput,
     )
 
 

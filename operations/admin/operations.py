@@ -40,6 +40,7 @@ from operations.celery.calls.finding import in_canvas_with
 from operations.celery.tasks.describing import HOW_TO_KEEP, Call, arguments_line, erases_arguments
 from operations.choices import BulkAction, LetterState, Outcome, RunAction, State
 from operations.controls import kind_names
+from operations.controls.filter_remarks import remarks
 from operations.controls.operation_conditions import STATES, UNFINISHED
 from operations.dead_letters import effects
 from operations.dead_letters.access import CANCEL, RUN_AGAIN, VIEW_SENSITIVE
@@ -78,7 +79,8 @@ _DELAYED = Q(
 _IDS = "sekali.matching_operations"
 _BY_ARGUMENT = "sekali.calls_by_argument"
 _BULK_QUERY = "sekali.filter_for_bulk_pages"
-_IS_PARTIAL = "sekali.some_arguments_were_not_read"
+_STOPPED_AT = "sekali.oldest_call_whose_arguments_were_read"
+_REMARKS = "sekali.remarks_about_the_filter"
 _HAS_MIXED = "sekali.some_loops_match_in_part"
 _COLUMNS = {
     "running": ("attempts", "claimed_by", "started", "how_far"),
@@ -143,7 +145,9 @@ class OperationAdmin(ReadOnlyAdmin):
     def get_changelist_instance(self, request: HttpRequest) -> Any:
         changelist: Any = super().get_changelist_instance(request)
         changelist.by_argument = request.META.get(_BY_ARGUMENT)
-        changelist.is_partial = request.META.get(_IS_PARTIAL)
+        changelist.stopped_at = request.META.get(_STOPPED_AT)
+        changelist.back_to = call_filter.time_of(changelist.stopped_at)
+        changelist.remarks = request.META.get(_REMARKS)
         values = changelist.form.cleaned_data
         changelist.has_successes = values["state"] in ("", State.DONE)
         changelist.bulk_query = request.META[_BULK_QUERY] = bulk_pages.query_of(values)
@@ -154,7 +158,7 @@ class OperationAdmin(ReadOnlyAdmin):
         ]
         if request.method == "GET":
             ids, search = request.META[_IDS], changelist.by_argument
-            is_cut = len(ids) > COUNTED or changelist.is_partial or (search and search.before)
+            is_cut = len(ids) > COUNTED or changelist.stopped_at or (search and search.before)
             is_cut = is_cut or values["before"]
             changelist.states = call_states.row(values, ids, is_complete=not is_cut)
         return changelist
@@ -166,7 +170,10 @@ class OperationAdmin(ReadOnlyAdmin):
         found, where = listed(rows, values, calls.ids if calls else ())
         if where:
             some = call_filter.find(found, where, bulk_pages.LIMITS, COUNTED + 1)
-            request.META[_IS_PARTIAL] = not some.is_complete and len(some.ids) <= COUNTED
+            request.META[_STOPPED_AT] = some.reached if len(some.ids) <= COUNTED else None
+            if some.is_complete:  # otherwise the remarks would take too long as well
+                kinds = [values["kind"]] if values["kind"] else []
+                request.META[_REMARKS] = remarks(found, kinds, where)
             request.META[_HAS_MIXED] = bool(some.mixed)
             found = rows.filter(pk__in=some.ids + some.mixed)
         if values["state"] == "scheduled":  # walk the index to the first match only once
@@ -403,7 +410,7 @@ def _for_all(
     across = request.POST.get("select_across")
     query, is_all = request.META[_BULK_QUERY], forms.BooleanField().to_python(across)
     needs_run = len(request.META[_IDS]) > FEW or any(
-        map(request.META.get, (_IS_PARTIAL, _HAS_MIXED))
+        map(request.META.get, (_STOPPED_AT, _HAS_MIXED))
     )
     if query is None or not (is_all and (needs_run or needs_preview)) or "reason" in request.POST:
         return None

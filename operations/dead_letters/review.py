@@ -21,7 +21,7 @@ from operations.errors import NotAccepting
 from operations.kinds import drf, registry
 from operations.kinds.compensation import COMPENSATION_SUFFIX
 from operations.kinds.payload import derived_columns
-from operations.models import DeadLetter
+from operations.models import DeadLetter, Operation
 from operations.states import dead_letters
 from operations.submission import submit
 
@@ -45,6 +45,8 @@ def replay(
             done = _replay_edited(letter, payload, by, reason)
         else:
             done = dead_letters.replay(letter.pk, by=by.user, reason=reason)
+        if done and letter.operation:
+            _renew(letter.operation, payload)
         if done:
             action = "letter.replay" if payload is None else "letter.edit"
             _record(action, letter, LetterState.REPLAYED, by, reason or "None was given.")
@@ -76,6 +78,20 @@ def discard(
             undone_by = str(compensation) if state == LetterState.DISCARDING else ""
             _record("letter.discard", letter, state, by, reason, compensation=undone_by)
     return state
+
+
+def _renew(operation: Operation, edited: dict[str, Any] | None) -> None:
+    """Give a replayed Celery call its present limits and route, unless an operator has set them."""
+    kind = registry.find(operation.kind)
+    if kind is None or kind.renewal is None:
+        return
+    payload = edited or operation.payload
+    changes = kind.renewal(payload, operation.deployment)
+    is_as_stored = (
+        payload["celery"].get(name) == operation.payload["celery"].get(name) for name in changes
+    )
+    if changes and all(is_as_stored):
+        dead_letters.renew(operation.pk, changes)
 
 
 def _replay_edited(letter: DeadLetter, payload: dict[str, Any], by: Author, reason: str) -> bool:

@@ -117,6 +117,9 @@ class Kind:
     doubtful_names: Callable[[Payload], set[str]] | None = None
     #: Completes a payload that an operator has edited. It raises TypeError if that does not fit.
     edited: Callable[[Payload], Payload] | None = None
+    #: Takes the payload and the deployment of a Celery call that is replayed or run again. Returns
+    #: the members of its ``celery`` that change, since the task has new time limits or a new route.
+    renewal: Callable[[Payload, str | None], dict[str, Any]] | None = None
 
     def follow_up(self, suffix: str, **options: Any) -> "Kind":
         """A kind that runs after an operation of this one has ended badly, in the same queue.

@@ -14,6 +14,7 @@ from operations.celery.calls.message import operation_id_of, request_id_of
 from operations.celery.tasks.describing import HOW_TO_KEEP
 from operations.choices import ENDED, BulkAction, RunAction, RunState, State
 from operations.controls import argument_values, kind_names
+from operations.controls.filter_remarks import remarks
 from operations.controls.operation_conditions import STATES
 from operations.kinds import registry
 from operations.management import finding, letter_runs, run_output, selecting
@@ -111,7 +112,13 @@ class BulkActions:
             return call_filter.with_ids(found.ids + found.mixed * or_mixed)
         return rows
 
+    def _write_remarks(self) -> None:
+        calls = self.calls
+        if calls.where:
+            selecting.write_remarks(self.command, remarks(calls.rows(), calls.kinds, calls.where))
+
     def waiting(self) -> None:
+        self._write_remarks()
         limit = self.limit or finding.LIMIT
         if self.options["group_by"] is not None:
             self._write_values(self.options["group_by"], limit)
@@ -300,6 +307,7 @@ class BulkActions:
 
     def _cancel(self) -> None:
         """This process helps to carry the run out, so that it ends even if no worker is running."""
+        self._write_remarks()
         run, is_new = self._start(None)
         if self.options["wait"] is False:
             run_output.write_run(self.out, run, as_json=self.options["json"])

@@ -10,7 +10,7 @@ from operations.choices import RunAction
 from operations.kinds import Payload
 from operations.management.author import author_of
 from operations.management.run_output import report_equal_run, report_start
-from operations.management.selecting import notes, tenants
+from operations.management.selecting import notes, tenants, write_remarks
 from operations.selection import runs
 from operations.selection.letter_filter import LetterFilter
 from operations.selection.run_preview import OF_LETTERS, preview
@@ -53,6 +53,7 @@ def start(
     pace: Pace,
     payload: Payload | None = None,
 ) -> None:
+    write_remarks(command, letters.remarks())
     run, is_new = runs.start(
         action,
         letters,

@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
-from django.core.management.base import CommandError
+from django.core.management.base import BaseCommand, CommandError
 
 from operations.observability.durations import local
 from operations.selection.filter_fields import CallFields, InvalidFilter
@@ -47,6 +47,12 @@ def tenants(scopes: Mapping[str, int]) -> list[str]:
     more = f", and {len(named) - TENANTS:,} more" * (len(named) > TENANTS)
     line = f"By tenant: {', '.join(named[:TENANTS])}{more}. To choose one, add --scope."
     return [one_line(line)] if named else []
+
+
+def write_remarks(command: BaseCommand, remarks: list[str]) -> None:
+    """Write the remarks about a filter to stderr, where they change no list and no JSON."""
+    for remark in remarks:
+        command.stderr.write(one_line(remark), str)
 
 
 def notes(found: Preview) -> list[str]:

@@ -246,13 +246,17 @@ def find(
 def _newest_first(rows: QuerySet[Operation]) -> Iterator[tuple[QuerySet[Operation], UUID | None]]:
     """Divide many rows by ranges of the primary key, so that no statement takes long.
 
-    Each part comes with the id at which its range begins, and the last one with None.
+    Each part comes with the id at which its range begins, and the last one with None. The first
+    part is not empty, so that a search which goes on from an earlier one always gets further.
     """
-    older = Q()
+    older, has_begun = Q(), False
     if rows.values("pk")[: SEARCHED_AT_ONCE + 1].count() > SEARCHED_AT_ONCE:
         ids = Operation.objects.order_by("-pk").values_list("pk", flat=True)
         while oldest := ids.filter(older)[SEARCHED_AT_ONCE - 1 :].first():
-            yield rows.filter(older, pk__gte=oldest), oldest
+            part = rows.filter(older, pk__gte=oldest)
+            has_begun = has_begun or part.exists()
+            if has_begun:
+                yield part, oldest
             older = Q(pk__lt=oldest)
     yield rows.filter(older), None
 

@@ -15,7 +15,7 @@ from django import forms
 from django.db.models import Max, Q, QuerySet
 
 from operations.choices import Category, LetterState, State
-from operations.controls import kind_names
+from operations.controls import filter_remarks, kind_names
 from operations.controls.users import find_user
 from operations.kinds import drf
 from operations.models import DeadLetter, Operation
@@ -93,13 +93,19 @@ class LetterFilter:
         oldest = whole.order_by("pk").values_list("pk", flat=True)[:count]
         return replace(self, newest=max(oldest, default=0), at_most=count)
 
-    def dead_calls(self) -> QuerySet[Operation]:
+    def remarks(self) -> list[str]:
+        """Sentences about the calls that a filter by an argument has passed over."""
+        if not self.calls.where:
+            return []
+        return filter_remarks.remarks(self._dead_calls(), self.calls.kinds, self.calls.where)
+
+    def _dead_calls(self) -> QuerySet[Operation]:
         """The calls of the letters, before their arguments are compared."""
         return Operation.objects.filter(pk__in=self._candidates().values("operation"))
 
     @cached_property
     def _compared(self) -> Found:
-        found = call_filter.find(self.dead_calls(), self.calls.where, self.limits)
+        found = call_filter.find(self._dead_calls(), self.calls.where, self.limits)
         if not found.is_complete:
             text = "There are too many calls to compare. Narrow the filter, or use the command."
             raise InvalidFilter({"where": [text]})

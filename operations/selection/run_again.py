@@ -223,6 +223,10 @@ def _submission(old: Operation) -> Submission:
         call = as_new_task(payload, task_ids.task_id_of(submission.id), without=without)
         if submission.kind.edited:  # the task may have gained an option such as ``resource``
             call = submission.kind.edited(call)
+        if submission.kind.renewal:
+            changes = submission.kind.renewal(call, old.deployment)
+            call["celery"] |= changes
+            submission.queue = changes.get("sekali", {}).get("queue", old.queue)
         submission.sent, submission.input = call, Input(call, json.dumps(call), "", call)
         if call["celery"].keys() & {"callbacks", "errbacks", "chain"}:
             submission.variant = str(submission.id)  # joining another call would lose them

@@ -138,9 +138,10 @@ def preview(
     started = planned.started_kinds(sample if selection.letters else counted)
     found.held = _tally(holds.reasons(started))
     calls = selection.calls
-    if calls.where:
-        rows = selection.letters.dead_calls() if selection.letters else planned.rows()
-        found.remarks = remarks(rows.filter(*within), calls.kinds, calls.where)
+    if selection.letters:
+        found.remarks = selection.letters.remarks()
+    elif calls.where and scan.is_complete:  # otherwise the remarks would take too long as well
+        found.remarks = remarks(planned.rows().filter(*within), calls.kinds, calls.where)
     if isinstance(planned, RunAgain):
         erased = planned.rows().filter(run_again.IS_ERASED)
         found.erased = erased.values("pk")[: limits.rows].count()

@@ -44,6 +44,19 @@ def replay(letter: int, *, by: int | None, reason: str = "") -> bool:
     return execute(REPLAY, {"letter": letter, "by": by, "reason": reason}) == 1
 
 
+RENEW = """
+UPDATE operations_operation
+SET payload = jsonb_set(payload, '{celery}', (payload -> 'celery') || %(changes)s::jsonb),
+    queue = COALESCE(%(changes)s::jsonb #>> '{sekali,queue}', queue)
+WHERE id = %(id)s
+"""
+
+
+def renew(id: uuid.UUID, changes: dict[str, Any]) -> None:
+    """Apply a kind's ``renewal`` to a Celery call, in the transaction of its replay."""
+    execute(RENEW, {"id": id, "changes": json.dumps(changes)})
+
+
 #: The record of the key stays as it is: the client's request finds its operation again.
 EDIT_PAYLOAD = """
 WITH dead AS (

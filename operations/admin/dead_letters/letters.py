@@ -14,7 +14,7 @@ from operations.admin.dead_letters import way_back
 from operations.admin.dead_letters.decide import decide_page
 from operations.admin.dead_letters.edit import edit_page
 from operations.admin.pages import badge, link, payload_text, relative, show, two_lines
-from operations.admin.read_only import ReadOnlyAdmin
+from operations.admin.read_only import ReadOnlyAdmin, bounded_queries
 from operations.admin.timeline import timeline
 from operations.celery.canvas import prospects
 from operations.celery.tasks.describing import Call, arguments_line
@@ -76,6 +76,14 @@ class DeadLetterAdmin(ReadOnlyAdmin):
 
     def filter_rows(self, request: HttpRequest, _rows: Any, _values: dict[str, Any]) -> Any:
         return summary_rows(_filter(request).letters()).order_by("-pk")
+
+    def get_changelist_instance(self, request: HttpRequest) -> Any:
+        changelist: Any = super().get_changelist_instance(request)
+        letters = _filter(request)
+        if letters.calls.where:
+            with bounded_queries():
+                changelist.remarks = letters.remarks()
+        return changelist
 
     def annotate_page(self, rows: list[Any]) -> None:
         letters = with_blocked(DeadLetter.objects.filter(pk__in=[row.pk for row in rows]))

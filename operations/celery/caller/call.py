@@ -14,7 +14,7 @@ from operations.celery.caller.kept_messages import KeptMessages
 from operations.celery.calls import addresses, publishing
 from operations.celery.calls.message import OWN, Message, request_id_of
 from operations.celery.calls.publishing import Ticket
-from operations.celery.tasks import places, running
+from operations.celery.tasks import places, renewal, running
 from operations.celery.tasks.selection import options_needing_row
 from operations.kinds import Kind
 from operations.observability import logs, traces
@@ -90,6 +90,7 @@ class OutgoingCall:
             can_be_refused=self._begins_new_work(),
         )
         submission.sent = self.named | self.message.payload()
+        submission.sent["celery"][OWN]["chosen"] = renewal.chosen_in(self.task, self.options)
         if canvas := submission.canvas:
             submission.sent["celery"][OWN]["canvas"] = canvas["id"]
             if self.cause.is_follow_up and not automatic_key and self._is_awaited():

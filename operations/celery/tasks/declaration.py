@@ -14,7 +14,7 @@ from django.utils.module_loading import import_string
 
 from operations.celery.calls import arguments, codec, hiding, routes
 from operations.celery.calls.message import MEMBERS, OWN, Message
-from operations.celery.tasks import selection
+from operations.celery.tasks import renewal, selection
 from operations.celery.tasks.selection import options_of
 from operations.errors import UnknownKind
 from operations.kinds import Kind, option_types, registry
@@ -121,6 +121,8 @@ def declare(task: Any, old_names: Sequence[str] = ()) -> Kind:
         "shown": partial(hiding.shown, task, frozenset(options_of(task).get("personal", ()))),
     }
     fields["edited"] = partial(_with_copies, task)
+    if relayed:  # otherwise the kind itself has the limits and the queue
+        fields["renewal"] = lambda *call: renewal.changes(task, time_limits(task), *call)
     fields["parameters"] = partial(arguments.parameters, task)
     fields["by_name"] = partial(arguments.by_name, task)
     if arguments.is_decorated(task):

@@ -155,7 +155,9 @@ class Command(ReportCommand):
             self._line(short, row["open"], kinds, cause, row["message"])
 
     def _list(self, options: dict[str, Any]) -> None:
-        letters = LetterSummary.rows(_filter(options).letters()).order_by("-pk")
+        chosen = _filter(options)
+        selecting.write_remarks(self, chosen.remarks())
+        letters = LetterSummary.rows(chosen.letters()).order_by("-pk")
         rows = LetterSummary(letters[: max(0, options["limit"])], many=True).data
         if options["json"]:
             self.stdout.write(json.dumps(rows))

@@ -1,0 +1,88 @@
+"""Gives a call that is replayed or run again the time limits and the route that its task has now.
+
+Celery copies both into each message. So a call notes which of them its caller has chosen, in
+``celery["sekali"]["chosen"]``, and keeps those. The calls of earlier releases have no such note.
+"""
+
+from collections.abc import Mapping
+from typing import Any
+
+from celery.app.routes import MapRoute, prepare
+from kombu.common import Broadcast
+
+from operations.celery.calls import addresses, routes
+from operations.celery.calls.message import OWN, Message
+from operations.celery.tasks import selection
+from operations.observability import logs
+from operations.states import deployments
+from sekali.celery_kinds import is_opaque
+
+log = logs.get_logger(__name__)
+
+#: In the order of the header ``timelimit``.
+_LIMITS = ("time_limit", "soft_time_limit")
+_ROUTE = ("queue", "exchange", "routing_key", "router", "route_name")
+_OPTIONS = _LIMITS + _ROUTE
+
+
+def chosen_in(task: Any, options: Mapping[str, Any]) -> list[str]:
+    """The options that a caller has chosen. Celery has already added those of the task to them."""
+    usual = task._get_exec_options()
+    return [name for name in _OPTIONS if options.get(name) and options[name] != usual.get(name)]
+
+
+def changes(
+    task: Any, limits: tuple[float | None, ...], payload: dict[str, Any], deployment: str | None
+) -> dict[str, Any]:
+    """Return the members of a payload's ``celery`` that a new call would have otherwise.
+
+    :param limits: the hard and the soft limit that a worker applies to a call without any
+    :param deployment: that of the call
+    """
+    request = payload.get("celery") or {}
+    own = request.get(OWN, {})
+    chosen = own.get("chosen")
+    changed: dict[str, Any] = {}
+
+    stored = request.get("timelimit") or [None, None]
+    renewed = []
+    for name, old, present in zip(_LIMITS, stored, limits, strict=False):
+        # A call without the note gets the longer limit.
+        is_longer = bool(old and present and old > present)
+        is_kept = is_longer if chosen is None else name in chosen
+        renewed.append(old if is_kept else getattr(task, name))
+    if renewed != stored:
+        changed["timelimit"] = renewed
+
+    if chosen is not None and set(chosen).isdisjoint(_ROUTE) and _has_routes_of(task, deployment):
+        queue = _present_queue(task, payload)
+        if queue and queue != own["queue"]:
+            direct = {"exchange": "", "routing_key": queue}
+            changed["delivery_info"] = request.get("delivery_info", {}) | direct
+            changed[OWN] = own | {"queue": queue}
+    return changed
+
+
+def _has_routes_of(task: Any, deployment: str | None) -> bool:
+    """Another deployment may have a task of the same name, with queues of its own."""
+    own = addresses.deployment_of(selection.app_of(task))
+    return not deployment or own in deployments.with_synonyms({deployment})
+
+
+def _present_queue(task: Any, payload: dict[str, Any]) -> str | None:
+    """The queue of a new call with these arguments, unless that is unknown or a broadcast."""
+    app, args, kwargs = task.app, (), {}
+    try:
+        if not is_opaque(payload):
+            args, kwargs, _ = Message.stored(task, payload).request(app)
+        elif not all(isinstance(each, MapRoute) for each in prepare(app.conf.task_routes)):
+            return None  # a router function may need the arguments, which only a worker reads
+        route = routes.of_call(task, {}, args, kwargs)
+    except Exception as error:  # noqa: BLE001  (a router is the project's code)
+        log.warning("route_not_renewed", extra={"task": task.name, "reason": type(error).__name__})
+        return None
+    if route.get("exchange") and route.get("routing_key"):
+        return routes.destination(app, route)
+    broadcasts = [each for each in app.amqp.queues.values() if isinstance(each, Broadcast)]
+    is_broadcast = any(route["queue"] in (each.name, each.alias) for each in broadcasts)
+    return None if is_broadcast else route["queue"]
