@@ -17,6 +17,12 @@ from tests.lab.waiting import wait_until
 ACQUIRE, RELEASE = b"locks:lease:a", b"locks:lease:a"
 
 
+@pytest.fixture(autouse=True)
+def _patient(settings):
+    """Shorter than elsewhere, because the tests of outages wait this long."""
+    settings.LOCKS_TIMEOUT = 1
+
+
 def lease(ttl: float = 600) -> Lease:
     return Lease("a", ttl=ttl, owner="me")
 
