@@ -94,7 +94,8 @@ def _failed(run: Run) -> Decided:
         reported = _reported_error(run)
         return Decided(reported, origin=reported.__cause__)
     cause, throws = _cause(run), run.task.throws or ()
-    if isinstance(cause, tuple(throws) if isinstance(throws, list | set) else throws):
+    is_expected = isinstance(cause, tuple(throws) if isinstance(throws, list | set) else throws)
+    if is_expected:
         return Decided(cause, is_expected=True, payload=_erased(run))
     if isinstance(cause, Refused) and not outcomes.is_retried_by_name(run.task, type(cause)):
         return Decided(cause, is_expected=True)
