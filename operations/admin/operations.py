@@ -205,6 +205,9 @@ class OperationAdmin(ReadOnlyAdmin):
             "history", Attempt.objects.defer("details").order_by("-epoch")[:1], "latest"
         )
         prefetch_related_objects([row for row in rows if kind_names.is_task(row.kind)], latest)
+        lost = Attempt.objects.filter(outcome=Outcome.LOST).only("operation").order_by("epoch")[:1]
+        repeated = [row for row in rows if row.state == State.DONE and row.attempts > 1]
+        prefetch_related_objects(repeated, Prefetch("history", lost, "lost_attempts"))
 
     @admin.display(description="Task")
     def operation(self, row: Operation) -> str:
@@ -235,6 +238,8 @@ class OperationAdmin(ReadOnlyAdmin):
     @admin.display(description="State")
     def status(self, row: Operation) -> str:
         state = badge(call_states.state_of(row))
+        if getattr(row, "lost_attempts", None):  # it may have repeated or skipped some of its work
+            return two_lines(state, "after a lost attempt")
         is_cancelling = row.is_open and row.cancel_requested
         return format_html("{} {}", state, badge("cancelling")) if is_cancelling else state
 
