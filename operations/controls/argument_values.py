@@ -215,7 +215,7 @@ def calls_in(row: Any, only: Collection[str] = ()) -> list[tuple[str, dict[str, 
     if not isinstance(items, list):
         return [(inner.name, None)]
     calls = ([item] if row.kind.endswith(".map") else item for item in items)
-    payloads = ({"args": args, "kwargs": {}} for args in calls)
+    payloads: list[dict[str, Any]] = [{"args": args, "kwargs": {}} for args in calls]
     return [(inner.name, _certain(inner, payload, by_name(payload))) for payload in payloads]
 
 
