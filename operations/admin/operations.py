@@ -41,7 +41,7 @@ from operations.celery.tasks.describing import HOW_TO_KEEP, Call, arguments_line
 from operations.choices import BulkAction, LetterState, Outcome, RunAction, State
 from operations.controls import kind_names
 from operations.controls.filter_remarks import remarks
-from operations.controls.operation_conditions import STATES, UNFINISHED
+from operations.controls.operation_conditions import STATES, UNFINISHED, time_of
 from operations.dead_letters import effects
 from operations.dead_letters.access import CANCEL, RUN_AGAIN, VIEW_SENSITIVE
 from operations.diagnostics.figures.history import (
@@ -146,7 +146,7 @@ class OperationAdmin(ReadOnlyAdmin):
         changelist: Any = super().get_changelist_instance(request)
         changelist.by_argument = request.META.get(_BY_ARGUMENT)
         changelist.stopped_at = request.META.get(_STOPPED_AT)
-        changelist.back_to = call_filter.time_of(changelist.stopped_at)
+        changelist.back_to = time_of(changelist.stopped_at)
         changelist.remarks = request.META.get(_REMARKS)
         values = changelist.form.cleaned_data
         changelist.has_successes = values["state"] in ("", State.DONE)

@@ -3,13 +3,16 @@
 Each condition repeats the predicate of the partial index that serves it.
 """
 
+import time
 import uuid
 from collections.abc import Sequence
+from datetime import UTC, datetime
 
 from django.db.models import DateTimeField, Func, Q
 
 from operations.kinds import registry
 from operations.models.operation import HAS_ENDED, IS_READY, NOT_DONE
+from sekali.task_ids import timestamp_of
 
 _ACTIVE = ("backlog", "queued", "running", "retrying")
 _BACKLOG = IS_READY & (Q(sent_at__isnull=True) | Q(sent_at__isnull=False))
@@ -55,6 +58,11 @@ def _moment(seconds: float) -> Func:
 def first_id(moment: float) -> uuid.UUID:
     """Ids are UUIDv7 and begin with milliseconds, so the primary key is an index of time."""
     return uuid.UUID(int=max(0, int(moment * 1000)) << 80)
+
+
+def time_of(id: uuid.UUID | None) -> datetime | None:
+    """When the operation with this id was accepted."""
+    return datetime.fromtimestamp(min(timestamp_of(id), time.time()), UTC) if id else None
 
 
 def _in_queue(name: str) -> Q:

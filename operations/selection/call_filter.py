@@ -5,7 +5,7 @@ import sys
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, replace
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import Any
 from uuid import UUID
 
@@ -20,7 +20,6 @@ from operations.kinds import Kind, registry
 from operations.models import Operation, ReplayRun
 from operations.selection.filter_fields import Instant, InvalidFilter
 from operations.states import loops
-from sekali.task_ids import timestamp_of
 
 #: The fewest and the most payloads that one statement loads for a comparison.
 LOADED = 4, 500
@@ -207,11 +206,6 @@ class Found:
     mixed: list[UUID]
     is_complete: bool
     reached: UUID | None = None
-
-
-def time_of(id: UUID | None) -> datetime | None:
-    """When the operation with this id was accepted."""
-    return datetime.fromtimestamp(min(timestamp_of(id), time.time()), UTC) if id else None
 
 
 def find(

@@ -9,6 +9,7 @@ from typing import Any
 
 from operations.choices import State
 from operations.controls.filter_remarks import remarks
+from operations.controls.operation_conditions import time_of
 from operations.dead_letters import effects
 from operations.models import Operation
 from operations.selection import call_filter, holds, plan, run_again
@@ -119,7 +120,7 @@ def preview(
     # Erased calls are counted apart, so that they do not use up the limits.
     within = [~run_again.IS_ERASED] if isinstance(planned, RunAgain) else []
     scan = plan.scan(planned, limits, *within)
-    found = Preview(scan.is_complete, call_filter.time_of(scan.reached))
+    found = Preview(scan.is_complete, time_of(scan.reached))
     items = sorted(scan.items, key=lambda item: (item.seq, item.id))
     if selection.letters:
         step = max(1, ceil(len(items) / EXAMINED))

@@ -8,7 +8,7 @@ where the next search continues.
 import json
 import time
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
+from datetime import datetime
 from functools import partial
 from typing import Any
 from uuid import UUID
@@ -19,13 +19,12 @@ from psycopg.errors import QueryCanceled
 
 from operations.controls import bounded, value_search
 from operations.controls.kind_names import is_task
-from operations.controls.operation_conditions import STATES
+from operations.controls.operation_conditions import STATES, time_of
 from operations.kinds import registry
 from operations.models import Operation
 from operations.models.canvas_lookups import in_canvas, in_group
 from operations.models.operation import HAS_ENDED, IS_READY, NOT_DONE
 from sekali.celery_kinds import CELERY_PREFIX
-from sekali.task_ids import timestamp_of
 
 #: Seconds for one search. It begins no further window after four fifths of them.
 TIME_LIMIT = 10.0
@@ -56,9 +55,7 @@ class Found:
     @property
     def back_to(self) -> datetime | None:
         """The time of ``before``, with which an id begins."""
-        if self.before is None:
-            return None
-        return datetime.fromtimestamp(min(timestamp_of(self.before), time.time()), UTC)
+        return time_of(self.before)
 
 
 def find(

@@ -71,7 +71,8 @@ def _has_routes_of(task: Any, deployment: str | None) -> bool:
 
 def _present_queue(task: Any, payload: dict[str, Any]) -> str | None:
     """The queue of a new call with these arguments, unless that is unknown or a broadcast."""
-    app, args, kwargs = task.app, (), {}
+    app = task.app
+    args = kwargs = None
     try:
         if not is_opaque(payload):
             args, kwargs, _ = Message.stored(task, payload).request(app)
@@ -83,6 +84,8 @@ def _present_queue(task: Any, payload: dict[str, Any]) -> str | None:
         return None
     if route.get("exchange") and route.get("routing_key"):
         return routes.destination(app, route)
-    broadcasts = [each for each in app.amqp.queues.values() if isinstance(each, Broadcast)]
+    broadcasts: list[Any] = [
+        each for each in app.amqp.queues.values() if isinstance(each, Broadcast)
+    ]
     is_broadcast = any(route["queue"] in (each.name, each.alias) for each in broadcasts)
     return None if is_broadcast else route["queue"]

@@ -15,9 +15,10 @@ django.setup()
 
 from django.core.management import CommandError, call_command  # noqa: E402
 from django.db import connection, transaction  # noqa: E402
-from store.operations import charge, export, send  # noqa: E402
+from store.operations import app, charge, export, send  # noqa: E402
 
 from operations import testing  # noqa: E402
+from operations.celery.tasks import declaration  # noqa: E402
 from operations.models import Operation, ReplayRun  # noqa: E402
 from operations.selection import run_progress  # noqa: E402
 
@@ -25,6 +26,7 @@ SEED, SCENES = 53, 70
 CUSTOMERS, TENANTS = (1, 2, 100, 101), ("acme", "globex")
 PACE = "--rate=1000 --canary=0"
 run_progress.SECONDS, run_progress.QUEUED = 120, 200
+declaration.declare_all(app.tasks)  # as a worker does, so that runs know celery.map
 
 
 def command(line):
