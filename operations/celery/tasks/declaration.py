@@ -245,7 +245,7 @@ def _copied(task: Any) -> set[str]:
     names = set(options.get("personal", ()))
     for option in ("resource", "unique", "rate_key"):
         names |= names_in(options.get(option, ""))
-    for target in options.get("invalidates", ()):
+    for target in option_types.read("invalidates", options.get("invalidates", ())):
         names |= target.fields
     own = names & {"id", "owner"}
     return names - (own - arguments.parameters(task).parameters.keys()) if own else names
