@@ -54,6 +54,8 @@ class Wanted:
                 self.values.append(Decimal(bare))
         elif isinstance(value, (str, bytes, *FROM_TEXT)):
             self.texts.add(bare := plain(value))
+            if not self.is_quoted and bare.lower() in ("true", "false"):  # a spreadsheet has FALSE
+                self.values.append(bare.lower() == "true")
             # Only ISO forms, so that a run selects what its preview did in another language.
             if _UUID.fullmatch(bare):
                 self.values.append(UUID(bare))

@@ -93,6 +93,12 @@ def test_several_values_are_refused_unless_a_call_has_that_text(task, text):
     assert "cancel: 1" in preview(f"shop={text}")
 
 
+def test_false_is_found_in_upper_case_unless_it_is_quoted(task):
+    task(ship).delay("post", False)
+    assert "cancel: 1" in preview("shop=FALSE")
+    assert "cancel: 0" in preview('shop="FALSE"')
+
+
 def test_calls_that_leave_out_the_argument_are_counted(task):
     shipping = task(ship)
     shipping.delay("its arguments will be erased", 1, 1)
