@@ -97,7 +97,7 @@ def test_a_run_that_succeeded_with_a_wrong_result(shop, page):
     count(shop, 8, "price_order", "done")
     assert shop.do("print(Operation.objects.filter(kind__endswith='ship_order').count())") == "5"
     show_calls(page, "price_order", "Done")
-    click(page, "shop.tasks.price_order")
+    page.locator("#result_list").get_by_role("link", name="shop.tasks.price_order").first.click()
     says(page, "It repeats", "Wrong prices")
 
 

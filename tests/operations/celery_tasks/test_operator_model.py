@@ -333,7 +333,7 @@ def test_the_table_does_what_the_list_does(app, seed):
 
 #: By the model's complaint: what is replaced.
 _CONTROLS = {
-    "the pauses differ": (pause_set.PauseSet, "has", lambda *_: False),
+    "the pauses differ": (pause_set.PauseSet, "expire", lambda *_: None),
     "the preview differs": (loops, "over", lambda _: Q(pk=None)),
 }
 
