@@ -218,3 +218,7 @@ def test_the_check_leaves_a_kind_alone_that_depends_on_the_request(site):
 def test_the_check_warns_of_a_serializer_that_an_operation_ignores(site):
     site.serve(Operations().declare()(restock), serializer_class=serializers.Serializer)
     assert "no effect" in only_message(site, "operations.W041")
+
+
+def test_the_views_of_the_example_project_pass_the_check(db):
+    assert checks.run_checks(tags=[checks.Tags.urls]) == []
