@@ -386,6 +386,7 @@ class Submission:
             queue=self.queue,
             canvas=json.dumps(self.canvas) if self.canvas else None,
             has_rate=bool(kind.rate),
+            expects_new_key=bool(self.fingerprint),  # only a task's endpoint sets it
             can_be_refused=self.can_be_refused,
         )
 

@@ -10,7 +10,7 @@ from typing import Any
 from django.db import connection
 
 from operations.database import Row, execute, fetch_all, fetch_one
-from operations.states import new_rows
+from operations.states import new_rows, plain_calls
 from operations.states.bookmarks import FIRST_SEQ
 from operations.states.next_up import TENANT, wake_on_commit
 from operations.states.shared_sql import (
@@ -165,8 +165,24 @@ ACCEPT_NOW = f"WITH admitted AS ({_ADMITTED}) {_INSERT_NOW.format('admitted')}"
 ACCEPT_NOW_BY_KEY = f"""
 WITH admitted AS ({_ADMITTED}), record AS ({_RECORD}) {_INSERT_NOW.format("record")}
 """
+#: The same for a Celery call that is sent at once. It inserts nothing if the kind has a control.
+_INSERT_SENT = new_rows.insert(
+    **_SINGLE,
+    **new_rows.defaults("run_after", "asleep", "expires_at", "unique_key", "canvas"),
+    not_before=new_rows.NOW,
+    sent_at=new_rows.NOW,
+    due_at=f"{new_rows.NOW} + %(lost_after)s * interval '1 second'",
+    deployment="%(deployment)s::text",
+    queue="%(queue)s::text",
+)
+ACCEPT_SENT_BY_KEY = f"""
+WITH admitted AS (
+    SELECT %(kind)s::text AS kind WHERE {plain_calls.has_no_control("%(kind)s")}
+), record AS ({_RECORD})
+{_INSERT_SENT} FROM record RETURNING {VISIBLE_COLUMNS}, true AS sent
+"""
 #: The parameters that only ``ACCEPT`` knows.
-_OPTIONS = ("at", "delay", "deadline", "lifetime", "debounce", "unique_key", "queue", "canvas")
+_OPTIONS = ("at", "delay", "deadline", "lifetime", "debounce", "unique_key", "canvas")
 
 #: The weakest lock. Until the caller commits, it keeps the handler from starting, which must see
 #: what the caller has changed. Other callers, claims and the dispatcher do not wait for it.
@@ -255,6 +271,7 @@ def accept(
     expires: timedelta | datetime | None = None,
     debounce: timedelta | None = None,
     max_delay: timedelta | None = None,
+    expects_new_key: bool = False,
     **columns: Any,
 ) -> dict[str, Any] | None:
     """Insert an operation and the record of its key, or neither.
@@ -263,6 +280,8 @@ def accept(
     :param send: the operation needs a message of its own, which the caller publishes now
     :param unique_key: counts only without ``key``, since an operation has at most one record
     :param debounce: counts only where ``unique_key`` does
+    :param expects_new_key: the caller has just looked for the key, so it pays to try a statement
+        that is quicker to plan
     :param columns: the statement's other parameters
     :returns: the operation, with ``sent`` if the caller must publish it; or the waiting one with
         this ``unique_key``; or None if the key is known or the kind refuses, see :func:`refusal`
@@ -295,7 +314,12 @@ def accept(
         "can_send": send,
         "lost_after": conf.SEKALI_LOST_MESSAGE_AGE,
     }
-    if not send and all(parameters[name] is None for name in _OPTIONS):
+    has_options = any(parameters[name] is not None for name in _OPTIONS)
+    is_limited = parameters["resource"] or parameters["has_rate"]
+    if expects_new_key and send and not (has_options or is_limited):
+        row = fetch_one(ACCEPT_SENT_BY_KEY, parameters, prepared=True)
+        return row or fetch_one(ACCEPT, parameters, prepared=True)
+    if not (send or has_options) and parameters["queue"] is None:
         return fetch_one(ACCEPT_NOW_BY_KEY if key else ACCEPT_NOW, parameters, prepared=True)
     if key or unique_key is None:
         return fetch_one(ACCEPT, parameters, prepared=True)

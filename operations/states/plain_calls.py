@@ -27,6 +27,16 @@ _TYPES = {
 }
 
 
+def has_no_control(kinds: str) -> str:
+    """Return the condition that no operator's control may refuse or hold back these kinds."""
+    return f"""NOT EXISTS (
+    SELECT FROM operations_kindcontrol AS control WHERE control.kind = {kinds} AND (
+        NOT accepting OR shed_until > statement_timestamp()
+        OR rate IS NOT NULL OR max_running IS NOT NULL
+    )
+)"""
+
+
 def _insert(value: str, *, source: str, kinds: str) -> str:
     """Return the statement that inserts calls, unless one of their kinds has a control.
 
@@ -50,12 +60,7 @@ def _insert(value: str, *, source: str, kinds: str) -> str:
     )
     return f"""
 {insert}
-{source} WHERE NOT EXISTS (
-    SELECT FROM operations_kindcontrol AS control WHERE control.kind = {kinds} AND (
-        NOT accepting OR shed_until > statement_timestamp()
-        OR rate IS NOT NULL OR max_running IS NOT NULL
-    )
-)
+{source} WHERE {has_no_control(kinds)}
 RETURNING created_at
 """
 

@@ -1,0 +1,47 @@
+"""The quicker statement for the call of an endpoint stores what the general one stores."""
+
+import uuid
+from datetime import datetime, timedelta
+
+import pytest
+
+from operations.models import KindControl, Operation
+from operations.states import acceptance
+
+pytestmark = pytest.mark.usefixtures("db")
+KIND = "celery:export"
+
+
+def stored(key, **options):
+    """Accept a call, and return its row with relative times; None if nothing was inserted."""
+    columns = {"id": uuid.uuid4(), "kind": KIND, "resource": "", "payload_revision": 1}
+    columns |= {"fingerprint": "f", "fingerprint_version": 2, "retention": timedelta(days=1)}
+    columns |= {"queue": "exports", "deployment": "here", "send": True, **options}
+    accepted = acceptance.accept(owner=None, key=key, payload={}, precondition=None, **columns)
+    if accepted is None:
+        return None
+    row = Operation.objects.values().get(pk=accepted["id"]) | {"sent": accepted["sent"]}
+    return {
+        name: value - row["created_at"] if isinstance(value, datetime) else value
+        for name, value in row.items()
+        if name not in ("id", "seq")
+    }
+
+
+@pytest.mark.parametrize(
+    ("control", "options", "is_sent"),
+    [
+        ({}, {}, True),
+        ({}, {"has_rate": True}, False),
+        ({}, {"run_after": timedelta(hours=1)}, False),
+        ({"max_running": 1}, {}, False),
+        ({"accepting": False}, {}, None),
+    ],
+)
+def test_both_statements_agree_behind_a_waiting_call(control, options, is_sent):
+    stored("waiting", send=False)
+    KindControl.objects.create(kind=KIND, **control)
+    row = stored("expected", expects_new_key=True, **options)
+    assert row == stored("general", **options)
+    assert (row and row["sent"]) is is_sent
+    assert stored("expected", expects_new_key=True, **options) is None
