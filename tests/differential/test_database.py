@@ -289,6 +289,8 @@ def test_a_child_that_cannot_connect_does_not_stop_the_others(new_service, broke
     shop.env |= {"REFUSED_PORT": str(CLOSED_PORT), "PATIENCE": "1"}
     shop.allow(CLOSED_PORT)
     worker = shop.worker("-c 3")
+    shop.runs(199)
+    shop.open_gate()  # an idle pool may give the last call to the same child every time
     assert shop.endings() == ["done"] * 200 * is_durable
     assert len(shop.runs(200)) == 200
     assert ("attempt_interrupted" in worker.output()) is is_durable

@@ -5,6 +5,7 @@ import json
 import logging
 import os
 import sys
+import threading
 import time
 from pathlib import Path
 
@@ -62,6 +63,10 @@ def wait(text, *, connects=False):
     if connects:
         connection.ensure_connection()
     note(text)
+    _wait_for_gate()
+
+
+def _wait_for_gate():
     while not Path(OPTIONS["directory"], "gate").exists():
         time.sleep(0.05)
 
@@ -78,8 +83,14 @@ def note_priority(self, text):
 
 @signals.worker_process_init.connect
 def _refuse_first_child(**_):
-    """With ``REFUSED_PORT``, one child of the pool finds no database."""
+    """With ``REFUSED_PORT``, one child of the pool finds no database until the gate opens."""
+
+    def restore(usual_port):
+        _wait_for_gate()
+        os.environ["PGPORT"] = usual_port
+
     if (port := os.environ.get("REFUSED_PORT")) and current_process().index == 0:
+        threading.Thread(target=restore, args=[os.environ["PGPORT"]], daemon=True).start()
         os.environ["PGPORT"] = port
 
 
