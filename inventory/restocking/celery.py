@@ -17,6 +17,8 @@ from sekali.conf import conf
 def _configuration() -> dict[str, Any]:
     """Use the shop's broker, with its TLS and sentinels, and the shop's logging."""
     of_shop = defaults(conf, prefix="restocking.")
+    # A stock worker sends these options to Flower, so they must be JSON.
+    of_shop["broker_transport_options"].get("sentinel_kwargs", {}).pop("retry", None)
     return {
         **{name: value for name, value in of_shop.items() if name.startswith("broker_")},
         # Celery prefers $BROKER_URL to ``broker_url``, although kombu may not know its form.

@@ -5,9 +5,10 @@ from contextlib import closing
 
 import pytest
 
+from deploy.local import platform_commands
 from operations.controls import workers
 from tests.inventory.restocking import Manager, add_restocking_worker
-from tests.lab.waiting import wait_until
+from tests.lab.waiting import PATIENCE, wait_until
 from tests.sandbox.controls import SandboxControls
 
 EXTRA_TASKS = """
@@ -38,10 +39,12 @@ def test_a_durable_task_of_an_extra_app_keeps_its_queue(stack, tmp_path):
 
 @pytest.mark.full
 def test_missing_pieces_are_ordered_once_and_only_by_those_who_may(stack):
-    stack.env["RESTOCKING"] = "1"
+    stack.env |= {"RESTOCKING": "1", "WORKER_REMOTE_CONTROL": "1"}
     tokens = json.loads(stack.manage("demo"))
     stack.start(workers=0, dispatchers=0)
     add_restocking_worker(stack)
+    stats = platform_commands.celery(stack.env, "inspect", "stats")  # as Flower asks
+    wait_until(lambda: "max-concurrency" in stack.lab.launcher.run(stats, PATIENCE).stdout)
     with (
         Manager(stack, tokens["USER_TOKEN"]) as manager,
         Manager(stack, tokens["OTHER_TOKEN"]) as customer,
