@@ -113,8 +113,6 @@ def represent_all(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
         if one["id"] in task_ids:
             one["task_id"] = task_ids[one["id"]]
             one["result"] = without_markers(one["result"])
-            if progress := one["progress"]:  # its member "celery" is for ``AsyncResult``
-                one["progress"] = {name: progress[name] for name in progress if name != "celery"}
     return shown
 
 

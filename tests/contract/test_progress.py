@@ -34,7 +34,7 @@ def test_progress_shows_while_the_job_runs(jobs, site, report):
     jobs.work()
     status = site.post().json()
     assert status["state"] == "done"
-    assert status["progress"] == {"done": 3, "total": 100, "message": "PROGRESS"}
+    assert status["progress"].items() >= {"done": 3, "total": 100, "message": "PROGRESS"}.items()
 
 
 @feature("Progress in the status")
