@@ -17,19 +17,18 @@ from operations.models import AuditEntry
 from operations.selection.letter_filter import LARGEST_ID
 from operations.selection.run_again import REPEAT
 
-#: The entries that a run has made, one for each call or dead letter.
-_BY_A_RUN = Q(after__isnull=False, after__has_key="run") & (
+#: The entries that a bulk action has made, one for each call or dead letter.
+_IS_PART = Q(after__isnull=False, after__has_any_keys=["run", "part_of"]) & (
     Q(action__startswith="operation.") | Q(action__startswith="letter.")
 )
 
 
 class AuditSearchForm(SearchForm):
     run = forms.IntegerField(
-        label="Bulk action",
-        required=False,
-        min_value=1,
-        max_value=LARGEST_ID,
-        widget=forms.TextInput,
+        label="Run", required=False, min_value=1, max_value=LARGEST_ID, widget=forms.TextInput
+    )
+    part_of = forms.IntegerField(
+        required=False, min_value=1, max_value=LARGEST_ID, widget=forms.HiddenInput
     )
 
 
@@ -43,14 +42,16 @@ class AuditEntryAdmin(ReadOnlyAdmin):
     ordering = ("-pk",)
 
     def filter_rows(self, request: HttpRequest, rows: Any, values: dict[str, Any]) -> Any:
-        """The start of a run stands for all that it has done, except in a search or a filter."""
+        """One entry stands for all that a bulk action has done, except in a search or a filter."""
+        # A call that has run again has a second entry, about its repeat.
+        parts = rows.filter(_IS_PART).exclude(action=REPEAT)
         if values["run"]:
             about_run = AuditEntry.objects.filter(subject=f"run:{values['run']}")
             start = min(about_run.values_list("pk", flat=True), default=0)
-            # A call that has run again has a second entry, about its repeat.
-            made = rows.filter(_BY_A_RUN, pk__gt=start, after__run=values["run"])
-            return made.exclude(action=REPEAT)
-        return rows if values["q"] or "action" in request.GET else rows.exclude(_BY_A_RUN)
+            return parts.filter(pk__gt=start, after__run=values["run"])
+        if values["part_of"]:
+            return parts.filter(pk__gt=values["part_of"], after__part_of=values["part_of"])
+        return rows if values["q"] or "action" in request.GET else rows.exclude(_IS_PART)
 
     def decision(self, entry: AuditEntry) -> str:
         text = sentence(entry)
@@ -59,6 +60,12 @@ class AuditEntryAdmin(ReadOnlyAdmin):
         elif letter := re.fullmatch("letter:([0-9]+)", entry.subject):
             text = link("deadletter", letter[1], text)
         elif entry.action == "run.start" and (run := re.fullmatch("run:([0-9]+)", entry.subject)):
-            calls = reverse("admin:operations_auditentry_changelist", query={"run": run[1]})
-            text = format_html('{} <a href="{}">Show its calls</a>', text, calls)
+            text = _with_calls(text, run=run[1])
+        elif entry.action.startswith("selection."):
+            text = _with_calls(text, part_of=entry.pk)
         return format_html('<div class="message">{}</div>', text)
+
+
+def _with_calls(text: str, **query: Any) -> str:
+    calls = reverse("admin:operations_auditentry_changelist", query=query)
+    return format_html('{} <a href="{}">Show its calls</a>', text, calls)

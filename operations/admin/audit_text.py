@@ -103,6 +103,7 @@ def _deed(
 def _with_changes(done: str, subject: str, before: dict[str, Any], after: dict[str, Any]) -> str:
     changed = {name: value for name, value in after.items() if value != before.get(name)}
     changed.pop("state", None)  # the verb says that
+    changed.pop("part_of", None)
     deeds = []
     if "paused" in changed:
         deeds.append(f"{'paused' if changed.pop('paused') else 'resumed'} {subject}")

@@ -39,7 +39,7 @@ from operations.admin.timeline import timeline
 from operations.celery.calls.finding import in_canvas_with
 from operations.celery.tasks.describing import HOW_TO_KEEP, Call, arguments_line, erases_arguments
 from operations.choices import BulkAction, LetterState, Outcome, RunAction, State
-from operations.controls import kind_names
+from operations.controls import audit, kind_names
 from operations.controls.filter_remarks import remarks
 from operations.controls.operation_conditions import STATES, UNFINISHED, time_of
 from operations.dead_letters import effects
@@ -437,24 +437,32 @@ def _replay_of(request: HttpRequest, dead: QuerySet[Any]) -> HttpResponse | None
 
 
 def _batches(
-    request: HttpRequest, rows: QuerySet[Any], shown_at: datetime, size: int
-) -> Iterator[list[uuid.UUID]]:
-    """The ids of what the operator saw, for as long as an action may take."""
+    request: HttpRequest,
+    rows: QuerySet[Any],
+    action: str,
+    reason: str,
+    shown_at: datetime,
+    size: int,
+) -> Iterator[tuple[list[uuid.UUID], audit.Author]]:
+    """The ids of what the operator saw, with their author, for as long as an action may take."""
     deadline = time.monotonic() + ACTION_TIME
     ids = list(rows.filter(created_at__lte=shown_at).order_by().values_list("pk", flat=True))
+    author = author_of(request)
+    if len(ids) > 1:
+        author = audit.record_selection(author, action, len(ids), reason=reason)
     for start in range(0, len(ids), size):
         if start and time.monotonic() > deadline:
             messages.warning(request, f"{len(ids) - start:,} are left. Repeat the action for them.")
             return
-        yield ids[start : start + size]
+        yield ids[start : start + size], author
 
 
 def _apply(
     request: HttpRequest, rows: QuerySet[Any], action: str, reason: str, shown_at: datetime
 ) -> None:
     total = sum(
-        interventions.apply(action, ids, author_of(request), reason)
-        for ids in _batches(request, rows, shown_at, BATCH)
+        interventions.apply(action, ids, author, reason)
+        for ids, author in _batches(request, rows, action, reason, shown_at, BATCH)
     )
     messages.success(request, f"Applied to {total:,} call{pluralize(total)}.")
 
@@ -463,9 +471,9 @@ def _run_again(
     request: HttpRequest, rows: QuerySet[Any], successes: bool, reason: str, shown_at: datetime
 ) -> HttpResponse | None:
     new, obstacles = [], Counter[str]()
-    for (id,) in _batches(request, rows, shown_at, 1):
+    for (id,), author in _batches(request, rows, "run_again", reason, shown_at, 1):
         try:
-            new.append(run_again.run_again(id, author_of(request), reason, successes=successes))
+            new.append(run_again.run_again(id, author, reason, successes=successes))
         except interventions.NotPossible as error:
             obstacles[str(error)] += 1
     for why, count in obstacles.most_common(10):

@@ -5,9 +5,10 @@ Entries never change. Pruning deletes them after ``SEKALI_AUDIT_RETENTION``, a y
 
 import json
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
+from operations.models import AuditEntry
 from sekali.database import sql_cursor
 
 #: ``bulk_create()`` would be a large part of the cost of a bulk cancel.
@@ -24,11 +25,13 @@ class Author:
 
     :param user: primary key; None at the command line
     :param run: the run that acts for this person. Its entries have its id in ``after``
+    :param part_of: likewise, the entry from :func:`record_selection` that stands for these
     """
 
     name: str
     user: int | None = None
     run: int | None = None
+    part_of: int | None = None
 
 
 def record(
@@ -47,6 +50,21 @@ def record(
     record_each(author, action, [subject], reason=reason, before=before, after=after)
 
 
+def record_selection(author: Author, action: str, count: int, *, reason: str) -> Author:
+    """Add the one entry for an action on several ticked calls, which needs no run.
+
+    :returns: the author for the entry of each call
+    """
+    entry = AuditEntry.objects.create(
+        author_id=author.user,
+        author_name=author.name[:200],
+        action=f"selection.{action}",
+        subject=f"{count:,} selected calls",
+        reason=reason.strip(),
+    )
+    return replace(author, part_of=entry.pk)
+
+
 def record_each(
     author: Author, action: str, subjects: Iterable[str], *, reason: str, **change: Any
 ) -> None:
@@ -59,9 +77,9 @@ def record_all(author: Author, entries: Iterable[dict[str, Any]], *, reason: str
     """Add entries that differ in more than their subject. Each has the arguments of a record."""
     if not reason.strip():
         raise ValueError("A decision needs a reason.")
-    if author.run is not None:
-        of_run = {"run": author.run}
-        entries = [entry | {"after": (entry.get("after") or {}) | of_run} for entry in entries]
+    if author.run or author.part_of:
+        link = {"run": author.run} if author.run else {"part_of": author.part_of}
+        entries = [entry | {"after": (entry.get("after") or {}) | link} for entry in entries]
     by = {"user": author.user, "name": author.name[:200], "reason": reason.strip()}
     with sql_cursor() as cursor:
         cursor.execute(_INSERT, {**by, "entries": json.dumps(list(entries))})

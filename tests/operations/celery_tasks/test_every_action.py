@@ -19,7 +19,7 @@ from operations.models import DeadLetter, Operation, ReplayRun
 from operations.selection import call_filter, runs
 from operations.selection.call_filter import Limits
 from tests.operations.admin.conftest import chief, staff
-from tests.operations.admin.test_operations import LIST, found
+from tests.operations.admin.test_operations import LIST, confirmation, found
 from tests.operations.celery_tasks.test_bulk_actions import (
     ADA,
     FAST,
@@ -284,3 +284,17 @@ def test_a_run_is_one_entry_of_the_audit_log_which_opens_to_its_calls(deliver, d
     cancelled = Operation.objects.filter(state="cancelled").earliest("seq")
     assert actions(f"{AUDIT}?q={cancelled.pk}") == ["operation.run_again", "operation.cancel"]
     assert chief.get(f"{AUDIT}?run=x").status_code == 400
+
+
+def test_an_action_on_ticked_calls_is_one_entry_too(export, chief):
+    export.delay(1), export.delay(2)
+    ids = list(Operation.objects.values_list("pk", flat=True))
+    for action in "cancel", "run_again":
+        confirmation(chief, action, *ids)()
+    page = chief.get(AUDIT)
+    assert "cancelled 2 selected calls." in page.text
+    links = re.findall(r'href="([^"]+)">Show its calls', page.text)
+    assert len(links) == page.context["cl"].result_count == 2
+    for link in links:
+        subjects = [entry.subject for entry in chief.get(link).context["cl"].result_list]
+        assert sorted(subjects) == sorted(f"operation:{id}" for id in ids)
