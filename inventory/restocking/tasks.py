@@ -17,6 +17,7 @@ from operations import DependencyError, Refused
     shared=False,
     autoretry_for=(DependencyError, LeaseHeld, LeaseLost, LeaseUnavailable),
     retry_backoff=1,
+    retry_backoff_max=30,
     retry_jitter=True,
     max_retries=10,
     sekali={
