@@ -3,6 +3,7 @@
 A project without such a view imports neither REST framework nor Celery for it.
 """
 
+import inspect
 from collections.abc import Iterator
 from functools import cached_property
 from typing import Any
@@ -47,9 +48,19 @@ def _views(
             continue
         cls: Any = getattr(entry.callback, "view_class", None)
         if hasattr(cls, "task_endpoint") and issubclass(cls, api.SubmitView):
+            if _prepares_itself(cls):
+                continue
             view = cls(**getattr(entry.callback, "view_initkwargs", {}))
             if _has_fixed_kind(view):
                 yield route, names.union(entry.default_args), view
+
+
+def _prepares_itself(cls: type) -> bool:
+    """Whether the view's own code runs first. It may set the kind, or need a migrated database."""
+    return any(
+        inspect.unwrap(getattr(cls, method)) is not inspect.unwrap(getattr(api.SubmitView, method))
+        for method in ("__init__", "setup", "dispatch", "initial")
+    )
 
 
 def _has_fixed_kind(view: "api.SubmitView") -> bool:

@@ -68,6 +68,14 @@ class SubmitView(ApiView):
     #: The throttles have not seen this request yet, because it may be a repeat.
     _awaits_throttles = False
 
+    def __init_subclass__(cls, **kwargs: Any) -> None:
+        super().__init_subclass__(**kwargs)
+        # The default above must not hide the serializer of a mixin that is listed after this class.
+        first = next(base for base in cls.__mro__ if "serializer_class" in vars(base))
+        hidden = getattr(super(), "serializer_class", None)
+        if first is SubmitView and hidden is not None:
+            cls.serializer_class = hidden
+
     def get_kind(self) -> Kind:
         """Return the kind that :attr:`kind` stands for."""
         given = self.kind

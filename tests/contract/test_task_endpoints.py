@@ -215,6 +215,25 @@ def test_the_check_leaves_a_kind_alone_that_depends_on_the_request(site):
     assert site.check() == []
 
 
+@pytest.mark.parametrize("method", ["__init__", "setup", "dispatch", "initial"])
+def test_the_check_leaves_a_view_alone_that_prepares_itself(site, method):
+    def choose_kind(*_, **__):
+        pytest.fail("This code may need the database, and checks run before migrate.")
+
+    site.serve("export.{format}", type("Export", (SubmitView,), {method: choose_kind}))
+    assert site.check() == []
+
+
+def test_the_serializer_class_of_a_later_mixin_is_not_hidden():
+    class Mixin:
+        serializer_class = serializers.Serializer
+
+    class Mixed(SubmitView, Mixin):
+        pass
+
+    assert Mixed.serializer_class is serializers.Serializer
+
+
 def test_the_check_warns_of_a_serializer_that_an_operation_ignores(site):
     site.serve(Operations().declare()(restock), serializer_class=serializers.Serializer)
     assert "no effect" in only_message(site, "operations.W041")
