@@ -107,11 +107,13 @@ def leased(
 def _kept(lease: Lease, job: jobs.Job) -> Iterator[Lease]:
     """Take the lease, and leave it to the job to release it after the commit or rollback."""
     # A decorator above ``@leased`` may call the function again, which must not wait for itself.
-    if lease.key not in job.kept_leases:
-        job.kept_leases[lease.key] = lease.__enter__()
-    held: Lease = job.kept_leases[lease.key]
-    yield held
-    held.check()
+    kept: Lease | None = job.kept_leases.get(lease.key)
+    if kept is None or not (kept.held or kept.lost):
+        kept = job.kept_leases[lease.key] = lease.__enter__()
+    yield kept
+    # The function may have released the lease itself, which is no loss.
+    if kept.lost:
+        kept.check()
 
 
 def _check_key(key: str, signature: inspect.Signature) -> None:

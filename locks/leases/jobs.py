@@ -25,7 +25,7 @@ class Job(Protocol):
 
     @property
     def owner_prefix(self) -> str:
-        """The start of the owner token of each lease that this attempt takes."""
+        """The hexadecimal digits that begin the owner token of each lease of this attempt."""
 
     def wait_if_own(self, key: str, holder: str, remaining: float) -> None:
         """Raise an error that makes the job wait, if ``holder`` is one of its earlier attempts."""

@@ -95,8 +95,11 @@ class Lease:
 
     def _new_state(self) -> LeaseState:
         # The owner is known before the first call, so that a repeated call changes nothing.
-        claim = Claim(self.key, self._named_owner or _new_owner(), self.ttl)
-        return LeaseState(claim, self._backend, self._on_lost and self._call_on_lost)
+        prefix = "" if self._named_owner else jobs.owner_prefix()
+        claim = Claim(self.key, self._named_owner or _new_owner(prefix), self.ttl)
+        state = LeaseState(claim, self._backend, self._on_lost and self._call_on_lost)
+        state.owner_prefix = prefix
+        return state
 
     @property
     def _state(self) -> LeaseState:
@@ -168,9 +171,10 @@ class Lease:
             if before.held:
                 raise LeaseHeld(f"The lease on {self.key!r} is held already.")
             # An object that outlives a job must not take the lease in that job's name.
-            fits = before.may_be_stored or _prefix_of(before) == _prefix_of(state)
+            fits = before.may_be_stored or before.owner_prefix == state.owner_prefix
             if fits and not before.released and (before is own or not before.lost):
                 state.claim = before.claim  # the store may have the lease under this owner
+                state.owner_prefix = before.owner_prefix
             state.lock = before.lock
             self._thread.state = self._latest = state
             return self._acquire()
@@ -341,9 +345,6 @@ class Lease:
         return f"<Lease {self.key!r} {self._state} owner={self.owner!r}>"
 
 
-def _new_owner() -> str:
-    return jobs.owner_prefix() + secrets.token_hex(16)
-
-
-def _prefix_of(state: LeaseState) -> str:
-    return state.claim.owner.rpartition("/")[0]
+def _new_owner(prefix: str) -> str:
+    """Return 32 hexadecimal digits. Projects store the token, so its form must not change."""
+    return prefix + secrets.token_hex(16)[len(prefix) :]

@@ -38,6 +38,8 @@ class LeaseState:
         self.backend = backend
         self.lock = threading.Lock()
         self.fence = 0
+        #: The start of the owner token, which stands for the attempt of a job that has made it.
+        self.owner_prefix = ""
         #: The holder has read the fence, and so is taken to guard its writes with it.
         self.is_fence_used = False
         #: The store's last answer, if another owner had the lease.

@@ -203,10 +203,10 @@ def _cause_of(error: BaseException, kind: Kind, *, is_retried: bool) -> tuple[Ca
 
 
 def _after_bug(claim: Claim, why: Failure) -> Retry | Dead:
-    # A lease's error that the job does not expect is retried like a bug, but is not counted as one.
-    earlier = claim.row.bugs if why.category == Category.BUG else tries_of(claim) - 1
-    may_retry = claim.kind.retries_bugs or earlier < conf.SEKALI_MAX_BUG_RETRIES
-    return _retry(claim, why) if may_retry else Dead(why)
+    """Retry an error that the job does not expect, which may also be the error of a lease."""
+    may_retry = claim.kind.retries_bugs or claim.row.bugs < conf.SEKALI_MAX_BUG_RETRIES
+    ending = _retry(claim, why) if may_retry else Dead(why)
+    return replace(ending, is_unexpected=True) if isinstance(ending, Retry) else ending
 
 
 def _retry(claim: Claim, why: Failure, at_least: float = 0) -> Retry | Dead:

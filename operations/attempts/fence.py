@@ -247,7 +247,7 @@ class FencedClaim:
         A task's ``autoretry_for`` could not see ``LeaseLost`` any more, so the call waits instead.
         """
         for lease in self.kept_leases.values():
-            if not lease.held:
+            if lease.lost:
                 why = f"The lease on {lease.key} was lost before the commit."
                 raise NotReady(conf.SEKALI_PARK_DELAY, why)
 

@@ -1,5 +1,6 @@
 """An attempt as the project's own leases see it; see :class:`locks.leases.jobs.Job`."""
 
+import hashlib
 from collections.abc import Mapping
 from typing import Any
 
@@ -39,11 +40,15 @@ class RunningJob:
 
     @property
     def owner_prefix(self) -> str:
-        return f"{self.claim.id}/{self.claim.epoch}/"
+        return f"{self._call_prefix}{self.claim.epoch % 16**6:06x}"
+
+    @property
+    def _call_prefix(self) -> str:
+        return hashlib.sha256(self.claim.id.bytes).hexdigest()[:12]
 
     def wait_if_own(self, key: str, holder: str, remaining: float) -> None:
         # The old lease is not taken away, because its worker may only have lost the database.
-        if holder.startswith(f"{self.claim.id}/") and not holder.startswith(self.owner_prefix):
+        if holder.startswith(self._call_prefix) and not holder.startswith(self.owner_prefix):
             why = f"An earlier attempt at this call still holds the lease on {key}."
             raise NotReady(remaining + MARGIN, why)
 
@@ -63,6 +68,8 @@ class RunningJob:
                     replacements[id(value)] = fresh[name]
                 else:
                     fresh[name] = value
+            for removed in fresh.keys() - stale.keys():
+                del fresh[removed]
         self.claim.payload = fresh
         return (
             tuple(replacements.get(id(value), value) for value in args),

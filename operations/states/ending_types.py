@@ -55,6 +55,8 @@ class Retry:
 
     failure: Failure
     delay: float
+    #: It counts towards ``SEKALI_MAX_BUG_RETRIES``, whatever the category of its failure.
+    is_unexpected: bool = False
 
 
 @dataclass(frozen=True)

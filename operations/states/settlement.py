@@ -207,7 +207,7 @@ def _ending_parameters(ending: Done | Refusal | Retry | Dead) -> dict[str, Any]:
                 "outcome": Outcome.RETRY,
                 "ended": False,
                 "delay": float(delay),
-                "bug": int(failure.category == Category.BUG),
+                "bug": int(ending.is_unexpected or failure.category == Category.BUG),
                 **failure_parameters(failure),
             }
         case Dead(failure):

@@ -1,3 +1,4 @@
+import re
 from contextlib import nullcontext, suppress
 from functools import wraps
 
@@ -162,3 +163,27 @@ def test_a_lease_of_the_same_attempt_is_no_reason_to_wait(jobs):
             pass
 
     assert jobs.attempt(jobs.call(nested)).history.get().error_type == "LeaseHeld"
+
+
+@feature(WAITS)
+def test_the_owner_token_has_the_same_form_as_outside_a_job(jobs):
+    @jobs.declare()
+    def owners():
+        return [Lease("a", ttl=600).owner for _ in range(2)]
+
+    first, second = jobs.attempt(jobs.call(owners)).result
+    assert re.fullmatch("[0-9a-f]{32}", first)
+    assert first != second
+
+
+@feature(COVERS)
+def test_a_function_that_releases_its_lease_itself_commits(jobs):
+    @jobs.declare(atomic=True)
+    @leased("a", ttl=600)
+    def write(*, lease):
+        Counter.objects.create(name="a")
+        lease.release()
+        return held()
+
+    row = jobs.attempt(jobs.call(write))
+    assert (row.state, row.result, Counter.objects.count()) == ("done", [], 1)

@@ -1,6 +1,7 @@
 """An operation under ``@leased`` gets its rows as the previous holder has left them."""
 
 from dataclasses import dataclass
+from functools import wraps
 
 import pytest
 from django.db.models import F
@@ -92,3 +93,24 @@ def test_on_failure_is_a_jobs_function_too(counter, broker):
     refuse.enqueue(counter)
     drain()
     assert seen == [2]
+
+
+def test_a_field_that_a_decorator_has_removed_stays_removed(counter, broker):
+    class Signed(CounterInput):
+        signature = serializers.CharField()
+
+    def without_signature(function):
+        @wraps(function)
+        def run(claim, data):
+            del data["signature"]
+            return function(claim, data)
+
+        return run
+
+    @operation("t.read", serializer=Signed)
+    @without_signature
+    @leased("counter", ttl=600)
+    def read(claim, data):
+        return list(data)
+
+    assert result_of(read.enqueue(counter=counter.pk, signature="x")) == ["counter"]
