@@ -338,9 +338,10 @@ class OperationAdmin(ReadOnlyAdmin):
             "a compensation. "
         )
         of_tasks = (
-            "A Celery task that waits will not run. Cancelling does not stop one that is running: "
-            "it runs to its end, and is not retried. The rest of its chain does not start. "
-            "To stop it, use Terminate on its page. "
+            "A Celery task that waits will not run. Cancelling does not stop one that is running, "
+            "unless it has steps or calls check_cancelled(). What it has done stays, and it is "
+            "not retried. The rest of its chain does not start. "
+            "To stop it at once, use Terminate on its page. "
         )
         texts = [of_tasks if sort == "task" else of_operations for sort in sorted(_sorts())]
         text = f"{''.join(texts)}This cannot be undone."

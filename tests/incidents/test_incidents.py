@@ -174,7 +174,7 @@ def test_a_task_that_hangs(shop, page):
     says(page, "It may hang")
     look(page, "hang")
     click(page, "Cancel")
-    says(page, "does not stop one that is running")
+    says(page, "does not stop one that is running, unless it has steps")
     page.go_back()
     click(page, "Terminate")
     page.get_by_label("Reason").fill("The supplier never responds")

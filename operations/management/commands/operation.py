@@ -141,7 +141,10 @@ def _after_cancel(operation: Operation) -> str:
     if Call.of(operation) and operation.state == State.RUNNING:
         why = terminating.obstacle(operation)
         advice = f"It cannot be terminated. {why}" if why else "--terminate stops it."
-        return f"{operation.pk} keeps running, but will not be retried. {advice}"
+        return (
+            f"{operation.pk} keeps running, but will not be retried. If it has steps or calls "
+            f"check_cancelled(), it stops there. {advice}"
+        )
     return f"{operation.pk} is cancelled, or will stop at its next step."
 
 

@@ -219,6 +219,19 @@ def test_during_an_outage_each_beat_sends_its_call(app, broker):
     assert (len(take(app)), Operation.objects.count()) == (2, 0)
 
 
+def test_a_tick_that_a_task_with_steps_misses_in_an_outage_is_reported(app, broker):
+    @app.task(name="shop.nightly_import", sekali={"steps": True}, shared=False)
+    def nightly_import():
+        pass
+
+    broker.flush()
+    with mock.patch.object(Submission, "accept", side_effect=DatabaseUnavailable):
+        diary = start_beat(app, YEARLY, YEAR, task=nightly_import.name)
+    diary.write()
+    assert (len(take(app)), Operation.objects.count()) == (0, 0)
+    assert BeatEntry.objects.get().error == "DatabaseUnavailable"
+
+
 @pytest.mark.parametrize("day", [(3, 29), (10, 25), (6, 1)], ids=["spring", "autumn", "summer"])
 @pytest.mark.parametrize("when", [{"minute": "*/20"}, {"minute": 30, "hour": 2}, 1700])
 def test_two_beats_agree_and_miss_no_call_also_when_the_clocks_change(app, when, day):
