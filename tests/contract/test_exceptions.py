@@ -83,6 +83,42 @@ def test_refused_is_final_and_the_call_can_be_run_again(jobs):
     assert (seen, DeadLetter.objects.count()) == (["tea", "tea"], 0)
 
 
+def hours_until_retry(row):
+    assert (row.state, row.attempts) == ("pending", 1)
+    return round((row.due_at - row.started_at).total_seconds() / 3600)
+
+
+@feature("Retries and dead letters")
+@pytest.mark.parametrize("backoff", [{}, {"retry_backoff": 2}], ids=["default", "backoff"])
+def test_a_retry_waits_as_long_as_the_service_has_asked(jobs, backoff):
+    options = {"autoretry_for": (DependencyError,), "max_retries": 1} | backoff
+
+    @jobs.declare(for_operation=options, for_task=options)
+    def refund():
+        raise DependencyError("bank", "429", retry_after=3600)
+
+    row = jobs.attempt(jobs.call(refund))
+    assert hours_until_retry(row) == 1
+    testing.drain(skip_waits=True)
+    assert (fresh(row).state, fresh(row).attempts) == ("dead", 2)
+
+
+@feature("Retries and dead letters")
+@pytest.mark.parametrize("jobs", ["task"], indirect=True)
+@pytest.mark.parametrize(
+    ("default", "countdown", "hours"), [(5, None, 1), (7200, None, 2), (5, 60, 0)]
+)
+def test_retry_after_leaves_a_longer_or_chosen_delay_alone(jobs, default, countdown, hours):
+    @jobs.declare(for_task={"bind": True, "default_retry_delay": default})
+    def refund(self):
+        try:
+            raise DependencyError("bank", "429", retry_after=3600)
+        except DependencyError:
+            self.retry(countdown=countdown)
+
+    assert hours_until_retry(jobs.attempt(jobs.call(refund))) == hours
+
+
 @feature("Categories of failures")
 def test_attempts_and_letters_have_the_category_and_dependency_of_their_error(jobs):
     causes = [

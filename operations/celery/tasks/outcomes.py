@@ -5,8 +5,10 @@ a reported failure. ``caller.hooks`` installs these wrappers, and ``child.run_en
 notes into the ending of the attempt. A call that is not stored is left to Celery.
 """
 
+import sys
 from collections.abc import Callable
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any
 
 from celery import states
@@ -15,14 +17,14 @@ from celery.utils.time import maybe_iso8601, maybe_make_aware
 
 from operations.celery.tasks.running import Run, run_of
 from operations.celery.tasks.selection import has_steps
-from operations.errors import NotReady, Refused
+from operations.errors import DependencyError, NotReady, Refused
 
 _RETRY_PARAMETERS = ("args", "kwargs", "exc", "throw", "eta", "countdown", "max_retries")
 #: With any other argument, ``retry()`` changes the call.
 _SAME_CALL = frozenset(_RETRY_PARAMETERS) - {"args", "kwargs"}
 
 
-def retry(original: Callable[[], Any], task: Any, args: Any, options: Any) -> Any:
+def retry(original: partial[Any], task: Any, args: Any, options: Any) -> Any:
     """Wrap ``Task.retry()``. ``NotReady`` and ``Refused`` pass it, unless it changes the call."""
     run = run_of(task.request.id)
     if run is None:
@@ -40,6 +42,8 @@ def retry(original: Callable[[], Any], task: Any, args: Any, options: Any) -> An
             if throws:
                 raise as_retry
             return as_retry
+    if delay := _longer_delay_for_service(task, given):
+        original = partial(original.func, task, **given | {"countdown": delay, "eta": None})
     run.is_in_retry = True
     run.goes_on_after_retry = not throws
     try:
@@ -50,6 +54,23 @@ def retry(original: Callable[[], Any], task: Any, args: Any, options: Any) -> An
         raise
     finally:
         run.is_in_retry = run.goes_on_after_retry = False
+
+
+def _longer_delay_for_service(task: Any, given: dict[str, Any]) -> float | None:
+    """Return the error's ``retry_after`` if the task's backoff or default delay is shorter.
+
+    A task that handles the error itself keeps the ``countdown`` or ``eta`` that it has chosen.
+    """
+    error = given.get("exc") or sys.exception()
+    if not (isinstance(error, DependencyError) and error.retry_after):
+        return None
+    if given.get("countdown") is None and not given.get("eta"):
+        planned = task.default_retry_delay or 0
+    elif isinstance(error, tuple(getattr(task, "autoretry_for", ()))):
+        planned = _explicit_delay(task, given)
+    else:
+        return None
+    return error.retry_after if error.retry_after > planned else None
 
 
 def _check_retry_with_steps(run: Run, given: dict[str, Any]) -> None:
