@@ -471,22 +471,6 @@ def test_greenlets_do_not_time_out_while_they_wait_for_a_connection(shop, is_dur
     assert "Hard time" not in log()
 
 
-@pytest.mark.parametrize("is_durable", [True])
-def test_a_shutdown_gives_back_the_calls_that_have_lined_up_again(shop):
-    """Most greenlets get no connection within a tenth of their limit, and lose their slots."""
-    shop.env |= {"SEKALI_LOST_MESSAGE_AGE": "600", "SEKALI_CLAIM_TTL": "600"}
-    shop.call("for n in range(150): note.apply_async([str(n)], time_limit=20)")
-    shop.proxy.delay(0.2)
-    worker = shop.worker("-P gevent -c 50")
-    shop.runs(20)
-    os.kill(worker.pid, signal.SIGTERM)
-    shop.proxy.heal()
-    wait_until(lambda: not worker.is_running)
-    shop.worker()
-    assert shop.endings() == ["done"] * 150
-    assert len(shop.runs()) == 150
-
-
 def test_a_backlog_with_priorities_stays_in_the_lists_of_its_queue(shop, broker, is_durable):
     """Redis has a list for each priority, and a message that is put back may change its list."""
     shop.call("for n in range(50): wait.delay(str(n))", "wait.apply_async(['low'], priority=6)")

@@ -129,7 +129,7 @@ class StoredRequest:
         # It waits for a child now, so that ``terminate`` does not kill the one that it had.
         state.active_requests.discard(self)
         self.time_start, self._has_started = None, True
-        requeueing.start_again(consumer, self, partial(self._submit, consumer.pool, start))
+        requeueing.start_again(consumer, partial(self._submit, consumer.pool, start))
         return True
 
     def _submit(self, pool: Any, start: running.Start) -> Any:

@@ -34,11 +34,8 @@ LONGEST_HOLD = 5.0
 #: The header in which a copy keeps what the broker has said about the original.
 _ORIGINAL, _KEPT = "sekali_delivery_info", ("exchange", "routing_key", "redelivered")
 
-#: The requests that have come back from a pool without children, and wait for another slot.
-_waiting_for_slot: set[Any] = set()
 
-
-def start_again(consumer: Any, request: Any, submit: Callable[[], Any]) -> None:
+def start_again(consumer: Any, submit: Callable[[], Any]) -> None:
     """Pass a request that has just come back to the pool again, ahead of all others.
 
     :param submit: does so in Celery's way, and returns None if the request has been revoked
@@ -46,30 +43,13 @@ def start_again(consumer: Any, request: Any, submit: Callable[[], Any]) -> None:
     jobs = getattr(getattr(consumer.pool, "_pool", None), "outbound_buffer", None)
     if jobs is None:
         # Such a pool blocks until a slot is free, and this callback may be holding the last one.
-        _waiting_for_slot.add(request)
-        consumer.timer.call_after(0, partial(_submit_later, request, submit))
+        consumer.timer.call_after(0, submit)
     elif submit():
         # Prefork has already given the slot to the next request, but has not sent that to a child.
         # So this one goes ahead of it, and the next free slot makes up for the one too many.
         jobs.rotate(1)
         if not (slots := consumer.controller.semaphore).acquire(lambda: None):
             slots._waiting.rotate(1)
-
-
-def _submit_later(request: Any, submit: Callable[[], Any]) -> None:
-    submit()
-    _waiting_for_slot.discard(request)
-
-
-def give_back_waiting() -> None:
-    """At a shutdown, return the calls that :func:`start_again` has found no slot for.
-
-    Their messages are acknowledged and they may be claimed, so they would otherwise count as lost.
-    """
-    while _waiting_for_slot:
-        request = _waiting_for_slot.pop()
-        note_failed_claim(request.task.name, request.ticket)
-        put_back(request.task.app, request.message, request.ticket)
 
 
 def can_claim() -> bool:

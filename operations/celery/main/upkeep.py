@@ -21,7 +21,7 @@ from kombu.utils.objects import cached_property
 from operations.celery.caller import left_out, revoking
 from operations.celery.calls import receipts
 from operations.celery.calls.publishing import Ticket
-from operations.celery.main import requeueing, writes
+from operations.celery.main import writes
 from operations.celery.main.tickets import snapshot, tickets_of
 from operations.celery.tasks import declaration, own_connection, running, selection
 from operations.controls import pauses
@@ -100,7 +100,6 @@ class Upkeep(bootsteps.StartStopStep):
 
         The pool has stopped. A task whose ending is not stored now would run again.
         """
-        requeueing.give_back_waiting()
         give_up_at = time.monotonic() + SHUTDOWN_PATIENCE
         if count := len(writes.unstored_endings()):
             reason = "The worker exits when the database has taken the endings of its last tasks."
