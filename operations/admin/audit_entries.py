@@ -13,7 +13,8 @@ from django.utils.html import format_html
 from operations.admin.audit_text import sentence
 from operations.admin.pages import link
 from operations.admin.read_only import ReadOnlyAdmin, SearchForm
-from operations.models import AuditEntry
+from operations.diagnostics.figures import history
+from operations.models import AuditEntry, DeadLetter
 from operations.selection.letter_filter import LARGEST_ID
 from operations.selection.run_again import REPEAT
 
@@ -38,8 +39,19 @@ class AuditEntryAdmin(ReadOnlyAdmin):
     fields = ("decision", "reason", "at", "author", "action", "subject", "before", "after")
     list_filter = ("action",)
     filter_form = AuditSearchForm
-    search_fields = ("subject", "author_name", "reason")
+    search_fields = ("subject", "author_name", "reason", "after__selection", "after__filter")
     ordering = ("-pk",)
+
+    def get_search_results(self, request: HttpRequest, queryset: Any, search_term: str) -> Any:
+        """Also search by a Celery call's task id, which the lists show but no entry contains."""
+        found, may_repeat = super().get_search_results(request, queryset, search_term)
+        text = search_term.strip()
+        if text and (calls := history.find(text)):
+            letters = DeadLetter.objects.filter(operation__in=calls).values_list("pk", flat=True)
+            subjects = [f"operation:{call.pk}" for call in calls]
+            subjects += [f"letter:{id}" for id in letters]
+            found |= queryset.filter(subject__in=subjects)
+        return found, may_repeat
 
     def filter_rows(self, request: HttpRequest, rows: Any, values: dict[str, Any]) -> Any:
         """One entry stands for all that a bulk action has done, except in a search or a filter."""

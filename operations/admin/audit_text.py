@@ -140,7 +140,8 @@ def _text(value: Any) -> str:
             return ", ".join("=".join(map(str, pair)) for pair in value)
         case list():
             more = f" and {len(value) - 5:,} more" * (len(value) > 5)
-            return ", ".join(map(_text, value[:5])) + more
+            own_first = sorted(value, key=lambda each: kind_names.is_built_in(str(each)))
+            return ", ".join(map(_text, own_first[:5])) + more
         case float():
             return f"{value:g}"
     return kind_names.label(local_text(value))

@@ -14,6 +14,8 @@ from operations.kinds.value_text import parsed
 
 #: A remark counts at most this many calls.
 COUNTED = 10_000
+#: Goes with an empty result, which may be due to a pasted column or an address in another case.
+HOW_VALUES_MATCH = "Enter one whole value at a time. Upper and lower case must match."
 
 
 def remarks(
@@ -36,6 +38,8 @@ def remarks(
         ]
         if "," in text and parsed(text) is text:
             sentences.append(f"{name} is compared with one text that contains a comma.")
+        elif {"\n", "\t"} & set(text.strip()) and parsed(text) is text:
+            sentences.append(f"{name} is compared with one text, not with each line or cell of it.")
     return sentences
 
 

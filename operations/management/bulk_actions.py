@@ -36,6 +36,8 @@ LIMITS = Limits(seconds=60)
 FILTERS = ("where", "state", "since", "until", "queue", "scope")
 _NOT_WAITING = "No such call is waiting."
 _HOW_TO_GO_AHEAD = "Nothing was changed. To go ahead, add a --reason for the audit log."
+_SPARED = "Operations match too, and are left out. For those, repeat the command with --operations."
+_FOR_A_HINT = Limits(rows=1_000, seconds=2)
 _PACE = Pace()
 
 
@@ -98,6 +100,7 @@ class BulkActions:
         self.fits_only_operations = bool(operations and not tasks)
         has_filter = any(self.options[name] is not None for name in (*FILTERS, "group_by"))
         may_fall_back = self.is_again or (self.options["action"] == "waiting" and has_filter)
+        self.spared_kinds = operations if tasks and not self.options["operations"] else []
         if self.options["operations"] or (may_fall_back and self.options["pattern"] and not tasks):
             return operations
         return tasks
@@ -117,7 +120,16 @@ class BulkActions:
         if calls.where:
             selecting.write_remarks(self.command, remarks(calls.rows(), calls.kinds, calls.where))
 
+    def _mention_spared_operations(self) -> None:
+        """Say if the filter matches operations too, since ``'*'`` seems to include them."""
+        if not self.spared_kinds or self.options["id"] or self.options["json"]:
+            return
+        spared = replace(self.calls, kinds=tuple(self.spared_kinds))
+        if call_filter.find(spared.rows(), spared.where, _FOR_A_HINT, enough=1).ids:
+            self.err.write(_SPARED, str)
+
     def waiting(self) -> None:
+        self._mention_spared_operations()
         self._write_remarks()
         limit = self.limit or finding.LIMIT
         if self.options["group_by"] is not None:
@@ -186,6 +198,7 @@ class BulkActions:
             first = "" if self.is_again else f"{_NOT_WAITING} "
             raise CommandError(first + self._no_such_kind())
         pace = self._pace()
+        self._mention_spared_operations()
         if options["id"]:
             self._cancel_by_id()
         elif is_replay:

@@ -10,6 +10,7 @@ from django.core.management.base import BaseCommand, CommandError
 from operations.celery.calls.finding import find
 from operations.celery.tasks.describing import HOW_TO_KEEP, Call, arguments_line, erases_arguments
 from operations.controls import argument_values
+from operations.controls.filter_remarks import HOW_VALUES_MATCH
 from operations.controls.kind_names import is_task
 from operations.kinds import registry
 from operations.management.selecting import limit_of
@@ -55,7 +56,7 @@ def write(command: BaseCommand, value: str, options: dict[str, Any]) -> None:
             f"For older calls, add: --before {found.before}"
         )
     elif not calls:
-        notes.append("No call has this value in an argument that is not hidden.")
+        notes += ["No call has this value in an argument that is not hidden.", HOW_VALUES_MATCH]
     if not options["operations"] and not all(is_task(kind.name) for kind in registry.kinds()):
         notes.append("To search operations too, add: --operations")
     if erases_arguments():

@@ -1,0 +1,75 @@
+"""An operator acts on the calls of one tenant, and looks for that in the audit log later."""
+
+import pytest
+
+from operations import operation, testing
+from operations.controls.filter_remarks import HOW_VALUES_MATCH
+from operations.models import ReplayRun
+from tests.operations.admin.conftest import chief, staff
+from tests.operations.celery_tasks import declare
+from tests.operations.celery_tasks.test_console import command
+from tests.operations.dead_letters.dead import advance
+from tests.operations.dead_letters.pages import read
+
+__all__ = ["chief", "staff"]
+
+pytestmark = pytest.mark.usefixtures("database", "locks")
+AUDIT = "/admin/operations/auditentry/"
+
+
+@pytest.fixture
+def send(durable_app):
+    def send(to):
+        raise KeyError("total")
+
+    return declare(durable_app, send, name="mail.send")
+
+
+@pytest.mark.parametrize(
+    ("line", "is_mentioned"),
+    [
+        ("cancel * --scope=acme --reason=r", True),
+        ("cancel mail.* --where=to=ada", True),
+        ("waiting", True),
+        ("cancel * --scope=other", False),
+        ("cancel mail.* --where=to=bo", False),
+        ("cancel mail.send", False),
+        ("cancel * --operations", False),
+    ],
+)
+def test_operations_that_a_pattern_leaves_out_are_mentioned(send, line, is_mentioned):
+    @operation("mail.digest")
+    def digest(to: str) -> None:
+        pass
+
+    send.apply_async(["ada"], scope="acme")
+    digest.using(scope="acme").enqueue("ada")
+    assert ("Operations match too" in command("sekali_tasks", *line.split())) == is_mentioned
+
+
+def test_the_audit_log_finds_a_cancellation_by_task_id_and_by_tenant(send, chief):
+    cancelled = send.apply_async(["ada"], scope="acme")
+    spared = send.apply_async(["bo"], scope="globex")
+    command("sekali_tasks", "cancel", "*", "--scope=acme", "--reason=r")
+    assert "cancelled call" in read(chief, f"{AUDIT}?q={cancelled.id}%09")
+    page = read(chief, f"{AUDIT}?q=acme")
+    assert "to cancel calls (tasks: " in page
+    assert "(tasks: celery." not in page
+    for text in (spared.id, "globex"):
+        assert "Nothing matches" in read(chief, f"{AUDIT}?q={text}")
+
+
+def test_the_audit_log_finds_a_replay_by_task_id_and_by_tenant(send, chief):
+    dead = send.apply_async(["ada"], scope="acme")
+    testing.drain()
+    command("dead_letters", "replay", "--scope=acme", "--reason=r")
+    advance(ReplayRun.objects.get())
+    assert "to replay dead letters" in read(chief, f"{AUDIT}?q=acme")
+    assert "replayed dead letter" in read(chief, f"{AUDIT}?q={dead.id}")
+
+
+def test_an_empty_result_says_how_values_are_compared(send):
+    send.delay("Grace")
+    assert HOW_VALUES_MATCH in command("sekali_tasks", "find", "grace")
+    assert "each line" in command("sekali_tasks", "cancel", "mail.send", "--where=to=Grace\r\nBo")
+    assert "each line" not in command("sekali_tasks", "cancel", "mail.send", "--where=to=Grace\r\n")
