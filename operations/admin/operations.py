@@ -40,7 +40,7 @@ from operations.celery.calls.finding import in_canvas_with
 from operations.celery.tasks.describing import HOW_TO_KEEP, Call, arguments_line, erases_arguments
 from operations.choices import BulkAction, LetterState, Outcome, RunAction, State
 from operations.controls import audit, kind_names
-from operations.controls.filter_remarks import remarks
+from operations.controls.filter_remarks import HOW_VALUES_MATCH, remarks
 from operations.controls.operation_conditions import STATES, UNFINISHED, time_of
 from operations.dead_letters import effects
 from operations.dead_letters.access import CANCEL, RUN_AGAIN, VIEW_SENSITIVE
@@ -147,8 +147,11 @@ class OperationAdmin(ReadOnlyAdmin):
         changelist.by_argument = request.META.get(_BY_ARGUMENT)
         changelist.stopped_at = request.META.get(_STOPPED_AT)
         changelist.back_to = time_of(changelist.stopped_at)
-        changelist.remarks = request.META.get(_REMARKS)
+        changelist.remarks = request.META.get(_REMARKS, [])
         values = changelist.form.cleaned_data
+        is_by_value = values["q"] or values["where"] or values["scope"]
+        if is_by_value and not (changelist.result_count or values["state"]):
+            changelist.remarks = [*changelist.remarks, HOW_VALUES_MATCH]
         changelist.has_successes = values["state"] in ("", State.DONE)
         changelist.bulk_query = request.META[_BULK_QUERY] = bulk_pages.query_of(values)
         # With another filter, the list of all states can cancel those that are unfinished.

@@ -6,6 +6,7 @@ from operations import operation, testing
 from operations.controls.filter_remarks import HOW_VALUES_MATCH
 from operations.models import ReplayRun
 from tests.operations.admin.conftest import chief, staff
+from tests.operations.admin.test_operations import LIST
 from tests.operations.celery_tasks import declare
 from tests.operations.celery_tasks.test_console import command
 from tests.operations.dead_letters.dead import advance
@@ -68,8 +69,11 @@ def test_the_audit_log_finds_a_replay_by_task_id_and_by_tenant(send, chief):
     assert "replayed dead letter" in read(chief, f"{AUDIT}?q={dead.id}")
 
 
-def test_an_empty_result_says_how_values_are_compared(send):
+def test_an_empty_result_says_how_values_are_compared(send, chief):
     send.delay("Grace")
+    for query in ("q=grace", "where=to%3DGrace+Bo", "scope=acme+globex"):
+        assert HOW_VALUES_MATCH in read(chief, f"{LIST}?{query}")
+    assert HOW_VALUES_MATCH not in read(chief, f"{LIST}?q=Grace")
     assert HOW_VALUES_MATCH in command("sekali_tasks", "find", "grace")
     assert "each line" in command("sekali_tasks", "cancel", "mail.send", "--where=to=Grace\r\nBo")
     assert "each line" not in command("sekali_tasks", "cancel", "mail.send", "--where=to=Grace\r\n")
