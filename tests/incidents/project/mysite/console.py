@@ -3,6 +3,8 @@ from mysite.settings import INSTALLED_APPS
 
 needed = ["admin", "auth", "contenttypes", "sessions", "messages", "staticfiles"]
 INSTALLED_APPS = list(dict.fromkeys([*INSTALLED_APPS, *(f"django.contrib.{n}" for n in needed)]))
+if "whitenoise.runserver_nostatic" in INSTALLED_APPS:  # it stops runserver serving static files
+    INSTALLED_APPS.remove("whitenoise.runserver_nostatic")
 MIDDLEWARE = [
     "django.middleware.security.SecurityMiddleware",
     "django.contrib.sessions.middleware.SessionMiddleware",
