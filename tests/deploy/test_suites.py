@@ -9,6 +9,5 @@ def test_each_listed_file_exists():
 
 
 def test_each_listed_test_exists():
-    for test in suites.QUICK_TESTS:
-        file, name = test.split("::")
+    for file, name in suites.QUICK_TESTS.items():
         assert f"def {name}(" in (suites.TESTS / file).read_text()
