@@ -20,23 +20,7 @@ PROJECT = Path(__file__).parent / "compared"
 
 #: The start of a scene's first line, what may differ in that scene, and the reason in the words of
 #: ``docs/upgrading.md``. What differs is written as "step: path", and matched as a pattern.
-DIFFERENCES = [
-    ("", r"json\.(ready|oldest)$", "`ready` and `oldest` count every call that is due"),
-    ("", r"json\.examples\.arguments$", "Pages and previews print a text in quotes"),
-    ("kinds list", r"^doctor --json: .*\.action$", "`doctor` words its advice differently"),
-    ("kinds list", r'^sekali_tasks waiting "billing.\*" --json', "needs `--operations`"),
-    ('sekali_tasks cancel "billing.*" --reason', "", "needs `--operations`"),
-    ('sekali_tasks cancel mail.send --reason ""', "", "An empty `--reason` or `--for` is an error"),
-    ('kinds pause mail.send --for ""', "", "An empty `--reason` or `--for` is an error"),
-    ("sekali_tasks cancel mail.export --limit", "", "`--limit` limits `cancel` and `run-again`"),
-    ("sekali_tasks run-again mail.send --state dead", "", "`run-again --state dead` replays"),
-    ("kinds pause mail.export --for 1h", "pause", "`resume --all` ends only the pause"),
-    (
-        "sekali_tasks run mail.export --set customer_id=7 --set since",
-        r"operation\.(payload|result)",
-        "reads a value by its parameter's annotation",
-    ),
-]
+DIFFERENCES = []
 
 _ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|\b[0-9a-f]{32,}")
 _TIME = re.compile(r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d[\d:.+Z]*")
