@@ -371,7 +371,7 @@ CREATE UNIQUE INDEX operations_one_operation_per_scoped_key
     WHERE owner_id IS NULL;
 
 
--- Unused. The table stays for one release, since the dumps of 0.5.0 include it.
+-- Unused. The table must stay, because old dumps include it and would not load without it.
 CREATE TABLE operations_kindbookmark (
     kind varchar(100) NOT NULL,
     first_sent_at timestamptz NOT NULL,  -- That of the oldest message in the broker.
