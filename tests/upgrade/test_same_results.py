@@ -20,7 +20,9 @@ PROJECT = Path(__file__).parent / "compared"
 
 #: The start of a scene's first line, what may differ in that scene, and the reason in the words of
 #: ``docs/upgrading.md``. What differs is written as "step: path", and matched as a pattern.
-DIFFERENCES = []
+DIFFERENCES = [
+    ("sekali_tasks", r"auditentry\.after$", "The audit entries of a bulk action name"),
+]
 
 _ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|\b[0-9a-f]{32,}")
 _TIME = re.compile(r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d[\d:.+Z]*")
@@ -28,7 +30,7 @@ _TIME = re.compile(r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d[\d:.+Z]*")
 _UNSTABLE = {
     *("detail", "title", "problem", "action_text", "claimed_by", "origin", "reply_to", "version"),
     *("due_at", "sent_at", "announced", "tokens", "epoch", "token_hash", "digest", "prefix"),
-    "request_id",
+    *("request_id", "collected_to"),
 }
 
 

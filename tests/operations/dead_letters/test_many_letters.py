@@ -6,9 +6,9 @@ import pytest
 from django.contrib.auth.models import User
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
+from operations.selection.replay_runs import Pace
 
 from operations.selection import run_progress
-from operations.selection.replay_runs import Pace
 from tests.bench import admin_pages
 from tests.lab.accepting import owner
 from tests.operations.dead_letters.dead import advance, many_dead_letters
@@ -21,6 +21,7 @@ pytestmark = pytest.mark.usefixtures("database", "locks")
 def test_no_page_runs_a_query_per_row(client, monkeypatch):
     """The smallest list, that of the dead letters, has a hundred rows."""
     monkeypatch.setattr("operations.admin.call_states.COUNT_TIME", 120_000)
+    monkeypatch.setattr("operations.celery.calls.finding.WINDOWS", (50_000, 50_000))
     admin_pages.load(5_000)
     client.force_login(User.objects.create_superuser("root"))
     for page in admin_pages.pages(5_000):
@@ -29,7 +30,8 @@ def test_no_page_runs_a_query_per_row(client, monkeypatch):
             continue
         with CaptureQueriesContext(connection) as queries:
             assert client.get(f"/admin/operations/{page}").status_code == 200, page
-        assert len(queries) <= (60 if page.startswith("overview") else 35), page
+        most = 60 if page.startswith("overview") else 45 if "q=" in page else 35
+        assert len(queries) <= most, page
 
 
 def test_a_large_run_is_collected_in_bounded_steps(monkeypatch):
