@@ -1,7 +1,6 @@
 import pytest
 
-from operations.celery.child import claiming
-from tests.contract.jobs import Operations, Tasks
+from tests.contract.jobs import Operations, Tasks, act_as_child
 from tests.contract.site import Site
 from tests.operations.celery_tasks.conftest import _own_applications, durable_app  # noqa: F401
 
@@ -17,7 +16,6 @@ def site(database, cache_server, settings):
 def jobs(request, database, broker, locks, cache_server, monkeypatch):
     """Declares and runs jobs of one kind, with real commits and real servers."""
     if request.param == "task":
-        # A worker's child changes the logging of its process for good.
-        monkeypatch.setattr(claiming, "_collect_logs", lambda _: None)
+        act_as_child(monkeypatch)
         return Tasks(request.getfixturevalue("durable_app"))
     return Operations()

@@ -6,9 +6,10 @@ from operations import operation
 from operations.attempts import executor
 from operations.celery.calls.publishing import Ticket
 from operations.celery.child import claiming
-from operations.celery.tasks import declaration
+from operations.celery.tasks import declaration, own_connection
 from operations.models import Operation
 from operations.states import expiry, simulation
+from tests.lab.waiting import PATIENCE
 
 
 class Jobs:
@@ -94,6 +95,14 @@ class Tasks(Jobs):
         request = {"id": task_id, "sekali": ticket.header(), "delivery_info": {}}
         tracer = claiming._Tracer(task, build_tracer(task.name, task, app=self.app))
         tracer(task_id, (), {}, request)
+
+
+def act_as_child(monkeypatch):
+    """Prepare the test's process for making attempts with :class:`Tasks`."""
+    # A worker's child changes the logging of its process for good.
+    monkeypatch.setattr(claiming, "_collect_logs", lambda _: None)
+    # After a slow response, a child hands its call to the main process. A test has none.
+    monkeypatch.setattr(own_connection, "BRIEF", PATIENCE)
 
 
 def fresh(row):

@@ -146,6 +146,7 @@ def test_requests_are_accepted_while_the_broker_is_down(
 
 
 @pytest.mark.full
+@pytest.mark.production_timeouts
 def test_a_broker_that_accepts_connections_and_never_answers_costs_a_bounded_time(
     stack: Stack,
 ) -> None:

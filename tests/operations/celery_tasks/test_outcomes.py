@@ -12,14 +12,13 @@ from django.utils import timezone
 
 from operations import Dependency, DependencyError, NotReady, Refused, states, testing
 from operations.celery import make_durable
-from operations.celery.child import claiming
 from operations.celery.dispatcher import dispatching, endings
 from operations.celery.tasks import declaration
 from operations.dependencies import BreakerPolicy, dependency
 from operations.housekeeping import ledger_totals
 from operations.models import Attempt, DeadLetter, Operation
 from operations.states import dead_letters, outbox, rescue
-from tests.contract.jobs import Tasks
+from tests.contract.jobs import Tasks, act_as_child
 from tests.operations.celery_tasks import declare
 
 
@@ -31,7 +30,7 @@ def task(either_app):
 @pytest.fixture
 def child(database, durable_app, monkeypatch):
     """Runs tasks as a child of the project's worker does."""
-    monkeypatch.setattr(claiming, "_collect_logs", lambda _: None)
+    act_as_child(monkeypatch)
     return Tasks(durable_app)
 
 

@@ -52,7 +52,9 @@ def test_each_problem_is_found_with_what_to_do(stack: Stack) -> None:
     kind_controls.change("scripted.split", Author("test"), "for this test", paused=True)
     InvalidationRecord.objects.create(key="k", recorded_at=earlier, due_at=Now())
     status, found = doctor(
-        stack, SEKALI_LEASE_TTL="10", CACHE_URL=f"redis://127.0.0.1:{stack.lab.port()}/0"
+        stack,
+        SEKALI_LEASE_TTL="29",  # below the claim's, and above four time-outs of the lease server
+        CACHE_URL=f"redis://127.0.0.1:{stack.lab.port()}/0",
     )
     assert status == 1
     assert found.keys() == {
