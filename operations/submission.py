@@ -237,16 +237,17 @@ class Submission:
         # No constraint knows the keys that were stored under an earlier name.
         return (self.kind.aliases and self.earlier()) or self._store()
 
-    def earlier(self) -> Accepted | None:
+    def earlier(self, *, expects_new_key: bool = False) -> Accepted | None:
         """Find the operation that this request already has, and count a replay.
 
+        :param expects_new_key: makes a new key cheaper, and costs a known key one more statement
         :raises KeyReused: the input is valid, and the key belongs to other input
         """
         if self.key is None or self.sent is None:
             return None
         find = partial(acceptance.find_by_key, owner=self.owner, scope=self.scope, key=self.key)
         for name in (self.kind.name, *self.kind.aliases):
-            if found := persistently(partial(find, kind=name)):
+            if found := persistently(partial(find, kind=name, expects_new_key=expects_new_key)):
                 if found.fingerprint == self._fingerprint() or self._means_the_same(found):
                     return found
                 if self.input is not None:

@@ -101,7 +101,7 @@ _RECORD = f"""
          created_at, expires_at)
     SELECT %(key_owner)s, %(key_scope)s, kind, %(key)s, %(fingerprint)s, %(fingerprint_version)s,
         %(id)s, 0, statement_timestamp(),
-        statement_timestamp() + {1 + EXTRA_RETENTION} * %(retention)s::interval
+        statement_timestamp() + {1 + EXTRA_RETENTION}::float8 * %(retention)s::interval
     FROM admitted WHERE %(has_key)s
     ON CONFLICT DO NOTHING
     RETURNING kind
@@ -171,13 +171,13 @@ _INSERT_SENT = new_rows.insert(
     **new_rows.defaults("run_after", "asleep", "expires_at", "unique_key", "canvas"),
     not_before=new_rows.NOW,
     sent_at=new_rows.NOW,
-    due_at=f"{new_rows.NOW} + %(lost_after)s * interval '1 second'",
+    due_at=f"{new_rows.NOW} + %(lost_after)s::float8 * interval '1 second'",
     deployment="%(deployment)s::text",
     queue="%(queue)s::text",
 )
 ACCEPT_SENT_BY_KEY = f"""
 WITH admitted AS (
-    SELECT %(kind)s::text AS kind WHERE {plain_calls.has_no_control("%(kind)s")}
+    SELECT %(kind)s::text AS kind WHERE {plain_calls.has_no_control("%(kind)s::text")}
 ), record AS ({_RECORD})
 {_INSERT_SENT} FROM record RETURNING {VISIBLE_COLUMNS}, true AS sent
 """
@@ -495,13 +495,16 @@ def take_place(id: uuid.UUID, seq: int) -> None:
     execute(_TAKE_PLACE, {"id": id, "seq": seq})
 
 
+_IS_KEY = "owner_id = %(key_owner)s AND kind = %(kind)s AND key = %(key)s"
+_IS_SCOPED_KEY = "owner_id IS NULL AND scope = %(key_scope)s AND kind = %(kind)s AND key = %(key)s"
+
 #: The commit does not wait for the disk: after a crash of the server, at most the last replays are
 #: not counted. In a transaction of the caller it would hold for all that this one commits.
 FIND_BY_KEY = f"""
 WITH record AS (
     UPDATE operations_idempotencyrecord
     SET replays = replays + 1, replayed_at = statement_timestamp()
-    WHERE owner_id = %(key_owner)s AND kind = %(kind)s AND key = %(key)s
+    WHERE {_IS_KEY}
     RETURNING operation_id, fingerprint, fingerprint_version
 )
 SELECT record.fingerprint, record.fingerprint_version, {VISIBLE_COLUMNS}
@@ -509,15 +512,23 @@ FROM record JOIN operations_operation AS o ON o.id = record.operation_id,
     set_config('synchronous_commit', CASE WHEN %(alone)s THEN 'off'
         ELSE current_setting('synchronous_commit') END, true)
 """
-FIND_BY_SCOPED_KEY = FIND_BY_KEY.replace(
-    "owner_id = %(key_owner)s", "owner_id IS NULL AND scope = %(key_scope)s"
-)
+FIND_BY_SCOPED_KEY = FIND_BY_KEY.replace(_IS_KEY, _IS_SCOPED_KEY)
+_HAS_KEY = f"SELECT FROM operations_idempotencyrecord WHERE {_IS_KEY}"
+_HAS_SCOPED_KEY = _HAS_KEY.replace(_IS_KEY, _IS_SCOPED_KEY)
 
 
-def find_by_key(*, owner: Any, kind: str, key: str, scope: str = "") -> Accepted | None:
-    """Find the operation of a key, and count the replay."""
+def find_by_key(
+    *, owner: Any, kind: str, key: str, scope: str = "", expects_new_key: bool = False
+) -> Accepted | None:
+    """Find the operation of a key, and count the replay.
+
+    :param expects_new_key: first ask only whether the key is known, which is much quicker to plan
+    """
     parameters = _key_parameters(owner, scope, key)
     parameters |= {"kind": kind, "alone": not connection.in_atomic_block}
+    has_key = _HAS_SCOPED_KEY if parameters["key_scope"] else _HAS_KEY
+    if expects_new_key and not execute(has_key, parameters, prepared=True):
+        return None
     sql = FIND_BY_SCOPED_KEY if parameters["key_scope"] else FIND_BY_KEY
     row = fetch_one(sql, parameters, prepared=True)
     if row is None:

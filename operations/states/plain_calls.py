@@ -28,9 +28,13 @@ _TYPES = {
 
 
 def has_no_control(kinds: str) -> str:
-    """Return the condition that no operator's control may refuse or hold back these kinds."""
+    """Return the condition that no operator's control may refuse or hold back these kinds.
+
+    :param kinds: SQL of the type ``text``. Unless both sides of ``=`` have that type, a new session
+        reads all operators of that name from the catalogue
+    """
     return f"""NOT EXISTS (
-    SELECT FROM operations_kindcontrol AS control WHERE control.kind = {kinds} AND (
+    SELECT FROM operations_kindcontrol AS control WHERE control.kind::text = {kinds} AND (
         NOT accepting OR shed_until > statement_timestamp()
         OR rate IS NOT NULL OR max_running IS NOT NULL
     )
@@ -65,7 +69,7 @@ RETURNING created_at
 """
 
 
-_INSERT_ONE = _insert("%({})s", source="", kinds="%(kind)s")
+_INSERT_ONE = _insert("%({})s", source="", kinds="%(kind)s::text")
 _RECORD = ", ".join(f"{name} {type}" for name, type in _TYPES.items())
 _INSERT_MANY = _insert(
     "call.{}",

@@ -89,6 +89,12 @@ def task_endpoint(side, options):
             return time.time() - began
 
         side.empty_broker()
+        if side.tool == "sekali":
+            # The calls that warmed up the API were cancelled, where the peer's were only dropped.
+            # The worker would report each as revoked while it is measured.
+            side.db.execute(
+                "UPDATE operations_operation SET announced = true WHERE state = 'cancelled'"
+            )
         with side.workers():
             complete(warm_up)
             before = side.cpu()

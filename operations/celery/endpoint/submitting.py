@@ -114,7 +114,7 @@ class TaskSubmission(Submission):
 
     def _store(self) -> Accepted:
         """Call the task unless the key is known, so a repeat reaches no base class or signal."""
-        if earlier := self.earlier():
+        if earlier := self.earlier(expects_new_key=True):
             return earlier
         task = self.endpoint.task
         token = before_storing.set(self._adopt)
