@@ -28,7 +28,7 @@ from operations.celery.tasks.running import (
     next_call,
     stored_call,
 )
-from operations.celery.tasks.selection import is_durable, options_of
+from operations.celery.tasks.selection import has_steps, is_durable, options_of
 from operations.database import DatabaseUnavailable, persistently
 from operations.errors import BadResult, Refused
 from operations.kinds import invocation
@@ -61,9 +61,14 @@ def ending_of_run(run: Run, value: Any = None) -> Done:
         ending = _minimal_ending(run, error)
     if delivery := delivered.get():
         delivery.ending = ending
-    if isinstance(ending, Decided):
-        raise ending from ending.error
-    return ending
+    if not isinstance(ending, Decided):
+        return ending
+    if has_steps(run.task) and run.error is not None:
+        # This chain decides which caught steps are tried again. So it must lead to what the task
+        # has raised, which is not always the error that is recorded.
+        ending.__context__ = run.error
+        raise ending from _cause(run)
+    raise ending from ending.error
 
 
 def _full_ending(run: Run, value: Any) -> Done | Decided:

@@ -4,13 +4,13 @@ from contextlib import suppress
 
 import pytest
 from celery import Task
-from celery.exceptions import Retry
+from celery.exceptions import Ignore, Retry
 from django.core.exceptions import ImproperlyConfigured
 
-from operations import BadResult, current_claim, operation
+from operations import BadResult, NotReady, current_claim, operation
 from operations.celery.tasks import declaration, selection
 from operations.models import DeadLetter, Operation, Step
-from operations.states import rescue, task_payloads
+from operations.states import dead_letters, rescue, task_payloads
 from operations.testing import drain
 
 
@@ -134,6 +134,57 @@ def test_celerys_rules_decide_about_a_result_that_cannot_be_stored(task):
     odd.delay()
     drain()
     assert DeadLetter.objects.get().error_type == BadResult.__name__
+
+
+@pytest.mark.parametrize("how", ["waits", "waits by retry", "retries", "reports a failure"])
+def test_a_step_is_tried_again_if_the_task_raises_while_handling_its_error(task, settings, how):
+    settings.SEKALI_DEFER_LIMIT = 2000
+    answers = iter(["down", "1"])
+
+    @task
+    def fetch(self):
+        try:
+            return current_claim().step("ask", lambda: int(next(answers)))
+        except ValueError as error:
+            current_claim().step("notify", int)
+            if how == "waits":
+                raise NotReady(600) from error
+            if how == "reports a failure":
+                self.update_state(state="FAILURE", meta=OSError())
+                raise Ignore from None
+            return self.retry(exc=OSError() if how == "retries" else NotReady(600))
+
+    fetch.delay()
+    drain(skip_waits=True)
+    if how == "reports a failure":
+        assert dead_letters.replay(DeadLetter.objects.get().pk, by=None)
+        drain()
+    assert Operation.objects.get().result == 1
+
+
+@pytest.mark.parametrize("error", [None, OSError(), NotReady(1)])
+def test_a_retry_inside_a_fallback_does_not_return_to_the_first_choice(task, error):
+    charged = []
+
+    @task
+    def pay(self):
+        def by_card(_key):
+            charged.append("card")
+            raise LookupError
+
+        def by_bank(_key):
+            charged.append("bank")
+            if len(charged) == 2:
+                self.retry(exc=error)
+
+        try:
+            current_claim().call("card", by_card)
+        except LookupError:
+            current_claim().call("bank", by_bank)
+
+    pay.delay()
+    drain(skip_waits=True)
+    assert charged == ["card", "bank", "bank"]
 
 
 def test_steps_must_be_declared(task):
