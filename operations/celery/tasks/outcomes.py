@@ -120,6 +120,7 @@ def is_retried_by_name(task: Any, error_type: type) -> bool:
     return any(
         issubclass(listed, NotReady | Refused) and issubclass(error_type, listed)
         for listed in getattr(task, "autoretry_for", ())
+        if isinstance(listed, type)  # Celery accepts anything there until the task raises
     )
 
 

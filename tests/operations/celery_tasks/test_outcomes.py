@@ -108,6 +108,12 @@ def test_an_exception_that_autoretry_for_names_uses_retries(task, error):
     assert attempts() == [("retry", type(error).__name__), ("dead", type(error).__name__)]
 
 
+def test_a_wrong_entry_in_autoretry_for_does_not_fail_a_task_that_raises_nothing(task):
+    result = task(name="fetch", autoretry_for=((OSError, KeyError), "Timeout"))(lambda: 1).delay()
+    testing.drain()
+    assert result.state == "SUCCESS"
+
+
 def test_not_ready_fails_a_call_that_is_not_stored(task):
     @task()
     def fetch():
