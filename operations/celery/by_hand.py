@@ -15,6 +15,7 @@ from django.db import transaction
 from django.utils.crypto import salted_hmac
 from kombu.exceptions import EncodeError
 
+from operations.celery.caller import separate
 from operations.celery.calls import arguments
 from operations.celery.tasks import declaration, selection
 from operations.controls import audit, kind_names
@@ -147,7 +148,8 @@ class CallForm(forms.Form):
         """
         given, key = self._given, f"by-hand:{self.digest(token)}"
         try:
-            with transaction.atomic():
+            # The call must not run without its entry in the audit log.
+            with transaction.atomic(), separate.suspended():
                 id = self._call(given, key) if self.task else self._submit(given, key)
                 subject = f"operation:{id}"
                 if not AuditEntry.objects.filter(action=ACTION, subject=subject).exists():

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 
 from django.db import DEFAULT_DB_ALIAS, OperationalError, connections, transaction
 from psycopg.errors import ForeignKeyViolation, LockNotAvailable
@@ -17,6 +18,8 @@ from operations.database import execute
 #: PostgreSQL cannot detect that deadlock. The owner is checked at once, and not at the commit.
 _LIMITS = "SET LOCAL lock_timeout = '250ms'; SET CONSTRAINTS ALL IMMEDIATE"
 
+_is_suspended = ContextVar("separate_calls_suspended", default=False)
+
 
 class NeedsCallersTransaction(Exception):
     """The call cannot be stored before its caller commits. The argument says why."""
@@ -27,13 +30,23 @@ def applies_to(call: OutgoingCall) -> bool:
     if selection.is_switched_on(call.task, "transactional") or not call.is_plain_delay:
         return False
     db = connections[DEFAULT_DB_ALIAS]
-    if not database.is_in_transaction(db) or is_in_test_case(db):
+    if not database.is_in_transaction(db) or is_in_test_case(db) or _is_suspended.get():
         return False
     if "transactional" in selection.own_options_of(call.task):
         return True
     # Each retry of an atomic job or a step would repeat the call.
     job = jobs.current.get()
     return job is None or not job.is_in_own_transaction
+
+
+@contextmanager
+def suspended() -> Iterator[None]:
+    """Keep the calls of this block in their caller's transaction, whatever their tasks say."""
+    token = _is_suspended.set(True)
+    try:
+        yield
+    finally:
+        _is_suspended.reset(token)
 
 
 @contextmanager

@@ -1,5 +1,6 @@
 """``transactional=False`` lets a call outlive a rollback. Without it, the loss is logged."""
 
+import uuid
 from contextlib import contextmanager, suppress
 from unittest import mock
 
@@ -15,6 +16,9 @@ from kombu.exceptions import OperationalError
 from operations import operation, testing
 from operations.attempts import executor
 from operations.celery import make_durable
+from operations.celery.by_hand import CallForm
+from operations.celery.tasks import declaration
+from operations.controls.audit import Author
 from operations.models import Operation
 from tests.operations import celery_tasks
 from tests.operations.celery_tasks.test_call_path import stored
@@ -115,6 +119,16 @@ def test_the_default_does_not_apply_where_a_retry_would_repeat_the_call(app, aud
         job = operation("fails", atomic=place != "step")(in_step if place == "step" else fail)
         executor.execute(job.enqueue().id, "fails", process="test/1")
     assert [row.kind for row in Operation.objects.order_by("seq")[1:]] == ["celery:audit"]
+
+
+def test_an_operators_call_commits_only_with_its_audit_entry(app):
+    task = celery_tasks.declare(app, lambda: None, name="purge", sekali={"transactional": False})
+    form = CallForm(declaration.kind_of(task), {})
+    assert form.is_valid()
+    with pytest.raises(ValueError, match="needs a reason"):
+        form.start(Author("ada"), "", uuid.uuid4())
+    assert not Operation.objects.exists()
+    assert form.start(Author("ada"), "It is due.", uuid.uuid4()) == Operation.objects.get().pk
 
 
 def test_a_link_stays_in_the_transaction(audit, echo):
