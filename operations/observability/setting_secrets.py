@@ -29,13 +29,16 @@ _GENERATED = re.compile(r"[A-Za-z0-9]{16}|\d[A-Za-z]{1,15}\d")
 _PATH_OF_CODE = re.compile(r"(?:[a-z_][a-z0-9_]*\.)+[A-Za-z_]\w*")
 #: Secrets are found down to this depth of dictionaries and lists.
 _DEEPEST = 6
+#: Django adds the script prefix to these settings when they are first read, and keeps the result.
+#: That prefix may be unknown outside a request.
+_UNREAD = {"MEDIA_URL", "STATIC_URL"}
 
 
 def collect() -> set[str]:
     """Return the secrets of Sekali's settings, and of the project's other settings."""
     secrets = list(_declared())
     with warnings.catch_warnings(action="ignore"):  # reading a deprecated setting warns
-        for name in filter(str.isupper, dir(settings)):
+        for name in filter(str.isupper, set(dir(settings)) - _UNREAD):
             secrets += _named(name, getattr(settings, name, None))
     return {force_str(secret, errors="replace") for secret in secrets}
 

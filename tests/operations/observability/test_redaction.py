@@ -9,6 +9,7 @@ import sys
 import pytest
 from celery.utils.saferepr import saferepr
 from django.conf import settings
+from django.test.utils import override_script_prefix
 from django.utils.functional import SimpleLazyObject
 from sentry_sdk.types import Event
 
@@ -221,6 +222,14 @@ def test_a_setting_is_hidden_by_its_name(settings, password, name, value, is_hid
     password("anything")
     assert redact(f"GET /?k={value}") == f"GET /?k={HIDDEN if is_hidden else value}"
     assert redact(settings.AUTH_USER_MODEL) == settings.AUTH_USER_MODEL
+
+
+def test_the_search_for_secrets_leaves_urls_their_script_prefix(settings, password):
+    settings.MEDIA_URL, settings.STATIC_URL = "media/", "static/"
+    password("anything")
+    assert redact("with anything") == f"with {HIDDEN}"
+    with override_script_prefix("/shop/"):
+        assert (settings.MEDIA_URL, settings.STATIC_URL) == ("/shop/media/", "/shop/static/")
 
 
 def test_a_weak_password_in_the_settings_uncovers_no_other(password):
