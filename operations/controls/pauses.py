@@ -116,7 +116,7 @@ def pause(
         By default, a pause keeps the rate that it has
     :raises Invalid: nothing was changed
     """
-    left = local(length) - datetime.now(UTC) if isinstance(length, datetime) else length
+    left = length.astimezone(UTC) - datetime.now(UTC) if isinstance(length, datetime) else length
     if left is not None and not SHORTEST <= left <= LONGEST:
         raise Invalid("length", f"A pause must last from one second to {LONGEST.days} days.")
     try:

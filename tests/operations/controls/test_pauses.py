@@ -457,3 +457,10 @@ def test_the_resume_button_ends_only_its_pause(shop, chief):
     for answer in "Resumed: shop.mail.invoice.", "That pause has already ended.":
         assert answer in chief.post(PAGE, button | {"reason": "r"}, follow=True).text
         assert paused() == {"shop.mail.news"}
+
+
+def test_the_form_refuses_an_end_that_the_local_calendar_lacks(admin_client, settings):
+    settings.TIME_ZONE = "Asia/Tokyo"
+    typed = {"kinds": "--all", "length": "until 9999-12-31 23:59:59+00:00", "reason": "r"}
+    page = admin_client.post("/admin/operations/kindcontrol/pause/", typed)
+    assert "A pause must last from" in page.text
