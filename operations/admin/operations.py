@@ -45,6 +45,7 @@ from operations.controls.operation_conditions import STATES, UNFINISHED, time_of
 from operations.dead_letters import effects
 from operations.dead_letters.access import CANCEL, RUN_AGAIN, VIEW_SENSITIVE
 from operations.diagnostics.figures.history import (
+    done_after_loss,
     find,
     killed_runs,
     links,
@@ -208,9 +209,9 @@ class OperationAdmin(ReadOnlyAdmin):
             "history", Attempt.objects.defer("details").order_by("-epoch")[:1], "latest"
         )
         prefetch_related_objects([row for row in rows if kind_names.is_task(row.kind)], latest)
-        lost = Attempt.objects.filter(outcome=Outcome.LOST).only("operation").order_by("epoch")[:1]
-        repeated = [row for row in rows if row.state == State.DONE and row.attempts > 1]
-        prefetch_related_objects(repeated, Prefetch("history", lost, "lost_attempts"))
+        lost = done_after_loss(rows)
+        for row in rows:
+            row.is_done_after_loss = row.pk in lost
 
     @admin.display(description="Task")
     def operation(self, row: Operation) -> str:
@@ -241,7 +242,7 @@ class OperationAdmin(ReadOnlyAdmin):
     @admin.display(description="State")
     def status(self, row: Operation) -> str:
         state = badge(call_states.state_of(row))
-        if getattr(row, "lost_attempts", None):  # it may have repeated or skipped some of its work
+        if getattr(row, "is_done_after_loss", False):
             return two_lines(state, "after a lost attempt")
         is_cancelling = row.is_open and row.cancel_requested
         return format_html("{} {}", state, badge("cancelling")) if is_cancelling else state

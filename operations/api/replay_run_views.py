@@ -112,6 +112,9 @@ class PreviewRepresentation(serializers.Serializer[Any]):
         child=serializers.IntegerField(), help_text="Who owns the most, and how many."
     )
     with_effects = serializers.IntegerField()
+    remarks = serializers.ListField(
+        child=serializers.CharField(), help_text="What a filter by an argument has passed over."
+    )
 
 
 class RunList(ApiView):

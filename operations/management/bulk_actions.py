@@ -156,6 +156,8 @@ class BulkActions:
         shown = (call | {"due": f"{local(call['due']):%Y-%m-%d %H:%M:%S}"} for call in calls)
         self._write_table(names, [[str(call[name]) for name in names] for call in shown])
         self._write_total(waiting.count())
+        if self.calls.state == State.DONE:
+            finding.mention_losses(self.command, [call["operation"] for call in calls])
 
     def _write_total(self, count: int) -> None:
         self.out.write(f"{'Calls' if self.calls.state in ENDED else 'Waiting calls'}: {count}.")

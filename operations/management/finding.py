@@ -3,6 +3,7 @@
 import json
 import uuid
 from argparse import ArgumentParser
+from collections.abc import Iterable
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError
@@ -12,6 +13,7 @@ from operations.celery.tasks.describing import HOW_TO_KEEP, Call, arguments_line
 from operations.controls import argument_values
 from operations.controls.filter_remarks import HOW_VALUES_MATCH
 from operations.controls.kind_names import is_task
+from operations.diagnostics.figures.history import done_after_loss
 from operations.kinds import registry
 from operations.management.selecting import limit_of
 from operations.models import Operation
@@ -49,6 +51,7 @@ def write(command: BaseCommand, value: str, options: dict[str, Any]) -> None:
         line = arguments_line(call.operation)[:500]
         cells = at, _id_of(call), call.operation.state, f"{call.name}({line})"
         command.stdout.write("\t".join(map(one_line, cells)))
+    mention_losses(command, found.ids)
     notes = []
     if found.back_to:
         notes.append(
@@ -63,6 +66,13 @@ def write(command: BaseCommand, value: str, options: dict[str, Any]) -> None:
         notes.append(f"Successes are found only if you keep their arguments: {HOW_TO_KEEP}")
     for note in notes:
         command.stderr.write(note, str)
+
+
+def mention_losses(command: BaseCommand, ids: Iterable[uuid.UUID | str]) -> None:
+    """Name the listed calls that are done after a lost attempt. The list keeps its columns."""
+    lost = done_after_loss(Operation.objects.filter(pk__in=ids).only("state", "attempts"))
+    for row in Operation.objects.filter(pk__in=lost).order_by("seq"):
+        command.stderr.write(one_line(f"{_id_of(Call(row))} is done after a lost attempt."), str)
 
 
 def _id_of(call: Call) -> str:

@@ -31,6 +31,9 @@ def run(command: BaseCommand, options: dict[str, Any]) -> None:
     form = by_hand.CallForm(kind, _typed_for(kind, options), partial(typed_values.warn, command))
     values, id = form.preview(), None
     if values is not None and not options["reason"]:
+        is_on_terminal = command.stdout.isatty() and command.stderr.isatty()
+        if options["json"] or not is_on_terminal:  # a terminal would show the same lines twice
+            typed_values.write(command, values)
         command.stdout.write(
             json.dumps({"arguments": values}) if options["json"] else typed_values.lines(values)
         )

@@ -30,7 +30,7 @@ BEYOND_LIMIT = "It is beyond the limit."
 #: The members of a preview in JSON, for dead letters and for calls.
 OF_LETTERS = (
     *("count", "more", "kinds", "examined", "held", "skipped", "owners", "largest_owners"),
-    *("with_effects", "unknown_effects", "scopes"),
+    *("with_effects", "unknown_effects", "scopes", "remarks"),
 )
 OF_CALLS = (
     *("kinds", "scopes", "skipped", "erased", "is_complete", "in_chords", "dead", "count"),

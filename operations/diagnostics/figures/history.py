@@ -2,7 +2,7 @@
 
 import re
 import uuid
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from datetime import UTC, datetime, time, timedelta
 from typing import Any, NamedTuple
@@ -98,6 +98,13 @@ def stored_logs(operation: Operation) -> list[AttemptLog]:
     for log in logs:
         log.text = hidden.text(log.text)
     return logs
+
+
+def done_after_loss(operations: Iterable[Operation]) -> set[uuid.UUID]:
+    """The ids of those that are done after a lost attempt, and may have repeated or missed work."""
+    ids = [each.pk for each in operations if each.state == State.DONE and each.attempts > 1]
+    lost = Attempt.objects.filter(operation__in=ids, outcome=Outcome.LOST)
+    return set(lost.values_list("operation", flat=True))
 
 
 def killed_runs(operation: Operation) -> set[datetime]:

@@ -192,8 +192,7 @@ class Command(ReportCommand):
             members, unset = _members(options["set"]), set(options["unset"])
             changed = _changed(letter, members, unset, partial(typed_values.warn, self))
             payload = payload_edit.edited(letter, changed)
-            if not options["dry_run"]:
-                typed_values.write(self, _with_types(letter, payload, list(members)))
+            typed_values.write(self, _with_types(letter, payload, list(members)))
         if not options["dry_run"]:
             self._start(RunAction.REPLAY, LetterFilter(id=(letter.pk,)), options, payload=payload)
             return

@@ -194,7 +194,8 @@ def test_an_edit_must_fit_the_task(mail):
     }.items():
         with pytest.raises(CommandError, match=error):
             edit(option)
-    assert edit("--set=token=new", "--dry-run") == "token: [hidden] -> [hidden]\n"
+    preview = edit("--set=token=new", "--dry-run")
+    assert preview == "token = [hidden] (str)\ntoken: [hidden] -> [hidden]\n"
     edit("--set=to=a@b.de", "--set=copies=[1]", "--unset=token")
     payload = ReplayRun.objects.get().payload
     assert (payload["args"], payload["kwargs"]) == ([4711, "a@b.de"], {"copies": [1]})

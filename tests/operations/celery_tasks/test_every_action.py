@@ -6,7 +6,7 @@ from datetime import timedelta
 from html import unescape
 
 import pytest
-from django.core.management import CommandError
+from django.core.management import CommandError, call_command
 from django.db.models.functions import Now
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
@@ -15,7 +15,7 @@ from operations import Refused, testing
 from operations.admin import bulk_pages
 from operations.celery.calls.message import Message
 from operations.controls import kind_controls
-from operations.models import DeadLetter, Operation, ReplayRun
+from operations.models import Attempt, DeadLetter, Operation, ReplayRun
 from operations.selection import call_filter, runs
 from operations.selection.call_filter import Limits
 from tests.operations.admin.conftest import chief, staff
@@ -74,6 +74,18 @@ def test_a_call_gets_the_present_limits_and_route_unless_its_caller_chose(delive
         ("celery", 60, 10),
         ("large", 60, 5),
     ]
+
+
+def test_a_retry_chooses_no_limit_and_no_route(task):
+    @task("slow")
+    def slow():
+        raise slow.retry(countdown=0, max_retries=1)
+
+    set_limits(slow, 30, 20)
+    slow.delay(), testing.drain(skip_waits=True)
+    set_limits(slow, 60, 50)
+    slow.app.conf.task_routes = {"shop.slow": {"queue": "large"}}
+    assert next_messages(slow, "dead") == [("large", 60, 50)]
 
 
 def test_a_call_of_an_earlier_release_keeps_its_queue_and_gets_the_longer_limit(deliver):
@@ -261,9 +273,33 @@ def test_every_list_and_preview_counts_the_calls_with_a_default(deliver, chief):
     texts.append(read(chief, f"{LETTERS}decide/?action=replay&where=event%3D0"))
     texts.append(command("cancel", "*", "--where=event=0"))
     texts.append(command("run-again", "*", "--state=dead", "--where=event=0"))
-    assert ["1 call that left event at its default" in text for text in texts] == [True] * 6
+    texts.append(command("run-again", "*", "--state=dead", "--where=event=0", "--json"))
+    assert ["1 call that left event at its default" in text for text in texts] == [True] * 7
     with pytest.raises(CommandError, match="only one value of event"):
         command("cancel", "*", "--where=event=7", "--where=event=8")
+
+
+def test_a_run_shows_no_total_before_it_has_found_anything(deliver, chief):
+    deliver.delay(1), testing.drain()
+    command("replay", "--all", *FAST, name="dead_letters")
+    run = ReplayRun.objects.get()
+    assert "Looking for its dead letters" in read(chief, f"{RUNS}{run.pk}/change/")
+    runs.cancel(run.pk, ADA)
+    assert "It has changed nothing." in read(chief, f"{RUNS}{run.pk}/change/")
+
+
+def test_commands_name_a_call_that_is_done_after_a_lost_attempt(task, capsys):
+    @task("pay")
+    def pay(order):
+        return pay.request.retries or pay.retry(countdown=0)
+
+    lost, _ = pay.delay(7), pay.delay(7)
+    testing.drain(skip_waits=True)
+    first = Operation.objects.earliest("seq").history.earliest("epoch")
+    Attempt.objects.filter(pk=first.pk).update(outcome="lost")
+    for line in "find 7", "waiting --state=done":
+        call_command("sekali_tasks", *line.split())
+        assert re.findall(r"(\S+) is done after a lost", capsys.readouterr().err) == [lost.id]
 
 
 def test_a_run_is_one_entry_of_the_audit_log_which_opens_to_its_calls(deliver, down, chief):

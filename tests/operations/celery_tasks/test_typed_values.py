@@ -312,7 +312,9 @@ def test_an_edit_keeps_a_number_whose_default_is_text(task):
 
     export.delay(4711)
     edit = "dead_letters", "edit", dead().pk, "--reason=test", "--dry-run"
-    assert command(*edit, "--set=customer=4712") == "customer: 4711 -> 4712\n"
+    assert (
+        command(*edit, "--set=customer=4712") == "customer = 4712 (int)\ncustomer: 4711 -> 4712\n"
+    )
 
 
 @stored
@@ -372,12 +374,11 @@ def test_an_edit_keeps_the_types(bill, chief):
 def test_the_command_that_edits_keeps_the_types(bill):
     bill.delay(ID)
     edit = "dead_letters", "edit", dead().pk, "--reason=test", "--dry-run"
-    assert command(*edit, "--set=amount=1.10") == 'amount: None -> Decimal("1.10")\n'
+    assert command(*edit, "--set=amount=1.10").endswith('\namount: None -> Decimal("1.10")\n')
     assert command(*edit, f"--set=to={'0' * 32}").endswith(f'-> UUID("{uuid.UUID(int=0)}")\n')
     whole = json.dumps(codec.encode([DAY], "json"))
-    assert json.loads(command(*edit, f"--set=args={whole}", "--json"))["args"]["new"] == json.loads(
-        whole
-    )
+    _, changes = command(*edit, f"--set=args={whole}", "--json").splitlines()
+    assert json.loads(changes)["args"]["new"] == json.loads(whole)
 
 
 @stored
@@ -396,7 +397,8 @@ def test_without_a_reason_run_prints_the_values_and_makes_no_call(bill, capsys):
     ]:
         with pytest.raises(CommandError, match="No call was made"):
             call_command("sekali_tasks", "run", kind, *(f"--set={text}" for text in typed))
-        assert capsys.readouterr().out.splitlines() == lines
+        out, err = capsys.readouterr()
+        assert out.splitlines() == err.splitlines() == lines
     with pytest.raises(CommandError, match=r"amount: 1,10 could mean 1\.10 or 110"):
         command("sekali_tasks", "run", "shop.refund", "--set=amount=1,10", "--set=code=7")
     assert Operation.objects.count() == AuditEntry.objects.count() == 0
