@@ -10,11 +10,12 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
+from django.apps import apps
+
 from locks.cache import invalidation_records
 from locks.cache.invalidation import drop
 from operations.database import DatabaseUnavailable, persistently
 from operations.kinds import Kind, invocation, registry
-from operations.models import Operation
 from operations.observability import logs
 
 log = logs.get_logger(__name__)
@@ -40,8 +41,10 @@ def invalidate_for_lost(id: uuid.UUID, kind_name: str) -> None:
     kind = registry.find(kind_name)
     if kind is None or not _applies_to(kind):
         return
+    # ``Claim`` imports this module, and projects import that class before Django is set up.
+    rows = apps.get_model("operations", "Operation").objects
     try:
-        row = persistently(Operation.objects.filter(pk=id).first)
+        row = persistently(rows.filter(pk=id).first)
         if row is not None and row.epoch is not None:  # without an epoch, it has never started
             invalidate(kind, _as_claim(kind, row))
     except DatabaseUnavailable as error:
@@ -52,7 +55,7 @@ def _applies_to(kind: Kind) -> bool:
     return bool(kind.invalidates) and not kind.atomic
 
 
-def _as_claim(kind: Kind, row: Operation) -> SimpleNamespace:
+def _as_claim(kind: Kind, row: Any) -> SimpleNamespace:
     """Return what the templates of ``invalidates=`` read from a claim, or from that of a batch."""
     item = SimpleNamespace(id=row.pk, owner_id=row.owner_id, row=row, payload=row.payload)
     # The attempt may have deleted a row among its arguments. The JSON still has its primary key.

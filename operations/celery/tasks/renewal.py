@@ -28,7 +28,9 @@ _OPTIONS = _LIMITS + _ROUTE
 def chosen_in(task: Any, options: Mapping[str, Any]) -> list[str]:
     """The options that a caller has chosen. Celery has already added those of the task to them."""
     usual = task._get_exec_options()
-    return [name for name in _OPTIONS if options.get(name) and options[name] != usual.get(name)]
+    given = [name for name in _OPTIONS if options.get(name)]
+    # The != of kombu's Queue and Exchange is wrong when the other side has another type.
+    return [name for name in given if not options[name] == usual.get(name)]  # noqa: SIM201
 
 
 def changes(
