@@ -304,7 +304,9 @@ def drain(limit: float) -> None:
     while left != (0, 0):
         for letter in DeadLetter.objects.filter(state="open", operation__in=_unfinished()):
             review.replay(letter, by=operator())
-        now = _unfinished().count(), InvalidationRecord.objects.count()
+        unfinished = _unfinished().count()
+        # Each failed attempt leaves a record of its invalidations, which is no progress.
+        now = unfinished, 0 if unfinished else InvalidationRecord.objects.count()
         if now != left:
             left, since = now, time.monotonic()
         elif time.monotonic() > since + limit:

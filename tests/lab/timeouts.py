@@ -30,6 +30,8 @@ MARKERS = (
     "production_timeouts: the test makes a Valkey or a broker hang, or looks at the defaults",
     "short_timeouts(**seconds): the test waits for a claim, lease or limit to expire",
 )
+#: These outlive their test, because a dropped broker would leave its sockets unclosed.
+_production_brokers = {}
 
 
 @pytest.fixture(autouse=True)
@@ -53,7 +55,7 @@ def _production_timeouts(monkeypatch, settings):
     from sekali.conf import conf
 
     # A broker keeps the time-out with which it was first used.
-    monkeypatch.setattr("operations.broker.selection._brokers", {})
+    monkeypatch.setattr("operations.broker.selection._brokers", _production_brokers)
     for name in GENEROUS:
         monkeypatch.delenv(name)
         setattr(settings, name, None)

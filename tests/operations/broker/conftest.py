@@ -119,7 +119,8 @@ def platform(
         empty(rabbit)
         server = rabbit
     settings.BROKER_URL = server.url
-    name = request.node.name[:60].replace("/", "_")
+    # The end of a test's name has its parameters, and each case needs a directory of its own.
+    name = request.node.name[-60:].replace("/", "_")
     with Stack(lab, database, broker_url=server.url, name=name) as stack:
         yield Platform(stack, server)
     server.recover()

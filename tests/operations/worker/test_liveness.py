@@ -26,6 +26,7 @@ def test_a_file_that_cannot_be_written_stops_nobody(settings: Any, tmp_path: Pat
     ],
 )
 @pytest.mark.full
+@pytest.mark.production_timeouts
 def test_it_is_set_also_while_all_servers_are_down(
     stack: Stack, tmp_path: Path, role: str, outage: str
 ) -> None:
