@@ -8,7 +8,7 @@ from operations.models import (
 )
 from operations.selection import replay_runs
 from operations.selection.letter_filter import LetterFilter
-from operations.selection.replay_runs import Pace
+from operations.selection.runs import Pace
 from tests.lab.accepting import operator
 
 FAST = Pace(canary=0, rate=1_000, failure_limit=1)

@@ -6,9 +6,9 @@ import pytest
 from django.contrib.auth.models import User
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
-from operations.selection.replay_runs import Pace
 
 from operations.selection import run_progress
+from operations.selection.runs import Pace
 from tests.bench import admin_pages
 from tests.lab.accepting import owner
 from tests.operations.dead_letters.dead import advance, many_dead_letters

@@ -23,7 +23,7 @@ from operations.models import (
 )
 from operations.selection import replay_runs, run_progress
 from operations.selection.letter_filter import parse
-from operations.selection.replay_runs import Pace
+from operations.selection.runs import Pace
 from tests.lab.accepting import accept, operator, owner
 from tests.lab.waiting import wait_until
 from tests.operations.dead_letters.dead import (

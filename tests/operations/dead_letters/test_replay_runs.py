@@ -19,7 +19,7 @@ from operations.models import (
 )
 from operations.selection import replay_runs, run_progress
 from operations.selection.letter_filter import LetterFilter, parse
-from operations.selection.replay_runs import KeyReused, Pace, WrongState
+from operations.selection.runs import KeyReused, Pace, WrongState
 from tests.lab.accepting import operator, owner
 from tests.operations.dead_letters.dead import (
     KIND,

@@ -6,7 +6,7 @@ from operations.choices import RunAction
 from operations.models import Attempt, DeadLetter, Operation, ReplayRun
 from operations.selection import replay_runs
 from operations.selection.letter_filter import LetterFilter, parse
-from operations.selection.replay_runs import Pace
+from operations.selection.runs import Pace
 from tests.lab.accepting import accept, operator, owner
 from tests.lab.crash import Crash
 from tests.lab.processes import Stack

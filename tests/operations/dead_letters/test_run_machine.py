@@ -25,8 +25,8 @@ from operations.models import (
     ReplayRun,
 )
 from operations.selection import replay_runs
-from operations.selection.replay_runs import Pace, WrongState
-from operations.selection.run_progress import advance_runs
+from operations.selection.progress import advance_runs
+from operations.selection.runs import Pace, WrongState
 from tests.lab.accepting import operator
 from tests.operations.dead_letters.dead import dead_letter, die, succeed
 from tests.operations.dead_letters.runs import start

@@ -25,7 +25,7 @@ from operations.kinds import registry
 from operations.models import Attempt, DeadLetter, Operation
 from operations.observability.running_workers import Capacity, announce
 from operations.python_api.handles import Handle
-from operations.selection.replay_runs import pause
+from operations.selection.runs import pause
 from tests.lab.accepting import accept, operator
 from tests.operations.attempts.running import attempt
 from tests.operations.dead_letters.dead import dead_letter
