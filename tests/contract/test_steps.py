@@ -1,4 +1,5 @@
 import pytest
+from celery.exceptions import SoftTimeLimitExceeded
 
 from operations import Handle, NotReady, current_claim
 from operations.models import DeadLetter
@@ -98,6 +99,32 @@ def test_a_later_run_takes_the_same_fallback(jobs):
     row = jobs.call(pay)
     drain(skip_waits=True)
     assert (fresh(row).state, len(tries)) == ("done", 1)
+
+
+@feature(STEPS)
+@pytest.mark.parametrize(("is_raised_again", "paid_by"), [(True, "card"), (False, "invoice")])
+def test_a_replay_repeats_a_timed_out_step_unless_a_fallback_has_replaced_it(
+    jobs, is_raised_again, paid_by
+):
+    def check_limit():
+        if not DeadLetter.objects.exists():
+            raise SoftTimeLimitExceeded
+
+    @with_steps(jobs)
+    def pay():
+        try:
+            current_claim().step("card", lambda: check_limit() or create("card"))
+        except SoftTimeLimitExceeded:
+            if is_raised_again:
+                raise
+            current_claim().step("invoice", create, "invoice")
+        check_limit()
+
+    row = jobs.call(pay)
+    drain(skip_waits=True)
+    assert dead_letters.replay(DeadLetter.objects.get().pk, by=None)
+    assert jobs.attempt(row).state == "done"
+    assert [counter.name for counter in Counter.objects.all()] == [paid_by]
 
 
 @feature(STEPS)
