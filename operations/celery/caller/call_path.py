@@ -34,7 +34,7 @@ from operations.celery.caller.kept_messages import KeptMessages
 from operations.celery.calls import addresses, publishing, routes
 from operations.celery.calls.message import OWN, Message, arguments_in
 from operations.celery.tasks import declaration, running
-from operations.database import DatabaseUnavailable, forks
+from operations.database import DatabaseUnavailable
 from operations.kinds import Kind
 from operations.observability import logs
 from sekali import task_ids
@@ -204,7 +204,7 @@ def _store(calls: Sequence[OutgoingCall], producer: Any, *, has_returned: bool =
 def _store_separately(calls: Sequence[OutgoingCall], producer: Any) -> None:
     """Store and publish calls on a separate connection, unless they would wait for their caller."""
     try:
-        with forks.separate_connection():
+        with database.second_connection():
             _store_on_connection(calls, producer, block=separate.without_waiting)
     except separate.NeedsCallersTransaction as why:
         for call in calls:

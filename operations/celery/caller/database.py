@@ -7,6 +7,7 @@ caller's changes. Celery uses no database, so its callers may have left it in an
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextvars import ContextVar
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
@@ -36,6 +37,9 @@ T = TypeVar("T")
 PATIENCE, PAUSE = 3.0, 10.0
 
 _breakers: WeakKeyDictionary[Any, Breaker] = WeakKeyDictionary()
+#: For callers that hold one connection and need another. A full pool may stop only them.
+_second_breakers: WeakKeyDictionary[Any, Breaker] = WeakKeyDictionary()
+_is_on_second = ContextVar("is_on_second_connection", default=False)
 #: The hosts and ports at which PostgreSQL itself responds.
 _without_pooler: set[tuple[bytes, bytes]] = set()
 
@@ -71,10 +75,22 @@ def write(
         if is_checked or (is_in_transaction(db) and _may_insert()):
             with deadline.unless_busy(PATIENCE):  # giving up would end the transaction
                 return statements()
-        with _bounded(app, needs_row=needs_row), _workers_own():
+        is_second = _is_on_second.get() or is_in_transaction(db)
+        with _bounded(app, needs_row=needs_row, is_second=is_second), _workers_own():
             return _outside_transaction(statements)
     except DatabaseUnavailable as error:
         return in_outage(error)
+
+
+@contextmanager
+def second_connection() -> Iterator[None]:
+    """Write on a new connection inside the block, while the caller's transaction stays open."""
+    token = _is_on_second.set(True)
+    try:
+        with forks.separate_connection():
+            yield
+    finally:
+        _is_on_second.reset(token)
 
 
 def _outside_transaction(statements: Callable[[], T]) -> T:
@@ -120,9 +136,10 @@ def _connect_to_write() -> bool:
 
 
 @contextmanager
-def _bounded(app: Any, *, needs_row: bool) -> Iterator[None]:
+def _bounded(app: Any, *, needs_row: bool, is_second: bool) -> Iterator[None]:
     """Limit the block's waits for the database, and fail at once if it has just hung."""
-    breaker = _breakers.get(app) or _breakers.setdefault(app, Breaker(lambda: PAUSE))
+    breakers = _second_breakers if is_second else _breakers
+    breaker = breakers.get(app) or breakers.setdefault(app, Breaker(lambda: PAUSE))
     if not breaker.may_ask():
         raise DatabaseUnavailable("It did not respond a moment ago.")
     longest = conf.DATABASE_STATEMENT_TIMEOUT if needs_row else PATIENCE

@@ -17,9 +17,12 @@ from operations import operation, testing
 from operations.attempts import executor
 from operations.celery import make_durable
 from operations.celery.by_hand import CallForm
+from operations.celery.caller import database as caller_database
 from operations.celery.tasks import declaration
 from operations.controls.audit import Author
 from operations.models import Operation
+from tests.lab.connecting import connected_with
+from tests.lab.waiting import PATIENCE
 from tests.operations import celery_tasks
 from tests.operations.celery_tasks.test_call_path import stored
 from tests.operations.celery_tasks.test_callers import app, echo, sent, sql
@@ -75,6 +78,24 @@ def test_a_call_that_the_broker_has_missed_is_left_to_the_dispatcher(audit):
     with mock.patch.object(Producer, "publish", side_effect=OperationalError), rolled_back():
         audit.delay(1)
     assert Operation.objects.get().sent_at is None
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("access", ["READ WRITE", "READ ONLY"])
+def test_a_full_pool_affects_only_calls_that_need_a_second_connection(
+    app, audit, echo, pooler, monkeypatch, access
+):
+    monkeypatch.setattr(caller_database, "PAUSE", PATIENCE)
+    task = echo if access == "READ ONLY" else audit
+    with connected_with(HOST="127.0.0.1", PORT=pooler(1).port, OPTIONS={}):
+        with transaction.atomic():
+            sql(f"SET TRANSACTION {access}")
+            task.delay(1)
+        echo.delay(2)
+        audit.delay(3)
+        with transaction.atomic(), mock.patch("psycopg.connect", side_effect=AssertionError):
+            audit.delay(4)  # it does not wait for the pool again
+    assert (stored(), sent(app)) == ([2, 3], [1, 2, 3, 4])
 
 
 def test_a_task_overrides_the_default_of_its_application(app, echo):
