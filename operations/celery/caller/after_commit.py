@@ -61,7 +61,7 @@ def _needs_broker(call: OutgoingCall) -> bool:
     kept, app = call.kept, call.task.app
     if kept.is_drained:
         return False
-    if call.is_new and call.submission.queue and not call.ticket:
+    if call.is_new and call.submission.queue and not (call.ticket or call.is_published):
         ask = partial(receipts.needs_probe, app)
         call.needs_probe = database.write(app, ask, in_outage=lambda _: False)
     return bool(call.ticket or call.needs_probe or kept.subscription or kept.events)
@@ -89,7 +89,7 @@ def _publish_by_queue(app: Any, waiting: deque[OutgoingCall], given: Any, can_ra
                 refused += [each for each in waiting if each.message.queue == queue]
                 waiting = deque(each for each in waiting if each.message.queue != queue)
     finally:
-        ids = [call.id for call in (*refused, *waiting) if call.ticket and not call.is_published]
+        ids = [call.id for call in (*refused, *waiting) if call.ticket]
         if ids:
             # After an outage, they are found as lost messages.
             leave = partial(delivery.mark_unsent, dict.fromkeys(ids))
@@ -121,7 +121,7 @@ def _publish_all(app: Any, producer: Any, waiting: deque[OutgoingCall]) -> None:
             if is_batch and message.queue in declared:  # it would copy the queue each time
                 message = replace(message, declare=[], queue="")
             refusals.despite_earlier(partial(_publish, app, producer, call, message))
-            if call.ticket and message.queue and not call.is_published:
+            if call.ticket and message.queue:
                 declared.add(message.queue)
             if not is_batch:
                 waiting.popleft()
@@ -135,8 +135,7 @@ def _publish(app: Any, producer: Any, call: OutgoingCall, message: Message) -> N
             publishing.connect(producer)
         publishing.check_backend(kept.backend)
         kept.subscribe(producer)
-    ticket = call.ticket
-    if ticket and not call.is_published:
+    if ticket := call.ticket:
         if time.monotonic() > call.publish_by:  # the dispatcher may have sent one too
             ticket = replace(ticket, is_resent=True)
         publishing.publish(app, producer, message, ticket)

@@ -57,13 +57,13 @@ class OutgoingCall:
     may_be_stored: bool = False
     #: It has a row of its own, and has not joined another call.
     is_new: bool = False
-    #: Its caller publishes it with this ticket.
+    #: Its caller is to publish it with this ticket.
     ticket: Ticket | None = None
     #: The row's ``due_at`` on the monotonic clock. After that, its message can count as lost.
     publish_by: float = 0
     #: Its caller publishes a probe instead; see ``receipts``.
     needs_probe: bool = False
-    #: The timer of its group has published its message; see ``groups``.
+    #: The timer of its group has used its ticket, so it needs no probe; see ``groups``.
     is_published: bool = False
 
     def __post_init__(self) -> None:
