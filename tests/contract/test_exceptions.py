@@ -3,13 +3,14 @@
 import pytest
 from django.contrib.auth.models import Group
 from django.db import OperationalError
+from django.db.models.functions import Now
 
 from locks import LeaseHeld, LeaseLost
 from operations import Dependency, DependencyError, NotReady, Refused, states, testing
 from operations.controls.audit import Author
 from operations.dependencies import BreakerPolicy, bulkhead, dependency
 from operations.errors import BadPayload, UnusableAnswer
-from operations.models import DeadLetter
+from operations.models import DeadLetter, Operation
 from operations.selection.run_again import run_again
 from tests.contract import feature
 from tests.contract.jobs import fresh
@@ -162,6 +163,31 @@ def test_an_open_breaker_makes_a_call_wait_if_it_may_start_again(jobs, courier, 
     row = jobs.attempt(jobs.call(label))
     may_start_again = options or not jobs.is_task
     assert (row.state, row.attempts) == (("pending", 0) if may_start_again else ("dead", 1))
+
+
+@feature("Circuit breakers and `dependencies`")
+def test_failed_trials_use_retries_so_that_one_call_cannot_keep_a_breaker_open(
+    jobs, courier, locks
+):
+    trials = []
+
+    @jobs.declare(dependencies=["courier"], **retrying(DependencyError))
+    def label(address: str):
+        with courier.call():
+            trials.append(address)
+            if address == "bad":
+                raise DependencyError("courier", "500")
+
+    bad, good = jobs.call(label, "bad"), jobs.call(label, "good")
+    with pytest.raises(DependencyError), courier.call():
+        raise DependencyError("courier", "503")
+    for row in (bad, bad, good):
+        with locks.client() as client:  # the cooldown is over
+            client.hset("sekali:dependency:courier", "open_until", 1)
+        assert courier.breaker_state().state == "half-open"
+        Operation.objects.filter(pk=row.pk).update(not_before=Now(), due_at=Now())
+        jobs.attempt(fresh(row))
+    assert (trials, fresh(bad).state, fresh(good).state) == (["bad", "bad", "good"], "dead", "done")
 
 
 @feature("Bulkheads")
