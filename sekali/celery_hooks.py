@@ -31,7 +31,7 @@ _DISCOVERY = (
     *_names("celery._state:", "_get_active_apps _on_app_finalizers _tls default_app"),
     *_names("celery.utils.dispatch:Signal.", "_live_receivers"),
     *_names("celery.app.base:Celery.", "_autodiscover_tasks"),
-    *_names("<app>:", "_fixups _tasks"),
+    *_names("<app>:", "_fixups _pending _tasks"),
 )
 
 #: What ``make_durable()`` needs in the project's own ``celery worker``.

@@ -31,6 +31,13 @@ def loaded_anywhere():
     (main,) = app.control.broadcast("loaded_in_main", reply=True, limit=1, timeout=120)
     return {"web": loaded(0), "child": child, "main": main["shop@test"]}
 """
+NOT_SHARED = """
+from mysite.celery import app
+
+@app.task(name="private.job", shared=False)
+def private_job():
+    pass
+"""
 CHECKS = """
 from django.core import checks
 from mysite.celery import app
@@ -49,6 +56,14 @@ def test_no_process_imports_the_other_wings(new_shop):
     assert shop.evaluate("shop.tasks", "loaded_anywhere()") == {"web": [], "child": [], "main": []}
     # The negative control.
     assert shop.evaluate("shop.tasks", "__import__('httpx') and loaded(0)") == ["httpx"]
+
+
+def test_a_task_that_is_not_shared_is_known_before_its_first_use(new_shop):
+    shop = new_shop("durable")
+    shop.project.append("shop/tasks.py", NOT_SHARED)
+    shop.project.append("checking.py", CHECKS + "from operations.kinds import registry")
+    assert shop.evaluate("checking", "registry.find('celery:private.job') is not None")
+    assert shop.evaluate("checking", "findings(only=['private.*', 'shop.*'])") == []
 
 
 def test_checks_name_a_misspelt_pattern_and_a_database_that_stores_nothing(new_shop):

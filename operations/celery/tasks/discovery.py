@@ -11,6 +11,7 @@ from weakref import WeakSet
 
 from celery import _state, signals
 from celery.fixups.django import DjangoFixup
+from celery.local import maybe_evaluate
 from celery.utils.imports import symbol_by_name
 from django.apps import apps
 
@@ -69,9 +70,13 @@ def _declare_current_application(*, is_imported: bool) -> None:
 def _create_tasks(app: Any) -> dict[str, Any]:
     # finalize() would also send ``on_after_finalize``, too early for the modules that beat has yet
     # to import, and they would lose their schedules.
-    for create in list(_state._on_app_finalizers) if app.autofinalize and not app.finalized else ():
-        if create.__module__ in _DECORATORS:
-            create(app)
+    if app.autofinalize and not app.finalized:
+        for create in list(_state._on_app_finalizers):
+            if create.__module__ in _DECORATORS:
+                create(app)
+        # A task with ``shared=False`` has no such callback.
+        for task in list(app._pending):
+            maybe_evaluate(task)
     return dict(app._tasks)
 
 
