@@ -101,11 +101,14 @@ class Wanted:
 
     @property
     def fragments(self) -> set[str]:
-        """Texts of which the JSON of each matching value contains one. Empty if none are known."""
-        found = {_longest_word(text) for text in self.texts}
+        """Texts of which each matching value's JSON contains one, when it is put in lower case.
+
+        The set is empty if no such texts are known.
+        """
+        found = {_longest_word(text).lower() for text in self.texts}
         for value in self.values:
             if isinstance(value, UUID):
-                found |= {value.hex[:8], value.hex[:8].upper()}
+                found.add(value.hex[:8])
             elif type(value) in (int, float, Decimal) and re.fullmatch(_PLAIN_NUMBER, str(value)):
                 found.add(str(abs(int(value))))
             else:
@@ -190,9 +193,9 @@ def _in_payload(text: str, *, of_tasks: bool) -> RawSQL:
     if not fragments:
         return exact
     parts = (" ->> 'args'", " ->> 'kwargs'") if of_tasks else ("::text",)
-    quick = " OR ".join(
-        f"strpos(operations_operation.payload{part}, %s) > 0" for part in parts for _ in fragments
-    )
+    # The collation "C" changes only ASCII letters, which is quick and the same in each language.
+    texts = [f'lower((operations_operation.payload{part}) COLLATE "C")' for part in parts]
+    quick = " OR ".join(f"strpos({each}, %s) > 0" for each in texts for _ in fragments)
     # With AND, the planner would put the path first.
     sql = f"CASE WHEN {quick} THEN {exact.sql} ELSE false END"
     return RawSQL(sql, (*fragments * len(parts), *exact.params), BooleanField())  # noqa: S611

@@ -259,6 +259,7 @@ def test_a_condition_takes_each_spelling_of_a_value(bill):
         ("a@b.de", ['to="a@b.de"', "to == 'a@b.de'", "to = a@b.de"], ["to=A@b.de"]),
         (ID, [f"to={str(ID).upper()}", f"to={ID.hex}"], [f"to={uuid.UUID(int=1)}"]),
         (str(ID), [f"to={str(ID).upper()}"], []),
+        ("aBcD" * 8, ["to=" + "abcd" * 8], []),
         (Decimal("19.90"), ["to=19.9", 'to="19.90"'], ["to=19.91", "to=19"]),
         (at, ["to=2026-04-03 10:00+02:00"], ["to=2026-04-03 08:00+02:00"]),
         ({"__type__": "money", "__value__": "5 EUR"}, ["to=5 EUR"], ["to=money"]),
