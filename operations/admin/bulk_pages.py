@@ -16,21 +16,19 @@ from django import forms
 from django.contrib import admin, messages
 from django.core import signing
 from django.core.exceptions import PermissionDenied
-from django.db import OperationalError
 from django.http import Http404, HttpRequest, HttpResponse, QueryDict
 from django.shortcuts import redirect
 from django.urls import reverse
 from django.utils import timezone
-from psycopg.errors import QueryCanceled
 
 from operations.admin.dead_letters.decide import DecisionForm, decide, redirect_to_run
 from operations.admin.filter_texts import call_conditions
 from operations.admin.pages import refuse, show
-from operations.admin.read_only import bounded_queries
+from operations.admin.read_only import TOO_LONG, bounded_queries
 from operations.admin.search import start_of
 from operations.celery.tasks.describing import HOW_TO_KEEP
 from operations.choices import BulkAction, RunAction, State
-from operations.controls import argument_values, kind_names
+from operations.controls import argument_values, bounded, kind_names
 from operations.dead_letters import access
 from operations.observability.redaction import HIDDEN
 from operations.selection import actions, call_filter, run_preview, runs, surprises
@@ -80,13 +78,11 @@ def _refusing(page: Callable[[HttpRequest], HttpResponse]) -> Callable[..., Http
     @wraps(page)
     def view(request: HttpRequest) -> HttpResponse:
         try:
-            return page(request)
+            with bounded.suppress_timeout():
+                return page(request)
         except InvalidFilter as error:
             return refuse(request, error)
-        except OperationalError as error:
-            if not isinstance(error.__cause__, QueryCanceled):
-                raise
-            return refuse(request, "This query took too long. Narrow the filters.")
+        return refuse(request, TOO_LONG)
 
     return view
 

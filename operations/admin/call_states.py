@@ -4,13 +4,11 @@ from collections import Counter
 from typing import Any, NamedTuple
 from uuid import UUID
 
-from django.db import OperationalError
 from django.db.models import QuerySet
-from psycopg.errors import QueryCanceled
 
 from operations.admin.pages import capped
 from operations.admin.read_only import COUNTED, bounded_count, bounded_queries
-from operations.admin.search import listed
+from operations.admin.search import argument_filter, listed
 from operations.celery.canvas.outline import CallRow
 from operations.controls import bounded
 from operations.models import Operation
@@ -97,21 +95,18 @@ def row(values: dict[str, Any], ids: list[UUID], *, is_complete: bool) -> list[d
 def _count_each(states: list[str], values: dict[str, Any]) -> dict[str, Count]:
     """The counts share a transaction. A slow count ends it, and the rest get a new transaction."""
     counts = {}
+    wanted = argument_filter(values)
     while states:
-        try:
-            with bounded.within(COUNT_TIME):
-                while states:
-                    state, *states = states
-                    counts[state] = _count(values | {"state": state, "before": None})
-        except OperationalError as error:
-            if not isinstance(error.__cause__, QueryCanceled):
-                raise
+        with bounded.suppress_timeout(), bounded.within(COUNT_TIME):
+            while states:
+                state, *states = states
+                counts[state] = _count(values | {"state": state, "before": None}, wanted)
     return counts
 
 
-def _count(values: dict[str, Any]) -> Count:
-    calls, where = listed(Operation.objects.all(), values)
-    if not where:
+def _count(values: dict[str, Any], wanted: call_filter.CallFilter) -> Count:
+    calls, _ = listed(wanted.rows(), values | {"where": ""})
+    if not wanted.where:
         return Count(bounded_count(calls), is_exact=True)
-    found = call_filter.find(calls, where, call_filter.Limits(COUNTED, COUNT_TIME / 1000))
+    found = call_filter.find(calls, wanted.where, call_filter.Limits(COUNTED, COUNT_TIME / 1000))
     return Count(len(found.ids + found.mixed), found.is_complete)

@@ -8,13 +8,11 @@ from django.contrib import admin
 from django.contrib.admin.options import IncorrectLookupParameters
 from django.contrib.admin.views.main import ChangeList
 from django.core.paginator import Paginator
-from django.db import OperationalError
 from django.db.models import QuerySet
 from django.http import HttpRequest, HttpResponse
 from django.template.response import TemplateResponse
 from django.utils.functional import cached_property
 from django.utils.text import capfirst
-from psycopg.errors import QueryCanceled
 
 from locks.admin import read_only
 from operations.admin.filter_bar import FilterBar
@@ -27,6 +25,7 @@ from operations.selection.filter_fields import InvalidFilter, single_values
 COUNTED = 10_000
 #: Milliseconds after which the query of a list is cancelled.
 TIMEOUT = 10_000
+TOO_LONG = "This query took too long. Narrow the filters."
 
 
 def bounded_queries() -> AbstractContextManager[None]:
@@ -119,18 +118,18 @@ class ListAdmin(read_only.GuardedAdmin):
         if permission := self.action_permissions.get(action):
             access.require(request.user, permission, f"{name}.{action}", f"{name}:selected")
         context = {"title": capfirst(self.opts.verbose_name_plural), **(extra_context or {})}
+        response = None
         try:
             for selected in request.POST.getlist("_selected_action"):
                 self.opts.pk.to_python(forms.CharField().clean(selected))
-            response = super().changelist_view(request, context)
+            with bounded.suppress_timeout():
+                response = super().changelist_view(request, context)
         except forms.ValidationError:
             return refuse(request, "The selection is invalid.")
         except InvalidFilter as error:
             return self._refuse_filters(request, error)
-        except OperationalError as error:
-            if not isinstance(error.__cause__, QueryCanceled):
-                raise
-            return self._refuse_filters(request, "This query took too long. Narrow the filters.")
+        if response is None:
+            return self._refuse_filters(request, TOO_LONG)
         data = getattr(response, "context_data", {})
         if isinstance(response, TemplateResponse) and "cl" in data:
             if data["cl"].result_count > COUNTED:

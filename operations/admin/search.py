@@ -128,10 +128,16 @@ def listed(
             found = found.exclude(kind__in=_CHORES)
         elif not values["state"]:
             found = found.exclude(kind__in=_CHORES, state="done")
-    if not values.get("where"):
-        return found, ()
-    wanted = call_filter.parse([kind] if kind else [], {}, [values["where"]])
+    wanted = argument_filter(values)
     return found.filter(wanted.conditions()), wanted.where
+
+
+def argument_filter(values: dict[str, Any]) -> CallFilter:
+    """Read the form's condition on an argument. This may search the table for a doubtful text."""
+    if not values.get("where"):
+        return CallFilter()
+    kinds = [values["kind"]] if values.get("kind") else []
+    return call_filter.parse(kinds, {}, [values["where"]])
 
 
 def _without(values: dict[str, Any], *names: str) -> dict[str, Any]:

@@ -18,9 +18,7 @@ from typing import Any
 from uuid import UUID
 
 from django import forms
-from django.db import OperationalError
 from django.db.models import Q, QuerySet
-from psycopg.errors import QueryCanceled
 
 from operations.controls import bounded, kind_names, value_search
 from operations.kinds import Kind, registry
@@ -145,13 +143,9 @@ def _misreading(text: str, readers: list[Reader], kinds: list[Kind]) -> str:
 def _is_stored(text: str, kinds: Collection[str]) -> bool:
     """Return whether a call is found that has this text. Celery lets a caller pass anything."""
     rows = Operation.objects.filter(Q(kind__in=[*kinds, *loops.KINDS]) if kinds else Q())
-    try:
-        with bounded.within(_LOOKUP_TIME):
-            return bool(value_search.containing(rows, text, limit=1))
-    except OperationalError as error:
-        if not isinstance(error.__cause__, QueryCanceled):
-            raise
-        return False
+    with bounded.suppress_timeout(), bounded.within(_LOOKUP_TIME):
+        return bool(value_search.containing(rows, text, limit=1))
+    return False
 
 
 def _misspelling(reader: Reader, text: str) -> forms.ValidationError | None:

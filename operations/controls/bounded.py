@@ -3,7 +3,8 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from django.db import transaction
+from django.db import OperationalError, transaction
+from psycopg.errors import QueryCanceled
 
 from sekali.database import sql_cursor
 
@@ -24,3 +25,16 @@ def within(milliseconds: int) -> Iterator[None]:
         cursor.execute(f"SELECT {changes}")
         yield
         transaction.set_rollback(True)  # restores the settings under ATOMIC_REQUESTS too
+
+
+@contextmanager
+def suppress_timeout() -> Iterator[None]:
+    """Continue after the block if one of its statements is cancelled. Other errors are raised.
+
+    Put it around :func:`within`, so that the failed transaction is rolled back first.
+    """
+    try:
+        yield
+    except OperationalError as error:
+        if not isinstance(error.__cause__, QueryCanceled):
+            raise

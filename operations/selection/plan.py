@@ -8,10 +8,8 @@ from dataclasses import dataclass
 from typing import Any
 from uuid import UUID
 
-from django.db import OperationalError
 from django.db.models import Max, Min, Q, TextField
 from django.db.models.functions import Cast, Collate
-from psycopg.errors import QueryCanceled
 
 from operations.choices import ItemState
 from operations.controls import bounded
@@ -100,12 +98,8 @@ def extent(action: Action) -> dict[str, tuple[UUID, UUID]]:
     """The first and the last id of the calls that a run has to scan, by kind."""
     as_text = Collate(Cast("pk", TextField()), "C")
     rows = action.rows().values_list("kind").annotate(first=Min(as_text))
-    try:
-        with bounded.within(BOUNDS_TIME):
-            found = list(rows.annotate(last=Max(as_text)).order_by("kind"))
-    except OperationalError as error:
-        if not isinstance(error.__cause__, QueryCanceled):
-            raise
-        kinds = action.selection.calls.kinds or [kind.name for kind in registry.kinds()]
-        return dict.fromkeys(kinds, (UUID(int=0), UUID(int=2**128 - 1)))
-    return {kind: (UUID(first), UUID(last)) for kind, first, last in found}
+    with bounded.suppress_timeout(), bounded.within(BOUNDS_TIME):
+        found = rows.annotate(last=Max(as_text)).order_by("kind")
+        return {kind: (UUID(first), UUID(last)) for kind, first, last in found}
+    kinds = action.selection.calls.kinds or [kind.name for kind in registry.kinds()]
+    return dict.fromkeys(kinds, (UUID(int=0), UUID(int=2**128 - 1)))

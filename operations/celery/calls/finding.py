@@ -13,9 +13,7 @@ from functools import partial
 from typing import Any
 from uuid import UUID
 
-from django.db import OperationalError
 from django.db.models import Q, QuerySet
-from psycopg.errors import QueryCanceled
 
 from operations.controls import bounded, value_search
 from operations.controls.kind_names import is_task
@@ -79,17 +77,15 @@ def find(
     found: set[UUID] = set()
     of_open: list[UUID] = []
     parts = [Q()]
-    try:
-        with bounded.within(int(TIME_LIMIT * 500) + 1):
-            if rows.filter(_OPEN).values("pk")[: FEW_OPEN + 1].count() <= FEW_OPEN:
-                open_calls = calls.filter(_OPEN, Q(pk__lt=before) if before else Q())
-                of_open = search(open_calls, limit=limit + 1)
-                parts = [_KEPT, *_ended_operations()]
-    except OperationalError as error:
-        _raise_unless_late(error)  # the windows then take in every row
+    # If the search of open calls times out, the windows below take in every row.
+    with bounded.suppress_timeout(), bounded.within(int(TIME_LIMIT * 500) + 1):
+        if rows.filter(_OPEN).values("pk")[: FEW_OPEN + 1].count() <= FEW_OPEN:
+            open_calls = calls.filter(_OPEN, Q(pk__lt=before) if before else Q())
+            of_open = search(open_calls, limit=limit + 1)
+            parts = [_KEPT, *_ended_operations()]
     # Only the primary key has the rows of several parts in one order.
     walked = parts[0] if len(parts) == 1 else Q()
-    try:
+    with bounded.suppress_timeout():
         while top > since and len(found) <= limit:
             began = time.monotonic()
             with bounded.within(max(1, int((deadline - began) * 1000))):
@@ -104,8 +100,6 @@ def find(
                 break
             if time.monotonic() - began < TIME_LIMIT / 40:
                 size = min(2 * size, WINDOWS[1])
-    except OperationalError as error:
-        _raise_unless_late(error)
     ids = sorted(found, reverse=True)
     if len(ids) > limit:
         return Found(ids[:limit], ids[limit - 1])
@@ -135,16 +129,8 @@ def senders_of(id: str, *, limit: int) -> list[UUID]:
     path = f"strict $.celery.** ? (@.options.task_id == {text} || @.options.group_id == {text})"
     calls = Operation.objects.filter(value_search.at(path), kind__startswith=CELERY_PREFIX)
     for state in (NOT_DONE, _OPEN):
-        try:
-            with bounded.within(UNSENT_TIME):
-                ids = list(calls.filter(state).order_by().values_list("pk", flat=True)[:limit])
+        with bounded.suppress_timeout(), bounded.within(UNSENT_TIME):
+            ids = list(calls.filter(state).order_by().values_list("pk", flat=True)[:limit])
             if ids:
                 return ids
-        except OperationalError as error:
-            _raise_unless_late(error)
     return []
-
-
-def _raise_unless_late(error: OperationalError) -> None:
-    if not isinstance(error.__cause__, QueryCanceled):
-        raise error
