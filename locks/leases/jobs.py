@@ -28,7 +28,10 @@ class Job(Protocol):
         """The hexadecimal digits that begin the owner token of each lease of this attempt."""
 
     def wait_if_own(self, key: str, holder: str, remaining: float) -> None:
-        """Raise an error that makes the job wait, if ``holder`` is one of its earlier attempts."""
+        """Raise an error that makes the job wait, if ``holder`` is one of its earlier attempts.
+
+        Raise :class:`LeaseHeld` if it holds the lease as its resource, since no wait would help.
+        """
 
     def with_fresh_rows(
         self, args: tuple[Any, ...], kwargs: dict[str, Any]

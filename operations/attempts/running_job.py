@@ -7,6 +7,7 @@ from typing import Any
 from django.db.models import Model
 
 from locks.leases import jobs
+from locks.leases.errors import LeaseHeld
 from operations.attempts.claim import Claim
 from operations.errors import NotReady
 from operations.kinds import records
@@ -47,6 +48,12 @@ class RunningJob:
         return hashlib.sha256(self.claim.id.bytes).hexdigest()[:12]
 
     def wait_if_own(self, key: str, holder: str, remaining: float) -> None:
+        resource_lease = self.claim.lease
+        if resource_lease is not None and holder == resource_lease.owner:
+            raise LeaseHeld(
+                f"This call already holds the lease on {key!r} as its resource, and cannot take "
+                "it again. Remove the job's own lease, or give that lease another key."
+            )
         # The old lease is not taken away, because its worker may only have lost the database.
         if holder.startswith(self._call_prefix) and not holder.startswith(self.owner_prefix):
             why = f"An earlier attempt at this call still holds the lease on {key}."
