@@ -125,7 +125,9 @@ class _OnCalls(Action):
         return rows.filter(RawSQL("seq = ANY(%s::bigint[])", [counted], BooleanField()))
 
     def columns(self) -> dict[str, Any]:
-        return {name: F(name) for name in ("id", "seq", "kind", "scope")}
+        fields = {name: F(name) for name in ("id", "seq", "kind", "scope")}
+        is_part = Q(canvas__has_key="part_of") & ~Q(state=State.DONE)
+        return {**fields, "is_in_chord": Case(When(is_part, then=True), default=False)}
 
 
 class Cancel(_OnCalls):
@@ -184,9 +186,6 @@ class RunAgain(_OnCalls):
                 default=Value(""),
             ),
             "surprise": surprises.SURPRISE,
-            "is_in_chord": Case(
-                When(NOT_DONE, canvas__has_key="part_of", then=True), default=False
-            ),
         }
 
     def existed_at(self, confirmed: datetime) -> Q:

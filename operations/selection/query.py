@@ -58,7 +58,7 @@ class Item:
     :param kind: empty if the call has been pruned
     :param note: why the item is skipped
     :param surprise: a key of ``surprises.NOTES``; empty for an ordinary call
-    :param is_in_chord: the call was a part of a chord, which it has failed
+    :param is_in_chord: the call is a part of a chord, and has not succeeded
     """
 
     id: Any

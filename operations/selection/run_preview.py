@@ -69,6 +69,8 @@ class Preview:
     surprises: dict[str, int] = field(default_factory=dict)
     #: How many counted calls were parts of a chord that they have failed. It stays failed.
     in_chords: int = 0
+    #: How many counted calls are parts of a chord that cancelling them would fail.
+    open_in_chords: int = 0
     #: How many more calls have lost their arguments, and how many more are dead.
     erased: int = 0
     dead: int = 0
@@ -90,7 +92,13 @@ class Preview:
 
     @property
     def chord_warning(self) -> str:
-        """A sentence about ``in_chords``, for people; empty if there are none."""
+        """A warning about the parts of chords, for people; empty if there are none."""
+        if self.open_in_chords:
+            are = "is a part" if self.open_in_chords == 1 else "are parts"
+            return (
+                f"{self.open_in_chords:,} {are} of a chord. Its body will not run after a cancel, "
+                "even if you run the cancelled calls again."
+            )
         were = "was a part" if self.in_chords == 1 else "were parts"
         warning = f"{self.in_chords:,} {were} of a chord, whose body will not run."
         return warning if self.in_chords else ""
@@ -143,10 +151,14 @@ def preview(
         found.remarks = selection.letters.remarks()
     elif calls.where and scan.is_complete:  # otherwise the remarks would take too long as well
         found.remarks = remarks(planned.rows().filter(*within), calls.kinds, calls.where)
+    in_chords = sum(item.is_in_chord for item in counted)
     if isinstance(planned, RunAgain):
+        found.in_chords = in_chords
         erased = planned.rows().filter(run_again.IS_ERASED)
         found.erased = erased.values("pk")[: limits.rows].count()
         found.dead = count_dead(calls, limits) if calls.state in ("", State.FAILED) else 0
+    else:
+        found.open_in_chords = in_chords
     return found
 
 
@@ -181,7 +193,6 @@ def _take_calls(
     if skip_surprises:
         taken = [item for item in taken if not item.surprise]
     found.examples = list(call_filter.with_ids([item.id for item in taken[:NAMED]]).order_by("seq"))
-    found.in_chords = sum(item.is_in_chord for item in taken)
     return taken
 
 

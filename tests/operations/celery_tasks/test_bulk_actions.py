@@ -390,6 +390,17 @@ def test_what_has_followed_a_success_is_not_repeated(durable_app, broker, task, 
     assert (finish().skipped, sorted(ran)) == (1, [1, 2, 3, 4])
 
 
+def test_a_preview_warns_before_a_cancel_fails_a_chord(durable_app, broker, task, export, chief):
+    durable_app.conf.result_backend = broker.url
+    chord([export.s(3), export.s(4)])(task("after")(lambda *_: None).s())
+    export.delay(5)
+    note = "2 are parts of a chord. Its body will not run after a cancel"
+    assert note in command("cancel", "shop.export")
+    assert note in read(chief, f"{LIST}bulk/?action=cancel")
+    assert "1 is a part of a chord" in command("cancel", "shop.export", "--where=customer_id=3")
+    assert "chord" not in command("cancel", "shop.export", "--where=customer_id=5")
+
+
 def test_a_preview_says_that_a_cancelled_part_cannot_finish_its_chord(
     durable_app, broker, task, export, chief
 ):
