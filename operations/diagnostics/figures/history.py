@@ -57,11 +57,12 @@ class Event(NamedTuple):
         return in_words(self.what, self.details)
 
 
-def progress_text(operation: Operation) -> str:
+def progress_text(operation: Operation, separator: str = ": ") -> str:
     if not (progress := operation.progress):
         return ""
     total = "" if progress.get("total") is None else f" of {progress['total']}"
-    return f"{progress['done']}{total} {redacted(operation, progress.get('message') or '')}".strip()
+    message = redacted(operation, progress.get("message") or "").rstrip()
+    return f"{progress['done']}{total}{separator if message else ''}{message}"
 
 
 def deferred_why(operation: Operation) -> str:
@@ -377,7 +378,7 @@ def _present(operation: Operation) -> Event:
         "attempts": operation.attempts,
         "deferrals": operation.deferrals,
         "claimed_by": operation.claimed_by,
-        "progress": progress_text(operation),
+        "progress": progress_text(operation, " "),  # programs read it from --json
     }
     if operation.is_open:
         details |= {"message_sent": operation.sent_at, "not_before": operation.not_before}

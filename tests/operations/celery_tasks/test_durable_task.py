@@ -196,7 +196,7 @@ def test_update_state_is_progress(task):
 
     result = export.delay()
     testing.drain()
-    assert progress_text(Operation.objects.get()) == "3 of 4 PROGRESS"
+    assert progress_text(Operation.objects.get()) == "3 of 4: PROGRESS"
     assert (result.state, result.result) == ("SUCCESS", None)
 
 
