@@ -32,6 +32,7 @@ _KNOWN_TO_ALL_BEATS = timedelta(minutes=8.5)
 class Tick(Origin):
     """The sender of the calls that a scheduler makes for one tick of an entry."""
 
+    calls_once: bool = True
     is_new_work: bool = True
     made: list[Any] = field(default_factory=list)
 

@@ -49,7 +49,7 @@ class OutgoingCall:
 
     cause: Cause = field(init=False)
     submission: Submission = field(init=False)
-    #: During an outage it raises, because it must not be sent without its operation.
+    #: It must not run without its row. In an outage it raises, unless a worker can store it.
     needs_row: bool = field(init=False)
     #: The task id of an earlier call, if this call has joined it.
     task_id: str = field(init=False)
@@ -117,6 +117,15 @@ class OutgoingCall:
         may_join = self.has_own_key or (self.kind.unique and not self._is_awaited())
         return self.kind.relayed and not (may_join or self.kept.on_commit)
 
+    def can_be_stored_by_worker(self) -> bool:
+        """Whether an error would lose the call, and its message has all that its row needs.
+
+        A worker neither joins calls, nor knows when and in which order they were made.
+        """
+        kind, origin = self.kind, places.origin.get()
+        needs_caller = kind.unique or kind.expires or kind.fifo or self._has_callers_values()
+        return bool(origin and origin.calls_once and kind.relayed and not needs_caller)
+
     def note_stored(self, created_at: datetime, *, is_due: bool) -> None:
         self.is_new, self.ticket = True, None
         if is_due:
@@ -147,11 +156,14 @@ class OutgoingCall:
         return bool(
             not self.kind.relayed
             or options_needing_row(self.task)
-            or any(value is not None for value in self.own.values())
-            or self.submission.captured
-            or self.submission.scope
+            or self._has_callers_values()
             or ((origin := places.origin.get()) and origin.needs_row)
         )
+
+    def _has_callers_values(self) -> bool:
+        """Whether it has a key, a scope, an owner or a context, which its message lacks."""
+        has_own = any(value is not None for value in self.own.values())
+        return bool(has_own or self.submission.captured or self.submission.scope)
 
     def _begins_new_work(self) -> bool:
         """Whether the call continues no earlier call.

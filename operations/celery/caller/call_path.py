@@ -240,10 +240,11 @@ def _store_on_connection(
 
     def send_unstored(error: DatabaseUnavailable) -> list[OutgoingCall]:
         for call in calls:
-            if call.needs_row or has_returned:
+            if has_returned or (call.needs_row and not call.can_be_stored_by_worker()):
                 raise error
             left_out.report(call.task.name, f"the database is unavailable: {error}")
-            headers = publishing.unconfirmed(call.id) if call.may_be_stored else {}
+            gets_row = call.may_be_stored or call.needs_row
+            headers = publishing.unconfirmed(call.id) if gets_row else {}
             call.kept.as_before(producer, headers)
         return []
 

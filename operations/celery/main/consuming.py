@@ -12,7 +12,7 @@ from kombu.exceptions import ContentDisallowed, DecodeError
 
 from operations.celery.caller import left_out
 from operations.celery.calls import receipts
-from operations.celery.calls.publishing import Ticket
+from operations.celery.calls.publishing import Ticket, unconfirmed_id
 from operations.celery.child import claiming
 from operations.celery.main import requests, requeueing, verdicts, writes
 from operations.celery.main.verdicts import Verdict
@@ -84,7 +84,7 @@ def _verdict(task: Any, message: Any, consumer: Any) -> Verdict:
     write = None
     if isinstance(verdict, writes.Write):
         if verdict.is_done:
-            verdict = verdict.result or Verdict.RUN
+            verdict = verdict.result or _after_failed_write(task, message)
         else:
             write, verdict = verdict, Verdict.LATER
     if verdict is Verdict.LATER and requeueing.put_back_if_held_long(consumer, message):
@@ -93,6 +93,12 @@ def _verdict(task: Any, message: Any, consumer: Any) -> Verdict:
         return Verdict.DROP
     message.sekali_write = write
     return verdict
+
+
+def _after_failed_write(task: Any, message: Any) -> Verdict:
+    """A task must not run without its options. ``writes`` has logged that it was not stored."""
+    lacks_row = unconfirmed_id(message.headers) and selection.options_needing_row(task)
+    return Verdict.DROP if lacks_row else Verdict.RUN
 
 
 def _on_unknown_task(

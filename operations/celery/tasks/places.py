@@ -54,6 +54,8 @@ class Origin:
     unsent: frozenset[str] = frozenset()
     #: During an outage its calls raise ``DatabaseUnavailable``, since they will be made again.
     needs_row: bool = False
+    #: It never makes a call again after an error, so in an outage a worker should store the call.
+    calls_once: bool = False
     #: Its calls continue no earlier call, so an operator or load shedding may refuse them.
     is_new_work: bool = False
     calls: Counter[str] = field(default_factory=Counter)

@@ -12,14 +12,20 @@ from zoneinfo import ZoneInfo
 import pytest
 from celery import beat
 from celery.schedules import crontab, schedule
+from django.db import ProgrammingError
 from django.db.models.functions import Now
 from sentry_sdk.integrations.celery.beat import _apply_crons_data_to_schedule_entry
 
 from operations import DatabaseUnavailable
 from operations.celery.beat import entries, process, ticks
+from operations.celery.caller import inserting
+from operations.celery.calls.publishing import Ticket
+from operations.celery.main import consuming, writes
+from operations.celery.main.verdicts import Verdict
 from operations.controls import kind_controls
 from operations.models import Operation
 from operations.models.node import BeatEntry
+from operations.states import delivery
 from operations.submission import Submission
 from tests.lab.accepting import operator
 from tests.operations.celery_tasks.conftest import SITE
@@ -219,15 +225,55 @@ def test_during_an_outage_each_beat_sends_its_call(app, broker):
     assert (len(take(app)), Operation.objects.count()) == (2, 0)
 
 
-def test_a_tick_that_a_task_with_steps_misses_in_an_outage_is_reported(app, broker):
-    @app.task(name="shop.nightly_import", sekali={"steps": True}, shared=False)
+def tick_in_outage(app, options, /, **entry):
+    """Let beat call a task with these options, and return the task."""
+
+    @app.task(name="shop.nightly_import", sekali=options, shared=False)
     def nightly_import():
         pass
 
-    broker.flush()
-    with mock.patch.object(Submission, "accept", side_effect=DatabaseUnavailable):
-        diary = start_beat(app, YEARLY, YEAR, task=nightly_import.name)
+    take(app)
+    with mock.patch.object(inserting, "insert", side_effect=DatabaseUnavailable):
+        diary = start_beat(app, YEARLY, YEAR, task=nightly_import.name, **entry)
+        with pytest.raises(DatabaseUnavailable):  # any other caller can handle the error
+            nightly_import.delay()
     diary.write()
+    return nightly_import
+
+
+@pytest.mark.parametrize(
+    "options", [{"steps": True}, {"atomic": True}, {"resource": "import", "rate": "1/m"}]
+)
+def test_a_worker_stores_the_tick_of_an_outage(app, options):
+    task = tick_in_outage(app, options)
+    (message,) = take(app)
+    assert (Operation.objects.count(), BeatEntry.objects.get().error) == (0, "")
+    assert consuming._verdict(task, message, None) is Verdict.RUN
+    row = Operation.objects.get(pk=Ticket.read(message.headers).id)
+    assert row.resource == options.get("resource", "")
+
+
+def test_a_tick_that_the_worker_can_never_store_does_not_run_without_its_options(app, caplog):
+    task = tick_in_outage(app, {"atomic": True})
+    (message,) = take(app)
+    with mock.patch.object(delivery, "insert_missing", side_effect=ProgrammingError):
+        assert consuming._verdict(task, message, mock.Mock()) is Verdict.LATER
+        writes.catch_up()
+    assert consuming._verdict(task, message, None) is Verdict.DROP
+    assert "call_not_stored" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("options", "of_entry"),
+    [
+        ({"unique": "import"}, {}),
+        ({"expires": YEAR}, {}),
+        ({"resource": "import", "order": "fifo"}, {}),
+        ({"steps": True}, {"scope": "acme"}),
+    ],
+)
+def test_a_tick_that_only_beat_could_store_is_reported_as_missed(app, options, of_entry):
+    tick_in_outage(app, options, options=of_entry)
     assert (len(take(app)), Operation.objects.count()) == (0, 0)
     assert BeatEntry.objects.get().error == "DatabaseUnavailable"
 

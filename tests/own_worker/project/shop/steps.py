@@ -2,10 +2,12 @@
 
 import os
 import signal
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-from celery import shared_task
+from celery import beat, current_app, shared_task, signals
 from django.contrib.auth.models import Group
+from django.db import connection
 
 from locks import leased
 from locks.cache import CacheEntry
@@ -59,3 +61,25 @@ def killed_and_stopped():
     states = [stopped("revoked"), stopped("terminated", terminate=True, signal="SIGKILL")]
     wait_for(killed.ready)
     return [killed.state, *states]
+
+
+@shared_task(sekali={"steps": True})
+def import_in_steps():
+    current_claim().step("import", note, "imported", "in a step")
+
+
+@shared_task(sekali={"atomic": True})
+def import_atomically():
+    note("imported", "atomically" if connection.in_atomic_block else "without a transaction")
+
+
+def run_nightly_ticks():
+    day = timedelta(days=1)
+    current_app.conf.beat_schedule = {
+        task.name: {"task": task.name, "schedule": day, "last_run_at": datetime.now(UTC) - day}
+        for task in (import_in_steps, import_atomically)
+    }
+    service = beat.Service(current_app._get_current_object())
+    signals.beat_init.send(sender=service)
+    for _ in range(2):
+        service.scheduler.tick()
