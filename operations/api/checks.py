@@ -90,10 +90,11 @@ def _check(view: "api.SubmitView", in_url: set[str]) -> Iterator[checks.CheckMes
     if endpoint is None:
         is_ignored = view.serializer_class not in (None, view.get_kind().serializer)
         if is_ignored and not _overrides(view, "get_serializer"):
-            yield checks.Warning(
+            # The view works, so it must pass ``check --fail-level WARNING``.
+            yield checks.Info(
                 "serializer_class has no effect for an operation.",
                 hint="Declare it with @operation(serializer=...).",
-                id="operations.W041",
+                id="operations.I041",
             )
         return
     if not _overrides(view, "get_serializer"):

@@ -234,9 +234,10 @@ def test_the_serializer_class_of_a_later_mixin_is_not_hidden():
     assert Mixed.serializer_class is serializers.Serializer
 
 
-def test_the_check_warns_of_a_serializer_that_an_operation_ignores(site):
+def test_the_check_mentions_a_serializer_that_an_operation_ignores(site):
     site.serve(Operations().declare()(restock), serializer_class=serializers.Serializer)
-    assert "no effect" in only_message(site, "operations.W041")
+    assert "no effect" in only_message(site, "operations.I041")
+    assert not site.check()[0].is_serious(checks.WARNING)
 
 
 def test_the_views_of_the_example_project_pass_the_check(db):
