@@ -91,6 +91,8 @@ class Lease:
         self._thread = threading.local()
         #: The acquisition of each task that is inside ``async with``.
         self._tasks: dict[asyncio.Task[Any] | None, LeaseState] = {}
+        #: The job's own acquisition, if a ``with`` block has shared it.
+        self._shared: LeaseState | None = None
         self._release_failed = False
 
     def _new_state(self) -> LeaseState:
@@ -278,6 +280,9 @@ class Lease:
 
     def __enter__(self) -> Self:
         """Acquire and keep renewed. Raises :class:`LeaseHeld`, :class:`LeaseUnavailable`."""
+        if (kept := self._kept_by_job()) is not None:
+            self._thread.state = self._shared = kept
+            return self
         try:
             acquired = self.acquire()
         except LeaseHeld:
@@ -295,12 +300,26 @@ class Lease:
         keep_renewed(self._state)
         return self
 
+    def _kept_by_job(self) -> LeaseState | None:
+        """Return this lease if the job's function has returned and left it held for the commit.
+
+        A hook such as ``on_success`` runs in between, and must not wait for its own job.
+        """
+        job = jobs.current.get()
+        if job is None or job.entered or self._named_owner:
+            return None
+        kept: Lease | None = job.kept_leases.get(self.key)
+        if kept is None or not kept.held or kept._backend is not self._backend:
+            return None
+        return kept._state if kept._fenced or not self._fenced else None
+
     def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
         """Release. Raises :class:`LeaseLost` if the block succeeded but the lease was lost."""
-        stop_renewing(self._state)
-        self._release_or_log()
-        if not self._state.is_fence_used:
-            early_release.warn_if_in_transaction(self.key, self._function_name)
+        if self._state is not self._shared:
+            stop_renewing(self._state)
+            self._release_or_log()
+            if not self._state.is_fence_used:
+                early_release.warn_if_in_transaction(self.key, self._function_name)
         if error_type is None and self.lost:
             reason = self._state.why_not_held()
             raise LeaseLost(f"The lease on {self.key!r} ended before the work did: {reason}.")

@@ -123,6 +123,35 @@ def test_a_decorator_above_it_may_call_the_function_again(jobs):
     assert held() == []
 
 
+@feature(COVERS)
+def test_code_after_the_function_shares_its_lease(jobs, before_commit):
+    seen, again = [], Lease("a", ttl=600)
+    before_commit.append(lambda: seen.append(held()))
+
+    def with_hook(function):
+        @wraps(function)
+        def run():
+            first = function()
+            with again:
+                again.check()
+                return again.fence == first
+
+        return run
+
+    @jobs.declare(atomic=True)
+    @with_hook
+    @leased("a", ttl=600)
+    def work(*, lease):
+        with pytest.raises(LeaseHeld), again:
+            pass
+        return lease.fence
+
+    assert jobs.attempt(jobs.call(work)).result is True
+    with again:
+        seen.append(held())
+    assert (seen, held()) == ([["a"], ["a"]], [])
+
+
 @feature(WAITS)
 @pytest.mark.parametrize("backend", ["valkey", "postgres"])
 @pytest.mark.parametrize("as_block", [False, True])
