@@ -9,7 +9,7 @@ SETTINGS = """
 import os
 SECRET_KEY, ALLOWED_HOSTS = "test", ["*"]
 INSTALLED_APPS = ["django.contrib.auth", "django.contrib.contenttypes", "people"]
-INSTALLED_APPS += ["operations", "locks"]
+INSTALLED_APPS += ["allauth.account", "operations", "locks"]
 AUTH_USER_MODEL = "people.Person"
 AUTHENTICATION_BACKENDS = ["people.sso.Backend"]
 FORM_RENDERER = "people.forms.Renderer"
@@ -34,6 +34,21 @@ class Person(PermissionsMixin, AbstractBaseUser):
 
     def has_perm(self, perm, obj):
         return super().has_perm(perm, obj)
+"""
+# A stand-in for django-allauth, which makes the same demand at start-up.
+ALLAUTH_APP = """
+from django.apps import AppConfig
+from django.conf import settings
+
+class Account(AppConfig):
+    name = "allauth.account"
+
+    def ready(self):
+        assert "allauth.account.middleware.AccountMiddleware" in settings.MIDDLEWARE
+"""
+ALLAUTH_MIDDLEWARE = """
+def AccountMiddleware(get_response):
+    return get_response
 """
 VISITS = """
 from django.contrib.auth.hashers import make_password
@@ -62,6 +77,9 @@ def test_the_pages_open_although_has_perm_needs_an_object(lab, postgres, broker,
         project.env |= {"DJANGO_SETTINGS_MODULE": "mysite.console", "REDIS_URL": broker.url}
         project.append("mysite/settings.py", SETTINGS)
         project.append("people/models.py", MODELS)
+        project.append("allauth/__init__.py", "")
+        project.append("allauth/account/apps.py", ALLAUTH_APP)
+        project.append("allauth/account/middleware.py", ALLAUTH_MIDDLEWARE)
         for _, file, code in blocks(read("how-to/console")):
             if file:
                 project.append(file, code)
