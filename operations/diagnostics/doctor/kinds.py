@@ -124,7 +124,7 @@ class KindHealth:
         is_over = not (self.has_letters or self.status.pending or self.status.running)
         return Finding(
             problem,
-            "Nothing is left to repair." if is_over else "Read the errors, and fix their cause.",
+            "All its calls have ended." if is_over else "Read the errors, and fix their cause.",
             "retry-storm" if self.breakers else "bad-deploy",
             advice=is_over,
             page=("kindcontrol", kind),

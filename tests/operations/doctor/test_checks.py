@@ -205,6 +205,9 @@ def test_failures_that_are_repaired_are_only_advice():
     assert advice() == [False]
     assert attempt(Handle(letter.operation_id)).state == "done"
     assert advice() == [True]
+    # A second run may have skipped its work, so the advice says only what is known.
+    (finding,) = (each for kind in examine_kinds() for each in kind.findings())
+    assert finding.action == "All its calls have ended."
 
 
 def test_the_id_of_a_cause_selects_its_letters(capsys):
