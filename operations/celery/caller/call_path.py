@@ -243,8 +243,10 @@ def _store_on_connection(
             if has_returned or (call.needs_row and not call.can_be_stored_by_worker()):
                 raise error
             left_out.report(call.task.name, f"the database is unavailable: {error}")
-            gets_row = call.may_be_stored or call.needs_row
-            headers = publishing.unconfirmed(call.id) if gets_row else {}
+            if call.needs_row:
+                headers = publishing.unconfirmed(call.id, call.submission.key)
+            else:
+                headers = publishing.unconfirmed(call.id) if call.may_be_stored else {}
             call.kept.as_before(producer, headers)
         return []
 

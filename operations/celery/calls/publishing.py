@@ -85,9 +85,12 @@ def is_redelivered(received: Any) -> bool:
     return bool((received.delivery_info or {}).get("redelivered"))
 
 
-def unconfirmed(id: uuid.UUID) -> dict[str, Any]:
-    """The header of a call that may have been stored, although the database has not said so."""
-    return {OWN: {"unconfirmed": str(id)}}
+def unconfirmed(id: uuid.UUID, key: str | None = None) -> dict[str, Any]:
+    """The header of a call that may have been stored, although the database has not said so.
+
+    :param key: the worker stores the call under this key, unless another call has it
+    """
+    return {OWN: {"unconfirmed": str(id)} | ({"key": key} if key else {})}
 
 
 def unconfirmed_id(headers: Any) -> uuid.UUID | None:

@@ -10,6 +10,7 @@ A row is also missing once it was pruned. Only ended calls are, and only after t
 import json
 import uuid
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 from django.db import transaction
@@ -23,7 +24,7 @@ from operations.database import Row
 from operations.kinds import Kind
 from operations.kinds.payload import Input, derived_columns
 from operations.observability import logs
-from operations.states import announcements, delivery, deployments, undeliverable
+from operations.states import acceptance, announcements, delivery, deployments, undeliverable
 from sekali.conf import conf
 from sekali.task_ids import timestamp_of
 
@@ -63,19 +64,35 @@ def store_unconfirmed(task: Any, received: Any, id: uuid.UUID, *, is_sent: bool)
     """Store a call whose caller does not know whether its own INSERT has committed."""
     kind = declaration.stored_kind(task, "")
     call = _columns(task, kind, id, received, queue_of(task.app, received))
+    insert = partial(_insert, call, kind, received.headers[OWN].get("key"))
     if not is_redelivered(received):
-        delivery.insert_missing(call, is_sent=is_sent)
+        insert(is_sent=is_sent)
         return
-    if delivery.insert_missing(
-        call, is_sent=is_sent, sent=timestamp_of(id), retention=_retention(kind)
-    ):
+    if insert(is_sent=is_sent, sent=timestamp_of(id), retention=_retention(kind)):
         return
     with transaction.atomic():
-        if delivery.insert_missing(call, is_sent=False):
+        if insert(is_sent=False):
             undeliverable.give_up(
                 "o.id = %(id)s", undeliverable.failure("MayHaveRun", _MAY_HAVE_RUN), id=id
             )
             announcements.take(id, State.DEAD)  # the result backend may have its success
+
+
+def _insert(call: Row, kind: Kind, key: str | None, **options: Any) -> bool:
+    """Insert a call unless it has a row or its key is taken, and return whether it was inserted.
+
+    In an outage, each beat sends its own message for a tick. Their key makes them one call.
+    """
+    if key is None:
+        return delivery.insert_missing(call, **options)
+    with transaction.atomic():
+        if not delivery.insert_missing(call, **options):
+            return False
+        if acceptance.add_key(call["id"], kind=kind.name, key=key, retention=kind.key_retention):
+            return True
+        transaction.set_rollback(True)
+    log.info("beat_call_joined", extra={"kind": kind.name, "idempotency_key": key})
+    return False
 
 
 def queue_of(app: Any, received: Any) -> str:

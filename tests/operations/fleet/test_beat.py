@@ -253,6 +253,27 @@ def test_a_worker_stores_the_tick_of_an_outage(app, options):
     assert row.resource == options.get("resource", "")
 
 
+@pytest.mark.parametrize("is_redelivered", [False, True])
+def test_two_beats_do_not_repeat_an_atomic_task_in_an_outage(app, is_redelivered):
+    task = tick_in_outage(app, {"atomic": True})
+    with mock.patch.object(inserting, "insert", side_effect=DatabaseUnavailable):
+        start_beat(app, YEARLY, YEAR, task=task.name)
+    first, second = take(app)
+    second.delivery_info["redelivered"] = is_redelivered
+    assert consuming._verdict(task, first, None) is Verdict.RUN
+    assert consuming._verdict(task, second, None) is Verdict.DROP
+    start_beat(app, YEARLY, YEAR, task=task.name)  # this one is late, and reaches the database
+    assert (len(take(app)), Operation.objects.count()) == (0, 1)
+
+
+def test_a_tick_is_not_repeated_if_only_one_beat_has_reached_the_database(app):
+    task = tick_in_outage(app, {"atomic": True})
+    (message,) = take(app)
+    start_beat(app, YEARLY, YEAR, task=task.name)
+    assert consuming._verdict(task, message, None) is Verdict.DROP
+    assert Operation.objects.count() == 1
+
+
 def test_a_tick_that_the_worker_can_never_store_does_not_run_without_its_options(app, caplog):
     task = tick_in_outage(app, {"atomic": True})
     (message,) = take(app)
