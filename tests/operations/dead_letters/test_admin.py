@@ -61,6 +61,18 @@ def test_an_operator_finds_the_worst_cause_and_replays_it(
     assert rare.state == "open"
 
 
+def test_a_thousand_separator_changes_no_id_and_no_progress_bar(admin, settings):
+    settings.USE_THOUSAND_SEPARATOR = True
+    letter = dead_letter(how=failure("a" * 64, "no answer"))
+    DeadLetter.objects.filter(pk=letter.pk).update(id=12348)
+    assert ">12348</a>" in read(admin, f"{GROUPS}{'a' * 64}/change/")
+    assert "dead letter 12348</a>" in read(admin, f"{LETTERS}12348/edit/")
+    many_dead_letters(1000, owner())
+    admin.post(f"{LETTERS}decide/?action=discard", CARE)
+    run = advance(ReplayRun.objects.get(), 2)
+    assert re.search(r'<progress max="1001" value="\d+">', read(admin, f"{RUNS}{run.pk}/change/"))
+
+
 def test_a_run_is_paused_slowed_and_cancelled_on_its_page(admin: Client) -> None:
     """Wrong values are told, and change nothing. Only who needs a rate must give a right one."""
     dead_letter()
