@@ -12,6 +12,8 @@ MIDDLEWARE = [
     "django.contrib.auth.middleware.AuthenticationMiddleware",
     "django.contrib.messages.middleware.MessageMiddleware",
 ]
+if "allauth.account" in INSTALLED_APPS:  # it refuses to start without its middleware
+    MIDDLEWARE.append("allauth.account.middleware.AccountMiddleware")
 processors = [
     "django.template.context_processors.request",
     "django.contrib.auth.context_processors.auth",
