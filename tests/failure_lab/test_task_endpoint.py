@@ -15,12 +15,13 @@ import pytest
 from django.db import connection
 
 from inventory.models import Product
-from operations.models import Operation
+from operations.models import ONE_OPERATION_PER_KEY, Operation
 from tests.failure_lab.faults import Faults, heal
 from tests.failure_lab.run import drain
 from tests.failure_lab.test_failure_lab import IS_CHAOS, SEED
 from tests.inventory.restocking import Manager, add_restocking_worker
 from tests.lab.crash import Crash
+from tests.lab.services import DATABASE
 from tests.lab.shifted_clock import ShiftedClock
 from tests.lab.waiting import PATIENCE, wait_until
 from tests.sandbox.controls import SandboxControls
@@ -33,9 +34,9 @@ FAULTS = (
 PRODUCTS = 2
 
 
-def new_plan(chance):
+def new_plan(chance, rounds):
     """Return the faults in their order, each with the new products that are restocked meanwhile."""
-    names = list(FAULTS) * (5 if IS_CHAOS else 1)
+    names = list(FAULTS) * rounds
     chance.shuffle(names)
     plan = [(name, [f"p-{turn}-{n}" for n in range(PRODUCTS)]) for turn, name in enumerate(names)]
     Product.objects.bulk_create(
@@ -44,16 +45,15 @@ def new_plan(chance):
     return plan
 
 
-@pytest.mark.full
-@pytest.mark.short_timeouts
-def test_each_request_is_one_call_and_each_delivery_is_stocked_once(platform):
+def restock_during_faults(stack, broker, rounds=1):
+    """Restock products while each fault happens ``rounds`` times, and assert the invariants."""
     print(f"CHAOS_SEED={SEED}")  # noqa: T201  (shown when the test fails)
-    stack, chance = platform.stack, random.Random(SEED)
+    chance = random.Random(SEED)
     stack.env |= {"RESTOCKING": "1", "SEKALI_RATE_LIMIT": "1000000"}
     stack.env["SEKALI_RETRY_BUDGET_FLOOR"] = "100"  # many of the few calls are retries
     clock = ShiftedClock(stack.directory / "clock")
-    faults = Faults(stack, platform.server, Crash(stack), chance, clock)
-    plan = new_plan(chance)
+    faults = Faults(stack, broker, Crash(stack), chance, clock)
+    plan = new_plan(chance, rounds)
     token = json.loads(stack.manage("demo"))["USER_TOKEN"]
     stack.start(workers=0, dispatchers=0)
     add_restocking_worker(stack)
@@ -80,7 +80,9 @@ def test_each_request_is_one_call_and_each_delivery_is_stocked_once(platform):
         try:
             for name, skus in plan:
                 with ThreadPoolExecutor() as pool:
-                    clients = pool.map(insist, skus)
+                    # Two clients send each request at once. A later repeat would find the
+                    # first call without any help from the key's unique constraint.
+                    clients = pool.map(insist, sorted(skus * 2))
                     time.sleep(chance.uniform(0, 0.5))
                     getattr(faults, name)()
                     list(clients)
@@ -90,6 +92,7 @@ def test_each_request_is_one_call_and_each_delivery_is_stocked_once(platform):
             heal(faults)
         drain(2 * PATIENCE)
 
+        assert {len(ids) for ids in told.values()} == {1}, "a request has become several calls"
         reported, delivered = Counter(), Counter()
         for sku, up_to in list(told):
             call = wait_until(lambda sku=sku, up_to=up_to: send(sku, up_to))
@@ -102,7 +105,31 @@ def test_each_request_is_one_call_and_each_delivery_is_stocked_once(platform):
         assert not faults.ended
         assert [len(ids) for ids in told.values()] == [1] * 2 * PRODUCTS * len(plan)
         assert Operation.objects.filter(kind="celery:inventory.restock").count() == len(told)
-        assert len(supplier.deliveries()) == len(told)
+        assert len(supplier.deliveries()) == len(told), "a call has not ordered exactly once"
         assert stocked == delivered == reported
         assert min(stocked.values()) >= 20
         wait_until(lambda: {sku: manager.for_sale(sku) for sku in stocked} == stocked, every=0.5)
+
+
+@pytest.mark.full
+@pytest.mark.short_timeouts
+def test_each_request_is_one_call_and_each_delivery_is_stocked_once(platform):
+    restock_during_faults(platform.stack, platform.server, rounds=5 if IS_CHAOS else 1)
+
+
+@pytest.mark.release
+@pytest.mark.short_timeouts
+@pytest.mark.parametrize(
+    ("guard", "damage"),
+    [("key", "has become several calls"), ("supplier key", "has not ordered exactly once")],
+)
+def test_without_a_guard_the_damage_is_found(stack, guard, damage):
+    if guard == "key":
+        with stack.lab.postgres.connect(f"{DATABASE}_one") as session:
+            session.execute(
+                f"ALTER TABLE operations_idempotencyrecord DROP CONSTRAINT {ONE_OPERATION_PER_KEY}"
+            )
+    stack.env["EXTRA_APPS"] += ",tests.lab.without_guard"
+    stack.env["WITHOUT_GUARD"] = guard
+    with pytest.raises(AssertionError, match=damage):
+        restock_during_faults(stack, stack.lab.broker)

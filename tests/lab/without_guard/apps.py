@@ -129,6 +129,14 @@ def _gateway_key() -> None:
     _replace(payment, "confirm", charge_anew)
 
 
+def _supplier_key() -> None:
+    """Place a new order at each attempt of a restock, instead of repeating the first one."""
+    from inventory import supplier
+
+    order = supplier.order
+    _replace(supplier, "order", lambda _key, *wanted: order(secrets.token_hex(8), *wanted))
+
+
 def _replace(owner: object, name: str, replacement: object) -> None:
     if not hasattr(owner, name):
         raise RuntimeError(f"{owner} has no {name} now.")
@@ -162,4 +170,5 @@ _GUARDS = {
     "fill": _fill,
     "release": release,
     "gateway key": _gateway_key,
+    "supplier key": _supplier_key,
 }
