@@ -311,6 +311,10 @@ class Side(ExitStack):
             cpu = self.cpu() - before
             self.wait_for_jobs(count)
             self.wait_for_rows(table, rows)
+            if self.tool == "sekali":
+                # A job is counted before its outcome is stored. If its worker were killed in
+                # between, the next round would rescue the job and report a lost claim.
+                self.wait_for_rows("operations_operation WHERE state = 'running'", 0)
         if not (jobs := last - first):
             raise RuntimeError(f"{count} jobs are too few to measure")
         return {RATE: jobs / (ended - began), **peaks, **per_job(cpu, jobs)}
