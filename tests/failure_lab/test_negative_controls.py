@@ -15,8 +15,7 @@ from inventory.caches import PRODUCT
 from inventory.models import Product
 from locks.cache import consistency_audit
 from locks.leases.backends.valkey import backend
-from operations.choices import ONE_RUNNING_PER_RESOURCE
-from operations.models import ONE_OPERATION_PER_KEY, Operation
+from operations.models import Operation
 from tests.failure_lab import checker
 from tests.failure_lab.clients import Habits
 from tests.failure_lab.run import Plan, run
@@ -24,9 +23,9 @@ from tests.lab.accepting import accept
 from tests.lab.outcome import overlapping_attempts
 from tests.lab.processes import Stack
 from tests.lab.scripted.models import Effect
-from tests.lab.services import DATABASE
 from tests.lab.waiting import wait_until
 from tests.lab.without_guard.apps import release
+from tests.lab.without_guard.removal import remove_guards
 from tests.operations.states.steps import claim, expire
 from tests.purchases.market import SKU
 
@@ -35,13 +34,6 @@ PATIENT = {
     "SEKALI_SOFT_TIME_LIMIT": "50",
     "SEKALI_TIME_LIMIT": "60",
     "SEKALI_VISIBILITY_TIMEOUT": "100",
-}
-#: What the database does to keep the guard, too.
-_IN_DATABASE = {
-    "key": f"ALTER TABLE operations_idempotencyrecord DROP CONSTRAINT {ONE_OPERATION_PER_KEY}",
-    # Two ends of an attempt would give two lines of history with one epoch.
-    "settle": "ALTER TABLE operations_attempt DROP CONSTRAINT operations_one_attempt_per_claim",
-    "resource": f"DROP INDEX {ONE_RUNNING_PER_RESOURCE}",
 }
 
 
@@ -127,17 +119,13 @@ def test_the_lab_names_the_broken_invariant(
 ) -> None:
     controls = {guard: _CONTROLS[guard] for guard in guards.split(",")}
     faults = tuple(control.fault for control in controls.values())
-    with stack.lab.postgres.connect(f"{DATABASE}_one") as session:
-        for guard in controls.keys() & _IN_DATABASE.keys():
-            session.execute(_IN_DATABASE[guard])
+    remove_guards(stack, *controls)
     if "release" in controls:  # the other code with leases runs in this process
         monkeypatch.setattr(backend, "_RELEASE", backend._RELEASE)
         release()
     if "worker_paused_past_its_claims" in faults:
         stack.env.update(PATIENT)
-    stack.env["EXTRA_APPS"] += ",tests.lab.without_guard"
     stack.env["CACHE_AUDIT_INTERVAL"] = "3600"  # It would repair the damage.
-    stack.env["WITHOUT_GUARD"] = guards
     mix = {control.request: 1 for control in controls.values()}
     # Only the cache needs readers. Without them, the same number of requests takes fewer actions.
     submits, pause = (2, 0.4) if "fill" in controls else (20, 1.1)
@@ -175,8 +163,7 @@ def test_the_lab_names_the_broken_invariant(
 @pytest.mark.full
 def test_an_operation_whose_only_wake_up_is_lost_is_found(stack: Stack) -> None:
     """Under load this guard never shows, because the next message of the kind repairs the loss."""
-    stack.env["EXTRA_APPS"] += ",tests.lab.without_guard"
-    stack.env["WITHOUT_GUARD"] = "resend"
+    remove_guards(stack, "resend")
     stack.start(apis=0, sandbox=False)
     lost = accept("scripted.split", publish=False)
     for _ in range(3):  # each shows that the dispatcher has made a round

@@ -15,15 +15,15 @@ import pytest
 from django.db import connection
 
 from inventory.models import Product
-from operations.models import ONE_OPERATION_PER_KEY, Operation
+from operations.models import Operation
 from tests.failure_lab.faults import Faults, heal
 from tests.failure_lab.run import drain
 from tests.failure_lab.test_failure_lab import IS_CHAOS, SEED
 from tests.inventory.restocking import Manager, add_restocking_worker
 from tests.lab.crash import Crash
-from tests.lab.services import DATABASE
 from tests.lab.shifted_clock import ShiftedClock
 from tests.lab.waiting import PATIENCE, wait_until
+from tests.lab.without_guard.removal import remove_guards
 from tests.sandbox.controls import SandboxControls
 
 FAULTS = (
@@ -124,12 +124,6 @@ def test_each_request_is_one_call_and_each_delivery_is_stocked_once(platform):
     [("key", "has become several calls"), ("supplier key", "has not ordered exactly once")],
 )
 def test_without_a_guard_the_damage_is_found(stack, guard, damage):
-    if guard == "key":
-        with stack.lab.postgres.connect(f"{DATABASE}_one") as session:
-            session.execute(
-                f"ALTER TABLE operations_idempotencyrecord DROP CONSTRAINT {ONE_OPERATION_PER_KEY}"
-            )
-    stack.env["EXTRA_APPS"] += ",tests.lab.without_guard"
-    stack.env["WITHOUT_GUARD"] = guard
+    remove_guards(stack, guard)
     with pytest.raises(AssertionError, match=damage):
         restock_during_faults(stack, stack.lab.broker)

@@ -10,9 +10,9 @@ from functools import partial
 import httpx
 import pytest
 
-from operations.models import ONE_OPERATION_PER_KEY, IdempotencyRecord, Operation
+from operations.models import IdempotencyRecord, Operation
 from tests.lab.processes import Stack
-from tests.lab.services import DATABASE
+from tests.lab.without_guard.removal import remove_guards
 from tests.lab.without_tls import WITHOUT_TLS
 from tests.operations.api.client import Client, new_client
 
@@ -97,12 +97,7 @@ def test_of_different_inputs_under_one_key_one_is_accepted(stack: Stack) -> None
 @pytest.mark.req("I2")
 def test_control_without_the_constraint_there_are_many_operations(stack: Stack) -> None:
     """Negative control: only the constraint prevents duplicates."""
-    with stack.lab.postgres.connect(f"{DATABASE}_one") as session:
-        session.execute(
-            f"ALTER TABLE operations_idempotencyrecord DROP CONSTRAINT {ONE_OPERATION_PER_KEY}"
-        )
-    stack.env["EXTRA_APPS"] += ",tests.lab.without_guard"
-    stack.env["WITHOUT_GUARD"] = "key"
+    remove_guards(stack, "key")
     stack.start(apis=2, workers=0, dispatchers=0, sandbox=False)
     with new_client(stack.api_url) as client:
         answers = all_at_once(stack, client, AT_ONCE, partial(same, "k"))
