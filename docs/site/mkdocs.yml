@@ -24,39 +24,39 @@ nav:
   - Install: install.md
   - I have Celery tasks:
       - Tutorial: celery-tutorial.md
-      - Moving your project: how-to/move-from-celery.md
+      - Moving your project: adopt.md
       - From a POST to a task: how-to/task-endpoint.md
       - The exact rules: reference/celery.md
   - I am writing new jobs:
       - Tutorial: tutorial.md
-      - Background jobs: how-to/background-jobs.md
-      - Retries: how-to/retries.md
-      - Schedules: how-to/schedules.md
+      - Background jobs: operations/declaring.md
+      - Retries: guides/retries.md
+      - Schedules: operations/schedules.md
       - Order and concurrency: how-to/priorities.md
-      - Merging jobs: how-to/unique.md
+      - Merging jobs: guides/merging.md
       - Batches: how-to/batches.md
       - Rates and load: load.md
-      - Calling a service: how-to/call-a-service.md
-      - Steps: how-to/steps.md
-      - Idempotent endpoints: how-to/endpoint.md
-      - Webhooks: how-to/webhooks.md
+      - Calling a service: guides/services.md
+      - Steps: guides/steps.md
+      - Idempotent endpoints: guides/endpoints.md
+      - Webhooks: guides/webhooks.md
       - Clients: how-to/client.md
-      - Tenants and middleware: how-to/middleware.md
-      - Leases: how-to/leases.md
-      - Caching: how-to/caching.md
-      - Testing: how-to/testing.md
-      - Recipes: how-to/recipes.md
+      - Tenants and middleware: guides/tenants.md
+      - Leases: guides/leases.md
+      - Caching: guides/cache.md
+      - Testing: guides/testing.md
+      - Recipes: operations/signals.md
   - Running Sekali:
       - Guarantees: guarantees.md
       - States: states.md
       - Admin: operators.md
-      - Without an admin: how-to/console.md
+      - Without an admin: reference/console.md
       - Troubleshooting: troubleshooting.md
       - Deploying: deploy.md
       - Upgrading: upgrading.md
-      - Logs and traces: logs.md
-      - Security: security.md
-      - Scaling: scaling.md
+      - Logs and traces: monitoring.md
+      - Security: reference/security.md
+      - Scaling: reference/scaling.md
       - Performance: performance.md
       - Runbook:
           - runbook/README.md

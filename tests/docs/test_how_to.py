@@ -13,7 +13,7 @@ RECIPES = """
 from time import sleep
 from django.db import transaction
 from rest_framework.test import APIRequestFactory, force_authenticate
-from shop_recipes.views import EditView
+from shop_signals.views import EditView
 
 Article.objects.bulk_create(Article(slug=f"article-0-{n}") for n in (1, 2))
 
@@ -83,22 +83,22 @@ print(order_label.enqueue(7).wait(timeout=60))  # label-1
 """
 #: Each page, and what must hold after its examples beyond what they state themselves.
 PAGES = {
-    "background-jobs": "assert handles[1].wait(60) == Decimal('1.11')",
-    "batches": BATCHES,
-    "caching": "assert Product.objects.get().price == 150",
-    "call-a-service": "assert operations.get().attempts == 2",
-    "endpoint": "Handle(operations.get().pk).wait(60); assert Coupon.objects.count() == 1",
-    "leases": "assert rows.get().body == 'Revised'",
-    "../load": "second.refresh(); assert second.state == 'pending'",
-    "move-from-celery": "assert Group.objects.filter(name='red').count() == 1",
-    "priorities": "assert [Handle(each.pk).wait(60) for each in operations] == [None, None]",
-    "recipes": RECIPES,
-    "retries": RETRIES,
-    "schedules": "assert handle.state == 'cancelled'",
-    "steps": "assert Group.objects.get(name='acme')",
-    "testing": "",
-    "unique": "assert operations.count() == 3",
-    "webhooks": "Handle(operations.get().pk).wait(60); assert Scan.objects.count() == 1",
+    "operations/declaring": "assert handles[1].wait(60) == Decimal('1.11')",
+    "how-to/batches": BATCHES,
+    "guides/cache": "assert Product.objects.get().price == 150",
+    "guides/services": "assert operations.get().attempts == 2",
+    "guides/endpoints": "Handle(operations.get().pk).wait(60); assert Coupon.objects.count() == 1",
+    "guides/leases": "assert rows.get().body == 'Revised'",
+    "load": "second.refresh(); assert second.state == 'pending'",
+    "adopt": "assert Group.objects.filter(name='red').count() == 1",
+    "how-to/priorities": "assert [Handle(each.pk).wait(60) for each in operations] == [None, None]",
+    "operations/signals": RECIPES,
+    "guides/retries": RETRIES,
+    "operations/schedules": "assert handle.state == 'cancelled'",
+    "guides/steps": "assert Group.objects.get(name='acme')",
+    "guides/testing": "",
+    "guides/merging": "assert operations.count() == 3",
+    "guides/webhooks": "Handle(operations.get().pk).wait(60); assert Scan.objects.count() == 1",
 }
 SETTINGS = """
 DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": "mysite"}}
@@ -110,11 +110,11 @@ PASSWORD_HASHERS = ["django.contrib.auth.hashers.MD5PasswordHasher"]
 
 
 def app_of(page):
-    return "shop_" + page.removeprefix("../").replace("-", "_")
+    return "shop_" + page.rpartition("/")[2]
 
 
 def examples(page, project):
-    text = read(f"how-to/{page}") + (COURIER if page == "call-a-service" else "")
+    text = read(page) + (COURIER if page == "guides/services" else "")
     text = re.sub(r"\bshop(?=[./])|mysite(?=/urls)", app_of(page), text)
     return blocks(text.replace("localhost:8000", project.host))
 
@@ -179,4 +179,6 @@ def test_the_examples_do_what_the_page_says(project, shell, page):
 
 def test_the_example_tests_pass(project, lab):
     lab.postgres.create("test_how_to")  # empty, so the test runner migrates it
-    assert "Found 3 test(s)" in project.manage("test", "--noinput", "--keepdb", app_of("testing"))
+    assert "Found 3 test(s)" in project.manage(
+        "test", "--noinput", "--keepdb", app_of("guides/testing")
+    )

@@ -63,7 +63,7 @@ def test_the_cron_examples_fire_when_the_page_says():
 
 
 def test_the_recipe_for_the_pages_is_the_one_that_the_incidents_run_on():
-    files = {file: code for _, file, code in blocks(read("how-to/console")) if file}
+    files = {file: code for _, file, code in blocks(read("reference/console")) if file}
     assert len(files) == 3
     for file, code in files.items():
         assert (TREE / "tests" / "incidents" / "project" / file).read_text().endswith(code)

@@ -161,7 +161,7 @@ def install(lab, directory, tenants, settings=""):
     project = new_project(lab, directory, lab.postgres.create("tenants"))
     project.run("-m", "django", "startproject", "mysite", ".")
     project.append("mysite/settings.py", on_test_servers(SETTINGS + settings, project))
-    recipe = [(file, code) for _, file, code in blocks(read("how-to/middleware"))]
+    recipe = [(file, code) for _, file, code in blocks(read("guides/tenants"))]
     for file, code in [*FILES.items(), *recipe]:
         project.append(file, code)
     project.shell(commands("makemigrations clients shop", "migrate_schemas --shared") + tenants)
