@@ -26,7 +26,7 @@ from operations.admin.filter_texts import call_conditions
 from operations.admin.pages import refuse, show
 from operations.admin.read_only import TOO_LONG, bounded_queries
 from operations.admin.search import start_of
-from operations.celery.tasks.describing import HOW_TO_KEEP
+from operations.celery.operators.describing import HOW_TO_KEEP
 from operations.choices import BulkAction, RunAction, State
 from operations.controls import argument_values, bounded, kind_names
 from operations.dead_letters import access

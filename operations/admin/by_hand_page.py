@@ -12,7 +12,7 @@ from django.urls import reverse
 
 from operations.admin.pages import show
 from operations.admin.reason_field import ReasonField
-from operations.celery import by_hand
+from operations.celery.operators import by_hand
 from operations.controls import kind_names
 from operations.dead_letters import access
 

@@ -8,7 +8,7 @@ from django.utils import timezone
 from operations.admin import canvas
 from operations.admin.pages import local_text, payload_text
 from operations.celery.calls.arguments import request_of
-from operations.celery.tasks.describing import HOW_TO_KEEP, Call
+from operations.celery.operators.describing import HOW_TO_KEEP, Call
 from operations.choices import State
 from operations.diagnostics.figures import history, queues
 from operations.kinds.hidden import Filter

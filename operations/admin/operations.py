@@ -36,8 +36,13 @@ from operations.admin.signal_page import signal_page
 from operations.admin.situation import situation
 from operations.admin.terminate_page import terminate_page
 from operations.admin.timeline import timeline
-from operations.celery.calls.finding import in_canvas_with
-from operations.celery.tasks.describing import HOW_TO_KEEP, Call, arguments_line, erases_arguments
+from operations.celery.operators.describing import (
+    HOW_TO_KEEP,
+    Call,
+    arguments_line,
+    erases_arguments,
+)
+from operations.celery.operators.finding import in_canvas_with
 from operations.choices import BulkAction, LetterState, Outcome, RunAction, State
 from operations.controls import audit, kind_names
 from operations.controls.filter_remarks import HOW_VALUES_MATCH, remarks

@@ -16,7 +16,7 @@ from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.utils.html import format_html
 
 from operations.admin.read_only import SearchForm
-from operations.celery.calls import finding
+from operations.celery.operators import finding
 from operations.choices import OPEN
 from operations.controls import kind_names
 from operations.controls.operation_conditions import STATES as STATES  # noqa: PLC0414

@@ -6,7 +6,7 @@
 from typing import Any
 
 from operations.admin.pages import address, relative
-from operations.celery import terminating
+from operations.celery.operators import terminating
 from operations.choices import UNSETTLED, State
 from operations.diagnostics.figures import hanging, history
 from operations.kinds.hidden import Filter

@@ -16,7 +16,7 @@ This is the life of one call under :func:`make_durable`. Each package is named f
 
 ``states.delivery`` names the states between these steps. Each role reaches the database in one way,
 whose users say what happens in an outage: ``caller.database.write``, ``main.writes``, and
-``tasks.own_connection.query`` in the child. In the dispatcher, an outage ends the step.
+``calls.own_connection.query`` in the child. In the dispatcher, an outage ends the step.
 
 All four share ``calls``, which is what a message and its payload are, and ``tasks``, which is how a
 task becomes a kind. ``canvas`` adds chains, groups and chords, and ``beat`` records beat's entries.
@@ -31,7 +31,7 @@ from sekali import celery_hooks
 with celery_hooks.explaining(celery_hooks.CELERY_WORKER):
     from operations.celery import checks
     from operations.celery.application import make_durable
-    from operations.celery.task import DurableTask
+    from operations.celery.caller.durable_task import DurableTask
 
 checks.register()
 duties.add("operations.celery.dispatcher.dispatching.step")

@@ -11,7 +11,7 @@ from django.utils import timezone
 
 from locks.management.table import aligned
 from operations.celery.calls.message import operation_id_of, request_id_of
-from operations.celery.tasks.describing import HOW_TO_KEEP
+from operations.celery.operators.describing import HOW_TO_KEEP
 from operations.choices import ENDED, BulkAction, RunAction, RunState, State
 from operations.controls import argument_values, kind_names
 from operations.controls.filter_remarks import remarks

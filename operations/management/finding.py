@@ -8,8 +8,13 @@ from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError
 
-from operations.celery.calls.finding import find
-from operations.celery.tasks.describing import HOW_TO_KEEP, Call, arguments_line, erases_arguments
+from operations.celery.operators.describing import (
+    HOW_TO_KEEP,
+    Call,
+    arguments_line,
+    erases_arguments,
+)
+from operations.celery.operators.finding import find
 from operations.controls import argument_values
 from operations.controls.filter_remarks import HOW_VALUES_MATCH
 from operations.controls.kind_names import is_task

@@ -8,7 +8,7 @@ from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError
 
-from operations.celery import by_hand
+from operations.celery.operators import by_hand
 from operations.controls import kind_names
 from operations.kinds import Kind
 from operations.management import typed_values

@@ -305,13 +305,13 @@ class Operation(PinnedModel):
                 ),
                 name="operations_kept_arguments",
             ),
-            # The same in any ended state, newest first; see ``celery.calls.finding``.
+            # The same in any ended state, newest first; see ``celery.operators.finding``.
             models.Index(
                 fields=["id"],
                 condition=Q(finished_at__isnull=False, payload__celery__has_key="delivery_info"),
                 name="operations_searchable",
             ),
-            # The calls of a canvas and of a group; see ``celery.tasks.places``.
+            # The calls of a canvas and of a group; see ``celery.calls.places``.
             models.Index(
                 KeyTextTransform("id", "canvas"),
                 F("seq"),

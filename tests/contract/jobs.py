@@ -4,9 +4,10 @@ from celery.app.trace import build_tracer
 
 from operations import operation
 from operations.attempts import executor
+from operations.celery.calls import own_connection
 from operations.celery.calls.publishing import Ticket
 from operations.celery.child import claiming
-from operations.celery.tasks import declaration, own_connection
+from operations.celery.tasks import declaration
 from operations.models import Operation
 from operations.states import expiry, simulation
 from tests.lab.waiting import PATIENCE

@@ -21,12 +21,12 @@ from django.db import connections
 from kombu.common import QoS
 
 from operations.celery import make_durable
-from operations.celery.calls import receipts
+from operations.celery.calls import own_connection, receipts, running
 from operations.celery.canvas import overdue
 from operations.celery.child.executor import ProjectExecutor
 from operations.celery.dispatcher import dispatching
 from operations.celery.main import membership, upkeep
-from operations.celery.tasks import declaration, own_connection, running
+from operations.celery.tasks import declaration
 from operations.database.dedicated import new_connection
 from operations.dispatch.dispatcher import Dispatcher
 from operations.dispatch.presence import Presence

@@ -25,7 +25,7 @@ FOR_CALLS = """
     operations.attempts operations.attempts.awaiting operations.attempts.event_loop
     operations.celery operations.celery.application operations.celery.beat operations.celery.checks
     operations.celery.caller* operations.celery.calls* operations.celery.canvas*
-    operations.celery.task*
+    operations.celery.tasks*
     operations.controls operations.controls.quotas operations.database*
     operations.diagnostics operations.diagnostics.checks operations.dispatch
     operations.dispatch.duties operations.housekeeping operations.kinds* operations.middleware*
@@ -38,7 +38,7 @@ FOR_THE_ADMIN = """
     operations.broker operations.broker.after_commit operations.broker.deprecated
     operations.broker.interface operations.broker.messages operations.broker.selection
     operations.broker.wake_ups
-    operations.celery.beat.entries operations.celery.by_hand operations.celery.terminating
+    operations.celery.beat.entries operations.celery.operators*
     operations.controls.* operations.dead_letters* operations.dependencies*
     operations.diagnostics.doctor operations.diagnostics.doctor.finding
     operations.diagnostics.doctor.kinds operations.diagnostics.figures* operations.housekeeping.*

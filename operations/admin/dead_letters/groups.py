@@ -16,7 +16,7 @@ from operations.admin.late_form import LateForm
 from operations.admin.pages import payload_text, relative, show, two_lines
 from operations.admin.read_only import ReadOnlyAdmin, SearchForm
 from operations.admin.timeline import timeline
-from operations.celery.tasks.describing import Call
+from operations.celery.operators.describing import Call
 from operations.controls import kind_names
 from operations.dead_letters import access, groups
 from operations.diagnostics.figures.history import links, redacted

@@ -17,7 +17,7 @@ from operations.admin.pages import badge, link, payload_text, relative, show, tw
 from operations.admin.read_only import ReadOnlyAdmin, bounded_queries
 from operations.admin.timeline import timeline
 from operations.celery.canvas import prospects
-from operations.celery.tasks.describing import Call, arguments_line
+from operations.celery.operators.describing import Call, arguments_line
 from operations.choices import LetterState
 from operations.controls import kind_names
 from operations.dead_letters import access, effects

@@ -11,10 +11,10 @@ from typing import Any
 from operations.celery.caller import causes
 from operations.celery.caller.causes import Cause
 from operations.celery.caller.kept_messages import KeptMessages
-from operations.celery.calls import addresses, publishing
+from operations.celery.calls import addresses, places, publishing, running
 from operations.celery.calls.message import OWN, Message, request_id_of
 from operations.celery.calls.publishing import Ticket
-from operations.celery.tasks import places, renewal, running
+from operations.celery.tasks import renewal
 from operations.celery.tasks.selection import options_needing_row
 from operations.kinds import Kind
 from operations.observability import logs, traces

@@ -31,9 +31,9 @@ from operations.celery.caller import (
 from operations.celery.caller.call import OutgoingCall
 from operations.celery.caller.causes import Cause
 from operations.celery.caller.kept_messages import KeptMessages
-from operations.celery.calls import addresses, publishing, routes
+from operations.celery.calls import addresses, publishing, routes, running
 from operations.celery.calls.message import OWN, Message, arguments_in
-from operations.celery.tasks import declaration, running
+from operations.celery.tasks import declaration
 from operations.database import DatabaseUnavailable
 from operations.kinds import Kind
 from operations.observability import logs

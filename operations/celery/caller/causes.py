@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from enum import Enum, auto
 from typing import Any
 
-from operations.celery.tasks import places, running
+from operations.celery.calls import places, running
 
 
 class Cause(Enum):

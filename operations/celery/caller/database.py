@@ -19,7 +19,7 @@ from psycopg.rows import dict_row
 from locks.cache.breaker import Breaker
 from locks.transactions import close_as_lost
 from operations.celery.caller import left_out
-from operations.celery.tasks import own_connection, running
+from operations.celery.calls import own_connection, running
 from operations.database import (
     DatabaseUnavailable,
     deadline,

@@ -33,8 +33,8 @@ from operations.celery.caller import (
 )
 from operations.celery.caller.call import OutgoingCall
 from operations.celery.caller.kept_messages import Hook
-from operations.celery.calls import routes
-from operations.celery.tasks import outcomes, running, selection
+from operations.celery.calls import routes, running
+from operations.celery.tasks import outcomes, selection
 from operations.errors import NotAccepting, QuotaUsedUp
 from operations.middleware import chain
 from operations.observability import logs

@@ -16,9 +16,9 @@ from django.apps import apps
 from django.db import connection
 
 from operations.celery.caller import blocking, database, left_out
-from operations.celery.calls import codec
+from operations.celery.calls import codec, running
 from operations.celery.calls.message import request_id_of
-from operations.celery.tasks import running, selection
+from operations.celery.tasks import selection
 from operations.choices import OPEN, Category, State
 from operations.database import DatabaseUnavailable, Row, fetch_all, persistently
 from operations.database.stale_reads import confirming_absence

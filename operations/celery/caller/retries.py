@@ -14,7 +14,7 @@ from typing import Any
 from operations.celery.caller import after_commit
 from operations.celery.caller.call import OutgoingCall
 from operations.celery.calls.message import MEMBERS
-from operations.celery.tasks.running import Run, SeparateRetry
+from operations.celery.calls.running import Run, SeparateRetry
 
 #: A retry with its own row starts no sooner, so that its task has the time to raise the ``Retry``.
 TIME_TO_RAISE = timedelta(seconds=2)

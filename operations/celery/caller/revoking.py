@@ -6,7 +6,8 @@ from typing import Any
 from celery.utils.imports import symbol_by_name
 
 from operations.celery.caller import blocking, database, hooks, left_out, results
-from operations.celery.tasks import places, selection
+from operations.celery.calls import places
+from operations.celery.tasks import selection
 from operations.database import DatabaseUnavailable
 from operations.observability import logs
 from operations.states.task_payloads import IS_REPLAY

@@ -9,8 +9,8 @@ from celery import states
 from kombu.exceptions import OperationalError
 
 from operations.celery.calls import signatures
+from operations.celery.calls.places import Origin
 from operations.celery.canvas import recording
-from operations.celery.tasks.places import Origin
 from operations.database import DatabaseUnavailable
 from operations.observability import logs
 from operations.states import chords

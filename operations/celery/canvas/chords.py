@@ -21,11 +21,11 @@ from kombu.exceptions import EncodeError
 from kombu.utils.encoding import ensure_bytes
 
 from operations.celery.caller import left_out
-from operations.celery.calls import signatures
+from operations.celery.calls import places, running, signatures
 from operations.celery.calls.addresses import deployment_of
 from operations.celery.canvas import recording
 from operations.celery.canvas.body import Body
-from operations.celery.tasks import places, running, selection
+from operations.celery.tasks import selection
 from operations.dispatch import duties
 from operations.states import chords
 from sekali import lazy

@@ -7,10 +7,10 @@ from typing import Any
 from celery.exceptions import ChordError
 from kombu import serialization
 
-from operations.celery.calls import codec, signatures
+from operations.celery.calls import codec, running, signatures
 from operations.celery.canvas.body import Body
 from operations.celery.dispatcher import endings
-from operations.celery.tasks import declaration, running, selection
+from operations.celery.tasks import declaration, selection
 from operations.database import Row
 from operations.middleware import chain
 from operations.observability import logs

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 from django.db import Error
 
-from operations.celery.tasks import own_connection, running
+from operations.celery.calls import own_connection, running
 from operations.database import DatabaseUnavailable, is_outage, persistently
 from operations.observability import logs
 

@@ -16,12 +16,13 @@ from celery.exceptions import Ignore, SoftTimeLimitExceeded
 
 from operations.attempts import executor, stored_log
 from operations.attempts.endings import DeliveryOutcome
+from operations.celery.calls import own_connection, running
 from operations.celery.calls.message import OWN
 from operations.celery.calls.publishing import Ticket
+from operations.celery.calls.running import Start
 from operations.celery.child.executor import Claimed, ProjectExecutor
 from operations.celery.child.handing_over import START, Handover, NotRun, Unstored
-from operations.celery.tasks import declaration, own_connection, running, selection
-from operations.celery.tasks.running import Start
+from operations.celery.tasks import declaration, selection
 from operations.database import is_outage
 from operations.observability import logs
 

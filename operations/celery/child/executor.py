@@ -19,10 +19,11 @@ from operations.attempts.claim import Claim
 from operations.attempts.endings import AnyEnding, DeliveryOutcome, ending_of
 from operations.attempts.executor import Executor
 from operations.attempts.heartbeat import Heartbeat
+from operations.celery.calls import own_connection, running
 from operations.celery.child import handing_over, session
 from operations.celery.child.handing_over import Unstored
 from operations.celery.dispatcher import dispatching
-from operations.celery.tasks import own_connection, running, selection
+from operations.celery.tasks import selection
 from operations.database import DatabaseUnavailable, RowLocked, deadline, persistently
 from operations.errors import ClaimLost
 from operations.kinds import Kind

@@ -9,10 +9,10 @@ from operations.attempts.claim import Claim
 from operations.attempts.endings import AnyEnding
 from operations.attempts.executor import Executor
 from operations.attempts.release import publish_woken
+from operations.celery.calls.running import Start
 from operations.celery.canvas import recording
 from operations.celery.child import run_endings
 from operations.celery.child.session import ProjectSession
-from operations.celery.tasks.running import Start
 from operations.choices import Category
 from operations.database import is_outage
 from operations.errors import ClaimLost

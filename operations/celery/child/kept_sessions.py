@@ -24,7 +24,7 @@ from celery import signals
 from psycopg import generators, pq
 
 from operations.attempts import session, session_changes
-from operations.celery.tasks import own_connection
+from operations.celery.calls import own_connection
 from operations.database import deadline, is_alive, poolers
 from operations.database.connecting import Connect, intercept
 

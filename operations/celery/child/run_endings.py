@@ -18,8 +18,7 @@ from celery.exceptions import MaxRetriesExceededError, Retry
 from operations.attempts.claim import Claim
 from operations.attempts.endings import Decided, handed_over
 from operations.celery.calls import message
-from operations.celery.tasks import declaration, outcomes
-from operations.celery.tasks.running import (
+from operations.celery.calls.running import (
     Run,
     as_data,
     delivered,
@@ -28,6 +27,7 @@ from operations.celery.tasks.running import (
     next_call,
     stored_call,
 )
+from operations.celery.tasks import declaration, outcomes
 from operations.celery.tasks.selection import has_steps, is_durable, options_of
 from operations.database import DatabaseUnavailable, persistently
 from operations.errors import BadResult, Refused

@@ -14,7 +14,8 @@ from celery import current_task
 from operations.attempts.claim import Claim
 from operations.attempts.running_job import RunningJob
 from operations.celery.caller import blocking
-from operations.celery.tasks import running, selection
+from operations.celery.calls import running
+from operations.celery.tasks import selection
 from operations.errors import ClaimLost
 from operations.python_api.current_claim import CurrentClaim
 from operations.states import steps

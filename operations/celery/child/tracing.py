@@ -17,12 +17,9 @@ from django.db import transaction
 from operations.attempts.claim import Claim
 from operations.attempts.endings import Decided
 from operations.celery.caller.hooks import install_for_attempts, store_calls_on_commit
-from operations.celery.calls import codec, hiding
+from operations.celery.calls import codec, hiding, places
 from operations.celery.calls.message import Message
-from operations.celery.child.run_endings import ending_of_run, reported_failure
-from operations.celery.child.task_claim import Abandoned
-from operations.celery.tasks import outcomes, places
-from operations.celery.tasks.running import (
+from operations.celery.calls.running import (
     DeliveredMessage,
     Run,
     as_data,
@@ -36,6 +33,9 @@ from operations.celery.tasks.running import (
     stored_call,
     was_requeued,
 )
+from operations.celery.child.run_endings import ending_of_run, reported_failure
+from operations.celery.child.task_claim import Abandoned
+from operations.celery.tasks import outcomes
 from operations.celery.tasks.selection import options_of
 from operations.dependencies import calling_attempt
 from operations.errors import Cancelled, ClaimLost

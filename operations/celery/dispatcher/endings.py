@@ -20,10 +20,10 @@ from celery.utils.nodenames import gethostname
 from kombu.exceptions import KombuError
 
 from operations.celery.caller import results
-from operations.celery.calls import publishing
+from operations.celery.calls import publishing, running
 from operations.celery.calls.message import Message
-from operations.celery.tasks import declaration, running, selection
-from operations.celery.tasks.places import Origin
+from operations.celery.calls.places import Origin
+from operations.celery.tasks import declaration, selection
 from operations.choices import State
 from operations.database import Row, persistently
 from operations.middleware import chain

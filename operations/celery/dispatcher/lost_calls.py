@@ -20,11 +20,11 @@ from itertools import filterfalse
 from typing import Any, NamedTuple
 
 from operations.broker import lost_messages
-from operations.celery.calls import addresses, connections, publishing
+from operations.celery.calls import addresses, connections, publishing, running
 from operations.celery.calls.connections import QueueState
 from operations.celery.calls.message import OWN
 from operations.celery.dispatcher import stored_calls
-from operations.celery.tasks import declaration, running
+from operations.celery.tasks import declaration
 from operations.database import Row
 from operations.observability import logs
 from operations.states import delivery, deployments, receipts

@@ -5,10 +5,18 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack
 from typing import Any
 
-from operations.celery.calls import addresses, connections, publishing, receipts, refusals, routes
+from operations.celery.calls import (
+    addresses,
+    connections,
+    publishing,
+    receipts,
+    refusals,
+    routes,
+    running,
+)
 from operations.celery.calls.message import Message
 from operations.celery.calls.publishing import Ticket
-from operations.celery.tasks import declaration, running, selection
+from operations.celery.tasks import declaration, selection
 from operations.database import Row
 from operations.observability import logs
 from operations.states import delivery, deployments, undeliverable

@@ -15,10 +15,10 @@ from typing import Any
 
 from django.db import transaction
 
-from operations.celery.calls import addresses, routes
+from operations.celery.calls import addresses, places, routes
 from operations.celery.calls.message import OWN, Message, request_id_of, task_id_of
 from operations.celery.calls.publishing import Ticket, is_redelivered
-from operations.celery.tasks import declaration, places
+from operations.celery.tasks import declaration
 from operations.choices import State
 from operations.database import Row
 from operations.kinds import Kind

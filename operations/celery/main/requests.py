@@ -30,6 +30,7 @@ from operations.attempts import unseen_commits
 from operations.attempts.claim import Claim
 from operations.attempts.endings import Decided
 from operations.attempts.release import complete_rescue, lease_owner, logging_outage, publish_woken
+from operations.celery.calls import running
 from operations.celery.calls.message import OWN
 from operations.celery.calls.publishing import Ticket
 from operations.celery.child.handing_over import START, Handover, NotRun, Unstored
@@ -37,7 +38,7 @@ from operations.celery.child.run_endings import ending_of_run
 from operations.celery.child.session import ProjectSession
 from operations.celery.dispatcher import endings
 from operations.celery.main import missing_rows, requeueing, writes
-from operations.celery.tasks import declaration, running
+from operations.celery.tasks import declaration
 from operations.choices import Category
 from operations.middleware import chain
 from operations.observability import logs, process_exits

@@ -16,12 +16,11 @@ from functools import partial
 from typing import Any
 
 from operations.attempts.release import complete_rescue, publish_woken
-from operations.celery.calls import connections, publishing
+from operations.celery.calls import connections, own_connection, publishing
 from operations.celery.calls.message import OWN, Message
 from operations.celery.calls.publishing import Ticket
 from operations.celery.main import writes
 from operations.celery.main.missing_rows import queue_of
-from operations.celery.tasks import own_connection
 from operations.observability import logs
 from operations.states import delivery, rescue
 

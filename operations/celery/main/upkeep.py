@@ -19,11 +19,11 @@ from django.db import connection
 from kombu.utils.objects import cached_property
 
 from operations.celery.caller import left_out, revoking
-from operations.celery.calls import receipts
+from operations.celery.calls import own_connection, receipts, running
 from operations.celery.calls.publishing import Ticket
 from operations.celery.main import writes
 from operations.celery.main.tickets import snapshot, tickets_of
-from operations.celery.tasks import declaration, own_connection, running, selection
+from operations.celery.tasks import declaration, selection
 from operations.controls import pauses
 from operations.database import deadline
 from operations.dependencies import bulkhead

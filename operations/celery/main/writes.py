@@ -13,9 +13,10 @@ from typing import Any, TypeVar
 
 from celery.worker import state
 
+from operations.celery.calls import own_connection
 from operations.celery.calls.publishing import Ticket
 from operations.celery.main.tickets import snapshot
-from operations.celery.tasks import declaration, own_connection
+from operations.celery.tasks import declaration
 from operations.database import deadline, is_outage, persistently
 from operations.observability import logs
 

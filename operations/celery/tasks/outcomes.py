@@ -15,7 +15,7 @@ from celery import states
 from celery.exceptions import Retry, TaskPredicate
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 
-from operations.celery.tasks.running import Run, run_of
+from operations.celery.calls.running import Run, run_of
 from operations.celery.tasks.selection import has_steps
 from operations.errors import DependencyError, NotReady, Refused
 

@@ -15,8 +15,8 @@ from rest_framework.exceptions import ValidationError
 from locks.management.base import ReportCommand
 from operations.celery.calls import arguments
 from operations.celery.calls.message import MEMBERS
+from operations.celery.operators.describing import Call
 from operations.celery.tasks import declaration
-from operations.celery.tasks.describing import Call
 from operations.choices import RunAction
 from operations.controls.users import find_user
 from operations.dead_letters import groups, payload_edit

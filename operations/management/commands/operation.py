@@ -9,10 +9,10 @@ from django.utils import timezone
 from rest_framework.exceptions import ParseError
 
 from locks.management.base import ReportCommand
-from operations.celery import terminating
-from operations.celery.calls.finding import in_canvas_with
 from operations.celery.canvas import prospects
-from operations.celery.tasks.describing import Call
+from operations.celery.operators import terminating
+from operations.celery.operators.describing import Call
+from operations.celery.operators.finding import in_canvas_with
 from operations.choices import State
 from operations.diagnostics.figures.history import (
     Event,

@@ -98,8 +98,8 @@ def _refuse_first_child(**_):
 def _change_waits(**_):
     """The environment may say how long a child waits for the database, and for a locked row."""
     if OPTIONS["is_durable"]:
+        from operations.celery.calls import own_connection
         from operations.celery.child import executor
-        from operations.celery.tasks import own_connection
 
         for module, name in (
             (own_connection, "PATIENCE"),

@@ -5,7 +5,7 @@ from django.core.management import CommandError, call_command
 from django.db.models.functions import Now
 
 from operations import operation
-from operations.celery import terminating
+from operations.celery.operators import terminating
 from operations.models import Operation
 from sekali.celery import app
 from tests.lab.accepting import accept

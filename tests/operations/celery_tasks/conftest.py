@@ -10,9 +10,9 @@ from django.contrib.auth.models import Group
 
 from deploy.local import TREE
 from operations.celery import DurableTask, make_durable
-from operations.celery.calls import connections, receipts
+from operations.celery.calls import connections, own_connection, receipts
 from operations.celery.main import writes
-from operations.celery.tasks import own_connection, selection
+from operations.celery.tasks import selection
 from operations.states import deployments
 from sekali import discovery
 from tests.host.installation import Project

@@ -11,8 +11,7 @@ from django.core.management import CommandError, call_command
 from django.db.models.functions import Now
 
 from operations import operation, testing
-from operations.celery import terminating
-from operations.celery.calls import finding
+from operations.celery.operators import finding, terminating
 from operations.dead_letters.representation import LetterDetails, LetterSummary
 from operations.models import (
     AuditEntry,

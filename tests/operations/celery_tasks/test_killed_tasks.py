@@ -11,8 +11,8 @@ from celery.exceptions import WorkerLostError
 from django.core.management import call_command
 
 from operations.attempts.stored_log import StoredLog
+from operations.celery.calls import own_connection
 from operations.celery.child import executor
-from operations.celery.tasks import own_connection
 from operations.models import Operation
 from operations.observability import process_exits
 from tests.lab.waiting import wait_until

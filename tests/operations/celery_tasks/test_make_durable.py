@@ -25,12 +25,12 @@ from operations import DatabaseUnavailable, KeyReused, testing
 from operations.broker import BrokerUnavailable, lost_messages
 from operations.celery import DurableTask, make_durable
 from operations.celery.caller import left_out
-from operations.celery.calls import publishing, receipts
+from operations.celery.calls import own_connection, publishing, receipts
 from operations.celery.calls.message import Message
 from operations.celery.child import claiming
 from operations.celery.dispatcher import dispatching
 from operations.celery.main import consuming, upkeep, verdicts
-from operations.celery.tasks import own_connection, selection
+from operations.celery.tasks import selection
 from operations.controls import kind_controls
 from operations.kinds import registry
 from operations.models import Operation

@@ -7,7 +7,8 @@ import time
 import pytest
 from django.db import connection
 
-from operations.celery.calls import finding, message
+from operations.celery.calls import message
+from operations.celery.operators import finding
 from operations.models import Operation
 from tests.lab.query_plans import explained
 from tests.operations.celery_tasks import declare

@@ -12,8 +12,8 @@ from pydantic import BaseModel, Field, SecretStr
 from rest_framework.test import APIClient
 
 from operations import operation, testing
-from operations.celery.calls import finding
 from operations.celery.dispatcher import retention
+from operations.celery.operators import finding
 from operations.django_tasks import base
 from operations.kinds.hidden import Filter
 from operations.models import (

@@ -10,7 +10,8 @@ from django.db.models.functions import Now
 
 from operations import testing
 from operations.admin import bulk_pages
-from operations.celery.tasks import declaration, places
+from operations.celery.calls import places
+from operations.celery.tasks import declaration
 from operations.controls import argument_values
 from operations.models import DeadLetter, Operation, ReplayRun
 from operations.selection import actions, call_filter, letter_filter, plan, stored

@@ -16,8 +16,8 @@ from kombu.exceptions import OperationalError
 from operations import operation, testing
 from operations.attempts import executor
 from operations.celery import make_durable
-from operations.celery.by_hand import CallForm
 from operations.celery.caller import database as caller_database
+from operations.celery.operators.by_hand import CallForm
 from operations.celery.tasks import declaration
 from operations.controls.audit import Author
 from operations.models import Operation

@@ -21,8 +21,9 @@ from rest_framework import serializers
 
 from operations import operation, testing
 from operations.admin.plain_number import Number, WholeNumber
-from operations.celery.calls import codec, finding
-from operations.celery.tasks.describing import Call
+from operations.celery.calls import codec
+from operations.celery.operators import finding
+from operations.celery.operators.describing import Call
 from operations.controls import argument_values
 from operations.kinds.value_fields import ValueField, read_for
 from operations.kinds.value_reader import Reader

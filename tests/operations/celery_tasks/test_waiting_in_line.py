@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from operations.celery.tasks import own_connection
+from operations.celery.calls import own_connection
 from operations.database import DatabaseUnavailable
 
 

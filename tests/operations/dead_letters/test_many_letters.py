@@ -21,7 +21,7 @@ pytestmark = pytest.mark.usefixtures("database", "locks")
 def test_no_page_runs_a_query_per_row(client, monkeypatch):
     """The smallest list, that of the dead letters, has a hundred rows."""
     monkeypatch.setattr("operations.admin.call_states.COUNT_TIME", 120_000)
-    monkeypatch.setattr("operations.celery.calls.finding.WINDOWS", (50_000, 50_000))
+    monkeypatch.setattr("operations.celery.operators.finding.WINDOWS", (50_000, 50_000))
     admin_pages.load(5_000)
     client.force_login(User.objects.create_superuser("root"))
     for page in admin_pages.pages(5_000):

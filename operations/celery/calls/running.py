@@ -19,9 +19,9 @@ from celery.backends.base import DisabledBackend
 from kombu.exceptions import EncodeError
 
 from operations.celery.calls import codec
+from operations.celery.calls.own_connection import borrowed
+from operations.celery.calls.own_connection import query as query_briefly
 from operations.celery.calls.publishing import Ticket
-from operations.celery.tasks.own_connection import borrowed
-from operations.celery.tasks.own_connection import query as query_briefly
 from operations.database import DatabaseUnavailable, persistently
 from operations.errors import NotReady
 from operations.states import task_payloads

@@ -11,9 +11,8 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from operations.celery.calls import signatures
+from operations.celery.calls import running, signatures
 from operations.celery.calls.message import OWN, request_id_of
-from operations.celery.tasks import running
 from operations.database import fetch_one
 from sekali.celery_kinds import FOLLOW_UP_KEY
 from sekali.task_ids import operation_id_of

@@ -8,8 +8,8 @@ from typing import Any
 from django.db import transaction
 
 from operations.celery.calls import connections
+from operations.celery.operators.describing import Call
 from operations.celery.tasks import declaration, selection
-from operations.celery.tasks.describing import Call
 from operations.choices import State
 from operations.controls import workers
 from operations.controls.audit import Author

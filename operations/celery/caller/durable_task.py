@@ -9,8 +9,8 @@ from django.db import connection
 
 from operations.celery.caller import call_path, hooks, left_out, revoking
 from operations.celery.caller.results import DurableResult
-from operations.celery.calls import routes
-from operations.celery.tasks import declaration, running, selection
+from operations.celery.calls import routes, running
+from operations.celery.tasks import declaration, selection
 
 
 class DurableTask(DjangoTask):
