@@ -2,7 +2,7 @@
 
 Whether an error was caught shows only when the handler goes on to another step, wait or fenced
 block. It is stored then, before that has any effect, in a row of its own: a loop may try one name
-several times, and an earlier release ignores the row.
+several times, and an earlier release ignores the row. With ``retry_failed_steps``, none is stored.
 """
 
 import hashlib
@@ -23,7 +23,7 @@ class CaughtErrors:
         self.unstored: dict[str, tuple[str, Exception]] = {}
         #: Stored errors that this run has raised.
         self.stored: dict[str, Exception] = {}
-        #: A stored error has ended the attempt, and was deleted.
+        #: A caught error was deleted or left unstored, so the next run tries its step again.
         self.is_retried = False
         #: Errors that have left the handler, or a Celery task inside it.
         self.raised: list[BaseException] = []

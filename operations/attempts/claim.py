@@ -401,7 +401,8 @@ class Claim(FencedClaim):
         if name in self._used_names or (step and step.type != type):
             raise _used_twice(name)
         self.path.append(name)
-        self._errors.raise_stored(name, self._steps)
+        if not self.kind.retry_failed_steps:
+            self._errors.raise_stored(name, self._steps)
         if step is None and len(self._steps) >= steps.MAX_STEPS:
             raise BadResult(f"An operation can have {steps.MAX_STEPS} steps. Use claim.map().")
         if step and step.is_finished:
@@ -430,9 +431,12 @@ class Claim(FencedClaim):
         for row, (name, error) in list(self._errors.unstored.items()):
             if persistently(partial(steps.has_taken_effect, self.id, name)):
                 raise error  # it came after the commit, so no fallback may follow
-            self._began[row] = self._began[name]
-            self._store(row, steps.ERROR, result=stored_errors.describe(error))
-            self._errors.stored[row] = error
+            if self.kind.retry_failed_steps:
+                self._errors.is_retried = True
+            else:
+                self._began[row] = self._began[name]
+                self._store(row, steps.ERROR, result=stored_errors.describe(error))
+                self._errors.stored[row] = error
             self._errors.unstored.pop(row, None)
 
     @contextmanager

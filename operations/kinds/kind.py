@@ -68,6 +68,7 @@ class Kind:
     retries_bugs: bool = False
     retry_backoff: Backoff
     retry_jitter: bool = True
+    retry_failed_steps: bool = False
     soft_time_limit: float
     time_limit: float
     key_retention: timedelta

@@ -56,6 +56,8 @@ def _limits(kind: Kind) -> Iterator[str]:
 def _retries(kind: Kind) -> Iterator[str]:
     if not kind.max_retries >= 0:
         yield "max_retries cannot be negative."
+    if kind.retry_failed_steps and kind.atomic:
+        yield "retry_failed_steps needs atomic=False, since an atomic handler has no steps."
     if isinstance(kind.retry_backoff, int | float):
         if not kind.retry_backoff > 0:
             yield "a retry_backoff factor must be above 0."

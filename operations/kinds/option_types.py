@@ -82,6 +82,7 @@ _READERS: dict[str, tuple[str, Callable[[Any], Any]]] = {
         (("rate", "cron", "timezone", "queue"), "a string", _text),
         (("resource", "unique", "rate_key"), "a string such as 'order:{order_id}'", _template),
         (("atomic", "retry_jitter", "critical", "cancellable"), "True or False", _instance_of(int)),
+        (("retry_failed_steps",), "True or False", _instance_of(bool)),
         (("max_retries",), "a whole number", _number),
         (("batch",), f"a whole number from 1 to {LARGEST_BATCH}", _batch_size),
         (("payload_revision",), "a whole number", _instance_of(int)),

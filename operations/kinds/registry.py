@@ -49,6 +49,7 @@ class Options(TypedDict, total=False):
     max_retries: int | None
     retry_backoff: Backoff | Sequence[timedelta] | timedelta | None
     retry_jitter: bool
+    retry_failed_steps: bool
     soft_time_limit: float | timedelta | None
     time_limit: float | timedelta | None
     queue: str | None

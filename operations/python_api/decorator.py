@@ -136,6 +136,8 @@ def operation(name: Any = None, *, serializer: Any = None, **options: Unpack[All
         backoff delay, but fewer for a bug
     :param retry_backoff: delays in seconds, or a factor that doubles
     :param retry_jitter: lengthen each delay by a random share, so that retries spread out
+    :param retry_failed_steps: don't remember a step's error that the handler has caught, so that
+        the next run tries that step again. It suits a loop over independent items, but no fallback
     :param soft_time_limit: seconds, or a timedelta, until ``SoftTimeLimitExceeded`` is raised in
         the handler
     :param time_limit: seconds until its process is killed. If only one of the two limits is

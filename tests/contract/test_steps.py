@@ -1,7 +1,13 @@
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+
 import pytest
 from celery.exceptions import SoftTimeLimitExceeded
+from django.core.exceptions import ImproperlyConfigured
 
 from operations import Handle, NotReady, current_claim
+from operations.kinds import registry
 from operations.models import DeadLetter
 from operations.states import dead_letters, rescue
 from operations.testing import drain
@@ -10,15 +16,18 @@ from tests.contract.jobs import fresh
 from tests.lab.scripted.models import Counter
 
 STEPS = "`steps`"
+RETRY_FAILED = "`retry_failed_steps`"
 WAITS = "`sleep()`, `wait_for()` and `map()`"
 PROGRESS = "`progress()` and `check_cancelled()`"
 
 
-def with_steps(jobs):
+def with_steps(jobs, **options):
     retrying = {"autoretry_for": (ConnectionError,), "max_retries": 1, "retry_backoff": 500}
     retrying["retry_jitter"] = False
     return jobs.declare(
-        for_operation=retrying | {"atomic": False}, for_task=retrying | {"sekali": {"steps": True}}
+        for_operation=retrying | {"atomic": False},
+        for_task=retrying | {"sekali": {"steps": True}},
+        **options,
     )
 
 
@@ -135,6 +144,66 @@ def test_a_step_commits_nothing_without_the_claim(jobs):
         current_claim().step("reserve", create, "a")
 
     assert (jobs.attempt(jobs.call(late)).state, Counter.objects.count()) == ("pending", 0)
+
+
+def mailing(jobs, **options):
+    """Return a job that retries at the end, since one of its mails fails once, and its tries."""
+    tries = []
+
+    def send(name, key):
+        tries.append((name, key))
+        if name == "b" and tries.count((name, key)) == 1:
+            raise ConnectionError
+
+    @with_steps(jobs, **options)
+    def mail():
+        unsent = set("abc")
+        for name in "abc":
+            with suppress(ConnectionError):
+                current_claim().call(name, partial(send, name))
+                current_claim().step(f"note {name}", create, name)
+                unsent.remove(name)
+        if unsent:
+            raise ConnectionError
+
+    return mail, tries
+
+
+@feature(RETRY_FAILED)
+@pytest.mark.parametrize(
+    ("is_on", "state", "sent"), [(True, "done", "abcb"), (False, "dead", "abc")]
+)
+def test_a_retry_runs_a_caught_step_again_only_with_the_option(jobs, is_on, state, sent):
+    mail, tries = mailing(jobs, retry_failed_steps=is_on)
+    row = jobs.call(mail)
+    drain(skip_waits=True)
+    assert (fresh(row).state, [name for name, _ in tries]) == (state, list(sent))
+
+
+@feature(RETRY_FAILED)
+def test_a_replay_runs_a_step_that_failed_before_the_option_was_added(jobs):
+    mail, tries = mailing(jobs)
+    row = jobs.call(mail)
+    drain(skip_waits=True)
+    registry._kinds[row.kind] = replace(jobs.kind_of(mail), retry_failed_steps=True)
+    assert dead_letters.replay(DeadLetter.objects.get().pk, by=None)
+    assert (jobs.attempt(row).state, tries[3:]) == ("done", [tries[1]])
+
+
+@feature(RETRY_FAILED)
+def test_the_crash_test_lets_a_failed_step_succeed_later(jobs):
+    mail, _ = mailing(jobs, retry_failed_steps=True)
+    row = jobs.call(mail)
+    drain(crash=True, skip_waits=True)
+    assert (fresh(row).state, Counter.objects.count()) == ("done", 3)
+
+
+@feature(RETRY_FAILED)
+def test_the_option_needs_steps_and_a_boolean(jobs):
+    with pytest.raises(ImproperlyConfigured, match="retry_failed_steps needs"):
+        jobs.declare(retry_failed_steps=True)(create)
+    with pytest.raises(ImproperlyConfigured, match="retry_failed_steps takes True or False"):
+        mailing(jobs, retry_failed_steps="no")
 
 
 @feature(WAITS)

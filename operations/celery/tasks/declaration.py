@@ -29,7 +29,7 @@ OPTIONS = frozenset(
     {"atomic", "queues", "resource", "concurrency", "order", "on_dead", "unique", "debounce"}
     | {"max_delay", "rate", "rate_key", "expires", "dependencies", "invalidates", "personal"}
     | {"key_retention", "retention", "critical", "cancellable", "keep_arguments"}
-    | {"dead_letter_retention", "steps", *selection.SWITCHES}
+    | {"dead_letter_retention", "steps", "retry_failed_steps", *selection.SWITCHES}
 )
 #: The options that can name a task's parameters.
 _NAMING = frozenset({"personal", "resource", "unique", "rate_key", "invalidates"})
@@ -179,6 +179,8 @@ def problems_with(task: Any) -> Iterator[str]:
         yield "steps takes True or False."
     elif selection.has_steps(task) and options_of(task).get("atomic"):
         yield "steps and atomic exclude each other, since each step has a transaction of its own."
+    elif options_of(task).get("retry_failed_steps") and not selection.has_steps(task):
+        yield "retry_failed_steps needs steps."
     yield from _problems_with_parameters(task)
 
 

@@ -14,7 +14,7 @@ from sekali.discovery import is_installed
 #: The options that switch off a difference from plain Celery. Each is True unless it is given.
 SWITCHES = ("rerun_lost", "transactional")
 #: A task with other options than these relies on its operation.
-_HARMLESS = {"keep_arguments", "personal", "queues", "critical"}
+_HARMLESS = {"keep_arguments", "personal", "queues", "critical", "retry_failed_steps"}
 _HARMLESS |= {"retention", "key_retention", "dead_letter_retention", *SWITCHES}
 
 
