@@ -5,6 +5,7 @@ Other modules use parts of that state too, such as ``needs_rollback`` and ``save
 
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any
 
 from django.db import Error
@@ -25,8 +26,22 @@ def run_commit_hooks(connection: Any, hooks: list[Any]) -> None:
     connection.run_and_clear_commit_hooks()
 
 
-def run_last_hook_first(connection: Any) -> None:
-    """Move what ``on_commit()`` has just registered before the transaction's other hooks."""
+class InvalidationHook(partial[None]):
+    """A commit hook that deletes cached values. Its only argument is their keys."""
+
+
+def run_last_hook_after_invalidations(connection: Any) -> None:
+    """Like :func:`run_last_hook_first`, but leave each :class:`InvalidationHook` before it."""
+    hooks = enumerate(commit_hooks(connection), start=1)
+    after = max((n for n, hook in hooks if isinstance(hook[1], InvalidationHook)), default=0)
+    run_last_hook_first(connection, after)
+
+
+def run_last_hook_first(connection: Any, after: int = 0) -> None:
+    """Move what ``on_commit()`` has just registered before the transaction's other hooks.
+
+    :param after: how many hooks stay before it
+    """
     blocks, hooks = open_blocks(connection), commit_hooks(connection)
     of_test = sum(block._from_testcase for block in blocks)
     if of_test == len(blocks):
@@ -35,7 +50,7 @@ def run_last_hook_first(connection: Any) -> None:
     if of_test:  # ``captureOnCommitCallbacks()`` relies on the positions of earlier hooks
         savepoint = connection.savepoint_ids[of_test - 1]
         first = next(n for n, hook in enumerate(hooks) if savepoint in hook[0])
-    hooks.insert(first, hooks.pop())
+    hooks.insert(max(first, after), hooks.pop())
 
 
 def open_blocks(connection: Any) -> list[Any]:

@@ -3,7 +3,6 @@
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from functools import partial
 
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 
@@ -12,7 +11,7 @@ from locks.cache.errors import CacheUnavailable
 from locks.cache.keys import name_of
 from locks.cache.server import CacheServer
 from locks.database import database_alias
-from locks.transactions import commit_hooks, run_last_hook_first
+from locks.transactions import InvalidationHook, commit_hooks, run_last_hook_first
 from sekali.reporting import GuardedLogger
 
 log = GuardedLogger(__name__)
@@ -38,7 +37,7 @@ def invalidate(*keys: str) -> None:
         collected.add(keys)
         return
     invalidation_records.record(keys)
-    transaction.on_commit(partial(drop, keys), using=database_alias(), robust=True)
+    transaction.on_commit(InvalidationHook(drop, keys), using=database_alias(), robust=True)
     run_last_hook_first(connections[database_alias()])
 
 

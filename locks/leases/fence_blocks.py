@@ -5,9 +5,9 @@ block is fetched when the block on the lease server is used up, or cannot be tru
 ``backends/valkey/lua/acquire.lua``).
 """
 
-from django.db import DatabaseError, connections
+from django.db import DatabaseError
 
-from locks.database import database_alias
+from locks.database import own_connection
 from locks.leases.errors import LeaseUnavailable
 from locks.leases.side_thread import off_event_loop
 from sekali.database import sql_cursor
@@ -31,13 +31,10 @@ def next_block() -> tuple[int, int]:
     the database could give out the same number again after a crash.
     Raises :class:`LeaseUnavailable`.
     """
-    connection = connections.create_connection(database_alias())
     try:
-        with sql_cursor(connection) as cursor:
+        with own_connection() as connection, sql_cursor(connection) as cursor:
             cursor.execute(_NEXT_BLOCK)
             first: int = cursor.fetchone()[0]
     except DatabaseError as error:
         raise LeaseUnavailable(f"No fences from the database: {error}", answered=True) from error
-    finally:
-        connection.close()
     return first, first + BLOCK - 1

@@ -10,7 +10,7 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, Self
 
-from locks.leases import boot_clock, counters, early_release, jobs, side_thread
+from locks.leases import boot_clock, counters, early_release, jobs, keepers, side_thread
 from locks.leases.backends.interface import Backend, Claim, Refused, Release
 from locks.leases.backends.selection import backend_for
 from locks.leases.errors import LeaseError, LeaseHeld, LeaseLost, LeaseUnavailable
@@ -207,6 +207,8 @@ class Lease:
     def _try(self, wait: float) -> Refused | None:
         """Ask the store once. None means that it has granted the lease."""
         state = self._state
+        if keeper := keepers.open_keeper():
+            keeper.before_acquire(state)
         state.request()
         sent = boot_clock.now()
         answer = retry_once(
@@ -261,6 +263,9 @@ class Lease:
         with self._state.lock:
             if self._state is not self._latest or not self._state.may_be_stored:
                 return False
+            keeper = self._state.keeper
+            if keeper and keeper.keep(self._backend, self.key, self.owner):
+                return True
             lost, in_time = self.lost, self.held
             try:
                 found, repeated = release_from(self._backend, self.key, self.owner)
@@ -318,7 +323,7 @@ class Lease:
         if self._state is not self._shared:
             stop_renewing(self._state)
             self._release_or_log()
-            if not self._state.is_fence_used:
+            if not (self._state.is_fence_used or self._state.keeper):
                 early_release.warn_if_in_transaction(self.key, self._function_name)
         if error_type is None and self.lost:
             reason = self._state.why_not_held()

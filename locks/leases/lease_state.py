@@ -7,6 +7,7 @@ from enum import Enum
 
 from locks.leases import boot_clock, counters
 from locks.leases.backends.interface import Backend, Claim, Refused
+from locks.leases.keepers import Keeper
 from sekali.reporting import GuardedLogger
 
 log = GuardedLogger(__name__)
@@ -44,6 +45,10 @@ class LeaseState:
         self.is_fence_used = False
         #: The store's last answer, if another owner had the lease.
         self.refusal: Refused | None = None
+        #: The request that keeps the lease after its release, until a commit.
+        self.keeper: Keeper | None = None
+        #: It counts as released, but another state stands for the same lease in the store.
+        self.is_handed_over = False
         self._on_lost = on_lost
         self._pid = os.getpid()
         self._phase = _Phase.FREE
@@ -87,6 +92,12 @@ class LeaseState:
             return "it belongs to the parent process"
         return self._loss or self._phase.value
 
+    def copy(self) -> "LeaseState":
+        """Return another state of the same lease, without ``on_lost``."""
+        other = LeaseState(self.claim, self.backend, None)
+        other.fence, other._ends_at, other._phase = self.fence, self._ends_at, self._phase
+        return other
+
     # --- changes ------------------------------------------------------------------------
 
     def request(self) -> None:
@@ -122,6 +133,11 @@ class LeaseState:
         """The store was asked to release the lease, and answered."""
         if self._phase is not _Phase.LOST:
             self._phase = _Phase.RELEASED
+
+    def hand_over(self) -> None:
+        """Another state goes on with the lease."""
+        self.is_handed_over = True
+        self.release()
 
     def _end(self, sent: float) -> float:
         # Earlier than in the store: its clock may drift, and Redis rounds to milliseconds.

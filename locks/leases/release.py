@@ -1,6 +1,6 @@
 """Releasing a lease in its store."""
 
-from locks.leases import counters
+from locks.leases import counters, keepers
 from locks.leases.backends.interface import Backend, Release
 from locks.leases.backends.selection import backend_for
 from locks.leases.errors import LeaseUnavailable
@@ -12,7 +12,10 @@ def release(key: str, owner: str, *, backend: Backend | str | None = None) -> bo
 
     Returns whether ``owner`` held it. Raises :class:`LeaseUnavailable`.
     """
-    found, repeated = release_from(backend_for(backend), key, owner)
+    store, keeper = backend_for(backend), keepers.open_keeper()
+    if keeper and (was_held := keeper.keep(store, key, owner)) is not None:
+        return was_held
+    found, repeated = release_from(store, key, owner)
     return found is Release.DONE or (found is Release.ABSENT and repeated)
 
 

@@ -43,6 +43,7 @@ FOR_THE_ADMIN = """
     operations.diagnostics.doctor operations.diagnostics.doctor.finding
     operations.diagnostics.doctor.kinds operations.diagnostics.figures* operations.housekeeping.*
     operations.schedules* operations.selection*
+    locks.leases.keepers
     locks.leases.backends.postgres locks.leases.process_identity locks.leases.retry
 """
 WEB = """

@@ -2,20 +2,21 @@
 
 Every call is one statement in a transaction of its own. So it works behind a pooler that
 lends a session only for a transaction, where session-level advisory locks do not. It cannot
-be used inside a transaction: other sessions would see the lease only after the commit.
+be used inside a transaction: other sessions would see the lease only after the commit. A view does
+not choose the transaction of an idempotency key, so there each call gets a connection of its own.
 """
 
 import os
 import random
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
 from django.db import DatabaseError, InterfaceError, OperationalError, connections
 
-from locks.database import database_alias
-from locks.leases import process_identity
+from locks.database import database_alias, own_connection
+from locks.leases import keepers, process_identity
 from locks.leases.backends.interface import Claim, Granted, HeldLease, Refused, Release
 from locks.leases.errors import LeaseError, LeaseUnavailable
 from locks.leases.side_thread import off_event_loop
@@ -34,7 +35,8 @@ class PostgresBackend:
     _ACQUIRE = """
     WITH granted AS (
         UPDATE locks_lease SET
-            fence = CASE WHEN owner = %(owner)s AND expires_at > clock_timestamp() THEN fence
+            fence = CASE WHEN owner = %(owner)s AND expires_at > clock_timestamp() AND fence > 0
+                         THEN fence
                          WHEN %(fenced)s THEN nextval('locks_fence') ELSE 0 END,
             acquired_at = CASE WHEN owner = %(owner)s AND expires_at > clock_timestamp()
                                THEN acquired_at ELSE clock_timestamp() END,
@@ -164,13 +166,14 @@ def _run(statement: str, parameters: Any = None) -> list[tuple[Any, ...]]:
 
 @contextmanager
 def _connection() -> Iterator[Any]:
-    connection = connections[database_alias()]
-    if connection.in_atomic_block:
+    usual = connections[database_alias()]
+    if usual.in_atomic_block and keepers.current.get() is None:
         raise LeaseError("A lease in Postgres cannot be used inside a transaction.")
-    try:
-        yield connection
-    except (OperationalError, InterfaceError) as error:
-        close_as_lost(connection)  # it may be broken; the next call opens another one
-        raise LeaseUnavailable(f"The database did not respond: {error}") from error
-    except DatabaseError as error:
-        raise LeaseUnavailable(f"The database refused: {error}", answered=True) from error
+    with own_connection() if usual.in_atomic_block else nullcontext(usual) as connection:
+        try:
+            yield connection
+        except (OperationalError, InterfaceError) as error:
+            close_as_lost(connection)  # it may be broken; the next call opens another one
+            raise LeaseUnavailable(f"The database did not respond: {error}") from error
+        except DatabaseError as error:
+            raise LeaseUnavailable(f"The database refused: {error}", answered=True) from error

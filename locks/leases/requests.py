@@ -1,0 +1,144 @@
+"""Keeps the leases of a request until the transaction of its idempotency key has ended.
+
+Without a key, a view's writes have committed when it releases a lease. With one they have not, and
+the next holder would read old rows. So the view sees a release, while the store keeps the lease.
+"""
+
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+
+from django.core.signals import request_finished
+from django.db import DEFAULT_DB_ALIAS, connections, transaction
+
+from locks.leases import keepers
+from locks.leases.backends.interface import Backend, Claim
+from locks.leases.errors import LeaseLost, LeaseUnavailable
+from locks.leases.lease_state import LeaseState
+from locks.leases.renewal import keep_renewed, renew, stop_renewing
+from locks.transactions import commit_hooks, is_in_own_block, run_last_hook_after_invalidations
+from sekali import lazy
+from sekali.reporting import GuardedLogger
+
+log = GuardedLogger(__name__)
+release_from = lazy.function("locks.leases.release:release_from")
+
+
+class KeyedRequest:
+    """The leases of one request; see :class:`locks.leases.keepers.Keeper`."""
+
+    def __init__(self) -> None:
+        self.is_open = True
+        self._db = connections[DEFAULT_DB_ALIAS]
+        #: The view's acquisitions, by backend, key and owner.
+        self._taken: dict[tuple[int, str, str], LeaseState] = {}
+        #: The leases that the view has released, by backend and key.
+        self._kept: dict[tuple[int, str], LeaseState] = {}
+        #: Those, and the acquisitions that continue them. None may be lost before the commit.
+        self._needed: list[LeaseState] = []
+
+    def before_acquire(self, state: LeaseState) -> None:
+        place = id(state.backend), state.claim.key
+        self._taken[*place, state.claim.owner] = state
+        state.keeper = self
+        if (kept := self._kept.pop(place, None)) is None:
+            return
+        with kept.lock:
+            if _is_still_held(kept):
+                state.claim = Claim(kept.claim.key, kept.claim.owner, state.claim.ttl)
+                self._taken[*place, state.claim.owner] = state
+                self._needed.append(state)
+                kept.hand_over()
+        stop_renewing(kept)
+
+    def keep(self, backend: Backend, key: str, owner: str) -> bool | None:
+        state = self._taken.get((id(backend), key, owner))
+        if state is None or not (self.is_open and self._db.in_atomic_block):
+            return None
+        if state.is_handed_over:
+            return False
+        if not _is_still_held(state):
+            return None
+        kept = self._kept[id(backend), key] = state.copy()
+        state.hand_over()
+        self._needed.append(kept)
+        keep_renewed(kept)
+        return True
+
+    def confirm(self) -> None:
+        """Check the leases, and have the commit release them. Call it last in the transaction.
+
+        :raises LeaseLost: one that the view has released has ended since, so roll back
+        """
+        if not self._needed:
+            self.is_open = False
+            return
+        for state in self._needed:
+            with state.lock:
+                if not (state.is_handed_over or _is_still_held(state)):
+                    key, reason = state.claim.key, state.why_not_held()
+                    raise LeaseLost(f"The lease on {key!r} ended before the commit: {reason}.")
+        # The next holder must read no stale value, and a later hook may send a job that needs one.
+        transaction.on_commit(self.release)
+        run_last_hook_after_invalidations(self._db)
+
+    def release(self) -> None:
+        """Release the kept leases in their stores."""
+        self._close()
+        while self._kept:
+            _, kept = self._kept.popitem()
+            with kept.lock:
+                kept.release()
+            key = kept.claim.key
+            try:
+                release_from(kept.backend, key, kept.claim.owner)
+            except LeaseUnavailable as error:  # the store drops it at the end of its TTL
+                log.warning("lease_not_released", extra={"resource": key, "reason": str(error)})
+
+    def end(self) -> None:
+        """Release the leases, unless their commit is that of ``ATOMIC_REQUESTS``, which follows."""
+        self._close()
+        if not self._kept:
+            return
+        db = self._db
+        if is_in_own_block(db) and any(hook[1] == self.release for hook in commit_hooks(db)):
+            _awaiting_commit.request = self
+            request_finished.connect(_release_after_rollback)
+        else:
+            self.release()
+
+    def _close(self) -> None:
+        self.is_open = False
+        for kept in self._kept.values():
+            stop_renewing(kept)
+
+
+@contextmanager
+def keyed_request() -> Iterator[KeyedRequest]:
+    """Surround the ``atomic()`` block of a request that has an idempotency key."""
+    request = KeyedRequest()
+    token = keepers.current.set(request)
+    try:
+        yield request
+    finally:
+        try:
+            request.end()
+        finally:
+            keepers.current.reset(token)
+
+
+_awaiting_commit = threading.local()
+
+
+def _release_after_rollback(**_: object) -> None:
+    """Django has no hook for a rollback, so the end of the request stands in for it."""
+    if request := vars(_awaiting_commit).pop("request", None):
+        request.release()
+
+
+def _is_still_held(state: LeaseState) -> bool:
+    """Ask the store by renewing the lease. If it does not respond, the clock decides."""
+    if state.held:
+        with suppress(LeaseUnavailable):
+            renew([state])
+    return state.held
