@@ -333,7 +333,9 @@ class Submission:
         """Whether it is a task's call that :mod:`~operations.states.plain_calls` can store."""
         kind = self.kind
         has_rule = kind.resource or kind.unique or kind.rate or kind.rate_key or kind.expires
-        return kind.relayed and not has_rule and self.key is None and self.owner is None
+        return (
+            kind.runs_on_celery_worker and not has_rule and self.key is None and self.owner is None
+        )
 
     def plain_row(self, run_after: timedelta | None, expires: timedelta | None) -> dict[str, Any]:
         """Its columns for that module. Both times count from now."""

@@ -4,8 +4,6 @@ from typing import Any
 
 #: Begins their names, which therefore never replace the task itself in a worker's registry.
 CELERY_PREFIX = "celery:"
-#: A time limit of so many seconds stands for none.
-NO_LIMIT = 10**9
 #: The control of a queue is named by this and the queue. No kind has a space in its name.
 QUEUE_CONTROL = "queue "
 #: The error type of an attempt that called ``retry()`` without having an error.
@@ -17,6 +15,24 @@ IS_PLANNED_RETRY = (
 )
 #: The members of a payload's ``celery`` that name a call. They outlast a debounce.
 IDENTITY = ("id", "correlation_id", "root_id", "parent_id")
+
+
+def is_task(kind: str) -> bool:
+    """Whether a stored name is that of a Celery task. Where there is a ``Kind``, ask its ``task``.
+
+    Rows outlive code, and a process may not have imported a task, so this needs no registry.
+    """
+    return kind.startswith(CELERY_PREFIX)
+
+
+def task_name(kind: str) -> str:
+    """Return the name that Celery has for a kind. An operation's name stays as it is."""
+    return kind.removeprefix(CELERY_PREFIX)
+
+
+def of_task(name: str) -> str:
+    """Return the name of a task's kind, or the same for a pattern of names."""
+    return CELERY_PREFIX + name
 
 
 def problem_with_edit(old: dict[str, Any], new: dict[str, Any]) -> str:

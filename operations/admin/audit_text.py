@@ -5,6 +5,7 @@ from typing import Any
 from operations.controls import kind_names
 from operations.models import AuditEntry
 from operations.observability.durations import local_text
+from sekali import celery_kinds
 from sekali.celery_kinds import QUEUE_CONTROL
 
 #: By the last word of an action: what its author has tried to do, and what they have done.
@@ -69,7 +70,7 @@ def _subject(entry: AuditEntry) -> str:
     prefix, _, name = entry.subject.partition(":")
     if entry.subject.startswith(QUEUE_CONTROL):
         return f"the {entry.subject}"
-    if not name or kind_names.is_task(entry.subject) or entry.action == "kind.control":
+    if not name or celery_kinds.is_task(entry.subject) or entry.action == "kind.control":
         return "a pause" if entry.subject == "pause" else kind_names.label(entry.subject)
     noun = _NOUNS.get(prefix, prefix)
     if name in ("selected", "new", "form") and entry.reason.startswith("Refused: "):

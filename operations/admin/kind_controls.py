@@ -23,6 +23,7 @@ from operations.diagnostics.doctor.kinds import KindHealth
 from operations.diagnostics.figures import kind_status, pause_notes
 from operations.models import KindControl
 from operations.selection.letter_filter import LetterFilter
+from sekali import celery_kinds
 from sekali.celery_kinds import QUEUE_CONTROL
 
 if TYPE_CHECKING:
@@ -90,7 +91,7 @@ class KindControlAdmin(GuardedAdmin):
 
     def get_fields(self, request: HttpRequest, obj: Any = None) -> Any:
         """Load shedding never refuses the calls of a Celery task."""
-        hidden = ("shed_until", "shed_owners") if obj and kind_names.is_task(obj.kind) else ()
+        hidden = ("shed_until", "shed_owners") if obj and celery_kinds.is_task(obj.kind) else ()
         return [name for name in super().get_fields(request, obj) if name not in hidden]
 
     def get_queryset(self, request: HttpRequest) -> Any:
@@ -137,7 +138,7 @@ class KindControlAdmin(GuardedAdmin):
         context |= {
             "title": kind_names.label(name),
             "subtitle": None,
-            "is_task": kind_names.is_task(name),
+            "is_task": celery_kinds.is_task(name),
             "kind": next((one for one in examine_tasks() if one.status.kind == name), None),
             "letters": capped(letters, COUNTED),
             "charts": charts(period, name),

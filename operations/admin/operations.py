@@ -67,6 +67,7 @@ from operations.models import Attempt, DeadLetter, IdempotencyRecord, Operation
 from operations.models.operation import NOT_DONE
 from operations.selection import call_filter, interventions, run_again, surprises
 from operations.selection.actions import ALLOWED_STATES
+from sekali import celery_kinds
 
 RUN_NOW = "operations.run_operation"
 VIEW_LOGS = "operations.view_attemptlog"
@@ -213,7 +214,7 @@ class OperationAdmin(ReadOnlyAdmin):
         latest = Prefetch(
             "history", Attempt.objects.defer("details").order_by("-epoch")[:1], "latest"
         )
-        prefetch_related_objects([row for row in rows if kind_names.is_task(row.kind)], latest)
+        prefetch_related_objects([row for row in rows if celery_kinds.is_task(row.kind)], latest)
         lost = done_after_loss(rows)
         for row in rows:
             row.is_done_after_loss = row.pk in lost
@@ -408,7 +409,7 @@ def _sorts() -> set[str]:
 
 
 def _sort_of(kind: str) -> str:
-    return "task" if kind_names.is_task(kind) else "operation"
+    return "task" if celery_kinds.is_task(kind) else "operation"
 
 
 def _latest(row: Operation) -> Attempt | None:

@@ -174,7 +174,7 @@ class ScheduleForm(LateForm, forms.Form):
         new = named if named.keys() >= set(MEMBERS) else task_arguments.replaced(task, old, named)
         if problem := problem_with_edit(old, new):
             raise TypeError(problem)
-        return kind.edited(new) if kind.edited else new
+        return kind.task.edited(new) if kind.task else new
 
     def _validate(self, kind: Kind, owner: Any, arguments: dict[str, Any]) -> payload.Input:
         # Unchanged secrets come from the stored input, but only for the same kind and owner.

@@ -29,7 +29,7 @@ from operations.selection import call_filter
 from operations.selection.call_filter import CallFilter, Where
 from operations.selection.filter_fields import CallFields, Instant, TypedKindName
 from operations.states import loops
-from sekali.celery_kinds import CELERY_PREFIX
+from sekali import celery_kinds
 
 #: Calls that one search by argument lists.
 MATCHES = 1_000
@@ -37,7 +37,8 @@ PERIODS = {"hour": 3_600, "day": 86_400, "week": 7 * 86_400, "month": 30 * 86_40
 
 #: Celery's own tasks, except those that run the project's code, as ``map`` does.
 _CHORES = [
-    f"{CELERY_PREFIX}celery.{name}" for name in ("accumulate", "backend_cleanup", "chord_unlock")
+    celery_kinds.of_task(f"celery.{name}")
+    for name in ("accumulate", "backend_cleanup", "chord_unlock")
 ]
 
 
@@ -63,7 +64,7 @@ class OperationSearchForm(CallFields, SearchForm):
             data["state"] = data.pop("state__exact")
         data["kind"] = kind_names.resolved(data.get("kind", ""))
         name = data.get("q", "").strip()
-        if not data["kind"] and registry.find(CELERY_PREFIX + name.removeprefix(CELERY_PREFIX)):
+        if not data["kind"] and registry.find(celery_kinds.of_task(celery_kinds.task_name(name))):
             data |= {"kind": kind_names.resolved(name), "q": ""}
         super().__init__(data)
         del self.fields["state__exact"]

@@ -5,8 +5,7 @@ from dataclasses import replace
 
 from operations.diagnostics.doctor.finding import Finding
 from operations.diagnostics.doctor.kinds import KindHealth, examine_kinds
-from sekali import lazy
-from sekali.celery_kinds import CELERY_PREFIX
+from sekali import celery_kinds, lazy
 
 examine = lazy.function("operations.diagnostics.doctor:examine")
 
@@ -28,7 +27,7 @@ def examine_tasks(report: Mapping[str, list[Finding]] | None = None) -> list[Kin
     found = report or dict(examine(_SYMPTOMS))
 
     def symptoms_of(kind: str) -> tuple[str, ...]:
-        names = {kind, kind.removeprefix(CELERY_PREFIX)}
+        names = {kind, celery_kinds.task_name(kind)}
         return tuple(
             symptom
             for check, symptom in _SYMPTOMS.items()

@@ -18,7 +18,6 @@ from django.utils import timezone
 from operations.admin.pages import address
 from operations.admin.time_axis import TimeAxis
 from operations.choices import Outcome, State
-from operations.controls import kind_names
 from operations.diagnostics.figures import history
 from operations.diagnostics.figures.event_text import as_texts
 from operations.kinds.hidden import Filter
@@ -27,6 +26,7 @@ from operations.observability.durations import duration
 from operations.observability.redaction import redact, redact_value
 from operations.observability.stored_text import storable
 from operations.states.steps import ERROR
+from sekali import celery_kinds
 
 #: Of many attempts or steps, the page shows this many from the beginning and from the end.
 ENDS = 50
@@ -95,7 +95,7 @@ def timeline(operation: Operation, *, sensitive: bool) -> dict[str, Any]:
         children = _children(steps)
         done = [_step(step, operation, children[step.pk], now) for step in steps]
     rows = [*map(_milestone, history.milestones(operation)), *runs]
-    if kind_names.is_task(operation.kind):  # its page has the arguments by name
+    if celery_kinds.is_task(operation.kind):  # its page has the arguments by name
         rows[0].details.pop("payload", None)
     for row in done:
         # A run that ends in a wait is no attempt, so its steps have no parent.

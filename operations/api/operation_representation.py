@@ -13,7 +13,7 @@ from operations.database import persistently
 from operations.http.addresses import operations_url
 from operations.http.etags import etag
 from operations.models import Operation
-from sekali.celery_kinds import CELERY_PREFIX
+from sekali import celery_kinds
 from sekali.task_ids import task_id_of
 from sekali.type_markers import without_markers
 
@@ -108,7 +108,7 @@ def represent(row: dict[str, Any]) -> dict[str, Any]:
 def represent_all(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
     """:func:`represent` for a list. The id of a task is read here, since few clients have any."""
     shown = [{name: row[name] for name in OperationRepresentation.NAMES} for row in rows]
-    task_ids = _task_ids([row for row in rows if row["kind"].startswith(CELERY_PREFIX)])
+    task_ids = _task_ids([row for row in rows if celery_kinds.is_task(row["kind"])])
     for one in shown:
         if one["id"] in task_ids:
             one["task_id"] = task_ids[one["id"]]

@@ -34,8 +34,7 @@ from operations.http.problem import ApiProblem
 from operations.kinds import registry
 from operations.states import cancellation, reading
 from operations.states.cancellation import request_cancel
-from sekali import discovery, task_ids
-from sekali.celery_kinds import CELERY_PREFIX
+from sekali import celery_kinds, discovery, task_ids
 from sekali.crashpoints import crash_point
 
 #: How often a cancel is tried. The operation may change between the cancel that fails and the
@@ -227,5 +226,5 @@ def _not_found(id: str) -> ApiProblem:
 
 def _declare_task(kind: str) -> None:
     """A web process may not have imported the task yet."""
-    if kind.startswith(CELERY_PREFIX):
+    if celery_kinds.is_task(kind):
         discovery.finish_for_operators()

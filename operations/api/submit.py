@@ -31,8 +31,7 @@ from operations.middleware import chain
 from operations.python_api.enqueueing import Enqueuer
 from operations.states.acceptance import Accepted
 from operations.submission import Submission, check_key, check_scope, owner_id
-from sekali import discovery, lazy
-from sekali.celery_kinds import CELERY_PREFIX
+from sekali import celery_kinds, discovery, lazy
 
 if TYPE_CHECKING:
     from operations.celery.endpoint.submitting import TaskEndpoint
@@ -80,7 +79,7 @@ class SubmitView(ApiView):
         """Return the kind that :attr:`kind` stands for."""
         given = self.kind
         if isinstance(given, str):
-            if given.startswith(CELERY_PREFIX) and registry.find(given) is None:
+            if celery_kinds.is_task(given) and registry.find(given) is None:
                 discovery.finish_for_operators()  # a web process may not have imported the task
             return registry.get(given)
         kind = getattr(given, "kind", None)
@@ -95,7 +94,7 @@ class SubmitView(ApiView):
     def task_endpoint(self) -> "TaskEndpoint | None":
         """Return the view's Celery task with its serializer, or None for an operation."""
         kind = self.get_kind()
-        if kind.parameters is None:
+        if kind.task is None:
             return None
         if self.has_version:
             raise ImproperlyConfigured(
@@ -242,7 +241,7 @@ class SubmitView(ApiView):
         version = ExpectedVersion.taken_from(body) if self.has_version else None
         if isinstance(signature := submission.kind.signature, BatchSignature):
             body = signature.arguments_in(body, plain(self._url_parameters()))
-        is_task = submission.kind.parameters is not None
+        is_task = submission.kind.task is not None
         self._hidden = Filter(submission.kind, {"args": [], "kwargs": body} if is_task else body)
         serializer = submission.receive(body, url=self._url_parameters(), make=self.get_serializer)
         if self._awaits_throttles and (earlier := submission.earlier()):

@@ -15,7 +15,7 @@ from operations.kinds import Kind
 from operations.kinds.batch import BatchSignature
 from operations.kinds.own_serializers import ParameterField
 from operations.kinds.serializer_fields import shape_of
-from sekali.celery_kinds import CELERY_PREFIX
+from sekali import celery_kinds
 
 _PARAMETERS = (
     PREFER,
@@ -43,7 +43,7 @@ class SubmitSchema(AutoSchema):
         return cast("_SubmitsOneKind", self.view)
 
     def get_tags(self) -> list[str]:
-        return [self._submits.get_kind().name.removeprefix(CELERY_PREFIX).partition(".")[0]]
+        return [celery_kinds.task_name(self._submits.get_kind().name).partition(".")[0]]
 
     def get_override_parameters(self) -> Any:
         has_own_key = sum("get_idempotency_key" in vars(cls) for cls in type(self.view).__mro__) > 1

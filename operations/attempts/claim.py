@@ -292,12 +292,14 @@ class Claim(FencedClaim):
 
     def note_raised(self, error: BaseException) -> None:
         """Keep an error for :meth:`drop_tracebacks`. A project's Celery worker frees its own."""
-        if not self.kind.relayed:
+        if not self.kind.runs_on_celery_worker:
             self._errors.raised.append(error)
 
     def drop_tracebacks(self) -> None:
         """Free what the handler's errors hold. Call it once they have been reported."""
-        if not self.kind.relayed and (self._interruption is not None or "_errors" in vars(self)):
+        if not self.kind.runs_on_celery_worker and (
+            self._interruption is not None or "_errors" in vars(self)
+        ):
             self._errors.drop_tracebacks(self._interruption)
 
     @property

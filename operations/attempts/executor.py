@@ -178,7 +178,7 @@ class Executor:
 
     def _request(self, kind: Kind, sent_at: datetime | None) -> ClaimRequest:
         # A handler that is not atomic may call another service before its first commit.
-        durable = not kind.atomic
+        durable = not kind.handler_in_transaction
         return ClaimRequest(kind.name, self.claimed_by, kind.fifo, durable, sent_at, self.limited)
 
     def park(self, id: uuid.UUID, kind: Kind) -> DeliveryOutcome:
@@ -210,7 +210,8 @@ class Executor:
     def _obstacle(self, claim: Claim) -> AnyEnding | None:
         if claim.row.cancel_requested:
             return Cancelled()
-        if claim.row.losses and not claim.kind.reruns_lost:  # its rescuer did not know the option
+        # Its rescuer may not have known the option.
+        if claim.row.losses and claim.kind.task and not claim.kind.task.reruns_lost:
             return Dead(rescue.WORKER_LOST)
         revision, known = claim.row.payload_revision, claim.kind.payload_revision
         try:
@@ -280,7 +281,7 @@ class Executor:
             claim.calls = caller.calls
             caller.began = claim.row.received_at  # the timeline places calls from the claim on
             claim.payload = claim.load_payload()
-            if kind.atomic:
+            if kind.handler_in_transaction:
                 with claim.fenced():
                     result = _invoke(claim)
                     if claim.requested_end is None:

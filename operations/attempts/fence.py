@@ -284,7 +284,7 @@ class FencedClaim:
 
     def _fence(self, checkpoint: StoreStep | None, keys: list[str]) -> None:
         """Write the last statements of a transaction. Each of them fails if the claim is lost."""
-        self.session.before_fence(is_last=self.kind.atomic)
+        self.session.before_fence(is_last=self.kind.handler_in_transaction)
         self.reporter.flush()
         ending = self.requested_end
         if checkpoint and ending is None and not keys:  # an ordinary step needs nothing else
@@ -304,7 +304,7 @@ class FencedClaim:
 
     def _project_runs_after_commit(self) -> bool:
         """The rest of a handler, its hooks and middleware need the session, and may take long."""
-        is_handlers_end = self.kind.atomic and self.session.ends_with_commit
+        is_handlers_end = self.kind.handler_in_transaction and self.session.ends_with_commit
         return not is_handlers_end or chain.surrounds_attempts()
 
     def complete(self, ending: Done) -> None:
@@ -363,7 +363,7 @@ class FencedClaim:
             invalidated=_left_to_record(invalidated),
             details={name: values for name, values in details.items() if values},
             is_last=is_last,
-            has_steps=getattr(self.kind.handler, "has_steps", False),
+            has_steps=self.kind.task is not None and self.kind.task.has_steps,
             next_claim=next_claim,
         )
 

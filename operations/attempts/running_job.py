@@ -11,7 +11,6 @@ from locks.leases.errors import LeaseHeld
 from operations.attempts.claim import Claim
 from operations.errors import NotReady
 from operations.kinds import records
-from sekali.celery_kinds import CELERY_PREFIX
 
 #: Seconds that a call waits beyond the end of its old lease, since two clocks measure that wait.
 MARGIN = 0.1
@@ -64,7 +63,7 @@ class RunningJob:
     ) -> tuple[tuple[Any, ...], dict[str, Any]]:
         # ``refresh_from_db()`` would keep cached properties, and some fields refuse an assignment.
         stale: Any = self.claim.payload
-        if self.claim.kind.name.startswith(CELERY_PREFIX) or not _contains_row(stale):
+        if self.claim.kind.task or not _contains_row(stale):
             return args, kwargs
         fresh = self.claim.load_payload()
         # Arguments are found by identity, since a decorator above ``@leased`` may have moved them.

@@ -31,7 +31,7 @@ from operations.database import AfterCommit, DatabaseUnavailable, deadline, pers
 from operations.database.dedicated import persistent_settings
 from operations.database.prepared import Statement
 from operations.kinds import registry
-from sekali.celery_kinds import NO_LIMIT
+from operations.kinds.kind import NO_LIMIT
 from sekali.conf import conf
 
 T = TypeVar("T")

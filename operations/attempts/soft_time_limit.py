@@ -198,7 +198,8 @@ class Timer:
         self.is_pending, self.has_fired = False, True
         if self.recording is not None:
             details, seconds = self.recording
-            details["soft_time_limit"] = seconds
+            # A signal can also interrupt a task that has no limit, and JSON has no infinity.
+            details["soft_time_limit"] = seconds if math.isfinite(seconds) else None
 
     def allow(self, handler_is_running: bool) -> bool:
         """Set ``handler_is_running``, and return what it was."""
@@ -239,7 +240,7 @@ def recorded(details: dict[str, Any], seconds: float) -> Iterator[None]:
     finally:
         own.recording = previous
         if "soft_time_limit" in details:  # not before: logging is not safe in a signal's handler
-            log.warning("soft_time_limit_exceeded", extra={"seconds": seconds})
+            log.warning("soft_time_limit_exceeded", extra={"seconds": details["soft_time_limit"]})
 
 
 def _interrupt() -> NoReturn:

@@ -52,7 +52,7 @@ def invalidate_for_lost(id: uuid.UUID, kind_name: str) -> None:
 
 
 def _applies_to(kind: Kind) -> bool:
-    return bool(kind.invalidates) and not kind.atomic
+    return bool(kind.invalidates) and not kind.handler_in_transaction
 
 
 def _as_claim(kind: Kind, row: Any) -> SimpleNamespace:

@@ -116,7 +116,7 @@ class Broker(DeprecatedMethods, ABC):
         """Publish a message for each operation, in this order and in one batch.
 
         Operations of a kind that this process does not know are left to a dispatcher that knows
-        it, and those of a relayed kind to the project's Celery.
+        it, and those of a durable task to the project's Celery.
 
         :raises BrokerUnavailable: all, some or no messages have arrived
         """

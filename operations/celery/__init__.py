@@ -21,8 +21,8 @@ whose users say what happens in an outage: ``caller.database.write``, ``main.wri
 All four share ``calls``, which is what a message and its payload are, and ``tasks``, which is how a
 task becomes a kind. ``canvas`` adds chains, groups and chords, and ``beat`` records beat's entries.
 
-The kinds of such tasks are called *relayed*. With :class:`DurableTask` alone, calls are stored in
-the same way, and ``sekali_worker`` runs them.
+The kinds of such tasks have ``runs_on_celery_worker``. With :class:`DurableTask` alone, calls are
+stored in the same way, and ``sekali_worker`` runs them.
 """
 
 from operations.dispatch import duties

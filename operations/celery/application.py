@@ -219,7 +219,7 @@ def _why_left_to_celery(app: Any, task: Any, kwargs: Any, options: dict[str, Any
 
 
 def _is_selected(task: Any) -> bool:
-    return selection.is_relayed(task) and selection.is_durable(task)
+    return selection.runs_on_celery_worker(task) and selection.is_durable(task)
 
 
 def _is_other_broker(app: Any, connection: Any) -> bool:

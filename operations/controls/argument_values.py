@@ -23,6 +23,7 @@ from django.db.models import Q, QuerySet
 from operations.controls import bounded, kind_names, value_search
 from operations.kinds import Kind, registry
 from operations.kinds.hidden import Filter
+from operations.kinds.task import Task
 from operations.kinds.value_reader import FROM_TEXT, Ambiguous, Reader
 from operations.kinds.value_text import loaded, parsed, plain, printed
 from operations.models import Operation
@@ -46,11 +47,11 @@ _SEVERAL_IDS = re.compile(rf"(?:{_ID}(?: or | and |[,;|\s]++))++{_ID}?")
 
 def has_parameter(kind: Kind, name: str) -> bool:
     """Whether a call of the kind can have an argument of this name."""
-    if kind.parameters is None:
+    if kind.task is None:
         return name in kind.field_names
     if kind_names.is_built_in(kind.name):  # they take anything, and show nothing
         return False
-    declared = kind.parameters().parameters
+    declared = kind.task.signature().parameters
     return name in declared or any(each.kind == each.VAR_KEYWORD for each in declared.values())
 
 
@@ -66,7 +67,7 @@ def named_of(row: Any, only: Collection[str] = ()) -> dict[str, Any] | None:
     if (kind := registry.find(row.kind)) is None:
         return None
     shown = Filter.of(row).payload(only=only)
-    named = kind.by_name(shown) if kind.by_name else shown
+    named = kind.task.by_name(shown) if kind.task else shown
     if not isinstance(named, dict):
         return None
     return {name: value for name, value in named.items() if name in only or not only}
@@ -104,7 +105,7 @@ def parse(text: str, kinds: Collection[str] = ()) -> tuple[str, str]:
     if redaction.redact_value(pair) != pair:  # a run's filter is shown, and is in the audit log
         raise forms.ValidationError("This value is hidden, so calls cannot be selected by it.")
     named = [kind for kind in registry.kinds() if kind.name in kinds or not kinds]
-    readers = [_reader(k.parameters, k.signature, name) for k in named if has_parameter(k, name)]
+    readers = [_reader(k.task, k.signature, name) for k in named if has_parameter(k, name)]
     typed = wanted.removeprefix("=")
     errors = [error for reader in readers if (error := _misspelling(reader, typed))]
     if errors and len(errors) == len(readers):
@@ -166,10 +167,10 @@ def _misspelling(reader: Reader, text: str) -> forms.ValidationError | None:
 
 
 @lru_cache(maxsize=1024)
-def _reader(parameters: Any, signature: Any, name: str) -> Reader:
+def _reader(task: Task | None, signature: Any, name: str) -> Reader:
     """The reader for an argument, from these two members of its kind."""
-    if parameters:
-        return Reader.of(parameters().parameters.get(name))
+    if task:
+        return Reader.of(task.signature().parameters.get(name))
     annotation = signature and signature.annotations.get(name)
     return Reader(annotation.hint if annotation else Any)
 
@@ -183,7 +184,7 @@ def matches(kind_name: str, named: Mapping[str, Any], wanted: Sequence[tuple[str
             return True
         if isinstance(value, str) and (kind := registry.find(kind_name)):
             # An operation stores a decimal or a date as text.
-            reader = _reader(kind.parameters, kind.signature, name)
+            reader = _reader(kind.task, kind.signature, name)
             if reader.types.keys() & {Decimal, date, datetime}:
                 with suppress(forms.ValidationError):
                     return matches(reader.read(value))
@@ -203,9 +204,9 @@ def calls_in(row: Any, only: Collection[str] = ()) -> list[tuple[str, dict[str, 
     The row of a ``map()`` or of a chunk stands for many calls.
     """
     inner = registry.find(loops.inner_kind(row.kind, row.payload))
-    if not (inner and inner.by_name):
+    if not (inner and inner.task):
         return [(row.kind, _certain(registry.find(row.kind), row.payload, named_of(row, only)))]
-    items, by_name = (named_of(row, ["it"]) or {}).get("it"), inner.by_name
+    items, by_name = (named_of(row, ["it"]) or {}).get("it"), inner.task.by_name
     if not isinstance(items, list):
         return [(inner.name, None)]
     calls = ([item] if row.kind.endswith(".map") else item for item in items)
@@ -217,9 +218,9 @@ def _certain(
     kind: Kind | None, payload: dict[str, Any], named: dict[str, Any] | None
 ) -> dict[str, Any] | None:
     """Leave out the arguments that a decorator may pass to another parameter."""
-    if not (named and kind and kind.doubtful_names):
+    if not (named and kind and kind.task and kind.task.doubtful_names):
         return named
-    doubtful = kind.doubtful_names(payload)
+    doubtful = kind.task.doubtful_names(payload)
     return {name: value for name, value in named.items() if name not in doubtful}
 
 

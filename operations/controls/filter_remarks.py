@@ -55,9 +55,9 @@ def _defaults(rows: QuerySet[Any], kinds: list[Kind], name: str) -> Iterator[str
 
 def _left_out(kind: Kind, name: str) -> Q | None:
     """Return the condition that a call omits an argument, or None if it has no default."""
-    if kind.parameters is None:
+    if kind.task is None:
         return Q(kind=kind.name) & ~Q(payload__has_key=name)
-    declared = kind.parameters().parameters
+    declared = kind.task.signature().parameters
     if name not in declared or declared[name].default is inspect.Parameter.empty:
         return None
     # Without delivery_info, the arguments have been erased.
@@ -71,11 +71,11 @@ def _left_out(kind: Kind, name: str) -> Q | None:
 def _doubts(rows: QuerySet[Any], kinds: list[Kind], name: str, text: str) -> Iterator[str]:
     """Count the calls that have the value, but in a position whose name is not certain."""
     for kind in kinds:
-        if kind.doubtful_names is None:
+        if kind.task is None or kind.task.doubtful_names is None:
             continue
         ids = value_search.containing(rows.filter(kind=kind.name), text, limit=COUNTED + 1)
         payloads = rows.filter(pk__in=ids).values_list("payload", flat=True)
-        count = sum(name in kind.doubtful_names(payload) for payload in payloads)
+        count = sum(name in kind.task.doubtful_names(payload) for payload in payloads)
         if count:
             yield (
                 f"Not selected: {_calls(count)} of {kind_names.label(kind.name)} with this value, "

@@ -5,7 +5,7 @@ from fnmatch import fnmatchcase
 from operations.controls.operation_conditions import selecting
 from operations.kinds import registry
 from operations.models import DeadLetter, KindControl, Operation
-from sekali.celery_kinds import CELERY_PREFIX
+from sekali import celery_kinds
 
 
 class Ambiguous(ValueError):
@@ -14,7 +14,7 @@ class Ambiguous(ValueError):
 
 def label(kind: str) -> str:
     """The name for people. It keeps its prefix only if an operation has the same name."""
-    short = kind.removeprefix(CELERY_PREFIX)
+    short = celery_kinds.task_name(kind)
     return kind if registry.find(short) else short
 
 
@@ -22,7 +22,7 @@ def resolved(name: str) -> str:
     """The kind that a person means. Dead letters may have outlived the code of its task."""
     if not name or registry.find(name) or not name.isprintable():
         return name
-    task = CELERY_PREFIX + name
+    task = celery_kinds.of_task(name)
     return task if registry.find(task) or DeadLetter.objects.filter(kind=task).exists() else name
 
 
@@ -42,7 +42,7 @@ def ending_with(name: str) -> list[str]:
 
     A whole name never stands for another kind, even if only its calls or its pause are left.
     """
-    whole = [name, CELERY_PREFIX + name]
+    whole = [name, celery_kinds.of_task(name)]
     found = {
         label(kind.alias_of or kind.name)
         for kind in registry.kinds()
@@ -64,16 +64,14 @@ def fits(kind: str, pattern: str) -> bool:
 
     The kinds for the further queues of a ``DurableTask`` also fit by the task's name.
     """
-    return fnmatchcase(kind, pattern) or (is_task(kind) and fnmatchcase(kind, f"{pattern}@*"))
-
-
-def is_task(kind: str) -> bool:
-    return kind.startswith(CELERY_PREFIX)
+    return fnmatchcase(kind, pattern) or (
+        celery_kinds.is_task(kind) and fnmatchcase(kind, f"{pattern}@*")
+    )
 
 
 def is_built_in(kind: str) -> bool:
     """Every application has Celery's own tasks."""
-    return kind.startswith(f"{CELERY_PREFIX}celery.")
+    return kind.startswith(celery_kinds.of_task("celery."))
 
 
 def choices(kinds: set[str], chosen: str) -> list[tuple[str, str]]:

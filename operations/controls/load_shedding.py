@@ -22,7 +22,6 @@ from operations.observability import logs
 from operations.states.acceptance import SHORTEST_WAIT
 from operations.states.cutoff import FUTILE_VISITS
 from operations.states.shared_sql import BACKLOG
-from sekali.celery_kinds import CELERY_PREFIX
 from sekali.conf import conf
 
 log = logs.get_logger(__name__)
@@ -121,7 +120,7 @@ class LoadShedding:
         kinds = list(registry.kinds())
         parameters = {
             "kinds": [kind.name for kind in kinds],
-            "counted": array(kind.name for kind in kinds if not _is_task(kind)),
+            "counted": array(kind.name for kind in kinds if not kind.task),
             # Clients never submit a compensation, so there is nobody to refuse.
             "critical": [kind.name for kind in kinds if _is_never_shed(kind)],
             "depth": conf.SEKALI_SHED_DEPTH,
@@ -144,9 +143,5 @@ class LoadShedding:
 
 
 def _is_never_shed(kind: Kind) -> bool:
-    return kind.critical or bool(kind.compensates) or _is_task(kind)
-
-
-def _is_task(kind: Kind) -> bool:
-    """Whether it is a Celery task, whose caller expects no refusal."""
-    return kind.name.startswith(CELERY_PREFIX)
+    # The caller of a Celery task expects no refusal.
+    return kind.critical or bool(kind.compensates or kind.task)

@@ -22,7 +22,8 @@ from operations.kinds import Kind, registry
 from operations.kinds.fingerprint import digest
 from operations.models import KindControl, Pause
 from operations.states import deployments
-from sekali.celery_kinds import CELERY_PREFIX, QUEUE_CONTROL
+from sekali import celery_kinds
+from sekali.celery_kinds import QUEUE_CONTROL
 
 #: The pattern for all kinds that are not critical.
 ALL = "--all"
@@ -66,11 +67,11 @@ def kinds_like(pattern: str) -> list[str]:
     def matches(kind: Kind) -> bool:
         name = kind.alias_of or kind.name
         # With its prefix, a task fits even if an operation has the same name.
-        has_namesake = kind_names.is_task(kind_names.label(name))
+        has_namesake = celery_kinds.is_task(kind_names.label(name))
         return (
             pattern in (kind.name, kind_names.label(kind.name))
             or kind_names.fits(name, pattern)
-            or (not has_namesake and kind_names.fits(name, CELERY_PREFIX + pattern))
+            or (not has_namesake and kind_names.fits(name, celery_kinds.of_task(pattern)))
         )
 
     return [kind.name for kind in registry.kinds() if matches(kind)]
@@ -78,7 +79,11 @@ def kinds_like(pattern: str) -> list[str]:
 
 def controls_of(queue: str) -> list[str]:
     """The control of a queue, and the kinds that always run in it."""
-    pulled = [kind.name for kind in registry.kinds() if kind.queue == queue and not kind.relayed]
+    pulled = [
+        kind.name
+        for kind in registry.kinds()
+        if kind.queue == queue and not kind.runs_on_celery_worker
+    ]
     return [QUEUE_CONTROL + queue, *pulled]
 
 
@@ -229,7 +234,7 @@ class PauseSet:
         """The key of the pause of these patterns, which may have been spelled with ``celery:``."""
 
         def meaning(texts: Iterable[str]) -> dict[str, list[str]]:
-            return {each.removeprefix(CELERY_PREFIX): kinds_like(each) for each in texts}
+            return {celery_kinds.task_name(each): kinds_like(each) for each in texts}
 
         key, wanted = key_of(patterns), meaning(patterns)
         alike = (each.key for each in self.pauses.values() if meaning(patterns_of(each)) == wanted)

@@ -9,7 +9,8 @@ from operations.database import array, fetch_all
 from operations.kinds import registry
 from operations.states import deployments, loops, outbox, rates
 from operations.states.shared_sql import BACKLOG, BLOCKED_BY_DEAD, QUEUE
-from sekali.celery_kinds import CELERY_PREFIX, QUEUE_CONTROL
+from sekali import celery_kinds
+from sekali.celery_kinds import QUEUE_CONTROL
 
 #: If no dispatcher ran during the pause, delayed calls whose time has come are still asleep.
 _DUE = f"""(
@@ -37,9 +38,9 @@ LATERAL (
 
 def kinds_waiting_for(controls: Collection[str]) -> dict[str, set[str]]:
     """By control, the other kinds whose calls it holds: those in its queue, or loops over it."""
-    kinds = list(loops.KINDS) if any(name.startswith(CELERY_PREFIX) for name in controls) else []
+    kinds = list(loops.KINDS) if any(celery_kinds.is_task(name) for name in controls) else []
     if any(name.startswith(QUEUE_CONTROL) for name in controls):
-        kinds += [kind.name for kind in registry.kinds() if kind.relayed]
+        kinds += [kind.name for kind in registry.kinds() if kind.runs_on_celery_worker]
     found = defaultdict(set)
     for row in fetch_all(_WAITING, {"kinds": array(kinds)}) if kinds else ():
         queue = QUEUE_CONTROL + workers.place_of(row["kind"], row["queue"])[1]

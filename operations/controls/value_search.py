@@ -18,12 +18,12 @@ from django.db.models import BooleanField, Q, QuerySet
 from django.db.models.expressions import RawSQL
 from django.utils.timezone import get_default_timezone
 
-from operations.controls.kind_names import is_task
 from operations.kinds.invocation import for_viewers
 from operations.kinds.value_reader import FROM_TEXT
 from operations.kinds.value_text import loaded, parsed, plain, printed
 from operations.observability.redaction import HIDDEN
 from operations.observability.stored_text import storable
+from sekali import celery_kinds
 from sekali.celery_kinds import CELERY_PREFIX
 
 #: A task's arguments are one JSON text if PostgreSQL cannot store them as they are.
@@ -208,7 +208,7 @@ def at(path: str) -> RawSQL:
 
 def _searched(kind: str, payload: dict[str, Any]) -> list[Any]:
     shown = loaded(for_viewers(kind, payload))
-    parts = [shown.get("args"), shown.get("kwargs")] if is_task(kind) else [shown]
+    parts = [shown.get("args"), shown.get("kwargs")] if celery_kinds.is_task(kind) else [shown]
     return [item for part in parts for item in _items(part)]
 
 

@@ -21,7 +21,7 @@ from operations.models import Node
 from operations.observability import running_workers
 from operations.states import deployments
 from operations.states.shared_sql import CLAIM_IS_ALIVE, QUEUE, RUNNING
-from sekali.celery_kinds import CELERY_PREFIX
+from sekali import celery_kinds
 
 Role = Node.Role
 
@@ -136,7 +136,7 @@ def place_of(kind: str, stored_queue: str | None = None) -> tuple[Node.Role, str
         return Role.SEKALI_WORKER, pulled.queue
     known = registry.find(kind)
     if known is None:
-        is_task = kind.startswith(CELERY_PREFIX)
+        is_task = celery_kinds.is_task(kind)
         return Role.CELERY_WORKER if is_task else Role.SEKALI_WORKER, stored_queue or ""
     return Role.CELERY_WORKER, known.queue if stored_queue is None else stored_queue
 

@@ -11,7 +11,7 @@ def are_unknown(operation: Operation) -> bool:
         return False
     if (kind := registry.find(operation.kind)) is None:
         return True
-    return not getattr(kind.handler, "is_atomic", kind.atomic)
+    return not kind.atomic
 
 
 def described(operation: Operation) -> str:

@@ -12,7 +12,7 @@ from operations.kinds.payload import Input, revalidate
 from operations.kinds.serializer_fields import MISMATCH
 from operations.middleware import chain
 from operations.models import DeadLetter
-from sekali.celery_kinds import CELERY_PREFIX, problem_with_edit
+from sekali.celery_kinds import problem_with_edit
 
 
 def edited(letter: DeadLetter, data: dict[str, Any]) -> Payload:
@@ -99,11 +99,10 @@ def input_of(kind: Kind, letter: DeadLetter, payload: Payload) -> Input:
     :raises rest_framework.exceptions.ValidationError: errors by field
     """
     assert letter.operation is not None
-    is_task = kind.name.startswith(CELERY_PREFIX)
-    if problem := is_task and problem_with_edit(letter.operation.payload, payload):
+    if problem := kind.task and problem_with_edit(letter.operation.payload, payload):
         raise CannotReplay(problem)
     with fitting():
-        payload = kind.edited(payload) if kind.edited else payload
+        payload = kind.task.edited(payload) if kind.task else payload
     try:
         with chain.around_stored(letter.operation):
             return revalidate(kind, letter.operation, payload)

@@ -83,10 +83,10 @@ def discard(
 def _renew(operation: Operation, edited: dict[str, Any] | None) -> None:
     """Give a replayed Celery call its present limits and route, unless an operator has set them."""
     kind = registry.find(operation.kind)
-    if kind is None or kind.renewal is None:
+    if not (kind and kind.task and kind.task.renewal):
         return
     payload = edited or operation.payload
-    changes = kind.renewal(payload, operation.deployment)
+    changes = kind.task.renewal(payload, operation.deployment)
     is_as_stored = (
         payload["celery"].get(name) == operation.payload["celery"].get(name) for name in changes
     )

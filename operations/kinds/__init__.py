@@ -3,6 +3,7 @@
 =====================  ===========================================================
 ``registry``           registers a kind with its options, and finds it by its name
 ``kind``               what a kind is
+``task``               what only the kind of a Celery task has
 ``option_types``       reads the ways to write an option
 ``option_checks``      refuses options that cannot work
 ``signature``          a function's signature as a schema

@@ -59,8 +59,8 @@ class Filter:
         """
         shown = self._masked(personal=True) if personal else self._for_viewers
         values = [*self._hidden_in(shown), *self._secrets] if personal else self.values
-        by_name = self._kind and self._kind.by_name
-        named = (by_name(shown) if by_name else shown) if only else None
+        task = self._kind and self._kind.task
+        named = (task.by_name(shown) if task else shown) if only else None
         others = named.items() if isinstance(named, dict) else ()
         shown = _pruned(shown, {id(v) for name, v in others if name not in only and _is_large(v)})
         with redaction.hiding(values):

@@ -64,8 +64,8 @@ def check_arguments(kind: Kind, arguments: dict[str, Any]) -> None:
     if unknown := arguments.keys() - kind.signature.annotations.keys():
         raise _left_to_a_newer_worker(f"This worker's handler has no parameter {min(unknown)!r}.")
     missing = kind.signature.required - arguments.keys()
-    if missing and kind.parameters:  # a call lacks the copies for options that its task got later
-        missing -= kind.parameters().parameters.keys()
+    if missing and kind.task:  # a call lacks the copies for options that its task got later
+        missing -= kind.task.signature().parameters.keys()
     if missing:
         raise BadPayload(f"The stored arguments lack {min(missing)!r}. Give it a default.")
 
@@ -162,7 +162,7 @@ def _keys(kind: Kind, claim: Any) -> list[str]:
             if value is drf.empty:
                 continue  # an optional field that was left out names no entry
         values[name] = value.pk if isinstance(value, Model) else value
-    if kind.parameters:  # a Celery task's values are as its message has them
+    if kind.task:  # a Celery task's values are as its message has them
         values = without_markers(values)
     values = kind.with_own_fields(values, claim.id, claim.owner_id)
     return [target.key(values) for target in kind.invalidates if target.fields <= values.keys()]

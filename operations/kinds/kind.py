@@ -1,7 +1,7 @@
 """What a kind of operation is."""
 
 import hashlib
-import inspect
+import math
 import string
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -14,8 +14,10 @@ from operations.kinds import drf
 from operations.kinds.rate import Rate, parse_rate
 from operations.kinds.serializer_fields import shape_of
 from operations.kinds.signature import Signature
+from operations.kinds.task import Payload as Payload  # noqa: PLC0414
+from operations.kinds.task import Task
+from sekali import deprecated
 
-Payload = dict[str, Any]
 #: Takes an :class:`operations.Claim` and the validated payload. (The type of the claim is not named
 #: here, since that module imports this one.)
 Handler = Callable[[Any, Payload], Any]
@@ -26,6 +28,8 @@ Backoff = Sequence[float] | float
 
 #: The longest name of a resource, in bytes: it is also the key of a lease and of two indexes.
 RESOURCE_LIMIT = 255
+#: The time limit of a kind for which Sekali enforces none.
+NO_LIMIT = math.inf
 
 
 class _SerializerOfSignature:
@@ -45,19 +49,32 @@ class _SerializerOfSignature:
 _MADE_ON_FIRST_USE: Any = _SerializerOfSignature()
 
 
+def _moved_to_task(old: str, new: str = "", *, default: Any = None) -> Any:
+    """Return a deprecated attribute of a kind, which its ``task`` has now."""
+
+    def read(kind: "Kind") -> Any:
+        deprecated.warn(f"Kind.{old}", f"Kind.task.{new or old}")
+        return getattr(kind.task, new or old, default)
+
+    return property(read)
+
+
 @dataclass(frozen=True, kw_only=True)
 class Kind:
-    """A kind of operation with its options, which :func:`operations.operation` describes."""
+    """An operation or a Celery task with its options, as in :func:`operations.operation`."""
 
     name: str
     handler: Callable[..., Any]
     serializer: "type[drf.serializers.Serializer[Any]]" = field(
         default=_MADE_ON_FIRST_USE, compare=False, repr=False
     )
-    #: None for a handler that takes the claim and the data of its own serializer.
+    #: None for an operation.
+    task: Task | None = None
+    #: The members of the payload. None for a handler with a serializer of its own.
     signature: Signature | None = None
     resource: str = ""
     queue: str
+    #: The project's function runs in one transaction.
     atomic: bool = True
     order: Literal["any", "fifo"] = "any"
     on_dead: Literal["continue", "block"] = "continue"
@@ -69,6 +86,7 @@ class Kind:
     retry_backoff: Backoff
     retry_jitter: bool = True
     retry_failed_steps: bool = False
+    #: The limits that Sekali enforces. The project's Celery worker enforces a task's own.
     soft_time_limit: float
     time_limit: float
     key_retention: timedelta
@@ -105,22 +123,30 @@ class Kind:
     compensates: str = ""
     #: Only the ending of another operation creates one: a compensation, or ``on_failure``.
     is_follow_up: bool = False
-    #: Each call has its own message in the project's Celery queue, which only its worker runs.
-    relayed: bool = False
-    #: Otherwise a call becomes a dead letter as soon as it loses its worker.
-    reruns_lost: bool = True
-    #: Hides the arguments of a payload that does not have them by name; see ``hidden.Filter``.
+    #: Hides the arguments of a payload that does not have them by name, as for the tasks of Celery
+    #: and of Django; see ``hidden.Filter``.
     shown: Callable[..., Payload] | None = None
-    #: For a Celery task: its parameters, and the arguments in a payload by their names.
-    parameters: Callable[[], inspect.Signature] | None = None
-    by_name: Callable[[Payload], dict[str, Any] | None] | None = None
-    #: For a Celery task under a decorator: the names by which a payload must not be selected.
-    doubtful_names: Callable[[Payload], set[str]] | None = None
-    #: Completes a payload that an operator has edited. It raises TypeError if that does not fit.
-    edited: Callable[[Payload], Payload] | None = None
-    #: Takes the payload and the deployment of a Celery call that is replayed or run again. Returns
-    #: the members of its ``celery`` that change, since the task has new time limits or a new route.
-    renewal: Callable[[Payload, str | None], dict[str, Any]] | None = None
+
+    relayed = deprecated.renamed("relayed", "runs_on_celery_worker")
+    reruns_lost = _moved_to_task("reruns_lost", default=True)
+    parameters = _moved_to_task("parameters", "signature")
+    by_name = _moved_to_task("by_name")
+    doubtful_names = _moved_to_task("doubtful_names")
+    edited = _moved_to_task("edited")
+    renewal = _moved_to_task("renewal")
+
+    @cached_property
+    def runs_on_celery_worker(self) -> bool:
+        """Whether the project's Celery worker runs it. Otherwise ``sekali_worker`` does."""
+        return self.task is not None and self.task.runs_on_celery_worker
+
+    @cached_property
+    def handler_in_transaction(self) -> bool:
+        """Whether the executor opens a transaction around the handler.
+
+        An atomic task's handler opens its own, since the hooks of a failed task must outlast it.
+        """
+        return self.atomic and self.task is None
 
     def follow_up(self, suffix: str, **options: Any) -> "Kind":
         """A kind that runs after an operation of this one has ended badly, in the same queue.

@@ -6,11 +6,10 @@ from typing import Any
 
 from operations.kinds import drf
 from operations.kinds.batch import batch_problems
-from operations.kinds.kind import Kind, is_kind_name, names_in
+from operations.kinds.kind import NO_LIMIT, Kind, is_kind_name, names_in
 from operations.kinds.rate import MAX_COUNT
 from operations.kinds.serializer_fields import child_of, fields_of, shape_of
 from operations.kinds.timetable import timetable_problems
-from sekali.celery_kinds import CELERY_PREFIX, NO_LIMIT
 
 #: What a template may name besides the fields of the payload.
 _OWN_FIELDS = frozenset({"owner", "id"})
@@ -42,7 +41,7 @@ def _limits(kind: Kind) -> Iterator[str]:
         yield "key_retention must be positive."
     if kind.retention is not None and not kind.is_follow_up:
         # Few calls of a Celery task have a key, and pruning keeps those for as long as their keys.
-        if kind.retention < kind.key_retention and not kind.name.startswith(CELERY_PREFIX):
+        if kind.retention < kind.key_retention and not kind.task:
             yield (
                 f"retention cannot be shorter than key_retention ({kind.key_retention}), because "
                 "a repeated request is answered from the operation. Lower that too."

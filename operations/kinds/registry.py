@@ -19,6 +19,7 @@ from operations.kinds.kind import Backoff, Handler, Kind, Precondition
 from operations.kinds.on_failure import on_failure_of
 from operations.kinds.option_checks import problems_with
 from operations.kinds.signature import Signature
+from operations.kinds.task import Task
 from operations.observability import redaction
 from sekali.conf import conf
 
@@ -85,6 +86,7 @@ def register(
     options: Options,
     *,
     again: bool = False,
+    task: Task | None = None,
     **fields: Any,
 ) -> Kind:
     """Add a kind, with one more for each alias, compensation and ``on_failure``.
@@ -102,10 +104,13 @@ def register(
     try:
         _check_schema(name, serializer)
         schema = BatchSignature if options.get("batch") else Signature
-        signature = None if serializer else schema(handler)
+        signature: Signature | None = None
+        if not serializer:
+            signature = Signature(handler, task.members) if task else schema(handler)
         kind = Kind(
             name=name,
             handler=handler,
+            task=task,
             signature=signature,
             serializer=cast("Any", serializer or None),
             **{"queue": name, **_with_defaults(options), **fields},
@@ -191,13 +196,13 @@ def kinds() -> Iterator[Kind]:
 
 def pulled_kinds() -> list[Kind]:
     """The kinds that Sekali's own workers run. The others belong to the project's Celery."""
-    return [kind for kind in kinds() if not kind.relayed]
+    return [kind for kind in kinds() if not kind.runs_on_celery_worker]
 
 
 def find_pulled(name: str) -> Kind | None:
     """The kind of this name, if it is one of :func:`pulled_kinds`."""
     kind = find(name)
-    return None if kind is None or kind.relayed else kind
+    return None if kind is None or kind.runs_on_celery_worker else kind
 
 
 def fifo() -> list[str]:

@@ -264,16 +264,21 @@ def starts_with_claim(parameters: inspect.Signature) -> bool:
 class Signature:
     """The parameters of a handler, without a first one named ``claim``.
 
+    :param members: the names that a handler with ``**payload`` receives
     :raises TypeError: a parameter cannot be passed by name
     """
 
     #: The function takes a batch, and its one annotation describes an item.
     takes_items = False
 
-    def __init__(self, function: Callable[..., Any]) -> None:
+    def __init__(self, function: Callable[..., Any], members: Sequence[str] = ()) -> None:
         whole = signature_of(function)
         self.takes_claim = starts_with_claim(whole)
         parameters = list(whole.parameters.values())[self.takes_claim :]
+        if members:
+            parameters = [
+                inspect.Parameter(name, inspect.Parameter.POSITIONAL_OR_KEYWORD) for name in members
+            ]
         for each in parameters:
             if each.kind not in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY):
                 raise TypeError(

@@ -27,7 +27,7 @@ from operations.selection.call_filter import Limits
 from operations.selection.letter_filter import LetterFilter
 from operations.selection.run_results import not_succeeded
 from operations.selection.runs import Pace
-from sekali.celery_kinds import CELERY_PREFIX
+from sekali import celery_kinds
 from sekali.one_line import one_line
 
 #: What a command reads of the arguments of calls before it answers.
@@ -92,10 +92,10 @@ class BulkActions:
             names.update(stored.order_by().values_list("kind", flat=True).distinct())
         pattern = self.options["pattern"] or "*"
         # A ``DurableTask`` has a kind for each further queue.
-        if not any(name.startswith(f"{CELERY_PREFIX}{pattern}@") for name in names):
+        if not any(name.startswith(celery_kinds.of_task(f"{pattern}@")) for name in names):
             pattern = whole_name(pattern, is_bulk_action=self.options["action"] != "waiting")
-        tasks = [name for name in names if kind_names.fits(name, CELERY_PREFIX + pattern)]
-        others = [name for name in names if not kind_names.is_task(name)]
+        tasks = [name for name in names if kind_names.fits(name, celery_kinds.of_task(pattern))]
+        others = [name for name in names if not celery_kinds.is_task(name)]
         operations = [name for name in others if kind_names.fits(name, pattern)]
         self.fits_only_operations = bool(operations and not tasks)
         has_filter = any(self.options[name] is not None for name in (*FILTERS, "group_by"))
@@ -140,7 +140,7 @@ class BulkActions:
         waiting = self._rows(or_mixed=True)
         calls: list[dict[str, Any]] = [
             {
-                "task": row.kind.removeprefix(CELERY_PREFIX),
+                "task": celery_kinds.task_name(row.kind),
                 "id": row.task_id or str(row.pk),
                 "due": row.not_before,
                 "attempts": row.attempts,

@@ -17,13 +17,13 @@ from operations.celery.operators.describing import (
 from operations.celery.operators.finding import find
 from operations.controls import argument_values
 from operations.controls.filter_remarks import HOW_VALUES_MATCH
-from operations.controls.kind_names import is_task
 from operations.diagnostics.figures.history import done_after_loss
 from operations.kinds import registry
 from operations.management.selecting import limit_of
 from operations.models import Operation
 from operations.observability.durations import local
 from operations.observability.stored_text import storable
+from sekali import celery_kinds
 from sekali.celery_kinds import CELERY_PREFIX
 from sekali.one_line import one_line
 
@@ -65,7 +65,7 @@ def write(command: BaseCommand, value: str, options: dict[str, Any]) -> None:
         )
     elif not calls:
         notes += ["No call has this value in an argument that is not hidden.", HOW_VALUES_MATCH]
-    if not options["operations"] and not all(is_task(kind.name) for kind in registry.kinds()):
+    if not options["operations"] and not all(kind.task for kind in registry.kinds()):
         notes.append("To search operations too, add: --operations")
     if erases_arguments():
         notes.append(f"Successes are found only if you keep their arguments: {HOW_TO_KEEP}")
@@ -81,11 +81,11 @@ def mention_losses(command: BaseCommand, ids: Iterable[uuid.UUID | str]) -> None
 
 
 def _id_of(call: Call) -> str:
-    return call.task_id if is_task(call.operation.kind) else str(call.operation.pk)
+    return call.task_id if celery_kinds.is_task(call.operation.kind) else str(call.operation.pk)
 
 
 def _report(call: Call) -> dict[str, Any]:
-    is_call = is_task(call.operation.kind)
+    is_call = celery_kinds.is_task(call.operation.kind)
     return {
         "id": call.operation.pk,
         "task": call.name,

@@ -48,7 +48,7 @@ def run(command: BaseCommand, options: dict[str, Any]) -> None:
             labels.get(name, "") + " ".join(map(str, texts)) for name, texts in form.errors.items()
         )
         raise CommandError(" ".join(errors))
-    task_id = task_id_of(id) if kind_names.is_task(kind.name) else None
+    task_id = task_id_of(id) if kind.task else None
     report = json.dumps({"id": str(id), "task_id": task_id})
     command.stdout.write(report if options["json"] else f"It runs as {task_id or id}.")
 

@@ -10,7 +10,7 @@ from django.db.models.fields.json import KeyTextTransform
 from operations.choices import ONE_RUNNING_PER_RESOURCE, OPEN, State
 from operations.models.id_field import OperationIdField
 from operations.models.identity_field import IdentityField
-from sekali.celery_kinds import CELERY_PREFIX
+from sekali import celery_kinds
 from sekali.pinned_model import PinnedModel
 from sekali.task_ids import task_id_of
 
@@ -335,7 +335,7 @@ class Operation(PinnedModel):
     @property
     def task_id(self) -> str | None:
         """The id that Celery's ``AsyncResult`` has; None unless this is the call of a task."""
-        if not self.kind.startswith(CELERY_PREFIX):
+        if not celery_kinds.is_task(self.kind):
             return None
         request = self.payload.get("celery")
         return str((isinstance(request, dict) and request.get("id")) or task_id_of(self.pk))

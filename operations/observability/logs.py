@@ -25,7 +25,7 @@ from operations.observability import tracebacks, traces
 from operations.observability.redaction import redact, redact_value
 from operations.observability.stored_text import TEXT_LIMIT
 from operations.observability.visible_text import visible
-from sekali.celery_kinds import CELERY_PREFIX
+from sekali import celery_kinds
 from sekali.reporting import GuardedLogger, completers
 from sekali.task_ids import task_id_of
 
@@ -168,7 +168,7 @@ def plain_text(record: logging.LogRecord) -> str:
 
 def _fields_naming_own_task(record: logging.LogRecord) -> tuple[str, ...]:
     """Celery's formatter adds these fields to a record, as ``???`` if it knows of no task."""
-    task = current("kind").removeprefix(CELERY_PREFIX).partition("@")[0]
+    task = celery_kinds.task_name(current("kind")).partition("@")[0]
     if getattr(record, "task_name", None) in (task, "???"):
         return "task_id", "task_name"
     return ("task_id",) if getattr(record, "task_id", None) == current("job_id") else ()

@@ -20,7 +20,7 @@ from operations.observability.redaction import redact, redact_value
 from operations.observability.signature import innermost_own_frame, normalised, signature
 from operations.observability.stored_text import TEXT_LIMIT
 from operations.observability.traces import Span
-from sekali.celery_kinds import CELERY_PREFIX
+from sekali import celery_kinds
 
 _IS_VERSION_2 = sentry_sdk.VERSION.startswith("2.")
 #: The members of a frame that name its code, and are never filtered.
@@ -35,7 +35,7 @@ def is_active() -> bool:
 
 @contextmanager
 def record(span: Span) -> Iterator[None]:
-    if span.type == "attempt" and span.name.startswith(CELERY_PREFIX):
+    if span.type == "attempt" and celery_kinds.is_task(span.name):
         yield  # Sentry's own integration traces a Celery task, and continues its caller's trace
         return
     timed = _streamed if _streams_spans() else _in_transaction

@@ -20,6 +20,7 @@ from operations.kinds import Kind, registry
 from operations.models import Operation, ReplayRun
 from operations.selection.filter_fields import Instant, InvalidFilter
 from operations.states import loops
+from sekali import celery_kinds
 
 #: The fewest and the most payloads that one statement loads for a comparison.
 LOADED = 4, 500
@@ -68,7 +69,7 @@ class CallFilter:
 
     def _may_be_in_loops(self) -> bool:
         """An index has the successes of one kind in order, so add no other kind needlessly."""
-        if not any(map(kind_names.is_task, self.kinds)):
+        if not any(map(celery_kinds.is_task, self.kinds)):
             return False
         done = Operation.objects.filter(STATES["done"], kind__in=loops.KINDS)
         return self.state != "done" or done.exists()

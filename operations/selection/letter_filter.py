@@ -15,7 +15,7 @@ from django import forms
 from django.db.models import Max, Q, QuerySet
 
 from operations.choices import Category, LetterState, State
-from operations.controls import filter_remarks, kind_names
+from operations.controls import filter_remarks
 from operations.controls.users import find_user
 from operations.kinds import drf
 from operations.models import DeadLetter, Operation
@@ -24,6 +24,7 @@ from operations.selection import call_filter
 from operations.selection.call_filter import CallFilter, Found, Limits
 from operations.selection.filter_fields import CallFields, Instant, InvalidFilter, KindName
 from operations.states import loops
+from sekali import celery_kinds
 
 #: Matches dead letters in every state.
 ANY_STATE = "any"
@@ -153,7 +154,7 @@ class LetterFilter:
 def _of_kind(kind: str) -> Q:
     """Only a project with dead loops pays for reading their payloads."""
     of_loops = DeadLetter.objects.filter(kind__in=loops.KINDS)
-    if kind_names.is_task(kind) and of_loops.exists():
+    if celery_kinds.is_task(kind) and of_loops.exists():
         over_it = of_loops.filter(operation__in=Operation.objects.filter(loops.over([kind])))
         return Q(kind=kind) | Q(pk__in=over_it)
     return Q(kind=kind)

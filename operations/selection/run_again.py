@@ -26,7 +26,7 @@ from operations.schedules.stored import repetition_of
 from operations.selection.interventions import NotPossible
 from operations.states import plain_calls
 from operations.submission import Submission
-from sekali import task_ids
+from sekali import celery_kinds, task_ids
 from sekali.celery_kinds import CELERY_PREFIX, as_new_task, is_erased, is_opaque, on_its_own
 
 #: An operation that has expired is ``cancelled``.
@@ -49,7 +49,7 @@ IS_ERASED = Q(payload={}, validated=None) | Q(
 )
 ERASED, REPEATED = "Its arguments are no longer stored.", "It has been run again already."
 #: The only ones of Celery's own tasks that do the project's work, and do not steer a canvas.
-_MAPS = (f"{CELERY_PREFIX}celery.map", f"{CELERY_PREFIX}celery.starmap")
+_MAPS = (celery_kinds.of_task("celery.map"), celery_kinds.of_task("celery.starmap"))
 
 
 def has_entry(*actions: str) -> Exists:
@@ -105,7 +105,7 @@ def obstacle_of_kind(name: str, *, has_succeeded: bool) -> str:
 
 
 def _is_erased_call(operation: Operation) -> bool:
-    return operation.kind.startswith(CELERY_PREFIX) and is_erased(operation.payload)
+    return celery_kinds.is_task(operation.kind) and is_erased(operation.payload)
 
 
 def run_again(id: uuid.UUID, author: Author, reason: str, *, successes: bool = False) -> uuid.UUID:
@@ -164,7 +164,9 @@ def _repeat_plain_calls(olds: Iterable[Operation]) -> dict[uuid.UUID, uuid.UUID]
     plain = {}
     for old in olds:
         kind = registry.get(old.kind)
-        if kind.relayed and not kind.template_names:  # making its submission runs no query
+        if (
+            kind.runs_on_celery_worker and not kind.template_names
+        ):  # making its submission runs no query
             with suppress(Exception):
                 new = _submission(old)
                 if new.is_plain and not (new.run_after or new.expires):
@@ -206,12 +208,12 @@ def _submission(old: Operation) -> Submission:
     # An operation that has started early, by "Run now", no longer waits for its time.
     if old.run_after and old.run_after > now and old.started_at is None:
         submission.run_after = old.run_after
-    is_task = kind_names.is_task(old.kind)
+    task = submission.kind.task
     # The option ``expires`` of a kind begins anew.
-    is_callers = old.payload["celery"].get("expires") if is_task else not submission.kind.expires
+    is_callers = old.payload["celery"].get("expires") if task else not submission.kind.expires
     if old.expires_at and old.expires_at > now and is_callers:
         submission.expires = old.expires_at
-    if is_task:
+    if task:
         submission.id = task_ids.new_operation_id()
         submission.deployment, submission.queue = old.deployment, old.queue
         # What follows a call has run if the call has succeeded, and otherwise has yet to.
@@ -221,10 +223,9 @@ def _submission(old: Operation) -> Submission:
         # The cancel of its parent, which may have stopped it, must not stop the repeat too.
         without = [*passed, "parent_id"] if old.state == State.CANCELLED else passed
         call = as_new_task(payload, task_ids.task_id_of(submission.id), without=without)
-        if submission.kind.edited:  # the task may have gained an option such as ``resource``
-            call = submission.kind.edited(call)
-        if submission.kind.renewal:
-            changes = submission.kind.renewal(call, old.deployment)
+        call = task.edited(call)  # the task may have gained an option such as ``resource``
+        if task.renewal:
+            changes = task.renewal(call, old.deployment)
             call["celery"] |= changes
             submission.queue = changes.get("sekali", {}).get("queue", old.queue)
         submission.sent, submission.input = call, Input(call, json.dumps(call), "", call)

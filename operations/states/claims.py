@@ -121,7 +121,7 @@ class ClaimRequest:
             "sent_at": self.sent_at,
             "limited": self.limited,
             "controlled": False,
-            "own_queue": known.queue if known and known.relayed else None,
+            "own_queue": known.queue if known and known.runs_on_celery_worker else None,
             "is_loop": self.kind in loops.KINDS,
             "on_failure": True if known and known.on_failure else None,
             "debounced": bool(known and known.debounce),

@@ -15,6 +15,7 @@ from django.db.models.fields.json import KT
 from django.db.models.functions import Coalesce
 from django.db.models.lookups import In
 
+from sekali import celery_kinds
 from sekali.celery_kinds import CELERY_PREFIX
 
 #: ``chunks()`` sends calls of ``celery.starmap``, or one of ``celery.chunks`` which sends those.
@@ -40,6 +41,6 @@ def inner_kind(kind: str, payload: Any) -> str:
 
 def over(kinds: Iterable[str]) -> Q:
     """The condition for the operations that run one of these kinds in their loop."""
-    names = [kind.removeprefix(CELERY_PREFIX) for kind in kinds if kind.startswith(CELERY_PREFIX)]
+    names = [celery_kinds.task_name(kind) for kind in kinds if celery_kinds.is_task(kind)]
     places = (KT("__".join(("payload", *path))) for path in _PATHS)
     return Q(In(Coalesce(*places, output_field=TextField()), names), kind__in=KINDS)

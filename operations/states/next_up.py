@@ -361,7 +361,7 @@ def choose(
     """
     if rates.held([kind]):
         return SearchResult([], True)
-    if kind.relayed:
+    if kind.runs_on_celery_worker:
         paused_queues = [*paused_queues, *rates.paused_queues()]
     page, before = size, None
     ready: dict[uuid.UUID, Row] = {}

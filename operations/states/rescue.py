@@ -232,7 +232,7 @@ def end_stopped_claims_of(
 
 
 def _final_kinds() -> list[str]:
-    return [kind.name for kind in registry.kinds() if not kind.reruns_lost]
+    return [kind.name for kind in registry.kinds() if kind.task and not kind.task.reruns_lost]
 
 
 def must_run_alone(claim: ClaimedRow) -> bool:

@@ -24,6 +24,7 @@ from operations.states.shared_sql import (
     IS_READY,
 )
 from operations.states.undeliverable import GivenUp
+from sekali import celery_kinds
 from sekali.celery_kinds import CELERY_PREFIX
 from sekali.conf import conf
 
@@ -186,7 +187,7 @@ def waiting() -> dict[str, int]:
 
 
 def remedy(kind: str) -> str:
-    return REMEDY_FOR_TASKS if kind.startswith(CELERY_PREFIX) else REMEDY
+    return REMEDY_FOR_TASKS if celery_kinds.is_task(kind) else REMEDY
 
 
 def report_and_expire() -> None:

@@ -29,7 +29,7 @@ from operations.observability.stored_text import text_of
 from operations.worker import prefork, pulling, remote_control, task_events
 from operations.worker.child_watch import ExitReason, kill_child
 from operations.worker.task_events import events
-from sekali.celery_kinds import CELERY_PREFIX
+from sekali import celery_kinds
 from sekali.celery_settings import name_prefix
 from sekali.conf import conf
 
@@ -198,7 +198,7 @@ class KindTask(Task):
         started, id = time.monotonic(), str(claim.id)
         if is_reported := message.get(REPORTED):
             events.started(claim.id, self.name)
-        if self.name.startswith(CELERY_PREFIX):
+        if celery_kinds.is_task(self.name):
             work()  # the handler runs the project's task through that one's tracer
         else:
             own = {

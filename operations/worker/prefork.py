@@ -24,7 +24,7 @@ from django.db import connections
 
 from operations.attempts import soft_time_limit
 from operations.database import forks
-from sekali.celery_kinds import NO_LIMIT
+from operations.kinds.kind import NO_LIMIT
 
 #: How the main process ends a child. Billiard would use SIGTERM, and handles both alike.
 _STOP = signal.SIGQUIT

@@ -85,7 +85,7 @@ class OutgoingCall:
             owner=owner_id(self.own.get("owner")),
             priority=self._rank(),
             canvas=places.place_of(headers, self.options),
-            queue=self.message.queue if self.kind.relayed else None,
+            queue=self.message.queue if self.kind.runs_on_celery_worker else None,
             variant=self._variant() if self.kind.unique else "",
             can_be_refused=self._begins_new_work(),
         )
@@ -115,7 +115,7 @@ class OutgoingCall:
     def can_be_held(self) -> bool:
         """Whether its caller can go on before it is stored, since it gets no other call's id."""
         may_join = self.has_own_key or (self.kind.unique and not self._is_awaited())
-        return self.kind.relayed and not (may_join or self.kept.on_commit)
+        return self.kind.runs_on_celery_worker and not (may_join or self.kept.on_commit)
 
     def can_be_stored_by_worker(self) -> bool:
         """Whether an error would lose the call, and its message has all that its row needs.
@@ -124,7 +124,9 @@ class OutgoingCall:
         """
         kind, origin = self.kind, places.origin.get()
         needs_caller = kind.unique or kind.expires or kind.fifo or self._has_callers_values()
-        return bool(origin and origin.calls_once and kind.relayed and not needs_caller)
+        return bool(
+            origin and origin.calls_once and kind.runs_on_celery_worker and not needs_caller
+        )
 
     def note_stored(self, created_at: datetime, *, is_due: bool) -> None:
         self.is_new, self.ticket = True, None
@@ -154,7 +156,7 @@ class OutgoingCall:
 
     def _needs_row(self) -> bool:
         return bool(
-            not self.kind.relayed
+            not self.kind.runs_on_celery_worker
             or options_needing_row(self.task)
             or self._has_callers_values()
             or ((origin := places.origin.get()) and origin.needs_row)

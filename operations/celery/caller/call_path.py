@@ -111,11 +111,15 @@ class StandIn(KeptMessages):
 
     def publish(self, body: Any, **options: Any) -> None:
         if "correlation_id" not in options:  # it is the event ``task-sent``
-            if self.is_left or (self.kind.relayed and not self.is_drained):
+            if self.is_left or (self.kind.runs_on_celery_worker and not self.is_drained):
                 self.announce(body, options, self._given)
             return
         self.message = body, options
-        queue = routes.destination(self.app, options) if self.kind.relayed else self.kind.queue
+        queue = (
+            routes.destination(self.app, options)
+            if self.kind.runs_on_celery_worker
+            else self.kind.queue
+        )
         if queue is None:
             left_out.refuse_key(self.task.name, self._own, "it goes to several queues")
         if queue is None or self.is_left:  # Celery repeats a callback after an error
@@ -131,7 +135,7 @@ class StandIn(KeptMessages):
             )
             if self._is_admitted:
                 call.submission.can_be_refused = False
-            if self.kind.relayed:
+            if self.kind.runs_on_celery_worker:
                 call.submission.deployment = groups.once(addresses.deployment_of, self.app)
             _take(call, group, self._given)
             return call.task_id
@@ -261,7 +265,9 @@ def _store_on_connection(
 
 
 def _has_work_after_commit(call: OutgoingCall) -> bool:
-    return bool(call.kind.relayed or call.kept.on_commit or running.has_backend(call.task))
+    return bool(
+        call.kind.runs_on_celery_worker or call.kept.on_commit or running.has_backend(call.task)
+    )
 
 
 @dataclass

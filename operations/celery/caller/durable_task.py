@@ -32,7 +32,7 @@ class DurableTask(DjangoTask):
     @classmethod
     def bind(cls, app: Any) -> Any:
         bound = super().bind(app)
-        if cls.name and selection.is_durable(cls) and not selection.is_relayed(cls):
+        if cls.name and selection.is_durable(cls) and not selection.runs_on_celery_worker(cls):
             hooks.install()
             left_out.watch(cls.name)
             revoking.extend_control(app)
@@ -52,7 +52,7 @@ class DurableTask(DjangoTask):
         options |= {"task_id": task_id, "producer": producer, "shadow": shadow}
         options |= {"link": link, "link_error": link_error}
         call = partial(super().apply_async, args, kwargs)
-        if selection.is_relayed(self):
+        if selection.runs_on_celery_worker(self):
             return call(**options)
         own = call_path.take_own_options(options)
         publishing: AbstractContextManager[None] = nullcontext()
@@ -77,7 +77,11 @@ class DurableTask(DjangoTask):
 
     def AsyncResult(self, task_id: str, **kwargs: Any) -> Any:  # noqa: N802
         is_stored = selection.is_durable(self) and connection.vendor == "postgresql"
-        if self.app.conf.task_always_eager or not is_stored or selection.is_relayed(self):
+        if (
+            self.app.conf.task_always_eager
+            or not is_stored
+            or selection.runs_on_celery_worker(self)
+        ):
             return super().AsyncResult(task_id, **kwargs)
         return DurableResult(task_id, self.backend, self.name, self.app, **kwargs)
 

@@ -393,7 +393,7 @@ def _is_left_to_celery(
     task: Any, /, args: Any = None, kwargs: Any = None, *_: Any, **options: Any
 ) -> bool:
     """Whether a ``DurableTask`` would publish this call at once, because of its route."""
-    if selection.is_relayed(task):
+    if selection.runs_on_celery_worker(task):
         return False
     routed = routes.of_call(task, options, args, kwargs)
     return bool(left_out.why_not_on_sekali_worker(task, routed))

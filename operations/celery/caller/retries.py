@@ -33,7 +33,7 @@ def take(call: OutgoingCall, run: Run, store: Callable[..., None], producer: Any
     eta = call.message.time("eta", call.task.app)
     has_same_id = call.task_id == str(run.request["id"])
     can_be_next = has_same_id and not run.will_run_again
-    if can_be_next and not (call.kind.relayed and run.goes_on_after_retry):
+    if can_be_next and not (call.kind.runs_on_celery_worker and run.goes_on_after_retry):
         run.retry_with(payload, eta)
         after_commit.publish([call], producer)  # only its event ``task-sent``
         return

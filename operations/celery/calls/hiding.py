@@ -15,7 +15,7 @@ from operations.kinds import registry
 from operations.kinds.hidden_parameters import Parameters
 from operations.observability import redaction
 from operations.observability.redaction import HIDDEN
-from sekali.celery_kinds import CELERY_PREFIX
+from sekali import celery_kinds
 
 #: Other headers may repeat the arguments, and the canvas has the arguments of further calls.
 _SHOWN = ("id", "task", "retries", "eta", "expires", "group", "root_id", "parent_id", "origin")
@@ -125,7 +125,7 @@ def _without_inner_secrets(value: Any, with_personal: bool) -> Any:
 
 
 def _of_call(name: str, call: dict[str, Any], with_personal: bool) -> dict[str, Any]:
-    if (kind := registry.find(CELERY_PREFIX + name)) and kind.shown:
+    if (kind := registry.find(celery_kinds.of_task(name))) and kind.shown:
         return kind.shown(call, with_personal=with_personal)
     return {part: HIDDEN if call[part] else call[part] for part in ("args", "kwargs")}
 

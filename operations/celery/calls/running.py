@@ -139,7 +139,7 @@ class Run:
             for names in (("current", "done"), ("total",))
         )
         progress = done or 0, total, str(state or "")
-        if self.claim.kind.relayed and has_backend(self.task):
+        if self.claim.kind.runs_on_celery_worker and has_backend(self.task):
             # ``AsyncResult`` reads ``meta`` from the backend, so the row needs no copy.
             self.claim.reporter.report(progress)
             return

@@ -15,6 +15,7 @@ from operations.models import Operation
 from operations.observability.durations import duration
 from operations.states.chords import IN_CANVAS
 from operations.states.task_results import OF_TASK
+from sekali import celery_kinds
 from sekali.celery_kinds import CELERY_PREFIX
 
 #: More calls than this after the same predecessor share one box.
@@ -231,7 +232,7 @@ def canvas_of(operation: Operation) -> str | None:
 
 def task_id_of(operation: Operation) -> str | None:
     """Return a call's task id in the form in which the places of other calls have it."""
-    request = operation.kind.startswith(CELERY_PREFIX) and operation.payload.get("celery")
+    request = celery_kinds.is_task(operation.kind) and operation.payload.get("celery")
     return request_id_of(str(request.get("id"))) if isinstance(request, dict) else None
 
 

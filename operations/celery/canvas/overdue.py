@@ -34,7 +34,7 @@ def finish() -> None:
         task.name: task
         for task in list(declaration.tasks.values())
         if running.has_backend(task)
-        and selection.is_relayed(task)
+        and selection.runs_on_celery_worker(task)
         and (may_unpickle or task.backend.serializer != "pickle")
     }
     for found in chords.find_overdue(list(tasks), may_unpickle=may_unpickle) if tasks else ():

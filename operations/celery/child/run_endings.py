@@ -55,7 +55,7 @@ def ending_of_run(run: Run, value: Any = None) -> Done:
     try:
         ending = _full_ending(run, value)
     except Exception as error:
-        if run.claim.session.in_transaction and not run.claim.kind.relayed:
+        if run.claim.session.in_transaction and not run.claim.kind.runs_on_celery_worker:
             raise  # the task's changes roll back with its ending
         log.exception("ending_not_described", extra={"task": run.task.name})
         ending = _minimal_ending(run, error)
@@ -183,7 +183,7 @@ def _is_handed_over(run: Run) -> bool:
     calls from ``on_commit`` may have lost the retry in a rollback, which needs a dead letter.
     """
     has_sent_a_call = run.has_sent_retry or bool(run.children) or not is_durable(run.task)
-    return run.state == states.RETRY and run.claim.kind.relayed and has_sent_a_call
+    return run.state == states.RETRY and run.claim.kind.runs_on_celery_worker and has_sent_a_call
 
 
 def _is_requeued(run: Run) -> bool:
@@ -191,7 +191,7 @@ def _is_requeued(run: Run) -> bool:
 
     Celery cannot requeue a message that it has acknowledged.
     """
-    is_possible = run.task.acks_late or not run.claim.kind.relayed
+    is_possible = run.task.acks_late or not run.claim.kind.runs_on_celery_worker
     return bool(run.state == states.REJECTED and run.error.requeue and is_possible)
 
 

@@ -64,11 +64,10 @@ def run(task: Any, claim: Claim) -> Done:
     if (failure := _kept_failure(this)) is not None:
         this.state, this.error, this.reported = states.IGNORED, Ignore(), (states.FAILURE, failure)
         return ending_of_run(this)
-    is_atomic = bool(options_of(task).get("atomic"))
     with claim.session.without_timeouts():
-        if is_atomic and not (delivery or claim.kind.relayed):
+        if claim.kind.atomic and not (delivery or claim.kind.runs_on_celery_worker):
             return _run_in_transaction(this, args, kwargs)
-        this.awaits_function = is_atomic
+        this.awaits_function = claim.kind.atomic
         return ending_of_run(this, _trace(this, args, kwargs, delivery))
 
 

@@ -54,10 +54,10 @@ def step() -> None:
 
     :raises BrokerUnavailable: at its end, if this process cannot reach a broker
     """
-    known = [kind for kind in registry.kinds() if kind.name in declaration.tasks]
+    known = [kind for kind in registry.kinds() if kind.task]
     if not known:
         return
-    if kinds := {kind.name for kind in known if kind.relayed}:
+    if kinds := {kind.name for kind in known if kind.runs_on_celery_worker}:
         _send_due(kinds)
     has_been_away = _memory.has_been_away()
     if time.monotonic() >= _memory.next_search:
@@ -96,7 +96,7 @@ def send_woken(woken: Sequence[Envelope]) -> None:
     They need not wait for the dispatcher's next round.
     """
     for kind, count in Counter(envelope.kind for envelope in woken).items():
-        if kind in declaration.tasks and registry.get(kind).relayed:
+        if kind in declaration.tasks and registry.get(kind).runs_on_celery_worker:
             ids = [envelope.id for envelope in outbox.enqueue_due([kind], count)]
             stored_calls.publish(ids, lambda app: app.producer_or_acquire())
 

@@ -52,7 +52,7 @@ def _is_news(row: Row) -> bool:
         return True
     # Celery reports a rejection in the main process of its own worker.
     is_rejected = json.loads(row["note"])["state"] == states.REJECTED
-    return is_rejected and not selection.is_relayed(declaration.tasks[row["kind"]])
+    return is_rejected and not selection.runs_on_celery_worker(declaration.tasks[row["kind"]])
 
 
 def is_backend_up(task: Any) -> bool:
@@ -123,7 +123,7 @@ def _tell_backend(task: Any, row: Row) -> Callable[[], None]:
 def _signal_revocation(task: Any, request: Any, *, is_expired: bool) -> None:
     how = {"terminated": False, "signum": None, "expired": is_expired}
     signals.task_revoked.send(task, request=request, **how)
-    if selection.is_relayed(task) and task.app.conf.worker_send_task_events:
+    if selection.runs_on_celery_worker(task) and task.app.conf.worker_send_task_events:
         with suppress(KombuError), task.app.events.default_dispatcher() as events:
             events.send("task-revoked", uuid=request.id, **how)
 

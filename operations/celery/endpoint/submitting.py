@@ -67,7 +67,7 @@ class TaskEndpoint:
         app = self.task.app
         if app.conf.task_always_eager:
             why = "task_always_eager is set"
-        elif selection.is_relayed(self.task):
+        elif selection.runs_on_celery_worker(self.task):
             why = left_out.why_without_store(app)
         else:
             why = left_out.why_no_database()

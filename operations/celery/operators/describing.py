@@ -13,6 +13,7 @@ from operations.kinds.value_text import printed
 from operations.models import Operation
 from operations.observability.redaction import HIDDEN
 from operations.observability.stored_text import storable
+from sekali import celery_kinds
 
 HOW_TO_KEEP = "make_durable(app, keep_arguments=timedelta(days=7))"
 #: Characters that are read of one text. A list would otherwise search megabytes for secrets.
@@ -26,7 +27,7 @@ class Call:
     @classmethod
     def of(cls, operation: Operation | None) -> "Call | None":
         """Describe the operation, or return None unless it is the call of a Celery task."""
-        return cls(operation) if operation and kind_names.is_task(operation.kind) else None
+        return cls(operation) if operation and celery_kinds.is_task(operation.kind) else None
 
     @property
     def name(self) -> str:

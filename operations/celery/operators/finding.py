@@ -16,7 +16,6 @@ from uuid import UUID
 from django.db.models import Q, QuerySet
 
 from operations.controls import bounded, value_search
-from operations.controls.kind_names import is_task
 from operations.controls.operation_conditions import STATES, time_of
 from operations.kinds import registry
 from operations.models import Operation
@@ -108,7 +107,7 @@ def find(
 
 def _ended_operations() -> list[Q]:
     """Return a condition for each index that holds ended operations, other than Celery calls."""
-    kinds = [kind.name for kind in registry.kinds() if not is_task(kind.name)]
+    kinds = [kind.name for kind in registry.kinds() if not kind.task]
     parts = [Q(state, kind__in=kinds) for state in (STATES["done"], NOT_DONE)]
     return [part for part in parts if Operation.objects.filter(part).exists()]
 

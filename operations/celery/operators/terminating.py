@@ -59,7 +59,11 @@ def obstacle(operation: Operation, *, ask_worker: bool = False) -> str:
         has_control = broker.transport.driver_type not in _WITHOUT_CONTROL
     if not (has_control and app.conf.worker_enable_remote_control):
         return f"Its worker has no remote control. Cancel it, and restart {name}."
-    if not (kind.relayed or conf.WORKER_REMOTE_CONTROL or (ask_worker and _obeys(app, name))):
+    if not (
+        kind.runs_on_celery_worker
+        or conf.WORKER_REMOTE_CONTROL
+        or (ask_worker and _obeys(app, name))
+    ):
         return (
             "That needs SEKALI_WORKER_REMOTE_CONTROL, which is off. "
             f"Cancel it, and wait for the time limit or restart {name}."
@@ -118,7 +122,7 @@ def _ask_worker(operation: Operation, tell: Callable[[bool, str], object]) -> No
 
 def _address(operation: Operation) -> tuple[Any, str]:
     """The application whose worker runs it, and the id by which that worker knows it."""
-    if registry.get(operation.kind).relayed:
+    if registry.get(operation.kind).runs_on_celery_worker:
         return selection.app_of(declaration.tasks[operation.kind]), Call(operation).task_id
     # Importing it makes a second application, which a project with only tasks does not need.
     return resolve_name("sekali.celery:app"), str(operation.pk)

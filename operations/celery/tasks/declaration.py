@@ -1,7 +1,6 @@
 """The kinds of a task: one for its own queue, and one for each of ``sekali["queues"]``."""
 
 import hashlib
-import inspect
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
@@ -18,8 +17,9 @@ from operations.celery.tasks import renewal, selection
 from operations.celery.tasks.selection import options_of
 from operations.errors import UnknownKind
 from operations.kinds import Kind, option_types, registry
-from operations.kinds.kind import names_in
-from sekali.celery_kinds import CELERY_PREFIX, NO_LIMIT
+from operations.kinds.kind import NO_LIMIT, names_in
+from operations.kinds.task import Task
+from sekali import celery_kinds
 
 if TYPE_CHECKING:
     from operations.attempts.claim import Claim
@@ -48,8 +48,8 @@ def kind_of(task: Any, queue: str | None = None) -> Kind | None:
         own = registry.get(kind_name(task.name))
     except UnknownKind:
         own = declare(task)
-    if selection.is_relayed(task):  # its message has the queue
-        return own if own.relayed else declare(task)
+    if selection.runs_on_celery_worker(task):  # its message has the queue
+        return own if own.runs_on_celery_worker else declare(task)
     if queue in (None, own.queue):
         return own
     return (
@@ -73,7 +73,7 @@ def declare_all(by_name: Mapping[str, Any]) -> None:
     ours = {
         name: task
         for name, task in list(by_name.items())
-        if selection.is_relayed(task) or selection.is_durable(task)
+        if selection.runs_on_celery_worker(task) or selection.is_durable(task)
     }
     for name, task in ours.items():
         if name == task.name:
@@ -89,19 +89,15 @@ def declare(task: Any, old_names: Sequence[str] = ()) -> Kind:
     """
     if problem := next(problems_with(task), None):
         raise ImproperlyConfigured(f"Celery task {task.name!r}: {problem}")
-    relayed = selection.is_relayed(task)
-    options: Any = dict(options_of(task))
-    is_atomic, others = options.pop("atomic", False), options.pop("queues", ())
+    described = _described(task)
+    options: Any = {"atomic": False, "incidental": ["celery"], **options_of(task)}
+    options["atomic"], others = bool(options["atomic"]), options.pop("queues", ())
     for name in ("keep_arguments", "dead_letter_retention", "steps", *selection.SWITCHES):
         options.pop(name, None)  # these are read from the task, and are no options of a kind
-    options |= {
-        "atomic": False,  # the hooks of a failed task must outlast its transaction
-        "incidental": ["celery"],
-        "time_limit": NO_LIMIT,
-        "soft_time_limit": NO_LIMIT,
-    }
-    if not relayed:  # otherwise the project's worker enforces them
-        options = _limits(task, options)
+    if not described.runs_on_celery_worker:  # which would enforce them itself
+        options |= _limits(task, options)
+    fields: Any = dict.fromkeys({"time_limit", "soft_time_limit"} - options.keys(), NO_LIMIT)
+    fields["shown"] = partial(hiding.shown, task, frozenset(options.get("personal", ())))
     if options.get("personal"):
         options["personal"] = [*options["personal"], *MEMBERS]
 
@@ -109,42 +105,43 @@ def declare(task: Any, old_names: Sequence[str] = ()) -> Kind:
         # By name, since ``child`` stands above this package, and callers need not import it.
         return import_string("operations.celery.child.tracing.run")(task, claim)
 
-    names = "claim", *MEMBERS, *sorted(_copied(task))
-    handler.__signature__ = inspect.Signature(  # type: ignore[attr-defined]
-        [inspect.Parameter(name, inspect.Parameter.POSITIONAL_OR_KEYWORD) for name in names]
-    )
-    handler.is_atomic = bool(is_atomic)  # type: ignore[attr-defined]
-    handler.has_steps = selection.has_steps(task)  # type: ignore[attr-defined]
-    fields = {
-        "relayed": relayed,
-        "reruns_lost": selection.is_switched_on(task, "rerun_lost"),
-        "shown": partial(hiding.shown, task, frozenset(options_of(task).get("personal", ()))),
-    }
-    fields["edited"] = partial(_with_copies, task)
-    if relayed:  # otherwise the kind itself has the limits and the queue
-        fields["renewal"] = lambda *call: renewal.changes(task, time_limits(task), *call)
-    fields["parameters"] = partial(arguments.parameters, task)
-    fields["by_name"] = partial(arguments.by_name, task)
-    if arguments.is_decorated(task):
-        fields["doubtful_names"] = partial(arguments.doubtful_names, task)
-
     def register(queue: str | None) -> Kind:
         name, *aliases = (kind_name(each, queue) for each in (task.name, *old_names))
         tasks.update(dict.fromkeys((name, *aliases), task))
         own = options | {"queue": queue or routes.own_queue(task), "aliases": aliases}
-        return registry.register(name, handler, None, own, again=True, **fields)
+        return registry.register(name, handler, None, own, again=True, task=described, **fields)
 
     for queue in others:
         register(queue)
     return register(None)
 
 
+def _described(task: Any) -> Task:
+    def renewed(payload: dict[str, Any], deployment: str | None) -> dict[str, Any]:
+        return renewal.changes(task, time_limits(task), payload, deployment)
+
+    on_celery_worker, is_decorated = (
+        selection.runs_on_celery_worker(task),
+        arguments.is_decorated(task),
+    )
+    return Task(
+        runs_on_celery_worker=on_celery_worker,
+        reruns_lost=selection.is_switched_on(task, "rerun_lost"),
+        has_steps=selection.has_steps(task),
+        members=(*MEMBERS, *sorted(_copied(task))),
+        signature=partial(arguments.parameters, task),
+        by_name=partial(arguments.by_name, task),
+        doubtful_names=partial(arguments.doubtful_names, task) if is_decorated else None,
+        edited=partial(_with_copies, task),
+        renewal=renewed if on_celery_worker else None,
+    )
+
+
 def _limits(task: Any, options: dict[str, Any]) -> dict[str, Any]:
     hard, soft = time_limits(task)
-    limits: dict[str, Any] = {
-        "time_limit": hard or NO_LIMIT,
-        "soft_time_limit": soft if soft and soft < (hard or NO_LIMIT) else NO_LIMIT,
-    }
+    limits: dict[str, Any] = {"time_limit": hard} if hard else {}
+    if soft and soft < (hard or NO_LIMIT):
+        limits["soft_time_limit"] = soft
     if (
         "rate" not in options
         and rate(task.rate_limit)
@@ -152,7 +149,7 @@ def _limits(task: Any, options: dict[str, Any]) -> dict[str, Any]:
     ):
         limit = str(task.rate_limit)
         limits["rate"] = limit if "/" in limit else f"{limit}/s"
-    return options | limits
+    return limits
 
 
 def problems_with(task: Any) -> Iterator[str]:
@@ -254,7 +251,7 @@ def _copied(task: Any) -> set[str]:
 
 
 def kind_name(task_name: str, queue: str | None = None) -> str:
-    name = CELERY_PREFIX + task_name + (f"@{queue}" if queue else "")
+    name = celery_kinds.of_task(task_name) + (f"@{queue}" if queue else "")
     if re.fullmatch(r"[!-~]{1,100}", name):
         return name
     return f"{re.sub(r'[^!-~]', '_', name)[:87]}~{hashlib.sha256(name.encode()).hexdigest()[:12]}"

@@ -29,7 +29,7 @@ def describe(task: Any) -> dict[str, Any]:
 
 def _is_for_projects_worker(task: Any) -> bool:
     # Such a task needs a Celery worker in any case.
-    return selection.is_relayed(task) or selection.has_own_strategy(task)
+    return selection.runs_on_celery_worker(task) or selection.has_own_strategy(task)
 
 
 def _on_projects_worker(task: Any) -> Iterator[str]:

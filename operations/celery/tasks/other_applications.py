@@ -40,7 +40,7 @@ def bypassing(task: Any) -> Any:
 
     :returns: None if there is none, or if the task would not be stored in any case
     """
-    if not (selection.is_relayed(task) and selection.is_durable(task)):
+    if not (selection.runs_on_celery_worker(task) and selection.is_durable(task)):
         return None
     app = _declaring(task)
     return app if app in without_make_durable() else None

@@ -48,7 +48,7 @@ def has_base_class(task: Any) -> bool:
     return getattr(task, "is_durable_task", False)
 
 
-def is_relayed(task: Any) -> bool:
+def runs_on_celery_worker(task: Any) -> bool:
     """Whether the project's own workers run the task's operations, and not ``sekali_worker``.
 
     They do so also for a task that is no longer selected, since earlier calls may be waiting.
@@ -84,7 +84,7 @@ def wrapper_of_calls(task: Any) -> type | None:
 
 def is_durable(task: Any) -> bool:
     """Whether new calls of the task are stored."""
-    if is_relayed(task):
+    if runs_on_celery_worker(task):
         return wants_to_be_durable(task) and applications[app_of(task)].includes(task.name)
     return has_base_class(task) and should_be_durable(task) and not is_incompatible_library(task)
 
@@ -151,7 +151,7 @@ def options_needing_row(task: Any) -> set[str]:
 
 def ignored_options(task: Any) -> str:
     """Return as text the options that have no effect because the task is left to Celery."""
-    is_left_out = is_relayed(task) and not is_durable(task)
+    is_left_out = runs_on_celery_worker(task) and not is_durable(task)
     return ", ".join(sorted(options_needing_row(task))) if is_left_out else ""
 
 

@@ -16,10 +16,10 @@ from django.db import DEFAULT_DB_ALIAS, connections
 
 from operations.kinds import registry
 from operations.kinds.cron import ambiguity
+from operations.kinds.kind import NO_LIMIT
 from operations.middleware import chain
 from operations.observability import logs
 from sekali import discovery, env, lazy
-from sekali.celery_kinds import NO_LIMIT
 from sekali.conf import conf, environment
 from sekali.database import require_postgres
 from sekali.setting import PREFIX

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from urllib.parse import urlencode
 
-from sekali.celery_kinds import CELERY_PREFIX
+from sekali import celery_kinds
 
 RUNBOOK = (Path(__file__).parent / "runbook").resolve()
 #: A finding takes over the sentences of so many others.
@@ -47,7 +47,7 @@ class Calls:
         if self.cause:
             options = ["--group", self.cause, "--kind", self.kind]
             return f"manage.py dead_letters list {shlex.join(options)}"
-        name = self.kind.removeprefix(CELERY_PREFIX)
+        name = celery_kinds.task_name(self.kind)
         words = [glob.escape(name)] if name else []
         words += ["--state", self.state, *(["--queue", self.queue] if self.queue else [])]
         if name == self.kind and (name or self.of_operations):
@@ -122,5 +122,5 @@ def _joined(first: Finding, *others: Finding) -> Finding:
     calls = next(iter(all_calls), None)
     if calls and calls.kind and any(each.kind != calls.kind for each in all_calls):
         # A list has either one kind or all.
-        calls = Calls(calls.state, of_operations=not calls.kind.startswith(CELERY_PREFIX))
+        calls = Calls(calls.state, of_operations=not celery_kinds.is_task(calls.kind))
     return replace(first, problem=" ".join([first.problem, *added]), advice=is_advice, calls=calls)

@@ -21,7 +21,7 @@ from operations.kinds import registry
 from operations.observability.durations import duration
 from operations.schedules.overdue import overdue
 from operations.states import deployments
-from sekali.celery_kinds import CELERY_PREFIX
+from sekali import celery_kinds
 
 #: A queue with workers is a problem once a call has waited for so many seconds, and until none has
 #: waited for ``START_TIME``. With one limit, a steady backlog could begin and end all the time.
@@ -48,7 +48,7 @@ def _check_celery_workers(running: list[workers.Worker]) -> Iterator[Finding]:
     # While beat dispatches, an autoscaler may stop all workers until the next call.
     is_scaled_down = any(each.dispatches and not each.is_worker for each in running)
     waiting = {each.name for each in queues.delays(running) if each.role == Role.CELERY_WORKER}
-    usual = {kind.queue for kind in registry.kinds() if kind.relayed}
+    usual = {kind.queue for kind in registry.kinds() if kind.runs_on_celery_worker}
     needed = sorted(waiting | usual) if waiting else []
     yield Finding(
         "No Celery worker is running, or none has reached the broker.",
@@ -133,7 +133,7 @@ def check_hanging() -> Iterator[Finding]:
         by_kind[attempt.kind].append(attempt)
     for kind, (longest, *others) in by_kind.items():
         yield Finding(
-            f"{kind.removeprefix(CELERY_PREFIX)} seems to hang: it has run on {longest.worker} for "
+            f"{celery_kinds.task_name(kind)} seems to hang: it has run on {longest.worker} for "
             f"{duration(longest.seconds)}"
             + (f", and usually takes {duration(longest.usual)}." if longest.usual else ".")
             + (f" Other calls of it that hang: {len(others):,}." if others else ""),

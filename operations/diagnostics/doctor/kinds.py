@@ -14,7 +14,8 @@ from operations.kinds import registry
 from operations.models import LetterGroup
 from operations.observability.durations import duration
 from operations.states import unknown_kinds
-from sekali.celery_kinds import CELERY_PREFIX, IS_PLANNED_RETRY
+from sekali import celery_kinds
+from sekali.celery_kinds import IS_PLANNED_RETRY
 
 #: Seconds within which an operation should start that lacks only a worker.
 START_TIME = 300
@@ -84,7 +85,7 @@ class KindHealth:
 
     def findings(self) -> Iterator[Finding]:
         """The symptoms that need an operator."""
-        kind, name = self.status.kind, self.status.kind.removeprefix(CELERY_PREFIX)
+        kind, name = self.status.kind, celery_kinds.task_name(self.status.kind)
         waiting = f"Backlog: {self.status.pending:,}."
         calls = Calls("backlog", kind) if self.status.pending else None
         of_backlog = partial(Finding, runbook="backlog", page=("kindcontrol", kind), calls=calls)
@@ -186,7 +187,7 @@ def check_unknown_kinds() -> Iterator[Finding]:
     for kind, number in unknown_kinds.waiting().items():
         backlog = f"{number:,}" + " or more" * (number >= unknown_kinds.MOST_COUNTED)
         problem = f"The workers do not know the kind {kind}. Backlog: {backlog}."
-        runbook = "unclaimed-calls" if kind.startswith(CELERY_PREFIX) else ""
+        runbook = "unclaimed-calls" if celery_kinds.is_task(kind) else ""
         yield Finding(
             problem,
             unknown_kinds.remedy(kind),

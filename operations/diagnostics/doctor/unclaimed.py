@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from operations.controls import workers
 from operations.diagnostics.doctor.finding import Calls, Finding
 from operations.states import delivery, unknown_kinds
-from sekali.celery_kinds import CELERY_PREFIX
+from sekali import celery_kinds
 
 
 def check_unclaimed_calls() -> Iterator[Finding]:
@@ -13,7 +13,7 @@ def check_unclaimed_calls() -> Iterator[Finding]:
     found = delivery.find_not_claimed()
     running = workers.running() if found else []
     for kind, queue, messages, why in found:
-        task = kind.removeprefix(CELERY_PREFIX)
+        task = celery_kinds.task_name(kind)
         if why == unknown_kinds.NOT_ON_WORKER:
             cause = "A worker on that queue does not have the task."
             action = unknown_kinds.REMEDY_FOR_TASKS

@@ -21,6 +21,7 @@ from operations.diagnostics.doctor.kinds import examine_kinds
 from operations.diagnostics.receivers import receivers
 from operations.housekeeping import prune
 from operations.kinds import registry
+from operations.kinds.kind import NO_LIMIT
 from operations.models import DeadLetter, ReplayRun
 from operations.observability.durations import duration
 from operations.states import deployments
@@ -277,8 +278,10 @@ def check_pruning() -> Iterator[Finding]:
 def check_time_limits() -> Iterator[Finding]:
     """No attempt runs for longer than its kind allows."""
     limits = {kind.name: kind.time_limit for kind in registry.kinds()}
+    if (shortest := min(limits.values(), default=conf.SEKALI_TIME_LIMIT)) == NO_LIMIT:
+        return
     with sql_cursor() as cursor:
-        cursor.execute(_RUNNING_LONG, [min(limits.values(), default=conf.SEKALI_TIME_LIMIT)])
+        cursor.execute(_RUNNING_LONG, [shortest])
         for id, kind, seconds in cursor.fetchall():
             if seconds > limits.get(kind, conf.SEKALI_TIME_LIMIT) + GRACE:
                 yield Finding(

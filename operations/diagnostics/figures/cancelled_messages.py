@@ -34,7 +34,7 @@ GROUP BY queue ORDER BY queue
 
 def by_queue() -> list[Row]:
     """Estimate how many each queue holds. The broker is asked only if there seem to be some."""
-    kinds = [kind.name for kind in registry.kinds() if kind.relayed]
+    kinds = [kind.name for kind in registry.kinds() if kind.runs_on_celery_worker]
     parameters = {"kinds": kinds, **deployments.parameters()}
     rows = fetch_all(_NOT_RECEIVED, parameters, indexed=True) if kinds else []
     with suppress(Exception):  # each transport has its own, and doctor reports the outage

@@ -27,6 +27,7 @@ from operations.observability.redaction import redact, redact_key
 from operations.observability.stored_text import MESSAGE_LIMIT, storable
 from operations.states import stored_errors
 from operations.states.steps import ERROR
+from sekali import celery_kinds
 from sekali.celery_kinds import CELERY_PREFIX, is_erased
 from sekali.conf import conf
 
@@ -180,7 +181,7 @@ def milestones(operation: Operation) -> list[Event]:
 
 def _same_task(operation: Operation) -> Iterator[Event]:
     """A replacement and a second ``retry()`` of one run keep the id of their Celery task."""
-    request = operation.payload.get("celery") if operation.kind.startswith(CELERY_PREFIX) else None
+    request = operation.payload.get("celery") if celery_kinds.is_task(operation.kind) else None
     if isinstance(request, dict) and isinstance(task_id := request.get("id"), str):
         for other in _of_task(task_id, operation.request_id).exclude(pk=operation.pk)[:50]:
             details = {
@@ -207,7 +208,7 @@ def redacted(operation: Operation | None, text: str) -> str:
 def _acceptance(operation: Operation, hidden: Filter) -> Iterator[Event]:
     payload = hidden.payload()
     if (
-        kind_names.is_task(operation.kind)
+        celery_kinds.is_task(operation.kind)
         and operation.finished_at
         and is_erased(operation.payload)
     ):

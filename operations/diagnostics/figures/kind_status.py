@@ -91,7 +91,7 @@ def list_kinds() -> list[KindStatus]:
 
 def _status(kind: Kind, groups: list[backlog.Group], stored: Row, found: PauseSet) -> KindStatus:
     held, controls = backlog.held(groups), [kind.name]
-    if kind.relayed:
+    if kind.runs_on_celery_worker:
         queues = {kind.queue, *(workers.place_of(kind.name, each.queue)[1] for each in groups)}
         controls += [QUEUE_CONTROL + queue for queue in queues]
     return KindStatus(

@@ -11,7 +11,8 @@ from operations.diagnostics.figures.kind_status import KindStatus
 from operations.kinds import registry
 from operations.models import Pause
 from operations.states import deployments
-from sekali.celery_kinds import CELERY_PREFIX, QUEUE_CONTROL
+from sekali import celery_kinds
+from sekali.celery_kinds import QUEUE_CONTROL
 
 
 def concerned(names: Collection[str], kinds: Iterable[KindStatus]) -> list[KindStatus]:
@@ -79,8 +80,8 @@ def fed_by_beat(kinds: Collection[KindStatus]) -> Iterator[str]:
     """A sentence for each entry of beat that calls one of these kinds while it is paused."""
     paused = {kind.kind for kind in kinds if kind.paused_by}
     for entry in beat.entries() if paused else ():
-        if entry.enabled and CELERY_PREFIX + entry.task in paused:
-            kind = registry.get(CELERY_PREFIX + entry.task)
+        if entry.enabled and celery_kinds.of_task(entry.task) in paused:
+            kind = registry.get(celery_kinds.of_task(entry.task))
             yield f"Beat calls {entry.task} ({entry.name}, {entry.schedule}). " + (
                 "Since the task is unique, its ticks join the call that waits."
                 if kind.unique

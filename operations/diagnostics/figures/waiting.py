@@ -45,7 +45,7 @@ def reasons(operation: Operation) -> list[Reason]:
         return [Reason("it is suspended" if operation.waiting else "it is scheduled for later")]
     if operation.epoch is None and operation.expires_at and operation.expires_at < timezone.now():
         return [Reason("it has expired, and the dispatcher will cancel it")]
-    queue = QUEUE_CONTROL + (queues.of(operation) if kind.relayed else "")
+    queue = QUEUE_CONTROL + (queues.of(operation) if kind.runs_on_celery_worker else "")
     inner = loops.inner_kind(kind.name, operation.payload) if kind.name in loops.KINDS else ""
     controls = KindControl.objects.in_bulk([kind.name, queue, inner], field_name="kind")
     control = controls.get(kind.name, KindControl())

@@ -39,7 +39,7 @@ class AmongOthers(Executor):
     def claim(self, which: Any, kind: Kind, *args: Any, **kwargs: Any) -> Claim | None:
         """An atomic operation stays pending, for any worker, until it has its connection."""
         with ExitStack() as held:
-            if _is_atomic(kind):
+            if kind.atomic:
                 reserve = partial(
                     self.session.db.reserve, which if isinstance(which, Candidates) else None
                 )
@@ -58,7 +58,7 @@ class AmongOthers(Executor):
         return claim
 
     def claim_early(self, candidates: Candidates) -> Pipelined | None:
-        return None if _is_atomic(candidates.kind) else super().claim_early(candidates)
+        return None if candidates.kind.atomic else super().claim_early(candidates)
 
     def attempt(self, claim: Claim) -> DeliveryOutcome:
         with self._held, self._watchdog.watching(claim, self.session):
@@ -71,11 +71,6 @@ class AmongOthers(Executor):
 
     def park(self, id: uuid.UUID, kind: Kind) -> DeliveryOutcome:
         return DeliveryOutcome.DEFERRED if self._is_passed_on else super().park(id, kind)
-
-
-def _is_atomic(kind: Kind) -> bool:
-    """The kind of a Celery task never says so: its handler opens the transaction."""
-    return kind.atomic or getattr(kind.handler, "is_atomic", False)
 
 
 class Alone(Executor):

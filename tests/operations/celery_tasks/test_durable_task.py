@@ -22,8 +22,8 @@ from operations.celery.tasks import declaration, differences
 from operations.controls.load_shedding import LoadShedding
 from operations.diagnostics.figures import kind_history
 from operations.diagnostics.figures.history import progress_text
+from operations.kinds.kind import NO_LIMIT
 from operations.models import DeadLetter, Operation
-from sekali.celery_kinds import NO_LIMIT
 
 pytestmark = pytest.mark.django_db
 

@@ -211,7 +211,7 @@ def test_only_and_exclude(app, arguments, stored):
 def test_a_durable_task_moves_to_the_projects_worker_once_it_is_selected(app, only, relayed):
     make_durable(app, only=only)
     declare(app, base=DurableTask).apply_async(key="k")
-    assert registry.get(Operation.objects.get().kind).relayed == relayed
+    assert registry.get(Operation.objects.get().kind).runs_on_celery_worker == relayed
     assert any("sekali" in each.headers for each in take(app)) == relayed
 
 

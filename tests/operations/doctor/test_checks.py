@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from dataclasses import replace
 from datetime import timedelta
+from unittest.mock import Mock
 from urllib.parse import urlsplit
 
 import pytest
@@ -118,7 +119,7 @@ def test_a_problem_is_found_and_only_then(
 
 @pytest.mark.parametrize("relayed", [True, False])
 def test_a_project_with_only_celery_tasks_needs_no_sekali_worker(monkeypatch, relayed):
-    kind = replace(registry.get("scripted.local"), relayed=relayed)
+    kind = replace(registry.get("scripted.local"), task=Mock(runs_on_celery_worker=relayed))
     monkeypatch.setattr(registry, "_kinds", {kind.name: kind})
     (found,) = work.check_workers()
     assert ("sekali_worker" in found.action) != relayed

@@ -9,12 +9,15 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
+from unittest.mock import Mock
 
 from django.db import connection, transaction
 from django.db.transaction import TransactionManagementError
 from psycopg.sql import SQL
 
 from operations import operation
+from operations.kinds import registry
+from operations.kinds.task import Task
 from tests.lab.scripted.models import Effect
 
 
@@ -64,8 +67,8 @@ def like_a_celery_task(claim, gate: str) -> None:
         wait_at(gate, claim)
 
 
-like_a_celery_task.is_atomic = True
-operation("threaded.task", atomic=False)(like_a_celery_task)
+_task = Mock(spec=Task, runs_on_celery_worker=False, reruns_lost=True, has_steps=False, members=())
+registry.register("threaded.task", like_a_celery_task, None, {"atomic": True}, task=_task)
 
 
 @operation("threaded.hooked", time_limit=600, max_retries=0)
