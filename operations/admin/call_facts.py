@@ -7,7 +7,6 @@ from django.utils import timezone
 
 from operations.admin import canvas
 from operations.admin.pages import local_text, payload_text
-from operations.celery.calls.arguments import request_of
 from operations.celery.operators.describing import HOW_TO_KEEP, Call
 from operations.choices import State
 from operations.diagnostics.figures import history, queues
@@ -15,6 +14,7 @@ from operations.kinds.hidden import Filter
 from operations.kinds.value_text import printed
 from operations.models import Attempt, Operation
 from operations.observability.durations import duration
+from sekali.stored_call import StoredCall
 
 
 def worker_of(operation: Operation, last: Attempt | None) -> str:
@@ -43,7 +43,7 @@ def call_facts(call: Call, *, sensitive: bool) -> dict[str, Any]:
     :param sensitive: show its result and its personal arguments
     """
     operation = call.operation
-    last, request = operation.history.order_by("-epoch").first(), request_of(operation.payload)
+    last, stored = operation.history.order_by("-epoch").first(), StoredCall(operation.payload)
     record = getattr(operation, "record", None)
     facts = {
         "Task id": call.task_id,
@@ -54,7 +54,7 @@ def call_facts(call: Call, *, sensitive: bool) -> dict[str, Any]:
         "Attempts": operation.attempts,
         "Progress": history.progress_text(operation),
         "ETA": operation.run_after and local_text(operation.run_after),
-        "Expires": request.get("expires") and local_text(request["expires"]),
+        "Expires": stored.expires and local_text(stored.expires),
         "Owner": operation.owner,
         "Scope": operation.scope,
         "Resource": operation.resource,

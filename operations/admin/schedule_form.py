@@ -16,7 +16,6 @@ from operations.admin.plain_number import WholeNumber
 from operations.admin.reason_field import ReasonField
 from operations.celery.calls import arguments as task_arguments
 from operations.celery.calls import codec
-from operations.celery.calls.message import MEMBERS, OWN
 from operations.celery.tasks import declaration
 from operations.controls import kind_names
 from operations.controls.interval_field import IntervalField
@@ -32,7 +31,7 @@ from operations.models import StoredSchedule
 from operations.observability.durations import local
 from operations.schedules import stored
 from operations.submission import Submission, check_scope
-from sekali.celery_kinds import problem_with_edit
+from sekali.stored_call import MEMBERS, StoredCall
 
 PREVIEWED = 5
 
@@ -165,14 +164,13 @@ class ScheduleForm(LateForm, forms.Form):
 
     def _call_of(self, task: Any, kind: Kind, named: dict[str, Any]) -> dict[str, Any]:
         """The payload of a Celery task. Release 0.5 took only a whole one, which still works."""
-        request: dict[str, Any] = {"task": task.name, "delivery_info": {}}
+        old = StoredCall.payload_of([], {}, {"task": task.name, "delivery_info": {}})
         if not codec.is_json(task.serializer):
-            request[OWN] = {"format": list(codec.format_of("json"))}
-        old = {"args": [], "kwargs": {}, "celery": request}
+            StoredCall(old).note(format=list(codec.format_of("json")))
         if self.row and self.row.kind == kind.name:
             old = self.row.payload
         new = named if named.keys() >= set(MEMBERS) else task_arguments.replaced(task, old, named)
-        if problem := problem_with_edit(old, new):
+        if problem := StoredCall(old).problem_with_edit(new):
             raise TypeError(problem)
         return kind.task.edited(new) if kind.task else new
 

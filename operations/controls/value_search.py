@@ -25,6 +25,7 @@ from operations.observability.redaction import HIDDEN
 from operations.observability.stored_text import storable
 from sekali import celery_kinds
 from sekali.celery_kinds import CELERY_PREFIX
+from sekali.stored_call import StoredCall
 
 #: A task's arguments are one JSON text if PostgreSQL cannot store them as they are.
 _IN_CALL = (
@@ -208,7 +209,8 @@ def at(path: str) -> RawSQL:
 
 def _searched(kind: str, payload: dict[str, Any]) -> list[Any]:
     shown = loaded(for_viewers(kind, payload))
-    parts = [shown.get("args"), shown.get("kwargs")] if celery_kinds.is_task(kind) else [shown]
+    call = StoredCall(shown) if celery_kinds.is_task(kind) else None
+    parts = [call.args, call.kwargs] if call else [shown]
     return [item for part in parts for item in _items(part)]
 
 

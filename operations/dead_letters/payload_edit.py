@@ -12,7 +12,7 @@ from operations.kinds.payload import Input, revalidate
 from operations.kinds.serializer_fields import MISMATCH
 from operations.middleware import chain
 from operations.models import DeadLetter
-from sekali.celery_kinds import problem_with_edit
+from sekali.stored_call import StoredCall
 
 
 def edited(letter: DeadLetter, data: dict[str, Any]) -> Payload:
@@ -99,7 +99,7 @@ def input_of(kind: Kind, letter: DeadLetter, payload: Payload) -> Input:
     :raises rest_framework.exceptions.ValidationError: errors by field
     """
     assert letter.operation is not None
-    if problem := kind.task and problem_with_edit(letter.operation.payload, payload):
+    if problem := kind.task and StoredCall(letter.operation.payload).problem_with_edit(payload):
         raise CannotReplay(problem)
     with fitting():
         payload = kind.task.edited(payload) if kind.task else payload

@@ -24,6 +24,7 @@ from operations.kinds.payload import derived_columns
 from operations.models import DeadLetter, Operation
 from operations.states import dead_letters
 from operations.submission import submit
+from sekali.stored_call import StoredCall
 
 
 def replay(
@@ -87,10 +88,8 @@ def _renew(operation: Operation, edited: dict[str, Any] | None) -> None:
         return
     payload = edited or operation.payload
     changes = kind.task.renewal(payload, operation.deployment)
-    is_as_stored = (
-        payload["celery"].get(name) == operation.payload["celery"].get(name) for name in changes
-    )
-    if changes and all(is_as_stored):
+    new, old = StoredCall(payload).request, StoredCall(operation.payload).request
+    if changes and all(new.get(name) == old.get(name) for name in changes):
         dead_letters.renew(operation.pk, changes)
 
 

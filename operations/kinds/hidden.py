@@ -17,6 +17,7 @@ from operations.kinds.kind import Kind
 from operations.kinds.serializer_fields import shape_of, value_of
 from operations.observability import redaction
 from operations.observability.redaction import HIDDEN
+from sekali.stored_call import REQUEST, StoredCall
 
 #: What is nested more deeply is hidden, since looking for secrets in it would exhaust the stack.
 DEEPEST = 64
@@ -74,9 +75,8 @@ class Filter:
     def data(self, value: Any) -> Any:
         """Filter JSON data, such as a result."""
         with self.applied():
-            match self._payload:
-                case {"celery": {"sekali_quoted": [*places]}}:  # see ``Done.quoted``
-                    redaction.hide_too(redaction.texts_at(value, places))
+            if isinstance(self._payload, dict) and (places := StoredCall(self._payload).quoted):
+                redaction.hide_too(redaction.texts_at(value, places))
             return _without_hidden_names(redaction.redact_value(_pruned(value)))
 
     def key(self, key: str) -> str:
@@ -98,14 +98,14 @@ class Filter:
             return payload
         if kind and kind.shown:
             return kind.shown(payload, with_personal=personal)
-        if kind is None and "celery" in payload:  # only the task could name its arguments
+        if kind is None and StoredCall(payload).has_request:  # only the task can name arguments
             return dict.fromkeys(payload, HIDDEN)
         names = () if personal else kind.personal_in(payload) if kind else payload.keys()
         return {name: HIDDEN if name in names else value for name, value in payload.items()}
 
     def _hidden_in(self, shown: Any) -> list[Any]:
         if self._kind is None and isinstance(shown, dict):  # a task's name and id are no secrets
-            shown = {name: value for name, value in shown.items() if name != "celery"}
+            shown = {name: value for name, value in shown.items() if name != REQUEST}
         found = redaction.hidden_in(self._payload, shown)
         return [value for value in found if value != encoding.MASK]
 

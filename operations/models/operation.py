@@ -12,6 +12,7 @@ from operations.models.id_field import OperationIdField
 from operations.models.identity_field import IdentityField
 from sekali import celery_kinds
 from sekali.pinned_model import PinnedModel
+from sekali.stored_call import StoredCall
 from sekali.task_ids import task_id_of
 
 # Statements spell these two the same way, in ``states.shared_sql`` and ``states.next_up``.
@@ -337,8 +338,7 @@ class Operation(PinnedModel):
         """The id that Celery's ``AsyncResult`` has; None unless this is the call of a task."""
         if not celery_kinds.is_task(self.kind):
             return None
-        request = self.payload.get("celery")
-        return str((isinstance(request, dict) and request.get("id")) or task_id_of(self.pk))
+        return str(StoredCall(self.payload).task_id or task_id_of(self.pk))
 
 
 class Heartbeat(PinnedModel):

@@ -27,7 +27,8 @@ from operations.selection.interventions import NotPossible
 from operations.states import plain_calls
 from operations.submission import Submission
 from sekali import celery_kinds, task_ids
-from sekali.celery_kinds import CELERY_PREFIX, as_new_task, is_erased, is_opaque, on_its_own
+from sekali.celery_kinds import CELERY_PREFIX
+from sekali.stored_call import StoredCall
 
 #: An operation that has expired is ``cancelled``.
 STATES = (State.FAILED, State.CANCELLED)
@@ -88,7 +89,7 @@ def _obstacle(operation: Operation, successor: str | None, successes: bool) -> s
         return f"It has been run again already, as {successor}."
     if (operation.validated is None and not operation.payload) or _is_erased_call(operation):
         return ERASED
-    if has_succeeded and operation.canvas and is_opaque(operation.payload):
+    if has_succeeded and operation.canvas and StoredCall(operation.payload).is_opaque:
         return "Its message is not JSON, so it cannot be parted from what has followed it."
     return obstacle_of_kind(operation.kind, has_succeeded=has_succeeded)
 
@@ -105,7 +106,7 @@ def obstacle_of_kind(name: str, *, has_succeeded: bool) -> str:
 
 
 def _is_erased_call(operation: Operation) -> bool:
-    return celery_kinds.is_task(operation.kind) and is_erased(operation.payload)
+    return celery_kinds.is_task(operation.kind) and StoredCall(operation.payload).is_erased
 
 
 def run_again(id: uuid.UUID, author: Author, reason: str, *, successes: bool = False) -> uuid.UUID:
@@ -210,25 +211,29 @@ def _submission(old: Operation) -> Submission:
         submission.run_after = old.run_after
     task = submission.kind.task
     # The option ``expires`` of a kind begins anew.
-    is_callers = old.payload["celery"].get("expires") if task else not submission.kind.expires
+    is_callers = StoredCall(old.payload).expires if task else not submission.kind.expires
     if old.expires_at and old.expires_at > now and is_callers:
         submission.expires = old.expires_at
     if task:
         submission.id = task_ids.new_operation_id()
         submission.deployment, submission.queue = old.deployment, old.queue
+        call = StoredCall(old.payload)
         # What follows a call has run if the call has succeeded, and otherwise has yet to.
-        payload = on_its_own(old.payload) if old.state == State.DONE else old.payload
+        call = call.on_its_own() if old.state == State.DONE else call
         times = {"eta": submission.run_after, "expires": submission.expires}
         passed = [name for name, at in times.items() if at is None]
         # The cancel of its parent, which may have stopped it, must not stop the repeat too.
         without = [*passed, "parent_id"] if old.state == State.CANCELLED else passed
-        call = as_new_task(payload, task_ids.task_id_of(submission.id), without=without)
-        call = task.edited(call)  # the task may have gained an option such as ``resource``
+        call = call.as_new_task(task_ids.task_id_of(submission.id), without=without)
+        # The task may have gained an option such as ``resource``.
+        call = StoredCall(task.edited(call.payload))
         if task.renewal:
-            changes = task.renewal(call, old.deployment)
-            call["celery"] |= changes
-            submission.queue = changes.get("sekali", {}).get("queue", old.queue)
-        submission.sent, submission.input = call, Input(call, json.dumps(call), "", call)
-        if call["celery"].keys() & {"callbacks", "errbacks", "chain"}:
+            renewed = call.with_request(call.request | task.renewal(call.payload, old.deployment))
+            if renewed.queue != call.queue:
+                submission.queue = renewed.queue
+            call = renewed
+        payload = submission.sent = call.payload
+        submission.input = Input(payload, json.dumps(payload), "", payload)
+        if call.has_links:
             submission.variant = str(submission.id)  # joining another call would lose them
     return submission

@@ -20,8 +20,9 @@ from operations.states.shared_sql import (
     START_ORDER,
     VISIBLE_COLUMNS,
 )
-from sekali.celery_kinds import CELERY_PREFIX, IDENTITY
+from sekali.celery_kinds import CELERY_PREFIX
 from sekali.conf import conf
+from sekali.stored_call import IDENTITY
 
 #: The shortest ``Retry-After`` of a refusal, in seconds.
 SHORTEST_WAIT = 10

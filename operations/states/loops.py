@@ -17,15 +17,12 @@ from django.db.models.lookups import In
 
 from sekali import celery_kinds
 from sekali.celery_kinds import CELERY_PREFIX
+from sekali.stored_call import LOOP_PATHS
 
 #: ``chunks()`` sends calls of ``celery.starmap``, or one of ``celery.chunks`` which sends those.
 KINDS = tuple(f"{CELERY_PREFIX}celery.{name}" for name in ("map", "starmap", "chunks"))
 
-#: Where a payload names the task. The second place is for arguments that are pickled, packed or
-#: erased. Calls that release 0.7 has stored have only the first.
-_PATHS = ("kwargs", "task", "task"), ("celery", "sekali", "loops_over")
-
-_NAMES = ", ".join(f"o.payload #>> '{{{','.join(path)}}}'" for path in _PATHS)
+_NAMES = ", ".join(f"o.payload #>> '{{{','.join(path)}}}'" for path in LOOP_PATHS)
 #: SQL for the kind that ``o`` runs in its loop. It is NULL for any other call, whose payload it
 #: does not read.
 INNER_KIND = f"CASE WHEN o.kind IN {KINDS} THEN '{CELERY_PREFIX}' || COALESCE({_NAMES}) END"
@@ -33,7 +30,7 @@ INNER_KIND = f"CASE WHEN o.kind IN {KINDS} THEN '{CELERY_PREFIX}' || COALESCE({_
 
 def inner_kind(kind: str, payload: Any) -> str:
     """The kind that a call runs in its loop; empty if it is no loop."""
-    for path in _PATHS if kind in KINDS else ():
+    for path in LOOP_PATHS if kind in KINDS else ():
         with suppress(LookupError, TypeError):
             return f"{CELERY_PREFIX}{reduce(getitem, path, payload)}"
     return ""
@@ -42,5 +39,5 @@ def inner_kind(kind: str, payload: Any) -> str:
 def over(kinds: Iterable[str]) -> Q:
     """The condition for the operations that run one of these kinds in their loop."""
     names = [celery_kinds.task_name(kind) for kind in kinds if celery_kinds.is_task(kind)]
-    places = (KT("__".join(("payload", *path))) for path in _PATHS)
+    places = (KT("__".join(("payload", *path))) for path in LOOP_PATHS)
     return Q(In(Coalesce(*places, output_field=TextField()), names), kind__in=KINDS)

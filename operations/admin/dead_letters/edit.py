@@ -26,6 +26,7 @@ from operations.kinds.compensation import COMPENSATION_SUFFIX
 from operations.kinds.hidden import Filter
 from operations.models import DeadLetter
 from operations.selection import runs
+from sekali.stored_call import StoredCall
 
 #: The names of the form's own fields. No field of a payload can have them: they hold a hyphen.
 REASON, SHOWN = "decision-reason", "decision-shown"
@@ -87,7 +88,7 @@ def _obstacle(letter: DeadLetter) -> str:
         return str(refusal)
     assert letter.operation is not None
     if task := declaration.tasks.get(letter.kind):
-        if arguments.is_opaque(letter.operation.payload):
+        if StoredCall(letter.operation.payload).is_opaque:
             return "These arguments are not JSON, and cannot be changed."
         if not codec.is_storable(list(arguments.by_name(task, letter.operation.payload) or ())):
             return "The name of an argument is not valid text. Use manage.py dead_letters edit."

@@ -12,13 +12,14 @@ from operations.celery.caller import causes
 from operations.celery.caller.causes import Cause
 from operations.celery.caller.kept_messages import KeptMessages
 from operations.celery.calls import addresses, places, publishing, running
-from operations.celery.calls.message import OWN, Message, request_id_of
+from operations.celery.calls.message import Message, request_id_of
 from operations.celery.calls.publishing import Ticket
 from operations.celery.tasks import renewal
 from operations.celery.tasks.selection import options_needing_row
 from operations.kinds import Kind
 from operations.observability import logs, traces
 from operations.submission import Submission, check_key, check_scope, key_text, owner_id
+from sekali.stored_call import StoredCall
 from sekali.task_ids import task_id_of
 
 #: Sees each call of this context before it is stored. An endpoint gives its key to the call here.
@@ -90,11 +91,12 @@ class OutgoingCall:
             can_be_refused=self._begins_new_work(),
         )
         submission.sent = self.named | self.message.payload()
-        submission.sent["celery"][OWN]["chosen"] = renewal.chosen_in(self.task, self.options)
+        stored = StoredCall(submission.sent)
+        stored.note(chosen=renewal.chosen_in(self.task, self.options))
         if canvas := submission.canvas:
-            submission.sent["celery"][OWN]["canvas"] = canvas["id"]
+            stored.note(canvas=canvas["id"])
             if self.cause.is_follow_up and not automatic_key and self._is_awaited():
-                submission.sent["celery"][OWN]["is_next"] = True  # see places.follows_stopped()
+                stored.note(is_next=True)  # see places.follows_stopped()
         if adjust := before_storing.get():
             adjust(self)
         self.needs_row = self._needs_row()

@@ -13,8 +13,8 @@ from typing import Any
 
 from operations.celery.caller import after_commit
 from operations.celery.caller.call import OutgoingCall
-from operations.celery.calls.message import MEMBERS
 from operations.celery.calls.running import Run, SeparateRetry
+from sekali.stored_call import MEMBERS, StoredCall
 
 #: A retry with its own row starts no sooner, so that its task has the time to raise the ``Retry``.
 TIME_TO_RAISE = timedelta(seconds=2)
@@ -25,10 +25,10 @@ def take(call: OutgoingCall, run: Run, store: Callable[..., None], producer: Any
 
     :param store: stores the call in a row of its own, and takes a producer and ``has_returned``
     """
-    submission, first = call.submission, run.claim.payload["celery"]
+    submission, first = call.submission, StoredCall(run.claim.payload).request
     assert submission.sent is not None
     for mask in first.keys() & {"argsrepr", "kwargsrepr"}:  # Celery drops them
-        submission.sent["celery"].setdefault(mask, first[mask])
+        StoredCall(submission.sent).request.setdefault(mask, first[mask])
     payload = {name: submission.sent[name] for name in MEMBERS}
     eta = call.message.time("eta", call.task.app)
     has_same_id = call.task_id == str(run.request["id"])

@@ -15,7 +15,7 @@ from kombu.serialization import registry
 from operations.celery.calls import codec
 from operations.kinds.value_reader import Reader
 from sekali.annotations import signature_of
-from sekali.celery_kinds import is_opaque as is_opaque  # noqa: PLC0414
+from sekali.stored_call import StoredCall
 
 _JSON_TYPES = {str, int, float, bool, list, dict, type(None)}
 #: The decorators of these packages move no argument. ``transaction.atomic`` is contextlib's.
@@ -39,16 +39,11 @@ def function_of(task: Any) -> Any:
     return getattr(task, "_orig_run", task.run)  # ``autoretry_for`` replaces ``run``
 
 
-def request_of(payload: dict[str, Any]) -> dict[str, Any]:
-    request = payload.get("celery")
-    return request if isinstance(request, dict) else {}
-
-
 def read(payload: dict[str, Any]) -> tuple[list[Any], dict[str, Any]] | None:
     """``args`` and ``kwargs`` as JSON data; None if they are something else, such as a pickle."""
-    if is_opaque(payload):
+    if (call := StoredCall(payload)).is_opaque:
         return None
-    args, kwargs = (codec.unpacked(payload.get(name)) for name in ("args", "kwargs"))
+    args, kwargs = codec.unpacked(call.args), codec.unpacked(call.kwargs)
     return (args, kwargs) if isinstance(args, list) and isinstance(kwargs, dict) else None
 
 
@@ -158,7 +153,7 @@ def check(task: Any, payload: dict[str, Any]) -> None:
 
     :raises TypeError: the arguments do not fit the task
     """
-    if is_opaque(payload):
+    if StoredCall(payload).is_opaque:
         return
     if (call := read(payload)) is None:
         raise TypeError("args must be a list, and kwargs must be an object.")
@@ -181,7 +176,7 @@ def as_stored(task: Any, payload: dict[str, Any], value: Any) -> Any:
 
     :raises TypeError: the serializer does not know its type
     """
-    content_type = request_of(payload).get("sekali", {}).get("format", [None])[0]
+    content_type = (StoredCall(payload).format or [""])[0]
     try:
         return codec.encode(value, registry.type_to_name.get(content_type, task.serializer))
     except EncodeError as error:

@@ -10,12 +10,12 @@ from functools import cache
 from typing import Any
 
 from operations.celery.calls import arguments
-from operations.celery.calls.message import MEMBERS, OWN
 from operations.kinds import registry
 from operations.kinds.hidden_parameters import Parameters
 from operations.observability import redaction
 from operations.observability.redaction import HIDDEN
 from sekali import celery_kinds
+from sekali.stored_call import MEMBERS, REQUEST, StoredCall
 
 #: Other headers may repeat the arguments, and the canvas has the arguments of further calls.
 _SHOWN = ("id", "task", "retries", "eta", "expires", "group", "root_id", "parent_id", "origin")
@@ -28,16 +28,17 @@ def shown(
     task: Any, personal: Collection[str], payload: dict[str, Any], *, with_personal: bool = False
 ) -> dict[str, Any]:
     """Return the payload without its hidden arguments."""
-    request, call = arguments.request_of(payload), arguments.read(payload)
+    stored, call = StoredCall(payload), arguments.read(payload)
     personal = () if with_personal else personal
     seen: dict[str, Any] = {"args": HIDDEN, "kwargs": HIDDEN}
     if call:
-        seen = _without_hidden(task, personal, request, *call, with_personal=with_personal)
+        seen = _without_hidden(task, personal, stored, *call, with_personal=with_personal)
     for name in payload.keys() - MEMBERS:  # the copies for templates such as ``resource``
         named = arguments.by_name(task, seen)
         is_hidden = named is None or name in personal
         seen[name] = HIDDEN if is_hidden else (named or {}).get(name, payload[name])
-    return seen | {"celery": {name: request[name] for name in _SHOWN if name in request}}
+    request = stored.request
+    return seen | {REQUEST: {name: request[name] for name in _SHOWN if name in request}}
 
 
 def hide_in_texts(task: Any, claim: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> None:
@@ -45,9 +46,9 @@ def hide_in_texts(task: Any, claim: Any, args: Sequence[Any], kwargs: dict[str, 
 
     A retry may have new ones, and only the worker unpickles any.
     """
-    request = arguments.request_of(claim.payload)
-    if claim.attempt > 1 or arguments.is_opaque(claim.payload):
-        seen = _without_hidden(task, claim.kind.personal, request, args, kwargs)
+    stored = StoredCall(claim.payload)
+    if claim.attempt > 1 or stored.is_opaque:
+        seen = _without_hidden(task, claim.kind.personal, stored, args, kwargs)
         redaction.hide_too(redaction.hidden_in({"args": args, "kwargs": kwargs}, seen))
 
 
@@ -59,7 +60,7 @@ def _parameters(task: Any) -> Parameters:
 def _without_hidden(
     task: Any,
     personal: Collection[str],
-    request: dict[str, Any],
+    stored: StoredCall,
     args: Sequence[Any],
     kwargs: dict[str, Any],
     *,
@@ -69,7 +70,7 @@ def _without_hidden(
         seen = _of_celerys_own(task.name, args, kwargs, with_personal)
     else:
         seen = _parameters(task).without_hidden(personal, args, kwargs)
-    of_args, of_kwargs = (_mask(request, header) for header in _MASKS)
+    of_args, of_kwargs = (_mask(stored, header) for header in _MASKS)
 
     def unless_masked(part: str, place: Any, value: Any, mask: dict[Any, Any] | None) -> Any:
         if mask is not None and not (place in mask and repr(mask[place]) == repr(value)):
@@ -111,7 +112,7 @@ def _without_inner_secrets(value: Any, with_personal: bool) -> Any:
     """Hide the arguments of a signature, or of a list of signatures, that a task is given."""
     match value:
         case {"task": str() as name, "args": [*args], "kwargs": dict(), "options": dict() as given}:
-            call = {"args": args, "kwargs": value["kwargs"], "celery": given}
+            call = StoredCall.payload_of(args, value["kwargs"], given)
             seen = _of_call(name, call, with_personal)
             # Its options may hold links to further calls, and its masks.
             options = {
@@ -130,12 +131,11 @@ def _of_call(name: str, call: dict[str, Any], with_personal: bool) -> dict[str, 
     return {part: HIDDEN if call[part] else call[part] for part in ("args", "kwargs")}
 
 
-def _mask(request: dict[str, Any], header: str) -> dict[Any, Any] | None:
+def _mask(stored: StoredCall, header: str) -> dict[Any, Any] | None:
     """The values that the caller's own repr shows, by position or name; None if there is none."""
-    own = request.get(OWN)
-    if isinstance(own, dict) and header in own.get("packed", ()):
+    if header in stored.packed:
         return {}
-    if (text := request.get(header)) is None:
+    if (text := stored.request.get(header)) is None:
         return None
     try:
         values = ast.literal_eval(str(text)[:_LONGEST_MASK])

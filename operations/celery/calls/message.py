@@ -1,9 +1,4 @@
-"""A task's message, and the payload that stores it.
-
-A payload has ``args`` and ``kwargs``, and under ``celery`` the headers and the canvas. What only
-publishing needs is in ``celery["sekali"]``, which rows of release 0.4 lack. A body that is not JSON
-is never read: ``args`` holds it in Base64.
-"""
+"""A task's message, and its way into a payload and back; see ``sekali.stored_call``."""
 
 import base64
 import hashlib
@@ -24,15 +19,13 @@ from operations.celery.calls import codec
 from operations.errors import BadPayload
 from operations.states import loops
 from sekali.celery_kinds import CELERY_PREFIX
-from sekali.celery_kinds import is_erased as is_erased  # noqa: PLC0414
+from sekali.stored_call import CANVAS, Notes, StoredCall
 from sekali.task_ids import operation_id_of as operation_id_of  # noqa: PLC0414
 from sekali.task_ids import task_id_of as task_id_of  # noqa: PLC0414
 
-#: The header that names a message's operation, and the member of ``celery`` for publishing.
+#: The header that names a message's operation.
 OWN = "sekali"
-MEMBERS = ("args", "kwargs", "celery")
 
-_CANVAS = ("callbacks", "errbacks", "chain", "chord")
 #: Not stored while they are None.
 _OPTIONAL = ("shadow", "eta", "expires", "group", "group_index", "parent_id", "stamped_headers")
 _PROPERTIES = ("reply_to", "correlation_id")
@@ -112,33 +105,28 @@ class Message:
     @classmethod
     def stored(cls, task: Any, payload: dict[str, Any]) -> "Message":
         """Build a message from a payload of this release, or of an earlier one."""
-        request = payload.get("celery")
-        request = dict(request) if isinstance(request, dict) else {}
-        own = request.pop(OWN, {})
-        request.pop("sekali_returned", None)  # it is no header, see ``child.tracing``
-        packed = own.get("packed", {})
-        request |= {
-            name: text if name in _CANVAS else json.loads(text) for name, text in packed.items()
-        }
-        content_type, encoding = own.get("format") or codec.format_of(task.serializer)
-        canvas = {name: request.pop(name, None) for name in _CANVAS}
-        options = codec.decode(own.get("options", {}), "json") | request.pop("delivery_info", {})
+        call = StoredCall(payload)
+        request = call.headers()
+        for name, text in call.packed.items():
+            request[name] = text if name in CANVAS else json.loads(text)
+        content_type, encoding = call.format or codec.format_of(task.serializer)
+        canvas = {name: request.pop(name, None) for name in CANVAS}
+        options = codec.decode(call.options, "json") | request.pop("delivery_info", {})
         options |= {name: request.pop(name) for name in _PROPERTIES if name in request}
         headers = dict.fromkeys(_OPTIONAL) | {"task": task.name} | codec.decode(request, "json")
         body: str | bytes
-        if own.get("opaque"):
-            body = base64.b64decode(payload["args"])
+        if call.is_opaque:
+            body = base64.b64decode(call.args)
         else:
-            data = [payload.get("args"), payload.get("kwargs"), *canvas.values()]
-            if "order" in own:
-                data = codec.in_order(data, iter(own["order"]))
+            data = [call.args, call.kwargs, *canvas.values()]
+            if orders := call.key_orders:
+                data = codec.in_order(data, iter(orders))
             args, kwargs, *linked = map(codec.unpacked, data)
-            body = json.dumps([args, kwargs, dict(zip(_CANVAS, linked, strict=True))])
-            if isinstance(args, list) and not own.get("list"):
+            body = json.dumps([args, kwargs, dict(zip(CANVAS, linked, strict=True))])
+            if isinstance(args, list) and not call.args_are_list:
                 args = tuple(args)
             headers = _reprs(task.app, args, kwargs) | headers
-        queue = own.get("queue", options.get("routing_key", ""))
-        message = cls(body, content_type, encoding, headers, options, queue, own.get("app", ""))
+        message = cls(body, content_type, encoding, headers, options, call.queue, call.app)
         message.loops_over = _loops_over(task.name, payload)
         return message
 
@@ -153,36 +141,40 @@ class Message:
         request["delivery_info"] = {name: options.pop(name, None) for name in _DELIVERY}
         if not (is_storable := codec.is_storable(request)):
             request = codec.encode(request, "json")
-        own: dict[str, Any] = {"queue": self.queue, "app": self.app}
-        own["format"] = [self.content_type, self.encoding]
-        own["options"] = _storable_options(options)
+        notes = Notes(
+            queue=self.queue,
+            app=self.app,
+            format=[self.content_type, self.encoding],
+            options=_storable_options(options),
+        )
         if self.loops_over:
-            own["loops_over"] = self.loops_over
+            notes |= Notes(loops_over=self.loops_over)
         if data := self._as_json():
             args, kwargs, canvas = data
             if str(request.get("argsrepr")).startswith("["):
-                own["list"] = True  # and not a tuple, which ``delay()`` would pass
+                notes |= Notes(list=True)  # and not a tuple, which ``delay()`` would pass
             for name in self.default_reprs:
                 request.pop(name, None)  # it would store the arguments a second time
             args, kwargs = codec.packed(args), codec.packed(kwargs)
-            request |= {name: canvas[name] for name in _CANVAS if canvas.get(name) is not None}
+            request |= {name: canvas[name] for name in CANVAS if canvas.get(name) is not None}
         else:
             body = self.body.encode() if isinstance(self.body, str) else self.body
-            args, kwargs, own["opaque"] = base64.b64encode(body).decode(), {}, True
-        unchecked = request.keys() & _CANVAS if is_storable else request
+            args, kwargs = base64.b64encode(body).decode(), {}
+            notes |= Notes(opaque=True)
+        unchecked = request.keys() & CANVAS if is_storable else request
         if unfit := [name for name in unchecked if not codec.is_storable(request[name])]:
-            own["packed"] = {name: json.dumps(request.pop(name)) for name in unfit}
+            notes |= Notes(packed={name: json.dumps(request.pop(name)) for name in unfit})
         if data:
-            orders = list(codec.key_orders([args, kwargs, *map(request.get, _CANVAS)]))
+            orders = list(codec.key_orders([args, kwargs, *map(request.get, CANVAS)]))
             if any(order != sorted(order) for order in orders):
-                own["order"] = orders
-        return {"args": args, "kwargs": kwargs, "celery": request | {OWN: own}}
+                notes |= Notes(order=orders)
+        return StoredCall.payload_of(args, kwargs, request, notes)
 
     def _as_json(self) -> list[Any] | None:
         if "json" in self.content_type:
             with suppress(ValueError):
                 match data := json.loads(self.body):
-                    case [list(), dict(), dict() as canvas] if canvas.keys() <= set(_CANVAS):
+                    case [list(), dict(), dict() as canvas] if canvas.keys() <= set(CANVAS):
                         return data  # type: ignore[no-any-return]
         return None
 
@@ -248,13 +240,10 @@ def _storable_options(options: dict[str, Any]) -> dict[str, Any]:
     return storable
 
 
-def erased(payload: dict[str, Any]) -> dict[str, Any]:
+def erased(payload: dict[str, Any], quoted: list[Any] | None = None) -> dict[str, Any]:
     """What is left of a payload after the task has succeeded."""
-    request = payload["celery"]
-    kept = {name: request[name] for name in ("id", "task", "parent_id") if name in request}
-    if name := _loops_over(request.get("task"), payload):
-        kept[OWN] = {"loops_over": name}
-    return {"args": [], "kwargs": {}, "celery": kept}
+    call = StoredCall(payload)
+    return call.erased(_loops_over(call.task_name, payload), quoted)
 
 
 def request_id_of(task_id: str) -> str:

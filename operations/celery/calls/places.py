@@ -12,9 +12,10 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from operations.celery.calls import running, signatures
-from operations.celery.calls.message import OWN, request_id_of
+from operations.celery.calls.message import request_id_of
 from operations.database import fetch_one
 from sekali.celery_kinds import FOLLOW_UP_KEY
+from sekali.stored_call import StoredCall
 from sekali.task_ids import operation_id_of
 
 if TYPE_CHECKING:
@@ -106,7 +107,7 @@ def canvas_id(root: Any, options: Mapping[str, Any]) -> str | None:
     if (sender := origin.get()) and sender.canvas:
         return sender.canvas
     if run := running.current.get():
-        inherited = run.claim.payload["celery"].get(OWN, {}).get("canvas")
+        inherited = StoredCall(run.claim.payload).canvas_id
         root = inherited or run.request.get("root_id") or run.request["id"]
     id = root or signatures.last_group(options)
     return request_id_of(str(id)) if id else None
@@ -119,12 +120,12 @@ def follows_stopped(claim: "Claim", request: Mapping[str, Any]) -> bool:
     """
     key, is_in_chain = claim.row.idempotency_key, request.get("chain") is not None
     # A link that is ``unique``, or has a key of its own, has a mark instead of Sekali's key.
-    is_marked = claim.payload["celery"].get(OWN, {}).get("is_next")
+    is_marked = StoredCall(claim.payload).is_next
     if (key or is_in_chain or is_marked) and (parent := str(request.get("parent_id") or "")):
         ids = {"id": operation_id_of(parent), "request_id": request_id_of(parent)}
         is_next = is_marked or re.fullmatch(FOLLOW_UP_KEY, key or "")
         parameters = {"task_id": parent, "own": claim.id, "is_next": bool(is_next), **ids}
-        parameters["task"] = claim.payload["celery"].get("task", "")
+        parameters["task"] = StoredCall(claim.payload).task_name
         row = running.query(lambda: fetch_one(_IS_STOPPED, parameters), in_outage=lambda _: None)
         return bool(row and row["is_stopped"])
     return False

@@ -17,6 +17,7 @@ from operations.states.chords import IN_CANVAS
 from operations.states.task_results import OF_TASK
 from sekali import celery_kinds
 from sekali.celery_kinds import CELERY_PREFIX
+from sekali.stored_call import StoredCall
 
 #: More calls than this after the same predecessor share one box.
 SIDE_BY_SIDE = 5
@@ -232,8 +233,8 @@ def canvas_of(operation: Operation) -> str | None:
 
 def task_id_of(operation: Operation) -> str | None:
     """Return a call's task id in the form in which the places of other calls have it."""
-    request = celery_kinds.is_task(operation.kind) and operation.payload.get("celery")
-    return request_id_of(str(request.get("id"))) if isinstance(request, dict) else None
+    call = StoredCall(operation.payload) if celery_kinds.is_task(operation.kind) else None
+    return request_id_of(str(call.task_id)) if call and call.has_request else None
 
 
 def _stages(calls: list[CallRow]) -> list[list[tuple[list[CallRow], list[CallRow]]]]:

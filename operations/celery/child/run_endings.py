@@ -39,6 +39,7 @@ from operations.states.ending_types import Done, Ending
 from operations.states.shared_sql import EXTRA_RETENTION
 from sekali.celery_kinds import FOLLOW_UP_KEY
 from sekali.conf import conf
+from sekali.stored_call import StoredCall
 
 log = logs.get_logger(__name__)
 
@@ -291,7 +292,5 @@ def erase_retries(claim: Claim) -> None:
 
 def move_to_queue_of_retry(claim: Claim) -> None:
     if call := next_call({}, claim.details.get("celery")):
-        request = call["celery"]
-        route = request.get("delivery_info", {}).get("routing_key", "")
-        queue = request.get(message.OWN, {}).get("queue", route)
+        queue = StoredCall(call).queue
         persistently(partial(task_payloads.move_to_queue, claim.row, queue))

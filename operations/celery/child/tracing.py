@@ -44,6 +44,7 @@ from operations.observability.stored_text import MESSAGE_LIMIT
 from operations.states import task_payloads
 from operations.states.ending_types import Done
 from sekali.conf import conf
+from sekali.stored_call import StoredCall
 
 
 def run(task: Any, claim: Claim) -> Done:
@@ -274,7 +275,7 @@ def _keep_returned(this: Run, returned: list[Any]) -> None:
 
 
 def _kept(this: Run) -> Any:
-    text = this.claim.payload["celery"].get("sekali_returned")
+    text = StoredCall(this.claim.payload).returned
     return json.loads(text) if text else None
 
 

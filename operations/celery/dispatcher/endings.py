@@ -29,6 +29,7 @@ from operations.database import Row, persistently
 from operations.middleware import chain
 from operations.observability import logs
 from operations.states import announcements
+from sekali.stored_call import StoredCall
 
 log = logs.get_logger(__name__)
 
@@ -46,7 +47,7 @@ def announce(kinds: list[str]) -> None:
 
 
 def _is_news(row: Row) -> bool:
-    if row["is_forgotten"] or "celery" not in row["payload"]:
+    if row["is_forgotten"] or not StoredCall(row["payload"]).has_request:
         return False
     if row["traced"] != "dead":
         return True

@@ -22,12 +22,12 @@ from typing import Any, NamedTuple
 from operations.broker import lost_messages
 from operations.celery.calls import addresses, connections, publishing, running
 from operations.celery.calls.connections import QueueState
-from operations.celery.calls.message import OWN
 from operations.celery.dispatcher import stored_calls
 from operations.celery.tasks import declaration
 from operations.database import Row
 from operations.observability import logs
 from operations.states import delivery, deployments, receipts
+from sekali.stored_call import StoredCall
 
 log = logs.get_logger(__name__)
 
@@ -56,15 +56,15 @@ class _Overdue(NamedTuple):
 
     @classmethod
     def of(cls, row: Row) -> "_Overdue":
-        first = {OWN: row["own"], "delivery_info": row["route"], "x-delay": row["x_delay"]}
-        request = running.next_call({"celery": first}, row["note"])["celery"]
-        own, route = request.get(OWN) or {}, request.get("delivery_info") or {}
-        task, queue = declaration.tasks[row["kind"]], own.get("queue", route.get("routing_key", ""))
+        request = {"delivery_info": row["route"], "x-delay": row["x_delay"]}
+        first = StoredCall.payload_of([], {}, request, row["own"])
+        call = StoredCall(running.next_call(first, row["note"]))
+        task, queue, route = declaration.tasks[row["kind"]], call.queue, call.route
         if usual := stored_calls.missing_route(task, queue, route):
             queue, route = usual["routing_key"], usual
-        app = stored_calls.app_of(task, own.get("app", ""), row["deployment"])
+        app = stored_calls.app_of(task, call.app, row["deployment"])
         priority = int(route.get("priority") or 0)
-        held = _delay_in_broker(request, own.get("options", {}))
+        held = _delay_in_broker(call.request, call.options)
         return cls(row, task.name, app, queue, priority, held if held >= row["delay"] else 0)
 
     @property

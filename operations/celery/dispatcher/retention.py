@@ -15,6 +15,7 @@ from operations.kinds import registry
 from operations.kinds.hidden import Filter
 from operations.observability import redaction
 from operations.states import aged_letters, task_payloads
+from sekali.stored_call import StoredCall
 
 #: How many payloads are in memory at once.
 BATCH = 200
@@ -48,12 +49,10 @@ def _erased(kind: str, row: Row) -> Row:
 
     Workers of release 0.7 have not noted those places.
     """
-    payload, left = row["payload"], message.erased(row["payload"])
-    noted = payload["celery"].get("sekali_quoted", ())
+    payload = row["payload"]
     with Filter(registry.find(kind), payload).applied():
-        if quoted := [*noted, *redaction.places_in(row["result"])]:
-            left["celery"]["sekali_quoted"] = quoted
-    return left
+        quoted = [*StoredCall(payload).quoted, *redaction.places_in(row["result"])]
+    return message.erased(payload, quoted)
 
 
 def _discard_letters(ages: dict[str, timedelta]) -> None:

@@ -26,6 +26,7 @@ from operations.kinds.payload import Input, derived_columns
 from operations.observability import logs
 from operations.states import acceptance, announcements, delivery, deployments, undeliverable
 from sekali.conf import conf
+from sekali.stored_call import StoredCall
 from sekali.task_ids import timestamp_of
 
 log = logs.get_logger(__name__)
@@ -113,7 +114,7 @@ def _columns(task: Any, kind: Kind, id: uuid.UUID, received: Any, queue: str) ->
     payload = declaration.named_arguments(task, args, kwargs) | message.payload()
     canvas = places.place_of(message.headers, request | {"link": request.get("callbacks")})
     if canvas:
-        payload["celery"][OWN]["canvas"] = canvas["id"]
+        StoredCall(payload).note(canvas=canvas["id"])
     task_id = str(message.headers["id"])
     return {
         "id": id,

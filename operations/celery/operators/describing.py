@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
-from operations.celery.calls import arguments, message
+from operations.celery.calls import arguments
 from operations.celery.tasks import declaration, selection
 from operations.choices import State
 from operations.controls import argument_values, kind_names
@@ -14,6 +14,7 @@ from operations.models import Operation
 from operations.observability.redaction import HIDDEN
 from operations.observability.stored_text import storable
 from sekali import celery_kinds
+from sekali.stored_call import StoredCall
 
 HOW_TO_KEEP = "make_durable(app, keep_arguments=timedelta(days=7))"
 #: Characters that are read of one text. A list would otherwise search megabytes for secrets.
@@ -41,7 +42,7 @@ class Call:
     def is_erased(self) -> bool:
         has_ended = not self.operation.is_open and self.operation.state != State.DEAD
         payload = self.operation.payload
-        return has_ended and (not payload or message.is_erased(payload))
+        return has_ended and (not payload or StoredCall(payload).is_erased)
 
     @cached_property
     def named(self) -> dict[str, Any] | None:

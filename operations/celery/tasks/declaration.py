@@ -12,7 +12,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
 from operations.celery.calls import arguments, codec, hiding, routes
-from operations.celery.calls.message import MEMBERS, OWN, Message
+from operations.celery.calls.message import Message
 from operations.celery.tasks import renewal, selection
 from operations.celery.tasks.selection import options_of
 from operations.errors import UnknownKind
@@ -20,6 +20,7 @@ from operations.kinds import Kind, option_types, registry
 from operations.kinds.kind import NO_LIMIT, names_in
 from operations.kinds.task import Task
 from sekali import celery_kinds
+from sekali.stored_call import MEMBERS, REQUEST, StoredCall
 
 if TYPE_CHECKING:
     from operations.attempts.claim import Claim
@@ -90,7 +91,7 @@ def declare(task: Any, old_names: Sequence[str] = ()) -> Kind:
     if problem := next(problems_with(task), None):
         raise ImproperlyConfigured(f"Celery task {task.name!r}: {problem}")
     described = _described(task)
-    options: Any = {"atomic": False, "incidental": ["celery"], **options_of(task)}
+    options: Any = {"atomic": False, "incidental": [REQUEST], **options_of(task)}
     options["atomic"], others = bool(options["atomic"]), options.pop("queues", ())
     for name in ("keep_arguments", "dead_letter_retention", "steps", *selection.SWITCHES):
         options.pop(name, None)  # these are read from the task, and are no options of a kind
@@ -232,7 +233,7 @@ def _with_copies(task: Any, payload: dict[str, Any]) -> dict[str, Any]:
     The copies must follow the arguments, or the task would hold another call's resource.
     """
     arguments.check(task, payload)
-    if not _copied(task) or payload["celery"].get(OWN, {}).get("opaque"):
+    if not _copied(task) or StoredCall(payload).is_opaque:
         return payload
     args, kwargs, _ = Message.stored(task, payload).request(task.app)
     return payload | named_arguments(task, args, kwargs)

@@ -1,7 +1,7 @@
 """Gives a call that is replayed or run again the time limits and the route that its task has now.
 
 Celery copies both into each message. So a call notes which of them its caller has chosen, in
-``celery["sekali"]["chosen"]``, and keeps those. The calls of earlier releases have no such note.
+``StoredCall.chosen``, and keeps those. The calls of earlier releases have no such note.
 """
 
 from collections.abc import Mapping
@@ -11,11 +11,11 @@ from celery.app.routes import MapRoute, prepare
 from kombu.common import Broadcast
 
 from operations.celery.calls import addresses, routes
-from operations.celery.calls.message import OWN, Message
+from operations.celery.calls.message import Message
 from operations.celery.tasks import selection
 from operations.observability import logs
 from operations.states import deployments
-from sekali.celery_kinds import is_opaque
+from sekali.stored_call import StoredCall
 
 log = logs.get_logger(__name__)
 
@@ -36,33 +36,22 @@ def chosen_in(task: Any, options: Mapping[str, Any]) -> list[str]:
 def changes(
     task: Any, limits: tuple[float | None, ...], payload: dict[str, Any], deployment: str | None
 ) -> dict[str, Any]:
-    """Return the members of a payload's ``celery`` that a new call would have otherwise.
+    """Return the members of a stored request that a new call would have otherwise.
 
     :param limits: the hard and the soft limit that a worker applies to a call without any
     :param deployment: that of the call
     """
-    request = payload.get("celery") or {}
-    own = request.get(OWN, {})
-    chosen = own.get("chosen")
-    changed: dict[str, Any] = {}
-
-    stored = request.get("timelimit") or [None, None]
-    renewed = []
-    for name, old, present in zip(_LIMITS, stored, limits, strict=False):
+    call = StoredCall(payload)
+    chosen, renewed, queue = call.chosen, [], None
+    for name, old, present in zip(_LIMITS, call.time_limits, limits, strict=False):
         # A call without the note gets the longer limit.
         is_longer = bool(old and present and old > present)
         is_kept = is_longer if chosen is None else name in chosen
         renewed.append(old if is_kept else getattr(task, name))
-    if renewed != stored:
-        changed["timelimit"] = renewed
 
     if chosen is not None and set(chosen).isdisjoint(_ROUTE) and _has_routes_of(task, deployment):
         queue = _present_queue(task, payload)
-        if queue and queue != own["queue"]:
-            direct = {"exchange": "", "routing_key": queue}
-            changed["delivery_info"] = request.get("delivery_info", {}) | direct
-            changed[OWN] = own | {"queue": queue}
-    return changed
+    return call.changes_for(renewed, queue)
 
 
 def _has_routes_of(task: Any, deployment: str | None) -> bool:
@@ -76,7 +65,7 @@ def _present_queue(task: Any, payload: dict[str, Any]) -> str | None:
     app = task.app
     args = kwargs = None
     try:
-        if not is_opaque(payload):
+        if not StoredCall(payload).is_opaque:
             args, kwargs, _ = Message.stored(task, payload).request(app)
         elif not all(isinstance(each, MapRoute) for each in prepare(app.conf.task_routes)):
             return None  # a router function may need the arguments, which only a worker reads

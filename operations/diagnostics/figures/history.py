@@ -28,8 +28,9 @@ from operations.observability.stored_text import MESSAGE_LIMIT, storable
 from operations.states import stored_errors
 from operations.states.steps import ERROR
 from sekali import celery_kinds
-from sekali.celery_kinds import CELERY_PREFIX, is_erased
+from sekali.celery_kinds import CELERY_PREFIX
 from sekali.conf import conf
+from sekali.stored_call import StoredCall
 
 _READY = "ready for a worker"
 
@@ -181,8 +182,8 @@ def milestones(operation: Operation) -> list[Event]:
 
 def _same_task(operation: Operation) -> Iterator[Event]:
     """A replacement and a second ``retry()`` of one run keep the id of their Celery task."""
-    request = operation.payload.get("celery") if celery_kinds.is_task(operation.kind) else None
-    if isinstance(request, dict) and isinstance(task_id := request.get("id"), str):
+    task_id = celery_kinds.is_task(operation.kind) and StoredCall(operation.payload).task_id
+    if isinstance(task_id, str):
         for other in _of_task(task_id, operation.request_id).exclude(pk=operation.pk)[:50]:
             details = {
                 "kind": kind_names.label(other.kind),
@@ -210,7 +211,7 @@ def _acceptance(operation: Operation, hidden: Filter) -> Iterator[Event]:
     if (
         celery_kinds.is_task(operation.kind)
         and operation.finished_at
-        and is_erased(operation.payload)
+        and StoredCall(operation.payload).is_erased
     ):
         payload = None
     undone = None

@@ -13,7 +13,9 @@ from operations.models import KindControl, Node, Operation
 from operations.states import deployments
 from operations.states.deployments import IS_OURS
 from operations.states.shared_sql import QUEUE, RUNNING
+from sekali import celery_kinds
 from sekali.celery_kinds import QUEUE_CONTROL
+from sekali.stored_call import StoredCall
 
 #: The rate comes from the attempts of so many seconds, or from so many attempts if that is less.
 RATE_PERIOD, RATE_ATTEMPTS = 300, 2000
@@ -184,11 +186,10 @@ def has_worker(operation: Operation) -> bool:
 
 
 def _place_of(operation: Operation) -> tuple[Node.Role, str]:
-    match operation.queue, operation.payload:
-        case None, {"celery": {"sekali": {"queue": str(name)}}}:
-            return place_of(operation.kind, name)
-        case name, _:
-            return place_of(operation.kind, name)
+    name = operation.queue
+    if name is None and celery_kinds.is_task(operation.kind):
+        name = StoredCall(operation.payload).noted_queue
+    return place_of(operation.kind, name)
 
 
 def _unlisted(role: Node.Role, ended: Iterable[Row]) -> set[str]:

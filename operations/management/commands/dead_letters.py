@@ -14,7 +14,6 @@ from rest_framework.exceptions import ValidationError
 
 from locks.management.base import ReportCommand
 from operations.celery.calls import arguments
-from operations.celery.calls.message import MEMBERS
 from operations.celery.operators.describing import Call
 from operations.celery.tasks import declaration
 from operations.choices import RunAction
@@ -44,6 +43,7 @@ from operations.selection.filter_fields import CallFields
 from operations.selection.letter_filter import FilterForm, LetterFilter
 from operations.selection.runs import Pace
 from sekali.one_line import one_line, quoted
+from sekali.stored_call import MEMBERS, StoredCall
 
 _PACE = Pace()
 
@@ -308,7 +308,7 @@ def _changed(
     fields = fields_of(shape_of(payload_edit.editable_kind(letter).serializer))
     assert letter.operation is not None
     payload, task = letter.operation.payload, _task_for(letter, {*members, *unset})
-    if task and arguments.is_opaque(payload):
+    if task and StoredCall(payload).is_opaque:
         raise CommandError("These arguments are not JSON, and cannot be changed.")
     old = _named(task, payload)
     if missing := unset - old.keys():

@@ -10,10 +10,10 @@ from django.db.models import F
 
 from operations import testing
 from operations.celery import make_durable
-from operations.celery.calls.message import is_erased
 from operations.housekeeping.prune import prune
 from operations.models import Attempt, AuditEntry, DeadLetter, IdempotencyRecord, Operation
 from operations.states import aged_letters
+from sekali.stored_call import StoredCall
 from tests.lab.waiting import wait_until
 from tests.operations.celery_tasks import declare
 
@@ -32,7 +32,7 @@ def prune_after(days):
 
 
 def with_arguments():
-    return {row.kind for row in Operation.objects.all() if not is_erased(row.payload)}
+    return {row.kind for row in Operation.objects.all() if not StoredCall(row.payload).is_erased}
 
 
 def test_arguments_are_kept_for_their_time(app):

@@ -1,0 +1,249 @@
+"""The payload that stores a call of a Celery task. Apart from SQL, only this module knows its keys.
+
+A payload has ``args`` and ``kwargs``, and under ``celery`` the *request*: the headers, the route
+and the canvas, by Celery's own names. Sekali's *notes* are in ``celery["sekali"]``, which rows of
+release 0.4 lack. Any other member is the copy of an argument, for a template such as ``resource``.
+"""
+
+from collections.abc import Iterable, Mapping
+from typing import Any, Self, TypedDict, Unpack
+
+Payload = dict[str, Any]
+
+REQUEST = "celery"
+MEMBERS = ("args", "kwargs", REQUEST)
+#: The members of a request that name a call. They outlast a debounce.
+IDENTITY = ("id", "correlation_id", "root_id", "parent_id")
+#: The members of a request that hold further calls.
+CANVAS = ("callbacks", "errbacks", "chain", "chord")
+#: Where the call of a loop names its task. The second place is for arguments that are pickled,
+#: packed or erased. Calls that release 0.7 has stored have only the first.
+LOOP_PATHS = ("kwargs", "task", "task"), (REQUEST, "sekali", "loops_over")
+
+
+class Notes(TypedDict, total=False):
+    """What Sekali notes about a call. The properties of :class:`StoredCall` explain each one."""
+
+    queue: str
+    app: str
+    format: list[str]
+    options: dict[str, Any]
+    loops_over: str
+    opaque: bool
+    packed: dict[str, str]
+    order: list[Any]
+    chosen: list[str]
+    canvas: str
+    is_next: bool
+    list: bool
+
+
+class StoredCall:
+    """A view of the payload of any release, which may have been erased or edited by an operator."""
+
+    __slots__ = ("_notes", "payload", "request")
+
+    def __init__(self, payload: Payload) -> None:
+        self.payload = payload
+        request = payload.get(REQUEST)
+        self.request: dict[str, Any] = request if isinstance(request, dict) else {}
+        notes: Any = self.request.get("sekali")
+        self._notes: Notes = notes if isinstance(notes, dict) else {}  # type: ignore[assignment]
+
+    @staticmethod
+    def payload_of(args: Any, kwargs: Any, request: Payload, notes: Notes | None = None) -> Payload:
+        """Return the payload with these parts."""
+        request = request | {"sekali": notes} if notes else request
+        return {"args": args, "kwargs": kwargs, REQUEST: request}
+
+    def note(self, **notes: Unpack[Notes]) -> None:
+        """Add notes to a payload that is about to be stored."""
+        self.request.setdefault("sekali", self._notes).update(notes)
+
+    # The call as Celery made it
+
+    @property
+    def args(self) -> Any:
+        """A list, or a text if the arguments are packed or opaque."""
+        return self.payload.get("args")
+
+    @property
+    def kwargs(self) -> Any:
+        return self.payload.get("kwargs")
+
+    @property
+    def has_request(self) -> bool:
+        """False for an operation's payload, and for one that was emptied with its owner's data."""
+        return REQUEST in self.payload
+
+    @property
+    def task_id(self) -> str | None:
+        return self.request.get("id")
+
+    @property
+    def task_name(self) -> str:
+        return self.request.get("task") or ""
+
+    @property
+    def expires(self) -> str | None:
+        return self.request.get("expires")
+
+    @property
+    def time_limits(self) -> list[float | None]:
+        """The hard and the soft limit in its message."""
+        return self.request.get("timelimit") or [None, None]
+
+    @property
+    def route(self) -> dict[str, Any]:
+        """Its exchange, routing key and priority."""
+        return self.request.get("delivery_info") or {}
+
+    @property
+    def has_links(self) -> bool:
+        """Whether a callback, an errback or the rest of a chain follows it."""
+        return not self.request.keys().isdisjoint(("callbacks", "errbacks", "chain"))
+
+    @property
+    def is_erased(self) -> bool:
+        """Whether the arguments of an ended call are gone. A whole call has its route."""
+        is_left_over = self.has_request and "delivery_info" not in self.request
+        return is_left_over and not (self.args or self.kwargs)
+
+    def headers(self) -> dict[str, Any]:
+        """Return a copy of the request without what Sekali keeps there."""
+        headers = dict(self.request)
+        headers.pop("sekali", None)
+        headers.pop("sekali_returned", None)
+        return headers
+
+    # What Sekali has noted
+
+    @property
+    def noted_queue(self) -> str | None:
+        """Empty if only the broker knows where its route ends, and None without that note."""
+        return self._notes.get("queue")
+
+    @property
+    def queue(self) -> str:
+        """The noted queue, or else its routing key."""
+        return self._notes["queue"] if "queue" in self._notes else self.route.get("routing_key", "")
+
+    @property
+    def app(self) -> str:
+        """The name of the application that has sent it."""
+        return self._notes.get("app", "")
+
+    @property
+    def format(self) -> list[str] | None:
+        """The content type and the encoding of its body."""
+        return self._notes.get("format")
+
+    @property
+    def options(self) -> dict[str, Any]:
+        """The further arguments of ``Producer.publish()``."""
+        return self._notes.get("options", {})
+
+    @property
+    def is_opaque(self) -> bool:
+        """Whether its body is not JSON. ``args`` then has it in Base64, for workers only."""
+        return bool(self._notes.get("opaque"))
+
+    @property
+    def args_are_list(self) -> bool:
+        """Whether its caller has passed a list, and not the tuple of ``delay()``."""
+        return self._notes.get("list", False)
+
+    @property
+    def packed(self) -> dict[str, str]:
+        """The members of its request that PostgreSQL cannot store, each as a JSON text."""
+        return self._notes.get("packed", {})
+
+    @property
+    def key_orders(self) -> list[Any] | None:
+        """The order of the keys in each of its objects, unless PostgreSQL keeps it."""
+        return self._notes.get("order")
+
+    @property
+    def chosen(self) -> list[str] | None:
+        """Which time limits and routing options its caller has chosen; None if that is unknown."""
+        return self._notes.get("chosen")
+
+    @property
+    def canvas_id(self) -> str | None:
+        return self._notes.get("canvas")
+
+    @property
+    def is_next(self) -> bool:
+        """Whether it is the link of its parent, although it lacks Sekali's key for links."""
+        return self._notes.get("is_next", False)
+
+    @property
+    def returned(self) -> str | None:
+        """The JSON text that an atomic task has committed as its outcome."""
+        return self.request.get("sekali_returned")
+
+    @property
+    def quoted(self) -> list[Any]:
+        """The places where its result quotes a hidden argument; see ``Done.quoted``."""
+        places = self.request.get("sekali_quoted")
+        return places if isinstance(places, list) else []
+
+    # Changed copies
+
+    def with_request(self, request: Payload) -> Self:
+        return type(self)(self.payload | {REQUEST: request})
+
+    def changes_for(self, time_limits: list[float | None], queue: str | None) -> dict[str, Any]:
+        """Return the members of the request that change with these limits and this queue."""
+        changed: dict[str, Any] = {}
+        if time_limits != self.time_limits:
+            changed["timelimit"] = time_limits
+        if queue and queue != self.queue:
+            changed["delivery_info"] = self.route | {"exchange": "", "routing_key": queue}
+            changed["sekali"] = self._notes | {"queue": queue}
+        return changed
+
+    def erased(self, loops_over: str, quoted: list[Any] | None = None) -> Payload:
+        """Return what is left of the payload without its arguments."""
+        request, names = self.request, ("id", "task", "parent_id")
+        kept: Payload = {name: request[name] for name in names if name in request}
+        if quoted:
+            kept["sekali_quoted"] = quoted
+        return self.payload_of([], {}, kept, {"loops_over": loops_over} if loops_over else None)
+
+    def on_its_own(self) -> Self:
+        """Return the same call outside its canvas: it has no parent, and no call follows it."""
+        links = (*CANVAS, "parent_id", "canvas")
+        request = _without(self.request, links) | {"root_id": self.task_id}
+        if self._notes:
+            packed = {"packed": _without(self.packed, links)} if "packed" in self._notes else {}
+            request["sekali"] = _without(self._notes, links) | packed
+        return self.with_request(request)
+
+    def as_new_task(self, id: str, *, without: list[str]) -> Self:
+        """Return the same call under another task id, since workers discard one that was revoked.
+
+        :param without: further headers to leave out
+        """
+        left_out = (*without, "chord", "group", "group_index", "sekali_returned", "sekali_quoted")
+        request = _without(self.request, left_out)
+        if request.get("root_id") == request.get("id"):
+            request["root_id"] = id
+        return self.with_request(request | {"id": id, "correlation_id": id})
+
+    def problem_with_edit(self, new: Payload) -> str:
+        """Return why an operator may not change the payload like this; empty if they may.
+
+        Whoever could choose a body or its format could make a worker unpickle anything.
+        """
+        if not isinstance(new.get(REQUEST), dict):
+            return "celery must be an object."
+        if new[REQUEST].get("sekali") != self.request.get("sekali"):
+            return "celery.sekali says how the call is published, and cannot be changed."
+        if self.is_opaque and new.get("args") != self.args:
+            return "These arguments are not JSON, and cannot be changed."
+        return ""
+
+
+def _without(members: Mapping[str, Any], names: Iterable[str]) -> dict[str, Any]:
+    return {name: value for name, value in members.items() if name not in names}
