@@ -1,3 +1,5 @@
 """What can be imported before Django has loaded its apps: settings and deprecated names."""
 
 from sekali import deprecated  # noqa: F401  (makes moved modules importable)
+
+__version__ = "0.10.0"

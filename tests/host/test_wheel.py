@@ -11,7 +11,7 @@ from django.conf import global_settings
 from django.core.management import get_commands
 
 from deploy.local import TREE
-from sekali import env
+from sekali import __version__, env
 from sekali.conf import conf
 from tests.host.installation import WHEEL
 
@@ -58,6 +58,11 @@ def test_what_the_wheel_advises_is_part_of_it(nodes: list[ast.AST]) -> None:
     assert "SEKALI_CLAIM_TTL" in settings
     assert settings & env.VARIABLES.keys() - set(texts) - own - set(dir(global_settings)) == set()
     assert [text for text in texts if re.search(r"(-A|--app) config\b", text)] == []
+
+
+def test_the_package_and_the_image_have_the_version_of_the_code() -> None:
+    assert tomllib.loads((TREE / "pyproject.toml").read_text())["project"]["version"] == __version__
+    assert f'newTag: "{__version__}"' in (TREE / "deploy/kubernetes/kustomization.yaml").read_text()
 
 
 def _imported(nodes: list[ast.AST]) -> Iterator[str]:
