@@ -110,6 +110,7 @@ lock: | $(BIN)/uv ## pin the dependencies of pyproject.toml; UPGRADE=1 takes the
 	$(COMPILE) -o $(LOCKS)/local.txt -c $(LOCKS)/base.txt --group local
 	$(COMPILE) -o $(LOCKS)/dev.txt -c $(LOCKS)/base.txt -c $(LOCKS)/local.txt --group dev
 	$(COMPILE) -o $(LOCKS)/docs.txt -c $(LOCKS)/base.txt -c $(LOCKS)/dev.txt --group docs
+	$(COMPILE) -o $(LOCKS)/stubs.txt --no-deps --group stubs
 	$(COMPILE) -o $(LOCKS)/bench.txt -c $(LOCKS)/base.txt --group bench
 
 clean: ## remove the environment, all local data and the caches

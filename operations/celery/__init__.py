@@ -32,8 +32,9 @@ with celery_hooks.explaining(celery_hooks.CELERY_WORKER):
     from operations.celery import checks
     from operations.celery.application import make_durable
     from operations.celery.caller.durable_task import DurableTask
+    from operations.celery.tasks.options import task_options
 
 checks.register()
 duties.add("operations.celery.dispatcher.dispatching.step")
 
-__all__ = ["DurableTask", "make_durable"]
+__all__ = ["DurableTask", "make_durable", "task_options"]

@@ -4,8 +4,10 @@ import inspect
 import re
 from importlib import import_module
 from pathlib import Path
+from typing import get_args, get_type_hints
 
 from deploy.local import TREE
+from operations.celery import task_options
 from operations.celery.tasks.declaration import OPTIONS
 
 
@@ -32,6 +34,12 @@ def test_the_table_lists_exactly_the_features_that_are_tested_for_both():
 
 def test_each_option_of_a_task_has_a_row():
     assert OPTIONS - set(re.findall(r"`(\w+)`", " ".join(rows()))) == set()
+
+
+def test_the_keywords_of_task_options_are_the_options_of_a_task():
+    (keywords,) = get_args(get_type_hints(task_options)["options"])
+    assert get_type_hints(keywords).keys() == OPTIONS
+    assert task_options(atomic=True, rate="5/s") == {"sekali": {"atomic": True, "rate": "5/s"}}
 
 
 def test_each_test_names_its_feature():

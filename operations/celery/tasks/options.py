@@ -1,0 +1,51 @@
+"""The options of a task's ``sekali=``, with their types."""
+
+from collections.abc import Sequence
+from datetime import timedelta
+from typing import Any, Literal, TypedDict, Unpack
+
+from locks.cache.invalidation_target import Target
+
+
+class TaskOptions(TypedDict, total=False):
+    """For retries, time limits and schedules, Celery's own options apply."""
+
+    atomic: bool
+    steps: bool
+    rerun_lost: bool
+    transactional: bool
+    resource: str
+    concurrency: int
+    order: Literal["any", "fifo"]
+    on_dead: Literal["continue", "block"]
+    unique: str
+    debounce: timedelta | None
+    max_delay: timedelta | None
+    expires: timedelta | None
+    rate: str
+    rate_key: str
+    dependencies: Sequence[str]
+    invalidates: Target | Sequence[Target]
+    personal: Sequence[str]
+    keep_arguments: bool | timedelta
+    retention: timedelta | None
+    key_retention: timedelta | None
+    dead_letter_retention: timedelta | None
+    critical: bool
+    cancellable: bool
+    queues: Sequence[str]
+
+
+def task_options(**options: Unpack[TaskOptions]) -> dict[str, Any]:
+    """Return ``{"sekali": options}``, to be unpacked into ``@shared_task()``.
+
+    With the stubs of celery-types, a type checker rejects the keyword ``sekali=``. It accepts this
+    form, and checks the name and the type of each option::
+
+        @shared_task(max_retries=5, **task_options(resource="order:{order_id}"))
+        def ship(order_id: int) -> None: ...
+
+    With ``@app.task()``, write ``sekali=``. Its stubs accept that, but lose the task's type if a
+    dictionary is unpacked.
+    """
+    return {"sekali": options}

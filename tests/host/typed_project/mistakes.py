@@ -1,0 +1,13 @@
+"""Planted errors. A comment names the rule by which pyright must report its line."""
+
+from jobs import add_points, count_stock
+
+from operations.celery import task_options
+
+task_options(dependences=["supplier"])  # reportCallIssue
+task_options(order="lifo")  # reportArgumentType
+task_options(debounce=5)  # reportArgumentType
+
+count_stock.delay(7)  # reportArgumentType
+count_stock.delay()  # reportCallIssue
+add_points.enqueue(7, points="many")  # reportArgumentType
