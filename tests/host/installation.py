@@ -16,6 +16,7 @@ from deploy.local.servers.conda_forge import ensure_installed
 from tests.lab import timeouts
 from tests.lab.process import Process
 from tests.lab.processes import answers
+from tests.lab.waiting import PATIENCE
 
 #: The packages in the wheel.
 WHEEL = ("sekali", "operations", "locks")
@@ -139,8 +140,17 @@ class Project:
         with (self.path / name).open("a") as file:
             file.write(f"{text}\n")
 
-    def run(self, *arguments):
-        return run(self.python, *arguments, cwd=self.path, env=self.env)
+    def attempt(self, *arguments, **env):
+        """Run Python to its end, and return the completed process. ``env`` applies to it alone."""
+        argv = [str(self.python), "-u", *map(str, arguments)]
+        command = Command(name="python", argv=argv, env=self.env | env, cwd=self.path)
+        return self.lab.launcher.run(command, 5 * PATIENCE)
+
+    def run(self, *arguments, **env):
+        """Like ``attempt()``, but the program must succeed. Return its output."""
+        done = self.attempt(*arguments, **env)
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout
 
     def manage(self, *arguments):
         return self.run("manage.py", *arguments)

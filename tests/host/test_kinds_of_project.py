@@ -1,7 +1,6 @@
 """Projects with other databases, routers and names than the example's. None needs the wheel."""
 
 import shutil
-import subprocess
 import sys
 from pathlib import Path
 
@@ -46,15 +45,7 @@ def host(lab, postgres, broker, tmp_path):
 
 
 def outcome(host, *arguments):
-    done = subprocess.run(
-        [host.python, "manage.py", *arguments],
-        capture_output=True,
-        text=True,
-        check=False,
-        cwd=host.path,
-        env=host.env,
-        timeout=120,
-    )
+    done = host.attempt("manage.py", *arguments)
     return done.returncode, done.stdout + done.stderr
 
 

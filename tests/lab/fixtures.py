@@ -86,6 +86,12 @@ def lab() -> Lab:
     return plugin.lab()
 
 
+@pytest.fixture
+def cold_starts(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each program starts a new interpreter, for tests of start-up and of what is imported."""
+    monkeypatch.setattr(lab.launcher, "is_cold", True)
+
+
 @pytest.fixture(scope="session")
 def migrated_template(lab: Lab, django_db_blocker: DjangoDbBlocker) -> str:
     """The name of a migrated database. Clone it, but do not change it."""

@@ -1,12 +1,13 @@
 """Starts Python programs quickly: what all of them import is imported once.
 
-Run as ``python -m tests.lab.fork_server FD``. For each request on that socket it forks, and the
-new process runs the program as ``python -u`` would. Importing takes more processor time than all
-the rest of a start, and tests start hundreds of processes.
+Run as ``python -m tests.lab.fork_server FD [--example]``. For each request on that socket it forks,
+and the new process runs the program as ``python -u`` would. Importing takes more processor time
+than all the rest of a start, and tests start thousands of processes.
 
 The server itself imports only packages that do not read Django's settings, because these depend on
-the environment. For each environment it forks another server, which loads the platform and then
-forks the programs that have exactly this environment.
+the environment. So a project imports Sekali itself, and in its own order. With ``--example``, the
+server forks another one for each environment, which loads the example project and then forks the
+programs that have exactly this environment.
 """
 
 import gc
@@ -23,6 +24,8 @@ import threading
 from collections import OrderedDict
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from pathlib import Path
+from types import ModuleType
 from typing import Any, NamedTuple, NoReturn
 
 import django
@@ -39,7 +42,8 @@ _PACKAGES = (
     "celery.app.log",
     "celery.apps.beat",
     "celery.apps.worker",
-    "celery.backends.base",
+    "celery.backends.redis",
+    "celery.backends.rpc",
     "celery.bin.celery",  # with the commands of others, such as Flower
     "celery.concurrency.prefork",
     "celery.contrib.django.task",
@@ -61,27 +65,30 @@ _PACKAGES = (
     "django.db.migrations.autodetector",
     "django.db.migrations.executor",
     "django.forms.models",
-    "django.test",
     "django.views.debug",
     "django_redis.client",
-    "gunicorn.app.base",
-    "gunicorn.workers.gthread",
-    "httptools",
     "httpx",
     "kombu.transport.pyamqp",
     "kombu.transport.redis",
     "markdown_it",
     "packaging.requirements",
     "prometheus_client",
-    "python_ipware",
     "redis.asyncio",
     "requests",
     "rest_framework.compat",
-    "sentry_sdk.integrations.django",
     "sqlite3",
+    "uuid_utils.compat",
+)
+#: Only the example project has these. Sekali or Django would notice some of them in another one.
+_EXAMPLE_PACKAGES = (
+    "django.test",
+    "gunicorn.app.base",
+    "gunicorn.workers.gthread",
+    "httptools",
+    "python_ipware",
+    "sentry_sdk.integrations.django",
     "stripe._payment_intent",
     "stripe._stripe_client",
-    "uuid_utils.compat",
     "uvloop",
     "whitenoise",
 )
@@ -112,12 +119,14 @@ _MOST_ENVIRONMENTS = 16
 def main() -> NoReturn:
     """Serve until the other end of the socket closes."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
+    is_example = "--example" in sys.argv
     with _loading():
-        for package in _PACKAGES:
+        for package in _PACKAGES + (_EXAMPLE_PACKAGES if is_example else ()):
             _preload(package)
     assert not settings.configured, "one of the packages has read the settings"
     hash_passwords_quickly()
-    _serve(socket.socket(fileno=int(sys.argv[1])), _Environments())
+    del sys.modules["tests.lab"], sys.modules["tests"]  # a project may have its own
+    _serve(socket.socket(fileno=int(sys.argv[1])), _Environments() if is_example else None)
 
 
 def hash_passwords_quickly() -> None:
@@ -283,6 +292,7 @@ def _enter(request: dict[str, Any]) -> None:
     os.environ.clear()
     os.environ.update(request["env"])
     os.chdir(request["cwd"])
+    sys.path[0] = request["cwd"]
 
 
 def _write_to(output: int, errors: int) -> None:
@@ -298,12 +308,17 @@ def _unbuffered(descriptor: int, errors: str) -> io.TextIOWrapper:
 
 
 def _run(arguments: list[str]) -> None:
-    """``["-m", "celery", …]`` or ``["manage.py", …]``"""
-    if arguments[0] == "-m":
+    """``["-m", "celery", …]``, ``["-c", "print()", …]`` or ``["manage.py", …]``"""
+    if arguments[0] == "-c":
+        sys.argv = ["-c", *arguments[2:]]
+        program = sys.modules["__main__"] = ModuleType("__main__")
+        exec(arguments[1], vars(program))  # noqa: S102
+    elif arguments[0] == "-m":
         sys.argv = arguments[1:]
         runpy.run_module(arguments[1], run_name="__main__", alter_sys=True)
     else:
         sys.argv = arguments
+        sys.path[0] = str(Path(arguments[0]).resolve().parent)
         runpy.run_path(arguments[0], run_name="__main__")
 
 

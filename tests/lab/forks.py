@@ -1,15 +1,16 @@
-"""Runs the platform's programs as forks of a process that has imported their packages."""
+"""Runs Python programs as forks of a process that has imported their packages."""
 
 import ctypes
 import json
 import os
+import re
 import signal
 import socket
 import subprocess
 import sys
 import tempfile
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import IO, cast
@@ -21,6 +22,8 @@ from tests.lab.launching.launcher import Launcher
 from tests.lab.waiting import PATIENCE, wait_until
 
 _PR_SET_CHILD_SUBREAPER = 36
+#: The variables that Python, coverage, Celery and kombu read only once, when they are loaded.
+_READ_AT_START = re.compile(r"PYTHON(?!PATH)|LANG|LC_|TZ$|COVERAGE_|C_|KOMBU_|FORKED_BY_")
 
 
 class ForkedProcess:
@@ -56,27 +59,18 @@ class ForkedProcess:
 class ForkServer:
     """The process ``tests.lab.fork_server``, which starts with the first command."""
 
-    def __init__(self) -> None:
+    def __init__(self, *options: str, env: Mapping[str, str] | None = None) -> None:
+        self._options, self._env = options, env
         self._lock = threading.Lock()
         self._requests: socket.socket | None = None
         self._process: subprocess.Popen[bytes] | None = None
-
-    def can_run(self, command: Command) -> bool:
-        """Whether it is a Python program that runs in this repository, on Linux."""
-        return (
-            sys.platform == "linux"
-            and list(command.argv[:2]) == [sys.executable, "-u"]
-            and command.account is None
-            and "LD_PRELOAD" not in command.env  # only a new program loads it
-            and command.cwd == TREE
-        )
 
     def start(self, command: Command, stdout: int, stderr: int, may_start: int) -> ForkedProcess:
         """Start the command. It begins when a byte is in the pipe ``may_start``."""
         # Without the name of the test, so that the processes of all tests share an environment.
         env = {name: text for name, text in command.env.items() if name != "PYTEST_CURRENT_TEST"}
         request = json.dumps(
-            {"arguments": command.argv[2:], "env": env, "cwd": str(command.cwd)}
+            {"arguments": command.argv[2:], "env": env, "cwd": command.cwd}, default=os.fspath
         ).encode()
         assert len(request) <= REQUEST_BYTES
         with self._lock, _adopting():
@@ -108,9 +102,11 @@ class ForkServer:
 
     def _start(self) -> socket.socket:
         here, there = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        program = [sys.executable, "-u", "-m", "tests.lab.fork_server"]
         with there:
             self._process = subprocess.Popen(
-                [sys.executable, "-m", "tests.lab.fork_server", str(there.fileno())],
+                [*program, str(there.fileno()), *self._options],
+                env=self._env,
                 cwd=TREE,
                 stdin=subprocess.DEVNULL,
                 pass_fds=(there.fileno(),),
@@ -124,22 +120,25 @@ class QuickLauncher(Launcher):
 
     def __init__(self, process_file: Path) -> None:
         super().__init__(process_file)
-        self._forks = ForkServer()
+        #: Whether each program starts a new interpreter; see the fixture ``cold_starts``.
+        self.is_cold = False
+        self._example = ForkServer("--example")
+        self._projects: dict[frozenset[tuple[str, str]], ForkServer] = {}
 
     def spawn(
         self, command: Command, output: IO[bytes] | int | None, may_start: int
     ) -> subprocess.Popen[bytes]:
-        if output is None or not self._forks.can_run(command):
+        if output is None or not (server := self._server_for(command)):
             return super().spawn(command, output, may_start)
         descriptor = output if isinstance(output, int) else output.fileno()
-        process = self._forks.start(command, descriptor, descriptor, may_start)
+        process = server.start(command, descriptor, descriptor, may_start)
         # It has the part of Popen that the base and the tests use.
         return cast("subprocess.Popen[bytes]", process)
 
     def run(self, command: Command, timeout: float) -> subprocess.CompletedProcess[str]:
-        """Run a command of the platform to its end, with its output captured."""
-        if self._forks.can_run(command):
-            return self._forks.run(command, timeout)
+        """Run a command to its end, with its output captured."""
+        if server := self._server_for(command):
+            return server.run(command, timeout)
         return subprocess.run(
             command.argv,
             env=command.env,
@@ -152,7 +151,29 @@ class QuickLauncher(Launcher):
 
     def close(self) -> None:
         super().close()
-        self._forks.close()
+        for server in (self._example, *self._projects.values()):
+            server.close()
+
+    def _server_for(self, command: Command) -> ForkServer | None:
+        if self.is_cold or not _can_fork(command):
+            return None
+        if command.cwd == TREE:
+            return self._example
+        env = {name: text for name, text in command.env.items() if _READ_AT_START.match(name)}
+        return self._projects.setdefault(frozenset(env.items()), ForkServer(env=env))
+
+
+def _can_fork(command: Command) -> bool:
+    """Whether it is a program for this Python that needs no new interpreter."""
+    return (
+        sys.platform == "linux"
+        and list(command.argv[:2]) == [sys.executable, "-u"]
+        and (command.argv[2] in ("-c", "-m") or not command.argv[2].startswith("-"))
+        and command.account is None
+        and "LD_PRELOAD" not in command.env  # only a new program loads it
+        # It must patch the standard library before anything else imports that.
+        and not any("gevent" in argument for argument in command.argv)
+    )
 
 
 @contextmanager

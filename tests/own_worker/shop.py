@@ -2,7 +2,6 @@
 
 import json
 import shutil
-import subprocess
 from collections import Counter
 from contextlib import ExitStack
 from pathlib import Path
@@ -10,7 +9,7 @@ from pathlib import Path
 import psycopg
 
 from tests.docs.pages import new_project
-from tests.lab.waiting import PATIENCE, wait_until
+from tests.lab.waiting import wait_until
 from tests.own_worker.project.shop.notes import read_notes
 
 _CALLS = "SELECT kind, state FROM operations_operation WHERE kind LIKE 'celery:%'"
@@ -47,17 +46,7 @@ class Shop(ExitStack):
 
     def python(self, *arguments, **env):
         """Run a program of the project, and return its output."""
-        done = subprocess.run(
-            [self.project.python, *arguments],
-            cwd=self.path,
-            env=self.env | env,
-            capture_output=True,
-            text=True,
-            timeout=2 * PATIENCE,
-            check=False,
-        )
-        assert done.returncode == 0, done.stdout + done.stderr
-        return done.stdout
+        return self.project.run(*arguments, **env)
 
     def evaluate(self, module, expression, **env):
         """The value of an expression among the names of one of the project's modules."""

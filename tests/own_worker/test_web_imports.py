@@ -89,7 +89,7 @@ def beyond(modules, patterns):
 
 
 @pytest.mark.parametrize("admin", [False, True])
-def test_a_web_process_imports_only_what_is_listed(new_shop, admin):
+def test_a_web_process_imports_only_what_is_listed(new_shop, cold_starts, admin):
     _, plain = imported(new_shop, "absent", admin=admin)
     started, called = imported(new_shop, "durable", admin=admin)
     assert beyond(called - plain, FOR_CALLS + FOR_THE_ADMIN * admin) == []
