@@ -50,21 +50,22 @@ test-slow: $(INSTALLED_DEV) ## all other tests of CI; needs `make system-tools`
 	$(BIN)/python $(PYTEST) --suite slow
 
 test-full: $(INSTALLED_DEV) ## the quick and the slow tests
-	$(BIN)/python $(PYTEST) -m "not release"
+	$(BIN)/python $(PYTEST) --suite quick --suite slow
 
 test-celery: $(INSTALLED_DEV) ## Celery's own tests, plain and durable; CELERY_TESTS="-k chord" selects
 	$(BIN)/python -m tests.celery_suite $(CELERY_TESTS)
 
 # One after another, because each of them needs the whole machine.
 test-release: $(INSTALLED_DEV) ## what is too long for CI: matrices, Celery's own tests, chaos, soak
-	$(BIN)/python $(PYTEST) -m release
+	$(BIN)/python $(PYTEST) --suite release
 	$(MAKE) test-celery
 	$(MAKE) chaos
 	$(MAKE) soak
 
-coverage: $(INSTALLED_DEV) ## branch coverage of every process; TESTS=--suite=quick selects
+SUITES ?= quick slow
+coverage: $(INSTALLED_DEV) ## branch coverage of every process; SUITES=quick selects
 	$(BIN)/coverage erase
-	$(BIN)/coverage run $(PYTEST) -m "not release"
+	$(BIN)/coverage run $(PYTEST) $(addprefix --suite ,$(SUITES))
 	$(BIN)/coverage combine --quiet
 	$(BIN)/coverage report
 

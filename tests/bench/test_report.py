@@ -18,6 +18,8 @@ from tests.bench.report import (
     with_earlier,
 )
 
+pytestmark = pytest.mark.slow
+
 
 def figures(unit=RATE, **cases):
     return {name: [{unit: value} for value in values] for name, values in cases.items()}

@@ -4,6 +4,8 @@ import pytest
 
 from tests.celery_suite.verdict import Run, faults
 
+pytestmark = pytest.mark.slow
+
 PLAIN = Run({"a": "passed", "b": "failed"}, runs=100, not_durable={"add": 100})
 
 

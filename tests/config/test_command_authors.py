@@ -13,6 +13,8 @@ from tests.lab.processes import Stack
 from tests.operations.dead_letters.dead import dead_letter
 from tests.operations.dead_letters.runs import start
 
+pytestmark = pytest.mark.slow
+
 #: The image runs as a number that is not in /etc/passwd, without USER and the like.
 _RUN_ALL = """
 import os
@@ -26,7 +28,6 @@ for command in {commands}:
 """
 
 
-@pytest.mark.full
 def test_every_command_finds_an_author(stack: Stack) -> None:
     stack.env["ADMIN_SECOND_FACTOR"] = "1"
     stack.manage("migrate", "--verbosity", "0")

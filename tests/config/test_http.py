@@ -11,6 +11,8 @@ from tests.operations.api.client import SCRIPTED, Client
 from tests.operations.api.expect import count, problem
 from tests.operations.api.test_invalid_input import status_and_type
 
+pytestmark = pytest.mark.slow
+
 EMPTY = b"Content-Length: 0\r\nConnection: close\r\n\r\n"
 HEALTH = ("GET /healthz HTTP/1.1", "Host: localhost")
 NOWHERE = ("GET /nix HTTP/1.1", "Host: localhost")
@@ -369,7 +371,6 @@ def test_half_a_request_stores_nothing(api, wire):
     assert count(api) == 0
 
 
-@pytest.mark.matrix(quick=2)
 @pytest.mark.parametrize("size", [65_537, 200_000, 2_500_000, 3_000_000])
 def test_a_large_body_is_refused_and_the_next_request_works(api, size):
     for _ in range(5):

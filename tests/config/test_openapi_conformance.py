@@ -13,6 +13,8 @@ from tests.lab.waiting import wait_until
 from tests.operations.api.client import new_client
 from tests.operations.dead_letters.dead import dead_letter
 
+pytestmark = pytest.mark.slow
+
 HERE = Path(__file__).parent
 #: The skus that schemathesis makes of the limits in the document.
 SHORT_AND_LONG = ["0" * length for length in (1, 2, 63, 64)]
@@ -50,7 +52,6 @@ def known(stack: Stack) -> dict[str, str]:
         pytest.param(f"--include-tag={OPERATORS}", id="operators"),
     ],
 )
-@pytest.mark.full
 def test_schemathesis_finds_nothing(stack: Stack, known: dict[str, str], endpoints: str) -> None:
     found = subprocess.run(
         [

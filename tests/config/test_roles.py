@@ -17,6 +17,8 @@ from operations.diagnostics.doctor import servers, work
 from sekali.migration import PostgresMigration
 from tests.lab.services import PostgresServer
 
+pytestmark = pytest.mark.slow
+
 ROLES = ("a_runtime", "a_reader")
 
 

@@ -11,10 +11,11 @@ from django_otp.oath import totp
 from tests.lab.processes import Stack
 from tests.lab.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 PASSWORD = "correct horse battery"
 
 
-@pytest.mark.full
 def test_the_admin_asks_for_a_code_of_the_registered_device(stack: Stack) -> None:
     """Name and password alone open nothing."""
     stack.env["ADMIN_SECOND_FACTOR"] = "1"

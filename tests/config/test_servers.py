@@ -11,6 +11,8 @@ from tests.lab.processes import answers
 from tests.operations.api.client import new_client
 from tests.operations.api.expect import count, problem
 
+pytestmark = pytest.mark.slow
+
 SERVERS = {
     "runserver": "manage.py runserver --noreload {host}:{port}",
     "gunicorn": "-m gunicorn config.wsgi --no-control-socket --threads 8 --bind {host}:{port} "
@@ -20,7 +22,6 @@ SERVERS = {
 }
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("name", SERVERS)
 def test_an_operation_runs_and_limits_hold(shared_stack, name):
     stack = shared_stack.start(apis=0, sandbox=False)

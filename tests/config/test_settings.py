@@ -103,7 +103,7 @@ def test_the_command_shows_what_is_in_force_and_no_secret() -> None:
     ["manage.py serve", "manage.py dispatch", "manage.py exporter"]
     + [f"-m celery -A config {name}" for name in ("worker", "beat --pidfile=", "flower")],
 )
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_process_does_not_start_with_a_misspelt_variable(
     command: str, lab: Lab, tmp_path: Path
 ) -> None:

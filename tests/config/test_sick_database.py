@@ -18,7 +18,7 @@ from tests.operations.api.expect import problem
 
 THREADS = 2
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture

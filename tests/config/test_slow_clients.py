@@ -9,6 +9,8 @@ from tests.config.nginx import nginx
 from tests.operations.api.client import read_all
 from tests.operations.api.expect import count
 
+pytestmark = pytest.mark.slow
+
 #: Several times the number of threads.
 SLOW = 30
 POST = ("Idempotency-Key: k", "Content-Type: application/json")

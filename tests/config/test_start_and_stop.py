@@ -20,7 +20,7 @@ from tests.lab.services import DATABASE
 from tests.lab.waiting import wait_until
 from tests.operations.api.client import SCRIPTED, Client, new_client
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 LONG_LOCKS = {"DATABASE_LOCK_TIMEOUT": "28", "DATABASE_IDLE_IN_TRANSACTION_TIMEOUT": "29"}
 
 

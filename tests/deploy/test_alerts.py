@@ -167,13 +167,13 @@ def test_each_alert_tells_how_urgent_it_is_and_what_to_do() -> None:
         assert (TREE / "docs" / "runbook" / page).is_file(), name
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_each_metric_in_a_rule_exists(tmp_path: Path) -> None:
     """With its labels."""
     promql.check((rule["expr"] for rule in alerts().values()), tmp_path)
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_each_alert_fires_when_it_should_and_only_then(tmp_path: Path) -> None:
     """By ``promtool test rules``."""
     if shutil.which("promtool") is None:

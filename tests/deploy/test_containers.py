@@ -104,7 +104,7 @@ def test_the_image_has_the_packages_for_open_telemetry():
     assert "otel.txt" in FILE.read_text()
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_the_services_pass_the_checks_for_production(lab) -> None:
     """With what only its owner knows: the public name, TLS, and the accounts at other services."""
     passwords = {name: f"{name}-of-this-test-" * 3 for name in PASSWORDS}
@@ -204,7 +204,7 @@ def containers(
     postgres.drop("in_containers")
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_each_role_starts_is_healthy_and_stops(containers: Containers, lab: Lab) -> None:
     """As the files say, in an environment with nothing else, and without writing to the image."""

@@ -15,7 +15,7 @@ def test_the_files_are_up_to_date() -> None:
     assert files == {name: text_of(name) for name in DASHBOARDS}
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_every_query_is_valid(tmp_path: Path) -> None:
     """And its metrics exist, with these labels."""
     promql.check((panel.query for panels in DASHBOARDS.values() for panel in panels), tmp_path)

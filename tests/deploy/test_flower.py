@@ -11,6 +11,8 @@ from tests.lab.accepting import accept
 from tests.lab.processes import FLOWER_LOGIN, Stack
 from tests.lab.waiting import PATIENCE, wait_until
 
+pytestmark = pytest.mark.slow
+
 #: By the step of a script: the state of its task in Flower, and of the operation.
 _STATES = {
     "ok": ("SUCCESS", "done"),
@@ -20,7 +22,6 @@ _STATES = {
 }
 
 
-@pytest.mark.full
 def test_flower_wants_a_password_and_shows_none(stack: Stack) -> None:
     """Not in the settings of a worker either, where the URLs of all servers are."""
     stack.env |= {"WORKER_EVENTS": "1", "ALLOWED_HOSTS": "api.example.org"}

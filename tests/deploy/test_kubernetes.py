@@ -60,13 +60,13 @@ PODS = {
 }
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ALL, ids="/".join)
 def test_each_manifest_matches_the_published_schema(name: tuple[str, str]) -> None:
     kubernetes_validate.validate(ALL[name], VERSION, strict=True)
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_control_a_misspelt_field_is_found() -> None:
     wrong = merged(ALL["Deployment", "api"], {"spec": {"replica": 3}})
     with pytest.raises(kubernetes_validate.ValidationError):

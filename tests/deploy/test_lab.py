@@ -16,8 +16,9 @@ from tests.lab.pace import LONGEST
 from tests.lab.services import Lab, PostgresServer, ValkeyServer
 from tests.lab.waiting import wait_until
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.full
+
 def test_each_program_has_the_settings_of_its_environment(lab: Lab) -> None:
     """Also if another one has loaded the platform before."""
     code = "from sekali.settings import SEKALI_CLAIM_TTL; print(SEKALI_CLAIM_TTL)"
@@ -63,7 +64,6 @@ def test_a_killed_broker_restarts_with_its_port_and_data(broker: ValkeyServer) -
         assert client.dbsize() == 0
 
 
-@pytest.mark.full
 def test_a_paused_database_does_not_answer(postgres: PostgresServer) -> None:
     postgres.stop()
 
@@ -75,7 +75,6 @@ def test_a_paused_database_does_not_answer(postgres: PostgresServer) -> None:
         assert session.execute("SELECT 1").fetchone() == (1,)
 
 
-@pytest.mark.full
 def test_a_killed_database_keeps_its_commits(postgres: PostgresServer) -> None:
     with psycopg.connect(postgres.create("kept")) as session:
         session.execute("CREATE TABLE kept AS SELECT 42 AS answer")
@@ -88,7 +87,6 @@ def test_a_killed_database_keeps_its_commits(postgres: PostgresServer) -> None:
     postgres.drop("kept")
 
 
-@pytest.mark.full
 def test_the_servers_of_a_killed_test_run_end() -> None:
     script = """
         import signal
@@ -116,7 +114,6 @@ def test_a_failed_wait_reports_its_message_and_the_last_value(monkeypatch) -> No
 
 
 @pytest.mark.parametrize(("ci", "code"), [("true", 1), ("", 0)])
-@pytest.mark.full
 def test_ci_accepts_only_known_skips(tmp_path: Path, ci: str, code: int) -> None:
     (tmp_path / "test_skipping.py").write_text(
         "import pytest\ndef test_it():\n    pytest.skip('no such tool here')\n"
@@ -135,7 +132,6 @@ def test_ci_accepts_only_known_skips(tmp_path: Path, ci: str, code: int) -> None
     assert ("test_skipping.py::test_it: no such tool here" in done.stdout) == (ci == "true")
 
 
-@pytest.mark.full
 def test_the_test_fails_that_leaves_the_connection_changed(tmp_path):
     (tmp_path / "test_leaking.py").write_text(
         textwrap.dedent("""
@@ -157,7 +153,6 @@ def test_the_test_fails_that_leaves_the_connection_changed(tmp_path):
     assert "ERROR at teardown of test_leaking" in done.stdout
 
 
-@pytest.mark.full
 def test_no_time_out_ends_the_run_while_a_failure_is_reported(tmp_path: Path) -> None:
     (tmp_path / "conftest.py").write_text(
         textwrap.dedent("""

@@ -15,6 +15,8 @@ from tests.lab.accepting import accept
 from tests.lab.own_kinds import KindsBefore
 from tests.lab.proxy import Proxy
 
+pytestmark = pytest.mark.slow
+
 
 def one(sql):
     with connection.cursor() as cursor:

@@ -17,6 +17,8 @@ from tests.lab.launching.process_file import ProcessFile, ProcessRecord, read_pr
 from tests.lab.launching.termination import group_of, terminate_all
 from tests.lab.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def launcher(tmp_path: Path) -> Iterator[Launcher]:

@@ -15,6 +15,8 @@ from tests.inventory.restocking import add_restocking_worker
 from tests.lab.processes import Stack
 from tests.lab.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 
 def run_demo(run_env: Path) -> subprocess.CompletedProcess[str]:
     options = ("--purchases", "30", "--run-env", str(run_env))
@@ -34,7 +36,6 @@ def test_without_a_platform_it_names_the_remedy(tmp_path: Path) -> None:
     assert "make up" in done.stderr
 
 
-@pytest.mark.full
 def test_each_purchase_is_paid_once(stack: Stack, tmp_path: Path) -> None:
     stack.env["RESTOCKING"] = "1"
     tokens = json.loads(stack.manage("demo"))

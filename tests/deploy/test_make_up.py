@@ -28,7 +28,7 @@ from tests.lab.receiver import receiver
 from tests.lab.waiting import wait_until
 from tests.lab.without_tls import WITHOUT_TLS
 
-pytestmark = [pytest.mark.full, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
 #: The environment of a user's shell, without the variables of this test run.
 _ENVIRONMENT = {

@@ -20,6 +20,8 @@ from tests.lab.without_tls import WITHOUT_TLS
 from tests.operations.api.client import new_client
 from tests.operations.exporter.test_exporter import submit_one_of_each
 
+pytestmark = pytest.mark.slow
+
 RULES = TREE / "deploy" / "prometheus"
 
 
@@ -70,7 +72,6 @@ class Prometheus:
         return answer.json()["data"]
 
 
-@pytest.mark.full
 @pytest.mark.req("H3")
 def test_a_stopped_worker_and_a_dead_dependency_are_alerted(stack: Stack, tmp_path: Path) -> None:
     """By the alerts that are meant for them. The queries of dashboards and runbook work, too."""

@@ -26,7 +26,7 @@ from tests.lab.services import Lab
 from tests.lab.waiting import wait_until
 
 CONFIGURATION = (TREE / "deploy" / "proxy" / "nginx.conf").read_text()
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 
 class Proxy(NamedTuple):

@@ -23,6 +23,8 @@ from tests.lab.scratch_directory import scratch
 from tests.lab.scripts import run_script
 from tests.lab.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 FIRST_PORT = 19_200
 FILES = ServerFiles(LocalDirectory(TREE / ".local"))
 
@@ -99,7 +101,6 @@ def test_a_listener_on_all_interfaces_takes_the_port_too() -> None:
         assert not is_free(port)
 
 
-@pytest.mark.full
 def test_postgres_keeps_its_commits_when_it_is_killed(
     launcher: Launcher, postgres: Postgres
 ) -> None:
@@ -141,7 +142,6 @@ def test_postgres_needs_a_password_and_does_not_run_as_root(
     process.wait()
 
 
-@pytest.mark.full
 def test_postgres_starts_after_an_interrupted_start(launcher: Launcher, postgres: Postgres) -> None:
     """There is an incomplete data directory, and a pid file with the id of another process."""
     (postgres.data / "draft").mkdir()
@@ -157,7 +157,6 @@ def test_postgres_starts_after_an_interrupted_start(launcher: Launcher, postgres
     assert process.wait() == 0
 
 
-@pytest.mark.full
 def test_postgres_refuses_data_of_another_version(postgres: Postgres) -> None:
     postgres.prepare()
     (postgres.data / "cluster" / "PG_VERSION").write_text("9\n")
@@ -207,7 +206,6 @@ def test_an_evicting_valkey_removes_old_keys(launcher: Launcher, valkey: Valkey)
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root runs servers as another user")
-@pytest.mark.full
 def test_server_files_are_outside_if_their_user_cannot_enter_the_tree(directory: Path) -> None:
     """Works as root, also from a clone under /root."""
     closed = directory / "closed"

@@ -1,13 +1,38 @@
-"""A test that is renamed must not leave the quick suite unnoticed."""
+"""The nearest marker chooses a test's suite, and a new file is quick."""
 
-from tests.lab import suites
+import re
+import sys
+
+import pytest
+
+from deploy.local import TREE
+from tests.host.installation import run
+
+pytestmark = pytest.mark.slow
+
+SLOW_FILE = """
+import pytest
+pytestmark = pytest.mark.slow
+
+def test_by_file(): pass
+
+@pytest.mark.quick
+@pytest.mark.parametrize("_", ["by_function", pytest.param("by_case", marks=pytest.mark.release)])
+def test(_): pass
+"""
 
 
-def test_each_listed_file_exists():
-    for directory, names in suites.QUICK_FILES.items():
-        assert [name for name in names.split() if not suites.files_named(directory, name)] == []
-
-
-def test_each_listed_test_exists():
-    for file, name in suites.QUICK_TESTS.items():
-        assert f"def {name}(" in (suites.TESTS / file).read_text()
+@pytest.mark.parametrize(
+    ("suite", "tests"),
+    [
+        ("quick", ["test_unmarked", "test[by_function]"]),
+        ("slow", ["test_by_file"]),
+        ("release", ["test[by_case]"]),
+    ],
+)
+def test_each_test_is_in_one_suite(suite, tests, tmp_path):
+    (tmp_path / "test_new.py").write_text("def test_unmarked(): pass")
+    (tmp_path / "test_slow.py").write_text(SLOW_FILE)
+    line = f"-m pytest --disable-plugin-autoload -p tests.lab.suites --co -q --suite {suite}"
+    listed = run(sys.executable, *line.split(), cwd=tmp_path, env={"PYTHONPATH": str(TREE)})
+    assert re.findall(r"::(.+)", listed) == tests

@@ -17,6 +17,8 @@ from deploy.local.supervision import Program, kill_leftovers, supervising
 from tests.deploy.small_programs import has_ended, lines, pids, python, sleeper
 from tests.lab.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def local(tmp_path):
@@ -37,7 +39,6 @@ def running(local, *programs):
         yield supervisor
 
 
-@pytest.mark.full
 def test_a_killed_program_is_restarted_without_its_old_children(local):
     source = "import os, signal\nif child := os.fork(): print(os.getpid(), child, 'up')\n"
     with running(local, script(local, f"{source}signal.pause()")) as supervisor:
@@ -55,7 +56,6 @@ def test_a_killed_program_is_restarted_without_its_old_children(local):
     wait_until(lambda: has_ended(int(local.log("script").read_text().split()[4])))
 
 
-@pytest.mark.full
 def test_the_highest_stage_stops_first(local, tmp_path):
     journal = tmp_path / "journal"
     stages = {"server": 0, "api": 4, "worker": 2}
@@ -73,7 +73,6 @@ def test_a_failed_start_shows_the_output_of_the_program(local, capsys):
     assert "the port is taken" in capsys.readouterr().out
 
 
-@pytest.mark.full
 def test_a_program_that_never_becomes_ready_fails_the_start(local, monkeypatch):
     monkeypatch.setattr(supervision, "READY_WITHIN", 0)
     program = script(local, "import signal; signal.pause()")
@@ -81,7 +80,6 @@ def test_a_program_that_never_becomes_ready_fails_the_start(local, monkeypatch):
         pass
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("second_ctrl_c", [False, True])
 def test_a_program_that_ignores_its_signal_is_killed(local, second_ctrl_c):
     interrupt = f"os.kill({os.getpid()}, signal.SIGUSR1)" if second_ctrl_c else "None"

@@ -2,7 +2,7 @@ import pytest
 
 from tests.lab.waiting import wait_until
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 COURIER = "tests.differential.service.courier"
 

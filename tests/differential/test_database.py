@@ -17,7 +17,7 @@ from tests.lab.closed_port import CLOSED_PORT
 from tests.lab.proxy import Proxy
 from tests.lab.waiting import PATIENCE, wait_until
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 POOLS = [
     "prefork",

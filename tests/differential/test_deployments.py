@@ -6,7 +6,7 @@ import pytest
 from tests.lab.proxy import Proxy
 from tests.lab.waiting import wait_until
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 
 def test_a_restored_copy_runs_the_waiting_calls_only_after_adopting_them(

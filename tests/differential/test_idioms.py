@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 IDIOMS = "tests.differential.service.idioms"
 #: The state of the ``AsyncResult``, the state of the stored call, and its attempts.

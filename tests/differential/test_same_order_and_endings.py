@@ -20,7 +20,7 @@ from tests.lab.closed_port import CLOSED_PORT
 from tests.lab.proxy import Proxy
 from tests.lab.waiting import wait_until
 
-pytestmark = [pytest.mark.full, pytest.mark.parametrize("is_durable", [True])]
+pytestmark = [pytest.mark.slow, pytest.mark.parametrize("is_durable", [True])]
 
 SEED = int(os.environ.get("CHAOS_SEED") or 1)
 #: Each call starts within so many places of its place on plain Celery.

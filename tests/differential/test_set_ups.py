@@ -11,7 +11,7 @@ from tests.lab.closed_port import CLOSED_PORT
 from tests.lab.sentinels import Sentinels
 from tests.lab.waiting import wait_until
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 CALLS = (
     "note.delay('at once')",

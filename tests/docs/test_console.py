@@ -5,6 +5,8 @@ import pytest
 from tests.docs.pages import blocks, new_project, read
 from tests.host.installation import commands
 
+pytestmark = pytest.mark.slow
+
 SETTINGS = """
 import os
 SECRET_KEY, ALLOWED_HOSTS = "test", ["*"]
@@ -71,7 +73,6 @@ with override_settings(AUTHENTICATION_BACKENDS=["django.contrib.auth.backends.Mo
 """
 
 
-@pytest.mark.full
 def test_the_pages_open_although_has_perm_needs_an_object(lab, postgres, broker, tmp_path):
     with new_project(lab, tmp_path, postgres.create("console")) as project:
         project.env |= {"DJANGO_SETTINGS_MODULE": "mysite.console", "REDIS_URL": broker.url}

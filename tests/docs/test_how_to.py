@@ -7,7 +7,7 @@ import pytest
 from tests.docs.pages import blocks, new_project, on_test_servers, open_shell, read, run_in_shell
 from tests.host.installation import commands, run
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 RECIPES = """
 from time import sleep

@@ -16,7 +16,7 @@ from operations.http import tokens
 from tests.docs.pages import blocks, read
 from tests.lab.waiting import wait_until
 
-pytestmark = pytest.mark.usefixtures("own_kinds")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 
 
 @isolate_apps("inventory")

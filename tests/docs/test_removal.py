@@ -20,6 +20,8 @@ from operations.selection import replay_runs
 from operations.selection.letter_filter import LetterFilter
 from tests.lab.waiting import PATIENCE
 
+pytestmark = pytest.mark.slow
+
 SETTINGS = """
 import os
 
@@ -60,7 +62,7 @@ def left_over():
         return cursor.fetchall()
 
 
-@pytest.mark.full
+@pytest.mark.new_database
 @pytest.mark.usefixtures("own_kinds", "database", "broker", "locks")
 def test_nothing_of_sekali_is_left_but_its_groups(tmp_path):
     user = User.objects.create(username="ada")

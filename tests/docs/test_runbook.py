@@ -41,7 +41,7 @@ def test_every_link_leads_to_a_page_of_the_runbook() -> None:
 
 
 @pytest.mark.req("H4")
-@pytest.mark.full
+@pytest.mark.slow
 def test_every_command_works(stack: Stack) -> None:
     """With a kind, an operation and so on in place of the words in capitals."""
     Lease("forgotten", ttl=60).acquire()
@@ -78,7 +78,7 @@ def test_every_query_works(database: str) -> None:
             assert cursor.description
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_every_expression_is_valid_and_its_metrics_exist(tmp_path: Path) -> None:
     """By the parser of Prometheus."""
     expressions = lines("promql")

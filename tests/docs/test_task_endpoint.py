@@ -13,6 +13,8 @@ from tests.docs.test_tutorial import Reader
 from tests.host.installation import run
 from tests.lab.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 SUPERUSER = "User.objects.create_superuser('admin', password='password')"
 QUICK_HASHER = 'PASSWORD_HASHERS = ["django.contrib.auth.hashers.MD5PasswordHasher"]'
 UNFINISHED = """
@@ -53,7 +55,6 @@ class Builder(Reader):
         return call["state"] not in ("pending", "running") and call
 
 
-@pytest.mark.full
 def test_from_startproject_to_a_replay_a_log_line_and_a_test(lab, postgres, broker, tmp_path):
     ports = {"8000": lab.port(), "8010": lab.port()}
     page = re.sub("8000|8010", lambda port: str(ports[port[0]]), read("how-to/task-endpoint"))

@@ -5,7 +5,7 @@ import pytest
 from tests.docs.pages import blocks, new_project, on_test_servers, read
 from tests.host.installation import commands
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 SETTINGS = """
 DATABASES = {"default": {"ENGINE": "django_tenants.postgresql_backend", "NAME": "mysite"}}

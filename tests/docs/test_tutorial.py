@@ -8,6 +8,8 @@ import pytest
 from tests.docs.pages import blocks, new_project, on_test_servers, open_shell, read, run_in_shell
 from tests.host.installation import commands
 
+pytestmark = pytest.mark.slow
+
 WORKER = "manage.py sekali_worker --concurrency 1"
 AT_THE_END = """
 from django.contrib.auth.models import User
@@ -86,7 +88,6 @@ def reader(lab, postgres, broker, tmp_path):
         yield reader
 
 
-@pytest.mark.full
 def test_from_startproject_to_a_replayed_dead_letter(reader):
     reader.follow(read("tutorial"))
     assert "KeyError" in reader.printed
@@ -94,7 +95,6 @@ def test_from_startproject_to_a_replayed_dead_letter(reader):
     run_in_shell(reader.shell, AT_THE_END)
 
 
-@pytest.mark.full
 def test_from_a_killed_worker_to_a_repaired_chord(reader):
     until_it_runs = (
         "while 'exporting' not in pathlib.Path('process-0.log').read_text(): time.sleep(0.1)"

@@ -20,7 +20,7 @@ from tests.purchases.market import SKU, Market
 from tests.purchases.reconciliation.runs import compare_all, open_drifts
 from tests.sandbox.controls import API_KEY, SandboxControls
 
-pytestmark = [pytest.mark.full, QUICK_RESCUE]
+pytestmark = [pytest.mark.slow, QUICK_RESCUE, pytest.mark.new_database]
 
 
 #: Of the primary: a commit waits until the standby shows it.

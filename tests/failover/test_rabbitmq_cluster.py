@@ -12,7 +12,7 @@ from tests.lab.rabbitmq_cluster import Cluster
 from tests.lab.services import Lab, ValkeyServer
 
 # The first test also starts the cluster.
-pytestmark = [pytest.mark.full, QUICK_RESCUE, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, QUICK_RESCUE, pytest.mark.timeout(600), pytest.mark.new_database]
 
 QUEUE = "scripted.local"
 

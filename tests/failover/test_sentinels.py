@@ -14,7 +14,7 @@ from tests.lab.sentinels import Sentinels
 from tests.lab.services import Lab
 from tests.lab.waiting import PATIENCE, wait_until
 
-pytestmark = [pytest.mark.full, QUICK_RESCUE]
+pytestmark = [pytest.mark.slow, QUICK_RESCUE, pytest.mark.new_database]
 
 
 @pytest.fixture

@@ -22,7 +22,7 @@ from tests.failure_lab.bad_jobs import CULPRIT
 from tests.lab.accepting import accept
 from tests.operations.states.steps import claim
 
-pytestmark = pytest.mark.usefixtures("own_kinds")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 
 DAY = timedelta(days=1)
 NO_TRANSACTION = SimpleNamespace(atomic=nullcontext)

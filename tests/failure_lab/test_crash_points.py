@@ -22,8 +22,9 @@ from tests.purchases.market import KIND as PURCHASE
 from tests.purchases.market import Market
 from tests.sandbox.controls import SandboxControls
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.full
+
 @pytest.mark.usefixtures("early_resend")
 def test_every_crash_point_is_reached(stack: Stack) -> None:
     """A point at which no process ever arrives would prove nothing."""

@@ -37,6 +37,8 @@ from tests.purchases.market import KIND as PURCHASE
 from tests.purchases.market import Market
 from tests.sandbox.controls import SandboxControls
 
+pytestmark = pytest.mark.slow
+
 Work = Callable[[], object]
 
 
@@ -142,7 +144,6 @@ def die_at_every_call(prepare: Callable[[], Work]) -> int:
 
 
 @pytest.mark.req("I1")
-@pytest.mark.full
 @pytest.mark.short_timeouts
 @pytest.mark.timeout(1500)
 def test_each_effect_happens_once_wherever_a_process_dies(

@@ -12,7 +12,7 @@ from tests.failure_lab.mixed.kinds import DEBOUNCED, LONG, SCARCE, SCHEDULED
 from tests.failure_lab.run import Plan, run
 from tests.operations.broker.conftest import Platform
 
-pytestmark = pytest.mark.usefixtures("own_kinds")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 
 SECONDS = float(os.environ.get("CHAOS_SECONDS", "20"))
 #: The same faults in each run of the suite; `make chaos` without a seed takes another one.
@@ -28,7 +28,7 @@ FIRST = (
 )
 
 
-@pytest.mark.full
+@pytest.mark.new_database
 @pytest.mark.short_timeouts
 @pytest.mark.timeout(SECONDS + 900)
 def test_every_invariant_holds(platform: Platform) -> None:

@@ -29,6 +29,8 @@ from tests.lab.without_guard.removal import remove_guards
 from tests.operations.states.steps import claim, expire
 from tests.purchases.market import SKU
 
+pytestmark = pytest.mark.slow
+
 #: With these time limits a paused worker goes on where it was.
 PATIENT = {
     "SEKALI_SOFT_TIME_LIMIT": "50",
@@ -109,7 +111,6 @@ _CONTROLS = {
 
 @pytest.mark.timeout(900)
 @pytest.mark.req("I2")
-@pytest.mark.full
 @pytest.mark.short_timeouts
 @pytest.mark.parametrize(
     "guards", ["key,resource,release,fill", "settle,fence", "step,gateway key"]
@@ -160,7 +161,6 @@ def test_the_lab_names_the_broken_invariant(
         assert any(line.startswith(control.about) for line in lines), (guard, result)
 
 
-@pytest.mark.full
 def test_an_operation_whose_only_wake_up_is_lost_is_found(stack: Stack) -> None:
     """Under load this guard never shows, because the next message of the kind repairs the loss."""
     remove_guards(stack, "resend")

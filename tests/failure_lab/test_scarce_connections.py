@@ -5,6 +5,8 @@ import pytest
 from tests.failure_lab.clients import Habits
 from tests.failure_lab.run import Plan, run
 
+pytestmark = pytest.mark.slow
+
 FAULTS = ("locks_around_queries", "leases_silent", "deploy_under_a_full_pool")
 
 

@@ -11,6 +11,8 @@ from tests.failure_lab.clients import Habits
 from tests.failure_lab.run import Plan, run
 from tests.lab.processes import Stack
 
+pytestmark = pytest.mark.slow
+
 OPERATIONS = int(os.environ.get("SOAK_OPERATIONS", "1000"))
 #: Only `make soak` has a machine to itself.
 IS_SOAK = "SOAK_OPERATIONS" in os.environ
@@ -19,7 +21,6 @@ THREADS = int(os.environ.get("SOAK_THREADS") or 0)
 SEED = int(os.environ.get("CHAOS_SEED", "7") or random.randrange(1_000_000))
 
 
-@pytest.mark.full
 @pytest.mark.short_timeouts
 @pytest.mark.timeout(LIMIT + 900)
 def test_nothing_grows(stack: Stack) -> None:

@@ -26,6 +26,8 @@ from tests.lab.waiting import PATIENCE, wait_until
 from tests.lab.without_guard.removal import remove_guards
 from tests.sandbox.controls import SandboxControls
 
+pytestmark = pytest.mark.slow
+
 FAULTS = (
     *("worker_child_killed", "worker_killed", "api_killed", "broker_wiped"),
     *("leases_wiped", "cache_wiped", "database_sessions_cut", "database_killed"),
@@ -111,7 +113,7 @@ def restock_during_faults(stack, broker, rounds=1):
         wait_until(lambda: {sku: manager.for_sale(sku) for sku in stocked} == stocked, every=0.5)
 
 
-@pytest.mark.full
+@pytest.mark.new_database
 @pytest.mark.short_timeouts
 def test_each_request_is_one_call_and_each_delivery_is_stocked_once(platform):
     restock_during_faults(platform.stack, platform.server, rounds=5 if IS_CHAOS else 1)

@@ -9,6 +9,8 @@ from django.apps import AppConfig
 from operations.diagnostics import checks
 from sekali import discovery
 
+pytestmark = pytest.mark.slow
+
 MISSING = "import a_missing_library\n"
 OURS = "from operations import operation\n"
 

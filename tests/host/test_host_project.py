@@ -26,7 +26,7 @@ from tests.host.installation import (
 from tests.lab.receiver import receiver
 from tests.lab.waiting import PATIENCE, wait_until
 
-pytestmark = [pytest.mark.full, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 PROJECT = tomllib.loads((TREE / "pyproject.toml").read_text())["project"]
 EXTRAS = PROJECT["optional-dependencies"]

@@ -9,6 +9,8 @@ import pytest
 from deploy.local import TREE
 from tests.host.installation import Project, commands
 
+pytestmark = pytest.mark.slow
+
 SQLITE = 'DATABASES["default"] = {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite3"}'
 NO_MIGRATIONS = 'for each in DATABASES.values(): each["TEST"] = {"MIGRATE": False}'
 RECEIPT = """
@@ -49,7 +51,6 @@ def outcome(host, *arguments):
     return done.returncode, done.stdout + done.stderr
 
 
-@pytest.mark.full
 def test_a_test_database_without_migrations_equals_a_migrated_one(host, postgres):
     host.append("parcels/models.py", "from django.db import models" + RECEIPT)
     host.append("schema.py", SCHEMA)
@@ -110,7 +111,6 @@ class OnSqlite(TransactionTestCase):
 """
 
 
-@pytest.mark.full
 def test_a_project_on_sqlite_migrates_and_passes_its_tests(host):
     host.append("shop/settings.py", SQLITE)
     host.append("parcels/models.py", "from django.db import models" + RECEIPT)
@@ -121,7 +121,6 @@ def test_a_project_on_sqlite_migrates_and_passes_its_tests(host):
     host.manage("test", "on_sqlite")
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("command", ["sekali_worker", "dispatch", "check --deploy"])
 def test_nothing_is_deployed_on_sqlite(host, command):
     host.append("shop/settings.py", SQLITE)
@@ -163,7 +162,6 @@ def add_command(host, app, name):
     host.append(f"{app}/management/commands/{name}.py", COMMAND)
 
 
-@pytest.mark.full
 def test_the_project_keeps_its_names(host):
     host.append("parcels/models.py", NAMESAKES)
     host.append("people/admin.py", REGISTER_ALL)

@@ -5,6 +5,8 @@ import pytest
 from tests.host.installation import empty_environment, install, run, wheel
 from tests.host.test_host_project import OPTIONAL, PROJECT
 
+pytestmark = pytest.mark.slow
+
 REQUIREMENTS = [*PROJECT["dependencies"], *OPTIONAL]
 IMPORT_EVERYTHING = """
 import importlib, pkgutil, django

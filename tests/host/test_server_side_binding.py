@@ -7,6 +7,8 @@ from operations.dispatch import dispatcher
 from operations.housekeeping import ledger_totals
 from operations.housekeeping.prune import prune
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def _binding(database, monkeypatch):

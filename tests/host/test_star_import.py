@@ -13,6 +13,8 @@ from tests.host.installation import Project, commands, from_wheel, run
 from tests.lab.services import Lab
 from tests.lab.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 #: What the project has of its own.
 _SETTINGS = """
 import os
@@ -117,7 +119,6 @@ def project(lab, tmp_path, tmp_path_factory, postgres, broker, locks, cache_serv
         yield project
 
 
-@pytest.mark.full
 @pytest.mark.timeout(240)
 def test_a_new_project_accepts_works_retries_and_shows_the_admin(
     project: Project, lab: Lab

@@ -15,6 +15,8 @@ from sekali import __version__, env
 from sekali.conf import conf
 from tests.host.installation import WHEEL
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def nodes() -> list[ast.AST]:

@@ -4,6 +4,8 @@ import pytest
 
 from tests.docs.pages import new_project
 
+pytestmark = pytest.mark.slow
+
 SETTINGS = """
 import os
 SECRET_KEY = "test"
@@ -36,7 +38,6 @@ print(handle.wait(1))
 """
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("app", ["account", "auth"])
 def test_it_migrates_and_runs_a_job(lab, postgres, broker, tmp_path, app):
     project = new_project(lab, tmp_path, postgres.create("without_auth"))

@@ -15,7 +15,7 @@ from tests.incidents.test_incidents import click, comes_to_say, count, go, look,
 from tests.lab.waiting import PATIENCE, wait_until
 from tests.upgrade.releases import check_out
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 
 def show_calls(page, task, tab):

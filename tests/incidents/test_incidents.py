@@ -7,7 +7,7 @@ from tests.lab.chromium import picture
 from tests.lab.waiting import PATIENCE, wait_until
 from tests.operations.dead_letters.test_in_a_browser import HIDDEN_AT_THE_SIDE
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 
 def look(page, name):

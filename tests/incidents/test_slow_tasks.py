@@ -5,7 +5,7 @@ from playwright.sync_api import expect
 
 from tests.incidents.test_incidents import click, count, go, look, says
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 #: Two weeks of attempts. For the last four days, one task has taken eight times as long.
 _HISTORY = """

@@ -10,7 +10,7 @@ from inventory import stock
 from inventory.models import Product
 
 # In a transaction of the test, a slow page would meet idle_in_transaction_session_timeout.
-pytestmark = pytest.mark.usefixtures("database")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 
 
 @pytest.fixture

@@ -26,6 +26,8 @@ from tests.operations.api.client import Client as HttpClient
 from tests.operations.api.client import new_client
 from tests.sandbox.process import SandboxProcess
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def api(database, broker, locks, cache_server):
@@ -203,7 +205,6 @@ def served(stack: Stack) -> Stack:
     return stack.start(apis=1, workers=0, dispatchers=0, sandbox=False)
 
 
-@pytest.mark.matrix(quick=1)
 @pytest.mark.req("E7")
 @pytest.mark.parametrize("state", ["frozen", "killed"])
 def test_without_the_cache_every_answer_is_correct(served: Stack, state: str) -> None:
@@ -228,7 +229,6 @@ def test_without_the_cache_every_answer_is_correct(served: Stack, state: str) ->
 
 
 @pytest.mark.req("I1")
-@pytest.mark.full
 @pytest.mark.timeout(120)
 def test_after_any_failure_of_the_cache_answers_are_soon_correct(served: Stack) -> None:
     """The cache is emptied, paused, killed and restarted during writes. Two APIs answer all

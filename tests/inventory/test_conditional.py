@@ -13,6 +13,7 @@ from operations.models import Operation
 from tests.inventory.client import Api
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.django_db,
     pytest.mark.usefixtures("broker", "cache_server"),
 ]
@@ -34,7 +35,6 @@ UNCHANGED = ["{}", "W/{}", "{gzip}", '"x", {}', 'W/"x" ,\t{}, "y"', "nonsense, {
 CHANGED = ['"x"', '"{}"', "", "nonsense", '"', "W/", ",,,", '*, "x"', "\xff", "9" * 4000]
 
 
-@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("path", PATHS)
 def test_if_none_match(api: Api, path: str) -> None:
     """Lists, weak tags and ``*`` as in RFC 9110. An invalid header matches nothing."""
@@ -60,7 +60,6 @@ def test_head_returns_the_headers_of_get(api: Api, path: str) -> None:
     assert api.head("products/none").status_code == 404
 
 
-@pytest.mark.matrix(quick=2)
 @pytest.mark.parametrize("path", [*PATHS, "operations", "products/none", "operations/none", "no"])
 def test_caches_may_store_an_answer_for_its_user_only(api: Api, path: str) -> None:
     """Because of ``Vary``, other caches separate users too. Errors are not stored."""
@@ -167,7 +166,6 @@ PRECONDITIONS: list[tuple[str | None, Any, int]] = [
 ]
 
 
-@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("ask", [buy, sync])
 def test_preconditions(api: Api, ask: Ask) -> None:
     """In the header, in the body, or in both; then both must hold. An accepted one is stored

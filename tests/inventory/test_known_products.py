@@ -6,7 +6,7 @@ from pytest_django import DjangoAssertNumQueries
 from inventory.known_products import KnownProducts
 from inventory.models import Product
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.slow, pytest.mark.django_db]
 
 
 def a_product(sku: str) -> Product:

@@ -11,6 +11,8 @@ from tests.inventory.restocking import Manager, add_restocking_worker
 from tests.lab.waiting import PATIENCE, wait_until
 from tests.sandbox.controls import SandboxControls
 
+pytestmark = pytest.mark.slow
+
 EXTRA_TASKS = """
 from celery import shared_task
 from operations.celery import DurableTask
@@ -26,7 +28,6 @@ def test_without_the_setting_the_shop_needs_no_celery_worker(client):
     assert client.post("/api/v1/inventory/restock").status_code == 404
 
 
-@pytest.mark.full
 def test_a_durable_task_of_an_extra_app_keeps_its_queue(stack, tmp_path):
     (tmp_path / "gifts").mkdir()
     (tmp_path / "gifts" / "tasks.py").write_text(EXTRA_TASKS)
@@ -37,7 +38,6 @@ def test_a_durable_task_of_an_extra_app_keeps_its_queue(stack, tmp_path):
     assert stack.manage("shell", "-v0", "-c", code).strip() == "housekeeping"
 
 
-@pytest.mark.full
 def test_missing_pieces_are_ordered_once_and_only_by_those_who_may(stack):
     stack.env |= {"RESTOCKING": "1", "WORKER_REMOTE_CONTROL": "1"}
     tokens = json.loads(stack.manage("demo"))

@@ -11,6 +11,8 @@ from inventory import stock
 from inventory.models import Product
 from tests.lab.waiting import PATIENCE
 
+pytestmark = pytest.mark.slow
+
 
 def a_product(available: int = 10, sku: str = "sku-a") -> Product:
     return Product.objects.create(

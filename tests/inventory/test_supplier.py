@@ -14,6 +14,8 @@ from tests.lab.time_limit import interrupted_after
 from tests.lab.waiting import wait_until
 from tests.sandbox.process import SandboxProcess
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def sandbox(shared_sandbox: SandboxProcess, settings: Settings) -> SandboxProcess:

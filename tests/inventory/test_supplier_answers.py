@@ -14,6 +14,8 @@ from inventory import supplier
 from tests.lab.scripts import run_script
 from tests.sandbox.canned import Canned, Seen, canned_server
 
+pytestmark = pytest.mark.slow
+
 
 def page(revision: int = 1, following: Any = None, **items: Any) -> Canned:
     listed = [{"sku": sku, "quantity": quantity} for sku, quantity in items.items()]
@@ -238,7 +240,6 @@ supplier.fetch("1")
 """
 
 
-@pytest.mark.full
 def test_a_forked_child_opens_its_own_connection(settings: Settings) -> None:
     """A worker may fork after the client was used."""
     with canned_server(page(1, None, a=1)) as server:

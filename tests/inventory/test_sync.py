@@ -188,7 +188,7 @@ def test_a_sync_changes_nothing_after_a_newer_claim(
 
 
 @pytest.mark.req("G1")
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.short_timeouts
 def test_a_worker_dies_during_a_sync(stack: Stack) -> None:
     """Its child or all of it; the snapshot is applied once."""

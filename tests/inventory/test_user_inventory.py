@@ -18,7 +18,7 @@ from inventory.user_inventory import (
 )
 from tests.lab.accepting import owner as user
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.slow, pytest.mark.django_db]
 
 
 def apply(owner: int, revision: int, *, epoch: int, **items: int) -> bool:

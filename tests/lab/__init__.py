@@ -17,7 +17,7 @@
 ``time_limit``         interrupts the test's own code after some seconds
 ``scripts``            runs Python code in a process of its own
 ``requirements``       writes the page that shows which test proves which requirement
-``matrix``             the marker that leaves variants of a test to the slow suite
+``suites``             the markers that choose between the quick, slow and release suites
 ``plugin``, ``skips``  pytest plugins: settings of the test run, and accepted skips
 =====================  ================================================================
 

@@ -29,8 +29,9 @@ _ONE = f"{DATABASE}_one"
 API_DATABASE = f"{DATABASE}_api"
 #: The databases to which Django stays connected after a test, with their fixtures.
 _KEPT = {_ONE: "database", API_DATABASE: "api_stack"}
-#: Slow tests get a copy of the template, and none of the lab's sessions is in it.
-_SLOW = ("full", "release")
+#: With these fixtures, other processes use the database. It is then a copy of the template, and
+#: none of the lab's sessions is in it.
+_WITH_PROCESSES = {"stack", "site", "pooler"}
 _LAST_FILE = pytest.StashKey[object]()
 
 hash_passwords_quickly()
@@ -163,8 +164,8 @@ def database(
     Django in the test's process uses it too. A test that needs a new connection, or files without
     deleted rows, has the marker ``new_database``.
     """
-    marked = request.node.get_closest_marker
-    has_own_copy = marked("new_database") or (not marked("matrix") and any(map(marked, _SLOW)))
+    is_marked = request.node.get_closest_marker("new_database")
+    has_own_copy = is_marked or _WITH_PROCESSES.intersection(request.fixturenames)
     with django_db_blocker.unblock():
         if _current_database() != _ONE:
             use_database(_ONE)

@@ -9,6 +9,8 @@ import psutil
 import pytest
 from hypothesis.internal.conjecture import providers
 
+from tests.lab.suites import suite_of
+
 #: The files whose slow tests take longest, as the end of ``make test-slow`` lists them.
 LONGEST = (
     "tests/differential/test_database.py",
@@ -39,7 +41,7 @@ LONGEST = (
     "tests/operations/worker/test_thread_processes.py",
 )
 #: Roughly the seconds that a test with such a fixture takes.
-_COSTS = {"stack": 3, "platform": 3, "database": 0.15}
+_COSTS = {"stack": 3, "platform": 3, "site": 3, "new_shop": 5, "new_service": 5, "database": 0.15}
 
 # Until the end of the collection. Loading Django and the tests leaves hardly any garbage.
 gc.disable()
@@ -49,19 +51,14 @@ def _file_of(test):
     return test.nodeid.partition("::")[0]
 
 
-def _is_slow(test):
-    return bool(test.get_closest_marker("full") and not test.get_closest_marker("matrix"))
-
-
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(items):
     """Long files come first. At the end, one would keep a process busy while the others idle."""
     seconds = Counter()
     for item in items:
-        is_slow = _is_slow(item)
         cost = max((_COSTS.get(name, 0) for name in getattr(item, "fixturenames", ())), default=0)
-        seconds[_file_of(item)] += 0.05 + cost + 5 * is_slow
-    slow = {_file_of(item) for item in items if _is_slow(item)}
+        seconds[_file_of(item)] += 0.05 + cost
+    slow = {_file_of(item) for item in items if suite_of(item) != "quick"}
     place = {file: number for number, file in enumerate(LONGEST) if file in slow}
     rank = {file: (place.get(file, len(LONGEST)), -took, file) for file, took in seconds.items()}
     items.sort(key=lambda item: rank[_file_of(item)])

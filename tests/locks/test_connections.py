@@ -11,6 +11,8 @@ from tests.lab.proxy import Proxy
 from tests.lab.waiting import PATIENCE
 from tests.locks.conftest import SpareServers
 
+pytestmark = pytest.mark.slow
+
 CONNECTIONS = 4
 
 

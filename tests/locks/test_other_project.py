@@ -14,6 +14,8 @@ import pytest
 import locks as locks_app
 from tests.lab.services import PostgresServer, ValkeyServer
 
+pytestmark = pytest.mark.slow
+
 HOME = Path(locks_app.__file__).parent
 EXAMPLE = re.findall(r"```python\n(.*?)```", (HOME / "README.md").read_text(), re.DOTALL)[0]
 
@@ -116,7 +118,6 @@ print("all well")
 
 
 @pytest.mark.req("D3")
-@pytest.mark.full
 def test_the_example_in_the_readme_works_in_another_project(run: Run) -> None:
     """With both backends. An error of a system check would stop the commands."""
     run("migrate", "--run-syncdb")

@@ -8,8 +8,10 @@ from locks.sentinel import client_for
 from tests.lab.sentinels import Sentinels
 from tests.lab.services import Lab
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.full
+
+@pytest.mark.new_database
 def test_a_lease_is_at_the_master(lab: Lab, database: str, settings: LazySettings) -> None:
     """Also when the first sentinel does not run."""
     with Sentinels(lab) as sentinels:

@@ -17,6 +17,8 @@ from tests.lab.sentinels import Sentinels
 from tests.lab.threads import together
 from tests.lab.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 LONG = 60
 
 
@@ -71,7 +73,6 @@ def test_a_fork_has_its_own_connections(spare):
     assert client.client_id() == ours != int(client.get("theirs"))
 
 
-@pytest.mark.full
 def test_a_late_reply_behind_sentinels_reaches_nobody_else(lab):
     with Sentinels(lab) as sentinels:
         pool = shared_client(sentinels.url(2), 0.2, LONG).connection_pool

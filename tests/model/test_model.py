@@ -9,6 +9,8 @@ from tests.host.installation import Project
 from tests.model import stories
 from tests.upgrade.releases import COMMITS, check_out
 
+pytestmark = pytest.mark.slow
+
 STORIES = [name for name in vars(stories) if not name.startswith("_")]
 
 
@@ -36,7 +38,6 @@ def test_many_random_runs(violations, part):
     require_none(violations(*(f"{seed}:250" for seed in range(first, first + 25))))
 
 
-@pytest.mark.full
 def test_release_0_6_breaks_each_rule(violations, tmp_path, tmp_path_factory):
     """The negative control."""
     release = check_out(COMMITS["0.6.0"], tmp_path_factory)

@@ -6,6 +6,8 @@ from django.db import OperationalError
 
 from tests.lab.connecting import connected_with
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def _no_database(database):

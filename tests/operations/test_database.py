@@ -9,6 +9,8 @@ from operations.models import Attempt
 from operations.states import enqueue_due
 from tests.lab.accepting import accept
 
+pytestmark = pytest.mark.slow
+
 RAISE = "DO $$ BEGIN RAISE EXCEPTION 'as asked' USING ERRCODE = '{code}'; END $$"
 
 
@@ -34,8 +36,8 @@ def fresh(database: str) -> None:
     """Each test has its own connection."""
 
 
+@pytest.mark.new_database
 @pytest.mark.parametrize("code", ["40001", "40P01"])
-@pytest.mark.full
 def test_a_conflict_is_tried_again_a_limited_number_of_times(code: str) -> None:
     assert persistently(Statement(code, CONTENTION_TRIES - 1)) == 42
     hopeless = Statement(code, 10_000)
@@ -85,7 +87,6 @@ def test_in_a_transaction_nothing_is_tried_again() -> None:
     assert statement.calls == 1
 
 
-@pytest.mark.matrix
 @pytest.mark.usefixtures("broker", "locks")
 @pytest.mark.parametrize("kind", ["scripted.local", "scripted.split"])
 @pytest.mark.parametrize(
@@ -110,7 +111,6 @@ def test_statements_are_prepared_anew_on_the_spot(kind: str, change: bytes) -> N
     assert [once() for _ in range(2)] == [DeliveryOutcome.DONE] * 2
 
 
-@pytest.mark.matrix
 @pytest.mark.usefixtures("broker", "locks")
 @pytest.mark.parametrize("kind", ["scripted.local", "scripted.split"])
 @pytest.mark.parametrize("code", ["55P03", "40P01", "57014"])

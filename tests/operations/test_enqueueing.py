@@ -181,7 +181,7 @@ def test_a_wrong_option_raises(receipt, option, value):
         receipt.using(**{option: value})
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_start_up_finds_tasks_modules_and_task_queues(tmp_path):
     (tmp_path / "shop").mkdir()
     (tmp_path / "shop/tasks.py").write_text(
@@ -461,7 +461,7 @@ async def steps(claim: Claim) -> None:
 """
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_mypy_checks_the_arguments(tmp_path):
     """An ignore comment without its error fails too."""
     config = tmp_path / "mypy.ini"

@@ -8,10 +8,9 @@ from operations import BadPayload, operation, testing
 from operations.dead_letters import groups
 from operations.models import Attempt, LetterGroup, Operation
 
-pytestmark = pytest.mark.usefixtures("own_kinds")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 
 
-@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("is_counted", [False, True])
 def test_new_operations_follow_the_loaded_ones(database, tmp_path, is_counted):
     ran = []

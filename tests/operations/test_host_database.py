@@ -17,6 +17,8 @@ from sekali.conf import Conf
 from tests.lab.accepting import operator, owner
 from tests.operations.states.strict_kind import SPLIT, accept_one, kill, letter_of
 
+pytestmark = pytest.mark.slow
+
 
 def test_deleting_users_keeps_the_audit_trail_and_the_compensation(db):
     id = accept_one(SPLIT)

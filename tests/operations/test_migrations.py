@@ -18,7 +18,10 @@ from django_migration_linter import MigrationLinter
 from sekali.concurrent_index import AddIndexConcurrently, RemoveIndexConcurrently
 from tests.lab.waiting import wait_until
 
-pytestmark = pytest.mark.usefixtures("database")  # as AddIndexConcurrently demands
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.usefixtures("database"),
+]  # as AddIndexConcurrently demands
 
 APPS = ["operations", "locks", "inventory", "purchases"]
 #: New ones must not be here. They are of 0.1 or before, when no version was in use, except for two
@@ -51,7 +54,7 @@ def linter() -> MigrationLinter:
     )
 
 
-@pytest.mark.full
+@pytest.mark.new_database
 def test_the_old_version_can_work_after_each_migration(
     linter: MigrationLinter, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -68,7 +71,7 @@ def test_unique_indexes_are_built_concurrently(name):
     assert set(re.findall(r"CREATE (?:UNIQUE )?INDEX (\S+)", sql)) == {"CONCURRENTLY"}
 
 
-@pytest.mark.full
+@pytest.mark.new_database
 def test_control_a_migration_that_locks_a_table_is_found(linter: MigrationLinter) -> None:
     linter.ignore_name = ()
     linter.lint_all_migrations(app_label="operations", migration_name="0005_behind_dead")
@@ -96,7 +99,7 @@ def changed_together() -> dict[str, set[str]]:
     return found
 
 
-@pytest.mark.full
+@pytest.mark.new_database
 def test_no_migration_holds_a_table_while_it_waits_for_another() -> None:
     """A statement that uses both may wait for the first one and hold the second."""
     assert changed_together().keys() <= set(BEFORE_USE)
@@ -148,7 +151,7 @@ def is_valid(index: str) -> bool | None:
         return found[0] if found else None
 
 
-@pytest.mark.full
+@pytest.mark.new_database
 def test_an_index_is_built_beside_a_backup_and_after_an_aborted_try(database: str) -> None:
     call_command("migrate", "operations", "0011_owners", verbosity=0)
     assert is_valid("operations_filtered") is None

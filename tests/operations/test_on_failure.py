@@ -59,7 +59,6 @@ def claim(handle):
     return states.claim(handle.id, "t.export", claimed_by="process#1", fifo=True)
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize("crash", [False, True])
 @pytest.mark.parametrize(
     ("how", "state"), [("dies", "dead"), ("refuses", "failed"), ("defers", "dead")]

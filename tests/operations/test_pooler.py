@@ -15,7 +15,7 @@ from tests.lab.scripted.models import Effect
 from tests.lab.waiting import wait_until
 from tests.operations.api.client import new_client
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 StartPooler = Callable[[int], PoolerServer]
 

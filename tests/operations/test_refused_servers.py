@@ -12,6 +12,8 @@ from tests.lab.processes import Stack
 from tests.lab.services import PostgresServer, ValkeyServer
 from tests.lab.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 
 def with_password(url: str, password: str) -> str:
     return re.sub(r":[^:@/]*@", f":{password}@", url)
@@ -43,7 +45,6 @@ def test_each_server_that_refuses_is_named_with_the_reason(
         assert "\n" not in line
 
 
-@pytest.mark.full
 def test_each_process_names_them_when_it_starts(stack: Stack) -> None:
     """It goes on running, and tries again."""
     names = {"DATABASE_URL", "BROKER_URL", "LOCKS_URL", "CACHE_URL"}

@@ -18,7 +18,7 @@ from tests.docs.test_schema import purposes
 from tests.lab.schema import Schema
 from tests.lab.waiting import PATIENCE
 
-pytestmark = [pytest.mark.usefixtures("database"), pytest.mark.new_database]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database"), pytest.mark.new_database]
 
 SQUASHED = ("operations", "initial_squashed_0074")
 #: The last migration of each release from 0.1.0 to 0.7.0.
@@ -91,7 +91,6 @@ def assert_each_gives_up(waits):
     assert sql("SHOW lock_timeout") == [("0",)]
 
 
-@pytest.mark.full
 def test_both_ways_give_the_same_database_and_each_migration_gives_up_a_lock(waits):
     for app in ("operations", "locks"):
         migrate(app, "zero")
@@ -110,7 +109,6 @@ def test_both_ways_give_the_same_database_and_each_migration_gives_up_a_lock(wai
     assert_each_gives_up(waits)
 
 
-@pytest.mark.full
 def test_a_new_database_rolls_back_to_each_release_and_each_migration_gives_up_a_lock(waits):
     new = schema()
     migrate("operations", "0063")
@@ -122,7 +120,6 @@ def test_a_new_database_rolls_back_to_each_release_and_each_migration_gives_up_a
     assert_each_gives_up(waits)
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("app", ["messages", "staticfiles"])  # before ours, and after it
 def test_a_migration_of_the_project_may_depend_on_a_replaced_one(
     app, settings, tmp_path, monkeypatch
@@ -173,7 +170,6 @@ def rebuilds(executor, target):
     return built.count("Book")
 
 
-@pytest.mark.full
 def test_a_new_database_seldom_rebuilds_the_models_of_the_project():
     migrate("operations", "zero")
     executor = MigrationExecutor(connection)
@@ -194,7 +190,6 @@ def test_a_shorter_limit_of_the_project_stays_in_force(waits, own, limit, atomic
     assert sql("SHOW lock_timeout") == [(own,)]
 
 
-@pytest.mark.full
 def test_a_migration_behind_a_long_transaction_gives_up_and_can_run_again(database, monkeypatch):
     migrate("operations", "0072")
     monkeypatch.setattr(base, "LONGEST_WAIT", 50)

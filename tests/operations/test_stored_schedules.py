@@ -316,7 +316,7 @@ def test_ticks_are_debounced(db):
     assert Operation.objects.get().asleep
 
 
-@pytest.mark.parametrize("count", [3_000, pytest.param(100_000, marks=pytest.mark.full)])
+@pytest.mark.parametrize("count", [3_000, pytest.param(100_000, marks=pytest.mark.slow)])
 def test_schedules_that_cannot_fire_are_not_read(db, report, count):
     def pages_read():
         explain = f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {stored.KINDS_WITH_TICKS}"

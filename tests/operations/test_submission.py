@@ -102,8 +102,9 @@ def test_an_operation_is_found_whose_answer_was_lost(
     assert Operation.objects.count() == 1
 
 
+@pytest.mark.new_database
 @pytest.mark.short_timeouts
-@pytest.mark.full
+@pytest.mark.slow
 def test_waiting_for_a_lock_is_bounded(user: int) -> None:
     """Then nothing is stored."""
     locked, release = threading.Event(), threading.Event()

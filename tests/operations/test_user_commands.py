@@ -48,7 +48,6 @@ def test_an_unknown_user_is_an_error(db):
             run(*command)
 
 
-@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("ending", ["cancelled", "discarded"])
 def test_nothing_personal_stays_in_a_compensation_or_its_children(db, ending):
     address, errors = "12 Private Road", [BadPayload, RuntimeError]

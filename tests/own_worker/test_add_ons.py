@@ -9,7 +9,7 @@ from deploy.local.ports import HOST
 from tests.lab.receiver import receiver
 from tests.lab.waiting import wait_until
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 SCENARIOS = "shop.add_on_scenarios"
 

@@ -7,13 +7,14 @@ from tests.lab.proxy import Proxy
 from tests.lab.waiting import wait_until
 from tests.own_worker.test_failures import new_drill, rabbit_server
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["new_drill", "rabbit_server"]
 
 _WIPE_RESULTS = "TRUNCATE django_celery_results_taskresult, django_celery_results_chordcounter"
 _REPLAY = "manage.py dead_letters replay --kind celery:shop.chords.part --reason fixed"
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     ("new_drill", "backend"),
     [
@@ -63,7 +64,6 @@ def test_each_body_runs_once_after_kills_replays_and_a_wipe(new_drill, backend, 
     assert shop.evaluate("shop.chords", f"results({list(kept)})") == kept
 
 
-@pytest.mark.full
 def test_parts_that_succeed_during_a_pause_of_the_database_are_counted(new_shop, broker):
     """Celery finishes both chords meanwhile, and the dispatcher must not do so again."""
     settings = {"DJANGO_SETTINGS_MODULE": "mysite.chord_settings", "RESULTS": broker.url}

@@ -8,7 +8,7 @@ from tests.docs.pages import read
 from tests.lab.waiting import wait_until
 from tests.own_worker.drill import Drill
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 #: The values of ``$SEKALI``. "claims" is ``make_durable(app, only=[])``.
 RELEASES = ["installed", "claims", "durable", "claims", "installed"]

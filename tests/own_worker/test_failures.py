@@ -9,6 +9,8 @@ from tests.lab.waiting import wait_until
 from tests.operations.broker.conftest import rabbit_server
 from tests.own_worker.drill import Drill
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["rabbit_server"]
 
 #: For the tests that wait for a claim to expire.
@@ -32,7 +34,6 @@ def new_drill(request, new_shop, broker):
     return make
 
 
-@pytest.mark.full
 def test_killed_tasks_run_again_and_what_follows_them_runs_once(new_drill):
     drill = new_drill(**SHORT_CLAIMS)
     worker = drill.shop.worker("-c 2")
@@ -55,7 +56,6 @@ def test_killed_tasks_run_again_and_what_follows_them_runs_once(new_drill):
     assert drill.chord_result("held") == ["held-part", "other-part"]
 
 
-@pytest.mark.full
 def test_a_wiped_broker_loses_nothing(new_drill):
     drill = new_drill()
     drill.send("held_canvas('wiped') + mixed('without-worker')")
@@ -70,7 +70,6 @@ def test_a_wiped_broker_loses_nothing(new_drill):
     assert drill.chord_result("with-worker") == [f"with-worker-part-{n}" for n in range(3)]
 
 
-@pytest.mark.full
 def test_plain_celery_loses_what_a_wiped_broker_had(new_drill):
     """The negative control."""
     drill = new_drill("absent")
@@ -82,7 +81,6 @@ def test_plain_celery_loses_what_a_wiped_broker_had(new_drill):
     assert drill.missing() == ["before"]
 
 
-@pytest.mark.full
 def test_a_database_restart_loses_and_repeats_nothing(new_drill, postgres):
     drill = new_drill()
     worker = drill.shop.worker("-c 3")
@@ -104,7 +102,7 @@ def test_a_database_restart_loses_and_repeats_nothing(new_drill, postgres):
 @pytest.mark.parametrize(
     ("seconds", "env"),
     [
-        pytest.param(15, SHORT_CLAIMS, marks=pytest.mark.full, id="short"),
+        pytest.param(15, SHORT_CLAIMS, id="short"),
         pytest.param(120, {}, marks=pytest.mark.release, id="two-minutes"),
     ],
 )

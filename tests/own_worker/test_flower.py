@@ -6,6 +6,8 @@ import pytest
 from deploy.local.ports import HOST
 from tests.lab.waiting import PATIENCE, wait_until
 
+pytestmark = pytest.mark.slow
+
 OPERATIONS = """
 from operations import operation
 
@@ -15,7 +17,6 @@ def greet():
 """
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("has_operations", [False, True], ids=["only tasks", "two brokers"])
 def test_one_flower_shows_all_workers_tasks_and_queues(new_shop, lab, has_operations):
     shop, port = new_shop("durable", FLOWER_BASIC_AUTH="a:b"), lab.port()

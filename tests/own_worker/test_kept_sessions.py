@@ -17,7 +17,7 @@ from tests.lab.pgbouncer import pgbouncer
 from tests.lab.proxy import Proxy
 from tests.lab.waiting import PATIENCE, wait_until
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 MODULE = "shop.sessions"
 #: With these, the second session is kept, and none ends because of the time that has passed.

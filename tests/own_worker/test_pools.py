@@ -9,6 +9,8 @@ import pytest
 
 from tests.lab.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 #: By pool: what Celery supports on it, beyond calls, results and control.
 POOLS = {
     "prefork": ["hard_limit", "soft_limit", "terminate"],
@@ -32,7 +34,6 @@ def observe(shop, pool):
     return seen | {"warm shutdown": [worker.returncode, state]}
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("pool", POOLS)
 def test_the_project_behaves_as_it_did(new_shop, pool):
     plain = new_shop("absent")

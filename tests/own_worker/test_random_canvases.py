@@ -8,6 +8,8 @@ import pytest
 
 from tests.lab.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 MODULE = "shop.random_canvases"
 #: In one statement, since a call may end a chord, and a chord may make a call.
 _WORK_LEFT = """
@@ -28,7 +30,6 @@ def is_idle(shop):
         return not session.execute(_WORK_LEFT).rowcount
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     "seeds",
     [

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-pytestmark = [pytest.mark.full, pytest.mark.usefixtures("cold_starts")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("cold_starts")]
 
 TASK = """
 import sys

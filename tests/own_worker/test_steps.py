@@ -4,8 +4,9 @@ import pytest
 
 from tests.lab.waiting import wait_until
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.full
+
 def test_a_killed_task_resumes_after_its_lease_and_a_stopped_one_invalidates(new_shop):
     shop = new_shop("durable")
     shop.worker("-c 1 --include shop.steps")
@@ -14,7 +15,6 @@ def test_a_killed_task_resumes_after_its_lease_and_a_stopped_one_invalidates(new
     assert shop.notes("step") == [["first"], ["second"], ["second"]]
 
 
-@pytest.mark.full
 def test_ticks_of_an_outage_run_with_their_options_afterwards(new_shop, postgres):
     shop = new_shop("durable")
     shop.worker("-c 1 --include shop.steps")

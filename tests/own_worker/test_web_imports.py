@@ -9,7 +9,7 @@ from fnmatch import fnmatchcase
 
 import pytest
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 #: Enough to store a call and to read its result.
 FOR_CALLS = """

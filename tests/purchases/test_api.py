@@ -16,6 +16,7 @@ from purchases.models import Purchase
 from tests.inventory.client import Api
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.django_db,
     pytest.mark.usefixtures("broker", "cache_server"),
 ]

@@ -14,7 +14,7 @@ from tests.purchases.market import error_code
 from tests.purchases.test_personal_data import everything_stored
 from tests.purchases.test_webhook import SECRET, an_event, send, signed
 
-pytestmark = pytest.mark.usefixtures("cache_server")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("cache_server")]
 
 
 def waiting(market, card="pm_card_authenticationRequired"):
@@ -48,7 +48,6 @@ def test_the_owner_is_shown_what_to_do_and_polling_finds_the_result(market, appr
     assert market.agrees()
 
 
-@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("card", ["pm_card_authenticationRequired", "pm_usBankAccount_processing"])
 def test_an_event_ends_the_wait_only_if_the_gateway_agrees(market, settings, monkeypatch, card):
     settings.STRIPE_WEBHOOK_SECRETS = SECRET
@@ -67,7 +66,6 @@ def test_an_event_ends_the_wait_only_if_the_gateway_agrees(market, settings, mon
     assert market.agrees()
 
 
-@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("expected", ["authentication_timeout", "cancelled"])
 def test_a_time_out_or_a_cancellation_cancels_the_intent_and_releases_the_stock(market, expected):
     id, intent = waiting(market)
@@ -95,7 +93,6 @@ def test_a_customer_who_finishes_at_the_last_moment_gets_the_items(market, monke
     assert market.agrees()
 
 
-@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("card", ["pm_card_authenticationRequired", "pm_usBankAccount_processing"])
 def test_an_outage_during_the_wait_uses_up_no_retry(market, card):
     id, intent = waiting(market, card)

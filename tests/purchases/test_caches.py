@@ -18,6 +18,8 @@ from tests.lab.waiting import wait_until
 from tests.purchases.market import KIND, SKU, Market
 from tests.sandbox.controls import SandboxControls
 
+pytestmark = pytest.mark.slow
+
 
 def seen(market: Market, id: Any = None) -> tuple[Any, ...]:
     """The cached pieces of the product, items of the customer, and state of the purchase."""
@@ -86,7 +88,6 @@ def test_a_cached_purchase_has_the_fields_of_its_revision(
     )
 
 
-@pytest.mark.full
 def test_clients_read_the_new_state_after_done(stack: Stack) -> None:
     """Over HTTP, with all values cached before. They are deleted from the cache shortly
     after the operation is `done`, so the test waits for at most a second."""

@@ -8,6 +8,8 @@ from purchases import gateway
 from purchases.models import Purchase
 from tests.purchases.market import PRICE, Market, error_code
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_charge_whose_answer_was_lost_is_found(market: Market) -> None:
     """There is no second charge."""
@@ -31,7 +33,6 @@ def test_a_decline_whose_answer_was_lost_is_found(market: Market) -> None:
     assert market.agrees()
 
 
-@pytest.mark.matrix(quick=2)
 @pytest.mark.parametrize(
     ("meanwhile", "code"),
     [

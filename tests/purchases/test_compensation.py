@@ -14,6 +14,8 @@ from tests.lab.accepting import operator
 from tests.purchases.market import COMPENSATION, PRICE, Market
 from tests.purchases.reconciliation.runs import open_drifts, run
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def unpaid(market: Market) -> uuid.UUID:
@@ -77,7 +79,6 @@ def test_without_cancelling_the_paused_worker_charges(
         market.agrees()
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize("mode", ["drop_reply", "error"])
 @pytest.mark.parametrize("call", ["find", "refund"])
 def test_a_refund_is_made_once_whichever_call_fails(
@@ -96,7 +97,6 @@ def test_a_refund_is_made_once_whichever_call_fails(
     assert_undone(market, paid, "refunded")
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize("mode", ["drop_reply", "error"])
 @pytest.mark.parametrize("call", ["retrieve", "cancel"])
 def test_a_payment_is_cancelled_whichever_call_fails(

@@ -16,7 +16,7 @@ from inventory.models import Product
 from operations.http import tokens
 from operations.models import ApiToken
 
-pytestmark = pytest.mark.usefixtures("database")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 
 
 @pytest.fixture(autouse=True)

@@ -20,6 +20,8 @@ from tests.purchases.market import COMPENSATION, KIND, PRICE, SKU
 from tests.purchases.reconciliation.runs import open_drifts, run
 from tests.sandbox.process import sandbox_process
 
+pytestmark = pytest.mark.slow
+
 
 def reserved(market, key_number=1):
     id = market.order()
@@ -37,7 +39,6 @@ def send(market, id, number=1, mode="ok"):
     market.sandbox.faults()
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize("forgotten", [False, True])
 @pytest.mark.parametrize("ending", ["replay", "discard"])
 def test_whatever_was_sent_there_is_one_charge_or_none(market, forgotten, ending):

@@ -20,6 +20,8 @@ from tests.lab.without_tls import WITHOUT_TLS
 from tests.purchases.market import PRICE, SKU, Market
 from tests.sandbox.controls import SandboxControls
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.req("F2", "G2")
 def test_one_purchase_one_effect(stack: Stack) -> None:

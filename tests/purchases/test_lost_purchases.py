@@ -22,7 +22,7 @@ from purchases.models import Purchase
 from tests.purchases.market import KIND, PRICE, SKU, Market, error_code
 from tests.purchases.reconciliation.runs import charge, open_drifts, run
 
-pytestmark = pytest.mark.usefixtures("own_kinds")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 
 REQUEST = {"sku": SKU, "quantity": 2}
 

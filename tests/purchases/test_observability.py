@@ -22,7 +22,7 @@ from tests.operations.observability.samples import SECRETS
 from tests.purchases.market import KIND, SKU, Market
 from tests.sandbox.controls import SandboxControls
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 TRACE = "0af7651916cd43dd8448eb211c80319c"
 PLACE = "b7ad6b7169203331"

@@ -23,7 +23,7 @@ from tests.lab.waiting import wait_until
 from tests.purchases.market import KIND, PRICE, Market, settle_down
 from tests.sandbox.controls import SandboxControls
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 #: One retry only, so that a purchase is soon dead.
 HASTY = {"SEKALI_RETRY_BACKOFF": "0.1"}

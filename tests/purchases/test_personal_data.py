@@ -22,6 +22,8 @@ from operations.selection.letter_filter import LetterFilter
 from tests.lab.accepting import accept
 from tests.purchases.market import Market
 
+pytestmark = pytest.mark.slow
+
 
 def export(username: str) -> dict[str, Any]:
     out = io.StringIO()

@@ -109,7 +109,8 @@ def test_an_amount_that_became_too_large_is_refused(market: Market) -> None:
     assert market.stock() == (10, 0)
 
 
-@pytest.mark.full
+@pytest.mark.new_database
+@pytest.mark.slow
 def test_of_sixty_buyers_ten_get_the_ten_pieces(market: Market) -> None:
     """Eight attempts at a time, each with its own connection."""
     ids = [market.order() for _ in range(60)]
@@ -198,7 +199,6 @@ def test_a_full_bulkhead_defers_a_purchase_before_its_first_effect(market: Marke
     assert market.agrees()
 
 
-@pytest.mark.matrix(quick=2)
 @pytest.mark.req("F2")
 @pytest.mark.parametrize(
     ("change", "constraint"),

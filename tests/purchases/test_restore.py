@@ -25,6 +25,8 @@ from tests.purchases.market import SKU, Market
 from tests.purchases.reconciliation.runs import compare_all, open_drifts
 from tests.sandbox.controls import SandboxControls
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(params=[Dump, BaseBackup])
 def backup(request: pytest.FixtureRequest, lab: Lab, database: str) -> Iterator[Backup]:
@@ -74,7 +76,6 @@ def _same_server_afterwards(database: str) -> Iterator[None]:
     connections["default"].settings_dict |= before
 
 
-@pytest.mark.full
 @pytest.mark.usefixtures("_same_server_afterwards")
 def test_after_a_restore_nobody_pays_twice(
     stack: Stack,

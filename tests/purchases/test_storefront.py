@@ -6,7 +6,7 @@ from django.test import Client
 from inventory.models import Product
 from operations.models import ApiToken
 
-pytestmark = pytest.mark.usefixtures("cache_server")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("cache_server")]
 
 
 def visit(settings):

@@ -12,7 +12,7 @@ from tests.sandbox.controls import SandboxControls
 
 __all__ = ["browser"]
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 PURCHASES = "**/api/v1/purchases"
 
 

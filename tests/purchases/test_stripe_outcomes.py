@@ -13,6 +13,8 @@ from purchases.models import Purchase, ReconciliationMark
 from purchases.reconciliation import pacing, reconcile
 from tests.purchases.reconciliation.runs import charge, open_drifts, run
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("creates", [False, True])
 def test_a_purchase_outlasts_a_424(market, creates):

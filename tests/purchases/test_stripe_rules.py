@@ -13,12 +13,13 @@ from tests.lab.waiting import wait_until
 from tests.purchases.market import COMPENSATION, SKU, error_code
 from tests.purchases.reconciliation.runs import open_drifts, run
 
+pytestmark = pytest.mark.slow
+
 
 def statuses(market):
     return [status for *_, status in market.ledger()]
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize("delay", [0, 1])
 @pytest.mark.parametrize("creates", [False, True])
 def test_a_500_that_succeeds_later_charges_once(market, delay, creates):
@@ -45,7 +46,7 @@ def test_reconciliation_looks_back(market):
     assert (reported, open_drifts()) == ([1, 0, 0], ["DoneButNotPaid"])
 
 
-@pytest.mark.full
+@pytest.mark.new_database
 def test_the_cost_of_a_refund_does_not_depend_on_other_payments(market):
     def requests_to_discard(id):
         market.sandbox.faults(gateway={"mode": "slow", "reads": True})

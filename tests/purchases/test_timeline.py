@@ -1,10 +1,14 @@
 """The history of purchases, with what only they have: calls, invalidations, a compensation."""
 
+import pytest
+
 from operations.dead_letters import review
 from operations.diagnostics.figures.history import Event, history
 from operations.models import DeadLetter, Operation
 from tests.lab.accepting import operator
 from tests.purchases.market import Market
+
+pytestmark = pytest.mark.slow
 
 
 def named(events: list[Event], what: str) -> list[Event]:

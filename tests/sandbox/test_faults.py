@@ -9,6 +9,8 @@ from tests.lab.waiting import wait_until
 from tests.sandbox.controls import API_KEY
 from tests.sandbox.process import SandboxProcess
 
+pytestmark = pytest.mark.slow
+
 _FORM = {"amount": "50", "currency": "eur", "confirm": "true", "payment_method": "pm_card_visa"}
 
 

@@ -4,6 +4,8 @@ import pytest
 
 from tests.sandbox.process import SandboxProcess
 
+pytestmark = pytest.mark.slow
+
 
 def test_the_same_key_returns_the_stored_answer(sandbox: SandboxProcess) -> None:
     """There is one charge, and a header marks the replay."""

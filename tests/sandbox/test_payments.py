@@ -4,6 +4,8 @@ import pytest
 
 from tests.sandbox.process import SandboxProcess
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_confirmed_payment_is_one_row_of_the_ledger(sandbox: SandboxProcess) -> None:
     """With the idempotency key of the call."""

@@ -12,6 +12,8 @@ from deploy.sandbox.database import Database
 from tests.lab.waiting import PATIENCE, wait_until
 from tests.sandbox.process import SandboxProcess
 
+pytestmark = pytest.mark.slow
+
 TREE = Path(__file__).resolve().parents[2]
 
 
@@ -63,7 +65,6 @@ def test_it_ends_at_once_when_asked_to(sandbox: SandboxProcess) -> None:
     sandbox.process.start()
 
 
-@pytest.mark.full
 def test_it_prints_why_it_cannot_start(sandbox: SandboxProcess, tmp_path: Path) -> None:
     """One line without a traceback."""
     taken = str(sandbox.http.base_url.port)

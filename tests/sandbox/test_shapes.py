@@ -13,6 +13,8 @@ from tests.sandbox.canned import Canned, canned_server
 from tests.sandbox.process import SandboxProcess
 from tests.sandbox.stripe_types import differences
 
+pytestmark = pytest.mark.slow
+
 EXPANDED = {"expand[]": "latest_charge"}
 CLASSES = {
     "payment_intent": stripe.PaymentIntent,

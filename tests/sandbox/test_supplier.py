@@ -6,6 +6,8 @@ import pytest
 
 from tests.sandbox.process import SandboxProcess
 
+pytestmark = pytest.mark.slow
+
 
 def test_an_unknown_user_owns_the_default_snapshot(sandbox: SandboxProcess) -> None:
     answer = sandbox.http.get("/supplier/users/4711/items")

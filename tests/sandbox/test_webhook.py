@@ -1,8 +1,12 @@
 """The sandbox reports what happens to payments, as Stripe does."""
 
+import pytest
+
 from tests.lab.waiting import wait_until
 from tests.sandbox.canned import Canned, Seen, canned_server
 from tests.sandbox.process import SandboxProcess
+
+pytestmark = pytest.mark.slow
 
 
 def types(sandbox: SandboxProcess) -> list[str]:

@@ -8,7 +8,7 @@ import pytest
 from operations import testing
 from tests.operations.attempts.running import failures
 
-pytestmark = pytest.mark.usefixtures("own_kinds")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 
 #: From Python 3.14 on, annotations are lazy without it.
 FUTURE = "from __future__ import annotations\n" if sys.version_info < (3, 14) else ""

@@ -8,6 +8,8 @@ import pytest
 
 from sekali import lazy
 
+pytestmark = pytest.mark.slow
+
 PACKAGES = ["locks", "locks.cache", "operations", "operations.attempts", "operations.states"]
 
 
@@ -58,6 +60,6 @@ assert os.wait()[1] == 0
 
 
 def test_a_class_is_recognised_without_importing_it():
-    assert lazy.is_instance(pytest.mark.full, "pytest:MarkDecorator")
+    assert lazy.is_instance(pytest.mark.slow, "pytest:MarkDecorator")
     assert not lazy.is_instance(7, "pytest:MarkDecorator")
     assert not lazy.is_instance(7, "not_installed:Class")

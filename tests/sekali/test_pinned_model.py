@@ -1,9 +1,12 @@
 """No model may forget its base class, or the ``Meta`` of it."""
 
+import pytest
 from django.apps import apps
 from django.core.management import call_command
 
 from sekali.pinned_model import PinnedManager
+
+pytestmark = pytest.mark.slow
 
 
 def test_every_model_is_pinned():

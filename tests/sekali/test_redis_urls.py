@@ -25,6 +25,8 @@ from tests.lab.sentinels import server
 from tests.lab.waiting import wait_until
 from tests.operations.broker.test_tls_and_sentinel import certificate
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("url", "expected"),
@@ -90,7 +92,6 @@ def use(values, settings):
         setattr(settings, name, value)
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("form", ["socket", "unverified", "private CA"])
 def test_one_url_serves_everything(stack, settings, form):
     with reached_by(form, stack.lab) as values:
@@ -111,7 +112,7 @@ def test_one_url_serves_everything(stack, settings, form):
             worker.terminate()
 
 
-@pytest.mark.full
+@pytest.mark.new_database
 def test_an_unknown_authority_is_refused(lab, database, settings):
     with reached_by("unknown CA", lab) as values:
         use(values, settings)

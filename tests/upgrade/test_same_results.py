@@ -16,6 +16,8 @@ from tests.host.installation import WHEEL, Project
 from tests.lab.services import ROLE
 from tests.upgrade.releases import PREVIOUS, check_out
 
+pytestmark = pytest.mark.slow
+
 PROJECT = Path(__file__).parent / "compared"
 
 #: The start of a scene's first line, what may differ in that scene, and the reason in the words of

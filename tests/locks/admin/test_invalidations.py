@@ -12,7 +12,7 @@ from locks.models import InvalidationRecord
 
 URL = "/admin/locks/invalidationrecord/"
 
-pytestmark = pytest.mark.usefixtures("database")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 
 
 def recorded(key: str, seconds: float) -> InvalidationRecord:

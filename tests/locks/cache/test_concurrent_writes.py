@@ -15,6 +15,8 @@ from tests.lab.waiting import PATIENCE, wait_until
 from tests.locks.cache.cached_counter import in_thread, make_due
 from tests.locks.cache.without_tokens import without_tokens
 
+pytestmark = pytest.mark.slow
+
 READERS = 6
 
 
@@ -89,7 +91,6 @@ def _counter(source: None, cache_server) -> None:
     Counter.objects.create(name="a", value=0)
 
 
-@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("name", ENTRIES)
 def test_no_read_returns_a_value_that_was_invalidated_before_it(name: str) -> None:
     running = ReadersAndWriter(ENTRIES[name])

@@ -7,6 +7,8 @@ import pytest
 from locks.cache import CacheEntry
 from tests.lab.services import ValkeyServer
 
+pytestmark = pytest.mark.slow
+
 VALUE = {
     "revision": 7,
     "version": 12,

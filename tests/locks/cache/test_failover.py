@@ -17,7 +17,7 @@ from tests.locks.cache.cached_counter import CachedCounter, make_due
 from tests.locks.cache.proxied_cache import proxied_cache
 from tests.locks.conftest import SpareServers
 
-pytestmark = pytest.mark.usefixtures("hasty_audit")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("hasty_audit")]
 
 
 @pytest.fixture

@@ -60,10 +60,9 @@ LEFT: dict[str, Left] = {
 }
 
 
-pytestmark = pytest.mark.usefixtures("hasty_audit")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("hasty_audit")]
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize("left", LEFT.values(), ids=list(LEFT))
 @pytest.mark.parametrize("options", [{}, {"versioned": True}, {"stale": 60}], ids=str)
 def test_foreign_data_counts_as_a_miss_and_is_overwritten(

@@ -18,6 +18,8 @@ from tests.lab.services import ValkeyServer
 from tests.lab.waiting import PATIENCE, wait_until
 from tests.locks.cache.cached_counter import CachedCounter, in_thread, let_it_expire
 
+pytestmark = pytest.mark.slow
+
 
 class Broken(Exception):
     pass

@@ -15,6 +15,8 @@ from tests.lab.waiting import wait_until
 from tests.locks.cache.cached_counter import CachedCounter, in_thread, make_due
 from tests.locks.conftest import SpareServers
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_frozen_cache_costs_one_time_out_for_any_number_of_calls(
     cached: CachedCounter, wire: Proxy, settings: Settings
@@ -32,7 +34,6 @@ def test_a_frozen_cache_costs_one_time_out_for_any_number_of_calls(
     assert len(wire.swallowed) == 1, "of a hundred calls"
 
 
-@pytest.mark.full
 def test_answers_just_below_the_time_out_cost_a_request_a_bounded_time(
     cached: CachedCounter, wire: Proxy, settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -58,7 +59,6 @@ def test_answers_just_below_the_time_out_cost_a_request_a_bounded_time(
     assert len(wire.requests) >= 3 + 4
 
 
-@pytest.mark.full
 def test_when_the_breaker_closes_one_reader_tries_for_all(
     cached: CachedCounter, wire: Proxy, settings: Settings
 ) -> None:
@@ -124,8 +124,8 @@ def test_a_slow_cache_gives_right_answers(cached: CachedCounter, wire: Proxy) ->
 @pytest.mark.parametrize(
     "fault",
     [
-        pytest.param("drop_request", marks=pytest.mark.full),
-        pytest.param("drop_reply", marks=pytest.mark.full),
+        "drop_request",
+        "drop_reply",
         "reset_before",
         "reset_after",
     ],

@@ -7,7 +7,7 @@ import pytest
 from locks.cache import CacheEntry
 from locks.cache.definition import definitions
 
-pytestmark = pytest.mark.usefixtures("source", "cache_server")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("source", "cache_server")]
 
 
 @pytest.fixture(params=[(1, 7), (7, 1)])

@@ -14,6 +14,8 @@ from tests.lab.waiting import wait_until
 from tests.locks.cache.cached_counter import let_it_expire
 from tests.locks.cache.reader_processes import Process, ReaderProcesses, at_once
 
+pytestmark = pytest.mark.slow
+
 READERS = 200
 #: Where each of them connects to the database. Still several times as many as may load at once.
 LOADERS = 60
@@ -49,7 +51,6 @@ def counters(source: None, lab: Lab) -> None:
 
 
 @pytest.mark.req("E5")
-@pytest.mark.full
 def test_a_missing_hot_key_is_loaded_once(processes: ReaderProcesses) -> None:
     """The other readers wait for it."""
     readings, loads = processes.read("patient", "hot", READERS, LOAD)
@@ -58,7 +59,6 @@ def test_a_missing_hot_key_is_loaded_once(processes: ReaderProcesses) -> None:
     assert [reading.value for reading in readings] == [1] * READERS
 
 
-@pytest.mark.full
 def test_an_expired_hot_key_is_loaded_once_and_the_others_get_the_expired_value(
     lab: Lab, processes: ReaderProcesses
 ) -> None:
@@ -77,7 +77,6 @@ def test_an_expired_hot_key_is_loaded_once_and_the_others_get_the_expired_value(
 
 
 @pytest.mark.req("E5")
-@pytest.mark.full
 def test_after_a_failed_load_another_reader_loads(processes: ReaderProcesses) -> None:
     """Only the reader whose load failed gets the error."""
     readings, loads = processes.read("patient", "hot", READERS, [-LOAD, 0.1])
@@ -98,7 +97,6 @@ def load_for_themselves(processes: ReaderProcesses) -> None:
     assert at_once(loads) <= TOGETHER
 
 
-@pytest.mark.full
 def test_while_a_dead_process_has_the_token_few_readers_load_at_once(
     lab: Lab, processes: ReaderProcesses
 ) -> None:
@@ -108,7 +106,6 @@ def test_while_a_dead_process_has_the_token_few_readers_load_at_once(
     load_for_themselves(processes)
 
 
-@pytest.mark.full
 def test_after_the_death_of_the_loading_process_the_value_is_cached_again(
     lab: Lab, processes: ReaderProcesses
 ) -> None:
@@ -121,7 +118,6 @@ def test_after_the_death_of_the_loading_process_the_value_is_cached_again(
     wait_until(lambda: not processes.read("strict", "hot", 4)[1])
 
 
-@pytest.mark.full
 def test_a_loading_process_that_was_paused_cannot_store_its_value(
     lab: Lab, processes: ReaderProcesses
 ) -> None:
@@ -155,7 +151,6 @@ def loading(lab: Lab, seconds: float = 30) -> Iterator[Process]:
 
 
 @pytest.mark.req("E7")
-@pytest.mark.full
 @pytest.mark.usefixtures("cache_server")
 @pytest.mark.parametrize("what", ["stop", "kill", "restart", "flush"])
 def test_the_cache_fails_in_the_middle_of_a_stampede(lab: Lab, what: str) -> None:
@@ -175,7 +170,6 @@ def test_the_cache_fails_in_the_middle_of_a_stampede(lab: Lab, what: str) -> Non
     assert at_once(loads) <= 4 * slots
 
 
-@pytest.mark.full
 def test_readers_do_not_wait_for_ever_for_a_slow_load(processes: ReaderProcesses) -> None:
     """Few of them load at the same time."""
     readings, loads = processes.read("strict", "hot", 40, [8, 0.05])

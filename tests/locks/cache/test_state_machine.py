@@ -32,6 +32,8 @@ from tests.lab.waiting import wait_until
 from tests.locks.cache.cached_counter import Failure, in_thread, make_due
 from tests.locks.cache.without_tokens import without_tokens
 
+pytestmark = pytest.mark.slow
+
 #: The paused reader of this thread, if there is one.
 _thread = threading.local()
 
@@ -221,7 +223,6 @@ def run(machine: type[Reads], entry: CacheEntry[int], examples: int) -> None:
     )
 
 
-@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("name", ENTRIES)
 def test_no_read_is_older_than_an_acknowledged_invalidation(
     machine: type[Reads], name: str
@@ -229,7 +230,6 @@ def test_no_read_is_older_than_an_acknowledged_invalidation(
     run(machine, ENTRIES[name], 3)
 
 
-@pytest.mark.full
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", ENTRIES)
 def test_no_read_is_older_than_an_acknowledged_invalidation_for_long(

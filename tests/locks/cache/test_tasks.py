@@ -8,8 +8,9 @@ from tests.lab.scripted.caches import COUNTER
 from tests.lab.scripted.models import Counter
 from tests.lab.waiting import wait_until
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.full
+
 def test_the_dispatcher_finds_and_deletes_a_wrong_value(stack: Stack) -> None:
     """Within the interval of the audit."""
     stack.env["CACHE_AUDIT_INTERVAL"] = "1"

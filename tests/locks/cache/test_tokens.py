@@ -61,7 +61,6 @@ def read_write_store(cached: CachedCounter, server: ValkeyServer, between: Betwe
     return cached.get()
 
 
-@pytest.mark.matrix
 @pytest.mark.req("E3")
 @pytest.mark.parametrize("between", AFTER)
 @pytest.mark.parametrize("versioned", [False, True])

@@ -2,8 +2,12 @@
 
 from unittest import mock
 
+import pytest
+
 from locks.cache import consistency_audit
 from locks.cache.definition import definitions
+
+pytestmark = pytest.mark.slow
 
 
 def test_the_audit_asks_no_server_if_nothing_is_cached():

@@ -13,6 +13,8 @@ from celery.app.task import Task
 from tests.lab.services import ValkeyServer
 from tests.lab.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 OPTIONS = ["--pool", "threads", "--concurrency", "4", "--without-mingle", "--without-gossip"]
 
 
@@ -48,7 +50,6 @@ def build_report(
     app.close()
 
 
-@pytest.mark.full
 def test_calls_for_one_key_run_one_after_the_other(build_report: Task, locks: ValkeyServer) -> None:
     """Calls for another key run at the same time."""
     for report in (1, 1, 1, 2):

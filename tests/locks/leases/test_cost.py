@@ -12,6 +12,8 @@ from tests.lab.services import ValkeyServer
 from tests.lab.waiting import wait_until
 from tests.locks.leases.conftest import wake_the_renewal_thread
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def warm(proxy: Proxy) -> Proxy:
@@ -81,7 +83,6 @@ def test_many_leases_of_a_process_are_renewed_together(warm, pass_time):
         assert len([request for request in warm.requests if b"EVALSHA" in request]) <= 2
 
 
-@pytest.mark.full
 def test_a_thousand_with_blocks_leave_no_key_and_no_thread(locks: ValkeyServer) -> None:
     """Whether they succeed, fail or are cancelled."""
 

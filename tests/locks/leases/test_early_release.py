@@ -8,6 +8,8 @@ from django.db import transaction
 from locks import Lease, leased
 from locks.leases import early_release
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def places(locks, caplog, monkeypatch):

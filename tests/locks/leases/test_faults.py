@@ -14,6 +14,8 @@ from tests.lab.proxy import Proxy
 from tests.lab.services import ValkeyServer
 from tests.lab.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 ACQUIRE, RELEASE = b"locks:lease:a", b"locks:lease:a"
 
 
@@ -28,9 +30,7 @@ def lease(ttl: float = 600) -> Lease:
 
 
 # A dropped packet costs a time-out in real time.
-DROP_REQUEST, DROP_REPLY = (
-    pytest.param(name, marks=pytest.mark.full) for name in ("drop_request", "drop_reply")
-)
+DROP_REQUEST, DROP_REPLY = (name for name in ("drop_request", "drop_reply"))
 FAULTS = [DROP_REQUEST, DROP_REPLY, "reset_before", "reset_after"]
 
 
@@ -105,7 +105,6 @@ def test_a_with_block_that_did_not_begin_leaves_no_lease(proxy: Proxy, fault: st
     assert Lease("a", ttl=5, owner="other").acquire()
 
 
-@pytest.mark.full
 def test_a_server_that_does_not_answer_is_noticed_in_time(proxy: Proxy) -> None:
     """After two tries of ``LOCKS_TIMEOUT``."""
     mine = lease()
@@ -156,7 +155,6 @@ def test_a_refused_connection_is_reported_at_once(settings: Settings) -> None:
         lease().acquire()
 
 
-@pytest.mark.full
 def test_a_with_block_survives_an_outage_shorter_than_its_ttl(proxy: Proxy) -> None:
     with lease(ttl=8) as mine:
         proxy.black_hole()
@@ -166,7 +164,6 @@ def test_a_with_block_survives_an_outage_shorter_than_its_ttl(proxy: Proxy) -> N
         assert mine.held
 
 
-@pytest.mark.full
 def test_a_with_block_learns_that_an_outage_was_longer_than_its_ttl(proxy: Proxy) -> None:
     lost: list[Lease] = []
     mine = Lease("a", ttl=2, owner="me", on_lost=lost.append)

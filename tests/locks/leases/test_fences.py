@@ -23,7 +23,7 @@ from tests.lab.services import ValkeyServer
 from tests.lab.waiting import wait_until
 from tests.locks.leases.fenced_counter import FencedCounter, new_counter
 
-pytestmark = pytest.mark.usefixtures("fences")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("fences")]
 
 SpareServers = Callable[..., ValkeyServer]
 
@@ -126,7 +126,6 @@ def test_fences_grow_after_a_failover_to_a_lagging_replica(
     assert grows(fences + take(2))
 
 
-@pytest.mark.full
 def test_fences_grow_when_the_old_primary_returns_with_the_data_of_the_replica(
     lagging: tuple[ValkeyServer, ValkeyServer, list[int]], settings: Settings
 ) -> None:

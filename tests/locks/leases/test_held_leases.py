@@ -17,6 +17,8 @@ from tests.lab.services import ValkeyServer
 from tests.lab.waiting import wait_until
 from tests.locks.command_output import output_of
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def named_process() -> Iterator[None]:

@@ -71,7 +71,7 @@ def test_a_lease_ends_by_itself(store, pass_time):
     assert totals()["lost_expired"] == 1
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_the_holder_notices_the_end_before_another_owner_can_acquire(store):
     lease = Lease("a", ttl=2)
     lease.acquire()
@@ -241,7 +241,7 @@ def test_a_with_block_runs_only_while_the_lease_is_held(store: str) -> None:
         pass
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_with_block_keeps_the_lease_for_longer_than_its_ttl(store):
     with Lease("a", ttl=4) as lease:
         assert not poll(Lease("a", ttl=60).acquire, 4.5)

@@ -20,7 +20,7 @@ from tests.lab.waiting import poll, wait_until
 from tests.locks.leases.fenced_counter import new_counter
 from tests.locks.leases.incrementer import TTL
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.slow, pytest.mark.new_database]
 
 
 class Load:

@@ -15,7 +15,7 @@ from locks.leases.held_leases import held_leases
 from tests.lab.pgbouncer import PoolerServer
 from tests.locks.leases.fenced_counter import FencedCounter, new_counter
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 StartPooler = Callable[[int], PoolerServer]
 

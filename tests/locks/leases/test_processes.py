@@ -13,10 +13,11 @@ from tests.lab.waiting import wait_until
 from tests.locks.leases.conftest import wake_the_renewal_thread
 from tests.locks.leases.holder_process import HolderProcess, in_a_child
 
+pytestmark = pytest.mark.slow
+
 StartHolder = Callable[[], HolderProcess]
 
 
-@pytest.mark.full
 def test_a_process_paused_for_longer_than_its_ttl_knows_that_it_lost_the_lease(
     holder: StartHolder,
 ) -> None:
@@ -32,7 +33,6 @@ def test_a_process_paused_for_longer_than_its_ttl_knows_that_it_lost_the_lease(
     successor.renew()
 
 
-@pytest.mark.full
 def test_a_process_paused_between_request_and_answer_does_not_hold_the_lease(
     proxy: Proxy, locks: ValkeyServer
 ) -> None:
@@ -56,7 +56,6 @@ def test_a_process_paused_between_request_and_answer_does_not_hold_the_lease(
         successor.renew()
 
 
-@pytest.mark.full
 def test_a_process_whose_interpreter_was_blocked_for_too_long_knows_that_it_lost_the_lease(
     holder: StartHolder,
 ) -> None:
@@ -68,7 +67,6 @@ def test_a_process_whose_interpreter_was_blocked_for_too_long_knows_that_it_lost
     assert process.ask("exit") == "LeaseLost"
 
 
-@pytest.mark.full
 def test_a_process_whose_interpreter_was_blocked_for_less_keeps_the_lease(
     holder: StartHolder,
 ) -> None:
@@ -82,7 +80,6 @@ def test_a_process_whose_interpreter_was_blocked_for_less_keeps_the_lease(
     assert process.ask("exit") is None
 
 
-@pytest.mark.full
 def test_a_killed_holder_blocks_others_for_its_ttl_at_most(holder: StartHolder) -> None:
     process = holder()
     process.ask("enter", key="a", ttl=2)
@@ -146,7 +143,6 @@ def test_a_forked_child_does_not_use_the_connections_of_its_parent(locks: Valkey
     assert connection_number() == mine
 
 
-@pytest.mark.full
 def test_a_forked_child_has_its_own_renewal_thread(locks: ValkeyServer, pass_time) -> None:
     def is_renewed(lease: Lease) -> bool:
         pass_time(0.5 * lease.ttl)

@@ -16,6 +16,8 @@ from hypothesis.strategies import sampled_from
 from locks import Lease, LeaseError, LeaseLost, release
 from tests.lab.services import ValkeyServer
 
+pytestmark = pytest.mark.slow
+
 #: Seconds. Leases expire only when a step lets time pass.
 TTL = 2500
 
@@ -147,6 +149,6 @@ def run(machine: type[Leases], examples: int) -> None:
     )
 
 
-@pytest.mark.parametrize("examples", [10, pytest.param(80, marks=pytest.mark.full)])
+@pytest.mark.parametrize("examples", [10, 80])
 def test_leases_are_exclusive_in_any_order_of_events(machine: type[Leases], examples) -> None:
     run(machine, examples)

@@ -14,6 +14,8 @@ from locks.shared_pool import CONNECTIONS
 from tests.lab.threads import together
 from tests.lab.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def other(store):

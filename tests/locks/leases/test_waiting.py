@@ -25,7 +25,7 @@ def waiting(client: redis.Redis, number: int) -> Callable[[], bool]:
     return lambda: client.info("clients")["blocked_clients"] == number
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_hundred_waiters_send_few_commands(locks: ValkeyServer) -> None:
     """The lock of redis-py would send a thousand SETs per second here."""
     together: list[int] = []
@@ -95,7 +95,7 @@ def test_waiters_that_give_up_leave_no_keys(locks: ValkeyServer) -> None:
         assert client.keys("locks:w*") == []
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_when_the_holder_dies_the_waiters_try_one_after_the_other(
     locks: ValkeyServer, holder: Callable[[], HolderProcess]
 ) -> None:
@@ -115,7 +115,7 @@ def test_when_the_holder_dies_the_waiters_try_one_after_the_other(
         assert calls(client, "evalsha")["evalsha"] <= 50 * 4
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_killed_waiter_delays_the_others_by_one_ttl_at_most(
     locks: ValkeyServer, holder: Callable[[], HolderProcess]
 ) -> None:
@@ -140,7 +140,7 @@ def test_a_killed_waiter_delays_the_others_by_one_ttl_at_most(
         assert later.result(60)
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_waiter_goes_on_waiting_when_the_lease_is_renewed(locks: ValkeyServer) -> None:
     """It tries again when the lease would have ended without the renewal."""
     lease = Lease("a", ttl=600, owner="holder")

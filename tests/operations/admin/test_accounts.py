@@ -10,7 +10,7 @@ from django.test import Client
 from operations.http import tokens
 from operations.models import ApiToken, AuditEntry
 
-pytestmark = pytest.mark.usefixtures("database")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 
 TOKENS = "/admin/operations/apitoken/"
 

@@ -7,7 +7,7 @@ from django.contrib.auth.models import User
 from operations.admin import ScheduleAdmin, StoredScheduleAdmin
 from operations.models import Schedule, StoredSchedule
 
-pytestmark = pytest.mark.usefixtures("own_kinds", "database", "locks", "broker")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds", "database", "locks", "broker")]
 
 
 @pytest.fixture

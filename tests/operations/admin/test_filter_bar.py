@@ -10,7 +10,7 @@ from tests.lab.accepting import accept
 from tests.operations.dead_letters.dead import KIND, die
 from tests.operations.dead_letters.pages import read
 
-pytestmark = pytest.mark.usefixtures("own_kinds", "database", "locks", "broker")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds", "database", "locks", "broker")]
 
 
 @pytest.fixture(params=["operation", "deadletter"])

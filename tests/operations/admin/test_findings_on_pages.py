@@ -12,7 +12,7 @@ from tests.operations.dead_letters.dead import KIND, die
 from tests.operations.dead_letters.pages import read
 from tests.operations.states.steps import claim
 
-pytestmark = pytest.mark.usefixtures("own_kinds", "database", "locks", "broker")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds", "database", "locks", "broker")]
 ADMIN = "/admin/operations/"
 
 

@@ -24,7 +24,7 @@ from tests.operations.dead_letters.pages import LETTERS
 from tests.operations.dead_letters.pages import read as page_of
 from tests.operations.dead_letters.test_commands import read, run
 
-pytestmark = pytest.mark.usefixtures("own_kinds", "db", "locks")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds", "db", "locks")]
 DAY = timedelta(days=1)
 
 
@@ -141,7 +141,6 @@ def test_a_stuck_approval_gets_its_signal_from_the_page_and_from_the_command(chi
     assert "does not wait" in page_of(chief, url)
 
 
-@pytest.mark.matrix(quick=2)
 @pytest.mark.parametrize(("typed", "value"), [("", None), ('""', ""), ("[]", []), ("0", 0)])
 def test_an_empty_value_stays_what_it_is(chief, approval, typed, value):
     chief.post(f"{LIST}{approval.id}/signal/", {"name": "manager", "value": typed, "reason": "x"})

@@ -14,7 +14,7 @@ from tests.lab.accepting import operator, owner
 from tests.operations.dead_letters.dead import dead_letter
 from tests.operations.dead_letters.pages import GROUPS, read
 
-pytestmark = pytest.mark.usefixtures("own_kinds", "database")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds", "database")]
 
 KIND = "scripted.local"
 PAGE = f"/admin/operations/kindcontrol/{KIND}/change/"

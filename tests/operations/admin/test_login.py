@@ -35,7 +35,6 @@ def test_an_account_is_locked_for_all_addresses_and_opens_again():
     assert log_in("admin", PASSWORD) == 302
 
 
-@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("address", ["2001:db8::{}", "::ffff:192.0.2.1", "192.0.2.1:5{}", "odd{}"])
 def test_one_client_cannot_try_many_accounts(address):
     assert [log_in(f"user-{n}", "guess", address.format(n)) for n in range(3)] == [200, 200, 429]

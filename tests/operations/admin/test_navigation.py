@@ -14,7 +14,7 @@ from tests.operations.dead_letters.dead import KIND, die, succeed
 from tests.operations.dead_letters.pages import read
 from tests.operations.states.steps import claim
 
-pytestmark = pytest.mark.usefixtures("own_kinds", "database", "locks", "broker")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds", "database", "locks", "broker")]
 ADMIN = "/admin/operations/"
 LIST = f"{ADMIN}operation/"
 GUARDED = ["lettergroup", "deadletter", "replayrun", "kindcontrol", "schedule", "auditentry"]

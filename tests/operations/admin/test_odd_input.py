@@ -16,7 +16,7 @@ from tests.lab.services import ValkeyServer
 from tests.operations.dead_letters.dead import dead_letter, die
 from tests.operations.dead_letters.runs import start
 
-pytestmark = pytest.mark.usefixtures("database")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 
 OPERATIONS = "/admin/operations"
 #: What a page says of a text with NUL, and of one that is too long.

@@ -17,7 +17,7 @@ from tests.operations.dead_letters.dead import KIND, advance, die, succeed
 from tests.operations.dead_letters.pages import read
 from tests.operations.dead_letters.runs import notes, start
 
-pytestmark = pytest.mark.usefixtures("own_kinds", "database", "locks", "broker")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds", "database", "locks", "broker")]
 LIST = "/admin/operations/operation/"
 SCHEDULES = "/admin/operations/schedule/"
 DAY = timedelta(days=1)
@@ -47,7 +47,6 @@ def remind():
     return remind
 
 
-@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("end", [lambda _: None, succeed, die], ids=["pending", "done", "dead"])
 def test_one_box_finds_an_operation_by_any_identifier(chief, end):
     accept(publish=False)
@@ -180,7 +179,6 @@ def test_the_timeline_shows_steps_waits_and_children(chief, staff, remind):
     assert f"{LIST}{id}/change/" in read(chief, f"{LIST}{child}/change/")
 
 
-@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("owned", [True, False])
 def test_a_keyless_operation_is_replayed_and_its_long_sleep_holds_up_no_run(chief, owned):
     @operation("shop.nap", atomic=False)

@@ -16,7 +16,7 @@ from operations.models import AuditEntry, Operation, Schedule, StoredSchedule
 from sekali import discovery
 from tests.operations.admin.test_operations import confirmation
 
-pytestmark = pytest.mark.usefixtures("own_kinds", "db")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds", "db")]
 LIST, STORED = "/admin/operations/schedule/", "/admin/operations/storedschedule/"
 FORM = {
     "name": "weekly",

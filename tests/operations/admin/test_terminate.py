@@ -13,7 +13,7 @@ from tests.lab.waiting import PATIENCE, wait_until
 from tests.operations.worker.threaded.helpers import start
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_it_stops_and_is_not_tried_again(stack, own_kinds, monkeypatch):
     monkeypatch.setattr(terminating, "REPLY_TIME", PATIENCE)
     monkeypatch.setitem(app.conf, "worker_enable_remote_control", True)

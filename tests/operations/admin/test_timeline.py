@@ -23,7 +23,7 @@ from operations.admin.time_axis import TimeAxis
 from operations.models import Attempt, Operation, Step
 from tests.operations.dead_letters.pages import read
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("own_kinds")]
+pytestmark = [pytest.mark.slow, pytest.mark.django_db, pytest.mark.usefixtures("own_kinds")]
 LIST = "/admin/operations/operation/"
 DAY = timedelta(days=1)
 START = datetime(2026, 1, 1, tzinfo=UTC)

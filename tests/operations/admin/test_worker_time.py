@@ -11,7 +11,7 @@ from operations.housekeeping import ledger_totals
 from operations.models import Attempt, AttemptTotal
 from tests.lab.waiting import wait_until
 
-pytestmark = pytest.mark.usefixtures("database", "own_kinds", "broker")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database", "own_kinds", "broker")]
 OVERVIEW = "/admin/operations/overview/"
 
 

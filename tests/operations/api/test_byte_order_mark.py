@@ -4,6 +4,8 @@ import json
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("type", ["application/json", "application/json; charset=utf-8"])
 def test_a_body_with_a_byte_order_mark_is_the_same_operation(api, type):

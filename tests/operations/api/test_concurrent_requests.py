@@ -16,8 +16,6 @@ from tests.lab.without_guard.removal import remove_guards
 from tests.lab.without_tls import WITHOUT_TLS
 from tests.operations.api.client import Client, new_client
 
-pytestmark = pytest.mark.full
-
 AT_ONCE = 50
 
 

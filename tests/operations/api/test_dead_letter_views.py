@@ -159,7 +159,6 @@ def test_a_start_needs_the_permissions_that_it_needs_in_the_admin(
     assert f"{missing} is missing" in entry.reason
 
 
-@pytest.mark.matrix(quick=3)
 @pytest.mark.parametrize(
     "wrong",
     [

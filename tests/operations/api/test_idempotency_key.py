@@ -9,6 +9,8 @@ from hypothesis import strategies as st
 from operations.api.idempotency_key import InvalidKey, parse
 from operations.submission import MAX_KEY_LENGTH
 
+pytestmark = pytest.mark.slow
+
 VISIBLE = "".join(chr(code) for code in range(0x21, 0x7F))
 BARE = "".join(character for character in VISIBLE if character not in ',;"')
 

@@ -12,6 +12,8 @@ from operations.models import IdempotencyRecord, Operation
 from tests.operations.api.client import SCRIPTED, Client
 from tests.operations.api.expect import problem
 
+pytestmark = pytest.mark.slow
+
 JSON = {"Content-Type": "application/json"}
 
 
@@ -64,7 +66,6 @@ def test_a_header_with_an_underscore_is_no_key(api: Client) -> None:
     assert status_and_type(api.raw(head + b"{}")) == (400, "idempotency_key_missing")
 
 
-@pytest.mark.matrix(quick=5)
 @pytest.mark.parametrize(
     "content",
     [
@@ -118,7 +119,6 @@ def test_query_parameters_of_a_post_are_refused(api: Client, query: str) -> None
     problem(api.post(f"{SCRIPTED}?{query}"), 400, "invalid_request")
 
 
-@pytest.mark.matrix(quick=5)
 @pytest.mark.parametrize(
     "content_type",
     [
@@ -146,7 +146,6 @@ def test_another_content_type_than_json_is_refused(api: Client, content_type: st
     problem(answer, 415, "unsupported_media_type")
 
 
-@pytest.mark.matrix(quick=3)
 @pytest.mark.parametrize(
     "charset",
     ["utf-8", '"utf-8"', "UTF8", "us-ascii", "ISO-8859-1", '"latin-1"', "windows-1252"],
@@ -159,7 +158,6 @@ def test_a_charset_matters_only_if_the_body_is_not_utf_8(api: Client, charset: s
     problem(latin, 415, "unsupported_media_type")
 
 
-@pytest.mark.matrix(quick=3)
 @pytest.mark.parametrize("number", ["1_0", "+1", " 1", "1 ", "1.0", "٣", "", "0x1", "1e2", True])
 def test_a_number_that_only_python_accepts_is_refused(api: Client, number: Any) -> None:
     """Another parser may read it differently."""

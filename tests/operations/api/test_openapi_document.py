@@ -11,6 +11,8 @@ from django.core.management import call_command
 from tests.operations.api.client import Client
 from tests.operations.api.expect import problem
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def document() -> Any:
@@ -112,7 +114,6 @@ def test_the_root_redirects_to_the_documentation(api: Client) -> None:
     assert refused.headers["Allow"] == "GET, HEAD"
 
 
-@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("path", ["/api/docs", "/api/schema"])
 def test_the_documentation_answers_any_query_and_refuses_other_methods(
     api: Client, path: str

@@ -10,6 +10,8 @@ from operations.api.operation_filter import listed
 from operations.models import Operation
 from tests.lab.accepting import accept, backlog, owner
 
+pytestmark = pytest.mark.slow
+
 KIND, OTHER = "scripted.local", "scripted.split"
 #: Other operations of the same owner.
 BACKLOG = 20_000
@@ -29,8 +31,8 @@ def pages_read(**filters: Any) -> tuple[int, int]:
     )
 
 
+@pytest.mark.new_database
 @pytest.mark.usefixtures("database")
-@pytest.mark.full
 def test_a_filtered_list_does_not_read_the_other_operations_of_the_owner() -> None:
     """Neither where many match nor where the only match is the oldest operation of all."""
     oldest = accept(OTHER, publish=False)

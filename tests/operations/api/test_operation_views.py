@@ -15,6 +15,8 @@ from operations.states.ending_types import Dead, Defer, Done, Failure, Refusal, 
 from tests.operations.api.client import Client, new_client
 from tests.operations.api.expect import problem
 
+pytestmark = pytest.mark.slow
+
 LIST = "/api/v1/operations"
 FAILURE = Failure(Category.DEPENDENCY, "Timeout", "no answer")
 

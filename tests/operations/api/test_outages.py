@@ -20,6 +20,8 @@ from tests.lab.waiting import PATIENCE, wait_until
 from tests.operations.api.client import Client, new_client
 from tests.operations.api.expect import problem
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def client(stack: Stack) -> Iterator[Client]:
@@ -39,7 +41,6 @@ def many(client: Client, count: int, threads: int = 8) -> set[int]:
         return set(pool.map(one, range(count)))
 
 
-@pytest.mark.full
 def test_no_request_fails_after_a_restart_of_the_database(client: Client, stack: Stack) -> None:
     """Although every kept connection is dead."""
     assert many(client, 40) == {202}
@@ -77,7 +78,6 @@ def test_requests_get_503_while_the_database_is_down(client: Client, stack: Stac
 
 
 @pytest.mark.req("A2")
-@pytest.mark.full
 def test_a_request_during_a_crash_of_the_database_is_stored_once_or_not_at_all(
     client: Client, stack: Stack
 ) -> None:
@@ -118,7 +118,6 @@ def test_a_request_during_a_crash_of_the_database_is_stored_once_or_not_at_all(
 
 @pytest.mark.req("A1")
 @pytest.mark.parametrize("state", ["down", "frozen"])
-@pytest.mark.full
 @pytest.mark.production_timeouts
 def test_requests_are_accepted_while_the_broker_is_down(
     client: Client, stack: Stack, state: str
@@ -145,7 +144,6 @@ def test_requests_are_accepted_while_the_broker_is_down(
     assert Effect.objects.count() == total
 
 
-@pytest.mark.full
 @pytest.mark.production_timeouts
 def test_a_broker_that_accepts_connections_and_never_answers_costs_a_bounded_time(
     stack: Stack,
@@ -162,7 +160,6 @@ def test_a_broker_that_accepts_connections_and_never_answers_costs_a_bounded_tim
 
 @pytest.mark.req("A7")
 @pytest.mark.parametrize("point", ["accept.stored", "accept.published"])
-@pytest.mark.full
 def test_an_api_process_killed_after_the_commit_loses_nothing(stack: Stack, point: str) -> None:
     """The repeated request gets the same operation, and the effect happens once."""
     crash = Crash(stack)

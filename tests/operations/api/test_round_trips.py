@@ -12,6 +12,8 @@ from tests.lab.scripted import models as scripted
 from tests.lab.services import DATABASE, Lab, ValkeyServer
 from tests.operations.api.client import Client, new_client
 
+pytestmark = pytest.mark.slow
+
 TIMES = 30
 
 
@@ -158,7 +160,6 @@ def test_a_malformed_request_needs_no_statement_after_authentication(
     assert sorted(wire.statements().values()) == [TIMES, 3 * TIMES]
 
 
-@pytest.mark.full
 def test_threads_keep_their_database_connections(stack: Stack) -> None:
     """One session for each thread, however many requests there are."""
     stack.env["SEKALI_API_THREADS"] = "3"

@@ -15,6 +15,8 @@ from operations.models import Operation
 from tests.lab.waiting import wait_until
 from tests.operations.api.client import SCRIPTED
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("header", "seconds"),

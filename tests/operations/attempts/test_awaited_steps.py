@@ -17,12 +17,11 @@ from operations.testing import drain
 from tests.operations.attempts.running import failures, row, write, written
 from tests.operations.attempts.test_steps import start
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("own_kinds")]
+pytestmark = [pytest.mark.slow, pytest.mark.django_db, pytest.mark.usefixtures("own_kinds")]
 
 awrite = sync_to_async(write)
 
 
-@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("crash", [False, True])
 def test_a_whole_workflow_takes_effect_once(crash):
     keys, threads = [], set()
@@ -121,7 +120,6 @@ def weigh_later(*_) -> Awaitable[Parcel]:
     return weigh()
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize("function", [weigh, weigh_later])
 @pytest.mark.parametrize("how", ["astep", "acall"])
 def test_the_annotation_finds_a_class_that_has_moved(how, function, monkeypatch):
@@ -234,7 +232,6 @@ def test_a_timeout_inside_the_function_is_a_caught_error():
     assert (row(handle).state, calls) == ("done", [1])
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize("then", ["card", "debit"])
 @pytest.mark.parametrize("how", ["acall", "astep", "plain astep"])
 def test_after_a_timeout_around_a_step_only_that_step_may_follow(how, then):

@@ -18,6 +18,7 @@ from tests.lab.accepting import accept
 from tests.lab.scripted.models import Effect
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.usefixtures("own_kinds", "database", "broker", "locks", "cache_server"),
 ]
 

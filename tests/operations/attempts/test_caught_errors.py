@@ -22,7 +22,7 @@ from operations.testing import drain
 from tests.operations.attempts.running import failures, row, write, written
 from tests.operations.attempts.test_steps import replay, start, undo
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("own_kinds")]
+pytestmark = [pytest.mark.slow, pytest.mark.django_db, pytest.mark.usefixtures("own_kinds")]
 
 
 def pay(claim, how, name, errors):
@@ -58,7 +58,6 @@ def fail_once(error):
     return then
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize("how", ["step", "call", "wait_for"])
 @pytest.mark.parametrize("later", [None, RuntimeError(), NotReady(1), BadPayload()])
 def test_every_later_run_takes_the_fallback(how, later):
@@ -115,7 +114,6 @@ def test_a_fenced_fallback_counts_too():
     assert (row(handle).state, written()) == ("done", [])
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize("wrapped", [False, True])
 @pytest.mark.parametrize(("failing", "state"), [(2, "done"), (9, "dead")])
 def test_an_error_that_is_raised_again_is_retried_up_to_the_limit(wrapped, failing, state):
@@ -136,7 +134,6 @@ def test_an_error_that_is_raised_again_is_retried_up_to_the_limit(wrapped, faili
     assert len(errors) == max(failing - 4, 0)
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize("ending", [DependencyError("bank"), NotReady(1), KeyError()])
 @pytest.mark.parametrize("hides_context", [False, True])
 def test_a_step_is_tried_again_if_the_handler_gives_up_on_its_error(ending, hides_context):

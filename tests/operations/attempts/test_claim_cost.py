@@ -11,6 +11,8 @@ from operations.kinds import registry
 from tests.lab.accepting import accept, backlog, owner
 from tests.lab.query_plans import explained
 
+pytestmark = pytest.mark.slow
+
 #: Other rows, pending or dead. A claim must not read them.
 BACKLOG = 5_000
 #: Pages of 8 KiB that a claim may touch.
@@ -47,7 +49,6 @@ def pages_of_a_claim(id: uuid.UUID, kind: str = "scripted.local", *, claimed: bo
     return min(pages)
 
 
-@pytest.mark.matrix(quick=1)
 @pytest.mark.django_db
 @pytest.mark.parametrize(
     ("kind", "resource", "analyzed"),
@@ -69,7 +70,6 @@ def test_a_claim_does_not_read_the_backlog(kind: str, resource: str, analyzed: b
 @pytest.mark.django_db
 @pytest.mark.parametrize("resource", ["", "mine"])
 @pytest.mark.parametrize("analyzed", [False, True])
-@pytest.mark.full
 def test_a_claim_does_not_read_what_runs(resource: str, analyzed: bool) -> None:
     """However many other resources are busy, and also if few were when the claim was planned."""
     first = accept(publish=False, on=resource)
@@ -94,7 +94,6 @@ def test_a_claim_does_not_read_what_runs(resource: str, analyzed: bool) -> None:
         ("scripted.strict", False, True),
     ],
 )
-@pytest.mark.full
 def test_a_claim_does_not_read_dead_operations(
     kind: str, before: bool, claimed: bool, analyzed: bool
 ) -> None:

@@ -9,6 +9,8 @@ from operations.attempts import soft_time_limit
 from operations.worker.threads.connection_pool import NotAdmitted, Pool, Use
 from tests.lab.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def stopping():

@@ -21,6 +21,8 @@ from tests.lab.scripted.models import Effect
 from tests.lab.waiting import wait_until
 from tests.operations.attempts.running import sql
 
+pytestmark = pytest.mark.slow
+
 WORKER_POINTS = (
     "claim.made",
     "lease.acquired",
@@ -53,6 +55,7 @@ def revive(process: Process) -> None:
     process.start()
 
 
+@pytest.mark.quick
 @pytest.mark.req("B2")
 def test_a_worker_child_dies_at_every_point(stack: Stack) -> None:
     """The effect happens once, and soon, since the main process notices the death."""
@@ -68,7 +71,6 @@ def test_a_worker_child_dies_at_every_point(stack: Stack) -> None:
             done_once(id)
 
 
-@pytest.mark.full
 def test_a_worker_child_dies_between_two_commits_and_before_it_wakes_the_next(
     stack: Stack,
 ) -> None:
@@ -90,7 +92,6 @@ def test_a_worker_child_dies_between_two_commits_and_before_it_wakes_the_next(
 
 
 @pytest.mark.req("B2")
-@pytest.mark.full
 @pytest.mark.short_timeouts
 def test_a_whole_worker_dies_at_every_point(stack: Stack) -> None:
     """As when a host dies. The operation is rescued after the claim's TTL."""
@@ -104,7 +105,6 @@ def test_a_whole_worker_dies_at_every_point(stack: Stack) -> None:
         done_once(id)
 
 
-@pytest.mark.full
 def test_a_worker_dies_after_it_received_a_message(stack: Stack) -> None:
     """The message has left the queue, and no child has it yet."""
     crash = Crash(stack)
@@ -116,7 +116,6 @@ def test_a_worker_dies_after_it_received_a_message(stack: Stack) -> None:
     done_once(id)
 
 
-@pytest.mark.full
 @pytest.mark.short_timeouts
 def test_a_dispatcher_dies_at_every_point(stack: Stack) -> None:
     """Messages that it only marked as sent count as lost, and are sent."""
@@ -153,7 +152,6 @@ def test_a_dispatcher_dies_at_every_point(stack: Stack) -> None:
 
 
 @pytest.mark.req("D2")
-@pytest.mark.full
 @short_ttls
 def test_a_worker_stopped_past_its_ttl_comes_back_and_changes_nothing(stack: Stack) -> None:
     """Another worker has finished the operation by then."""
@@ -177,7 +175,6 @@ def test_a_worker_stopped_past_its_ttl_comes_back_and_changes_nothing(stack: Sta
 
 
 @pytest.mark.req("B4")
-@pytest.mark.full
 @short_ttls(DATABASE_IDLE_IN_TRANSACTION_TIMEOUT=3.5, SEKALI_CLAIM_TTL=4)
 def test_a_long_attempt_keeps_its_claim_and_lease(stack: Stack) -> None:
     """It runs longer than the TTL of both, and is not rescued."""
@@ -203,7 +200,6 @@ def test_a_crash_point_is_inert_without_its_directory(
     assert (tmp_path / "claim.made").exists()
 
 
-@pytest.mark.full
 def test_a_worker_child_dies_around_every_type_of_step(stack):
     crash = Crash(stack)
     stack.start(apis=0, workers=0, sandbox=False)

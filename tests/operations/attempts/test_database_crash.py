@@ -21,7 +21,7 @@ from tests.lab.services import PostgresServer
 from tests.lab.waiting import wait_until
 from tests.operations.states.steps import RETENTION
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ from operations.django_tasks import base, signals
 from operations.models import Operation
 from tests.operations.attempts.running import attempt, elsewhere, sql
 
-pytestmark = pytest.mark.usefixtures("own_kinds")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 
 
 @base.task

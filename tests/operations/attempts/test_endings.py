@@ -12,6 +12,8 @@ from tests.lab.processes import Stack
 from tests.lab.scripted.models import Effect
 from tests.lab.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 ENDINGS = [
     # script, state, outcomes of the attempts, effects
     (["ok"], "done", ["done"], 1),
@@ -32,7 +34,6 @@ ENDINGS = [
 
 
 @pytest.mark.req("B5", "C2")
-@pytest.mark.full
 def test_every_script_ends_as_the_table_says(shared_stack: Stack) -> None:
     """One operation for each way in which an attempt can end."""
     shared_stack.start(apis=0, sandbox=False, workers=1, dispatchers=1)

@@ -200,7 +200,6 @@ def expire(request):
     signal.signal(signal.SIGUSR1, before)
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize("place", ["handler", "astep", "acall", "task"])
 def test_the_soft_limit_cancels_the_coroutine_which_can_clean_up(db, expire, place):
     cleaned = []

@@ -25,7 +25,7 @@ from tests.lab.services import Lab
 from tests.lab.waiting import wait_until
 from tests.operations.api.client import new_client
 
-pytestmark = pytest.mark.usefixtures("own_kinds")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 
 
 @pytest.fixture
@@ -60,7 +60,6 @@ def test_a_handler_can_invalidate_more(counter: None) -> None:
     assert sorted(keys) == sorted([COUNTER.key(name=name) for name in "aba"])
 
 
-@pytest.mark.matrix(quick=2)
 @pytest.mark.parametrize("step", ["refuse", "dependency", "bug", "later", "payload"])
 def test_an_attempt_without_effect_invalidates_nothing(counter: None, step: str) -> None:
     attempt("scripted.cached", step)
@@ -246,7 +245,6 @@ def test_a_declaration_with_an_unknown_hole_is_refused() -> None:
 # --- lost between the commit and the delete ----------------------------------------------
 
 
-@pytest.mark.full
 def test_the_invalidation_of_a_worker_that_dies_after_its_commit_is_repaired(stack: Stack) -> None:
     """It dies before it deletes the cache entry, which is deleted within seconds."""
     crash = Crash(stack)
@@ -264,7 +262,6 @@ def test_the_invalidation_of_a_worker_that_dies_after_its_commit_is_repaired(sta
     assert Operation.objects.get(pk=id).state == "done"
 
 
-@pytest.mark.full
 def test_an_invalidation_lost_in_a_black_hole_is_repaired_after_it(lab: Lab, stack: Stack) -> None:
     """The cache cannot be reached at the commit. Operations go on, and readers get
     the new value within seconds after the cache is back."""
@@ -288,7 +285,6 @@ def test_an_invalidation_lost_in_a_black_hole_is_repaired_after_it(lab: Lab, sta
 
 
 @pytest.mark.req("A8")
-@pytest.mark.full
 @pytest.mark.production_timeouts
 def test_a_status_never_comes_from_the_cache(stack: Stack) -> None:
     """The API does not read the cache, and answers while the cache server is stopped."""

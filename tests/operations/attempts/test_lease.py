@@ -62,7 +62,7 @@ def test_an_operation_whose_lease_is_never_free_becomes_a_dead_letter(work):
     assert "the lease on r" in letter.message
 
 
-@pytest.mark.parametrize("how", ["kill", pytest.param("stop", marks=pytest.mark.full)])
+@pytest.mark.parametrize("how", ["kill", pytest.param("stop", marks=pytest.mark.slow)])
 def test_while_the_lease_server_is_away_operations_wait_uncounted(work, locks, how):
     getattr(locks, how)()
     handle = work.enqueue()

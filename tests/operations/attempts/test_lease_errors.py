@@ -7,6 +7,8 @@ from operations import DependencyError, operation
 from operations.models import Operation
 from operations.testing import drain
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("outages", [0, 3])
 def test_other_failures_use_up_none_of_those_retries(own_kinds, database, broker, outages):

@@ -12,7 +12,7 @@ from operations import Refused, operation
 from operations.testing import drain
 from tests.lab.scripted.models import Counter
 
-pytestmark = pytest.mark.usefixtures("own_kinds")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 
 
 @dataclass

@@ -23,7 +23,7 @@ from tests.operations.celery_tasks.conftest import _own_applications, closing
 
 __all__ = ["_own_applications"]
 
-pytestmark = pytest.mark.usefixtures("database", "broker", "locks", "own_kinds")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database", "broker", "locks", "own_kinds")]
 
 held = []
 

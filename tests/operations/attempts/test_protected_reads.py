@@ -7,6 +7,8 @@ from django.test.utils import CaptureQueriesContext
 from operations.attempts import cancelled_reads
 from tests.operations.attempts.running import sql
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def protected(database, monkeypatch):

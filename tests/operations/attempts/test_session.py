@@ -20,7 +20,7 @@ from tests.lab.scripted.models import Counter
 from tests.lab.waiting import wait_until
 from tests.operations.attempts.running import attempt, elsewhere, failures, sql, write, written
 
-pytestmark = pytest.mark.usefixtures("own_kinds")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 
 TENANT = contextvars.ContextVar("tenant", default="")
 
@@ -142,7 +142,6 @@ def test_a_dispatcher_uses_neither_the_pool_nor_the_isolation_of_the_project(as_
     assert (connection.pool, sql("SHOW statement_timeout")) == (None, "30s")
 
 
-@pytest.mark.full
 def test_behind_a_pooler_nothing_reaches_its_other_clients(as_worker, pooler):
     @operation("t.messy")
     def messy():
@@ -158,7 +157,6 @@ def test_behind_a_pooler_nothing_reaches_its_other_clients(as_worker, pooler):
     assert look_around() == clean
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("atomic", [True, False])
 def test_behind_a_pooler_only_the_projects_own_settings_are_restored(
     as_worker, pooler, request, atomic
@@ -235,7 +233,6 @@ def test_a_live_handler_may_wait_longer_than_the_idle_limit(
     assert (state, written()) == (("done", ["x"]) if guarded else ("pending", []))
 
 
-@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize(
     "options",
     [
@@ -312,7 +309,6 @@ def test_a_dry_run_is_done_but_a_hidden_database_error_is_not(as_worker):
     assert written() == []
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize("before", ["nothing", "write", "dry savepoint"])
 @pytest.mark.parametrize("save", [Counter.save, lambda row: Counter.objects.bulk_create([row])])
 def test_a_hidden_error_that_never_reached_the_database_is_no_dry_run(as_worker, before, save):

@@ -20,7 +20,7 @@ from tests.lab.scripted.models import Counter
 from tests.lab.waiting import wait_until
 from tests.operations.attempts.running import attempt, elsewhere, row, sql, write, written
 
-pytestmark = pytest.mark.usefixtures("own_kinds")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 
 LOCKS = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND objid = 51"
 
@@ -148,7 +148,6 @@ def test_so_does_a_view(read_catalogue, column, has_state):
     assert changes.has_state == has_state
 
 
-@pytest.mark.matrix(quick=2)
 @pytest.mark.parametrize("guarded", [True, False])
 @pytest.mark.parametrize("then", ["step", "query", "swallowed query"])
 def test_an_attempt_does_not_go_on_without_its_state(
@@ -182,7 +181,7 @@ def test_an_attempt_does_not_go_on_without_its_state(
     assert (seen == ["tenant, public"], len(calls)) == (guarded, 1)
 
 
-@pytest.mark.full
+@pytest.mark.new_database
 @pytest.mark.parametrize("statement", [b"RESET ALL", b"COMMIT"])
 def test_a_connection_that_stalls_is_given_up(as_worker, monkeypatch, statement):
     @operation("t.stalling", atomic=False)

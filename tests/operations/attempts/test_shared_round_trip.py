@@ -22,7 +22,7 @@ from operations.worker import pulling
 from tests.lab.waiting import wait_until
 from tests.operations.attempts.running import elsewhere, failures, row, sql, write, written
 
-pytestmark = pytest.mark.usefixtures("own_kinds", "locks")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds", "locks")]
 
 
 @pytest.fixture(autouse=True)

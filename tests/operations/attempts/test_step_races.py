@@ -13,7 +13,7 @@ from tests.lab.waiting import wait_until
 from tests.operations.attempts.running import attempt, elsewhere, failures, row, write, written
 from tests.operations.states.steps import in_thread
 
-pytestmark = pytest.mark.usefixtures("own_kinds", "database", "broker")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds", "database", "broker")]
 
 
 @pytest.mark.parametrize("guarded", [True, False])

@@ -291,7 +291,6 @@ def test_a_dead_child_keeps_the_parent_waiting_visibly(child, decide, state):
     assert (row(handle).result, len(runs)) == (["done", "failed", state], 2)
 
 
-@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("crash", [False, True])
 def test_cancelling_reaches_all_descendants_and_then_compensates(child, crash):
     @operation("t.middle", atomic=False, compensate=undo)

@@ -16,7 +16,10 @@ from tests.lab.accepting import owner
 from tests.lab.waiting import wait_until
 from tests.operations.attempts.running import attempt, elsewhere, row, write
 
-pytestmark = pytest.mark.usefixtures("own_kinds", "database", "broker", "cache_server")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.usefixtures("own_kinds", "database", "broker", "cache_server"),
+]
 
 
 @pytest.fixture

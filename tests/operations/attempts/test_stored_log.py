@@ -25,7 +25,7 @@ from tests.lab.waiting import wait_until
 from tests.operations.attempts.running import attempt, elsewhere, failures, sql, write, written
 from tests.operations.worker.threaded.helpers import start
 
-pytestmark = pytest.mark.usefixtures("own_kinds")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 
 log = logging.getLogger("shop.emails")
 
@@ -236,7 +236,6 @@ def test_a_run_with_two_rows_shows_the_later_row(failed):
     assert [each.text for each in stored_logs(failed)] == ["whole"]
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("options", [[], ["--threads", "2"]], ids=["processes", "threads"])
 def test_a_killed_attempt_keeps_its_log_and_names_its_signal(stack, options):
     start(stack, *options)

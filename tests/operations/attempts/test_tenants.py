@@ -35,7 +35,6 @@ def look(counter: Counter):
     return [counter.name, connection.schema_name]
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize("atomic", [True, False])
 def test_a_schema_lasts_for_one_attempt_and_its_hooks(atomic):
     hooks = []
@@ -59,7 +58,6 @@ def test_a_schema_lasts_for_one_attempt_and_its_hooks(atomic):
     assert hooks == ["b"] * 3
 
 
-@pytest.mark.matrix(quick=2)
 @pytest.mark.parametrize(("guarded", "seen"), [(True, "public"), (False, "b")])
 def test_the_next_job_of_a_drain_gets_its_own_row(monkeypatch, guarded, seen):
     if not guarded:

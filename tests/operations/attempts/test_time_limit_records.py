@@ -11,7 +11,7 @@ from operations.diagnostics.figures.history import history
 from operations.models import DeadLetter
 from tests.operations.attempts.running import attempt
 
-pytestmark = pytest.mark.usefixtures("own_kinds")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 
 
 @pytest.mark.parametrize("style", ["atomic", "plain", "finish"])

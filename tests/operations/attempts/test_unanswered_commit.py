@@ -12,7 +12,7 @@ from operations.database import deadline
 from tests.lab.proxy import Proxy
 from tests.operations.attempts.running import attempt, sql, write, written
 
-pytestmark = pytest.mark.usefixtures("own_kinds")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 
 
 @pytest.fixture

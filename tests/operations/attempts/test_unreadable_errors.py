@@ -5,7 +5,7 @@ import pytest
 from operations import Refused, operation
 from tests.operations.attempts.running import attempt, failures
 
-pytestmark = pytest.mark.usefixtures("own_kinds", "database", "broker")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds", "database", "broker")]
 
 
 class Mute(Exception):

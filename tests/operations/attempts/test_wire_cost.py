@@ -15,7 +15,7 @@ from tests.lab.proxy import Proxy
 from tests.lab.services import DATABASE
 from tests.lab.waiting import wait_until
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 OPERATIONS = 30
 

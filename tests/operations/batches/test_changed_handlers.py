@@ -12,7 +12,7 @@ from operations.kinds import invocation, registry
 from operations.models import Operation
 from operations.testing import drain
 
-pytestmark = pytest.mark.usefixtures("own_kinds", "db")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds", "db")]
 stored_by_both_releases = pytest.mark.parametrize("release", ["0.6.0", "current"])
 
 

@@ -18,7 +18,7 @@ from tests.lab.accepting import backlog, operator
 from tests.lab.query_plans import explained
 from tests.operations.states.steps import RETENTION, pull
 
-pytestmark = pytest.mark.usefixtures("own_kinds", "database", "broker")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds", "database", "broker")]
 
 
 def declared(**options):
@@ -107,7 +107,6 @@ def test_nothing_commits_if_one_item_was_taken_away():
     assert not Operation.objects.filter(state="done").exists()
 
 
-@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("analyze", [False, True])
 def test_a_claim_does_not_read_the_backlog(analyze):
     job = declared()

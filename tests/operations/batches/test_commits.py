@@ -14,7 +14,7 @@ from operations.states.batch_candidates import BatchCandidates
 from tests.lab.scripted.caches import COUNTER
 from tests.lab.scripted.models import Counter
 
-pytestmark = pytest.mark.usefixtures("own_kinds", "database", "broker")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds", "database", "broker")]
 
 
 def work_off(job):

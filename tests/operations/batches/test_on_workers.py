@@ -11,7 +11,7 @@ from tests.lab.waiting import wait_until
 from tests.operations.batches.app.kinds import declare
 from tests.operations.worker.test_sekali_worker import start
 
-pytestmark = [pytest.mark.full, pytest.mark.usefixtures("own_kinds")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 on_both_pools = pytest.mark.parametrize("pool", [[], ["--threads=4"]], ids=["processes", "threads"])
 
 PROJECT = {"DJANGO_SETTINGS_MODULE": "tests.operations.batches.app.settings"}

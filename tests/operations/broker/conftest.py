@@ -101,7 +101,7 @@ def empty(server: RabbitServer) -> None:
         server.flush(queues)
 
 
-@pytest.fixture(params=["redis", pytest.param("rabbitmq", marks=pytest.mark.full)])
+@pytest.fixture(params=["redis", pytest.param("rabbitmq", marks=pytest.mark.slow)])
 def platform(
     request: pytest.FixtureRequest,
     lab: Lab,

@@ -9,6 +9,8 @@ from operations.broker import BrokerUnavailable, get_broker
 from operations.kinds import registry
 from operations.states import Envelope
 
+pytestmark = pytest.mark.slow
+
 
 def test_an_unusable_queue_does_not_stop_the_rest_of_a_batch(broker):
     sender, kinds = get_broker(), ("scripted.local", "inventory.sync")

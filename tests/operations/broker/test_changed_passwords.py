@@ -23,7 +23,7 @@ from tests.lab.waiting import wait_until
 from tests.operations.api.client import Client, new_client
 from tests.operations.broker.conftest import Platform
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.slow, pytest.mark.new_database]
 
 #: Different lines about the outage that one process may write.
 FEW = 4

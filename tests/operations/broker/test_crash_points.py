@@ -25,7 +25,11 @@ from tests.lab.without_tls import WITHOUT_TLS
 from tests.operations.broker.bad_messages import KIND, Bad
 from tests.operations.broker.conftest import Platform
 
-pytestmark = [pytest.mark.full, pytest.mark.short_timeouts(SEKALI_MAX_LOSSES=100)]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.short_timeouts(SEKALI_MAX_LOSSES=100),
+    pytest.mark.new_database,
+]
 
 CHILD = ("claim.made", "lease.acquired", "handler.returned", "settle.committed", "attempt.over")
 DISPATCHER = ("dispatch.taken", "dispatch.published")

@@ -27,7 +27,8 @@ def test_flower_shows_the_length_of_each_queue(platform: Platform) -> None:
     assert lengths.keys() >= {"purchases.purchase", "housekeeping"}
 
 
-@pytest.mark.full
+@pytest.mark.new_database
+@pytest.mark.slow
 def test_flower_shows_workers_and_tasks_under_the_operations_id(platform):
     stack, port = platform.stack, platform.stack.lab.port()
     env = {"GUEST_REDIS_URL": stack.locks_url, "SEKALI_BROKER_URL": stack.broker_url}

@@ -16,9 +16,10 @@ from tests.operations.broker.bad_messages import KIND
 from tests.operations.broker.conftest import Platform
 
 pytestmark = [
-    pytest.mark.full,
+    pytest.mark.slow,
     pytest.mark.short_timeouts(SEKALI_MAX_LOSSES=100),
     pytest.mark.timeout(900),
+    pytest.mark.new_database,
 ]
 
 #: Operations that are accepted before each disturbance: more than the workers take at once.

@@ -12,7 +12,9 @@ from tests.lab.waiting import wait_until
 from tests.operations.broker.bad_messages import KIND
 from tests.operations.broker.conftest import Platform
 
-FULL, RELEASE = pytest.mark.full, pytest.mark.release
+pytestmark = pytest.mark.slow
+
+RELEASE = pytest.mark.release
 
 
 def kill_and_restart(platform: Platform) -> None:
@@ -31,10 +33,10 @@ def freeze_for_a_while(platform: Platform) -> None:
     ("platform", "outage", "busy"),
     [
         pytest.param("redis", kill_and_restart, True, id="redis-killed-busy"),
-        pytest.param("redis", kill_and_restart, False, id="redis-killed-idle", marks=FULL),
-        pytest.param("redis", freeze_for_a_while, True, id="redis-frozen-busy", marks=FULL),
-        pytest.param("rabbitmq", kill_and_restart, True, id="rabbitmq-killed-busy", marks=FULL),
-        pytest.param("rabbitmq", freeze_for_a_while, False, id="rabbitmq-frozen-idle", marks=FULL),
+        pytest.param("redis", kill_and_restart, False, id="redis-killed-idle"),
+        pytest.param("redis", freeze_for_a_while, True, id="redis-frozen-busy"),
+        pytest.param("rabbitmq", kill_and_restart, True, id="rabbitmq-killed-busy"),
+        pytest.param("rabbitmq", freeze_for_a_while, False, id="rabbitmq-frozen-idle"),
         pytest.param("redis", freeze_for_a_while, False, id="redis-frozen-idle", marks=RELEASE),
         pytest.param("rabbitmq", kill_and_restart, False, id="rabbitmq-killed-idle", marks=RELEASE),
         pytest.param(

@@ -13,6 +13,8 @@ from tests.lab.rabbitmq import RabbitServer
 from tests.operations.broker.bad_messages import KIND
 from tests.operations.broker.conftest import Platform
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_wrong_queue_is_found_and_the_advice_mends_it(platform: Platform) -> None:
     """On RabbitMQ also a missing one, and one with other arguments."""
@@ -41,8 +43,8 @@ def test_a_wrong_queue_is_found_and_the_advice_mends_it(platform: Platform) -> N
     assert get_broker().count_ready(KIND) == 0
 
 
+@pytest.mark.new_database
 @pytest.mark.parametrize("platform", ["rabbitmq"], indirect=True)
-@pytest.mark.full
 def test_a_queue_that_cannot_be_used_holds_up_no_other_kind(platform: Platform) -> None:
     """Its messages wait for an operator, and those of other kinds are sent."""
     assert isinstance(platform.server, RabbitServer)

@@ -29,7 +29,7 @@ from tests.lab.waiting import wait_until
 from tests.operations.broker.bad_messages import KIND
 from tests.operations.broker.conftest import empty
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.slow, pytest.mark.new_database]
 
 
 @pytest.fixture

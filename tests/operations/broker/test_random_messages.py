@@ -9,6 +9,8 @@ from tests.lab.waiting import wait_until
 from tests.operations.broker.bad_messages import Bad, everywhere
 from tests.operations.broker.conftest import Platform, task_queues
 
+pytestmark = pytest.mark.slow
+
 ROUNDS = 2
 
 
@@ -22,7 +24,7 @@ def garbled(chance: random.Random, good: Bad) -> Bad:
     return Bad("garbled", "", bytes(content), good.headers)
 
 
-@pytest.mark.full
+@pytest.mark.new_database
 def test_random_bytes_in_any_queue_end_no_worker(platform: Platform) -> None:
     """Each message becomes a dead letter, and the work goes on."""
     chance = random.Random(1)

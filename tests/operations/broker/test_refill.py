@@ -9,11 +9,13 @@ from tests.lab.waiting import wait_until
 from tests.operations.broker.bad_messages import KIND
 from tests.operations.broker.conftest import Platform, empty
 
+pytestmark = pytest.mark.slow
+
 BACKLOG = 5_000
 
 
+@pytest.mark.new_database
 @pytest.mark.req("B12")
-@pytest.mark.full
 def test_a_backlog_is_sent_again(platform: Platform) -> None:
     """Before that and afterwards, the broker has only a few wake-ups."""
     backlog(BACKLOG, KIND)

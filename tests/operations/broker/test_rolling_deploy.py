@@ -17,6 +17,8 @@ from tests.lab.scripted.models import Effect
 from tests.lab.waiting import wait_until
 from tests.operations.broker.conftest import Platform
 
+pytestmark = pytest.mark.slow
+
 #: The newer version has one more kind, and another payload for the kind that clients use.
 NEW = {**NEWER, "SCRIPTED_REVISION": "2"}
 OLD = {"EXTRA_APPS": "tests.lab.scripted", "SCRIPTED_REVISION": "1"}
@@ -41,7 +43,7 @@ def distant_buyers(stack: Stack) -> Iterator[Buyers]:
             yield buyers
 
 
-@pytest.mark.full
+@pytest.mark.new_database
 @pytest.mark.timeout(900)
 def test_versions_replace_each_other_under_load(platform: Platform) -> None:
     """Forwards and back. No request is lost, done twice or answered by 5xx.

@@ -29,6 +29,8 @@ from tests.lab.waiting import wait_until
 from tests.lab.without_tls import WITHOUT_TLS
 from tests.sandbox.controls import SandboxControls
 
+pytestmark = pytest.mark.slow
+
 
 @dataclass
 class Servers:
@@ -127,7 +129,6 @@ class Shop:
         return wait_until(ended, message="it does not end", every=0.2) or {}
 
 
-@pytest.mark.full
 @pytest.mark.short_timeouts(SEKALI_MAX_LOSSES=100)
 @pytest.mark.timeout(900)
 def test_purchases_and_synchronisations(lab: Lab, servers: Servers) -> None:

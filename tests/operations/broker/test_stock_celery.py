@@ -10,7 +10,7 @@ from tests.lab.processes import Stack
 from tests.lab.waiting import wait_until
 from tests.operations.broker.bad_messages import KIND, Bad, everywhere, in_lists
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 
 def start_stock(stack: Stack) -> Process:

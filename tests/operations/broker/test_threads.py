@@ -7,8 +7,10 @@ import pytest
 
 from tests.operations.worker.threaded.helpers import at_gate, ended, jobs, labels, start
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.full
+
+@pytest.mark.new_database
 def test_a_worker_with_threads_takes_what_it_can_run_and_survives_a_crash(platform, tmp_path):
     start(platform.stack, "--threads", "3", processes=2)
     rows = jobs("calling", 20, gate=(gate := tmp_path / "gate"))

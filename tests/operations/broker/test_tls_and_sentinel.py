@@ -22,7 +22,7 @@ from tests.lab.sentinels import server
 from tests.lab.services import Lab, ValkeyServer
 from tests.lab.waiting import wait_until
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.slow, pytest.mark.new_database]
 
 
 def works(stack: Stack, url: str, settings: LazySettings, timeout: float = 20) -> None:

@@ -123,7 +123,7 @@ def program():
     return str(ServerFiles(LocalDirectory(TREE / ".local")).valkey_program())
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_server_in_cluster_mode_is_refused(stack, program):
     lab, port = stack.lab, stack.lab.port()
     home = private_directory(lab.directory / "cluster", server_account())
@@ -138,7 +138,7 @@ def test_a_server_in_cluster_mode_is_refused(stack, program):
     assert "cluster mode disabled" in worker.output()
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.parametrize("scheme", ["sentinel", "unix"])
 def test_sentinels_with_a_password_and_sockets(stack, program, scheme):
     lab, port, master = stack.lab, stack.lab.port(), stack.lab.port()
@@ -161,7 +161,7 @@ def test_sentinels_with_a_password_and_sockets(stack, program, scheme):
         expect_done_once([accept(publish=False, label="x")])
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_key_of_another_type_stops_only_its_own_queue(stack):
     stack.start(apis=0, dispatchers=0, sandbox=False)
     with stack.lab.broker.client() as client:

@@ -4,12 +4,16 @@ import json
 import uuid
 from typing import Any
 
+import pytest
+
 from operations.models import Attempt, DeadLetter, Operation
 from tests.lab.accepting import accept
 from tests.lab.waiting import wait_until
 from tests.operations.broker.bad_messages import KIND, Bad, message_of
 from tests.operations.broker.conftest import Platform
 from tests.operations.broker.test_unreadable_messages import members
+
+pytestmark = pytest.mark.slow
 
 HEADERS: list[dict[str, Any]] = [
     {"eta": "9999-12-31T23:59:59"},

@@ -11,6 +11,8 @@ from tests.lab.waiting import wait_until
 from tests.operations.broker.bad_messages import KIND, Bad, everywhere, in_lists
 from tests.operations.broker.conftest import Platform
 
+pytestmark = pytest.mark.slow
+
 
 def members(worker: Process) -> list[int]:
     """Ids of the worker's processes."""

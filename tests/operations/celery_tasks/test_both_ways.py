@@ -37,6 +37,8 @@ from tests.lab.accepting import operator
 from tests.lab.waiting import PATIENCE
 from tests.operations.celery_tasks import declare
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def task(either_app):

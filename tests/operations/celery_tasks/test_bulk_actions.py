@@ -42,7 +42,7 @@ from tests.operations.dead_letters.pages import CARE, RUNS, read
 
 __all__ = ["chief", "staff"]
 
-pytestmark = pytest.mark.usefixtures("database", "locks")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database", "locks")]
 ADA = Author("ada")
 FAST = "--rate=1000", "--reason=Wrong prices"
 
@@ -107,6 +107,7 @@ def grouped(*arguments):
     return {row["value"]: row["count"] for row in rows}
 
 
+@pytest.mark.quick
 def test_one_customers_calls_are_counted_and_exactly_those_cancelled(export):
     export.delay(4711), export.delay(customer_id="4711"), export.apply_async([4711], countdown=60)
     export.delay(47110), export.delay(1, page=4711), export.delay([4711])

@@ -34,6 +34,8 @@ from tests.operations.celery_tasks.test_callers import app, echo, either, proxy,
 from tests.operations.celery_tasks.test_make_durable import declare, resend, take
 from tests.operations.states.test_deadlines import login
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["app", "echo", "either", "login", "proxy", "rabbit_server"]
 
 
@@ -199,7 +201,7 @@ def test_a_view_waits_for_a_migration_though_its_login_has_another_role(
     assert (answers, sent(echo.app), stored()) == ([True] * 3, [1], [1])
 
 
-@pytest.mark.full
+@pytest.mark.new_database
 @pytest.mark.parametrize("is_separate", [False, True])
 def test_a_database_that_is_slow_to_connect_stores_every_call(echo, database, is_separate):
     with Proxy(database) as proxy:
@@ -267,7 +269,7 @@ def test_the_refusal_of_an_earlier_message_does_not_end_a_call(echo, refusal):
     assert sent(echo.app) == stored() == [1]
 
 
-@pytest.mark.full
+@pytest.mark.new_database
 def test_a_message_that_is_too_large_for_rabbitmq_ends_only_its_own_call(app, echo, rabbit_server):
     app.conf.update(broker_url=rabbit_server.url, task_default_queue="sizes")
     usual = rabbit_server.evaluate("element(2, application:get_env(rabbit, max_message_size)).")

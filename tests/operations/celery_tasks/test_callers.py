@@ -38,6 +38,8 @@ from tests.lab.proxy import Proxy
 from tests.lab.waiting import PATIENCE, wait_until
 from tests.operations.celery_tasks.test_make_durable import declare, take
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def app(durable_app, database):
@@ -431,7 +433,7 @@ def test_a_group_whose_response_is_lost_is_stored_once(app, echo, proxy):
     assert (sent(app), Operation.objects.count()) == ([1, 2], 2)
 
 
-@pytest.mark.parametrize("is_connected", [True, pytest.param(False, marks=pytest.mark.full)])
+@pytest.mark.parametrize("is_connected", [True, False])
 def test_callers_stop_trying_a_database_that_hangs(either, proxy, monkeypatch, is_connected):
     if is_connected:
         either.delay(0)
@@ -466,7 +468,6 @@ def test_a_call_that_may_have_been_stored_says_so(app, echo, proxy, monkeypatch)
     assert ["unconfirmed" in each.headers["sekali"] for each in take(app)] == [True, False]
 
 
-@pytest.mark.full
 @pytest.mark.new_database
 @pytest.mark.parametrize("is_connected", [True, False])
 def test_a_call_behind_a_pooler_without_a_server_is_not_in_doubt(
@@ -485,7 +486,7 @@ def test_a_call_behind_a_pooler_without_a_server_is_not_in_doubt(
     assert ["sekali" in each.headers for each in take(app)] == [True, False, False]
 
 
-@pytest.mark.full
+@pytest.mark.new_database
 def test_a_key_waits_for_the_transaction_that_holds_it(echo):
     def repeat():
         sql("SET lock_timeout = 0")
@@ -498,7 +499,7 @@ def test_a_key_waits_for_the_transaction_that_holds_it(echo):
     assert second.result(PATIENCE).id == first.id
 
 
-@pytest.mark.full
+@pytest.mark.new_database
 def test_a_call_does_not_need_a_place_in_the_projects_pool(either):
     with connected_with(OPTIONS={"pool": {"min_size": 1}}, CONN_MAX_AGE=0) as own:
         own.pool.open()

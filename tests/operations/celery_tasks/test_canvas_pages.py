@@ -17,7 +17,7 @@ from tests.operations.celery_tasks.canvas_app import tasks
 
 __all__ = ["tasks"]
 
-pytestmark = pytest.mark.usefixtures("locks")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("locks")]
 LIST = "/admin/operations/operation/"
 REPLAY = "/admin/operations/deadletter/decide/?action=replay"
 

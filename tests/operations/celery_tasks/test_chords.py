@@ -24,6 +24,8 @@ from tests.operations.celery_tasks import declare
 from tests.operations.celery_tasks.canvas_app import tasks
 from tests.operations.celery_tasks.test_make_durable import take
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["tasks"]
 
 #: A header, and what its body gets.
@@ -45,7 +47,6 @@ def review():
     overdue.review()
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize("day", ["good", "replayed", "wiped"])
 @pytest.mark.parametrize("shape", SHAPES)
 def test_the_body_runs_once_with_the_results_in_order(tasks, broker, shape, day):
@@ -70,6 +71,7 @@ def test_the_body_runs_once_with_the_results_in_order(tasks, broker, shape, day)
     assert not Chord.objects.exists()
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("is_wiped", [False, True])
 def test_a_failed_part_fails_the_chord_once(tasks, broker, is_wiped):
     tasks.broken = {"a"}
@@ -115,7 +117,6 @@ def test_a_body_that_is_a_canvas_is_sent_once_although_its_sender_is_lost(tasks,
     assert (tasks.bodies, tasks.runs["z"]) == ([["a", "b"]] * 2, type == "chord")
 
 
-@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("shape", ["chains", "nested", "ends_with_group", "replaced"])
 def test_an_operator_refuses_new_calls_but_not_the_rest_of_a_canvas(tasks, shape, monkeypatch):
     monkeypatch.setattr("operations.submission._refused_until", {})

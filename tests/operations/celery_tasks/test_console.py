@@ -29,7 +29,7 @@ from tests.operations.dead_letters.pages import GROUPS, LETTERS, read
 
 __all__ = ["chief", "staff"]
 
-pytestmark = pytest.mark.usefixtures("database", "locks")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database", "locks")]
 SECRET = "open-sesame"
 
 
@@ -80,7 +80,6 @@ CALLS = {
 }
 
 
-@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("case", CALLS)
 def test_a_hidden_value_is_hidden_everywhere(mail, staff, case):
     mail.apply_async(**CALLS[case])
@@ -122,7 +121,7 @@ def test_a_personal_argument_hides_no_other(task):
     assert "shop.mail(customer=7, name=[hidden])" in command("sekali_tasks", "find", 7)
 
 
-@pytest.mark.full
+@pytest.mark.new_database
 def test_the_secrets_of_an_operation_follow_the_same_rule(staff, broker):
     @operation("shop.log_in", max_retries=0)
     def log_in(password: str) -> None:

@@ -15,7 +15,7 @@ from tests.operations.dead_letters.pages import LETTERS, read
 
 __all__ = ["chief", "mail", "staff", "task"]
 
-pytestmark = pytest.mark.usefixtures("database", "locks")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database", "locks")]
 
 
 def test_arguments_that_strict_json_lacks_break_no_response(task, staff, chief):

@@ -25,7 +25,7 @@ from operations.diagnostics.figures.history import progress_text
 from operations.kinds.kind import NO_LIMIT
 from operations.models import DeadLetter, Operation
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.slow, pytest.mark.django_db]
 
 
 @pytest.fixture

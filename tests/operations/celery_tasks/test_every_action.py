@@ -41,7 +41,7 @@ from tests.operations.dead_letters.pages import CARE, LETTERS, RUNS, read
 
 __all__ = ["chief", "deliver", "down", "export", "ran", "staff", "task"]
 
-pytestmark = pytest.mark.usefixtures("database", "locks")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database", "locks")]
 AUDIT = "/admin/operations/auditentry/"
 
 

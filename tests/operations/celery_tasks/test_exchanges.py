@@ -18,7 +18,7 @@ from tests.operations.celery_tasks.test_queues import tasks_in
 
 __all__ = ["app", "echo", "rabbit_server"]
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.slow, pytest.mark.new_database]
 
 
 @pytest.fixture

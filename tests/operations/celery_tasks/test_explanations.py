@@ -22,7 +22,7 @@ from tests.operations.dead_letters.pages import GROUPS, LETTERS, read
 
 __all__ = ["chief", "staff"]
 
-pytestmark = pytest.mark.usefixtures("database", "locks")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database", "locks")]
 ADMIN = "/admin/operations/"
 
 

@@ -17,6 +17,8 @@ from operations.models import Operation
 from operations.observability import process_exits
 from tests.lab.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 
 def hanging(app):
     """Return a call whose log so far is stored, and the process that runs it."""
@@ -31,7 +33,6 @@ def report(call):
     return out.getvalue()
 
 
-@pytest.mark.full
 def test_a_killed_or_terminated_child_leaves_its_log(site):
     # The claim outlasts a wait, but a log that was not stored is tried again after a third of it.
     site.env |= {"SEKALI_MAX_LOSSES": "1", "SEKALI_CLAIM_TTL": "150"}
@@ -51,7 +52,6 @@ def test_a_killed_or_terminated_child_leaves_its_log(site):
         assert "out of memory" not in report(call)
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("pool", ["threads", "gevent"])
 def test_a_pool_without_children_stores_the_log_so_far(site, pool):
     site.env["SEKALI_CLAIM_TTL"] = "9"  # the heartbeat stores the log

@@ -1,11 +1,14 @@
 """The hooks of an atomic task under ``@leased``, on either kind of worker."""
 
+import pytest
 from django.contrib.auth.models import Group
 
 from locks import LeaseHeld, leased
 from locks.leases.held_leases import held_leases
 from operations.models import DeadLetter
 from operations.testing import drain
+
+pytestmark = pytest.mark.slow
 
 
 def test_on_failure_follows_the_rollback_and_the_release(either_app, locks, caplog):

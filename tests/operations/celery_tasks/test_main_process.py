@@ -1,9 +1,12 @@
 """The threads of a real worker's main process. ``tests/model`` has the rules that they follow."""
 
+import pytest
 from django.db import transaction
 
 from operations.models import Heartbeat, Operation
 from tests.lab.waiting import wait_until
+
+pytestmark = pytest.mark.slow
 
 
 def test_it_renews_claims_and_stores_the_endings_that_a_child_could_not(site):

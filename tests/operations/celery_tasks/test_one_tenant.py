@@ -14,7 +14,7 @@ from tests.operations.dead_letters.pages import read
 
 __all__ = ["chief", "staff"]
 
-pytestmark = pytest.mark.usefixtures("database", "locks")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database", "locks")]
 AUDIT = "/admin/operations/auditentry/"
 
 

@@ -32,7 +32,11 @@ from tests.operations.celery_tasks import declare
 from tests.operations.controls.test_pauses import kinds, time_passes
 from tests.operations.dead_letters.dead import advance
 
-pytestmark = [pytest.mark.full, pytest.mark.usefixtures("database", "locks")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.usefixtures("database", "locks"),
+    pytest.mark.new_database,
+]
 
 ADA = Author("ada")
 PACE = replay_runs.Pace(canary=0, rate=1_000, failure_limit=1)

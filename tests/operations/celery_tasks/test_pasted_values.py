@@ -21,6 +21,8 @@ from operations.templatetags.sekali_admin import relative
 from tests.operations.celery_tasks.test_console import SECRET, dead, task
 from tests.operations.celery_tasks.test_typed_values import NONE, reader, stored
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["task"]
 
 LISTS = ["4711, 4712", "4711,4712", "4711\n4712\n", "4711\t4712", "4711; 4712", "(4711, 4712)"]

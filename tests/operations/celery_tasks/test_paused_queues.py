@@ -28,7 +28,7 @@ from tests.operations.controls.test_pauses import (
 
 __all__ = ["chief", "staff"]
 
-pytestmark = pytest.mark.usefixtures("database")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 
 
 @pytest.fixture
@@ -173,7 +173,6 @@ def test_a_pause_covers_the_further_queues_of_a_durable_task(broker):
         assert not starts(call)
 
 
-@pytest.mark.full
 def test_a_worker_obeys_a_pause_that_is_older_than_its_task(site, tasks):
     kinds("pause", "--all", "--reason=A deploy")
     with site.app() as app:

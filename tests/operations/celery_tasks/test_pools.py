@@ -13,7 +13,7 @@ from operations.models import Operation
 from operations.states import plain_calls
 from tests.lab.waiting import PATIENCE, wait_until
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 
 def row(result):

@@ -21,7 +21,7 @@ from operations.selection.run_again import run_again
 from sekali.task_ids import task_id_of
 from tests.lab.waiting import PATIENCE, wait_until
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
@@ -109,6 +109,7 @@ def test_retry_and_replace_outlast_the_tasks_own_transaction(tasks):
     assert get(tasks.replaced_in_transaction.delay()) == [1, 2]
 
 
+@pytest.mark.quick
 def test_a_lost_task_runs_again_without_failing_its_chord(tasks, notes, name):
     header = [tasks.dies.s(1).on_error(tasks.tell.si(name=name)), tasks.echo.s(2)]
     result = chord(header, tasks.echo.s()).delay()

@@ -35,6 +35,8 @@ from tests.operations.celery_tasks.test_make_durable import (
     take,
 )
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["app", "echo", "rabbit_server"]
 
 
@@ -279,8 +281,8 @@ def test_a_call_whose_task_a_worker_lacks_waits_longer_each_time(app, echo, sett
         ("broker", None, 0, 9, 1),
         ("broker", None, 0, 2, 0),  # Redis keeps these two in one list
         ("broker", None, 9, 0, 0),
-        pytest.param("rabbit_server", 9, 9, 0, 1, marks=pytest.mark.full),
-        pytest.param("rabbit_server", None, 9, 0, 0, marks=pytest.mark.full),
+        ("rabbit_server", 9, 9, 0, 1),
+        ("rabbit_server", None, 9, 0, 0),
     ],
 )
 def test_an_urgent_message_is_lost_once_a_worker_takes_older_ones_of_low_priority(
@@ -328,7 +330,7 @@ def test_a_refusing_queue_holds_up_no_other(app, echo, broker, settings, monkeyp
     assert Operation.objects.filter(state="pending", sent_at=None).count() == 3
 
 
-@pytest.mark.full
+@pytest.mark.new_database
 def test_a_queue_that_rabbitmq_will_never_declare(app, echo, rabbit_server):
     rabbit_server.recover()
     app.conf.broker_url = rabbit_server.url
@@ -348,9 +350,7 @@ def test_a_queue_that_rabbitmq_will_never_declare(app, echo, rabbit_server):
         resend()
 
 
-@pytest.mark.parametrize(
-    "server", ["broker", pytest.param("rabbit_server", marks=pytest.mark.full)]
-)
+@pytest.mark.parametrize("server", ["broker", "rabbit_server"])
 def test_a_caller_fails_over_when_its_node_dies(request, app, echo, server):
     url = request.getfixturevalue(server).url
     with Proxy(url) as first, Proxy(url) as second:

@@ -110,7 +110,7 @@ make_durable(app, retention=moment, dead_letter_retention=moment)
 """
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_the_projects_worker_prunes_without_any_other_process(site):
     (site.path / "briefly.py").write_text(BRIEFLY)
     site.env["SEKALI_PRUNE_INTERVAL"] = "1"

@@ -8,7 +8,7 @@ import pytest
 from tests.lab.waiting import wait_until
 from tests.operations.celery_tasks import DURABLE, shop_project
 
-pytestmark = [pytest.mark.full, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
 SCENARIO = "from shop.scenario import main; main()"
 

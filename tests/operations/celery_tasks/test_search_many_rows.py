@@ -13,7 +13,7 @@ from operations.models import Operation
 from tests.lab.query_plans import explained
 from tests.operations.celery_tasks import declare
 
-pytestmark = [pytest.mark.full, pytest.mark.new_database]
+pytestmark = [pytest.mark.slow, pytest.mark.new_database]
 ROWS = int(os.environ.get("SEARCH_ROWS", "20000"))
 
 _FILL = """

@@ -34,7 +34,7 @@ from tests.operations.dead_letters.pages import GROUPS, LETTERS, read
 
 __all__ = ["chief", "listen", "staff", "task"]
 
-pytestmark = pytest.mark.usefixtures("database", "locks")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database", "locks")]
 
 #: Each way to encode it keeps one of its two words.
 SECRET, WORD = "sesame@öffne/dich", "sesame"
@@ -124,7 +124,6 @@ WAYS = [
     *(f"task: {way}" for way in TASKS),
     *(f"task: {way}" for way in OTHERS),
 ]
-QUICK = {"operation: ordinary", "operation: named", "operation: typed", "task: chunks"}
 
 
 def plant(way, task, settings):
@@ -191,9 +190,7 @@ def telling(texts):
     return {name for name, text in texts.items() if WORD in text}
 
 
-@pytest.mark.parametrize(
-    "way", [pytest.param(way, marks=() if way in QUICK else pytest.mark.full) for way in WAYS]
-)
+@pytest.mark.parametrize("way", WAYS)
 def test_every_display_hides_what_is_hidden_in_any_way(
     way, task, settings, listen, displays, caplog
 ):

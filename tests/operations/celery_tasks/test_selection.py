@@ -35,7 +35,7 @@ from tests.operations.dead_letters.pages import CARE, LETTERS, RUNS, read
 
 __all__ = ["chief", "export", "ran", "staff", "task"]
 
-pytestmark = pytest.mark.usefixtures("database", "locks")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database", "locks")]
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ from tests.operations.dead_letters.pages import GROUPS, LETTERS
 
 __all__ = ["chief"]
 
-pytestmark = pytest.mark.usefixtures("database", "locks")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database", "locks")]
 WHOLE = "shop.tasks.render_pdf"
 PAUSE = "/admin/operations/kindcontrol/pause/"
 

@@ -13,6 +13,8 @@ from operations.models import DeadLetter, Operation, Step
 from operations.states import dead_letters, rescue, task_payloads
 from operations.testing import drain
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def task(db, durable_app):

@@ -28,6 +28,8 @@ from tests.operations.celery_tasks.test_call_path import stored
 from tests.operations.celery_tasks.test_callers import app, echo, sent, sql
 from tests.operations.celery_tasks.test_make_durable import declare
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["app", "echo"]
 
 
@@ -80,7 +82,6 @@ def test_a_call_that_the_broker_has_missed_is_left_to_the_dispatcher(audit):
     assert Operation.objects.get().sent_at is None
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("access", ["READ WRITE", "READ ONLY"])
 def test_a_full_pool_affects_only_calls_that_need_a_second_connection(
     app, audit, echo, pooler, monkeypatch, access

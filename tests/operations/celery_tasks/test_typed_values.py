@@ -34,6 +34,8 @@ from tests.operations.admin.test_operations import LIST
 from tests.operations.celery_tasks.test_console import SECRET, command, dead, task
 from tests.operations.dead_letters.pages import LETTERS, read
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["chief", "staff", "task"]
 
 stored = pytest.mark.usefixtures("database", "locks")

@@ -8,6 +8,8 @@ import pytest
 from operations.celery.calls import own_connection
 from operations.database import DatabaseUnavailable
 
+pytestmark = pytest.mark.slow
+
 
 class Line:
     """Stands for the semaphore of the claims, and for the clock. Each turn comes after 20 s."""

@@ -27,7 +27,7 @@ from operations.states.ending_types import Done
 from tests.lab.accepting import operator
 from tests.operations.states.steps import RETENTION, pull
 
-pytestmark = pytest.mark.usefixtures("own_kinds", "database", "broker", "locks")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds", "database", "broker", "locks")]
 
 KIND = "t.export"
 HOURS = timedelta(hours=2)

@@ -1,4 +1,8 @@
+import pytest
+
 from operations.diagnostics.figures.event_text import in_words
+
+pytestmark = pytest.mark.slow
 
 
 def test_an_event_reads_as_sentences():

@@ -166,7 +166,7 @@ def test_the_admin_asks_for_a_reason_and_names_its_author() -> None:
 
 
 @pytest.mark.req("B7")
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_pause_and_a_limit_take_effect_at_once_in_all_processes(
     stack: Stack, client: Client
 ) -> None:
@@ -185,7 +185,7 @@ def test_a_pause_and_a_limit_take_effect_at_once_in_all_processes(
     assert AuditEntry.objects.count() == 4
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_staff_with_the_permission_control_kinds_over_http(stack: Stack, client: Client) -> None:
     """Others get 403. A refusal is a 503 with Retry-After, and replays are answered."""
     address = f"/api/v1/ops/kinds/{KIND}"

@@ -15,6 +15,8 @@ from tests.lab.accepting import accept
 from tests.lab.waiting import wait_until
 from tests.operations.dead_letters.dead import KIND, dead_letter, succeed
 
+pytestmark = pytest.mark.slow
+
 
 def totals(*period):
     return tuple(map(sum, zip(*kind_history.series(*period).values(), strict=True)))

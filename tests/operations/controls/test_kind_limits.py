@@ -24,6 +24,8 @@ from tests.operations.api.client import Client
 from tests.operations.controls.scripted_kind import KIND, change, claimed, pending
 from tests.operations.states.steps import pull
 
+pytestmark = pytest.mark.slow
+
 database_only = pytest.mark.usefixtures("database")
 
 
@@ -93,7 +95,6 @@ NO_RATES += [
 ]
 
 
-@pytest.mark.matrix(quick=2)
 @pytest.mark.django_db
 @pytest.mark.parametrize("text", NO_RATES)
 def test_only_a_plain_number_is_a_rate_in_a_text(text: str) -> None:
@@ -134,7 +135,6 @@ def test_a_plain_number_is_a_rate(text: str, rate: float | None) -> None:
     assert KindControl.objects.get(kind=KIND).rate == rate
 
 
-@pytest.mark.full
 def test_no_more_than_the_limit_run_at_once(stack: Stack, client: Client) -> None:
     """Though there are twice as many processes."""
     stack.scale_workers(2)

@@ -28,7 +28,7 @@ from tests.operations.admin.conftest import chief, staff
 
 __all__ = ["chief", "staff"]
 
-pytestmark = pytest.mark.usefixtures("database", "broker", "own_kinds")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database", "broker", "own_kinds")]
 PAGE = "/admin/operations/kindcontrol/pause/"
 
 

@@ -20,7 +20,11 @@ from tests.lab.accepting import accept, operator
 from tests.operations.dead_letters.dead import dead_letter
 from tests.operations.states.steps import claim
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("own_kinds", "locks")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.django_db,
+    pytest.mark.usefixtures("own_kinds", "locks"),
+]
 
 KIND = "scripted.local"
 NO_WORKER = f"no worker serves its queue {KIND}"

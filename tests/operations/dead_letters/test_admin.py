@@ -26,7 +26,7 @@ from tests.operations.dead_letters.dead import (
 from tests.operations.dead_letters.pages import CARE, GROUPS, LETTERS, RUNS, Login, read
 from tests.operations.states.steps import state_of
 
-pytestmark = pytest.mark.usefixtures("database")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 
 
 def test_an_operator_finds_the_worst_cause_and_replays_it(
@@ -109,7 +109,6 @@ def test_the_filter_is_kept_in_every_address(admin: Client) -> None:
     assert "Nothing matches" in read(admin, f"{LETTERS}?q=other")
 
 
-@pytest.mark.matrix(quick=2)
 @pytest.mark.parametrize("typo", ["knid=x", "kind=", "q=x", "kind=a&kind=b", "state=x"])
 def test_a_mistyped_filter_discards_nothing(admin, typo):
     dead_letter()
@@ -276,7 +275,7 @@ def test_who_looks_after_a_group_is_stored(admin: Client, staff: Login) -> None:
         assert text in muted
 
 
-@pytest.mark.full
+@pytest.mark.new_database
 def test_pages_cost_the_same_with_many_letters(admin: Client) -> None:
     """The number of statements is bounded; ``test_many_letters`` has a hundred thousand."""
     many_dead_letters(2_000, owner(), groups=200)

@@ -246,7 +246,6 @@ def test_other_names_are_checked_too_and_those_of_removed_code_are_known():
             run("dead_letters", "replay", typo)
 
 
-@pytest.mark.matrix(quick=1)
 @pytest.mark.usefixtures("locks")
 @pytest.mark.parametrize("feed", ["\n", "\r", "\u2028", "\x85"])
 def test_users_text_starts_no_line_of_its_own(feed):

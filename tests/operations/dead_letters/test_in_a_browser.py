@@ -32,7 +32,7 @@ HIDDEN_AT_THE_SIDE = """
     .map((one) => `${one.tagName} ${one.className}: ${one.scrollWidth}`)
 """
 
-pytestmark = [pytest.mark.full, pytest.mark.usefixtures("own_kinds")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ from operations.selection.letter_filter import InvalidFilter, LetterFilter, pars
 from tests.lab.accepting import operator
 from tests.operations.dead_letters.dead import dead_letter, failure
 
-pytestmark = pytest.mark.usefixtures("database")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 
 
 def matching(**values: str) -> list[int]:

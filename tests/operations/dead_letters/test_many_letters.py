@@ -14,10 +14,10 @@ from tests.lab.accepting import owner
 from tests.operations.dead_letters.dead import advance, many_dead_letters
 from tests.operations.dead_letters.runs import start
 
-pytestmark = pytest.mark.usefixtures("database", "locks")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database", "locks")]
 
 
-@pytest.mark.full
+@pytest.mark.new_database
 def test_no_page_runs_a_query_per_row(client, monkeypatch):
     """The smallest list, that of the dead letters, has a hundred rows."""
     monkeypatch.setattr("operations.admin.call_states.COUNT_TIME", 120_000)

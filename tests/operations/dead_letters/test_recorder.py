@@ -14,6 +14,8 @@ from tests.lab.waiting import wait_until
 from tests.operations.broker.bad_messages import KIND, Bad, everywhere, message_of
 from tests.operations.broker.conftest import Platform
 
+pytestmark = pytest.mark.slow
+
 LETTERS = 45
 
 
@@ -26,7 +28,7 @@ def letters() -> int:
     return DeadLetter.objects.filter(category="unroutable").count()
 
 
-@pytest.mark.full
+@pytest.mark.new_database
 def test_messages_wait_while_no_dispatcher_runs(platform: Platform) -> None:
     platform.stack.start(apis=0, sandbox=False, dispatchers=0)
     for bad in garbage(LETTERS):
@@ -39,12 +41,10 @@ def test_messages_wait_while_no_dispatcher_runs(platform: Platform) -> None:
     wait_until(lambda: platform.count_ready("dead_letter") == 0, timeout=20)
 
 
+@pytest.mark.new_database
 @pytest.mark.req("C5")
 @pytest.mark.parametrize("point", ["letters.read", "letters.stored"])
-@pytest.mark.parametrize(
-    "platform", ["redis", pytest.param("rabbitmq", marks=pytest.mark.full)], indirect=True
-)
-@pytest.mark.full
+@pytest.mark.parametrize("platform", ["redis", "rabbitmq"], indirect=True)
 def test_a_dispatcher_is_killed_while_it_records(platform: Platform, point: str) -> None:
     """Before it stores the messages, and before it removes them from the queue."""
     crash = Crash(platform.stack)
@@ -62,7 +62,7 @@ def test_a_dispatcher_is_killed_while_it_records(platform: Platform, point: str)
     wait_until(lambda: letters() == LETTERS, timeout=10)
 
 
-@pytest.mark.full
+@pytest.mark.new_database
 def test_several_dispatchers_record_each_message_once(platform: Platform) -> None:
     """Also messages with the same bytes."""
     platform.stack.start(apis=0, sandbox=False, dispatchers=0)
@@ -87,7 +87,7 @@ def test_a_dead_message_of_a_pending_operation_is_sent_again(platform: Platform)
     assert letters() == 0
 
 
-@pytest.mark.full
+@pytest.mark.new_database
 def test_one_whose_messages_fail_for_too_long_dies_and_the_next_one_gets_its_message(
     platform: Platform,
 ) -> None:

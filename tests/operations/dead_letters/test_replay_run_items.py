@@ -37,7 +37,7 @@ from tests.operations.dead_letters.dead import (
 from tests.operations.dead_letters.runs import counts, notes, start
 from tests.operations.states.steps import claim, in_thread
 
-pytestmark = pytest.mark.usefixtures("database")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 
 
 def test_each_letter_is_decided_once_by_two_runs_and_an_operator() -> None:
@@ -265,7 +265,7 @@ def test_what_is_skipped_does_not_wait_for_the_rate() -> None:
     assert counts(run) == (0, 0, 0, 0, 50)
 
 
-@pytest.mark.full
+@pytest.mark.new_database
 def test_ten_thousand_letters_of_one_resource_are_replayed_in_order() -> None:
     """With few statements for each step, and never more than the window at once."""
     many_dead_letters(10_000, owner(), kind="scripted.fifo", resource="r")

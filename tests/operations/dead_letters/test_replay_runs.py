@@ -127,7 +127,6 @@ def test_a_run_pauses_when_the_breaker_of_a_dependency_opens(
     assert counts(paused) == (1, 0, 0, 0, 0)
 
 
-@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize(
     ("pace", "in_progress"),
     [(Pace(canary=2, rate=1_000), 2), (FAST, run_progress.QUEUED), (Pace(0, 0.01), 1)],
@@ -184,7 +183,6 @@ def test_a_run_with_nothing_left_to_decide_does_not_pause(
     assert advance(run, 2).state == "done"
 
 
-@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("canary", [0, 1])
 def test_a_run_keeps_its_letters_while_their_kind_is_paused(canary: int) -> None:
     """An operator may pause it for some minutes."""

@@ -16,6 +16,8 @@ from tests.lab.waiting import wait_until
 from tests.operations.attempts.test_crash_points import revive
 from tests.operations.dead_letters.dead import die, failure, many_dead_letters
 
+pytestmark = pytest.mark.slow
+
 KIND = "scripted.local"
 LETTERS = 30
 PACE = Pace(canary=5, rate=200, failure_limit=0.5)
@@ -39,7 +41,6 @@ def quick(stack: Stack) -> Stack:
     return stack
 
 
-@pytest.mark.full
 def test_a_run_is_carried_out_once_though_its_dispatchers_die(quick: Stack) -> None:
     """Before and after the commit of a step. Two dispatchers share the run."""
     crash = Crash(quick)
@@ -59,7 +60,6 @@ def test_a_run_is_carried_out_once_though_its_dispatchers_die(quick: Stack) -> N
     assert Attempt.objects.filter(outcome="done").count() == LETTERS
 
 
-@pytest.mark.full
 @pytest.mark.production_timeouts
 def test_a_run_goes_on_after_an_outage_of_the_broker(quick: Stack, broker: ValkeyServer) -> None:
     """What it replayed meanwhile is sent later."""
@@ -73,7 +73,6 @@ def test_a_run_goes_on_after_an_outage_of_the_broker(quick: Stack, broker: Valke
     assert run.succeeded == LETTERS
 
 
-@pytest.mark.full
 def test_new_operations_are_not_held_up_by_a_run(quick: Stack) -> None:
     """Also when each replay takes long: the queue has only as many as workers take soon."""
     many_dead_letters(400, owner())

@@ -31,7 +31,7 @@ from tests.lab.accepting import operator
 from tests.operations.dead_letters.dead import dead_letter, die, succeed
 from tests.operations.dead_letters.runs import start
 
-pytestmark = pytest.mark.usefixtures("database")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 
 ENDED = {RunState.DONE, RunState.CANCELLED}
 CARRIED_OUT = ~Q(state__in=[ItemState.WAITING, ItemState.SKIPPED])
@@ -112,7 +112,7 @@ class Runs(RuleBasedStateMachine):
         self.all_is_well()
 
 
-@pytest.mark.full
+@pytest.mark.new_database
 def test_every_order_of_decisions_ends_well() -> None:
     run_state_machine_as_test(
         Runs,

@@ -25,7 +25,7 @@ from tests.operations.dead_letters.dead import (
 from tests.operations.dead_letters.pages import CARE, GROUPS, LETTERS, RUNS, Login, read
 from tests.operations.states.steps import claim
 
-pytestmark = pytest.mark.usefixtures("database")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 
 
 def link(page: str, part: str) -> str:

@@ -16,7 +16,7 @@ from tests.lab.accepting import operator, owner
 from tests.operations.dead_letters.dead import KIND, many_dead_letters
 from tests.operations.dead_letters.pages import LETTERS, read
 
-pytestmark = pytest.mark.usefixtures("database")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 
 COUNTED = 1_000
 PAUSED = f"The kind {KIND} is paused. Resume it first."
@@ -42,7 +42,7 @@ def answer_of_the_api() -> dict[str, object]:
     return dict(answer.json())
 
 
-@pytest.mark.full
+@pytest.mark.new_database
 def test_the_preview_says_that_more_match_than_it_counts(admin: Client) -> None:
     """Also of each kind there are more."""
     many_dead_letters(COUNTED + 1, owner())
@@ -54,7 +54,7 @@ def test_the_preview_says_that_more_match_than_it_counts(admin: Client) -> None:
         assert (answer["count"], answer["more"]) == (COUNTED, True)
 
 
-@pytest.mark.full
+@pytest.mark.new_database
 def test_the_preview_of_as_many_as_it_counts_is_exact(admin: Client) -> None:
     """There are no more."""
     many_dead_letters(COUNTED, owner())

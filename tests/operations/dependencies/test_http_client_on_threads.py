@@ -11,6 +11,8 @@ from operations.dependencies.http_client import BoundedClient
 from tests.lab.threads import together
 from tests.sandbox.canned import Canned, canned_server
 
+pytestmark = pytest.mark.slow
+
 THREADS = 110
 
 

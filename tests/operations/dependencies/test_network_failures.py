@@ -28,6 +28,8 @@ from tests.operations.dependencies import silent_name_server
 from tests.operations.dependencies.faulty_server import FAULTS, Wire, drip
 from tests.sandbox.canned import Canned, canned_server
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(params=list(FAULTS.values()), ids=list(FAULTS))
 def faulty(request: pytest.FixtureRequest) -> Iterator[str]:
@@ -80,7 +82,6 @@ def test_a_fault_below_http_makes_the_service_unavailable_in_time(
     ],
     ids=["body", "chunk", "header", "status", "handshake"],
 )
-@pytest.mark.full
 def test_a_response_that_arrives_byte_by_byte_is_given_up_in_time(
     ask, settings: Settings, scheme: str, start: bytes
 ) -> None:
@@ -162,7 +163,6 @@ def test_an_endless_response_is_given_up(ask, settings: Settings) -> None:
 
 
 @both
-@pytest.mark.full
 def test_an_untrusted_certificate_makes_the_service_unavailable(
     ask, settings: Settings, tmp_path: Path
 ) -> None:
@@ -191,7 +191,6 @@ def test_an_untrusted_certificate_makes_the_service_unavailable(
 
 
 @pytest.mark.parametrize("who", ["supplier", "gateway", "system"])
-@pytest.mark.full
 def test_a_name_server_without_answer_is_given_up_in_time(who: str) -> None:
     """The system itself would wait for minutes."""
     asked = subprocess.run(

@@ -19,7 +19,7 @@ from tests.lab.scripted.models import Effect
 from tests.lab.waiting import wait_until
 from tests.operations.dependencies.fake_supplier import FakeSupplier
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 KIND = "inventory.sync"
 

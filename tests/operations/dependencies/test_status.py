@@ -27,6 +27,8 @@ from tests.operations.dependencies.bulkhead_places import a_pool
 from tests.operations.dependencies.fake_supplier import FakeSupplier
 from tests.operations.dependencies.test_outage import many
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def dependency(locks: ValkeyServer) -> Dependency:
@@ -86,7 +88,6 @@ def test_the_status_shows_each_state_of_the_breaker(dependency: Dependency, pass
     assert state.recovery_rate >= 3
 
 
-@pytest.mark.full
 def test_calls_under_way_are_counted_for_each_worker(dependency: Dependency) -> None:
     """A call whose process was killed is forgotten after a time."""
     with a_pool(4), dependency.call():
@@ -152,7 +153,6 @@ def test_the_admin_shows_the_breakers_of_each_kind(locks: ValkeyServer) -> None:
     assert "supplier: unknown" in page
 
 
-@pytest.mark.full
 def test_the_command_counts_calls_of_all_workers(stack: Stack) -> None:
     with FakeSupplier() as outside:
         outside.mode = "hang"

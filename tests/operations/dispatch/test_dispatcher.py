@@ -28,7 +28,7 @@ from tests.lab.services import ValkeyServer
 from tests.lab.waiting import wait_until
 from tests.operations.states.steps import pull
 
-pytestmark = pytest.mark.usefixtures("own_kinds")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 
 QUEUE = "scripted.local"
 #: How many wake-ups a queue holds by default.
@@ -261,7 +261,6 @@ def all_done(ids: list[uuid.UUID], timeout: float) -> None:
 
 
 @pytest.mark.req("A7")
-@pytest.mark.full
 def test_a_thousand_pending_survive_a_wiped_broker(stack: Stack) -> None:
     """Each effect happens once."""
     backlog(1000, QUEUE)
@@ -274,7 +273,6 @@ def test_a_thousand_pending_survive_a_wiped_broker(stack: Stack) -> None:
     all_done(ids, timeout=40)
 
 
-@pytest.mark.full
 def test_one_missing_message_is_sent_again(stack: Stack) -> None:
     stack.start(apis=0, sandbox=False, workers=0)
     ids = [accept(publish=True, label="x") for _ in range(3)]
@@ -284,7 +282,6 @@ def test_one_missing_message_is_sent_again(stack: Stack) -> None:
     all_done(ids, timeout=20)
 
 
-@pytest.mark.full
 def test_many_operations_on_one_resource_cost_about_two_deliveries_each(stack: Stack) -> None:
     """A message for a busy resource is dropped, and each end sends one for the next."""
     stack.start(apis=0, sandbox=False, workers=1)

@@ -20,7 +20,7 @@ from tests.lab.query_plans import explained
 from tests.lab.waiting import wait_until
 from tests.operations.states.steps import RETENTION, claim, pull
 
-pytestmark = pytest.mark.usefixtures("own_kinds")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 
 KIND = "scripted.local"
 IN_BROKER = Operation.objects.filter(state="pending", sent_at__isnull=False)
@@ -67,7 +67,6 @@ def test_what_a_small_lane_leaves_goes_to_a_large_one(db):
     assert small in sent[:2]
 
 
-@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("analyzed", [False, True])
 @pytest.mark.parametrize("spread", [{}, {"scope": F("seq")}, {"resource": F("seq")}])
 def test_choosing_does_not_read_the_backlog(database, analyzed, spread):
@@ -84,7 +83,6 @@ def pulled(count, line=None):
     return [pull(KIND, line) for _ in range(count)]
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize("lanes", [2, 3, 3 * FEW])
 @pytest.mark.parametrize("keeps_its_look", [True, False], ids=["short jobs", "long jobs"])
 def test_a_worker_serves_lanes_in_turn(db, monkeypatch, lanes, keeps_its_look):
@@ -140,7 +138,6 @@ def test_entries_that_await_a_vacuum_are_not_read_for_each_job(database, monkeyp
     assert (pages_of_a_job() < 100) == is_guarded
 
 
-@pytest.mark.full
 def test_with_10_000_waiting_others_start_within_200(stack):
     backlog(10_000, user=owner())
     stack.start(apis=0, workers=0, sandbox=False)

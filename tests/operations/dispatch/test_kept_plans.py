@@ -13,7 +13,7 @@ from operations.models import KindControl
 from tests.lab import accepting
 from tests.lab.many_calls import read_so_far
 
-pytestmark = [pytest.mark.usefixtures("database"), pytest.mark.new_database]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database"), pytest.mark.new_database]
 
 AMONG = "SELECT n FROM numbers WHERE n = ANY(%(wanted)s::int[]) AND '%%' <> %(text)s"
 WANTED = {"wanted": [1, 2], "text": "it's $1"}
@@ -104,7 +104,6 @@ def test_a_query_that_was_built_once_finds_later_rows():
     assert finds_any(query)
 
 
-@pytest.mark.full
 def test_plans_for_an_empty_table_do_not_read_a_new_backlog_again_and_again(broker, monkeypatch):
     """Even where the dispatcher does not own the table, and so cannot have it analyzed."""
     monkeypatch.setattr(dispatcher, "analyze_outgrown_tables", lambda: None)

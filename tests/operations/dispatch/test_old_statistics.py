@@ -22,6 +22,8 @@ from tests.lab import accepting
 from tests.lab.query_plans import explained
 from tests.lab.services import ValkeyServer
 
+pytestmark = pytest.mark.slow
+
 WAITING, DEAD = 2_000, 300
 #: How often one step of a statement may touch a row.
 TIMES = 5
@@ -42,10 +44,10 @@ def read_metrics() -> None:
         list(source())
 
 
+@pytest.mark.new_database
 @pytest.mark.usefixtures("database")
 @pytest.mark.parametrize("earlier", [0, 5_000])
 @pytest.mark.parametrize("work", [make_one_round, send_lost_messages, read_metrics, list_kinds])
-@pytest.mark.full
 def test_a_new_backlog_is_not_read_again_and_again(
     broker: ValkeyServer, caplog: pytest.LogCaptureFixture, work: Callable[[], object], earlier: int
 ) -> None:

@@ -40,7 +40,7 @@ def claim(id: object, sent_at: datetime | None) -> ClaimedRow:
     return row
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_message_says_when_it_was_sent(stack: Stack) -> None:
     """The time from the row reaches the attempt."""
     stack.start(apis=0, sandbox=False)

@@ -84,7 +84,6 @@ def test_an_operator_can_run_it_now(db, remind):
     assert strict_kind.due(KIND) == [id]
 
 
-@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("analyzed", [False, True])
 def test_no_statement_reads_the_scheduled_rows(database, broker, locks, analyzed, caplog):
     kind = "scripted.strict"

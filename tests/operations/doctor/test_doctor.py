@@ -20,6 +20,8 @@ from tests.lab.processes import Stack
 from tests.lab.services import DATABASE, ROLE
 from tests.lab.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 KIND = "scripted.local"
 
 
@@ -32,7 +34,6 @@ def doctor(stack: Stack, **env: str) -> tuple[int, dict[str, list[dict[str, str]
     return done.returncode, {name: found for name, found in report.items() if found}
 
 
-@pytest.mark.full
 def test_a_healthy_platform_has_no_problem(stack: Stack) -> None:
     """And the exit status says so."""
     with stack.lab.postgres.connect(f"{DATABASE}_one") as session:
@@ -43,7 +44,6 @@ def test_a_healthy_platform_has_no_problem(stack: Stack) -> None:
     assert re.search(rf"^worker-1@\S+ consumes .*\b{KIND}\b", stack.manage("doctor"), re.MULTILINE)
 
 
-@pytest.mark.full
 def test_each_problem_is_found_with_what_to_do(stack: Stack) -> None:
     """Nothing runs, and much has been left behind."""
     backlog(3)
@@ -72,7 +72,6 @@ def test_each_problem_is_found_with_what_to_do(stack: Stack) -> None:
     assert "waited for 6" in said
 
 
-@pytest.mark.full
 @pytest.mark.production_timeouts
 def test_it_does_not_wait_long_for_servers_that_do_not_answer(stack: Stack) -> None:
     """Most checks ask PostgreSQL, and each would wait for it."""
@@ -90,7 +89,6 @@ def test_it_does_not_wait_long_for_servers_that_do_not_answer(stack: Stack) -> N
 
 
 @pytest.mark.usefixtures("broker", "locks")
-@pytest.mark.full
 def test_an_operation_tells_its_whole_life(stack: Stack) -> None:
     """By its id and by its key, without personal values."""
     stack.start(apis=0, sandbox=False)

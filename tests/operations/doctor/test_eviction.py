@@ -8,7 +8,7 @@ from operations.diagnostics.doctor import servers
 from tests.lab.accepting import accept
 from tests.locks.conftest import spare  # noqa: F401
 
-pytestmark = pytest.mark.usefixtures("database")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 
 
 @pytest.mark.parametrize("policy", ["volatile-lru", "allkeys-lru"])

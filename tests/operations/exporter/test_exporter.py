@@ -12,6 +12,8 @@ from tests.lab.waiting import wait_until
 from tests.operations.api.client import Client, new_client
 from tests.operations.exporter.scrape import Scrape, count_apart
 
+pytestmark = pytest.mark.slow
+
 LOCAL, SPLIT = "scripted.local", "scripted.split"
 
 
@@ -30,7 +32,6 @@ def submit_one_of_each(client: Client) -> None:
 
 
 @pytest.mark.req("H1")
-@pytest.mark.full
 def test_every_metric_tells_what_happened(stack: Stack) -> None:
     """Over HTTP, workers that are killed, and a restart of the exporter."""
     count_apart(stack)
@@ -85,7 +86,6 @@ def test_every_metric_tells_what_happened(stack: Stack) -> None:
     assert attempts(Scrape(url)) == 5
 
 
-@pytest.mark.full
 def test_a_source_that_is_down_hides_no_other(stack: Stack) -> None:
     stack.env |= dict.fromkeys(("LOCKS_TIMEOUT", "CACHE_TIMEOUT", "SEKALI_PUBLISH_TIMEOUT"), "5")
     url = stack.add_exporter()

@@ -15,6 +15,8 @@ from tests.lab.processes import Stack
 from tests.lab.waiting import wait_until
 from tests.operations.exporter.scrape import Scrape, count_apart
 
+pytestmark = pytest.mark.slow
+
 LOCAL, SPLIT = "scripted.local", "scripted.split"
 _RULES = (TREE / "deploy" / "prometheus" / "rules.yml").read_text()
 #: These need no series of their own: a sum over all outcomes, of which one is always there, and
@@ -46,7 +48,6 @@ def _matches(matchers: str, labels: dict[str, str]) -> bool:
     )
 
 
-@pytest.mark.full
 def test_no_series_of_an_alert_begins_with_its_first_events(stack: Stack) -> None:
     """Each has been there with 0 before."""
     count_apart(stack)

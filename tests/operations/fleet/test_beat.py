@@ -385,7 +385,7 @@ print(json.dumps([*seen, list(BeatEntry.objects.values_list("name", flat=True))]
 """
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_django_celery_beat_repeats_no_call_after_a_kill_and_deleted_entries_are_pruned(site):
     site.env["DJANGO_SETTINGS_MODULE"] = f"{__package__}.settings"
     output = site.run("-m", "django", "shell", "-v0", "-c", TWO_BEATS)
@@ -427,7 +427,7 @@ def after_restarts(site, code):
     return json.loads(site.run("-m", "django", "shell", "-v0", "-c", script).splitlines()[-1])
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_last_run_that_is_set_back_makes_one_more_call_also_after_a_restart(site):
     code = """
         for _ in range(3):
@@ -438,7 +438,7 @@ def test_a_last_run_that_is_set_back_makes_one_more_call_also_after_a_restart(si
     assert after_restarts(site, code) == [0, 1, 2]
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_restarts_of_django_celery_beat_do_not_put_off_a_first_call(site):
     code = """
         for _ in range(2):
@@ -454,7 +454,7 @@ def test_restarts_of_django_celery_beat_do_not_put_off_a_first_call(site):
     assert switched_off is None
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_an_entry_that_django_celery_beat_uses_twice_makes_one_call(site):
     code = """
         process.Diary(scheduler := DatabaseScheduler(current_app))
@@ -469,7 +469,7 @@ def test_an_entry_that_django_celery_beat_uses_twice_makes_one_call(site):
     assert after_restarts(site, code) == [1, 1, 2, 2]
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_slower_beat_keeps_a_one_off_entry_from_running_again(site):
     """The manual describes this race of django-celery-beat. These schedulers are not wrapped."""
     code = """

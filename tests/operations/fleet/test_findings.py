@@ -29,6 +29,8 @@ from tests.lab.nodes import add_node
 from tests.operations.dead_letters.dead import die
 from tests.operations.states.steps import RETENTION, claim, expire
 
+pytestmark = pytest.mark.slow
+
 HOUR = timedelta(hours=1)
 
 

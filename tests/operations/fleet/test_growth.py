@@ -18,6 +18,8 @@ from operations.models import Operation
 from operations.states import deployments, outbox
 from tests.lab.many_calls import ORIGINAL_QUEUE, multiply_call, read_so_far
 
+pytestmark = pytest.mark.slow
+
 FEW, MANY = 400, 8_000
 QUEUES = ["first", "second"]
 
@@ -64,7 +66,6 @@ def be_idle():
     assert not [one for _, found in examine(rounds.PATIENCE) for one in found if one.hides_others]
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize("analyzed", [False, True])
 @pytest.mark.parametrize("way", ["published", "delayed", "retrying"])
 def test_an_idle_dispatcher_reads_no_more_beside_a_larger_backlog(fill, way, analyzed):
@@ -115,7 +116,6 @@ def scrape():
 
 
 @pytest.mark.usefixtures("broker", "locks", "cache_server")
-@pytest.mark.matrix(quick=3)
 @pytest.mark.parametrize("work", [open_overview, run_doctor, scrape])
 @pytest.mark.parametrize("way", ["published", "delayed"])
 def test_a_report_reads_the_backlog_at_most_once(fill, work, way, monkeypatch):

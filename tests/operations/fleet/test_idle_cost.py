@@ -6,6 +6,8 @@ import pytest
 
 from tests.operations.fleet.test_real_nodes import use_defaults
 
+pytestmark = pytest.mark.slow
+
 SECONDS = 20
 #: A local setting travels with the statement that it is for.
 _USE = """

@@ -27,7 +27,7 @@ from tests.operations.celery_tasks.test_console import command
 
 __all__ = ["chief"]
 
-pytestmark = pytest.mark.usefixtures("mail_task", "locks", "cache_server")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("mail_task", "locks", "cache_server")]
 ADMIN = "/admin/operations/"
 
 

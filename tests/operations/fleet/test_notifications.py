@@ -34,6 +34,8 @@ from tests.lab.waiting import PATIENCE, wait_until
 from tests.operations.dead_letters.dead import die, failure, succeed
 from tests.operations.states.steps import claim
 
+pytestmark = pytest.mark.slow
+
 EARLIER = Now() - timedelta(minutes=10)
 
 
@@ -82,6 +84,7 @@ def subjects(outbox):
     return [mail.subject.removeprefix("Sekali: ") for mail in outbox]
 
 
+@pytest.mark.quick
 def test_a_problem_is_told_once_when_it_has_lasted_and_once_when_it_is_over(mail_task, mailoutbox):
     mail_task.apply_async(queue="reports")
     dispatchers_round()
@@ -270,7 +273,7 @@ def posted(monkeypatch):
     return sent
 
 
-@pytest.mark.full
+@pytest.mark.new_database
 @pytest.mark.filterwarnings("ignore:.imghdr. is deprecated")
 @pytest.mark.parametrize(
     ("url", "key", "field", "values"),
@@ -377,7 +380,7 @@ def test_a_slow_receiver_holds_up_nothing_and_hears_once(
     assert [mail.to for mail in mailoutbox] == [["ops@example.com"], ["slow@example.com"]]
 
 
-@pytest.mark.full
+@pytest.mark.new_database
 @pytest.mark.filterwarnings("ignore:.imghdr. is deprecated")  # which Apprise imports
 def test_a_url_that_was_down_hears_later_and_its_secret_shows_nowhere(
     mail_task, mailoutbox, settings, lab, caplog
@@ -433,7 +436,7 @@ def test_a_url_in_the_environment_may_hold_commas():
     assert env.addresses.parse("{},{} {},{}, {}".format(*parts)) == parts
 
 
-@pytest.mark.full
+@pytest.mark.new_database
 @pytest.mark.usefixtures("locks", "cache_server")
 def test_cron_reports_that_all_workers_are_gone(mailoutbox, settings):
     Operation.objects.all().delete()

@@ -26,7 +26,7 @@ from tests.lab.nodes import add_node
 from tests.lab.waiting import PATIENCE, wait_until
 from tests.operations.states.steps import claim, expire
 
-pytestmark = pytest.mark.usefixtures("database", "locks")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database", "locks")]
 
 MINUTE = timedelta(minutes=1)
 
@@ -120,7 +120,7 @@ def test_a_node_whose_rounds_keep_failing_lets_the_next_one_try(monkeypatch, rou
     assert dispatching(first, second) == expected
 
 
-@pytest.mark.full
+@pytest.mark.new_database
 def test_a_node_whose_round_hangs_stays_listed_and_lets_the_next_one_try(monkeypatch):
     goes_on = threading.Event()
     monkeypatch.setattr(Dispatcher, "run", lambda *_: goes_on.wait(PATIENCE))

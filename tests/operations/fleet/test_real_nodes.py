@@ -16,7 +16,7 @@ from tests.lab.proxy import Proxy
 from tests.lab.waiting import wait_until
 from tests.operations.celery_tasks.conftest import SITE
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture

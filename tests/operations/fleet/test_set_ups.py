@@ -11,6 +11,8 @@ from django.core.management import CommandError, call_command
 from django.db import ConnectionHandler, connections
 from django.test import override_settings
 
+pytestmark = pytest.mark.slow
+
 
 def sekali_tasks(*arguments):
     call_command("sekali_tasks", *arguments, stdout=(output := StringIO()))

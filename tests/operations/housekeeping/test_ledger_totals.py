@@ -21,7 +21,7 @@ from sekali.conf import conf
 from tests.lab.accepting import accept, owner
 from tests.lab.waiting import PATIENCE, wait_until
 
-pytestmark = pytest.mark.usefixtures("database")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 
 KIND = "scripted.local"
 DONE = (KIND, "done", "", "")

@@ -18,7 +18,7 @@ from operations.models import IdempotencyRecord, Operation
 from tests.lab.accepting import owner
 from tests.lab.services import DATABASE, Lab
 
-pytestmark = pytest.mark.usefixtures("own_kinds", "database")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds", "database")]
 
 _OLD = """
 WITH old AS (
@@ -114,7 +114,6 @@ def store_ended(kind: str, days: int, count: int = 1, state: str = "done") -> No
         cursor.execute(_ENDED, {"ids": ids, "kind": kind, "state": state, "ended": ended})
 
 
-@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("state", ["done", "failed", "cancelled"])
 def test_each_kind_has_its_own_retention(state: str) -> None:
     declare("t.brief", timedelta(hours=1))

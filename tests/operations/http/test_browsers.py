@@ -1,7 +1,11 @@
 """Cross-origin requests from browsers (CORS)."""
 
+import pytest
+
 from tests.lab.processes import Stack
 from tests.operations.api.client import SCRIPTED, new_client
+
+pytestmark = pytest.mark.slow
 
 ORIGIN = "http://shop.example"
 

@@ -6,6 +6,8 @@ from pytest_django import Settings
 
 from operations.http.client_address import client_address
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("proxies", "forwarded", "address"),

@@ -1,9 +1,12 @@
 """Django's pages for developers."""
 
+import pytest
 from django.conf import settings as django_settings
 from django.test import RequestFactory
 from django.views.debug import get_exception_reporter_filter
 from pytest_django import Settings
+
+pytestmark = pytest.mark.slow
 
 
 def test_they_show_no_password_of_a_server(settings: Settings) -> None:

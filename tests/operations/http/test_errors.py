@@ -5,8 +5,9 @@ import pytest
 from tests.operations.api.client import SCRIPTED, Client
 from tests.operations.api.expect import problem
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.matrix
+
 @pytest.mark.parametrize("method", ["GET", "POST", "PUT", "DELETE", "HEAD", "OPTIONS"])
 @pytest.mark.parametrize("path", ["/api/v1/nix", "/api/v1/operations/", "/api/v2/x", "/nix"])
 def test_an_unknown_address_is_not_found(api: Client, method: str, path: str) -> None:

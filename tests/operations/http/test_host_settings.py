@@ -19,7 +19,11 @@ from operations.observability.logs import ContextFilter
 from tests.lab.accepting import backlog
 from tests.operations.api.expect import problem
 
-pytestmark = [pytest.mark.urls(__name__), pytest.mark.usefixtures("broker", "cache_server")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.urls(__name__),
+    pytest.mark.usefixtures("broker", "cache_server"),
+]
 CSRF = "x" * 32
 
 

@@ -5,6 +5,8 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 PROGRAM = """
 import django
 from django.conf import settings
@@ -25,7 +27,6 @@ assert Client().get("/api/v1/operations").status_code == 401
 """
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("module", ["rest_framework.views", "operations.api.submit"])
 def test_any_module_may_come_first_also_with_the_deprecated_names(module):
     command = [sys.executable, "-c", PROGRAM.replace("FIRST", module)]

@@ -11,6 +11,8 @@ from rest_framework.exceptions import ParseError
 
 from operations.http.json_parser import MAX_DEPTH, load
 
+pytestmark = pytest.mark.slow
+
 TEXT = st.text(st.characters(exclude_characters="\x00", exclude_categories=["Cs"]))
 VALUES = st.recursive(
     st.none()

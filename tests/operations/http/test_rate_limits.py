@@ -110,7 +110,7 @@ def test_a_repeated_cancel_is_answered_over_the_limit(limited: Client) -> None:
     problem(limited.post(open_one), 429, "rate_limited")
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_every_request_passes_while_valkey_is_down(limited: Client, stack: Stack) -> None:
     """The limits hold again once it is back."""
     stack.lab.cache.kill()

@@ -9,6 +9,8 @@ from tests.lab.waiting import wait_until
 from tests.operations.api.client import Client
 from tests.operations.api.expect import problem
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_client_may_set_the_request_id(api: Client) -> None:
     """Every answer has it, problems included. A malformed id is replaced by a new one."""

@@ -17,7 +17,7 @@ from rest_framework import serializers as s
 from operations import submit
 from tests.operations.kinds.declared import deploy, run, schema
 
-pytestmark = pytest.mark.usefixtures("own_kinds")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 
 urlpatterns = [path("groups/<int:pk>", lambda *_: HttpResponse(), name="group")]
 
@@ -111,7 +111,7 @@ def schemas(draw, depth=2):
 
 
 @pytest.mark.urls(__name__)
-@pytest.mark.parametrize("examples", [20, pytest.param(120, marks=pytest.mark.full)])
+@pytest.mark.parametrize("examples", [20, 120])
 def test_the_handler_receives_the_validated_data_of_plain_drf(database, broker, examples):
     Group.objects.bulk_create(Group(pk=pk, name=f"g{pk}") for pk in (901, 902))
     keys = map(str, count())

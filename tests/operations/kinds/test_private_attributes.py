@@ -12,7 +12,7 @@ from operations.models import Operation
 from operations.submission import submit
 from tests.operations.attempts.running import failures
 
-pytestmark = pytest.mark.usefixtures("own_kinds")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 
 
 class Report(pydantic.BaseModel):

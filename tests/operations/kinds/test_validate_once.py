@@ -71,7 +71,7 @@ urlpatterns = [
     path("groups/<int:pk>", Edit.as_view()),
     path("api/", include("operations.api.urls")),
 ]
-pytestmark = [pytest.mark.urls(__name__), pytest.mark.usefixtures("own_kinds")]
+pytestmark = [pytest.mark.slow, pytest.mark.urls(__name__), pytest.mark.usefixtures("own_kinds")]
 
 
 @pytest.fixture

@@ -26,7 +26,7 @@ from tests.operations.attempts.running import failures, row
 from tests.operations.kinds.declared import deploy, schema
 from tests.operations.kinds.records import SECRET, STANDARD, Colour, record, state
 
-pytestmark = pytest.mark.usefixtures("own_kinds")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 
 
 class Price(pydantic.BaseModel):
@@ -77,7 +77,6 @@ def check_every_direction(hint, value, name):
     assert SECRET not in json.dumps([row(handle).payload, row(handle).result])
 
 
-@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("seed", range(20))
 def test_random_records_arrive_as_they_were_sent(db, seed):
     random = Random(seed)
@@ -284,7 +283,6 @@ def as_model(name, fields):
     return pydantic.create_model(name, **{n: (int, default) for n, default in fields.items()})
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize("make", [as_dataclass, as_model])
 @pytest.mark.parametrize("direction", ["argument", "signal"])
 def test_a_field_that_the_worker_does_not_know_defers(db, release, make, direction):
@@ -324,7 +322,6 @@ def basket(line):
     return make_dataclass("Basket", [("lines", list[line]), ("percent", int, field(default=0))])
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("hint", "wrap"),
     [
@@ -421,7 +418,6 @@ def workflow(cls, hint):
     deploy(None, handler, "t.flow", atomic=False)
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize("make", [as_dataclass, as_model])
 @pytest.mark.parametrize("name", ["Refund", "Renamed"])
 def test_the_annotation_of_a_step_finds_a_class_that_has_moved(db, release, make, name):
@@ -484,7 +480,6 @@ def test_huge_arguments_are_refused(settings, make):
             submit(job.kind.name, key="k", data={"value": make()})
 
 
-@pytest.mark.matrix(quick=2)
 @pytest.mark.parametrize(
     "make", [*(HUGE | ENDLESS).values(), itertools.count], ids=[*HUGE, *ENDLESS, "generator"]
 )
@@ -494,7 +489,6 @@ def test_a_huge_result_is_a_dead_letter(db, settings, make):
     assert "SEKALI_RESULT_LIMIT" in DeadLetter.objects.get().message
 
 
-@pytest.mark.matrix(quick=2)
 @pytest.mark.parametrize("make", [*HUGE.values(), circle], ids=[*HUGE, "circle"])
 def test_a_huge_signal_or_result_of_a_step_is_refused(db, make):
     handle = operation("t.step", atomic=False)(lambda claim: claim.step("a", make)).enqueue()

@@ -8,6 +8,8 @@ import pytest
 
 from deploy.local import TREE
 
+pytestmark = pytest.mark.slow
+
 # In a process of its own, since both SDKs change global state for good.
 HOST = """
 import json, sys, django

@@ -9,7 +9,7 @@ from operations.models import DeadLetter, Operation
 from operations.observability import logs, redaction
 from operations.observability.redaction import redact
 
-pytestmark = pytest.mark.usefixtures("own_kinds")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 
 HUGE = "token 1 4 password " * 500_000
 

@@ -8,6 +8,8 @@ import pytest
 from operations.observability import logs
 from sekali.reporting import GuardedLogger
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("log", [logs.get_logger("operations.test"), GuardedLogger("locks.test")])
 def test_a_line_says_what_happened_to_which_task_and_why(caplog, log):

@@ -12,6 +12,8 @@ from tests.lab.services import ValkeyServer
 from tests.lab.waiting import wait_until
 from tests.operations.exporter.scrape import Scrape, count_apart
 
+pytestmark = pytest.mark.slow
+
 SERIES = ("sekali_dispatcher_rounds_total",)
 
 
@@ -33,7 +35,6 @@ def count_in_a_child(*, sends: bool) -> None:
     os.waitpid(pid, 0)
 
 
-@pytest.mark.full
 def test_many_processes_leave_one_series(stack, settings):
     """Each sends its own counts, and not those of its parent. A scrape is as short as before."""
     settings.LOCKS_URL = count_apart(stack)

@@ -24,6 +24,8 @@ from operations.observability.signature import normalised
 from tests.lab.accepting import accept
 from tests.operations.observability.samples import SECRETS
 
+pytestmark = pytest.mark.slow
+
 HARMLESS = [
     "operation 3f2b8f0e-6c2b-4f5e-9c55-0d1a8a4f7b11 at 2026-11-29T10:00:00Z",
     "no such sku sku-1, 12 pieces, 1234567890123",
@@ -80,7 +82,6 @@ def test_neither_attempt_nor_letter_nor_log_tells_what_is_personal() -> None:
 
 
 @pytest.mark.usefixtures("database", "broker", "locks")
-@pytest.mark.matrix(quick=5)
 @pytest.mark.parametrize(("text", "secret"), SECRETS)
 def test_no_sample_is_stored_or_shown(text: str, secret: str) -> None:
     """Neither with the attempt nor with the dead letter, nor by the admin and the commands."""
@@ -171,7 +172,6 @@ def test_a_log_line_is_redacted_with_its_traceback() -> None:
     ],
     ids=lambda evil: evil[:6],
 )
-@pytest.mark.full
 def test_no_text_takes_long(evil: str) -> None:
     """Messages come from outside. At this size, a quadratic pattern would hang the test."""
     text = f"{evil * 10}\npassword=hunter22"
@@ -197,6 +197,7 @@ def test_a_secret_in_the_settings_need_not_be_a_text(password, form):
     assert redact("with 123456789") == f"with {HIDDEN}"
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("name", "value", "is_hidden"),
     [

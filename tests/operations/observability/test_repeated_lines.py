@@ -7,6 +7,8 @@ import pytest
 
 from operations.observability.repeated_lines import RepeatedLines
 
+pytestmark = pytest.mark.slow
+
 
 def record(event: str, name: str = "x", **extra: Any) -> logging.LogRecord:
     made = logging.makeLogRecord({"name": name, "levelno": logging.ERROR, "msg": event})

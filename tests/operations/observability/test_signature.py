@@ -7,6 +7,8 @@ import pytest
 from operations.errors import DependencyError
 from operations.observability.signature import innermost_own_frame, signature, signature_of
 
+pytestmark = pytest.mark.slow
+
 A = "3f2b8f0e-6c2b-4f5e-9c55-0d1a8a4f7b11"
 B = "9d9c2a76-0b1f-4e2d-8a37-52b6a0f3c1aa"
 

@@ -58,7 +58,8 @@ def pages_of_acceptance(user: int) -> int:
     return pages_read() - before
 
 
-@pytest.mark.full
+@pytest.mark.new_database
+@pytest.mark.slow
 @pytest.mark.usefixtures("statement_counts")
 def test_accepting_costs_the_same_for_an_owner_with_many_operations(
     broker: ValkeyServer, settings: Settings

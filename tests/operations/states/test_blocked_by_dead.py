@@ -27,7 +27,7 @@ from tests.operations.states.strict_kind import (
     letter_of,
 )
 
-pytestmark = pytest.mark.usefixtures("own_kinds", "database")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds", "database")]
 
 LONG_AGO = dict.fromkeys(("created_at", "not_before", "due_at"), Now() - timedelta(days=2))
 

@@ -16,7 +16,7 @@ from tests.operations.attempts.running import elsewhere, sql
 from tests.operations.states.steps import FAILURE, RETENTION
 from tests.operations.states.strict_kind import accept_one, claim, due, kill
 
-pytestmark = pytest.mark.usefixtures("own_kinds", "database", "broker")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds", "database", "broker")]
 
 LOCAL, FIFO = "scripted.local", "scripted.fifo"
 #: A claim as the first releases make it, without a slot and without a look at bookmarks.
@@ -60,7 +60,7 @@ def pages_of(work):
     return int(so_far() - before)
 
 
-@pytest.mark.full
+@pytest.mark.new_database
 @pytest.mark.usefixtures("statement_counts")
 def test_an_operation_costs_at_most_five_times_as_much_and_does_not_grow(database):
     backlog(3_100, FIFO, resource="r")
@@ -126,7 +126,6 @@ def test_the_slots_do_not_move_while_one_is_taken(held):
     elsewhere(lambda: claim_the_other(IntegrityError))
 
 
-@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("is_first", [True, False])
 def test_a_claim_with_an_old_snapshot_fails_if_the_bookmark_has_moved(database, held, is_first):
     if not is_first:
@@ -162,7 +161,6 @@ def test_a_late_commit_is_not_passed(held):
     assert claim(late, FIFO)
 
 
-@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("away", ["asleep", "retry", "dead"])
 def test_what_comes_back_is_not_passed(held, away):
     id = local.using(run_after=timedelta(days=away == "asleep")).enqueue(on="r").id

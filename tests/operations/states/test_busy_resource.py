@@ -18,7 +18,7 @@ from tests.operations.states.steps import FAILURE, RETENTION, claim, state_of
 from tests.operations.states.strict_kind import KIND as STRICT
 from tests.operations.states.strict_kind import accept_one, due, kill
 
-pytestmark = pytest.mark.usefixtures("database")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 
 LONG_AGO = Now() - timedelta(days=2)
 

@@ -10,6 +10,8 @@ from operations.choices import ENDED, State
 from operations.models import Operation
 from tests.lab.accepting import accept
 
+pytestmark = pytest.mark.slow
+
 #: The states in which a column may be empty, and in which it may have a value.
 EMPTY = {
     "due_at": ENDED,
@@ -29,7 +31,6 @@ FILLED = {
 }
 
 
-@pytest.mark.matrix(quick=2)
 @pytest.mark.django_db
 @pytest.mark.parametrize("state", [*State, "lost"])
 def test_only_columns_that_fit_the_state_are_stored(state: str) -> None:

@@ -13,7 +13,7 @@ from tests.lab.accepting import accept
 from tests.operations.states.steps import RETENTION, expire, in_thread
 from tests.operations.states.strict_kind import claim, due
 
-pytestmark = pytest.mark.usefixtures("own_kinds")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 
 KIND = "test.export"
 RUNNING = Operation.objects.filter(state="running")

@@ -10,6 +10,8 @@ from operations.database.forks import separate_connection
 from tests.lab.connecting import connected_with
 from tests.lab.proxy import Proxy
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def proxy(database, monkeypatch):
@@ -69,7 +71,7 @@ def test_without_a_block_only_sekalis_statements_have_a_deadline(proxy, monkeypa
         execute("SELECT 4711", {})
 
 
-@pytest.mark.full
+@pytest.mark.new_database
 def test_a_statement_that_the_server_works_on_is_waited_for(proxy):
     with deadline.unless_busy(2):
         assert execute("SELECT pg_sleep(3)", {}) == 1
@@ -77,7 +79,6 @@ def test_a_statement_that_the_server_works_on_is_waited_for(proxy):
             execute("SELECT pg_sleep(20)", {})
 
 
-@pytest.mark.full
 def test_it_is_also_waited_for_behind_a_pooler(pooler):
     with connected_with(HOST="127.0.0.1", PORT=pooler(2).port, OPTIONS={}), deadline.unless_busy(2):
         assert execute("SELECT pg_sleep(3)", {}) == 1

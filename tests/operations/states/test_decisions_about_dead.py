@@ -26,7 +26,7 @@ from tests.operations.states.strict_kind import (
     letter_of,
 )
 
-pytestmark = pytest.mark.usefixtures("database")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 
 
 def test_the_replayed_one_runs_first_and_its_end_wakes_the_next() -> None:

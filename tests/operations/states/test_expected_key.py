@@ -9,7 +9,7 @@ from django.contrib.auth import get_user_model
 from operations.models import IdempotencyRecord, KindControl, Operation
 from operations.states import acceptance
 
-pytestmark = pytest.mark.usefixtures("db")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("db")]
 KIND = "celery:export"
 
 

@@ -23,7 +23,7 @@ from tests.operations.attempts.running import elsewhere, row
 from tests.operations.states.steps import FAILURE, RETENTION, in_thread
 from tests.operations.states.strict_kind import claim, due
 
-pytestmark = pytest.mark.usefixtures("own_kinds", "database", "broker")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds", "database", "broker")]
 
 KIND = "t.job"
 MINUTE, HOUR = timedelta(minutes=1), timedelta(hours=1)

@@ -11,6 +11,8 @@ from operations.states.ending_types import Defer, Done, Retry
 from tests.lab.accepting import accept, backlog, owner
 from tests.operations.states.steps import FAILURE, RETENTION, claim
 
+pytestmark = pytest.mark.slow
+
 #: Rows that arrive after the plans were made.
 BACKLOG = 5_000
 
@@ -53,9 +55,9 @@ def make_attempts() -> None:
             states.settle(held.row, ending, retention=RETENTION)
 
 
+@pytest.mark.new_database
 @pytest.mark.usefixtures("statement_counts")
 @pytest.mark.parametrize(("statistics", "pages"), [("VACUUM ANALYZE", 400), ("ANALYZE", 2_000)])
-@pytest.mark.full
 def test_a_plan_made_on_an_idle_platform_does_not_read_a_later_backlog(
     statistics: str, pages: int
 ) -> None:

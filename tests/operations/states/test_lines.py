@@ -17,13 +17,13 @@ from tests.lab.scripted.operations import local
 from tests.operations.attempts.running import elsewhere, sql
 from tests.operations.states.steps import pull
 
-pytestmark = pytest.mark.usefixtures("database")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 
 KIND = "scripted.local"
 LONG_AGO = Now() - timedelta(hours=1)
 
 
-@pytest.mark.full
+@pytest.mark.new_database
 @pytest.mark.parametrize("is_guarded", [True, False])
 def test_32_processes_need_little_more_than_one_statement_for_a_claim(monkeypatch, is_guarded):
     """This is the worst order: all the others claim between two claims of each."""

@@ -19,6 +19,8 @@ from tests.lab.accepting import accept, owner
 from tests.lab.services import DATABASE, Lab
 from tests.operations.states.steps import RETENTION, claim
 
+pytestmark = pytest.mark.slow
+
 #: ``MANY_ROWS=5000000`` takes some minutes and 6 GB.
 FEW, MANY = 10_000, int(os.environ.get("MANY_ROWS", "300000"))
 ROUNDS = 20
@@ -90,7 +92,7 @@ def costs(observer: psycopg.Connection[tuple[Any, ...]]) -> dict[str, float]:
     }
 
 
-@pytest.mark.full
+@pytest.mark.new_database
 @pytest.mark.timeout(1800)
 @pytest.mark.usefixtures("database", "broker", "locks", "cache_server")
 def test_each_step_costs_about_the_same_with_many_rows(

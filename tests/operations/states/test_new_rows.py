@@ -13,6 +13,8 @@ from operations.models import Operation
 from operations.states import acceptance, new_rows, plain_calls
 from operations.submission import Submission
 
+pytestmark = pytest.mark.slow
+
 #: The columns that the database fills, or that get their values after the acceptance.
 SET_LATER = {
     *("seq", "epoch", "slot", "parked", "throttled", "unclaimed", "started_at", "finished_at"),

@@ -21,7 +21,7 @@ from tests.operations.attempts.running import attempt, row, sql
 from tests.operations.states.steps import RETENTION, in_thread
 from tests.operations.states.strict_kind import accept_one, claim, due, kill
 
-pytestmark = pytest.mark.usefixtures("own_kinds", "database", "broker")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds", "database", "broker")]
 
 LOCAL = "scripted.local"
 
@@ -75,7 +75,6 @@ def test_a_kind_without_workers_keeps_its_place_only_for_a_while():
     assert claim(second, "scripted.split")
 
 
-@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize(("limit", "starts"), [({"rate": 0.01}, 1), ({"max_running": 2}, 2)])
 def test_limits_hold_for_messages_that_piled_up(limit, starts):
     backlog(8, sent=True)
@@ -86,7 +85,7 @@ def test_limits_hold_for_messages_that_piled_up(limit, starts):
     assert Operation.objects.filter(state="running").count() == starts
 
 
-@pytest.mark.full
+@pytest.mark.new_database
 def test_no_second_has_more_starts_than_the_rate():
     backlog(12, sent=True)
     KindControl.objects.create(kind=LOCAL, rate=5)
@@ -158,7 +157,6 @@ def test_parked_operations_cost_the_dispatcher_nothing():
     assert cost(200) + 10 > cost(2_000)
 
 
-@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("obstacle", ["a paused kind", "a dead one"])
 def test_the_sweep_does_not_read_a_line_that_cannot_move(obstacle):
     KindControl.objects.create(kind="scripted.split", paused=True)

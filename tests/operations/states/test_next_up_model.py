@@ -34,7 +34,7 @@ from operations.states.ending_types import Defer, Done, Retry
 from tests.lab.accepting import operator
 from tests.operations.states.steps import FAILURE, RETENTION, pull
 
-pytestmark = pytest.mark.usefixtures("own_kinds")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 
 DAY = timedelta(days=1)
 KINDS = {
@@ -470,12 +470,12 @@ def run_machine(database, broker, monkeypatch):
     )
 
 
-@pytest.mark.parametrize("examples", [4, pytest.param(70, marks=pytest.mark.full)])
+@pytest.mark.parametrize("examples", [4, 70])
 def test_the_database_follows_the_model(run_machine, examples):
     run_machine(examples)
 
 
-@pytest.mark.parametrize("examples", [2, pytest.param(20, marks=pytest.mark.full)])
+@pytest.mark.parametrize("examples", [2, 20])
 def test_batches_follow_the_model(run_machine, batch_kind, examples):
     run_machine(examples, Batches)
 

@@ -22,7 +22,7 @@ from tests.lab.waiting import wait_until
 from tests.operations.attempts.running import attempt, elsewhere, row, sql
 from tests.operations.states.steps import in_thread
 
-pytestmark = pytest.mark.usefixtures("own_kinds", "database", "broker", "locks")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds", "database", "broker", "locks")]
 
 DAY = timedelta(days=1)
 
@@ -57,7 +57,6 @@ def test_a_joined_operation_starts_only_after_the_commit_and_holds_no_worker(ind
     assert index.enqueue(1).id != handle.id
 
 
-@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("way", ["pulled", "woken", "sent"])
 @pytest.mark.parametrize(
     "options",

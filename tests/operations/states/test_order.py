@@ -19,7 +19,7 @@ BLOCKED = "scripted.strict"
 BLOCKED_WITH_COMPENSATION = "scripted.strict-split"
 
 # Only the tests that kill a worker have short time-outs, which would also hit a starved one.
-pytestmark = [pytest.mark.full, pytest.mark.usefixtures("early_resend")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("early_resend")]
 
 
 def accept_three(kind: str, first_script: list[str]) -> list[uuid.UUID]:

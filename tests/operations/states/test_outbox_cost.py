@@ -10,13 +10,12 @@ from operations.states import next_up
 from tests.lab.accepting import backlog, owner
 from tests.lab.query_plans import explained
 
-pytestmark = pytest.mark.usefixtures("own_kinds")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 
 WAITING = 1_500
 KINDS = [kind.name for kind in registry.kinds()]
 
 
-@pytest.mark.matrix(quick=1)
 @pytest.mark.usefixtures("database")
 @pytest.mark.parametrize("dead", [False, True])
 def test_kinds_on_one_resource_do_not_slow_each_other(dead: bool) -> None:

@@ -20,7 +20,7 @@ from operations.attempts.endings import seconds_deferred
 from operations.choices import State
 from operations.database import execute, fetch_all, fetch_one, prepared
 
-pytestmark = pytest.mark.usefixtures("database")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 
 _TEXT = st.text(st.characters(exclude_characters="\0", exclude_categories=["Cs"]))
 

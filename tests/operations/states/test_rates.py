@@ -35,7 +35,7 @@ from tests.operations.attempts.running import attempt, row, sql
 from tests.operations.states.steps import FAILURE, RETENTION, in_thread, pull
 from tests.operations.states.strict_kind import claim, kill, letter_of
 
-pytestmark = pytest.mark.usefixtures("own_kinds", "database", "broker")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds", "database", "broker")]
 
 KIND = "t.rated"
 
@@ -390,7 +390,7 @@ SELECT gen_random_uuid(), key, {0} FROM operations_operation, keys WHERE throttl
 """
 
 
-@pytest.mark.parametrize("keys", [3_000, pytest.param(100_000, marks=pytest.mark.full)])
+@pytest.mark.parametrize("keys", [3_000, 100_000])
 def test_throttled_keys_cost_other_work_nearly_nothing(keys):
     job, dispatcher = declare(rate="1/h", rate_key="{account}"), Dispatcher(get_broker())
     many(job, "aa")
@@ -420,7 +420,6 @@ def test_throttled_keys_cost_other_work_nearly_nothing(keys):
     assert sum(count for count, _ in found) < 2 * sum(count for count, _ in few), found[0]
 
 
-@pytest.mark.matrix(quick=2)
 @pytest.mark.parametrize("rate_key", ["", "{account}"])
 @pytest.mark.parametrize("rate", [10, 100])
 def test_the_dispatcher_comes_back_when_room_opens(rate, rate_key, settings, monkeypatch, broker):

@@ -14,7 +14,7 @@ from operations.states import claims, delivery, reading
 from tests.lab.connecting import connected_with
 from tests.operations.attempts.running import sql, write
 
-pytestmark = pytest.mark.usefixtures("own_kinds", "database", "broker")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds", "database", "broker")]
 
 KIND = "t.work"
 WORKERS_READS = {

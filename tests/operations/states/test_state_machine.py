@@ -34,7 +34,7 @@ from tests.lab.accepting import accept, owner
 from tests.lab.scripted.models import Effect
 from tests.operations.states.steps import FAILURE, RETENTION
 
-pytestmark = pytest.mark.usefixtures("database")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 
 FINAL = {"done", "failed", "cancelled"}
 KINDS = ["scripted.local", "scripted.fifo"]
@@ -256,7 +256,7 @@ def run(examples: int) -> None:
     )
 
 
-@pytest.mark.parametrize("examples", [6, pytest.param(EXAMPLES, marks=pytest.mark.full)])
+@pytest.mark.parametrize("examples", [6, EXAMPLES])
 def test_every_order_of_events_ends_well(examples: int) -> None:
     run(examples)
 
@@ -273,7 +273,7 @@ def fail_after_the_successor_has_finished() -> None:
     life.all_is_well()
 
 
-@pytest.mark.full
+@pytest.mark.new_database
 def test_without_the_guard_some_order_does_damage(monkeypatch: pytest.MonkeyPatch) -> None:
     """The negative control: workers settle without a look at their claim.
 

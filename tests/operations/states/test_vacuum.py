@@ -8,6 +8,8 @@ import pytest
 from tests.lab.services import DATABASE
 from tests.operations.states.test_many_rows import costs, store
 
+pytestmark = pytest.mark.slow
+
 #: ``VACUUM_ROWS=500000`` takes some minutes.
 FEW = int(os.environ.get("VACUUM_ROWS", "200000"))
 OPTIONS = "SELECT reloptions FROM pg_class WHERE relname = 'operations_operation'"
@@ -51,6 +53,7 @@ def test_vacuums_get_rarer_as_the_table_grows(lab, database):
     assert many > 9 * few
 
 
+@pytest.mark.new_database
 @pytest.mark.release
 @pytest.mark.timeout(1800)
 @pytest.mark.usefixtures("database", "broker", "locks", "cache_server")

@@ -18,7 +18,7 @@ from tests.lab.scripted.models import Effect
 from tests.lab.waiting import wait_until
 from tests.lab.without_tls import WITHOUT_TLS
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 
 def restart(process: Process, *, killed: bool = False) -> None:

@@ -9,7 +9,7 @@ import pytest
 from deploy.local import platform_commands
 from tests.lab.processes import Stack
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 KIND = "scripted.local"
 

@@ -11,7 +11,7 @@ from operations.models import DeadLetter
 from tests.lab.waiting import wait_until
 from tests.operations.worker.test_sekali_worker import run, start, store
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 PROJECT = {"DJANGO_SETTINGS_MODULE": "tests.operations.worker.coroutines.settings"}
 

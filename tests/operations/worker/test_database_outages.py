@@ -12,7 +12,7 @@ from tests.lab.scripted.models import Effect
 from tests.lab.services import DATABASE
 from tests.lab.waiting import wait_until
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 
 def all_done(ids: list[uuid.UUID], timeout: float = 30) -> None:

@@ -10,7 +10,7 @@ from tests.operations.worker.test_command_line import celery
 from tests.operations.worker.test_overdue_threads import OVERDUE
 from tests.operations.worker.threaded.helpers import at_gate, ended, jobs, labels, start
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize(

@@ -10,8 +10,9 @@ from tests.lab.accepting import accept
 from tests.lab.processes import Stack
 from tests.lab.waiting import wait_until
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.full
+
 def test_a_lease_shows_the_worker_that_holds_it(stack: Stack) -> None:
     """The node name, the pid of the child, and the operation with its claim as the owner."""
     stack.start(apis=0, dispatchers=0, sandbox=False)
@@ -28,7 +29,6 @@ def test_a_lease_shows_the_worker_that_holds_it(stack: Stack) -> None:
     assert workers() == []
 
 
-@pytest.mark.full
 def test_other_processes_are_named_by_their_role(stack: Stack) -> None:
     asked = "from locks.leases.process_identity import process_name as name; print('it is', name())"
     assert "it is manage" in stack.manage("shell", "--no-imports", "-c", asked)

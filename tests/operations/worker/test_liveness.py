@@ -9,6 +9,8 @@ from operations.observability.liveness import show_life
 from tests.lab.processes import Stack
 from tests.lab.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_file_that_cannot_be_written_stops_nobody(settings: Any, tmp_path: Path) -> None:
     settings.SEKALI_ALIVE_PATH = str(tmp_path / "no such directory" / "alive")
@@ -22,10 +24,9 @@ def test_a_file_that_cannot_be_written_stops_nobody(settings: Any, tmp_path: Pat
         ("worker", "kill"),
         ("dispatcher", "kill"),
         # They are frozen: connections stay open, and nobody answers.
-        pytest.param("worker", "stop", marks=pytest.mark.full),
+        ("worker", "stop"),
     ],
 )
-@pytest.mark.full
 @pytest.mark.production_timeouts
 def test_it_is_set_also_while_all_servers_are_down(
     stack: Stack, tmp_path: Path, role: str, outage: str

@@ -11,10 +11,11 @@ from tests.lab.processes import Stack
 from tests.lab.scripted.models import Effect
 from tests.lab.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 KILLS = 3
 
 
-@pytest.mark.full
 def test_a_killed_child_is_rescued_by_its_worker(stack: Stack) -> None:
     """The claim would not expire during this test."""
     stack.env |= {"SEKALI_CLAIM_TTL": "900", "SEKALI_LEASE_TTL": "900"}

@@ -12,6 +12,8 @@ from tests.lab.processes import Stack
 from tests.lab.scripted.models import Effect
 from tests.lab.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 LOCAL, HASTY = "scripted.local", "scripted.hasty"
 
 ENDINGS = [
@@ -39,7 +41,6 @@ def history(id: uuid.UUID) -> list[tuple[str, str]]:
 
 
 @pytest.mark.req("B8")
-@pytest.mark.full
 def test_each_ends_as_it_should_while_others_go_on(stack: Stack) -> None:
     """Each ending is counted once, the third loss makes a dead letter, and other
     operations go on."""
@@ -70,7 +71,6 @@ def effects(id: uuid.UUID) -> int:
     return Effect.objects.filter(operation_id=id).count()
 
 
-@pytest.mark.full
 def test_a_late_signal_of_the_soft_time_limit_is_ignored(stack: Stack) -> None:
     """The signal belongs to an attempt that has ended. The child waits for work, or works on
     another operation."""
@@ -87,7 +87,6 @@ def test_a_late_signal_of_the_soft_time_limit_is_ignored(stack: Stack) -> None:
     assert sorted(child.pid for child in worker.children()) == before
 
 
-@pytest.mark.full
 def test_broken_results_of_a_dead_child_do_not_end_the_worker(stack: Stack) -> None:
     """The main process connects again, with the same process id."""
     stack.start(apis=0, sandbox=False)

@@ -7,7 +7,7 @@ from operations.models import AttemptLog
 from tests.lab.waiting import wait_until
 from tests.operations.worker.test_sekali_worker import start, store
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 PEOPLE = {"ann": ("de", "Europe/Berlin"), "bob": ("id", "Asia/Jakarta"), "cem": ("tr", "UTC")}
 UNTOUCHED = {

@@ -9,6 +9,8 @@ from tests.lab.waiting import wait_until
 from tests.operations.worker.test_sekali_worker import is_gone
 from tests.operations.worker.threaded.helpers import ended, jobs, labels, start
 
+pytestmark = pytest.mark.slow
+
 WORKERS = {
     "processes": (3, ()),
     "threads": (1, ("--threads", "12")),
@@ -20,8 +22,8 @@ _running = {}
 @pytest.fixture(
     scope="module",
     params=[
-        pytest.param("processes", marks=pytest.mark.full),
-        pytest.param("threads", marks=pytest.mark.full),
+        "processes",
+        "threads",
         "two connections",
     ],
 )
@@ -76,13 +78,11 @@ def test_a_setting_lasts_for_its_attempt_however_it_was_made(sql):
     assert [row.result for row in ended(ordinary("setting", 3, sql=sql))] == [["", "a"]] * 3
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("kind", ["iterating", "iterating_atomic"])
 def test_so_does_one_that_an_iterator_has_made(kind):
     assert [row.result for row in ended(ordinary(kind, 8))] == [["", "a"]] * 8
 
 
-@pytest.mark.full
 def test_functions_that_write_do_not_overflow_the_servers_cache_of_subtransactions():
     assert 1 < ended(ordinary("writing_reads"))[0].result < 64
 
@@ -103,7 +103,7 @@ def test_an_attempt_that_has_lost_its_settings_is_retried():
     [
         ("locking", 12, [""]),
         ("hooked", 6, ["True"]),
-        pytest.param("late", 1, ["before", "caught"], marks=pytest.mark.full),
+        ("late", 1, ["before", "caught"]),
     ],
 )
 def test_a_celery_task_behaves_the_same(task, calls, written):
@@ -131,7 +131,7 @@ BUSY = (
 )
 
 
-@pytest.mark.parametrize("kind", ["late", pytest.param("late_awaited", marks=pytest.mark.full)])
+@pytest.mark.parametrize("kind", ["late", "late_awaited"])
 def test_the_soft_limit_arrives_as_itself_and_the_handler_can_write_afterwards(kind):
     rows = {how: ordinary(kind, how=how) for how in BUSY}
     for each in rows.values():
@@ -139,7 +139,6 @@ def test_the_soft_limit_arrives_as_itself_and_the_handler_can_write_afterwards(k
     assert {how: labels(each) for how, each in rows.items()} == {how: ["caught"] for how in BUSY}
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     ("kind", "how"),
     [
@@ -154,20 +153,17 @@ def test_an_atomic_handler_keeps_its_earlier_writes_and_can_add_more(kind, how):
     assert labels(rows) == ["before", "caught"]
 
 
-@pytest.mark.full
 def test_it_does_not_matter_under_which_name_a_handler_catches_the_limit():
     assert_done_at_once(rows := ordinary("careless"))
     assert labels(rows) == [""]
 
 
-@pytest.mark.full
 def test_a_transaction_that_the_soft_limit_has_aborted_commits_nothing_and_is_no_bug():
     rows = ordinary("late_atomic", how="long write")
     found = {(row.history.get().category, row.history.get().error_type) for row in ended(rows)}
     assert (found, labels(rows)) == ({("timeout", "SoftTimeLimitExceeded")}, [])
 
 
-@pytest.mark.full
 def test_a_program_ends_with_its_timed_out_attempt(tmp_path):
     rows = ordinary("shell", file=(file := tmp_path / "pid"))
     for kind in ("parent", "parent_awaited", "spawning", "forking"):
@@ -178,11 +174,9 @@ def test_a_program_ends_with_its_timed_out_attempt(tmp_path):
     wait_until(lambda: all(is_gone(int(pid)) for pid in pids))
 
 
-@pytest.mark.full
 def test_a_program_that_starts_after_the_soft_limit_may_finish():
     assert [row.result for row in ended(ordinary("falling_back", 3))] == [0] * 3
 
 
-@pytest.mark.full
 def test_the_soft_limit_leaves_no_lock_taken():
     assert ended(ordinary("acquiring"))[0].result is False

@@ -7,7 +7,7 @@ import pytest
 from operations.models import Attempt, Operation
 from tests.operations.worker.threaded.helpers import APPS, at_gate, ended, jobs, start
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 OVERDUE = {"EXTRA_APPS": f"tests.lab.scripted,{APPS}.threaded,{APPS}.overdue"}
 

@@ -20,7 +20,7 @@ from tests.lab.processes import answers
 from tests.lab.waiting import wait_until
 from tests.operations.worker.test_sekali_worker import django, start
 
-pytestmark = pytest.mark.usefixtures("own_kinds")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 
 PROJECT = {"DJANGO_SETTINGS_MODULE": "tests.operations.worker.pulling.settings"}
 
@@ -68,7 +68,6 @@ def test_one_message_leads_to_separate_attempts_in_the_order_of_the_rule(stack, 
     wait_until(lambda: log.read_text().splitlines() == expected)
 
 
-@pytest.mark.full
 def test_a_death_counts_only_against_the_running_attempt(stack, job):
     ids = [job.enqueue(action).id for action in ("", "die", "")]
     start(stack, **PROJECT)
@@ -76,7 +75,6 @@ def test_a_death_counts_only_against_the_running_attempt(stack, job):
     assert sorted(effects()) == sorted(ids)
 
 
-@pytest.mark.full
 def test_kinds_on_one_worker_take_turns(stack, job):
     """Each turn is one attempt here, and only the slot itself sends the message on."""
     other = operation("pulling.other")(lambda: None)
@@ -89,7 +87,6 @@ def test_kinds_on_one_worker_take_turns(stack, job):
     assert 3 <= [row.kind for row in done[:10]].count("pulling.job") <= 7
 
 
-@pytest.mark.full
 def test_one_message_wakes_all_idle_threads(stack, job):
     job.enqueue_many([{"action": "hang"}] * 3)
     job.enqueue("hang")
@@ -97,7 +94,6 @@ def test_one_message_wakes_all_idle_threads(stack, job):
     wait_until(lambda: jobs().filter(state="running").count() == 4)
 
 
-@pytest.mark.full
 def test_nothing_waits_behind_a_slow_attempt(stack, job):
     first, slow, last = (job.enqueue(action).id for action in ("", "hang", ""))
     start(stack, "--no-dispatcher", **PROJECT)
@@ -106,7 +102,6 @@ def test_nothing_waits_behind_a_slow_attempt(stack, job):
     wait_until(lambda: effects() == [first, last])
 
 
-@pytest.mark.full
 def test_a_message_in_a_former_queue_does_not_lead_to_an_excluded_one(stack, job):
     excluded = job.enqueue()
     moved = job.enqueue_many([{}] * 2)
@@ -116,7 +111,6 @@ def test_a_message_in_a_former_queue_does_not_lead_to_an_excluded_one(stack, job
     assert excluded.id not in effects()
 
 
-@pytest.mark.full
 def test_a_message_without_an_operation_becomes_a_dead_letter(stack, job):
     get_broker().publish([Envelope(unknown := uuid.uuid4(), "pulling.job")])
     job.enqueue()
@@ -125,7 +119,6 @@ def test_a_message_without_an_operation_becomes_a_dead_letter(stack, job):
     assert str(unknown).encode() in bytes(wait_until(DeadLetter.objects.first).body)
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     "obstacle",
     ["signal task_received", "setting SEKALI_WORKER_REMOTE_CONTROL", "rate_limit"],
@@ -137,7 +130,6 @@ def test_what_relies_on_tasks_gets_one_per_attempt(stack, job, obstacle):
     assert count_tasks() == 9
 
 
-@pytest.mark.full
 def test_with_a_message_for_each_attempt_a_new_call_does_not_pass_a_limited_backlog(stack, job):
     kind_controls.change("pulling.job", operator(), "a test", max_running=1)
     waiting = [each.id for each in job.enqueue_many([{}] * 2)]
@@ -147,7 +139,6 @@ def test_with_a_message_for_each_attempt_a_new_call_does_not_pass_a_limited_back
     assert wait_until(effects)[0] == waiting[0]
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(("options", "tasks"), [([], 1), (["--max-tasks-per-child=9"], 3)])
 def test_a_limit_of_tasks_per_child_counts_attempts(stack, job, options, tasks):
     for _ in range(3):
@@ -159,7 +150,6 @@ def test_a_limit_of_tasks_per_child_counts_attempts(stack, job, options, tasks):
     assert count_tasks() == tasks
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("options", [[], ["--threads=1"]], ids=["processes", "threads"])
 def test_flower_sees_each_attempt_under_its_id(stack, job, options):
     port = stack.lab.port()
@@ -182,7 +172,6 @@ def test_flower_sees_each_attempt_under_its_id(stack, job, options):
     assert {q["name"]: q["messages"] for q in queues.json()["active_queues"]}["pulling.job"] == 50
 
 
-@pytest.mark.full
 def test_a_thread_claims_nothing_once_its_process_is_stopping(stack, job):
     for action in ("", "stop", ""):
         job.enqueue(action)

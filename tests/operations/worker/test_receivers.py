@@ -7,7 +7,7 @@ from tests.lab.waiting import wait_until
 from tests.operations.worker import test_pulling
 from tests.operations.worker.test_sekali_worker import start
 
-pytestmark = [pytest.mark.full, pytest.mark.usefixtures("own_kinds")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 job = test_pulling.job
 
 

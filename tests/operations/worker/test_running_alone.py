@@ -8,7 +8,7 @@ from operations.worker.threads.attempts import Alone
 from tests.operations.attempts.running import row
 from tests.operations.states.steps import pull
 
-pytestmark = pytest.mark.usefixtures("own_kinds", "database", "broker")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds", "database", "broker")]
 
 YEAR = 365 * 86_400
 

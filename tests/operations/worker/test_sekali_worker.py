@@ -20,6 +20,8 @@ from tests.lab.accepting import accept
 from tests.lab.waiting import wait_until
 from tests.operations.broker.bad_messages import message_of
 
+pytestmark = pytest.mark.slow
+
 
 def django(stack, *arguments, cwd=TREE, **env):
     """A management command of the project. The stack stops it."""
@@ -65,7 +67,6 @@ def is_gone(pid):
         return True
 
 
-@pytest.mark.full
 def test_it_runs_beside_the_projects_celery(stack):
     """On one Redis database that forbids INFO and CONFIG, with one kept database session."""
     with stack.lab.broker.client() as ours, stack.lab.cache.client() as theirs:
@@ -94,7 +95,6 @@ def test_it_runs_beside_the_projects_celery(stack):
     assert [is_gone(child.pid) for child in children] == [True, True]
 
 
-@pytest.mark.full
 def test_handlers_may_start_processes_which_end_at_a_time_limit(stack, tmp_path):
     start(stack)
     for method in ("fork", "spawn", "forkserver"):
@@ -104,7 +104,6 @@ def test_handlers_may_start_processes_which_end_at_a_time_limit(stack, tmp_path)
         wait_until(lambda file=file: is_gone(int(file.read_text())))
 
 
-@pytest.mark.full
 def test_a_cold_shutdown_ends_a_handlers_processes_and_counts_no_attempt(stack, tmp_path):
     worker, file = start(stack), tmp_path / "pid"
     row = store("guest.shell", text=str(file))
@@ -132,8 +131,8 @@ def test_sigterm_to_every_process_leaves_running_attempts_their_grace(stack, tmp
     ("options", "levels"),
     [
         ([], ["info"]),
-        pytest.param(["--loglevel=debug"], ["info", "debug"], marks=pytest.mark.full),
-        pytest.param(["-l", "WARNING"], [], marks=pytest.mark.full),
+        (["--loglevel=debug"], ["info", "debug"]),
+        (["-l", "WARNING"], []),
     ],
 )
 def test_a_handler_has_the_standard_streams_and_its_loggers(stack, options, levels):
@@ -150,8 +149,8 @@ def test_a_handler_has_the_standard_streams_and_its_loggers(stack, options, leve
     "queue",
     [
         "queue.Queue",
-        pytest.param("queue.SimpleQueue", marks=pytest.mark.full),
-        pytest.param("multiprocessing.Queue", marks=pytest.mark.full),
+        "queue.SimpleQueue",
+        "multiprocessing.Queue",
     ],
 )
 def test_a_queue_listener_of_the_settings_writes_each_record_once(stack, queue):
@@ -165,7 +164,6 @@ def test_a_queue_listener_of_the_settings_writes_each_record_once(stack, queue):
     assert lines.count("listener: plain logger") == 1
 
 
-@pytest.mark.full
 def test_worker_and_doctor_explain_a_kind_in_a_module_that_workers_do_not_import(stack):
     def report():
         doctor = django(stack, "doctor")
@@ -202,7 +200,6 @@ def test_a_wrong_option_is_refused(option):
         call_command("sekali_worker", option)
 
 
-@pytest.mark.full
 def test_a_selected_queue_brings_those_of_its_aliases(stack):
     start(stack, "--queues", "guest.long", "--no-dispatcher")
     row = store("guest.former")
@@ -213,7 +210,6 @@ def test_a_selected_queue_brings_those_of_its_aliases(stack):
         assert client.llen("sekali.guest.pool") == 1
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     ("victim", "sent", "code"),
     [("worker", "SIGINT", 0), ("worker", "SIGKILL", -9), ("dispatcher", "SIGKILL", 1)],
@@ -226,7 +222,6 @@ def test_worker_and_dispatcher_end_together(stack, victim, sent, code):
     assert worker.returncode == code
 
 
-@pytest.mark.full
 def test_reload_survives_a_syntax_error(stack, tmp_path):
     code = "from tests.operations.worker.guest.settings import *\n"
     file = tmp_path / "edited.py"

@@ -8,8 +8,9 @@ from tests.lab.processes import Stack
 from tests.lab.scripted.models import Effect
 from tests.lab.waiting import wait_until
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.full
+
 def test_a_worker_finishes_short_attempts_and_releases_long_ones(stack: Stack) -> None:
     """After SIGTERM, attempts that end within the grace are done. The others are released,
     uncounted."""
@@ -28,7 +29,6 @@ def test_a_worker_finishes_short_attempts_and_releases_long_ones(stack: Stack) -
     wait_until(lambda: Operation.objects.get(pk=long).state == "running", timeout=10)
 
 
-@pytest.mark.full
 def test_an_idle_worker_ends_at_once(stack: Stack) -> None:
     """The grace is only an upper limit."""
     stack.env["SEKALI_SHUTDOWN_GRACE"] = "600"
@@ -37,7 +37,6 @@ def test_an_idle_worker_ends_at_once(stack: Stack) -> None:
     assert stack.workers[0].terminate(timeout=60) == 0
 
 
-@pytest.mark.full
 @pytest.mark.short_timeouts(SEKALI_MAX_LOSSES=100)
 def test_rolling_deploys_under_load_lose_and_double_nothing(stack: Stack) -> None:
     """Workers and dispatchers restart in turn, some of them killed."""

@@ -11,7 +11,7 @@ from tests.lab.accepting import operator
 from tests.lab.waiting import wait_until
 from tests.operations.worker.test_sekali_worker import django, run, start
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 
 def test_a_demanding_project(stack):

@@ -1,9 +1,12 @@
 """What a worker logs about a task that is no operation."""
 
+import pytest
 from celery import current_app
 
 from tests.lab.processes import Stack
 from tests.lab.waiting import wait_until
+
+pytestmark = pytest.mark.slow
 
 
 def test_the_end_of_a_housekeeping_task_is_logged_with_its_result(stack: Stack) -> None:

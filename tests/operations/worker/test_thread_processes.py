@@ -12,6 +12,8 @@ from tests.lab.waiting import wait_until
 from tests.operations.worker.test_sekali_worker import is_gone
 from tests.operations.worker.threaded.helpers import at_gate, ended, jobs, labels, start
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_full_process_leaves_work_to_the_other_and_both_get_their_grace(stack, tmp_path):
     worker = start(stack, "--threads", "2", processes=2, SEKALI_SHUTDOWN_GRACE="600")
@@ -29,6 +31,7 @@ def test_a_full_process_leaves_work_to_the_other_and_both_get_their_grace(stack,
     assert all(map(is_gone, children))
 
 
+@pytest.mark.quick
 def test_the_job_of_a_killed_process_commits_once(stack, tmp_path):
     start(stack, "--threads", "2")
     rows = jobs("atomic", gate=(gate := tmp_path / "gate"))
@@ -40,7 +43,6 @@ def test_the_job_of_a_killed_process_commits_once(stack, tmp_path):
     assert len(labels(rows)) == 1
 
 
-@pytest.mark.full
 def test_after_the_grace_attempts_are_handed_back_uncounted(stack, tmp_path):
     worker = start(stack, "--threads", "2", SEKALI_SHUTDOWN_GRACE="0.5")
     rows = jobs("atomic", 2, gate=(gate := tmp_path / "gate"))
@@ -50,7 +52,6 @@ def test_after_the_grace_attempts_are_handed_back_uncounted(stack, tmp_path):
     assert labels(rows) == []
 
 
-@pytest.mark.full
 def test_a_deploy_under_a_full_pool_runs_the_hooks_and_begins_nothing_more(stack, tmp_path):
     worker = start(stack, "--threads", "8", "--connections", "3", SEKALI_SHUTDOWN_GRACE="600")
     rows = jobs("hooked", 8, gate=(gate := tmp_path / "gate"))
@@ -64,7 +65,6 @@ def test_a_deploy_under_a_full_pool_runs_the_hooks_and_begins_nothing_more(stack
     assert labels(rows) == ["hook"] * 2
 
 
-@pytest.mark.full
 def test_one_process_takes_work_however_many_have_stuck_threads(stack, tmp_path):
     start(stack, "--threads", "8")
     for number in range(4):
@@ -76,7 +76,6 @@ def test_one_process_takes_work_however_many_have_stuck_threads(stack, tmp_path)
     assert ended(jobs("calling", gate="/"))[0].state == "done"
 
 
-@pytest.mark.full
 def test_a_time_out_spares_what_an_earlier_attempt_on_its_thread_has_started(stack):
     start(stack, "--threads", "1")
     program = ended(jobs("launching"))[0].result
@@ -86,7 +85,6 @@ def test_a_time_out_spares_what_an_earlier_attempt_on_its_thread_has_started(sta
     os.kill(program, signal.SIGKILL)
 
 
-@pytest.mark.full
 def test_no_process_outlives_its_supervisor(stack):
     worker = start(stack, "--threads", "2")
     children = [child.pid for child in worker.children()]
@@ -94,7 +92,6 @@ def test_no_process_outlives_its_supervisor(stack):
     wait_until(lambda: all(map(is_gone, children)))
 
 
-@pytest.mark.full
 @pytest.mark.short_timeouts(
     DATABASE_IDLE_IN_TRANSACTION_TIMEOUT=5, SEKALI_CLAIM_TTL=6, SEKALI_LEASE_TTL=8
 )
@@ -111,7 +108,6 @@ def test_claims_are_renewed_together_while_the_pool_is_exhausted(stack, tmp_path
     assert {(row.state, row.attempts) for row in ended(rows)} == {("done", 1)}
 
 
-@pytest.mark.full
 @pytest.mark.short_timeouts(SEKALI_CLAIM_TTL=8, SEKALI_LEASE_TTL=8)
 def test_a_job_that_freezes_its_process_ends_alone_at_its_time_limit(stack):
     """Nothing renews its claim, which must outlast the time limit."""
@@ -121,7 +117,6 @@ def test_a_job_that_freezes_its_process_ends_alone_at_its_time_limit(stack):
     wait_until(lambda: "child_killed_as_frozen" in worker.output())
 
 
-@pytest.mark.full
 def test_waiting_jobs_survive_a_restart_of_the_database(stack, postgres, tmp_path):
     start(stack, "--threads", "8")
     rows = jobs("calling", 6, gate=(gate := tmp_path / "gate"))
@@ -132,7 +127,6 @@ def test_waiting_jobs_survive_a_restart_of_the_database(stack, postgres, tmp_pat
     assert {(row.state, row.attempts) for row in ended(rows)} == {("done", 1)}
 
 
-@pytest.mark.full
 def test_behind_pgbouncer(stack, pooler, tmp_path):
     start(stack, "--threads", "12", DATABASE_URL=pooler(2).url)
     rows = jobs("calling", 10, gate=(gate := tmp_path / "gate"))

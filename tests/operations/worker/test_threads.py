@@ -13,6 +13,8 @@ from tests.lab.waiting import wait_until
 from tests.operations.worker.test_sekali_worker import is_gone
 from tests.operations.worker.threaded.helpers import at_gate, ended, jobs, labels, start
 
+pytestmark = pytest.mark.slow
+
 THREADS, CONNECTIONS = 16, 3
 
 
@@ -107,7 +109,6 @@ def test_a_fork_and_the_next_attempt_get_connections_of_their_own(worker):
     assert len(labels(after)) == 2 * CONNECTIONS
 
 
-@pytest.mark.full
 def test_a_fork_holds_up_no_program_of_another_thread(worker):
     assert ended(jobs("forking_beside"))[0].state == "done"
 
@@ -129,7 +130,6 @@ def test_the_soft_limit_interrupts_only_its_own_handler(worker, gate):
     assert ended(neighbour)[0].result == pid
 
 
-@pytest.mark.full
 def test_a_stuck_thread_loses_its_attempt_and_its_neighbours_finish(worker, gate, tmp_path):
     neighbour, pipe = jobs("calling", gate=gate), tmp_path / "pipe"
     (pid,) = at_gate(gate, 1)
@@ -149,7 +149,6 @@ def test_a_stuck_thread_loses_its_attempt_and_its_neighbours_finish(worker, gate
     wait_until(lambda: is_gone(pid))
 
 
-@pytest.mark.full
 def test_a_handler_cannot_end_as_done_after_its_hard_limit(worker):
     (row,) = ended(jobs("stubborn"))
     first = Attempt.objects.filter(operation=row).earliest("epoch")
@@ -158,7 +157,6 @@ def test_a_handler_cannot_end_as_done_after_its_hard_limit(worker):
     wait_until(lambda: is_gone(int(first.worker.partition("/")[2].partition(".")[0])))
 
 
-@pytest.mark.full
 def test_only_the_job_that_crashes_its_process_becomes_a_dead_letter(worker, gate):
     neighbours = jobs("calling", 3, gate=gate)
     while neighbours.filter(losses__lt=2).exists():  # from then on each runs alone
@@ -172,7 +170,6 @@ def test_only_the_job_that_crashes_its_process_becomes_a_dead_letter(worker, gat
     assert labels(neighbours) == ["after"] * 3 + ["before"] * 3
 
 
-@pytest.mark.full
 def test_a_process_that_has_grown_is_replaced_after_its_attempts(worker, gate):
     neighbour = jobs("calling", gate=gate)
     (pid,) = at_gate(gate, 1)

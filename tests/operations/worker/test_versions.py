@@ -16,7 +16,7 @@ from tests.operations.broker.bad_messages import message_of
 from tests.operations.dead_letters.dead import many_dead_letters
 from tests.operations.dead_letters.runs import counts, start
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 
 def row(id: uuid.UUID) -> Operation:

@@ -13,6 +13,8 @@ from tests.sandbox.canned import Canned, canned_server
 from tests.sandbox.controls import API_KEY
 from tests.sandbox.process import SandboxProcess
 
+pytestmark = pytest.mark.slow
+
 
 def test_each_call_is_sent_once(settings: Settings) -> None:
     """The library does not retry; the operation does."""
@@ -88,7 +90,6 @@ sys.exit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
 """
 
 
-@pytest.mark.full
 def test_a_forked_child_does_not_read_the_answers_of_its_parent(sandbox: SandboxProcess) -> None:
     """A worker may fork after the client was used."""
     done = run_script(_FORKING, sandbox.gateway_url)

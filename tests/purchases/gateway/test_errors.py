@@ -12,6 +12,8 @@ from tests.sandbox.canned import Canned, canned_server
 from tests.sandbox.controls import API_KEY
 from tests.sandbox.process import SandboxProcess
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_gateway_that_is_not_there_is_unavailable(
     lab: Lab, sandbox: SandboxProcess, settings: Settings
@@ -30,7 +32,6 @@ def test_without_an_api_key_nothing_is_sent(sandbox: SandboxProcess, settings: S
         charge()
 
 
-@pytest.mark.matrix(quick=6)
 @pytest.mark.parametrize(
     "answer",
     [

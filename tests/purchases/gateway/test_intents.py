@@ -8,6 +8,8 @@ from purchases import gateway
 from tests.purchases.gateway.calls import KEY, OPERATION, a_minute_ago, block_key, charge, statuses
 from tests.sandbox.process import SandboxProcess
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_charge_is_made_under_its_key(sandbox: SandboxProcess) -> None:
     made = charge()

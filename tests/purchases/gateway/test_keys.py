@@ -6,6 +6,8 @@ from purchases import gateway
 from tests.purchases.gateway.calls import KEY, OPERATION, a_minute_ago, block_key, charge
 from tests.sandbox.process import SandboxProcess
 
+pytestmark = pytest.mark.slow
+
 
 def test_nothing_can_be_charged_under_a_blocked_key(sandbox: SandboxProcess) -> None:
     """A worker that was paused before it sent the charge cannot charge later."""

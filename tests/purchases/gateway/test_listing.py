@@ -9,6 +9,8 @@ from purchases import gateway
 from tests.purchases.gateway.calls import OPERATION, a_minute_ago, charge
 from tests.sandbox.process import SandboxProcess
 
+pytestmark = pytest.mark.slow
+
 
 def test_the_search_reads_every_page_and_returns_one_operation(sandbox: SandboxProcess) -> None:
     """A charge behind 210 others is found."""

@@ -6,6 +6,8 @@ from purchases import gateway
 from tests.purchases.gateway.calls import OPERATION, charge, statuses
 from tests.sandbox.process import SandboxProcess
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_refund_is_made_once(sandbox: SandboxProcess) -> None:
     """Compensation may be repeated, under the same key or another."""

@@ -26,7 +26,7 @@ from tests.operations.dead_letters.dead import advance
 from tests.purchases.market import PRICE, Market
 from tests.purchases.reconciliation.runs import charge, compare_all, open_drifts, run
 
-pytestmark = pytest.mark.usefixtures("own_kinds")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 
 ADDRESS = "/admin/operations/deadletter/"
 
@@ -157,7 +157,6 @@ def test_what_can_be_repaired_now_is_repaired_by_a_replay(market: Market, browse
     assert open_drifts() == []
 
 
-@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("helps", [True, False])
 def test_a_replay_tries_one_more_repair(market: Market, browser: Browser, helps: bool) -> None:
     """It reports the drift again if this repair has no effect either."""

@@ -23,6 +23,8 @@ from tests.inventory.client import Api
 from tests.purchases.market import KIND, Market
 from tests.purchases.reconciliation.runs import charge, compare_all, open_drifts, run
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def _settings(settings: Any) -> None:
@@ -44,7 +46,6 @@ def test_without_a_difference_nothing_is_reported(market: Market) -> None:
     assert market.agrees()
 
 
-@pytest.mark.matrix(quick=1)
 @pytest.mark.req("B11")
 @pytest.mark.parametrize("state", ["failed", "cancelled"])
 def test_the_charge_of_a_failed_operation_is_refunded(market: Market, state: str) -> None:
@@ -129,7 +130,6 @@ def test_a_purchase_without_its_money_is_reported_once(
     assert Operation.objects.get(pk=id).state == "done"
 
 
-@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("ending", ["confirmed", "released"])
 def test_a_disputed_charge_is_reported_once(market: Market, ending: str) -> None:
     """The bank has the money, so no repair can help."""
@@ -162,7 +162,7 @@ def test_reserved_pieces_without_a_purchase_are_reported(market: Market) -> None
     assert open_drifts() == ["HeldForNobody"]
 
 
-@pytest.mark.full
+@pytest.mark.new_database
 def test_a_run_continues_where_the_last_one_ended(
     market: Market, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -214,7 +214,6 @@ def test_a_client_can_neither_see_nor_cancel_a_repair(market: Market) -> None:
     assert not repair.owner.has_usable_password()
 
 
-@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("ending", ["cancelled", "done"])
 @pytest.mark.parametrize("what", ["a charge", "pieces held"])
 def test_a_repair_without_effect_is_repeated_and_then_reported(
