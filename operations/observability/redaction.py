@@ -2,6 +2,9 @@
 
 The message of an exception may contain a URL with its password, a header with its token, or the
 value that a library refused. ``secret_patterns`` and ``hidden_values`` find them.
+
+Every rule reads the original text and only returns places, which are then replaced together. So no
+rule can remove the word by which another one would have recognized a secret.
 """
 
 import re
@@ -14,7 +17,7 @@ from functools import cache
 from itertools import accumulate, chain
 from typing import Any
 
-from operations.observability import setting_secrets
+from operations.observability import secret_patterns, setting_secrets
 from operations.observability.hidden_values import (
     SHORTEST,
     Values,
@@ -25,11 +28,13 @@ from operations.observability.hidden_values import (
 from operations.observability.secret_patterns import (
     HIDDEN,
     Id,
+    Place,
     as_named,
     is_header,
     is_secret,
+    is_word_for_secret,
     name_as_text,
-    without_patterns,
+    without,
 )
 
 __all__ = [
@@ -48,7 +53,7 @@ __all__ = [
 ]
 
 
-#: Characters before a cut that are dropped too: no pattern matches a secret that is cut in two.
+#: Characters after a cut that are read too: no pattern matches a secret that is cut in two.
 _MARGIN = 1_000
 #: A longer name of a member may be a secret or a person's address.
 _LONGEST_PLAIN_NAME = 20
@@ -137,11 +142,29 @@ def redact(text: str, limit: int | None = None) -> str:
     """
     if text in _task_names:
         return text
-    text = _without_values(text)  # before the cut, since a part of a value would not be found
-    if limit is None or len(text) <= limit + _MARGIN:
-        return without_patterns(text)
-    start = without_patterns(text[: limit + _MARGIN])[:-_MARGIN]
-    return f"{start} [cut; {len(text):,} characters in all]"
+    text = text[:]  # it may be a lazy object
+    places = _places_of_values(text)
+    if limit is not None and len(text) > limit + _MARGIN:
+        return _start_of(text, places, limit)
+    places += secret_patterns.places_in(text)
+    return _without_secrets(text, places) if places else text
+
+
+def _without_secrets(text: str, places: Iterable[Place]) -> str:
+    text = without(text, places)
+    # A card number that stands beside hidden digits can be recognized only once they are gone.
+    return without(text, secret_patterns.cards_in(text))
+
+
+def _start_of(text: str, values: list[Place], limit: int) -> str:
+    """Redact and cut a long text. The hidden values at these places don't count for the limit."""
+    cut, done = limit, 0
+    for start, end in values:
+        if start < cut and end > done:
+            cut, done = cut + end - max(start, done) - len(HIDDEN), end
+    places = values + secret_patterns.places_in(text[: cut + _MARGIN])
+    shown = _without_secrets(text[:cut], (place for place in places if place[0] < cut))
+    return shown if cut >= len(text) else f"{shown} [cut; {len(text):,} characters in all]"
 
 
 def redact_key(key: str) -> str:
@@ -149,29 +172,29 @@ def redact_key(key: str) -> str:
 
     Unlike in a sentence, a short value is recognized there, and so is the start of a long one.
     """
-    key = _without_values(key)
+    places = _places_of_values(key)
     for value in (form for values in _personal.get(()) for form in values.forms):
         if len(value) < SHORTEST and value in key:
-            key = re.sub(rf"(?<![^\W_])(?<!@){re.escape(value)}(?![^\W_])", HIDDEN, key)
+            words = re.finditer(rf"(?<![^\W_])(?<!@){re.escape(value)}(?![^\W_])", key)
+            places += (word.span() for word in words)
         elif len(value) > _START and value[:_START] in key:
-            key = key.partition(value[:_START])[0] + HIDDEN
-    return key
+            start = key.replace(value, "\0" * len(value)).find(value[:_START])
+            places += [(start, len(key))] if start >= 0 else []
+    return without(key, places)
 
 
-def _without_values(text: str) -> str:
-    text = text[:]  # it may be a lazy object
+def _places_of_values(text: str) -> list[Place]:
+    """Return where the text has known values, in their order, except inside names of code."""
     hidden = _own_secrets(), *_personal.get(())
     if not (places := sorted(place for values in hidden for place in values.places_in(text))):
-        return text
-    names, name = _names_in(text), (0, 0)
-    parts, done = [], 0
+        return places
+    names, name, outside = _names_in(text), (0, 0), []
     for start, end in places:
         while name[1] <= start:
             name = next(names, (len(text), len(text)))
         if start < name[0] or end > name[1]:
-            parts += [text[done:start], HIDDEN] if start >= done else []
-            done = max(done, end)
-    return "".join([*parts, text[done:]])
+            outside.append((start, end))
+    return outside
 
 
 def _names_in(text: str) -> Iterator[tuple[int, int]]:
@@ -190,7 +213,7 @@ def redact_value(value: Any, limit: int | None = None) -> Any:
     """Copy a value, with :func:`redact` applied to each text, also in lists and objects."""
     match value:
         case Id():
-            return _without_values(str(value))
+            return without(value, _places_of_values(value))
         case str():
             return redact(value, limit)
         case dict() if has_secret_type(value):
@@ -232,12 +255,12 @@ def _is_long(number: float) -> bool:
 def _own_secrets() -> Values:
     """Return the secrets in the settings, except those that are too ordinary to hide.
 
-    Hiding the name of a package or a task would give the secret away. Hiding the word "password"
-    would keep the patterns from finding what follows it.
+    Hiding the name of a package or a task, or the word "password", would give the secret away.
     """
-    names = " ".join([*_task_names, "password", "passphrase"])
+    names = " ".join(_task_names)
     return Values(
         secret
         for secret in setting_secrets.collect()
         if len(secret) >= 8 and secret not in sys.modules and secret not in names
+        if not is_word_for_secret(secret)
     )

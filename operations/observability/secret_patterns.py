@@ -1,10 +1,13 @@
 """Recognizes secrets and card numbers by their form or their name, without knowing their values."""
 
 import re
+from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from typing import Any
 
 HIDDEN = "[hidden]"
+#: The start and the end of a part of a text.
+Place = tuple[int, int]
 
 # The first ones also end longer names, such as `userPassword`; the others end harmless words, too.
 _NAMES = (
@@ -21,25 +24,24 @@ _WORDS_OF_NAMES = (
     *("pass", "pwd", "secret", "key", "token", "credential", "authoriz", "cookie", "cvc", "cvv"),
     *("sessionid", "signature", "sig=", "auth=", "auth'", 'auth"', "auth\\"),
 )
-# Words, pattern, replacement. A pattern is tried only if the text contains one of its words, since
-# looking for a word is much cheaper. Messages come from outside, so no pattern may need more than
-# linear time: each repeated part is bounded, or starts at a word that it cannot repeat.
+# Words and pattern. A match is hidden, except for its first group, which only announces the secret.
+# A pattern is tried only if the text contains one of its words, since looking for a word is much
+# cheaper. Messages come from outside, so no pattern may need more than linear time: each repeated
+# part is bounded, or starts at a word that it cannot repeat.
 _PATTERNS = (
     # PEM, complete or cut off.
     (
         ("-----begin",),
         re.compile(r"-----BEGIN [A-Z ]{0,30}PRIVATE KEY-----(?s:.*?)(?:-----END|\Z)"),
-        HIDDEN,
     ),
     # scheme://user:password@host. A slash that nobody has encoded belongs to the password, unless
     # a port stands before it.
     (
         ("://",),
         re.compile(r"(://[^\s:/@'\"]{0,100}:)(?!\d{1,5}/)[^\s'\"]{1,300}(?=@)"),
-        rf"\1{HIDDEN}",
     ),
     # https://token@host
-    (("://",), re.compile(r"(https?://)[^\s:/@'\"]{16,300}(?=@)"), rf"\1{HIDDEN}"),
+    (("://",), re.compile(r"(https?://)[^\s:/@'\"]{16,300}(?=@)")),
     # Headers whose value may be a list: all of it.
     (
         ("authoriz", "cookie"),
@@ -47,12 +49,10 @@ _PATTERNS = (
             r"(?i)((?:authorization|cookie)['\"]?\s{0,5}[:=,]\s{0,5}b?)"
             r"(?:\"[^\"\n]*\"|'[^'\n]*'|(?<=[:=\s])[^\s'\"][^\n]*)"
         ),
-        rf"\1{HIDDEN}",
     ),
     (
         ("bearer", "basic", "token"),
-        re.compile(r"(?i)\b(bearer|basic|token)\s{1,5}[\w.~+/=-]{8,}"),
-        rf"\1 {HIDDEN}",
+        re.compile(r"(?i)\b((?:bearer|basic|token)\s{1,5})[\w.~+/=-]{8,}"),
     ),
     # JSON, headers, query strings, keyword arguments: name, separator, value.
     (
@@ -63,61 +63,55 @@ _PATTERNS = (
             rf"(?:\\{{1,3}}\"[^\"\\\n]*|{_IN_QUOTES}|\[[^\]\n]{{0,300}}\]"
             r"|\{[^}\n]{0,300}\}|\([^)\n]{0,300}\)|[^\s,;&}\)\]'\"\\]+)"
         ),
-        rf"\1{HIDDEN}",
     ),
     # Pairs in a list: ('password', '…').
     (
         _WORDS_OF_NAMES,
-        re.compile(rf"(?i)((?:{_NAMES})['\"],\s{{0,5}}[\[(]?b?)(?:{_IN_QUOTES})"),
-        rf"\1{HIDDEN}",
+        re.compile(rf"(?i)((?:{_NAMES})['\"],\s{{0,5}}[\[(]?b?)(?:{_IN_QUOTES})(?!:)"),
     ),
     # Command lines: --password …
     (
         _WORDS_OF_NAMES,
         re.compile(rf"(?i)(--[\w-]{{0,30}}(?:{_NAMES})\s{{1,3}})[^\s-]\S*"),
-        rf"\1{HIDDEN}",
     ),
     # Celery quotes all arguments of a task that has no retries left.
     (
         ("t retry ",),
         re.compile(r"(Can\\?'t retry [^\n]{1,400}?\] args:)[^\n]*"),
-        rf"\1{HIDDEN}",
     ),
     # PostgreSQL's details show whole rows, and the values that it refused.
     (
         ("failing row",),
-        re.compile(r"(Failing row contains \()(?s:.*?)(?:\)\.(?=\\n|['\"\n]|\Z)|\Z)"),
-        rf"\1{HIDDEN}).",
+        re.compile(r"(Failing row contains \()(?s:.*?)(?=\)\.(?:\\n|['\"\n]|\Z)|\Z)"),
     ),
     (
         ("key (",),
         re.compile(
             r"(Key \([^\n]{1,200}?\)=\()"
-            r"(?:(?s:.{0,2000}?)\)(?= (?:already|is|conflicts) )|[^\n]*)"
+            r"(?:(?s:.{0,2000}?)(?=\) (?:already|is|conflicts) )|[^\n]*)"
         ),
-        rf"\1{HIDDEN})",
     ),
     (
         ("invalid input",),
         re.compile(r"(invalid input (?:syntax|value) for [^\n:]{1,80}: )\"[^\n]*\""),
-        rf"\1{HIDDEN}",
     ),
     # Our own tokens; keys with a known prefix: Stripe's, GitHub's, Slack's, AWS's; JSON web tokens.
-    (("sk_",), re.compile(r"\bsk_[A-Za-z0-9_-]{20,}"), HIDDEN),
+    (("sk_",), re.compile(r"\bsk_[A-Za-z0-9_-]{20,}")),
     (
         ("k_", "whsec", "gh", "github_pat", "xox", "glpat"),
         re.compile(
             r"\b(?:[sr]k_(?:live|test|org)|whsec|gh[pousr]|github_pat|glpat|xox[abprs])"
             r"[_-][A-Za-z0-9_+/=-]{6,}"
         ),
-        HIDDEN,
     ),
-    (("_secret_",), re.compile(r"\b(?:pi|seti|src)_[A-Za-z0-9]{1,60}_secret_\w+"), HIDDEN),
-    (("akia",), re.compile(r"\bAKIA[0-9A-Z]{16}\b"), HIDDEN),
-    (("eyj",), re.compile(r"\beyJ[\w-]{5,2000}\.[\w-]{5,}(?:\.[\w-]*)?"), HIDDEN),
+    (("_secret_",), re.compile(r"\b(?:pi|seti|src)_[A-Za-z0-9]{1,60}_secret_\w+")),
+    (("akia",), re.compile(r"\bAKIA[0-9A-Z]{16}\b")),
+    (("eyj",), re.compile(r"\beyJ[\w-]{5,2000}\.[\w-]{5,}(?:\.[\w-]*)?")),
 )
 #: Most texts contain none of the words, and one search for all of them costs least.
-_ANY_WORD = re.compile("|".join({re.escape(word) for words, *_ in _PATTERNS for word in words}))
+_ANY_WORD = re.compile("|".join({re.escape(word) for words, _ in _PATTERNS for word in words}))
+#: The last characters of a secret, in which the name of another one may begin.
+_OVERLAP = 48
 _SECRET_NAME = re.compile(rf"(?i)(?:{_NAMES})s?\Z")
 _AUTH_NAME = re.compile(rf"(?i){_AUTH}\Z")
 #: Not a part of a longer number, nor of one with a decimal point.
@@ -137,26 +131,55 @@ _NAME_OF_ID = re.compile(
 _ID = re.compile(r"(?i)(?<![0-9a-f])([0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|[0-9a-f]{32,})")
 
 
-def without_patterns(text: str) -> str:
+def without(text: str, places: Iterable[Place]) -> str:
+    """Replace these parts of a text by ``HIDDEN``. Parts that overlap become one."""
+    parts, done = [], 0
+    for start, end in sorted(places):
+        parts += [text[done:start], HIDDEN] if start >= done else []
+        done = max(done, end)
+    return "".join([*parts, text[done:]])
+
+
+def places_in(text: str) -> list[Place]:
+    """Return where the text has secrets or card numbers, in any order."""
+    places: list[Place] = []
     lowered = text.lower()
     if _ANY_WORD.search(lowered):
-        for words, pattern, replacement in _PATTERNS:
+        for words, pattern in _PATTERNS:
             if any(word in lowered for word in words):
-                text = pattern.sub(replacement, text)
+                places += _matches(pattern, text)
+    return places + cards_in(text)
+
+
+def cards_in(text: str) -> list[Place]:
+    """Return where the text has card numbers."""
     if not _CARD.search(text):
-        return text
-    parts = _ID.split(text)
-    parts[::2] = [_CARD.sub(_hide_card, part) for part in parts[::2]]
-    return "".join(parts)
+        return []
+    without_ids = _ID.sub(lambda id: "x" * len(id[0]), text)
+    return [each.span() for each in _CARD.finditer(without_ids) if _is_card(each[0])]
 
 
-def _hide_card(match: re.Match[str]) -> str:
-    """Hide a number that a card network could have issued, and that passes Luhn's check."""
-    digits = [int(c) for c in match[0] if c.isdigit()]
+def _matches(pattern: re.Pattern[str], text: str) -> Iterator[Place]:
+    """Yield the secrets that one pattern finds, such as both in ``token: password: sesame``."""
+    position = 0
+    while match := pattern.search(text, position):
+        start = match.end(1) if pattern.groups else match.start()
+        yield start, match.end()
+        position = max(start, match.start() + 1, match.end() - _OVERLAP)
+
+
+def _is_card(number: str) -> bool:
+    """Whether a card network could have issued the number, and it passes Luhn's check."""
+    digits = [int(c) for c in number if c.isdigit()]
     if not _ISSUED.fullmatch("".join(map(str, digits))):
-        return match[0]
+        return False
     doubled = [d if n % 2 == 0 else sum(divmod(2 * d, 10)) for n, d in enumerate(reversed(digits))]
-    return HIDDEN if sum(doubled) % 10 == 0 else match[0]
+    return sum(doubled) % 10 == 0
+
+
+def is_word_for_secret(text: str) -> bool:
+    """Whether the text is only a word such as ``password`` or ``access_token``."""
+    return _SECRET_NAME.fullmatch(text) is not None and text[-1].isalpha()
 
 
 def is_secret(name: Any, value: Any) -> bool:

@@ -5,8 +5,10 @@ for texts, because the value of ``AUTH_USER_MODEL`` would vanish from every trac
 """
 
 import re
+import sys
 import warnings
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
@@ -16,17 +18,35 @@ from django.utils.encoding import force_str
 from sekali import env
 from sekali.conf import conf
 
-#: A setting with such a name is a secret, whatever its value looks like.
-_SECRET_NAME = re.compile(
+_WORD = (
     r"(?:PASSWORD|PASSWD|PASSPHRASE|(?<![A-Z])(?:PASS|PWD)|SECRET|TOKEN"
-    r"|(?:API|ACCESS|AUTH|SECRET|PRIVATE|SIGNING|ENCRYPTION|LICENSE)[_-]?KEY)S?(?:_FALLBACKS)?\Z"
+    r"|(?:API|ACCESS|AUTH|SECRET|PRIVATE|SIGNING|ENCRYPTION|LICENSE)[_-]?KEY)S?"
+)
+#: A setting with such a name is a secret, whatever its value looks like.
+_SECRET_NAME = re.compile(rf"{_WORD}(?:_FALLBACKS)?\Z")
+_SUFFIX = r"\d*(?:_[A-Z0-9]+){0,2}"
+#: The group may say which secret is meant, as in ``SFTP_PASSWORD_LIVE`` and ``SECRETS.FAST``. An
+#: inner dictionary needs a plain name: a schedule named ``clear_tokens`` holds no secrets.
+_QUALIFIED_NAMES = (
+    re.compile(rf"{_WORD}({_SUFFIX})\Z"),
+    re.compile(rf"(?:\A[^.]*|\.){_WORD}({_SUFFIX}\..*)"),
+)
+#: With such a word in that group, the setting only says something about a secret.
+_DESCRIPTIVE = re.compile(
+    r"(?<![A-Z])(?:ALGORITHM|ALIAS|AUDIENCE|BACKEND|CACHE|CHANGE|CHAR|CLAIM|CLASS|CONFIG|COOKIE|DIR"
+    r"|DOMAIN|ENDPOINT|ENGINE|ENV|ENVIRONMENT|FIELD|FILE|FORMAT|HANDLER|HASHER|HEADER|HOST|ID|ISSUER"
+    r"|LABEL|LEVEL|LOCATION|MESSAGE|METHOD|MODE|MODEL|NAME|OPTION|PARAM|PATH|POLICY|PREFIX|PROVIDER"
+    r"|PUBLIC|PUBLISHABLE|QUEUE|REGION|RESET|SCOPE|SETTING|SOURCE|STORAGE|SUBJECT|TEMPLATE|TEXT"
+    r"|TYPE|URI|URL|USER|USERNAME|VALIDATOR|VERSION)(?:E?S)?(?![A-Z])"
 )
 #: Such a name fits ``MAPS_KEY`` as well as ``ROUTING_KEY``, so the value decides.
-_DOUBTFUL_NAME = re.compile(r"KEY|TOKEN|SECRET|PASS|CREDENTIAL|SIGNATURE|SALT|AUTH|WEBHOOK|DSN")
+_DOUBTFUL_NAME = re.compile(r"KEY|TOKEN|SECRET|PASS|CREDENTIAL|SIGNATURE|SALT|AUTH|HOOK|DSN")
 _PUBLIC_NAME = re.compile(r"PUBLIC|PUBLISHABLE")
 #: A generated value has a long run of letters and digits, or digits in the middle of a word.
 _GENERATED = re.compile(r"[A-Za-z0-9]{16}|\d[A-Za-z]{1,15}\d")
 _PATH_OF_CODE = re.compile(r"(?:[a-z_][a-z0-9_]*\.)+[A-Za-z_]\w*")
+#: The path and the query of a URL, together and on their own.
+_TARGET = re.compile(r"https?://[^/?#]+(([^?#]*)\??([^#]*))")
 #: Secrets are found down to this depth of dictionaries and lists.
 _DEEPEST = 6
 #: Django adds the script prefix to these settings when they are first read, and keeps the result.
@@ -62,21 +82,35 @@ def _named(name: str, value: Any, depth: int = 0) -> Iterator[str]:
     """Yield the secrets in one setting. An item of a dictionary is named ``SETTING.KEY``."""
     cls = type(value)  # isinstance() would evaluate a lazy object, which may run a query
     if issubclass(cls, str | bytes):
-        text = force_str(value, errors="replace")
+        text = force_str(value, errors="replace").strip()  # one from a file ends with a newline
         if _is_secret(name, text):
-            yield text.strip()  # a secret that was read from a file ends with a newline
+            yield text
+            if target := _TARGET.match(text):  # urllib3 quotes a URL without its host
+                yield from (part.rstrip("/") for part in target.groups() if _is_secret(name, part))
+    elif hasattr(cls, "get_secret_value") and depth < _DEEPEST:
+        with suppress(Exception):  # the client of a vault has such a method too, with parameters
+            yield from _named("SECRET", value.get_secret_value(), depth + 1)
     elif issubclass(cls, dict) and depth < _DEEPEST:
         for key, item in list(value.items()):
-            if type(key) is str:
-                yield from _named(f"{name}.{key.upper()}", item, depth + 1)
+            label = key.upper() if issubclass(type(key), str) else ""
+            yield from _named(f"{name}.{label}", item, depth + 1)
     elif issubclass(cls, list | tuple | set | frozenset) and depth < _DEEPEST:
         for item in value:
             yield from _named(name, item, depth + 1)
 
 
 def _is_secret(name: str, text: str) -> bool:
-    if _SECRET_NAME.search(name):
+    if _SECRET_NAME.search(name) or (_is_qualified(name) and not _names_code(text)):
         return True
     if not _DOUBTFUL_NAME.search(name) or _PUBLIC_NAME.search(name):
         return False
     return bool(_GENERATED.search(text)) and not _PATH_OF_CODE.fullmatch(text)
+
+
+def _is_qualified(name: str) -> bool:
+    matches = (pattern.search(name) for pattern in _QUALIFIED_NAMES)
+    return any(match and not _DESCRIPTIVE.search(match[1]) for match in matches)
+
+
+def _names_code(text: str) -> bool:
+    return bool(_PATH_OF_CODE.fullmatch(text)) and text.partition(".")[0] in sys.modules

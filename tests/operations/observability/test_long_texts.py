@@ -6,7 +6,7 @@ import pytest
 
 from operations import Refused, operation, testing
 from operations.models import DeadLetter, Operation
-from operations.observability import logs, redaction
+from operations.observability import logs, redaction, secret_patterns
 from operations.observability.redaction import redact
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
@@ -17,9 +17,9 @@ HUGE = "token 1 4 password " * 500_000
 @pytest.fixture
 def searched(monkeypatch):
     """The length of each text that the patterns have read."""
-    lengths, search = [], redaction.without_patterns
+    lengths, search = [], secret_patterns.places_in
     monkeypatch.setattr(
-        redaction, "without_patterns", lambda text: lengths.append(len(text)) or search(text)
+        secret_patterns, "places_in", lambda text: lengths.append(len(text)) or search(text)
     )
     return lengths
 
@@ -69,3 +69,8 @@ def test_no_part_of_a_secret_stays_at_the_cut(secret):
 )
 def test_a_part_of_an_id_is_no_card_number(id):
     assert redact(f"4242424242424242 and 7 {id}") == f"[hidden] and 7 {id}"
+
+
+def test_a_long_hidden_value_does_not_push_the_reason_beyond_the_cut():
+    with redaction.hiding([letter := "Dear Jane, " * 500]):
+        assert redact(f"<{letter}> is too long", 100) == "<[hidden]> is too long"

@@ -4,6 +4,7 @@ import io
 import json
 import logging
 import random
+import re
 import sys
 
 import pytest
@@ -11,7 +12,9 @@ from celery.utils.saferepr import saferepr
 from django.conf import settings
 from django.test.utils import override_script_prefix
 from django.utils.functional import SimpleLazyObject
+from pydantic import SecretBytes, SecretStr
 from sentry_sdk.types import Event
+from urllib3.util import parse_url
 
 from operations.attempts import DeliveryOutcome, execute
 from operations.dead_letters.representation import LetterDetails
@@ -166,6 +169,7 @@ def test_a_log_line_is_redacted_with_its_traceback() -> None:
         "1 " * 20_000,
         "-----BEGIN PRIVATE KEY-----" * 2_000,
         "password=[" * 5_000,
+        "token=" * 8_000,
         "://a:b/" * 8_000,
         "Failing row contains (" * 3_000,
         "Key (a" * 8_000,
@@ -206,6 +210,12 @@ def test_a_secret_in_the_settings_need_not_be_a_text(password, form):
         ("GEO_KEY", "3f9c2a71-0b4e", True),
         ("PAYMENT_SECRET_LIVE", "abcdefghijklmnopq", True),
         ("CHAT_WEBHOOK_URL", "https://chat.example/T0A1B2/xyz", True),
+        ("SFTP_PASSWORD_LIVE", "quiet river", True),
+        ("GEO_API_KEY_EU_WEST", "quiet river", True),
+        ("FTP_PASSWORD2", "quiet river", True),
+        ("TOKEN_STORAGE", "database", False),
+        ("API_KEY_HEADER", "X-Partner", False),
+        ("INVITE_TOKEN_MAKER", "django.utils.crypto.get_random_string", False),
         ("INVITE_TOKEN_MODEL", "accounts.OrganizationInvitation", False),
         ("PASSWORD_RESET_URL", "/accounts/reset/", False),
         ("DEFAULT_ROUTING_KEY", "mail.default", False),
@@ -223,6 +233,81 @@ def test_a_setting_is_hidden_by_its_name(settings, password, name, value, is_hid
     password("anything")
     assert redact(f"GET /?k={value}") == f"GET /?k={HIDDEN if is_hidden else value}"
     assert redact(settings.AUTH_USER_MODEL) == settings.AUTH_USER_MODEL
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "is_hidden"),
+    [
+        ("COURIER_SECRETS", {"fast": "quiet-river"}, True),
+        ("TENANT_API_KEYS", {7: {"live": ["quiet-river"]}}, True),
+        ("COURIERS", {"secrets": {"fast": "quiet-river"}}, True),
+        ("MAPS", SecretStr("quiet-river"), True),
+        ("MAPS", {"url": [SecretBytes(b"quiet-river")]}, True),
+        ("SECRETS", {"db_host": "quiet-river"}, False),
+        ("SCHEDULE", {"clear_tokens": {"args": ["quiet-river"]}}, False),
+        ("VAULT", type("Client", (), {"get_secret_value": lambda _, id: id})(), False),
+    ],
+)
+def test_a_secret_is_found_inside_a_setting(settings, password, name, value, is_hidden):
+    setattr(settings, name, value)
+    password("anything")
+    assert redact("with quiet-river") == f"with {HIDDEN if is_hidden else 'quiet-river'}"
+
+
+@pytest.mark.parametrize(
+    ("url", "shown"),
+    [
+        ("https://chat.example/services/T01/harbour7lantern4", HIDDEN),
+        ("https://chat.example:8443/send?code=harbour7lantern4\n", HIDDEN),
+        ("https://a1b2c3.example/payments/events", "/payments/events"),
+    ],
+)
+def test_the_secret_path_of_a_webhook_is_hidden_without_its_host(settings, password, url, shown):
+    settings.CHAT_WEBHOOK_URL = url
+    password("anything")
+    assert redact(f"with url: {parse_url(url.strip()).request_uri}") == f"with url: {shown}"
+
+
+@pytest.mark.parametrize(("name", "shown"), [("access_token",) * 2, ("shop_token", HIDDEN)])
+def test_the_name_of_a_cookie_in_a_setting_uncovers_no_token(settings, password, name, shown):
+    settings.COOKIE_ACCESS_TOKEN = name
+    password("anything")
+    assert redact(f"/me?{name}=sesame") == f"/me?{shown}={HIDDEN}"
+
+
+def is_part_of(less, more):
+    """Whether one redacted text shows nothing but characters of another, in their order."""
+    characters = iter(more.replace(HIDDEN, ""))
+    return all(each in characters for each in less.replace(HIDDEN, ""))
+
+
+@pytest.mark.parametrize("limit", [None, 300])
+def test_no_hidden_value_disables_another_rule(limit):
+    draw = random.Random(1)
+    for _ in range(500):
+        text = "\n".join(text for text, _ in draw.sample(SECRETS, 2))
+        values = [text[at : at + draw.randint(4, 16)] for at in draw.sample(range(len(text)), 3)]
+        shown = []
+        for count in range(4):
+            with hiding(values[:count]):
+                shown.append(redact(text + "\n" * (2_000 if limit else 0), limit))
+        shown = [re.sub(r"\n* \[cut.*", "", each) for each in shown]
+        assert all(map(is_part_of, shown[1:], shown)), (text, values)
+
+
+def test_no_pattern_disables_another():
+    starts = ["Bearer ", "Invalid token ", "secret: ", "--password ", "whsec_abcdef-", "cvc=123 "]
+    for before in [*starts, *(f"{text} " for text, _ in SECRETS)]:
+        for text, secret in SECRETS:
+            assert secret not in redact(before + text), before + text
+    assert redact("cvc=123 4242424242424242") == f"cvc={HIDDEN} {HIDDEN}"
+
+
+def test_no_value_uncovers_a_long_one_in_a_key_that_was_cut():
+    address = "Jane Doe, 12 Harbour Street, Meadowville, Ohio"
+    with hiding(["Jane Doe", "12", address]):
+        assert redaction.redact_key(f"to:{address[:40]}") == f"to:{HIDDEN}"
+        assert redaction.redact_key(f"to:{address}:eu") == f"to:{HIDDEN}:eu"
 
 
 def test_the_search_for_secrets_leaves_urls_their_script_prefix(settings, password):
