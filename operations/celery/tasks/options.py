@@ -12,6 +12,7 @@ class TaskOptions(TypedDict, total=False):
 
     atomic: bool
     steps: bool
+    retry_failed_steps: bool
     rerun_lost: bool
     transactional: bool
     resource: str
