@@ -7,7 +7,7 @@ from typing import Any
 from django.http import HttpRequest
 from django.urls import NoReverseMatch, URLResolver, get_resolver, reverse
 
-#: The name of the first URL in ``operations.api.urls``.
+#: The name of the first URL in ``operations.api.status_urls``.
 OPERATIONS = "sekali-operations"
 
 

@@ -1,0 +1,10 @@
+"""The routes of the probes, which need no login."""
+
+from django.urls import path
+
+from operations.api.health import healthz, readyz
+
+urlpatterns = [
+    path("healthz", healthz),
+    path("readyz", readyz),
+]
