@@ -4,55 +4,79 @@ A project without such a view imports neither REST framework nor Celery for it.
 """
 
 import inspect
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from functools import cached_property
-from typing import Any
+from typing import Any, NamedTuple
 
 from django.conf import settings
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
+from django.db import DatabaseError
 from django.urls import URLPattern, URLResolver, get_resolver
 from django.utils import functional
 
 from operations import api
 from operations.errors import UnknownKind
+from operations.kinds import drf
+from operations.kinds.serializer_fields import declared_fields
 from sekali import lazy
 
 _COMPUTED = (property, cached_property, functional.cached_property)
 _mismatches = lazy.function("operations.celery.endpoint.parameters:mismatches")
 
 
+class _Route(NamedTuple):
+    """A ``SubmitView`` in the project's URLs."""
+
+    pattern: str
+    #: The names of its URL parameters.
+    in_url: set[str]
+    cls: "type[api.SubmitView]"
+    #: The arguments of ``as_view()``.
+    attributes: dict[str, Any]
+
+    def __str__(self) -> str:
+        return f"{self.cls.__name__} at {self.pattern!r}"
+
+    def fixed_view(self) -> "api.SubmitView | None":
+        """Return the view, unless only a request can tell its kind and its serializer."""
+        if _prepares_itself(self.cls):
+            return None
+        view = self.cls(**self.attributes)
+        return view if _has_fixed_kind(view) else None
+
+
 def check_views(**_: Any) -> list[checks.CheckMessage]:
-    """Report the views that would respond to a valid request with 500."""
+    """Report the views that can't work, ignore a permission, or would mistake a request."""
     if not getattr(settings, "ROOT_URLCONF", None):
         return []
-    messages = []
-    for route, in_url, view in _views(get_resolver(), "", set()):
-        for message in _check(view, in_url):
-            message.obj = f"{type(view).__name__} at {route!r}"
-            messages.append(message)
-    return messages
+    routes, messages = list(_routes(get_resolver(), "", set())), []
+    for route in routes:
+        found = list(_check_permissions(route))
+        if view := route.fixed_view():
+            with suppress(DatabaseError):  # checks also run before ``migrate``
+                found += _check(view, route.in_url)
+        for message in found:
+            message.obj = str(route)
+        messages += found
+    return [*messages, *_check_shared_keys(routes)]
 
 
-def _views(
-    resolver: URLResolver, prefix: str, outer: set[str]
-) -> Iterator[tuple[str, set[str], "api.SubmitView"]]:
-    """Yield each view whose kind is fixed, with its route and the names of its URL parameters."""
+def _routes(resolver: URLResolver, prefix: str, outer: set[str]) -> Iterator[_Route]:
     for entry in resolver.url_patterns:
         if not isinstance(entry, URLResolver | URLPattern):
             continue  # Django's own check reports it
         route = f"{prefix}{entry.pattern}"
         names = outer.union(entry.pattern.regex.groupindex)
         if isinstance(entry, URLResolver):
-            yield from _views(entry, route, names.union(entry.default_kwargs))
+            yield from _routes(entry, route, names.union(entry.default_kwargs))
             continue
         cls: Any = getattr(entry.callback, "view_class", None)
         if hasattr(cls, "task_endpoint") and issubclass(cls, api.SubmitView):
-            if _prepares_itself(cls):
-                continue
-            view = cls(**getattr(entry.callback, "view_initkwargs", {}))
-            if _has_fixed_kind(view):
-                yield route, names.union(entry.default_args), view
+            attributes = getattr(entry.callback, "view_initkwargs", {})
+            yield _Route(route, names.union(entry.default_args), cls, attributes)
 
 
 def _prepares_itself(cls: type) -> bool:
@@ -73,7 +97,8 @@ def _has_fixed_kind(view: "api.SubmitView") -> bool:
 
 
 def _overrides(view: "api.SubmitView", method: str) -> bool:
-    return getattr(type(view), method) is not getattr(api.SubmitView, method)
+    own = vars(view).get(method, getattr(type(view), method))  # ``as_view()`` can set it too
+    return own is not getattr(api.SubmitView, method)
 
 
 def _check(view: "api.SubmitView", in_url: set[str]) -> Iterator[checks.CheckMessage]:
@@ -102,6 +127,60 @@ def _check(view: "api.SubmitView", in_url: set[str]) -> Iterator[checks.CheckMes
     if why := endpoint.why_not_stored():
         # An error would stop all tests of a project that runs them in eager mode or on SQLite.
         yield checks.Warning(why, id="operations.W040")
+
+
+def _check_permissions(route: _Route) -> Iterator[checks.CheckMessage]:
+    """Warn of permissions for rows, unless the view has a ``check()`` in which to ask them."""
+    classes = route.attributes.get("permission_classes", route.cls.permission_classes)
+    has_check = route.attributes.get("check", route.cls.check) is not api.SubmitView.check
+    if has_check or not isinstance(classes, list | tuple | set):
+        return
+    if names := ", ".join(_guards_of_rows(classes)):
+        yield checks.Warning(
+            f"The view loads no row, so it never calls has_object_permission() of {names}.",
+            hint="Override check(), load the row there, and pass it to "
+            "self.check_object_permissions(request, row).",
+            id="operations.W043",
+        )
+
+
+def _guards_of_rows(permissions: Iterable[Any]) -> Iterator[str]:
+    """Yield the names of those with their own ``has_object_permission()``, also in ``A | B``."""
+    from rest_framework.permissions import BasePermission  # noqa: PLC0415
+
+    default = BasePermission.has_object_permission
+    for each in permissions:
+        operands = (getattr(each, name, None) for name in ("op1_class", "op2_class"))
+        yield from _guards_of_rows(filter(None, operands))
+        if getattr(each, "has_object_permission", default) is not default:
+            yield getattr(each, "__name__", type(each).__name__)
+
+
+def _check_shared_keys(routes: list[_Route]) -> Iterator[checks.CheckMessage]:
+    """Warn of endpoints of one task that differ by values which a repeat is not compared by."""
+    tasks: dict[str, dict[str, Any]] = defaultdict(dict)
+    for route in routes:
+        view = route.fixed_view()
+        if view is None or _overrides(view, "get_scope") or _overrides(view, "get_idempotency_key"):
+            continue
+        with suppress(UnknownKind, ImproperlyConfigured, DatabaseError):
+            if endpoint := view.task_endpoint():
+                tasks[endpoint.task.name][str(route)] = {
+                    field.source or name: field.default
+                    for name, field in declared_fields(endpoint.serializer).items()
+                    if isinstance(field, drf.serializers.HiddenField)
+                    and not callable(field.default)
+                }
+    for task, constants in tasks.items():
+        first, *others = constants.values()
+        if any(other != first for other in others):
+            yield checks.Warning(
+                f"{' and '.join(constants)} share their keys, and differ by a HiddenField, which "
+                "is not compared. A client that sends one key to both gets the first call twice.",
+                hint="Let get_scope() of each view return a different value.",
+                obj=task,
+                id="operations.W044",
+            )
 
 
 def _error(message: str) -> checks.Error:

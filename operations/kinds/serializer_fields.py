@@ -5,6 +5,7 @@ from functools import cache
 from typing import Any
 
 from django.core.exceptions import AppRegistryNotReady, ObjectDoesNotExist
+from django.db import ProgrammingError
 
 from operations.kinds import drf
 from operations.kinds.encoding import plain
@@ -19,14 +20,20 @@ def shape_of(cls: "type[drf.serializers.Serializer[Any]]") -> "drf.serializers.S
     try:
         shape = cls()
         len(shape.fields)
-    except (LookupError, AttributeError, TypeError, AppRegistryNotReady):
-        # It builds its fields from the request. Only the names and the declared fields are known.
+    except (LookupError, AttributeError, TypeError, AppRegistryNotReady, ProgrammingError):
+        # It builds its fields from the request, or from a table that ``migrate`` has yet to create.
+        # Only the names and the declared fields are known.
         shape = drf.serializers.Serializer()
         listed = getattr(getattr(cls, "Meta", None), "fields", "")
         for name in () if isinstance(listed, str) else listed:
             shape.fields[name] = drf.serializers.JSONField()
-        shape.fields.update(drf.serializers.Serializer.get_fields(object.__new__(cls)))
+        shape.fields.update(declared_fields(cls))
     return shape
+
+
+def declared_fields(cls: "type[drf.serializers.Serializer[Any]]") -> dict[str, Any]:
+    """The fields in the body of a serializer's class. This does not run its ``__init__()``."""
+    return drf.serializers.Serializer.get_fields(object.__new__(cls))
 
 
 def fields_of(field: Any) -> dict[str, Any]:

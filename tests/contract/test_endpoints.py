@@ -11,8 +11,11 @@ import pytest
 from django.contrib.auth.models import User
 from django.core.cache.backends.locmem import LocMemCache
 from django.db import connection
+from django.urls import include, path
 from drf_spectacular.generators import SchemaGenerator
 from rest_framework import serializers
+from rest_framework.generics import get_object_or_404
+from rest_framework.permissions import IsAdminUser, IsAuthenticated
 from rest_framework.response import Response
 from rest_framework.throttling import UserRateThrottle
 
@@ -20,6 +23,7 @@ from operations.api import SubmitView, waiting
 from operations.http import request_counts
 from operations.models import IdempotencyRecord, KindControl, Operation
 from tests.contract import feature
+from tests.contract.jobs import Operations
 
 
 @pytest.fixture
@@ -230,3 +234,66 @@ def test_only_an_operation_has_versions(jobs, site, restock):
     else:
         assert site.check() == []
         assert site.post({"expected_version": 1}).status_code == 412
+
+
+class IsOwner(IsAuthenticated):
+    def has_object_permission(self, request, _view, row):
+        return row == request.user
+
+
+def test_the_check_warns_of_a_permission_for_rows_until_the_view_asks_it(site, restock):
+    class Prepared(SubmitView):
+        def initial(self, request, *args, **kwargs):
+            super().initial(request, *args, **kwargs)
+
+    class Checked(SubmitView):
+        def check(self, request, data):
+            self.check_object_permissions(request, get_object_or_404(User, pk=data["sku"]))
+
+    stranger = User.objects.create(username="stranger").pk
+    site.serve(restock, Checked, permission_classes=[IsOwner])
+    assert site.check() == []
+    assert [site.post(sku=pk).status_code for pk in (stranger, 0, site.user.pk)] == [403, 404, 202]
+    assert Operation.objects.count() == 1
+
+    for view, permission in (SubmitView, IsOwner), (Prepared, IsAdminUser | IsOwner):
+        site.serve(restock, view, permission_classes=[permission])
+        (warning,) = site.check()
+        assert (warning.id, warning.msg.endswith(" of IsOwner.")) == ("operations.W043", True)
+        assert site.post(sku=stranger, key="unchecked").status_code == 202
+
+
+@pytest.mark.parametrize("module", ["status", "cancel", "staff", "health"])
+def test_each_group_of_routes_can_be_included_alone(site, module):
+    site.serve(Operations().declare()(reorder))
+    site.urlpatterns[-1] = path("api/", include(f"operations.api.{module}_urls"))
+    accepted = site.post()
+    status = f"/api/operations/{accepted.json()['id']}"
+    responses = {
+        "status": site.get(status),
+        "cancel": site.cancel(status),
+        "staff": site.get("/api/ops/kinds"),
+        "health": site.get("/api/healthz"),
+    }
+    assert [name for name, each in responses.items() if each.status_code != 404] == [module]
+    assert accepted.get("Location") == (status if module == "status" else None)
+
+
+def reorder(sku: str):
+    return sku
+
+
+@pytest.mark.parametrize("method", ["__init__", "get_field_names"])
+def test_the_check_passes_before_the_table_of_a_serializer_exists(jobs, site, method):
+    def read_choices(*_, **__):
+        connection.cursor().execute("SELECT name FROM not_migrated")
+
+    members = {"Meta": type("Meta", (), {"model": User, "fields": ["sku"]}), method: read_choices}
+    serializer = type("Input", (serializers.ModelSerializer,), members)
+
+    @jobs.declare(for_operation={"serializer": serializer})
+    def export(claim=None, data=None, sku=None):
+        return sku
+
+    site.serve(export, serializer_class=serializer)
+    assert site.check() == []

@@ -10,6 +10,7 @@ from celery import Task
 from celery.local import Proxy
 from django.contrib.auth.models import User
 from django.core import checks
+from django.urls import path
 from rest_framework import serializers
 
 from operations import testing
@@ -242,3 +243,48 @@ def test_the_check_mentions_a_serializer_that_an_operation_ignores(site):
 
 def test_the_views_of_the_example_project_pass_the_check(db):
     assert checks.run_checks(tags=[checks.Tags.urls]) == []
+
+
+class OwnKeys(SubmitView):
+    def get_scope(self, _request):
+        return "bulk"
+
+
+@pytest.mark.parametrize(
+    ("view", "quantity", "is_warned", "calls"),
+    [(SubmitView, 50, True, 1), (OwnKeys, 50, False, 2), (SubmitView, 1, False, 1)],
+)
+def test_the_check_warns_of_endpoints_that_differ_by_a_constant(
+    tasks, site, view, quantity, is_warned, calls
+):
+    def ordering(quantity):
+        fields = {
+            "quantity": serializers.HiddenField(default=quantity),
+            "sku": serializers.HiddenField(default=lambda: "pen"),
+        }
+        return type("Order", (serializers.Serializer,), fields)
+
+    task = tasks.declare()(restock)
+    site.urlpatterns = [
+        path("stock/one", SubmitView.as_view(kind=task, serializer_class=ordering(1))),
+        path("stock/bulk", view.as_view(kind=task, serializer_class=ordering(quantity))),
+    ]
+    warnings = [(each.id, "get_scope()" in each.hint) for each in site.check()]
+    assert warnings == [("operations.W044", True)] * is_warned
+    assert len({site.post(sku=route).json()["id"] for route in ("one", "bulk")}) == calls
+
+
+def test_a_base_class_may_supply_an_argument_that_the_serializer_lacks(tasks, site):
+    class WithUser(Task):
+        def apply_async(self, args=None, kwargs=None, **options):
+            return super().apply_async(args, kwargs | {"user": 7}, **options)
+
+    @tasks.declare(for_task={"base": WithUser})
+    def audit(sku, user):
+        return [sku, user]
+
+    site.serve(audit, serializer_class=serializers.Serializer)
+    assert site.check() == []
+    site.post()
+    testing.drain()
+    assert site.post().json()["result"] == ["pen", 7]

@@ -100,21 +100,24 @@ def mismatches(
 ) -> Iterator[str]:
     """Yield each reason why valid input of the serializer would not fit the task.
 
-    Nothing is reported if the code of the serializer, or of a decorator, may supply other names.
+    Nothing is reported if the code of the serializer, a decorator or a base class may supply other
+    names.
     """
-    fields = fields_of(shape_of(serializer))
     has_own_code = any(
         getattr(serializer, method).__module__ != serializers.__name__
         for method in ("__init__", "get_fields", "run_validation", "to_internal_value", "validate")
     )
-    if has_own_code or any(field.source == "*" for field in fields.values()):
+    if has_own_code:
         return
-    always_passed = set(in_url)
+    fields = fields_of(shape_of(serializer))
+    if any(field.source == "*" for field in fields.values()):
+        return
+    always_passed, accepted = set(in_url), _accepted_parameters(task)
     for name, field in fields.items():
         about, parameter = f"The field {name!r} of {serializer.__name__}", field.source_attrs[0]
         if field.required or field.default is not serializers.empty or name in in_url:
             always_passed.add(parameter)
-        if not _takes(arguments.accepted_parameters(task).parameters, parameter):
+        if not _takes(accepted, parameter):
             yield f"{about} is no keyword parameter of {task.name}. Rename it, or set its source."
         if isinstance(field, serializers.FileField):
             yield f"{about} takes a file. Save the upload in a view of its own, and pass its id."
@@ -122,13 +125,21 @@ def mismatches(
         is_converted = hasattr(serializer, f"validate_{name}")
         if is_duration and not (is_converted or _is_restored(date.resolution, task.serializer)):
             yield f"{about} is a timedelta, which the message can't carry. Pass seconds instead."
-    for name, each in arguments.accepted_parameters(task).parameters.items():
+    for name, each in accepted.items():
         is_variable = each.kind in (each.VAR_POSITIONAL, each.VAR_KEYWORD)
         if each.default is each.empty and not is_variable and name not in always_passed:
             yield (
                 f"{task.name} needs the argument {name!r}. Make it a required field of "
                 f"{serializer.__name__} or a URL parameter, or give it a default."
             )
+
+
+def _accepted_parameters(task: Any) -> Mapping[str, Parameter]:
+    """Return what the view's call must fit. A project's base class may add or remove keywords."""
+    modules = (getattr(task, method).__module__ for method in ("apply_async", "__call__"))
+    if all(module.startswith(("celery.", "operations.")) for module in modules):
+        return arguments.accepted_parameters(task).parameters
+    return {"kwargs": Parameter("kwargs", Parameter.VAR_KEYWORD)}
 
 
 def _takes(parameters: Mapping[str, Parameter], name: str) -> bool:
