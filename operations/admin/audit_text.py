@@ -2,6 +2,8 @@
 
 from typing import Any
 
+from django.template.defaultfilters import pluralize
+
 from operations.controls import kind_names
 from operations.models import AuditEntry
 from operations.observability.durations import local_text
@@ -20,6 +22,7 @@ _VERBS = {
     "edit": ("edit {}", "edited and replayed {}"),
     "erase": ("erase the data of {}", "erased the data of {}"),
     "expire": ("discard old {}", "discarded old {}"),
+    "extend": ("extend {}", "extended {}"),
     "issue": ("issue {}", "issued {}"),
     "pause": ("pause {}", "paused {}"),
     "rate": ("change {}", "changed {}"),
@@ -91,6 +94,8 @@ def _deed(
         case "operation.cancel" | "letter.replay" | "letter.edit" | "letter.discard", {"run": run}:
             changes = {name: value for name, value in after.items() if name != "run"}
             return _with_changes(f"{done} in run {run}", subject, before, changes)
+        case "run.extend", {"letters": count}:
+            return f"{done} by {count} dead letter{pluralize(count)}"
         case "letters.expire", counts:
             return f"{done} ({_text(counts)})"
         case "run.start", {"action": what}:

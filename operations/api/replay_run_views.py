@@ -152,6 +152,8 @@ class RunList(ApiView):
         """Start a run. If an equal one is active, or the key is known, the response is that run.
 
         An equal run that has paused itself after failures is cancelled, and a new one starts.
+        An equal replay that goes on takes the letters that have died since, unless the key is
+        known.
 
         This needs the permissions to see dead letters and runs, and to replay or discard. With
         `payload` or `done_by_hand` it needs the one to see personal data, too.

@@ -64,7 +64,7 @@ def start(
         payload=payload,
     )
     if not is_new:
-        report_equal_run(command, run)
+        report_equal_run(command, run, letters.at_most)
     elif not letters.letters().exists():
         command.stderr.write("Warning: no open dead letters match, so this run will do nothing.")
     report_start(command, run, options)

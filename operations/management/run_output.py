@@ -15,6 +15,7 @@ from operations.selection.actions import ACTIONS
 from operations.selection.progress import advance_run, shortfall
 from operations.selection.representation import RunDetails, RunRepresentation
 from operations.selection.run_results import not_succeeded
+from operations.selection.runs import takes_later_letters
 from sekali.one_line import one_line
 
 #: Exit code of a command that has waited: the run is not done, or some operations are dead again.
@@ -62,7 +63,7 @@ def write_run(out: OutputWrapper, run: ReplayRun, *, as_json: bool) -> None:
         out.write(f"\t{result.number} {result.state}, e.g. {result.example}: {why}")
 
 
-def report_equal_run(command: BaseCommand, run: ReplayRun) -> None:
+def report_equal_run(command: BaseCommand, run: ReplayRun, limit: int | None = None) -> None:
     """Say that a command has found this run instead of starting one.
 
     :raises CommandError: a person has paused the run, so the command's work would not be done
@@ -72,9 +73,10 @@ def report_equal_run(command: BaseCommand, run: ReplayRun) -> None:
             f"Nothing was started, because the identical run {run.pk} is paused. "
             f"{one_line(run.pause_reason)} Cancel it, or: manage.py replay_runs resume {run.pk}"
         )
-    command.stderr.write(
-        "An identical run has already been started. It takes only what matched at that time."
-    )
+    taken = "only what matched at that time"
+    if takes_later_letters(run, limit):
+        taken = "the letters that have died since then too, at its own pace"
+    command.stderr.write(f"An identical run has already been started. It takes {taken}.")
 
 
 def report_start(command: BaseCommand, run: ReplayRun, options: dict[str, Any]) -> None:

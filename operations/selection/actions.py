@@ -5,7 +5,7 @@ Everything in which their previews and runs differ is here.
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from datetime import datetime
+from datetime import datetime, timedelta
 from functools import cache, partial
 from typing import Any, ClassVar
 from uuid import UUID
@@ -13,10 +13,11 @@ from uuid import UUID
 from django.db import InterfaceError, OperationalError
 from django.db.models import BooleanField, Case, F, Q, QuerySet, Value, When
 from django.db.models.expressions import RawSQL
-from django.db.models.functions import Coalesce
+from django.db.models.functions import Coalesce, Now
 from uuid_utils.compat import uuid7
 
 from operations.choices import BulkAction, Category, ItemState, LetterState, RunAction, State
+from operations.controls import bounded
 from operations.controls.audit import Author
 from operations.controls.operation_conditions import STATES, UNFINISHED
 from operations.dead_letters import drift, review
@@ -30,9 +31,12 @@ from operations.selection import call_filter, interventions, run_again, surprise
 from operations.selection.call_filter import CallFilter
 from operations.selection.filter_fields import InvalidFilter
 from operations.selection.query import Item, Selection
+from sekali.conf import conf
 
 log = logs.get_logger(__name__)
 
+#: Milliseconds in which a cancel must find that none of its calls is due.
+_DUE_CHECK_TIME = 2_000
 _ENDED = (State.DONE, State.FAILED, State.CANCELLED)
 #: The states that a filter of calls may have, by action.
 ALLOWED_STATES = {
@@ -141,6 +145,16 @@ class Cancel(_OnCalls):
             # A call may have gone from one sort of waiting to another since it was counted.
             calls = CallFilter(calls.kinds)
         return self._matching(calls, UNFINISHED).filter(cancel_requested=False)
+
+    def has_due_calls(self) -> bool:
+        """Whether a call could run before a cancel that leaves time to undo it would reach it.
+
+        If in doubt, one could. So the arguments of calls that no preview has counted are ignored.
+        """
+        delay = timedelta(seconds=conf.SEKALI_UNDO_TIME + conf.SEKALI_DISPATCH_INTERVAL)
+        with bounded.suppress_timeout(), bounded.within(_DUE_CHECK_TIME):
+            return self.rows().filter(not_before__lte=Now() + delay).exists()
+        return True
 
     def existed_at(self, confirmed: datetime) -> Q:
         return Q(created_at__lte=confirmed)

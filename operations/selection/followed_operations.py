@@ -11,6 +11,9 @@ from operations.selection.stored import IS_LATER_LETTER
 from operations.states.shared_sql import BLOCKED_BY_DEAD, IS_READY, START_ORDER
 from sekali.database import sql_cursor
 
+#: The note of an item whose new call is due much later. The run has done its part.
+SCHEDULED = "It is scheduled again."
+
 
 @dataclass(frozen=True)
 class Progress:
@@ -19,12 +22,14 @@ class Progress:
     :param open: how many have not ended
     :param queued: of these, how many wait for a worker or a limit, and not for their resource
     :param begun: attempts that have begun since the last step
+    :param scheduled: of those that count as succeeded, how many have yet to run at their time
     """
 
     ended: Counter[str] = field(default_factory=Counter)
     open: int = 0
     queued: int = 0
     begun: int = 0
+    scheduled: int = 0
 
 
 #: An operation that has a later dead letter is dead again, whatever was decided about that since.
@@ -32,6 +37,7 @@ class Progress:
 _FOLLOW = f"""
 WITH seen AS (
     SELECT item.id, o.asleep, o.state = 'cancelled' AS is_cancelled,
+        o.state = 'pending' AS is_pending,
         o.state = 'pending' AND NOT o.parked AND (
             o.sent_at IS NOT NULL OR o.throttled IS TRUE
             OR GREATEST(o.due_at, o.not_before) <= statement_timestamp()
@@ -49,7 +55,8 @@ WITH seen AS (
             WHEN o.id IS NULL OR o.state IN ('done', 'failed') THEN 'succeeded'
             WHEN o.state = 'pending' AND {BLOCKED_BY_DEAD} THEN 'skipped'
             WHEN o.asleep AND o.not_before > statement_timestamp() + interval '10 minutes'
-                THEN 'skipped'
+                THEN CASE WHEN o.epoch IS NULL AND o.run_after IS NOT NULL
+                    THEN 'succeeded' ELSE 'skipped' END
         END AS state
     FROM operations_replayitem AS item LEFT JOIN operations_operation AS o ON o.id = item.operation
     WHERE item.run_id = %(run)s AND item.state = 'in_progress'
@@ -57,12 +64,14 @@ WITH seen AS (
     UPDATE operations_replayitem AS item
     SET state = seen.state, note = CASE
         WHEN seen.is_cancelled THEN %(it_is)s || ', but has then expired or been cancelled.'
+        WHEN seen.state = 'succeeded' AND seen.is_pending THEN %(scheduled)s
         WHEN seen.state <> 'skipped' THEN ''
         WHEN seen.asleep THEN %(it_is)s || ', and now in a long wait that the run does not follow.'
         ELSE %(it_is)s || ', but waits for a decision about an earlier dead operation.' END
     FROM seen WHERE item.id = seen.id AND seen.state IS NOT NULL
 )
-SELECT coalesce(state, ''), count(*), count(*) FILTER (WHERE queued), count(*) FILTER (WHERE begun)
+SELECT coalesce(state, ''), count(*), count(*) FILTER (WHERE is_pending),
+    count(*) FILTER (WHERE queued), count(*) FILTER (WHERE begun)
 FROM seen GROUP BY state
 """
 
@@ -76,16 +85,19 @@ def follow(run: ReplayRun) -> Progress:
         "run": run.pk,
         "failing_states": list(action.failing_states),
         "it_is": f"It is {action.acted}",
+        "scheduled": SCHEDULED,
         "last_step": run.advanced_at,
         "blockable_kinds": registry.blockable(),
     }
     with sql_cursor() as cursor:
         cursor.execute(_FOLLOW, parameters)
         rows = {state: counts for state, *counts in cursor.fetchall()}
-    still_open, queued, _ = rows.get("", (0, 0, 0))
+    still_open, _, queued, _ = rows.get("", (0, 0, 0, 0))
+    _, scheduled, _, _ = rows.get("succeeded", (0, 0, 0, 0))
     return Progress(
         ended=Counter({state: count for state, (count, *_) in rows.items() if state}),
         open=still_open,
         queued=queued,
         begun=sum(begun for *_, begun in rows.values()),
+        scheduled=scheduled,
     )

@@ -1,7 +1,6 @@
 """What a run has to wait for: a kind that is paused, or a dependency that is down.
 
-Both will be over, so the run pauses itself and keeps its items. After the pause of a kind it goes
-on by itself. After an outage, an operator decides when the dependency can take the load.
+Both will be over, so the run pauses itself, keeps its items, and later goes on by itself.
 """
 
 from collections.abc import Iterable, Iterator
@@ -18,11 +17,11 @@ from operations.kinds import UnknownKind, registry
 from operations.models import ReplayRun
 from operations.selection import stored
 
-#: The runs that go on when the pause of a kind ends. Dispatchers keep making their steps. Earlier
+#: The runs that wait for a kind or for a dependency. Dispatchers keep making their steps. Earlier
 #: releases did not, and a run that one of them has left long ago must not start with an upgrade.
-WAITS_FOR_KIND = Q(
+GOES_ON_BY_ITSELF = Q(
     state=RunState.PAUSED,
-    pause_reason__regex=stored.AWAITED_KIND,
+    pause_reason__regex=f"{stored.AWAITED_KIND}|{stored.AWAITED_DEPENDENCY}",
     advanced_at__gt=Now() - timedelta(days=1),
 )
 
@@ -38,17 +37,25 @@ def reasons(kinds: Iterable[str]) -> Iterator[str]:
     return filter(None, map(reason, kinds))
 
 
-def waits_for_kind(run: ReplayRun) -> bool:
+def goes_on_by_itself(run: ReplayRun) -> bool:
     """Whether this run is paused, and goes on by itself."""
-    waiting = ReplayRun.objects.filter(WAITS_FOR_KIND, pk=run.pk)
+    waiting = ReplayRun.objects.filter(GOES_ON_BY_ITSELF, pk=run.pk)
     return run.state == RunState.PAUSED and waiting.exists()
 
 
 def end_wait(run: ReplayRun) -> None:
-    """Let a run go on if the kind for which it waits is no longer paused. The caller saves it."""
-    kind = stored.awaited_kind(run)
-    if kind and kind not in _paused_kinds():
+    """Let a run go on if what it waits for is over. The caller saves it."""
+    kind, dependency = stored.awaited_kind(run), stored.awaited_dependency(run)
+    if (kind and kind not in _paused_kinds()) or (dependency and _allows_calls(dependency)):
         run.state, run.pause_reason = RunState.RUNNING, ""
+
+
+def _allows_calls(dependency: str) -> bool:
+    """Whether this process knows the dependency, and its breaker is no longer open.
+
+    A half-open breaker closes only after a call, and the run may have the only calls there are.
+    """
+    return any(one.breaker_state().state != "open" for one in registered([dependency]))
 
 
 def _paused_kinds() -> set[str]:
@@ -61,4 +68,4 @@ def _open_breaker(kind: str) -> str:
     except UnknownKind:
         return ""
     down = (one.name for one in dependencies if one.breaker_state().state == "open")
-    return next((f"The circuit breaker of {name} is open." for name in down), "")
+    return next(map(stored.BREAKER_IS_OPEN.format, down), "")

@@ -25,7 +25,7 @@ from operations.models import Operation, ReplayRun
 from operations.observability import logs
 from operations.selection import holds, plan, stored
 from operations.selection.actions import ACTIONS, Action, unexpected
-from operations.selection.followed_operations import follow
+from operations.selection.followed_operations import SCHEDULED, follow
 from operations.selection.query import Item
 from sekali.conf import conf
 from sekali.crashpoints import crash_point
@@ -82,7 +82,7 @@ def advance_runs() -> float:
 
 def _active_runs() -> QuerySet[ReplayRun]:
     has_left = Q(in_progress__gt=0, advanced_at__lt=Now() - timedelta(seconds=REST))
-    return ReplayRun.objects.filter(Q(state=RunState.RUNNING) | has_left | holds.WAITS_FOR_KIND)
+    return ReplayRun.objects.filter(Q(state=RunState.RUNNING) | has_left | holds.GOES_ON_BY_ITSELF)
 
 
 def advance_run(id: int, action: str) -> bool:
@@ -105,6 +105,14 @@ def advance_run(id: int, action: str) -> bool:
     return is_hurried
 
 
+def advance_for(run: ReplayRun, seconds: float) -> None:
+    """Make the first steps of a run that must not wait for a dispatcher's next round."""
+    deadline, is_hurried = time.monotonic() + seconds, True
+    while is_hurried and (run.waiting or not run.collected) and time.monotonic() < deadline:
+        is_hurried = advance_run(run.pk, run.action)
+        run.refresh_from_db()
+
+
 def _make_step(id: int) -> bool:
     # Another dispatcher may be making a step of this run.
     locked = ReplayRun.objects.select_for_update(skip_locked=True).filter(pk=id)
@@ -123,6 +131,8 @@ def _advance(run: ReplayRun, now: datetime) -> None:
     progress = follow(run)
     run.in_progress = progress.open
     run.succeeded += progress.ended[ItemState.SUCCEEDED]
+    # A call that has yet to run proves nothing to the canary and the failure limit.
+    run.succeeded_before += progress.scheduled
     run.failed += progress.ended[ItemState.FAILED]
     run.skipped += progress.ended[ItemState.SKIPPED]
     holds.end_wait(run)
@@ -171,8 +181,12 @@ def _recent(run: ReplayRun) -> tuple[int, int]:
 
 def shortfall(run: ReplayRun) -> str:
     """A sentence for people if the run does less than its rate or its count says; or nothing."""
-    if holds.waits_for_kind(run):
-        return "The run goes on by itself when that pause ends."
+    if holds.goes_on_by_itself(run):
+        end = "that pause ends" if stored.awaited_kind(run) else "the breaker allows calls again"
+        return f"The run goes on by itself when {end}."
+    if run.action == BulkAction.RUN_AGAIN and run.finished_at:
+        count = run.items.filter(state=ItemState.SUCCEEDED, note=SCHEDULED).count()
+        return f"Scheduled again for later, and counted as succeeded: {count:,}." if count else ""
     if run.action == BulkAction.CANCEL:
         cancelled = Operation.objects.filter(stored.has_succeeded_in(run))
         asked = cancelled.filter(UNFINISHED, cancel_requested=True)

@@ -62,8 +62,9 @@ class Preview:
     #: Sentences about the calls that a filter by an argument has not matched.
     remarks: list[str] = field(default_factory=list)
 
-    #: Of calls: the ``seq`` of each counted one in ascending order, and the first few.
+    #: Of calls: the ``seq`` of each counted one in ascending order.
     counted: list[int] = field(default_factory=list)
+    #: The first few calls on which the run would act.
     examples: list[Operation] = field(default_factory=list)
     #: How many counted calls would surprise, by the keys of ``surprises.NOTES``.
     surprises: dict[str, int] = field(default_factory=dict)
@@ -173,6 +174,8 @@ def _examine(found: Preview, action: Action, items: list[Item]) -> None:
             operation = item.letter.operation if item.letter else None
             item.letter = None  # frees the payload
             if operation:
+                if item.is_waiting and len(found.examples) < NAMED:
+                    found.examples.append(operation)
                 found.with_effects += operation.effects_began
                 found.unknown_effects += effects.are_unknown(operation)
                 owners.update([operation.owner.get_username()] if operation.owner else [])

@@ -14,7 +14,7 @@ from django.db import IntegrityError, transaction
 from django.db.models import CharField, F, Q
 from django.db.models.functions import Cast, Now
 
-from operations.choices import LetterState, RunState, State
+from operations.choices import LetterState, RunAction, RunState, State
 from operations.controls import audit
 from operations.controls.audit import Author
 from operations.controls.users import find_user
@@ -85,8 +85,9 @@ def start(
 ) -> tuple[ReplayRun, bool]:
     """Start a run over what matches now, or find the equal run that goes on.
 
-    An equal run that has paused itself is cancelled and replaced, since it would not go on, and
-    lacks what has failed in it. One that a person has paused is returned as it is.
+    An equal run that has paused itself is cancelled and replaced, since it may not go on, and
+    lacks what has failed in it. One that a person has paused is returned as it is. An equal replay
+    that goes on takes the letters that have arrived since, so that they share its rate.
 
     :param pace: by default ``Pace()``
     :param at_once: leave no time to undo it
@@ -109,7 +110,14 @@ def start(
         selection = replace(selection, counted=first.counted)
     planned = ACTIONS[action](selection)
 
-    columns, items = _contents(planned)
+    try:
+        columns, items = _contents(planned)
+    except ValueError:
+        # The first request of a double click may have cancelled all that the preview counted.
+        earlier = ReplayRun.objects.filter(digest=_digest(planned), succeeded__gt=0)
+        if isinstance(planned, Cancel) and selection.counted and (found := earlier.last()):
+            return found, False
+        raise
     delay = timedelta(seconds=0 if at_once else conf.SEKALI_UNDO_TIME)
     columns |= asdict(pace or Pace()) | {"starts_at": Now() + delay, "digest": _digest(planned)}
     for _ in range(TRIES):
@@ -165,9 +173,22 @@ def _start_once(
     if run is None:
         run = _insert(columns, items, author, reason)
         _record(run, author, "run.start", reason, _logged(action))
+    elif takes_later_letters(run, action.selection.limit):
+        added = stored.add_later_letters(run, columns["last_letter"], items)
+        if added:
+            run.save()
+            _record(run, author, "run.extend", reason, {"letters": added})
     if key and author.user is not None:
         ReplayRunKey.objects.create(author_id=author.user, key=key, run=run)
     return run, is_new
+
+
+def takes_later_letters(run: ReplayRun, limit: int | None = None) -> bool:
+    """Whether an equal start adds the letters that have arrived since to this active run.
+
+    A discard takes none, because there would be no time to undo that.
+    """
+    return run.action == RunAction.REPLAY and not (limit or stored.is_paused_by_person(run))
 
 
 def _close_unique_calls(run: ReplayRun, action: Cancel, limits: Limits) -> None:
@@ -205,15 +226,17 @@ def find_by_key(author: Author, key: str, *, digest: str = "") -> ReplayRun | No
 
 
 def _equal_run(digest: str, author: Author) -> ReplayRun | None:
-    """The active run with this digest, unless it has paused itself. That one is cancelled."""
-    equal = ReplayRun.objects.filter(digest=digest)
-    paused = equal.filter(state=RunState.PAUSED).select_for_update().first()
-    if paused and holds.waits_for_kind(paused):
-        holds.end_wait(paused)
-        paused.save()
-    elif paused and not stored.is_paused_by_person(paused):
-        cancel(paused.pk, author, "It had paused itself, and an identical run replaces it.")
-    return equal.filter(state__in=(RunState.RUNNING, RunState.PAUSED)).first()
+    """Lock the active run with this digest, unless it has paused itself. That one is cancelled."""
+    equal = ReplayRun.objects.filter(digest=digest, state__in=(RunState.RUNNING, RunState.PAUSED))
+    run = equal.select_for_update().first()
+    if run is None or run.state == RunState.RUNNING or stored.is_paused_by_person(run):
+        return run
+    if stored.awaited_kind(run) and holds.goes_on_by_itself(run):
+        holds.end_wait(run)
+        run.save()
+        return run
+    cancel(run.pk, author, "It had paused itself, and an identical run replaces it.")
+    return None
 
 
 def _insert(
@@ -276,6 +299,7 @@ def resume(run: int, author: Author, reason: str = "", *, rate: float | None = N
         reason,
         state=RunState.RUNNING,
         pause_reason="",
+        advanced_at=Now(),  # no dispatcher has neglected the run during its pause
         succeeded_before=F("succeeded"),
         failed_before=F("failed"),
         **({} if rate is None else {"rate": rate}),

@@ -32,10 +32,12 @@ from sekali.database import sql_cursor
 
 #: SQL for a dead letter ``later`` that has arrived since the run acted on ``item``.
 IS_LATER_LETTER = "later.operation_id = item.operation AND later.id > item.letter"
-#: The ``pause_reason`` of a run that a person has paused, and of one that waits for a kind.
+#: The ``pause_reason`` of a run that a person has paused, and of one that waits for something.
 PAUSED_BY = "By {}."
 KIND_IS_PAUSED = "The kind {} is paused. Resume it first."
 AWAITED_KIND = f"^{KIND_IS_PAUSED.format('([!-~]+)')}$"
+BREAKER_IS_OPEN = "The circuit breaker of {} is open."
+AWAITED_DEPENDENCY = f"^{BREAKER_IS_OPEN.format('(.+)')}$"
 
 
 def decision_of(action: str, selection: Selection) -> dict[str, Any]:
@@ -158,7 +160,16 @@ def is_paused_by_person(run: ReplayRun) -> bool:
 
 def awaited_kind(run: ReplayRun) -> str:
     """The kind whose pause has paused this run; empty if there is none."""
-    named = re.match(AWAITED_KIND, run.pause_reason)
+    return _named_in_pause(run, AWAITED_KIND)
+
+
+def awaited_dependency(run: ReplayRun) -> str:
+    """The dependency whose circuit breaker has paused this run; empty if there is none."""
+    return _named_in_pause(run, AWAITED_DEPENDENCY)
+
+
+def _named_in_pause(run: ReplayRun, pattern: str) -> str:
+    named = re.match(pattern, run.pause_reason)
     return named[1] if named and run.state == RunState.PAUSED else ""
 
 
@@ -185,6 +196,24 @@ def add_items(run: ReplayRun, items: Iterable[Item]) -> None:
             parameters: Any = {"run": run.pk, "ids": array(ids), "state": state, "note": note}
             cursor.execute(_ADD_CALLS if run.is_bulk else _ADD_LETTERS, parameters)
             setattr(run, state, getattr(run, state) + cursor.rowcount)
+
+
+def add_later_letters(run: ReplayRun, last_letter: int, items: list[Item] | None) -> int:
+    """Extend a run to the letters that match by now, and count them. The caller saves the run.
+
+    :param items: all that match, unless a dispatcher collects them
+    """
+    if items is None:
+        letters = letter_filter.parse(run.filter).letters()
+        count = letters.filter(pk__gt=run.last_letter, pk__lte=last_letter).count()
+    else:
+        known = set(run.items.values_list("letter", flat=True))
+        later = [item for item in items if item.id not in known]
+        add_items(run, later)
+        count = len(later)
+    if count:
+        run.last_letter, run.collected = max(run.last_letter, last_letter), items is not None
+    return count
 
 
 _READ = """

@@ -21,6 +21,7 @@ from operations.selection import replay_runs, run_progress
 from operations.selection.letter_filter import LetterFilter, parse
 from operations.selection.runs import KeyReused, Pace, WrongState
 from tests.lab.accepting import operator, owner
+from tests.lab.waiting import wait_until
 from tests.operations.dead_letters.dead import (
     KIND,
     advance,
@@ -146,6 +147,25 @@ def test_a_run_pauses_also_while_it_may_not_decide(
     assert (paused.state, paused.pause_reason) == ("paused", BREAKER_IS_OPEN)
 
 
+@pytest.mark.parametrize("state", ["closed", "half-open"])
+def test_a_run_goes_on_when_the_breaker_allows_calls(supplier_fails, locks, state):
+    """One that a person has paused in the meantime stays paused."""
+    run, stopped = (start(LetterFilter(id=(dead_letter(SYNC).pk,))) for _ in range(2))
+    supplier_fails()
+    for each in (run, stopped):
+        assert advance(each, 3).pause_reason == BREAKER_IS_OPEN
+    assert "goes on by itself when the breaker" in run_progress.shortfall(run)
+    replay_runs.pause(stopped.pk, operator())
+    if state == "closed":
+        locks.flush()
+    else:
+        with locks.client() as client:
+            client.hset(f"sekali:dependency:{SUPPLIER.name}", "open_until", 1)
+    wait_until(lambda: SUPPLIER.breaker_state().state == state)
+    assert (advance(run).state, counts(run)) == ("running", (0, 1, 0, 0, 0))
+    assert (advance(stopped).state, counts(stopped)) == ("paused", (1, 0, 0, 0, 0))
+
+
 def test_a_run_pauses_for_what_is_in_progress(supplier_fails: Callable[[], None]) -> None:
     """Also if the next ones need no dependency: the canary would not end, and nobody knew why."""
     dead_letter(SYNC)
@@ -232,6 +252,29 @@ def test_equal_runs_are_one_run() -> None:
     assert len({run for run, _ in answers}) == 1, answers
     assert sorted(is_new for _, is_new in answers) == [False] * 7 + [True]
     assert start(action=RunAction.DISCARD).pk not in {run for run, _ in answers}
+
+
+@pytest.mark.parametrize("more", [{}, {"where": "label=a"}])
+def test_a_repeated_replay_takes_the_letters_that_have_died_since(more):
+    dead_letter(label="a")
+    run = advance(start(parse({"kind": KIND, **more})), 2)
+    dead_letter(label="a"), dead_letter(label="a"), dead_letter(SYNC)
+    assert counts(advance(run, 2)) == (0, 1, 0, 0, 0)
+    for _ in range(2):
+        assert start(parse({"kind": KIND, **more})) == run
+    assert counts(advance(run, 2)) == (0, 3, 0, 0, 0)
+    assert AuditEntry.objects.get(action="run.extend").after == {"letters": 2}
+
+
+@pytest.mark.parametrize(
+    "options", [{"limit": 5}, {"idempotency_key": "k"}, {"action": RunAction.DISCARD}]
+)
+def test_a_limit_a_known_key_and_a_discard_take_no_later_letters(options):
+    dead_letter()
+    run = start(**options)
+    dead_letter()
+    assert start(**options) == run
+    assert advance(run, 2).total == 1
 
 
 def test_one_idempotency_key_starts_one_run() -> None:
