@@ -21,6 +21,7 @@ from django.shortcuts import redirect
 from django.urls import reverse
 from django.utils import timezone
 
+from operations.admin.confirmation import as_listed
 from operations.admin.dead_letters.decide import DecisionForm, decide, redirect_to_run
 from operations.admin.filter_texts import call_conditions
 from operations.admin.pages import refuse, show
@@ -29,18 +30,24 @@ from operations.admin.search import start_of
 from operations.celery.operators.describing import HOW_TO_KEEP
 from operations.choices import BulkAction, RunAction, State
 from operations.controls import argument_values, bounded, kind_names
+from operations.controls.audit import Author
 from operations.dead_letters import access
+from operations.models import ReplayRun
 from operations.observability.redaction import HIDDEN
-from operations.selection import actions, call_filter, run_preview, runs, surprises
+from operations.selection import actions, call_filter, progress, run_preview, runs, surprises
 from operations.selection.call_filter import CallFilter
 from operations.selection.filter_fields import InvalidFilter, single_values
 from operations.selection.letter_filter import LetterFilter
+from operations.selection.query import Selection
+from sekali.conf import conf
 
 VIEW = "operations.view_operation"
 #: What one page reads of the arguments of operations.
 LIMITS = call_filter.FOR_A_PAGE
 #: Values that are shown of each argument.
 SHOWN_VALUES = 5
+#: Seconds for which a request cancels due calls itself. A dispatcher cancels the rest.
+CANCEL_TIME = 3
 
 _FILTERS = ("kind", "state", "since", "until", "queue", "scope", "where")
 _INCLUDE = "include_surprises"
@@ -143,21 +150,7 @@ def bulk_page(request: HttpRequest) -> HttpResponse:
     actions.check(action, calls)
     if form.is_valid():
         try:
-            pace = form.pace() if action == BulkAction.RUN_AGAIN else None
-            reason = form.cleaned_data["reason"]
-            # A script that posts without the page keeps its whole selection.
-            skips = "skip_surprises" in request.POST and not form.cleaned_data.get(_INCLUDE)
-            shown, counted = _as_shown(request, calls)
-            run, is_new = runs.start(
-                action,
-                shown,
-                author,
-                reason,
-                pace=pace,
-                limits=LIMITS,
-                counted=counted,
-                skip_surprises=skips,
-            )
+            run, is_new = _start(request, action, calls, form, author)
         except ValueError as error:
             form.add_error(None, str(error))
         else:
@@ -184,12 +177,46 @@ def bulk_page(request: HttpRequest) -> HttpResponse:
         surprises=surprises.sentences(found.surprises),
         left_out=sum(found.surprises.values()),
         skipped=found.skipped.items(),
-        examples=[(row, argument_values.summary(row)) for row in found.examples],
+        examples=[as_listed(row) for row in found.examples],
+        at_once=_begins_at_once(action, calls, found.counted if found.is_complete else None),
+        undo_time=conf.SEKALI_UNDO_TIME,
         of_successes=calls.state == State.DONE,
         by_argument=bool(calls.where),
         how_to_keep=HOW_TO_KEEP,
         may_decide=request.user.has_perm(access.needed_for(action)),
     )
+
+
+def _start(
+    request: HttpRequest, action: str, calls: CallFilter, form: DecisionForm, author: Author
+) -> tuple[ReplayRun, bool]:
+    """Start the run that a valid form confirms, as :func:`runs.start` does."""
+    pace = form.pace() if action == BulkAction.RUN_AGAIN else None
+    reason = form.cleaned_data["reason"]
+    # A script that posts without the page keeps its whole selection.
+    skips = "skip_surprises" in request.POST and not form.cleaned_data.get(_INCLUDE)
+    shown, counted = _as_shown(request, calls)
+    at_once = _begins_at_once(action, shown, counted)
+    run, is_new = runs.start(
+        action,
+        shown,
+        author,
+        reason,
+        pace=pace,
+        at_once=at_once,
+        limits=LIMITS,
+        counted=counted,
+        skip_surprises=skips,
+    )
+    if at_once:
+        progress.advance_for(run, CANCEL_TIME)
+    return run, is_new
+
+
+def _begins_at_once(action: str, calls: CallFilter, counted: list[int] | None) -> bool:
+    """Whether the run gets no time for undoing it, in which workers would start its calls."""
+    selection = Selection(calls, counted=counted)
+    return action == BulkAction.CANCEL and actions.Cancel(selection).has_due_calls()
 
 
 def _what_is_shown(request: HttpRequest, found: run_preview.Preview, began: datetime) -> str:

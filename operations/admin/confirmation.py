@@ -8,16 +8,22 @@ from django.contrib import admin
 from django.db.models import QuerySet
 from django.http import HttpRequest, HttpResponse
 from django.utils import timezone
+from django.utils.html import format_html
+from django.utils.text import Truncator
 
-from operations.admin.pages import capped, show
+from operations.admin.pages import capped, link, show, two_lines
 from operations.admin.read_only import COUNTED, bounded_count, bounded_queries
 from operations.admin.reason_field import ReasonField
+from operations.celery.operators.describing import arguments_line
+from operations.controls import kind_names
 from operations.controls.audit import Author
 from operations.models import Operation
 from operations.selection.filter_fields import Instant
 
 #: Rows that the form names one by one. Django accepts 1,000 fields by default.
 LISTED = 500
+#: Rows of each table that the page shows.
+SHOWN = 10
 
 
 class ConfirmationForm(forms.Form):
@@ -27,6 +33,15 @@ class ConfirmationForm(forms.Form):
 
 def author_of(request: HttpRequest) -> Author:
     return Author(request.user.get_username(), request.user.pk)
+
+
+def as_listed(row: object) -> str:
+    """Name a row as its list does, which for a call is by its task, its arguments and its id."""
+    if not isinstance(row, Operation):
+        return kind_names.label(str(row))
+    task = link("operation", row.pk, kind_names.label(row.kind))
+    call = format_html("{} {}", task, Truncator(arguments_line(row)).chars(200))
+    return two_lines(call, row.task_id or row.pk)
 
 
 def confirm(
@@ -46,11 +61,16 @@ def confirm(
     with bounded_queries():
         total = sum(map(bounded_count, tables))
         ids = list(map(str, tables[0].order_by().values_list("pk", flat=True)[:LISTED]))
-        examples = [row for rows in tables for row in rows.order_by()[:5]]
+        examples = [as_listed(row) for rows in tables for row in rows.order_by()[:SHOWN]]
     names = ("action", "select_across", "_selected_action")
     selection = [(name, value) for name in names for value in request.POST.getlist(name)]
     # Naming the rows leaves out what matches later. Schedules are not selected by primary key.
     if ids and len(ids) == total and tables[0].model is Operation:
         selection = [("action", request.POST["action"]), *(("_selected_action", id) for id in ids)]
-    context = {"count": capped(total, COUNTED), "examples": examples, "selection": selection}
+    context: dict[str, Any] = {
+        "count": capped(total, COUNTED),
+        "examples": examples,
+        "selection": selection,
+    }
+    context["has_more"] = total > len(examples)
     return show(request, admin.site, "confirm", title, text=text, form=form, **context)

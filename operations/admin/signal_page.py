@@ -9,6 +9,7 @@ from django.http import HttpRequest, HttpResponse
 from django.shortcuts import get_object_or_404, redirect
 from django.urls import reverse
 
+from operations.admin.confirmation import as_listed
 from operations.admin.pages import show
 from operations.admin.payload_field import PayloadField
 from operations.admin.reason_field import ReasonField
@@ -65,5 +66,6 @@ def signal_page(request: HttpRequest, id: uuid.UUID) -> HttpResponse:
         operation=operation,
         awaited=awaited and (form["name"].value() or awaited),
         form=form,
+        listed=as_listed(operation),
         back=back,
     )

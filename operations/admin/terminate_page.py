@@ -8,7 +8,7 @@ from django.core.exceptions import PermissionDenied
 from django.http import HttpRequest, HttpResponse
 from django.shortcuts import get_object_or_404, redirect
 
-from operations.admin.confirmation import author_of
+from operations.admin.confirmation import as_listed, author_of
 from operations.admin.pages import address, show
 from operations.admin.reason_field import ReasonField
 from operations.celery.operators import terminating
@@ -51,4 +51,5 @@ def terminate_page(request: HttpRequest, id: uuid.UUID) -> HttpResponse:
         worker=terminating.worker_of(operation),
         obstacle=terminating.obstacle(operation, ask_worker=True),
         form=form,
+        listed=as_listed(operation),
     )

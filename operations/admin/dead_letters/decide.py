@@ -13,6 +13,7 @@ from django.core.exceptions import PermissionDenied
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
 from django.urls import reverse
 
+from operations.admin.confirmation import as_listed
 from operations.admin.dead_letters import way_back
 from operations.admin.dead_letters.conditions import conditions
 from operations.admin.filter_texts import call_conditions
@@ -123,6 +124,7 @@ def decide(
         prospects=prospects.after_replay(letters.letters()) if action == RunAction.REPLAY else (),
         skipped=found.skipped.items(),
         scopes=found.scopes.items(),
+        examples=[as_listed(row) for row in found.examples],
         newest=letters.newest,
         parents=[(calls_at, "Calls") if calls_at else (way_back.address(request), "Dead letters")],
         conditions=call_conditions(letters.calls) if calls_at else conditions(letters.as_query()),
@@ -137,6 +139,8 @@ def redirect_to_run(request: HttpRequest, run: ReplayRun, *, is_new: bool) -> Ht
     """Lead to the page of a run. It says how far that is, and how to undo it."""
     if not is_new:
         text = f"{run.author_name} has already started an identical run."
+        if runs.takes_later_letters(run):
+            text += " It takes the letters that have died since then too."
         messages.info(request, text)
     page = reverse("admin:operations_replayrun_change", args=[run.pk])
     kept = way_back.kept(request)

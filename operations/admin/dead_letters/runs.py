@@ -85,7 +85,7 @@ class ReplayRunAdmin(ReadOnlyAdmin):
             conditions=call_conditions(calls) if calls else conditions(found.filter),
             items="Calls" if action.unit == "call" else "Dead letters",
             failed=action.failed.capitalize(),
-            is_waiting=holds.waits_for_kind(found),
+            is_waiting=holds.goes_on_by_itself(found),
             is_of_calls=calls is not None,
             shortfall=shortfall(found),
             is_paced=action.is_paced,
@@ -138,6 +138,7 @@ def _control(request: HttpRequest, run: ReplayRun) -> None:
                 runs.resume(run.pk, author, reason, rate=rate)
             case "rate":
                 runs.change_rate(run.pk, author, rate, reason)
+                messages.success(request, f"The rate is now {rate:g} a second.")
             case "cancel":
                 runs.cancel(run.pk, author, reason)
     except (WrongState, ValueError) as error:
