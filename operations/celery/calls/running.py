@@ -103,6 +103,8 @@ class Run:
     reported: tuple[str | None, Any] = (None, None)
     #: A retry has become another call, which is stored, postponed, or sent without a row.
     has_sent_retry: bool = False
+    #: The last ``Retry`` of a task that it has called directly or eagerly. No call was sent for it.
+    inner_retry: BaseException | None = None
     is_in_retry: bool = False
     #: It is inside ``retry(throw=False)``.
     goes_on_after_retry: bool = False

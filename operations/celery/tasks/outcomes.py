@@ -15,7 +15,7 @@ from celery import states
 from celery.exceptions import Retry, TaskPredicate
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 
-from operations.celery.calls.running import Run, run_of
+from operations.celery.calls.running import Run, current, run_of
 from operations.celery.tasks.selection import has_steps
 from operations.errors import DependencyError, NotReady, Refused
 
@@ -28,7 +28,7 @@ def retry(original: partial[Any], task: Any, args: Any, options: Any) -> Any:
     """Wrap ``Task.retry()``. ``NotReady`` and ``Refused`` pass it, unless it changes the call."""
     run = run_of(task.request.id)
     if run is None:
-        return original()
+        return _retry_unstored(original, task.request)
     given = dict(zip(_RETRY_PARAMETERS, args, strict=False)) | options
     error, throws = given.get("exc"), given.get("throw", True)
     if has_steps(task):
@@ -54,6 +54,16 @@ def retry(original: partial[Any], task: Any, args: Any, options: Any) -> Any:
         raise
     finally:
         run.is_in_retry = run.goes_on_after_retry = False
+
+
+def _retry_unstored(original: Callable[[], Any], request: Any) -> Any:
+    """Leave the retry to Celery. If that sends nothing, tell the durable task around this one."""
+    try:
+        return original()
+    except Retry as raised:
+        if (outer := current.get()) and (request.called_directly or request.is_eager):
+            outer.inner_retry = raised
+        raise
 
 
 def _longer_delay_for_service(task: Any, given: dict[str, Any]) -> float | None:

@@ -221,6 +221,35 @@ def test_a_retry_that_was_never_sent_is_a_dead_letter(task):
     assert attempts() == [("dead", "OSError")]
 
 
+@pytest.mark.parametrize("how", ["directly", "eagerly"])
+def test_the_retry_of_an_inner_task_is_a_dead_letter_despite_other_calls(task, how):
+    tell = task(name="tell")(lambda: None)
+    upload = task(name="upload", bind=True)(lambda self: self.retry())
+
+    @task()
+    def export(file):
+        tell.delay()
+        return upload() if how == "directly" else upload.apply(throw=True)
+
+    export.delay("a.csv")
+    testing.drain()
+    assert DeadLetter.objects.get().operation.payload["args"] == ["a.csv"]
+
+
+def test_a_task_may_send_its_own_retry_after_that_of_an_inner_task(child):
+    upload = declare(child.app, lambda self: self.retry(), name="upload", bind=True)
+
+    @child.declare()
+    def export():
+        try:
+            upload()
+        except Retry:
+            export.delay()
+            raise Retry from None
+
+    assert child.attempt(child.call(export)).state == "done"
+
+
 @pytest.mark.parametrize(
     "meta",
     [ValueError("no video"), {"exc_type": "ValueError", "exc_message": ["no video"]}, "no video"],

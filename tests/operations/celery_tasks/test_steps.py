@@ -70,6 +70,28 @@ def test_a_retry_may_spell_out_its_arguments_and_be_asked_for_twice(task):
     assert (Operation.objects.get().state, len(keys)) == ("done", 1)
 
 
+@pytest.mark.parametrize("serializer", ["json", "pickle"])
+@pytest.mark.parametrize(
+    ("has_steps", "changes", "warnings"), [(True, True, 1), (True, False, 0), (False, True, 0)]
+)
+def test_a_retry_with_a_changed_list_warns_if_the_task_has_steps(
+    task, durable_app, caplog, serializer, has_steps, changes, warnings
+):
+    def send(self, ids):
+        if self.request.retries:
+            return ids
+        if changes:
+            ids.pop(0)
+        raise OSError
+
+    durable_app.conf.accept_content = [serializer]
+    options = {"autoretry_for": (OSError,), "serializer": serializer}
+    task(send, sekali={"steps": has_steps}, **options).delay([1, 2])
+    drain(skip_waits=True)
+    assert Operation.objects.get().result == ([2] if changes else [1, 2])
+    assert [each.msg for each in caplog.records].count("task_arguments_changed") == warnings
+
+
 @pytest.mark.parametrize("how", ["directly", "eagerly", "itself"])
 def test_a_task_inside_another_gets_no_steps(task, how):
     inner = task(double)
