@@ -47,7 +47,7 @@ CELERY_WORKER = (
     *_names("celery.backends.base:Backend.", "apply_chord set_chord_size on_chord_part_return"),
     *_names("celery.backends.base:Backend.", "add_to_chord mark_as_failure"),
     *_names("celery.beat:Scheduler.", "reserve apply_async"),
-    *_names("celery.canvas:", "group.apply_async Signature.delay"),
+    *_names("celery.canvas:", "group.apply_async Signature.delay Signature.TYPES"),
     *_names("celery.contrib.django.task:DjangoTask.", "delay_on_commit apply_async_on_commit"),
     *_names("celery.fixups.django:DjangoFixup.", "on_import_modules"),
     *_names("celery.fixups.django:DjangoWorkerFixup.", "_close_database"),

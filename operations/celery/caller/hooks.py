@@ -11,7 +11,7 @@ from contextvars import copy_context
 from functools import cache, partial, wraps
 from typing import Any
 
-from celery import Task, group
+from celery import Signature, Task, group
 from celery._state import pop_current_task, push_current_task
 from celery.backends.base import Backend
 from celery.contrib.django.task import DjangoTask
@@ -34,7 +34,7 @@ from operations.celery.caller import (
 from operations.celery.caller.call import OutgoingCall
 from operations.celery.caller.kept_messages import Hook
 from operations.celery.calls import routes, running
-from operations.celery.tasks import outcomes, selection
+from operations.celery.tasks import outcomes, selection, unawaited
 from operations.errors import NotAccepting, QuotaUsedUp
 from operations.middleware import chain
 from operations.observability import logs
@@ -67,6 +67,10 @@ def install_for_attempts() -> None:
 
     _wrap(Backend, "mark_as_failure", outcomes.mark_as_failure)
     _wrap(TraceInfo, "handle_error_state", outcomes.handle_error)
+    _wrap(Backend, "mark_as_done", unawaited.mark_as_done)
+    for cls in {Signature, *Signature.TYPES.values()}:
+        if "apply_async" in vars(cls):
+            _wrap(cls, "apply_async", unawaited.send_link)
 
 
 def _wrap(cls: type, name: str, wrapper: Callable[..., Any]) -> None:

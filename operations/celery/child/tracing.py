@@ -35,7 +35,7 @@ from operations.celery.calls.running import (
 )
 from operations.celery.child.run_endings import ending_of_run, reported_failure
 from operations.celery.child.task_claim import Abandoned
-from operations.celery.tasks import outcomes
+from operations.celery.tasks import outcomes, unawaited
 from operations.celery.tasks.selection import options_of
 from operations.dependencies import calling_attempt
 from operations.errors import Cancelled, ClaimLost
@@ -123,6 +123,7 @@ def _postpone_success(backend: Any) -> None:
         if this is None or this.savepoint is None:
             write()
             return
+        unawaited.refuse(task_id, result)
         if store_result:  # a value that it cannot take fails the task, as it would have
             backend.encode(backend.prepare_value(result))
         this.success = write
@@ -254,7 +255,8 @@ def _commit_once(this: Run, function: Callable[[], Any]) -> Any:
             returned = [function()]
         except Ignore as error:  # as raised by ``replace()``, which is no failure
             returned, ignored = [], error
-        if not (this.will_run_again or transaction.get_rollback()):
+        is_unfinished = this.will_run_again or any(map(unawaited.is_unawaited, returned))
+        if not (is_unfinished or transaction.get_rollback()):
             while this.postponed:
                 this.postponed.pop(0)()
             _keep_returned(this, returned)

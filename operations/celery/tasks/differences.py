@@ -8,7 +8,7 @@ from typing import Any
 from celery import signals
 
 from operations.celery.calls import routes
-from operations.celery.tasks import declaration, other_applications, selection
+from operations.celery.tasks import declaration, other_applications, selection, unawaited
 
 
 def describe(task: Any) -> dict[str, Any]:
@@ -23,8 +23,16 @@ def describe(task: Any) -> dict[str, Any]:
         "durable": is_durable,
         "worker": "sekali_worker" if is_durable and not is_projects else "celery worker",
         "queue": routes.own_queue(task),
-        "differences": [*declaration.problems_with(task), *differences],
+        "differences": [*declaration.problems_with(task), *_if_async(task), *differences],
     }
+
+
+def _if_async(task: Any) -> Iterator[str]:
+    if unawaited.is_async(task):
+        yield (
+            "it is async def, so it runs only if a decorator, its base class or the pool awaits "
+            f"it. {unawaited.REMEDY}"
+        )
 
 
 def _is_for_projects_worker(task: Any) -> bool:
