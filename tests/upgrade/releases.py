@@ -14,8 +14,9 @@ COMMITS = {
     "0.6.0": "e14e25d",
     "0.7.0": "b17c8f7",
     "0.8.0": "91e4cc3",
+    "0.9.0": "b689e6f5",
 }
-PREVIOUS = [*COMMITS.values()][-1]
+OLDEST, *BETWEEN, PREVIOUS = COMMITS.values()
 #: Apps that were written for them.
 APPS = Path(__file__).parent / "released"
 

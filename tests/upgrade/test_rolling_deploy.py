@@ -185,6 +185,7 @@ def test_each_release_continues_the_work_of_the_other(
         assert database.execute(ours).fetchall() == [("done",)]
 
 
+@pytest.mark.release
 def test_what_0_4_0_left_waiting_runs_once(
     lab, postgres, broker, locks, cache_server, tmp_path_factory
 ):

@@ -10,7 +10,7 @@ from tests.host.installation import WHEEL, Project
 from tests.upgrade.releases import check_out
 from tests.upgrade.test_same_results import PROJECT, differences
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 ACTIONS = {"cancel", "run_again", "replay", "discard"}
 
 

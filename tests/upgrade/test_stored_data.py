@@ -12,7 +12,7 @@ from tests.host.installation import run
 from tests.lab.processes import Stack
 from tests.lab.waiting import wait_until
 from tests.sandbox.controls import SandboxControls
-from tests.upgrade.releases import APPS, COMMITS, check_out
+from tests.upgrade.releases import APPS, BETWEEN, OLDEST, PREVIOUS, check_out
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
@@ -54,7 +54,10 @@ def rows(database):
     ]
 
 
-@pytest.fixture(scope="module", params=COMMITS.values())
+@pytest.fixture(
+    scope="module",
+    params=[OLDEST, *(pytest.param(each, marks=pytest.mark.release) for each in BETWEEN), PREVIOUS],
+)
 def upgraded(request, lab, tmp_path_factory):
     """This release, running on a database that an earlier one has created and filled."""
     release = request.param
