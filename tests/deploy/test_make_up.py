@@ -303,7 +303,7 @@ def test_the_next_start_recovers_from_killed_supervisors_without_a_network(tree)
     ("how", "when"),
     [
         pytest.param("Ctrl-C", READY, id="Ctrl-C"),
-        pytest.param("kill -9", SERVERS_RUN, id="kill -9"),
+        pytest.param("kill -9", SERVERS_RUN, id="kill -9", marks=pytest.mark.release),
         pytest.param("make down", SERVERS_RUN, id="make down"),
         pytest.param("kill -9", READY, id="kill -9, all up", marks=pytest.mark.release),
         pytest.param("make down", READY, id="make down, all up", marks=pytest.mark.release),

@@ -106,7 +106,7 @@ def test_a_task_that_is_terminated_while_the_database_is_down_stays_so(shop, is_
     assert shop.runs() == [("shop", "endless"), ("shop", "next")]
 
 
-@pytest.mark.parametrize("server", ["broker", "rabbit"])
+@pytest.mark.parametrize("server", ["broker", pytest.param("rabbit", marks=pytest.mark.release)])
 def test_the_backlog_stays_in_its_queue_and_holds_up_no_plain_call(
     request, new_service, server, is_durable
 ):
@@ -131,6 +131,7 @@ def test_the_backlog_stays_in_its_queue_and_holds_up_no_plain_call(
         assert len(shop.runs(201)) == len(set(shop.runs())) == 201
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("server", "urgent", "later", "settings"),
     [
@@ -173,9 +174,9 @@ SELECT query FROM pg_stat_activity WHERE datname = current_database() AND wait_e
 @pytest.mark.parametrize(
     ("pool", "limit"),
     [
-        ("prefork", None),
+        pytest.param("prefork", None, marks=pytest.mark.release),
         ("prefork", 3),
-        ("threads", 3),
+        pytest.param("threads", 3, marks=pytest.mark.release),
         pytest.param("solo", 3, marks=pytest.mark.release),
         pytest.param("gevent", None, marks=pytest.mark.release),
     ],
@@ -204,7 +205,7 @@ def test_a_short_outage_changes_neither_order_nor_queue_nor_time_limits(shop, br
 
 
 @pytest.mark.parametrize("is_durable", [True])
-@pytest.mark.parametrize("pool", ["prefork", "threads"])
+@pytest.mark.parametrize("pool", ["prefork", pytest.param("threads", marks=pytest.mark.release)])
 def test_a_call_that_is_revoked_while_it_waits_for_the_database_does_not_run(shop, pool):
     shop.env |= {"PATIENCE": "600", "SEKALI_LOST_MESSAGE_AGE": "600"}
     (id,) = shop.call("wait.delay('first')", "print(note.delay('no').id)", "note.delay('last')")
@@ -314,6 +315,7 @@ def test_a_task_that_returns_just_in_time_is_done_although_the_database_hangs(sh
     assert "Hard time limit" not in worker.output()
 
 
+@pytest.mark.release
 def test_an_ending_respects_the_time_limit_of_the_command_line(shop, is_durable):
     shop.call("return_after.delay(6)")
     shop.env |= SLOW_MOTION
@@ -327,6 +329,7 @@ def test_an_ending_respects_the_time_limit_of_the_command_line(shop, is_durable)
     assert "Hard time limit" not in worker.output()
 
 
+@pytest.mark.release
 def test_several_slow_responses_do_not_use_up_the_time_limit_of_a_task_that_has_returned(
     shop, is_durable
 ):
@@ -351,7 +354,9 @@ FOR EACH ROW EXECUTE FUNCTION slowly()
 """
 
 
-@pytest.mark.parametrize("what", ["connections", "statements"])
+@pytest.mark.parametrize(
+    "what", [pytest.param("connections", marks=pytest.mark.release), "statements"]
+)
 def test_a_slow_database_does_not_stop_the_work(new_service, broker, is_durable, what):
     """Although each child runs one task, and the claim takes longer than the time limit spares."""
     shop = new_service("shop", broker.url)
@@ -456,7 +461,7 @@ def test_a_redelivered_call_runs_although_each_response_is_slow(shop, broker):
     assert shop.runs(2) == [("shop", "first"), ("shop", "redelivered")]
 
 
-@pytest.mark.parametrize("links", [0, 1])
+@pytest.mark.parametrize("links", [pytest.param(0, marks=pytest.mark.release), 1])
 def test_greenlets_do_not_time_out_while_they_wait_for_a_connection(shop, is_durable, links):
     options = f"time_limit=14, link=[note.si('link')] * {links}"
     shop.call(f"for n in range(200): return_after.apply_async([4], {options})")

@@ -156,7 +156,7 @@ def out_of_place(plain, durable):
     return {name: move for name, move in moves.items() if abs(move) > PLACES}
 
 
-@pytest.mark.parametrize("server", ["broker", "rabbit"])
+@pytest.mark.parametrize("server", ["broker", pytest.param("rabbit", marks=pytest.mark.release)])
 @pytest.mark.parametrize(
     "seed", [SEED, *(pytest.param(SEED + more, marks=pytest.mark.release) for more in (1, 2, 3))]
 )

@@ -110,6 +110,7 @@ def test_nothing_is_lost_with_a_synchronous_standby(
         load.check()
 
 
+@pytest.mark.release
 def test_a_silent_primary_does_not_hold_the_api(
     lab: Lab, database: str, broker: ValkeyServer, locks: ValkeyServer, cache_server: ValkeyServer
 ) -> None:
@@ -126,6 +127,7 @@ def test_a_silent_primary_does_not_hold_the_api(
         load.check()
 
 
+@pytest.mark.release
 def test_what_the_standby_has_not_received_is_lost(
     lab: Lab,
     database: str,

@@ -52,12 +52,14 @@ def test_nodes_are_killed(cluster: Cluster, load: Load) -> None:
     fail(cluster.leader(QUEUE))
 
 
+@pytest.mark.release
 def test_a_node_is_parted_from_the_others(cluster: Cluster, load: Load) -> None:
     with cluster.parted(cluster.leader(QUEUE)):
         load.goes_on()
     load.goes_on()
 
 
+@pytest.mark.release
 def test_a_host_loses_its_power(cluster: Cluster, load: Load) -> None:
     """Nobody is told, since connections stay open."""
     node = cluster.leader(QUEUE)

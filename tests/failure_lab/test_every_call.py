@@ -37,7 +37,7 @@ from tests.purchases.market import KIND as PURCHASE
 from tests.purchases.market import Market
 from tests.sandbox.controls import SandboxControls
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 Work = Callable[[], object]
 

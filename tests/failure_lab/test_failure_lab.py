@@ -10,6 +10,7 @@ from tests.failure_lab import report
 from tests.failure_lab.clients import Habits
 from tests.failure_lab.mixed.kinds import DEBOUNCED, LONG, SCARCE, SCHEDULED
 from tests.failure_lab.run import Plan, run
+from tests.lab.suites import in_ci_on
 from tests.operations.broker.conftest import Platform
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
@@ -28,6 +29,7 @@ FIRST = (
 )
 
 
+@in_ci_on("redis")
 @pytest.mark.new_database
 @pytest.mark.short_timeouts
 @pytest.mark.timeout(SECONDS + 900)

@@ -30,7 +30,7 @@ from tests.failure_lab.mixed.kinds import call, of
 from tests.lab.waiting import wait_until
 from tests.operations.states.steps import claim, in_thread
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
+pytestmark = [pytest.mark.release, pytest.mark.usefixtures("own_kinds")]
 
 DAY = timedelta(days=1)
 

@@ -113,7 +113,12 @@ _CONTROLS = {
 @pytest.mark.req("I2")
 @pytest.mark.short_timeouts
 @pytest.mark.parametrize(
-    "guards", ["key,resource,release,fill", "settle,fence", "step,gateway key"]
+    "guards",
+    [
+        "key,resource,release,fill",
+        pytest.param("settle,fence", marks=pytest.mark.release),
+        pytest.param("step,gateway key", marks=pytest.mark.release),
+    ],
 )
 def test_the_lab_names_the_broken_invariant(
     stack: Stack, guards: str, monkeypatch: pytest.MonkeyPatch

@@ -11,7 +11,7 @@ from tests.failure_lab.clients import Habits
 from tests.failure_lab.run import Plan, run
 from tests.lab.processes import Stack
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 OPERATIONS = int(os.environ.get("SOAK_OPERATIONS", "1000"))
 #: Only `make soak` has a machine to itself.

@@ -22,6 +22,7 @@ from tests.failure_lab.test_failure_lab import IS_CHAOS, SEED
 from tests.inventory.restocking import Manager, add_restocking_worker
 from tests.lab.crash import Crash
 from tests.lab.shifted_clock import ShiftedClock
+from tests.lab.suites import in_ci_on
 from tests.lab.waiting import PATIENCE, wait_until
 from tests.lab.without_guard.removal import remove_guards
 from tests.sandbox.controls import SandboxControls
@@ -113,6 +114,7 @@ def restock_during_faults(stack, broker, rounds=1):
         wait_until(lambda: {sku: manager.for_sale(sku) for sku in stocked} == stocked, every=0.5)
 
 
+@in_ci_on("rabbitmq")
 @pytest.mark.new_database
 @pytest.mark.short_timeouts
 def test_each_request_is_one_call_and_each_delivery_is_stocked_once(platform):

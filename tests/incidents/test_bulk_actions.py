@@ -152,6 +152,7 @@ def test_the_worker_finishes_the_run_of_a_killed_command(shop, tmp_path):
     assert shop.do("print(AuditEntry.objects.filter(reason='Killed').count())") == "21"
 
 
+@pytest.mark.release
 def test_release_0_6_leaves_a_bulk_run_alone(shop, tmp_path, tmp_path_factory, monkeypatch):
     shop.do("ship_order.apply_async([1], countdown=3600)")
     id = shop.do(

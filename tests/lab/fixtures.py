@@ -31,7 +31,7 @@ API_DATABASE = f"{DATABASE}_api"
 _KEPT = {_ONE: "database", API_DATABASE: "api_stack"}
 #: With these fixtures, other processes use the database. It is then a copy of the template, and
 #: none of the lab's sessions is in it.
-_WITH_PROCESSES = {"stack", "site", "pooler"}
+_WITH_PROCESSES = {"stack", "platform", "pooler"}
 _LAST_FILE = pytest.StashKey[object]()
 
 hash_passwords_quickly()

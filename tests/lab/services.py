@@ -14,6 +14,7 @@ import subprocess
 import time
 from collections.abc import Mapping
 from dataclasses import replace
+from inspect import signature
 from pathlib import Path
 from urllib.parse import urlsplit, urlunsplit
 
@@ -39,6 +40,10 @@ ROLE = "sekali"
 DATABASE = "sekali_tests"
 TEMPLATE = "sekali_template"
 _POSTGRES_OPTIONS = {"max_connections": "300", "scram_iterations": "1"}
+#: Otherwise each connection of a recent redis-py looks up the library's version on the disk.
+_UNNAMED = (
+    {"driver_info": None} if "driver_info" in signature(redis.Redis.__init__).parameters else {}
+)
 _DROP = sql.SQL("DROP DATABASE IF EXISTS {} WITH (FORCE)")
 
 
@@ -179,9 +184,8 @@ class ValkeyServer(Server):
 
     def client(self, *, timeout_s: float = 5.0) -> redis.Redis:
         """A new client for the test."""
-        # For its driver_info, each connection would look up the version of redis-py on the disk.
         return redis.Redis.from_url(
-            self.url, socket_timeout=timeout_s, socket_connect_timeout=timeout_s, driver_info=None
+            self.url, socket_timeout=timeout_s, socket_connect_timeout=timeout_s, **_UNNAMED
         )
 
     def unacknowledged(self) -> int:
@@ -194,7 +198,7 @@ class ValkeyServer(Server):
         # Most tests begin with this, and a whole client costs several times as much.
         options = redis.connection.parse_url(self.url)
         connection = options.pop("connection_class", redis.Connection)(
-            **options, protocol=2, socket_timeout=PATIENCE, driver_info=None
+            **options, protocol=2, socket_timeout=PATIENCE, **_UNNAMED
         )
         try:
             connection.send_command("FLUSHDB")

@@ -1,10 +1,12 @@
 """Divides the tests between ``make test``, ``make test-slow`` and ``make test-release``.
 
 The nearest marker names a test's suite: that of its case, of its function, or of its file. A test
-without one is quick.
+without one is quick. No marker overrides ``release``.
 """
 
 import re
+
+import pytest
 
 SUITES = {
     "quick": "runs in make test, like a test without a marker",
@@ -15,11 +17,20 @@ _FILE_IS_NOT_QUICK = re.compile(r"^pytestmark = \[?\s*pytest\.mark\.(slow|releas
 
 
 def suite_of(item):
+    if item.get_closest_marker("release"):
+        return "release"
     for node in item.iter_parents():
         for marker in reversed(node.own_markers):  # those of a case follow those of its function
             if marker.name in SUITES:
                 return marker.name
     return "quick"
+
+
+def in_ci_on(broker, fixture="platform"):
+    """Mark a drill that CI runs on one broker, and ``make test-release`` on the other."""
+    (other,) = {"redis", "rabbitmq"} - {broker}
+    cases = [broker, pytest.param(other, marks=pytest.mark.release)]
+    return pytest.mark.parametrize(fixture, cases, indirect=True)
 
 
 def pytest_addoption(parser):

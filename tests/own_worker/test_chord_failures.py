@@ -19,7 +19,7 @@ _REPLAY = "manage.py dead_letters replay --kind celery:shop.chords.part --reason
     ("new_drill", "backend"),
     [
         ("redis", "redis"),
-        ("rabbitmq", "django-db"),
+        pytest.param("rabbitmq", "django-db", marks=pytest.mark.release),
         pytest.param("redis", "django-db", marks=pytest.mark.release),
         pytest.param("rabbitmq", "redis", marks=pytest.mark.release),
     ],

@@ -39,6 +39,7 @@ def test_no_task_is_lost_or_runs_twice_in_the_order_of_the_manual(new_shop):
     assert drill.repeated() == []
 
 
+@pytest.mark.release
 def test_a_stored_call_runs_twice_if_a_worker_lacks_the_line(new_shop):
     """The negative control, and the reason for the first step."""
     drill = Drill(shop := new_shop("durable", EARLY_RESEND="1"))

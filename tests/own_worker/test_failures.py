@@ -5,6 +5,7 @@ import random
 
 import pytest
 
+from tests.lab.suites import in_ci_on
 from tests.lab.waiting import wait_until
 from tests.operations.broker.conftest import rabbit_server
 from tests.own_worker.drill import Drill
@@ -56,6 +57,7 @@ def test_killed_tasks_run_again_and_what_follows_them_runs_once(new_drill):
     assert drill.chord_result("held") == ["held-part", "other-part"]
 
 
+@in_ci_on("redis", "new_drill")
 def test_a_wiped_broker_loses_nothing(new_drill):
     drill = new_drill()
     drill.send("held_canvas('wiped') + mixed('without-worker')")
@@ -70,6 +72,7 @@ def test_a_wiped_broker_loses_nothing(new_drill):
     assert drill.chord_result("with-worker") == [f"with-worker-part-{n}" for n in range(3)]
 
 
+@pytest.mark.release
 def test_plain_celery_loses_what_a_wiped_broker_had(new_drill):
     """The negative control."""
     drill = new_drill("absent")
@@ -81,6 +84,7 @@ def test_plain_celery_loses_what_a_wiped_broker_had(new_drill):
     assert drill.missing() == ["before"]
 
 
+@in_ci_on("redis", "new_drill")
 def test_a_database_restart_loses_and_repeats_nothing(new_drill, postgres):
     drill = new_drill()
     worker = drill.shop.worker("-c 3")
@@ -99,6 +103,7 @@ def test_a_database_restart_loses_and_repeats_nothing(new_drill, postgres):
     assert drill.chord_result("held") == ["held-part", "other-part"]
 
 
+@in_ci_on("redis", "new_drill")
 @pytest.mark.parametrize(
     ("seconds", "env"),
     [

@@ -28,7 +28,7 @@ from tests.sandbox.controls import SandboxControls
 pytestmark = pytest.mark.slow
 
 
-@pytest.fixture(params=[Dump, BaseBackup])
+@pytest.fixture(params=[Dump, pytest.param(BaseBackup, marks=pytest.mark.release)])
 def backup(request: pytest.FixtureRequest, lab: Lab, database: str) -> Iterator[Backup]:
     made: Backup = request.param(lab)
     yield made

@@ -230,6 +230,7 @@ def test_no_read_is_older_than_an_acknowledged_invalidation(
     run(machine, ENTRIES[name], 3)
 
 
+@pytest.mark.release
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", ENTRIES)
 def test_no_read_is_older_than_an_acknowledged_invalidation_for_long(

@@ -149,6 +149,6 @@ def run(machine: type[Leases], examples: int) -> None:
     )
 
 
-@pytest.mark.parametrize("examples", [10, 80])
+@pytest.mark.parametrize("examples", [10, pytest.param(80, marks=pytest.mark.release)])
 def test_leases_are_exclusive_in_any_order_of_events(machine: type[Leases], examples) -> None:
     run(machine, examples)

@@ -20,6 +20,7 @@ from tests.lab.accepting import accept
 from tests.lab.crash import Crash
 from tests.lab.outcome import expect_done_once
 from tests.lab.process import Process
+from tests.lab.suites import in_ci_on
 from tests.lab.waiting import PATIENCE, wait_until
 from tests.lab.without_tls import WITHOUT_TLS
 from tests.operations.broker.bad_messages import KIND, Bad
@@ -81,6 +82,7 @@ def test_workers_are_killed(platform: Platform, points: tuple[str, ...]) -> None
     drained(platform)
 
 
+@in_ci_on("redis")
 def test_dispatchers_are_killed(platform: Platform) -> None:
     """While they send messages, record dead letters, and rescue."""
     crash = Crash(platform.stack)
@@ -110,6 +112,7 @@ def test_dispatchers_are_killed(platform: Platform) -> None:
     drained(platform)
 
 
+@in_ci_on("redis")
 def test_the_api_is_killed(platform: Platform) -> None:
     """Before it publishes the message, and before it answers. The client repeats its request."""
     crash = Crash(platform.stack)
@@ -149,7 +152,9 @@ def _client(platform: Platform, token: str, key: str) -> Callable[[], httpx.Resp
     [
         pytest.param("redis", "broker", None, id="redis-broker"),
         pytest.param("redis", "database", None, id="redis-database"),
-        pytest.param("rabbitmq", "broker", 1, id="rabbitmq-broker"),  # it starts slowly
+        pytest.param(
+            "rabbitmq", "broker", 1, id="rabbitmq-broker", marks=RELEASE
+        ),  # it starts slowly
         pytest.param("rabbitmq", "broker", None, id="rabbitmq-broker-everywhere", marks=RELEASE),
         pytest.param("rabbitmq", "database", None, id="rabbitmq-database", marks=RELEASE),
     ],

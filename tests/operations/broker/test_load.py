@@ -11,6 +11,7 @@ from operations.models import Operation
 from tests.lab.accepting import accept, owner
 from tests.lab.rabbitmq import RabbitServer
 from tests.lab.scripted.models import Effect
+from tests.lab.suites import in_ci_on
 from tests.lab.waiting import wait_until
 from tests.operations.broker.bad_messages import KIND
 from tests.operations.broker.conftest import Platform
@@ -56,6 +57,7 @@ def survive(platform: Platform, disturb: Callable[[Platform], None], *, times: i
     wait_until(lambda: platform.count_ready(KIND) == 0)
 
 
+@in_ci_on("redis")
 @pytest.mark.parametrize("times", [4, pytest.param(15, marks=pytest.mark.release)])
 def test_workers_are_killed_again_and_again(platform: Platform, times: int) -> None:
     """They take turns, and each is started again."""
@@ -69,6 +71,7 @@ def test_workers_are_killed_again_and_again(platform: Platform, times: int) -> N
     survive(platform, kill_a_worker, times=times)
 
 
+@in_ci_on("rabbitmq")
 def test_connections_are_cut_again_and_again(platform: Platform) -> None:
     """Those of workers and dispatchers."""
     survive(platform, cut_connections, times=6 if platform.is_redis else 3)
@@ -84,6 +87,7 @@ def cut_connections(platform: Platform) -> None:
         client.execute_command("CLIENT", "KILL", "TYPE", "pubsub")
 
 
+@in_ci_on("redis")
 def test_the_broker_is_killed_under_busy_workers(platform: Platform) -> None:
     """Each time it comes back with what it had stored."""
     survive(platform, kill_broker, times=2 if platform.is_redis else 1)

@@ -33,10 +33,12 @@ def freeze_for_a_while(platform: Platform) -> None:
     ("platform", "outage", "busy"),
     [
         pytest.param("redis", kill_and_restart, True, id="redis-killed-busy"),
-        pytest.param("redis", kill_and_restart, False, id="redis-killed-idle"),
+        pytest.param("redis", kill_and_restart, False, id="redis-killed-idle", marks=RELEASE),
         pytest.param("redis", freeze_for_a_while, True, id="redis-frozen-busy"),
         pytest.param("rabbitmq", kill_and_restart, True, id="rabbitmq-killed-busy"),
-        pytest.param("rabbitmq", freeze_for_a_while, False, id="rabbitmq-frozen-idle"),
+        pytest.param(
+            "rabbitmq", freeze_for_a_while, False, id="rabbitmq-frozen-idle", marks=RELEASE
+        ),
         pytest.param("redis", freeze_for_a_while, False, id="redis-frozen-idle", marks=RELEASE),
         pytest.param("rabbitmq", kill_and_restart, False, id="rabbitmq-killed-idle", marks=RELEASE),
         pytest.param(

@@ -14,6 +14,7 @@ from tests.lab.process import Process
 from tests.lab.processes import Stack
 from tests.lab.proxy import Proxy
 from tests.lab.scripted.models import Effect
+from tests.lab.suites import in_ci_on
 from tests.lab.waiting import wait_until
 from tests.operations.broker.conftest import Platform
 
@@ -43,6 +44,7 @@ def distant_buyers(stack: Stack) -> Iterator[Buyers]:
             yield buyers
 
 
+@in_ci_on("redis")
 @pytest.mark.new_database
 @pytest.mark.timeout(900)
 def test_versions_replace_each_other_under_load(platform: Platform) -> None:

@@ -5,11 +5,13 @@ import signal
 
 import pytest
 
+from tests.lab.suites import in_ci_on
 from tests.operations.worker.threaded.helpers import at_gate, ended, jobs, labels, start
 
 pytestmark = pytest.mark.slow
 
 
+@in_ci_on("redis")
 @pytest.mark.new_database
 def test_a_worker_with_threads_takes_what_it_can_run_and_survives_a_crash(platform, tmp_path):
     start(platform.stack, "--threads", "3", processes=2)

@@ -470,12 +470,12 @@ def run_machine(database, broker, monkeypatch):
     )
 
 
-@pytest.mark.parametrize("examples", [4, 70])
+@pytest.mark.parametrize("examples", [4, pytest.param(70, marks=pytest.mark.release)])
 def test_the_database_follows_the_model(run_machine, examples):
     run_machine(examples)
 
 
-@pytest.mark.parametrize("examples", [2, 20])
+@pytest.mark.parametrize("examples", [2, pytest.param(20, marks=pytest.mark.release)])
 def test_batches_follow_the_model(run_machine, batch_kind, examples):
     run_machine(examples, Batches)
 

@@ -256,7 +256,7 @@ def run(examples: int) -> None:
     )
 
 
-@pytest.mark.parametrize("examples", [6, EXAMPLES])
+@pytest.mark.parametrize("examples", [6, pytest.param(EXAMPLES, marks=pytest.mark.release)])
 def test_every_order_of_events_ends_well(examples: int) -> None:
     run(examples)
 
