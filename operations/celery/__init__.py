@@ -18,8 +18,9 @@ This is the life of one call under :func:`make_durable`. Each package is named f
 whose users say what happens in an outage: ``caller.database.write``, ``main.writes``, and
 ``calls.own_connection.query`` in the child. In the dispatcher, an outage ends the step.
 
-All four share ``calls``, which is what a message and its payload are, and ``tasks``, which is how a
-task becomes a kind. ``canvas`` adds chains, groups and chords, and ``beat`` records beat's entries.
+All four share ``tasks``, which is about a task's definition, and ``calls``, which is about one call
+of it. ``canvas`` adds chains, groups and chords, and ``beat`` records beat's entries. ``endpoint``
+serves a ``SubmitView``, and ``operators`` serves the admin and the commands.
 
 The kinds of such tasks have ``runs_on_celery_worker``. With :class:`DurableTask` alone, calls are
 stored in the same way, and ``sekali_worker`` runs them.

@@ -17,10 +17,73 @@ Nearly every function runs one SQL statement, which stands above it. The stateme
 that it leaves and, for a worker, the epoch of the claim. If it changes no row, another process was
 faster, and the caller must stop.
 
-In the order of an operation's life: ``acceptance``, ``outbox``, ``claims``, then ``settlement``,
-``deferral`` or ``rescue``, and perhaps ``cancellation`` or ``dead_letters``. ``next_up`` has the
-rule for what starts next, with the statement of the claim. ``bookmarks`` keeps scans short while
-vacuum is held back, and ``shared_sql`` has the parts that several statements use.
+The modules follow the life of a call or an operation.
+
+1. It is accepted:
+
+   - ``acceptance`` stores a key and its operation, or joins a waiting one.
+   - ``plain_calls`` stores Celery calls that have neither a key nor a rule.
+   - ``new_rows`` has the columns from which every INSERT is built.
+   - ``deployments`` says which deployment a Celery call belongs to.
+
+2. It waits, and is sent to a worker:
+
+   - ``outbox`` gets due operations to workers, for the dispatcher.
+   - ``fronts`` finds the first due operation of each kind.
+   - ``messages`` says which messages the caller of a statement must publish.
+   - ``delivery`` follows the next message of a Celery call.
+   - ``receipts`` records what Celery workers have received.
+   - ``unknown_kinds`` lets it wait for a deploy, if no process knows its kind.
+   - ``undeliverable`` gives up when it cannot be brought to a worker.
+   - ``expiry`` cancels it when it has not started by its deadline.
+
+3. It is claimed:
+
+   - ``next_up`` has the rule for what starts next.
+   - ``admission`` is the part of that rule for resources.
+   - ``rates`` is the part for rates and for an operator's controls.
+   - ``loops`` applies a task's controls to its ``map()`` and ``chunks()``.
+   - ``candidates`` lists what a worker process tries to claim next.
+   - ``batch_candidates`` does that for a kind that takes batches.
+   - ``claims`` claims it, and checks that the claim still holds.
+   - ``batches`` claims the items of a batch together.
+   - ``claim_parts`` has the parts of the statement that claims.
+   - ``claimed_row`` is what a claim returns.
+
+4. It runs:
+
+   - ``heartbeats`` keeps the claims of a living worker.
+   - ``steps`` stores checkpoints, signals and progress, and suspends it.
+   - ``stored_errors`` stores a step's exception for a later run.
+   - ``task_payloads`` keeps a Celery call's arguments across retries, and erases them.
+
+5. Its attempt ends:
+
+   - ``ending_types`` has the possible endings, as data.
+   - ``settlement`` stores the outcome, or schedules a retry.
+   - ``deferral`` lets it wait without counting an attempt.
+   - ``rescue`` takes it back from a worker that is gone.
+   - ``cancellation`` cancels it at once, or asks its handler to stop.
+   - ``operation_errors`` makes the ``error`` that its client sees.
+   - ``chords`` counts the parts of a chord, and stops a canvas.
+   - ``announcements`` tells Celery of an ending that no worker has seen.
+
+6. It has ended:
+
+   - ``reading`` reads its state, at this time or any other.
+   - ``task_results`` finds calls by their task id, and erases their results.
+   - ``dead_letters`` replays or discards it.
+   - ``aged_letters`` discards it when nobody has decided in time.
+   - ``removal`` deletes it, or what it contains.
+
+At any stage:
+
+   - ``shared_sql`` has the parts that several statements use.
+   - ``bookmarks`` keeps scans short while vacuum is held back.
+   - ``cutoff`` lets a search skip the old entries of its index.
+   - ``simulation`` stands in for the dispatcher and the clock in users' tests.
+   - ``aliases`` has the names that earlier releases exported.
+   - ``deprecated`` has the functions that only those names need.
 
 All times are the database's ``statement_timestamp()``: the clocks of two hosts differ, and
 ``now()`` stands still within a transaction.

@@ -1,1 +1,9 @@
-"""What a durable task is in every process: its selection, its kinds and their handler."""
+"""A task as the project has defined it, which is the same for all its calls.
+
+A module belongs here if it reads or applies that definition.
+
+- Which tasks are durable: ``discovery``, ``selection`` and ``other_applications``.
+- What a task declares: ``options``, from which ``declaration`` makes its ``Kind``.
+- What follows from that: ``outcomes`` watches its function, ``renewal`` gives an old call its
+  present limits and route, and ``differences`` says what durability changes for it.
+"""
