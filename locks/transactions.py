@@ -64,9 +64,14 @@ def is_in_test_case(connection: Any) -> bool:
     return any(block._from_testcase for block in open_blocks(connection))
 
 
+def own_blocks(connection: Any) -> list[Any]:
+    """The open ``atomic()`` blocks, apart from those of a ``TestCase``."""
+    return [block for block in open_blocks(connection) if not block._from_testcase]
+
+
 def is_in_own_block(connection: Any) -> bool:
     """Whether an ``atomic()`` block is open, apart from those of a ``TestCase``."""
-    return any(not block._from_testcase for block in open_blocks(connection))
+    return bool(own_blocks(connection))
 
 
 @contextmanager

@@ -6,6 +6,7 @@ import time
 import uuid
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from contextvars import ContextVar
 from dataclasses import KW_ONLY, dataclass, field
 from datetime import datetime, timedelta
 from functools import partial
@@ -43,6 +44,14 @@ MAX_KEY_LENGTH = 255
 #: Until when, by the monotonic clock, an owner's operations of a kind count as refused.
 _refused_until: dict[tuple[Any, str], float] = {}
 _REFUSED_LIMIT = 10_000
+
+#: Collects the ids of the calls of an ``@idempotent`` request. Some of them may never get a row.
+calls_of_request: ContextVar[set[uuid.UUID] | None] = ContextVar("calls_of_request", default=None)
+
+
+def _note_call(id: uuid.UUID) -> None:
+    if (calls := calls_of_request.get()) is not None:
+        calls.add(id)
 
 
 def key_text(key: str | int | uuid.UUID | None) -> str | None:
@@ -133,6 +142,7 @@ class Submission:
         if not self.scope:
             self.scope = chain.default_scope()
             check_scope(self.scope)
+        _note_call(self.id)
 
     @property
     def shape(self) -> "drf.serializers.Serializer[Any]":
@@ -221,6 +231,7 @@ class Submission:
         """
         with forks.avoiding_inherited():
             self.accepted = self._accept(read)
+        _note_call(self.accepted.operation["id"])  # a key or ``unique`` may have led to another
         return self.accepted
 
     def _accept(self, read: Callable[[], object]) -> Accepted:

@@ -33,8 +33,9 @@ from operations.models import Operation, StoredSchedule
 from operations.python_api.handles import Handle
 from operations.states import expiry, rescue, simulation, steps
 from operations.states.ending_types import Done
+from sekali import lazy
 
-__all__ = ["drain", "enqueued", "scheduled", "tick"]
+__all__ = ["drain", "enqueued", "resend_requests", "scheduled", "tick"]
 
 T = TypeVar("T")
 
@@ -61,6 +62,20 @@ def _store_calls_on_commit() -> None:
     """Store the calls of ``delay_on_commit()`` now, since the test may never commit."""
     if hooks := sys.modules.get("operations.celery.caller.hooks"):
         hooks.store_calls_on_commit(transaction.get_connection())
+
+
+@contextmanager
+def resend_requests() -> Iterator[list[str]]:
+    """In this block, requests to ``@idempotent`` views get a key, and each success is sent twice.
+
+    Your tests send no keys, so they would never run a view as a client's key makes it run. The test
+    gets the first response. A repeat that is refused or lacks a cookie gives a ``RuntimeWarning``.
+
+    :returns: a list that receives the method and path of each request that was sent twice
+    :raises AssertionError: a repeat counted as another request
+    """
+    with lazy.function("operations.api.keyed.resending:resending")() as resent:
+        yield resent
 
 
 def scheduled(operation: Any) -> dict[str, dict[str, Any]]:

@@ -34,7 +34,7 @@ class Conf(Source):
     SEKALI_SOFT_TIME_LIMIT = Setting(seconds, 60, "A handler is interrupted after this time.")
     SEKALI_TIME_LIMIT = Setting(seconds, 90, "A handler's process is killed after this time.")
     SEKALI_KEY_RETENTION = Setting(
-        seconds, 3 * _DAY, "How long an idempotency key is kept after its operation has ended."
+        seconds, 3 * _DAY, "How long an idempotency key is kept after its request or operation."
     )
     SEKALI_MIDDLEWARE: Setting[list[str]] = Setting(
         env.words, [], "Classes that carry the caller's tenant or language to the worker."

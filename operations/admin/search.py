@@ -22,9 +22,9 @@ from operations.controls import kind_names
 from operations.controls.operation_conditions import STATES as STATES  # noqa: PLC0414
 from operations.controls.operation_conditions import first_id
 from operations.kinds import registry
-from operations.models import IdempotencyRecord
 from operations.models.canvas_lookups import in_canvas, in_group
 from operations.models.operation import HAS_ENDED
+from operations.models.stored_response import operations_of_key
 from operations.selection import call_filter
 from operations.selection.call_filter import CallFilter, Where
 from operations.selection.filter_fields import CallFields, Instant, TypedKindName
@@ -183,7 +183,7 @@ def start_of(period: str, since: datetime | None) -> datetime | None:
 
 def _identified_by(text: str) -> Q:
     # Keys and users are read first: PostgreSQL cannot combine a subquery with other indexes.
-    ids = list(IdempotencyRecord.objects.filter(key=text).values_list("operation", flat=True))
+    ids = operations_of_key(text)
     with suppress(ValueError):
         ids.append(uuid.UUID(text))
     users = get_user_model()

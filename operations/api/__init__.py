@@ -1,16 +1,19 @@
-"""The REST endpoints, and the view with which an app adds its own."""
+"""The REST endpoints, ``@idempotent`` for a project's views, and ``SubmitView``."""
 
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from operations.api.keyed.decorator import idempotent
     from operations.api.submit import SubmitView
 
-__all__ = ["SubmitView"]
+__all__ = ["SubmitView", "idempotent"]
+
+_HOMES = {"SubmitView": "submit", "idempotent": "keyed.decorator"}
 
 
 def __getattr__(name: str) -> Any:
     # Older settings name classes in this package, which ``rest_framework.views`` imports early.
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module("operations.api.submit"), name)
+    return getattr(import_module(f"{__name__}.{_HOMES[name]}"), name)

@@ -1,10 +1,16 @@
-"""The syntax of the header ``Idempotency-Key``."""
+"""The syntax of a request's key and its errors, for ``@idempotent`` and ``SubmitView``."""
 
 import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
 
 from operations.errors import InvalidKey
-from operations.submission import check_key
+from operations.http.problem import ApiProblem
+from operations.middleware import chain
+from operations.submission import check_key, check_scope
 
+HEADER = "HTTP_IDEMPOTENCY_KEY"
 MISSING = "Send the header Idempotency-Key, with a new key for each new request."
 
 # A bare key lacks the characters of a list of header values. Two header lines arrive as
@@ -44,3 +50,41 @@ def _unquoted(value: str) -> str:
     if not _PARAMETERS.fullmatch(match["parameters"]):
         raise InvalidKey("Send one key. Only parameters may follow its quotes.")
     return re.sub(r"\\(.)", r"\1", match["text"])
+
+
+def checked(key: object) -> str | None:
+    """Return the text of a key that the project's code has found in a request.
+
+    :raises InvalidKey: it is neither None, an integer nor a valid string
+    """
+    check_key(str(key) if type(key) is int else key)
+    return None if key is None else str(key)
+
+
+def checked_scope(named: Any) -> str:
+    """Return the scope that a view has named, or else that of ``SEKALI_MIDDLEWARE``."""
+    scope: str = named or chain.default_scope()
+    try:
+        check_scope(scope)
+    except ValueError as error:
+        raise ApiProblem(400, "malformed_request", f"The {error}") from error
+    return scope
+
+
+@contextmanager
+def refusing_invalid() -> Iterator[None]:
+    """Turn :class:`InvalidKey` into a 400 response."""
+    try:
+        yield
+    except InvalidKey as error:
+        raise ApiProblem(400, "idempotency_key_invalid", str(error)) from error
+
+
+def missing(*, in_header: bool) -> ApiProblem:
+    detail = MISSING if in_header else "The request has no idempotency key."
+    return ApiProblem(400, "idempotency_key_missing", detail)
+
+
+def reused(**extra: Any) -> ApiProblem:
+    detail = "This key was used for another request. Send a new request with a new key."
+    return ApiProblem(422, "idempotency_key_reused", detail, **extra)

@@ -16,7 +16,7 @@ from operations.api.operation_representation import accepted_response, location
 from operations.api.preconditions import ExpectedVersion, precondition_of
 from operations.api.request_validation import body_of, refuse_query, validate
 from operations.api.submit_schema import SubmitSchema
-from operations.errors import InvalidKey, KeyReused, NotAccepting, QuotaUsedUp
+from operations.errors import KeyReused, NotAccepting, QuotaUsedUp
 from operations.http import rate_limits
 from operations.http.api_view import ApiView
 from operations.http.client_address import client_address
@@ -27,10 +27,9 @@ from operations.kinds import Kind, registry
 from operations.kinds.batch import BatchSignature
 from operations.kinds.encoding import plain
 from operations.kinds.hidden import Filter
-from operations.middleware import chain
 from operations.python_api.enqueueing import Enqueuer
 from operations.states.acceptance import Accepted
-from operations.submission import Submission, check_key, check_scope, owner_id
+from operations.submission import Submission, owner_id
 from sekali import celery_kinds, discovery, lazy
 
 if TYPE_CHECKING:
@@ -121,9 +120,9 @@ class SubmitView(ApiView):
 
     def get_idempotency_key(self, request: Request) -> str | int | None:
         """Return the key, by default from the ``Idempotency-Key`` header. None gives a 400."""
-        header = request.META.get("HTTP_IDEMPOTENCY_KEY")
+        header = request.META.get(idempotency_key.HEADER)
         if header is None:
-            raise ApiProblem(400, "idempotency_key_missing", idempotency_key.MISSING)
+            raise idempotency_key.missing(in_header=True)
         return idempotency_key.parse(header)
 
     def get_data(self, request: Request) -> dict[str, Any]:
@@ -198,11 +197,7 @@ class SubmitView(ApiView):
 
     def _accept(self, request: Request) -> tuple[Submission, Accepted]:
         kind, partner = self.get_kind(), self.get_scope(request)
-        scope = partner or chain.default_scope()
-        try:
-            check_scope(scope)
-        except ValueError as error:
-            raise ApiProblem(400, "malformed_request", f"The {error}") from error
+        scope = idempotency_key.checked_scope(partner)
         owner, ids = owner_id(self.get_owner(request)), ids_of(request)
         caller = f"scope:{partner or client_address(request)}" if owner is None else owner
         wait = rate_limits.count_write(caller, kind.name)
@@ -267,21 +262,15 @@ class SubmitView(ApiView):
         return {"args": self.args, **named} if self.args else named
 
     def _key(self, request: Request) -> str:
-        try:
-            key = self.get_idempotency_key(request)
-            check_key(str(key) if type(key) is int else key)
-        except InvalidKey as error:
-            raise ApiProblem(400, "idempotency_key_invalid", str(error)) from error
+        with idempotency_key.refusing_invalid():
+            key = idempotency_key.checked(self.get_idempotency_key(request))
         if key is None:
-            raise ApiProblem(400, "idempotency_key_missing", "The request has no idempotency key.")
-        return str(key)
+            raise idempotency_key.missing(in_header=False)
+        return key
 
 
 def _key_reused(error: KeyReused, request: Request) -> ApiProblem:
-    return ApiProblem(
-        422,
-        "idempotency_key_reused",
-        "This key was used for another request. Send a new request with a new key.",
+    return idempotency_key.reused(
         operation_id=str(error.operation["id"]),
         operation=location(error.operation, request),
     )

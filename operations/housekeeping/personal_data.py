@@ -61,6 +61,7 @@ _ERASE = (
     WHERE filter ->> 'owner' = %(username)s
     """,
     "DELETE FROM operations_apitoken WHERE user_id = %(owner)s",
+    "DELETE FROM operations_storedresponse WHERE owner = %(owner_text)s",
     "DELETE FROM operations_storedschedule WHERE owner_id = %(owner)s",
 )
 
@@ -98,9 +99,9 @@ def unsettled(owner: int) -> int:
 
 
 def erase(owner: int) -> None:
-    """Remove what the ended operations of a user contain, and the keys, tokens and schedules."""
+    """Empty a user's ended operations, and delete their keys, responses, tokens and schedules."""
     username = primary_users().get(pk=owner).get_username()
-    parameters = {**_operations_of(owner), "username": username}
+    parameters = {**_operations_of(owner), "username": username, "owner_text": str(owner)}
     with sql_cursor() as cursor:
         for statement in _ERASE:
             cursor.execute(statement, parameters)

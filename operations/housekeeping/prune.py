@@ -43,6 +43,16 @@ WITH deleted AS (
 )
 SELECT count(*), max(expires_at) FROM deleted
 """
+_RESPONSES = """
+WITH deleted AS (
+    DELETE FROM operations_storedresponse WHERE id = ANY(ARRAY(
+        SELECT id FROM operations_storedresponse
+        WHERE expires_at >= %(after)s AND expires_at < %(before)s
+        ORDER BY expires_at LIMIT %(batch)s FOR UPDATE SKIP LOCKED
+    )) RETURNING expires_at
+)
+SELECT count(*), max(expires_at) FROM deleted
+"""
 
 # A parent reads its children again on every run, until it has ended for good.
 _NO_PARENT_NEEDS_IT = """(o.parent_step IS NULL OR (
@@ -202,14 +212,14 @@ _APPS = {"sessions": "django.contrib.sessions", "admin_log": "django.contrib.adm
 
 
 def prune() -> dict[str, int]:
-    """Delete expired idempotency records, then expired operations, then all else that grows.
+    """Delete expired keys and responses, then expired operations, then all else that grows.
 
     :returns: how many rows of each were deleted
     :raises LeaseUnavailable: the store of the leases does not answer
     """
     ledger_totals.update()
     _store_retentions()
-    keys = _delete_records()
+    keys = _delete_keys(_RECORDS) + _delete_keys(_RESPONSES)
     operations = sum(_delete_operations(*search) for search in _searches())
     _repeat(lambda: _delete(_RUN_ITEMS))
     _delete(_RUN_KEYS)
@@ -265,11 +275,11 @@ def _searches(grace: float = 0) -> Iterator[tuple[str, dict[str, Any]]]:
             yield _NOT_DONE, older_than(retention, states=[state], kinds=[kind])
 
 
-def _delete_records() -> int:
+def _delete_keys(sql: str) -> int:
     total, after = 0, datetime(1970, 1, 1, tzinfo=UTC)
     ((before,),) = _fetch("SELECT statement_timestamp()", {})
     while True:
-        ((deleted, after),) = _fetch(_RECORDS, {"after": after, "before": before, "batch": BATCH})
+        ((deleted, after),) = _fetch(sql, {"after": after, "before": before, "batch": BATCH})
         total += deleted
         if deleted < BATCH:
             return int(total)

@@ -101,14 +101,18 @@ _ANY_TEXT = r"^[^\u0000]*$"
 _SOME_TEXT = r"^[^\u0000]*[^\s\u0000][^\u0000]*$"
 
 
-IDEMPOTENCY_KEY = header(
-    "Idempotency-Key",
-    "Names the action. Send the same key each time you repeat the request, and a new key "
-    "for a new action. 1 to 255 visible ASCII characters. One with a comma, a semicolon or a "
-    "quote must be quoted.",
-    required=True,
-    pattern=r"^[!#-+\--:<-~]{1,255}$",
-)
+def key_header(*, required: bool) -> OpenApiParameter:
+    return header(
+        "Idempotency-Key",
+        "Names the action. Send the same key each time you repeat the request, and a new key "
+        "for a new action. 1 to 255 visible ASCII characters. One with a comma, a semicolon or a "
+        "quote must be quoted.",
+        required=required,
+        pattern=r"^[!#-+\--:<-~]{1,255}$",
+    )
+
+
+IDEMPOTENCY_KEY = key_header(required=True)
 IF_MATCH = header(
     "If-Match",
     "Do it only if this is still the version. `*` matches any version.",

@@ -27,6 +27,7 @@ from operations.models.receipt import Receipt as Receipt
 from operations.models.replay_run import ReplayItem, ReplayRun, ReplayRunKey
 from operations.models.schedule import Schedule
 from operations.models.step import Signal, Step
+from operations.models.stored_response import StoredResponse as StoredResponse
 from operations.models.stored_schedule import StoredSchedule
 from sekali.deprecated import aliases
 

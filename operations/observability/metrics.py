@@ -268,7 +268,7 @@ REQUEST_SECONDS = _metric(
 SUBMISSIONS = _metric(
     "sekali_submissions_total",
     "counter",
-    "Requests that got an operation: a new one (accepted), or that of their key (replayed).",
+    "Requests with a key that succeeded: the first one (accepted), or a repeat (replayed).",
     *("route", "result"),
 )
 UNCLAIMED = _metric(

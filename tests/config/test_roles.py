@@ -69,11 +69,13 @@ def test_each_role_may_do_what_it_needs(urls: list[str]) -> None:
         "DELETE FROM django_migrations",
     ):
         assert denied(runtime, statement), statement
+    assert not denied(runtime, "DELETE FROM operations_storedresponse")
     assert not denied(reader, "SELECT id, username FROM auth_user")
     assert not denied(reader, "SELECT * FROM operations_operation")
     for statement in (
         "SELECT password FROM auth_user",
         "SELECT * FROM operations_apitoken",
+        "SELECT body FROM operations_storedresponse",
         "DELETE FROM operations_operation",
     ):
         assert denied(reader, statement), statement

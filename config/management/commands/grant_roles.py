@@ -24,6 +24,10 @@ REVOKE ALL ON {tables} FROM {role};
 GRANT USAGE ON SCHEMA public TO {role};
 GRANT SELECT ON {tables} TO {role};
 REVOKE SELECT ON auth_user, django_session, operations_apitoken, axes_accessattempt FROM {role};
+-- A stored response may contain a token.
+REVOKE SELECT ON operations_storedresponse FROM {role};
+GRANT SELECT (id, key, owner, status, calls, created_at, expires_at)
+    ON operations_storedresponse TO {role};
 GRANT SELECT (id, username, is_active, is_staff, is_superuser) ON auth_user TO {role};
 DO $$ BEGIN
     REVOKE SELECT ON otp_totp_totpdevice FROM {role};

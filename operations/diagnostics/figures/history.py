@@ -22,6 +22,7 @@ from operations.kinds.hidden import Filter
 from operations.kinds.on_failure import FAILURE
 from operations.models import Attempt, AuditEntry, DeadLetter, IdempotencyRecord, Operation, Step
 from operations.models.attempt_log import AttemptLog
+from operations.models.stored_response import operations_of_key
 from operations.observability.durations import local
 from operations.observability.redaction import redact, redact_key
 from operations.observability.stored_text import MESSAGE_LIMIT, storable
@@ -89,8 +90,8 @@ def find(text: str) -> list[Operation]:
         found = list(Operation.objects.filter(pk=uuid.UUID(text)))
     except ValueError:
         found = []
-    records = IdempotencyRecord.objects.filter(key=text).select_related("operation")
-    return found or [record.operation for record in records] or list(_of_task(text))
+    of_key = Operation.objects.filter(pk__in=operations_of_key(text)).order_by("seq")
+    return found or list(of_key) or list(_of_task(text))
 
 
 def stored_logs(operation: Operation) -> list[AttemptLog]:

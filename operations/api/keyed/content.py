@@ -1,0 +1,224 @@
+"""Compares requests by their content, and leaves that content for the view to read.
+
+The project's parsers and upload handlers are not used for this. They may have effects, may return
+a stream, and may be chosen only by the handler. Stored fingerprints depend on this module, so a
+change of its results makes repeats fail with 422.
+"""
+
+import hashlib
+import io
+import json
+import shutil
+import tempfile
+import weakref
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from operator import itemgetter
+from typing import IO, Any
+from urllib.parse import parse_qsl
+
+from django.conf import settings
+from django.core.exceptions import SuspiciousOperation
+from django.core.files.uploadedfile import UploadedFile
+from django.core.files.uploadhandler import FileUploadHandler
+from django.http.multipartparser import MultiPartParser, MultiPartParserError
+
+from operations.http.problem import ApiProblem
+
+#: Larger JSON and URL-encoded forms are compared by their bytes, since parsing needs memory.
+PARSE_LIMIT = 8 * 2**20
+_CHUNK = 2**16
+
+
+def fingerprint(request: Any, content: str) -> str:
+    """Return the hash of what a repeat must have in common with its first request."""
+    query = _fields(request.META.get("QUERY_STRING", ""))
+    parts = [request.method, request.get_host().lower(), request.path, query, content]
+    return hashlib.sha256(json.dumps(parts).encode()).hexdigest()
+
+
+class Content:
+    """The body of Django's request. Make it before authentication, which may read that body."""
+
+    def __init__(self, request: Any) -> None:
+        self._request = request
+        stream = getattr(request, "_stream", None)
+        # Under ASGI, and after ``request.body``, Django has a copy already.
+        if stream is not None and not request._read_started and not _is_seekable(stream):
+            request._stream = _Recording(request)
+
+    def digest(self) -> str:
+        """Return a text that is the same for the same content, however it was encoded.
+
+        :raises ApiProblem: the client has not sent all of it
+        """
+        request = self._request
+        file = self._whole()
+        if file is None:  # middleware has parsed the form
+            return _of_form(request.POST, request.FILES)
+        position, size = file.tell(), file.seek(0, io.SEEK_END)
+        try:
+            file.seek(0)
+            return _of_body(request, file, size) if size else ""
+        finally:
+            file.seek(position)
+
+    @contextmanager
+    def left_unread(self) -> Iterator[None]:
+        """The block may use ``request.data``, and the view can still read the bytes afterwards."""
+        request = self._request
+        was_unread = not getattr(request, "_read_started", True)
+        yield
+        if was_unread and request._read_started:
+            self._whole()
+            request._stream.seek(0)
+            request._read_started = hasattr(request, "_body")
+
+    def _whole(self) -> IO[bytes] | None:
+        request = self._request
+        if hasattr(request, "_body"):
+            return io.BytesIO(request.body)
+        stream = getattr(request, "_stream", None)
+        if isinstance(stream, _Recording):
+            stream = request._stream = stream.finish()
+        return stream if _is_seekable(stream) else None
+
+
+def _is_seekable(stream: Any) -> bool:
+    return hasattr(stream, "seekable") and bool(stream.seekable())
+
+
+class _Recording:
+    """Stands in for the input of a WSGI request, which can be read only once, and keeps a copy."""
+
+    def __init__(self, request: Any) -> None:
+        self._source = request._stream
+        self._length = getattr(self._source, "limit", 0)
+        is_small = self._length <= settings.FILE_UPLOAD_MAX_MEMORY_SIZE
+        self._copy = io.BytesIO() if is_small else _file_closed_with(request)
+
+    def read(self, *size: Any) -> bytes:
+        return self._kept(self._source.read(*size))
+
+    def readline(self, *size: Any) -> bytes:
+        return self._kept(self._source.readline(*size))
+
+    def close(self) -> None:
+        self._source.close()
+
+    def _kept(self, data: bytes) -> bytes:
+        self._copy.write(data)
+        return data
+
+    def finish(self) -> IO[bytes]:
+        """Read the rest, and return the copy at the position that its readers have reached.
+
+        :raises ApiProblem: the body was cut off. It must not take the key of the whole request
+        """
+        position = self._copy.tell()
+        with suppress(ConnectionError, TimeoutError):
+            shutil.copyfileobj(self._source, self._copy, _CHUNK)
+        if self._copy.tell() < self._length:
+            raise ApiProblem(400, "incomplete_body", "The body is shorter than Content-Length.")
+        self._copy.seek(position)
+        return self._copy
+
+
+def _file_closed_with(request: Any) -> IO[bytes]:
+    """Return a temporary file that outlasts the view, since middleware may read the body later."""
+    file = tempfile.TemporaryFile(dir=settings.FILE_UPLOAD_TEMP_DIR)  # noqa: SIM115
+    # Nobody closes a request from a test's ``RequestFactory``.
+    close_file, close_request = weakref.finalize(request, file.close), request.close
+
+    def close() -> None:
+        close_file()
+        close_request()
+
+    request.close = close
+    return file
+
+
+def _of_body(request: Any, file: IO[bytes], size: int) -> str:
+    media_type = request.content_type or ""
+    # What cannot be parsed is compared by its bytes, and is left for the view to refuse.
+    with suppress(ValueError, RecursionError, MultiPartParserError, SuspiciousOperation):
+        if media_type == "multipart/form-data":
+            parser = MultiPartParser(request.META, file, [_Hashing()], request.encoding)
+            return _of_form(*parser.parse())
+        if size <= PARSE_LIMIT and media_type == "application/x-www-form-urlencoded":
+            limit = settings.DATA_UPLOAD_MAX_NUMBER_FIELDS
+            return f"fields {json.dumps(_fields(file.read().decode(), limit))}"
+        if size <= PARSE_LIMIT and media_type.endswith(("/json", "+json")):
+            return f"json {json.dumps(_JSON.decode(file.read().decode()))}"
+    file.seek(0)
+    name = request.META.get("HTTP_CONTENT_DISPOSITION", "")  # it names a raw upload
+    return f"bytes {_hash_of(file)} {name}"
+
+
+def _fields(text: str, limit: int | None = None) -> list[tuple[str, str]]:
+    """Sort the fields by name. The values of one name keep their order."""
+    pairs = parse_qsl(text, keep_blank_values=True, errors="surrogateescape", max_num_fields=limit)
+    return sorted(pairs, key=itemgetter(0))
+
+
+def _number(text: str) -> dict[str, tuple[str, int]]:
+    """Give ``1``, ``1.0`` and ``10e-1`` one form. A float would round a long number."""
+    mantissa, _, exponent = text.lower().partition("e")
+    whole, _, fraction = mantissa.partition(".")
+    digits = (whole + fraction).lstrip("-0")
+    significant = digits.rstrip("0")
+    power = int(exponent or 0) - len(fraction) + len(digits) - len(significant)
+    sign = "-" if text.startswith("-") else ""
+    return {"number": (sign + significant, power) if significant else ("0", 0)}
+
+
+_JSON = json.JSONDecoder(
+    parse_float=_number,
+    parse_int=_number,
+    object_pairs_hook=lambda members: {"object": sorted(members, key=itemgetter(0))},
+)
+
+
+def _of_form(fields: Any, files: Any) -> str:
+    hashes = {
+        name: [(file.name, _hash_of_upload(file)) for file in uploads]
+        for name, uploads in files.lists()
+    }
+    return f"form {json.dumps([dict(fields.lists()), hashes], sort_keys=True)}"
+
+
+def _hash_of_upload(file: Any) -> str:
+    if isinstance(file, _Hashed):
+        return file.hash
+    position = file.tell()
+    file.seek(0)
+    hash = _hash_of(file)
+    file.seek(position)
+    return hash
+
+
+def _hash_of(file: IO[bytes]) -> str:
+    hash = hashlib.sha256()
+    while chunk := file.read(_CHUNK):
+        hash.update(chunk)
+    return hash.hexdigest()
+
+
+class _Hashed(UploadedFile):  # type: ignore[type-arg]
+    """An upload of which only the name and the hash are kept."""
+
+    def __init__(self, name: str | None, hash: str) -> None:
+        super().__init__(io.BytesIO(), name)
+        self.hash = hash
+
+
+class _Hashing(FileUploadHandler):
+    def new_file(self, *args: Any, **kwargs: Any) -> None:
+        super().new_file(*args, **kwargs)
+        self._hash = hashlib.sha256()
+
+    def receive_data_chunk(self, raw_data: bytes, _start: int) -> None:
+        self._hash.update(raw_data)
+
+    def file_complete(self, _size: int) -> _Hashed:
+        return _Hashed(self.file_name, self._hash.hexdigest())

@@ -1,0 +1,57 @@
+"""The options of ``@idempotent``, and the requests to which they apply."""
+
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+from typing import Any
+
+from django.db import DEFAULT_DB_ALIAS
+
+#: The attribute of a view class that has its options.
+ATTRIBUTE = "sekali_idempotent"
+UNSAFE_METHODS = ("post", "put", "patch", "delete")
+NEEDS_MARK = (
+    "With atomic=False the key must commit first, but the view runs in a transaction. Under "
+    "ATOMIC_REQUESTS, mark it with transaction.non_atomic_requests. Otherwise pass atomic=True."
+)
+
+
+@dataclass(frozen=True)
+class Options:
+    """:func:`~operations.api.idempotent` describes them."""
+
+    required: bool = False
+    actions: Collection[str] | None = None
+    scope: Callable[[Any], object] | None = None
+    key: Callable[[Any], object] | None = None
+    atomic: bool | None = None
+
+    def __post_init__(self) -> None:
+        given = vars(self)
+        for name in ("required", "atomic"):
+            if not isinstance(given[name], bool | None):
+                raise TypeError(f"{name} takes True or False, not {given[name]!r}.")
+        for name in ("scope", "key"):
+            if not (given[name] is None or callable(given[name])):
+                raise TypeError(f"{name} takes a function of the request, not {given[name]!r}.")
+        names = given["actions"]
+        is_list = isinstance(names, list | tuple | set | frozenset)
+        if not (names is None or (is_list and all(isinstance(name, str) for name in names))):
+            raise TypeError(f'actions takes a list of names, such as ["create"], not {names!r}.')
+
+    def covers(self, action: str) -> bool:
+        """Whether an unsafe action is protected. A method may also be named in capitals."""
+        return self.actions is None or action in self.actions or action.upper() in self.actions
+
+
+def options_for(view: Any, method: str) -> Options | None:
+    """Return the options if they apply to this method, which is in lower case."""
+    if method not in UNSAFE_METHODS or not hasattr(view, method):
+        return None
+    options: Options | None = getattr(view, ATTRIBUTE, None)
+    action = (getattr(view, "action_map", None) or {}).get(method, method)
+    return options if options and options.covers(action) else None
+
+
+def is_marked_non_atomic(function: object) -> bool:
+    """Whether ``transaction.non_atomic_requests`` has marked it for the default database."""
+    return DEFAULT_DB_ALIAS in getattr(function, "_non_atomic_requests", ())

@@ -1,0 +1,47 @@
+"""The responses of ``@idempotent`` views."""
+
+from typing import ClassVar
+from uuid import UUID
+
+from django.db import models
+
+from operations.models.array_field import ArrayField
+from operations.models.idempotency_record import IdempotencyRecord
+from sekali.pinned_model import PinnedModel
+
+
+class StoredResponse(PinnedModel):
+    """A request's key and its response. ``operations.api.keyed.responses`` writes these rows.
+
+    A key is known as long as its row exists: ``expires_at`` only tells when the row may be pruned.
+    """
+
+    id = models.UUIDField(primary_key=True, help_text="A hash of the user, the scope and the key.")
+    key = models.TextField()
+    #: No foreign key, because a request may delete its own user, and not every user has a row.
+    owner = models.TextField(blank=True, help_text="The primary key of the user.")
+    fingerprint = models.TextField(help_text="SHA-256 of the method, the URL and the content.")
+    status = models.SmallIntegerField(null=True, help_text="Empty until the view has ended.")
+    headers = models.JSONField(null=True)
+    body = models.BinaryField(null=True, help_text="Empty if the response cannot be repeated.")
+    calls = ArrayField(models.UUIDField(), null=True, help_text="The operations of the request.")
+    created_at = models.DateTimeField()
+    expires_at = models.DateTimeField()
+
+    class Meta(PinnedModel.Meta):
+        default_permissions = ()
+        indexes: ClassVar = [
+            models.Index(fields=["expires_at"], name="operations_response_expiry"),
+            models.Index(fields=["key"], name="operations_response_key"),
+        ]
+
+    def __str__(self) -> str:
+        return self.key
+
+
+def operations_of_key(key: str) -> list[UUID]:
+    """Return the ids of the operations that have this key, or whose request had it."""
+    ids = list(IdempotencyRecord.objects.filter(key=key).values_list("operation", flat=True))
+    for calls in StoredResponse.objects.filter(key=key).values_list("calls", flat=True):
+        ids += calls or ()
+    return ids

@@ -1,0 +1,24 @@
+import pytest
+from django.db import connection
+
+from tests.contract.conftest import _own_applications, durable_app, jobs  # noqa: F401
+from tests.operations.idempotent.site import Site
+
+
+@pytest.fixture
+def site(database, settings):
+    settings.MIDDLEWARE = []
+    settings.ALLOWED_HOSTS = ["*"]
+    settings.ROOT_URLCONF = Site()
+    return settings.ROOT_URLCONF
+
+
+@pytest.fixture
+def atomic_requests(site, monkeypatch):
+    monkeypatch.setitem(connection.settings_dict, "ATOMIC_REQUESTS", True)
+
+
+@pytest.fixture(params=["autocommit", "atomic_requests"])
+def either_mode(request):
+    if request.param == "atomic_requests":
+        request.getfixturevalue("atomic_requests")
