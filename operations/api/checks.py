@@ -1,4 +1,4 @@
-"""The system check of each ``SubmitView`` in the project's URLs.
+"""The system check of each ``SubmitView`` and ``@idempotent`` view in the project's URLs.
 
 A project without such a view imports neither REST framework nor Celery for it.
 """
@@ -18,6 +18,7 @@ from django.urls import URLPattern, URLResolver, get_resolver
 from django.utils import functional
 
 from operations import api
+from operations.api.keyed import checks as keyed_checks
 from operations.errors import UnknownKind
 from operations.kinds import drf
 from operations.kinds.serializer_fields import declared_fields
@@ -25,6 +26,13 @@ from sekali import lazy
 
 _COMPUTED = (property, cached_property, functional.cached_property)
 _mismatches = lazy.function("operations.celery.endpoint.parameters:mismatches")
+
+
+class _Url(NamedTuple):
+    pattern: str
+    #: The names of its parameters.
+    names: set[str]
+    callback: Any
 
 
 class _Route(NamedTuple):
@@ -52,7 +60,8 @@ def check_views(**_: Any) -> list[checks.CheckMessage]:
     """Report the views that can't work, ignore a permission, or would mistake a request."""
     if not getattr(settings, "ROOT_URLCONF", None):
         return []
-    routes, messages = list(_routes(get_resolver(), "", set())), []
+    urls = list(_urls(get_resolver(), "", set()))
+    routes, messages = list(_routes(urls)), list(keyed_checks.check(url.callback for url in urls))
     for route in routes:
         found = list(_check_permissions(route))
         if view := route.fixed_view():
@@ -64,19 +73,23 @@ def check_views(**_: Any) -> list[checks.CheckMessage]:
     return [*messages, *_check_shared_keys(routes)]
 
 
-def _routes(resolver: URLResolver, prefix: str, outer: set[str]) -> Iterator[_Route]:
+def _urls(resolver: URLResolver, prefix: str, outer: set[str]) -> Iterator[_Url]:
     for entry in resolver.url_patterns:
         if not isinstance(entry, URLResolver | URLPattern):
             continue  # Django's own check reports it
         route = f"{prefix}{entry.pattern}"
         names = outer.union(entry.pattern.regex.groupindex)
         if isinstance(entry, URLResolver):
-            yield from _routes(entry, route, names.union(entry.default_kwargs))
-            continue
-        cls: Any = getattr(entry.callback, "view_class", None)
+            yield from _urls(entry, route, names.union(entry.default_kwargs))
+        else:
+            yield _Url(route, names.union(entry.default_args), entry.callback)
+
+
+def _routes(urls: Iterable[_Url]) -> Iterator[_Route]:
+    for pattern, names, callback in urls:
+        cls: Any = getattr(callback, "view_class", None)
         if hasattr(cls, "task_endpoint") and issubclass(cls, api.SubmitView):
-            attributes = getattr(entry.callback, "view_initkwargs", {})
-            yield _Route(route, names.union(entry.default_args), cls, attributes)
+            yield _Route(pattern, names, cls, getattr(callback, "view_initkwargs", {}))
 
 
 def _prepares_itself(cls: type) -> bool:

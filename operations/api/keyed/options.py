@@ -45,11 +45,11 @@ class Options:
 
 def options_for(view: Any, method: str) -> Options | None:
     """Return the options if they apply to this method, which is in lower case."""
-    if method not in UNSAFE_METHODS or not hasattr(view, method):
+    if method not in UNSAFE_METHODS:
         return None
     options: Options | None = getattr(view, ATTRIBUTE, None)
     action = (getattr(view, "action_map", None) or {}).get(method, method)
-    return options if options and options.covers(action) else None
+    return options if options and hasattr(view, action) and options.covers(action) else None
 
 
 def is_marked_non_atomic(function: object) -> bool:

@@ -85,7 +85,7 @@ def test_stored_requests_keep_their_ids_and_fingerprints(site):
     for number, (first, _) in enumerate(SAME):
         site.send(*first, key=str(number) * 32, user=None)
     rows = list(StoredResponse.objects.order_by("key").values_list("id", "fingerprint"))
-    assert hashlib.sha256(repr(rows).encode()).hexdigest()[:12] == "PINNED"
+    assert hashlib.sha256(repr(rows).encode()).hexdigest()[:12] == "7c2730ef4911"
 
 
 @pytest.mark.parametrize("size", [3, 3000])

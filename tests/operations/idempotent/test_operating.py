@@ -3,6 +3,7 @@
 import logging
 from datetime import timedelta
 
+from celery.contrib.django.task import DjangoTask
 from django.contrib.auth.models import User
 from django.db import connection, transaction
 from django.db.models import F
@@ -17,7 +18,7 @@ from tests.operations.idempotent.site import is_replay
 
 
 def test_the_search_finds_the_calls_of_a_key(site, either_mode, jobs):
-    @jobs.declare()
+    @jobs.declare(for_task={"base": DjangoTask})
     def welcome(): ...
 
     def handler(_request):
