@@ -138,7 +138,7 @@ def _file_closed_with(request: Any) -> IO[bytes]:
     return file
 
 
-def _of_body(request: Any, file: IO[bytes], size: int) -> str:
+def _of_body(request: Any, file: Any, size: int) -> str:
     media_type = request.content_type or ""
     # What cannot be parsed is compared by its bytes, and is left for the view to refuse.
     with suppress(ValueError, RecursionError, MultiPartParserError, SuspiciousOperation):

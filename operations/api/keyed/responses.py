@@ -119,7 +119,7 @@ def _execute(sql: str, *values: Any) -> int:
         return int(cursor.rowcount)
 
 
-def replay(first: StoredResponse, view: Any) -> Response:
+def replay(first: StoredResponse, view: Any) -> Any:
     """Return the stored response, with the attributes that tests and middleware expect of DRF's."""
     response: Any = Response(status=first.status)
     response.content = bytes(first.body or b"")

@@ -26,7 +26,7 @@ class SchemaWithKey(ViewInspector):
         if instance in self.instance_schemas:
             schema = self.instance_schemas[instance]
         elif schema is _INHERITED:
-            schema = super(self._cls, instance or owner).schema
+            schema = super(self._cls, instance or owner).schema  # type: ignore[misc]
         elif isinstance(schema, ViewInspector):
             schema = schema.__get__(instance, owner)
         is_spectacular = lazy.is_instance(schema, "drf_spectacular.openapi:AutoSchema")
