@@ -53,6 +53,9 @@ class AuditEntryAdmin(ReadOnlyAdmin):
             found |= queryset.filter(subject__in=subjects)
         return found, may_repeat
 
+    def listed_apart(self, rows: Any) -> list[Any]:
+        return [rows.exclude(_IS_PART), rows.filter(_IS_PART)]
+
     def filter_rows(self, request: HttpRequest, rows: Any, values: dict[str, Any]) -> Any:
         """One entry stands for all that a bulk action has done, except in a search or a filter."""
         # A call that has run again has a second entry, about its repeat.

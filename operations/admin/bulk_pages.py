@@ -49,7 +49,7 @@ SHOWN_VALUES = 5
 #: Seconds for which a request cancels due calls itself. A dispatcher cancels the rest.
 CANCEL_TIME = 3
 
-_FILTERS = ("kind", "state", "since", "until", "queue", "scope", "where")
+_FILTERS = ("kind", "state", "since", "until", "queue", "scope", "where", "confirm_names")
 _INCLUDE = "include_surprises"
 
 #: Running a dead call again is its replay.
@@ -116,7 +116,9 @@ def values_page(request: HttpRequest) -> HttpResponse:
     if calls.where:
         raise InvalidFilter({"where": ["Leave it out to see the values of all calls."]})
     with bounded_queries():
-        counts = argument_values.count_values(calls.rows(), seconds=LIMITS.seconds)
+        counts = argument_values.count_values(
+            calls.rows(), seconds=LIMITS.seconds, confirm_names=calls.confirm_names
+        )
 
     def row(name: str, text: str, number: int) -> dict[str, Any]:
         is_value = text not in (HIDDEN, argument_values.NOT_PASSED) and len(text) < 1_000

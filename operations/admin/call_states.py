@@ -108,5 +108,5 @@ def _count(values: dict[str, Any], wanted: call_filter.CallFilter) -> Count:
     calls, _ = listed(wanted.rows(), values | {"where": ""})
     if not wanted.where:
         return Count(bounded_count(calls), is_exact=True)
-    found = call_filter.find(calls, wanted.where, call_filter.Limits(COUNTED, COUNT_TIME / 1000))
+    found = call_filter.find(calls, wanted, call_filter.Limits(COUNTED, COUNT_TIME / 1000))
     return Count(len(found.ids + found.mixed), found.is_complete)

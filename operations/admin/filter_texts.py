@@ -24,5 +24,6 @@ def call_conditions(calls: CallFilter) -> list[tuple[str, str]]:
         *((name, local_text(at)) for name, at in times.items() if at),
         ("queue", calls.queue),
         ("tenant", calls.scope),
+        ("names", "confirmed" if calls.confirm_names else ""),
     ]
     return [*((name, text) for name, text in named if text), *calls.where]

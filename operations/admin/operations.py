@@ -22,6 +22,7 @@ from django.utils.text import Truncator
 
 from operations.admin import bulk_pages, call_facts, call_states, canvas
 from operations.admin.by_hand_page import by_hand_page
+from operations.admin.column_search import ColumnSearch
 from operations.admin.confirmation import author_of, confirm
 from operations.admin.pages import badge, json_text, relative, show, two_lines
 from operations.admin.read_only import (
@@ -44,8 +45,8 @@ from operations.celery.operators.describing import (
 )
 from operations.celery.operators.finding import in_canvas_with
 from operations.choices import BulkAction, LetterState, Outcome, RunAction, State
-from operations.controls import audit, kind_names
-from operations.controls.filter_remarks import HOW_VALUES_MATCH, remarks
+from operations.controls import argument_search, audit, kind_names
+from operations.controls.filter_remarks import HOW_VALUES_MATCH
 from operations.controls.operation_conditions import STATES, UNFINISHED, time_of
 from operations.dead_letters import effects
 from operations.dead_letters.access import CANCEL, RUN_AGAIN, VIEW_SENSITIVE
@@ -109,7 +110,8 @@ class OperationAdmin(ReadOnlyAdmin):
     change_list_template = "operations/operations.html"
     search_help_text = (
         "The search finds a whole id, idempotency key, request id, owner or resource, a task's "
-        "name, or the whole value of an argument. Hidden values are never found."
+        "name, an argument's whole value or name=value. Otherwise it looks for a state, error, "
+        "queue, tenant or worker. Hidden values are never found."
     )
     actions = ("run_now", "run_again", "cancel")
     action_permissions: ClassVar = {"run_now": RUN_NOW, "run_again": RUN_AGAIN, "cancel": CANCEL}
@@ -177,13 +179,21 @@ class OperationAdmin(ReadOnlyAdmin):
         """Finding the matches is the expensive part, so one query counts and identifies them."""
         rows = rows.defer("result", "returned")
         calls = request.META[_BY_ARGUMENT] = by_argument(rows, values)
-        found, where = listed(rows, values, calls.ids if calls else ())
-        if where:
-            some = call_filter.find(found, where, bulk_pages.LIMITS, COUNTED + 1)
+        found, wanted = listed(rows, values, calls.ids if calls else ())
+        text = values["q"]
+        remarks = request.META[_REMARKS] = (
+            argument_search.warnings(text, calls.ids) if calls else []
+        )
+        # The short name of a task leads to that task's list.
+        if calls and not (calls.ids or found.order_by().exists() or kind_names.ending_with(text)):
+            search = ColumnSearch(listed(rows, values | {"q": ""})[0], text)
+            found = search.matches()
+            remarks += search.remarks
+        if wanted.where:
+            some = call_filter.find(found, wanted, bulk_pages.LIMITS, COUNTED + 1)
             request.META[_STOPPED_AT] = some.reached if len(some.ids) <= COUNTED else None
             if some.is_complete:  # otherwise the remarks would take too long as well
-                kinds = [values["kind"]] if values["kind"] else []
-                request.META[_REMARKS] = remarks(found, kinds, where)
+                remarks += wanted.remarks(found)
             request.META[_HAS_MIXED] = bool(some.mixed)
             found = rows.filter(pk__in=some.ids + some.mixed)
         if values["state"] == "scheduled":  # walk the index to the first match only once
@@ -499,5 +509,6 @@ class IdempotencyRecordAdmin(ReadOnlyAdmin):
     list_select_related = ("owner", "operation")
     filter_form = SearchForm
 
-    def filter_rows(self, _request: HttpRequest, rows: Any, values: dict[str, Any]) -> Any:
-        return rows.filter(key=values["q"]) if values["q"] else rows
+    def filter_rows(self, request: HttpRequest, rows: Any, values: dict[str, Any]) -> Any:
+        text = values["q"]
+        return self.or_printing(request, rows.filter(key=text), rows, text) if text else rows

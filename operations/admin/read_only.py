@@ -4,7 +4,7 @@ from contextlib import AbstractContextManager
 from typing import Any, ClassVar
 
 from django import forms
-from django.contrib import admin
+from django.contrib import admin, messages
 from django.contrib.admin.options import IncorrectLookupParameters
 from django.contrib.admin.views.main import ChangeList
 from django.core.paginator import Paginator
@@ -15,6 +15,7 @@ from django.utils.functional import cached_property
 from django.utils.text import capfirst
 
 from locks.admin import read_only
+from operations.admin import cell_search
 from operations.admin.filter_bar import FilterBar
 from operations.admin.pages import capped, finish, refuse
 from operations.controls import bounded
@@ -92,6 +93,29 @@ class ListAdmin(read_only.GuardedAdmin):
 
     def filter_rows(self, _request: HttpRequest, rows: Any, _values: dict[str, Any], /) -> Any:
         return rows
+
+    def get_search_results(self, request: HttpRequest, queryset: Any, search_term: str) -> Any:
+        found, may_repeat = super().get_search_results(request, queryset, search_term)
+        if self.search_fields and search_term.strip():
+            found = self.or_printing(request, found, queryset, search_term)
+        return found, may_repeat
+
+    def or_printing(self, request: HttpRequest, found: Any, rows: Any, text: str) -> Any:
+        """Return what a search has found, or else the rows whose cells have its text."""
+        if found.exists():
+            return found
+        ids, is_cut = [], False
+        for part in self.listed_apart(rows.order_by(*self.get_ordering(request), "-pk")):
+            ids += cell_search.printing(self, request, part, text)
+            is_cut |= part[cell_search.PRINTED :].exists()
+        if ids and is_cut:
+            only = f"Only the first {cell_search.PRINTED} rows were searched for this text."
+            messages.info(request, only)
+        return rows.filter(pk__in=ids)
+
+    def listed_apart(self, rows: Any) -> list[Any]:
+        """Divide the rows into those that the list shows on different pages."""
+        return [rows]
 
     def annotate_page(self, rows: list[Any]) -> None:
         """Add to the rows of one page what is too expensive to compute for all."""

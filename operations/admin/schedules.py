@@ -30,20 +30,6 @@ BEAT_ENTRIES = 100
 STORED = "stored "
 
 
-def _matching(request: HttpRequest, declared: QuerySet[Any]) -> tuple[QuerySet[Any], QuerySet[Any]]:
-    """The declared and the stored schedules that this person may see and has searched for."""
-    in_code, in_table = declared.order_by(), StoredSchedule.objects.all()
-    for word in request.GET.get("q", "").split():
-        named = Q(name__icontains=word)
-        in_code = in_code.filter(named)
-        in_table = in_table.filter(named | Q(kind__icontains=word) | Q(scope__icontains=word))
-    # none() would drop out of a union, and take its columns along.
-    return (
-        in_code if _may_view_declared(request) else in_code.filter(name=""),
-        in_table if may_view_stored(request) else in_table.filter(name=""),
-    )
-
-
 def _may_view_declared(request: HttpRequest) -> bool:
     return any(map(request.user.has_perm, ("operations.view_schedule", CONTROL)))
 
@@ -94,10 +80,30 @@ class ScheduleAdmin(ScheduleColumns, ScheduleActions, ReadOnlyAdmin):
         return BothTables
 
     def get_paginator(self, request: HttpRequest, *_: Any, **__: Any) -> Any:
-        in_code, in_table = _matching(request, self.get_queryset(request))
+        in_code, in_table = self._matching(request)
         paginator: Any = Paginator(_keys(in_code, in_table), self.list_per_page)
         paginator.count = in_code.count() + in_table.count()
         return paginator
+
+    def _matching(self, request: HttpRequest) -> tuple[QuerySet[Any], QuerySet[Any]]:
+        """The declared and the stored schedules that this person may see and has searched for."""
+        # none() would drop out of a union, and take its columns along.
+        nothing, text = Q(name=""), request.GET.get("q", "")
+        declared = self.get_queryset(request).filter(
+            Q() if _may_view_declared(request) else nothing
+        )
+        stored = StoredSchedule.objects.filter(Q() if may_view_stored(request) else nothing)
+        in_code, in_table = declared, stored
+        for word in text.split():
+            named = Q(name__icontains=word)
+            in_code = in_code.filter(named)
+            in_table = in_table.filter(named | Q(kind__icontains=word) | Q(scope__icontains=word))
+        if text.strip() and not (in_code.exists() or in_table.exists()):
+            in_code, in_table = (
+                rows.filter(nothing | Q(pk__in=self.or_printing(request, rows.none(), rows, text)))
+                for rows in (declared, stored)
+            )
+        return in_code.order_by(), in_table.order_by()
 
     def action_checkbox(self, row: Any) -> str:  # type: ignore[override]
         value = STORED + row.name if isinstance(row, StoredSchedule) else row.name
@@ -108,7 +114,7 @@ class ScheduleAdmin(ScheduleColumns, ScheduleActions, ReadOnlyAdmin):
         return self.timetable(row)
 
     def selected(self, request: HttpRequest, _rows: Any, action: str, /) -> list[QuerySet[Any]]:
-        in_code, in_table = _matching(request, self.get_queryset(request))
+        in_code, in_table = self._matching(request)
         if request.POST.get("select_across") != "1":
             ticked = request.POST.getlist("_selected_action")
             in_code = in_code.filter(name__in=ticked)

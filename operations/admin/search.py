@@ -26,7 +26,7 @@ from operations.models.canvas_lookups import in_canvas, in_group
 from operations.models.operation import HAS_ENDED
 from operations.models.stored_response import operations_of_key
 from operations.selection import call_filter
-from operations.selection.call_filter import CallFilter, Where
+from operations.selection.call_filter import CallFilter
 from operations.selection.filter_fields import CallFields, Instant, TypedKindName
 from operations.states import loops
 from sekali import celery_kinds
@@ -34,6 +34,8 @@ from sekali import celery_kinds
 #: Calls that one search by argument lists.
 MATCHES = 1_000
 PERIODS = {"hour": 3_600, "day": 86_400, "week": 7 * 86_400, "month": 30 * 86_400}
+#: The fields of the form that :func:`argument_filter` reads.
+_BY_ARGUMENT = "where", "confirm_names"
 
 #: Celery's own tasks, except those that run the project's code, as ``map`` does.
 _CHORES = [
@@ -104,7 +106,7 @@ def by_argument(rows: QuerySet[Any], values: dict[str, Any]) -> finding.Found | 
     start = start_of(period, values["since"])
     end = first_id(values["until"].timestamp()) if values["until"] else None
     of_kind = Q(kind=kind) | loops.over([kind]) if kind else Q()
-    among = matching(rows, **_without(values, "q", "kind", "where")).filter(of_kind)
+    among = matching(rows, **_without(values, "q", "kind", *_BY_ARGUMENT)).filter(of_kind)
     found = finding.find(
         text,
         limit=MATCHES,
@@ -118,19 +120,19 @@ def by_argument(rows: QuerySet[Any], values: dict[str, Any]) -> finding.Found | 
 
 def listed(
     rows: QuerySet[Any], values: dict[str, Any], calls: Sequence[uuid.UUID] = ()
-) -> tuple[QuerySet[Any], Where]:
-    """The rows of the list with these filters, and the arguments that are left to compare.
+) -> tuple[QuerySet[Any], CallFilter]:
+    """The rows of the list with these filters, and the filter whose arguments are left to compare.
 
     The successes of Celery's own tasks are listed only for somebody who asks for them.
     """
-    found, kind = matching(rows, **_without(values, "where"), calls=calls), values.get("kind")
+    found, kind = matching(rows, **_without(values, *_BY_ARGUMENT), calls=calls), values.get("kind")
     if not (kind or values.get("q") or values.get("parent_step")):
         if values["state"] == "done":  # without the column `state`, the index alone is enough
             found = found.exclude(kind__in=_CHORES)
         elif not values["state"]:
             found = found.exclude(kind__in=_CHORES, state="done")
     wanted = argument_filter(values)
-    return found.filter(wanted.conditions()), wanted.where
+    return found.filter(wanted.conditions()), wanted
 
 
 def argument_filter(values: dict[str, Any]) -> CallFilter:
@@ -138,7 +140,9 @@ def argument_filter(values: dict[str, Any]) -> CallFilter:
     if not values.get("where"):
         return CallFilter()
     kinds = [values["kind"]] if values.get("kind") else []
-    return call_filter.parse(kinds, {}, [values["where"]])
+    return call_filter.parse(
+        kinds, {"confirm_names": values.get("confirm_names") or None}, [values["where"]]
+    )
 
 
 def _without(values: dict[str, Any], *names: str) -> dict[str, Any]:

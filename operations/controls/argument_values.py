@@ -25,7 +25,7 @@ from operations.kinds import Kind, registry
 from operations.kinds.hidden import Filter
 from operations.kinds.task import Task
 from operations.kinds.value_reader import FROM_TEXT, Ambiguous, Reader
-from operations.kinds.value_text import loaded, parsed, plain, printed
+from operations.kinds.value_text import loaded, parsed, plain, printed, straightened
 from operations.models import Operation
 from operations.observability import redaction
 from operations.observability.redaction import HIDDEN
@@ -104,6 +104,8 @@ def parse(text: str, kinds: Collection[str] = ()) -> tuple[str, str]:
     pair = {(name := name.strip()): wanted}
     if redaction.redact_value(pair) != pair:  # a run's filter is shown, and is in the audit log
         raise forms.ValidationError("This value is hidden, so calls cannot be selected by it.")
+    if straightened(wanted) != wanted and not _is_stored(wanted, kinds):
+        wanted = straightened(wanted)
     named = [kind for kind in registry.kinds() if kind.name in kinds or not kinds]
     readers = [_reader(k.task, k.signature, name) for k in named if has_parameter(k, name)]
     typed = wanted.removeprefix("=")
@@ -198,20 +200,30 @@ def may_match(wanted: Sequence[tuple[str, str]]) -> Q:
     return Q(*(value_search.holding(text) for _, text in wanted))
 
 
-def calls_in(row: Any, only: Collection[str] = ()) -> list[tuple[str, dict[str, Any] | None]]:
+def calls_in(
+    row: Any, only: Collection[str] = (), *, confirm_names: bool = False
+) -> list[tuple[str, dict[str, Any] | None]]:
     """The kind of each call that a row stands for, with its arguments as from :func:`named_of`.
 
     The row of a ``map()`` or of a chunk stands for many calls.
+
+    :param confirm_names: keep the arguments that a decorator may pass to another parameter
     """
+
+    def certain(
+        kind: Kind | None, payload: Any, named: dict[str, Any] | None
+    ) -> dict[str, Any] | None:
+        return named if confirm_names else _certain(kind, payload, named)
+
     inner = registry.find(loops.inner_kind(row.kind, row.payload))
     if not (inner and inner.task):
-        return [(row.kind, _certain(registry.find(row.kind), row.payload, named_of(row, only)))]
+        return [(row.kind, certain(registry.find(row.kind), row.payload, named_of(row, only)))]
     items, by_name = (named_of(row, ["it"]) or {}).get("it"), inner.task.by_name
     if not isinstance(items, list):
         return [(inner.name, None)]
     calls = ([item] if row.kind.endswith(".map") else item for item in items)
     payloads: list[dict[str, Any]] = [{"args": args, "kwargs": {}} for args in calls]
-    return [(inner.name, _certain(inner, payload, by_name(payload))) for payload in payloads]
+    return [(inner.name, certain(inner, payload, by_name(payload))) for payload in payloads]
 
 
 def _certain(
@@ -255,7 +267,9 @@ class ValueCounts:
         return [(text, round(n * self.total / self.read)) for text, n in counts.most_common(limit)]
 
 
-def count_values(rows: QuerySet[Operation], *, seconds: float, only: str = "") -> ValueCounts:
+def count_values(
+    rows: QuerySet[Operation], *, seconds: float, only: str = "", confirm_names: bool = False
+) -> ValueCounts:
     """Count the values of each argument. The operations are read in random order for so long.
 
     :param only: count just this argument
@@ -266,7 +280,7 @@ def count_values(rows: QuerySet[Operation], *, seconds: float, only: str = "") -
     random.shuffle(ids)
     counts = ValueCounts(total)
     for rows_read, row in enumerate(_read(ids), 1):
-        for _, named in calls_in(row, [only] if only else []):
+        for _, named in calls_in(row, [only] if only else [], confirm_names=confirm_names):
             counts.read += 1
             counts.unreadable += named is None
             for name, value in (named or {}).items():

@@ -7,6 +7,7 @@ from typing import Any
 
 from django.db.models import Q, QuerySet
 from django.template.defaultfilters import pluralize
+from django.utils.text import Truncator
 
 from operations.controls import argument_values, kind_names, value_search
 from operations.kinds import Kind, registry
@@ -16,15 +17,28 @@ from operations.kinds.value_text import parsed
 COUNTED = 10_000
 #: Goes with an empty result, which may be due to a pasted column or an address in another case.
 HOW_VALUES_MATCH = "Enter one whole value at a time. Upper and lower case must match."
+#: A page adds a link to a remark that names this option.
+_HOW_TO_CONFIRM = (
+    "If the decorator moves no argument, one of them has {}. If these names are right, confirm "
+    "them, which a command does with --confirm-names."
+)
+_WITHOUT_NAMES = (
+    "Search for the value and tick the calls, or give the decorator's wrapper a __signature__."
+)
 
 
 def remarks(
-    rows: QuerySet[Any], kinds: Collection[str], where: Sequence[tuple[str, str]]
+    rows: QuerySet[Any],
+    kinds: Collection[str],
+    where: Sequence[tuple[str, str]],
+    *,
+    confirm_names: bool = False,
 ) -> list[str]:
     """Return the sentences that belong beside the number of matches.
 
     :param rows: the operations that match the rest of the filter
     :param kinds: the kinds of the filter; empty: all
+    :param confirm_names: the filter takes the names that lists show, even under a decorator
     """
     chosen = [kind for kind in registry.kinds() if kind.name in kinds or not kinds]
     sentences = []
@@ -34,7 +48,7 @@ def remarks(
         candidates = rows.filter(argument_values.may_match(others)).order_by()
         sentences += [
             *_defaults(candidates, having, name),
-            *_doubts(candidates, having, name, text),
+            *_doubts(candidates, having, name, text, confirm_names),
         ]
         if "," in text and parsed(text) is text:
             sentences.append(f"{name} is compared with one text that contains a comma.")
@@ -68,19 +82,30 @@ def _left_out(kind: Kind, name: str) -> Q | None:
     return Q(value_search.at(f"$ ? ({' && '.join(reversed(tests))})"), kind=kind.name)
 
 
-def _doubts(rows: QuerySet[Any], kinds: list[Kind], name: str, text: str) -> Iterator[str]:
+def _doubts(
+    rows: QuerySet[Any], kinds: list[Kind], name: str, text: str, is_confirmed: bool
+) -> Iterator[str]:
     """Count the calls that have the value, but in a position whose name is not certain."""
     for kind in kinds:
         if kind.task is None or kind.task.doubtful_names is None:
             continue
         ids = value_search.containing(rows.filter(kind=kind.name), text, limit=COUNTED + 1)
-        payloads = rows.filter(pk__in=ids).values_list("payload", flat=True)
-        count = sum(name in kind.task.doubtful_names(payload) for payload in payloads)
+        read = rows.filter(pk__in=ids).values_list("id", "kind", "payload", "validated", named=True)
+        count, example = 0, ""
+        for row in read:
+            if name not in kind.task.doubtful_names(row.payload):
+                continue
+            named = kind.task.by_name(row.payload) or {}
+            # The positions of a call that doesn't fit the function have no names to confirm.
+            has_no_names = name not in named and any(key.startswith("*") for key in named)
+            count += has_no_names or not is_confirmed
+            if name in named and not (example or is_confirmed):
+                example = Truncator(argument_values.summary(row)).chars(200)
         if count:
             yield (
                 f"Not selected: {_calls(count)} of {kind_names.label(kind.name)} with this value, "
-                f"because the task's decorator hides which position is {name}. Search for the "
-                "value and tick the calls, or give the decorator's wrapper a __signature__."
+                f"because the task's decorator hides which position is {name}. "
+                + (_HOW_TO_CONFIRM.format(example) if example else _WITHOUT_NAMES)
             )
 
 

@@ -159,16 +159,19 @@ def containing(rows: QuerySet[Any], text: str, *, limit: int = 0) -> list[UUID]:
 
     :param limit: stop after so many; 0: find all
     """
-    rows = rows.filter(holding(text))
+    wanted = wanted_by(text)
+    candidates = rows.filter(holding(text))
+    return newest(candidates, lambda row: _has(_searched(row.kind, row.payload), wanted), limit)
+
+
+def newest(rows: QuerySet[Any], fits: Callable[[Any], bool], limit: int) -> list[UUID]:
+    """The ids of the operations whose kind and payload fit, as :func:`containing` returns them."""
     candidates = sorted(rows.order_by().values_list("pk", flat=True), reverse=True)
-    wanted, found = wanted_by(text), []
+    found = []
     for start in range(0, len(candidates), 200):  # payloads may be large
         some = rows.model.objects.filter(pk__in=candidates[start : start + 200]).order_by("-pk")
-        found += [
-            id
-            for id, kind, payload in some.values_list("pk", "kind", "payload")
-            if _has(_searched(kind, payload), wanted)
-        ]
+        read = some.values_list("id", "kind", "payload", "validated", named=True)
+        found += [row.id for row in read if fits(row)]
         if limit and len(found) >= limit:
             return found[:limit]
     return found

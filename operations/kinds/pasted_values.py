@@ -1,7 +1,8 @@
 """Reads an argument that was pasted from a spreadsheet, a query's result or a chat.
 
-Such a text has a line end, says ``FALSE``, or is a list without brackets. Where it could also be
-meant as text, a form asks. A command keeps the text and warns, because a script may rely on it.
+Such a text has a line end, says ``FALSE``, has curly quotes, or is a list without brackets. Where
+it could also be meant as text, a form asks. A command keeps the text and warns, because a script
+may rely on it.
 """
 
 import re
@@ -12,7 +13,7 @@ from typing import Any
 from django import forms
 
 from operations.kinds.value_reader import Ambiguous
-from operations.kinds.value_text import parsed, printed
+from operations.kinds.value_text import parsed, printed, straightened
 
 #: White space, also the no-break and zero-width sorts, and the byte order mark.
 _PADDING = " \t\r\n\u00a0\u202f\u200b\u3000\ufeff"
@@ -47,6 +48,8 @@ class PastedValues:
         if cell != text and "\n" not in cell:
             text = self._without_padding(text, cell)
         value = self._tried(text)
+        if value is _REFUSED and straightened(text) != text:
+            return self.read_exactly(straightened(text))
         if value is _REFUSED:
             items = None if self._may_be_one_number(cell) else self._as_list(_items_in(cell))
             return items or self.read_exactly(text)
@@ -95,6 +98,11 @@ class PastedValues:
             readings, looks_like = [printed(as_list)], "a list, which is written as [1, 2]"
             if re.fullmatch("-?[0-9]+,[0-9]+", cell):
                 readings.append(cell.replace(",", "."))
+        elif straightened(cell) != cell:
+            readings, looks_like = (
+                [straightened(cell)],
+                "a value whose curly quotes should be straight",
+            )
         elif cell == "NULL" and self._tried("None") is None:
             readings, looks_like = ["None"], "a missing value, which is written as None"
         else:

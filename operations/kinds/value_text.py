@@ -48,6 +48,10 @@ _DEEPEST = 500
 _STEPS = {"[": 1, "{": 1, "]": -1, "}": -1}
 _UNREADABLE = ValueError, ArithmeticError, SyntaxError, RecursionError
 
+_DOUBLE_QUOTES = str.maketrans("“”„«»", '"' * 5)
+#: For ``str.translate()``: undoes what phones, chats and word processors do to quotes.
+STRAIGHT_QUOTES = _DOUBLE_QUOTES | str.maketrans("\u2018\u2019\u201a", "'" * 3)
+
 
 def printed(value: Any) -> str:
     """Write a value, or the JSON data in which a call stores it."""
@@ -103,6 +107,15 @@ def parsed(text: str, *, as_digits: bool = False) -> Any:
             source = _IN_TEXT.sub(in_json, text)
             return json.loads(source, object_hook=_typed, parse_float=str if as_digits else None)
     return text
+
+
+def straightened(text: str) -> str:
+    """Return a text with straight quotes if only its curly ones keep it from being a value.
+
+    Any other text stays as it is, and so does a curly apostrophe between double quotes.
+    """
+    spellings = text, text.translate(_DOUBLE_QUOTES), text.translate(STRAIGHT_QUOTES)
+    return next((each for each in spellings if parsed(each) is not each), text)
 
 
 def loaded(data: Any) -> Any:

@@ -14,7 +14,6 @@ from operations.celery.calls.message import operation_id_of, request_id_of
 from operations.celery.operators.describing import HOW_TO_KEEP
 from operations.choices import ENDED, BulkAction, RunAction, RunState, State
 from operations.controls import argument_values, kind_names
-from operations.controls.filter_remarks import remarks
 from operations.controls.operation_conditions import STATES
 from operations.kinds import registry
 from operations.management import finding, letter_runs, run_output, selecting
@@ -33,7 +32,7 @@ from sekali.one_line import one_line
 #: What a command reads of the arguments of calls before it answers.
 LIMITS = Limits(seconds=60)
 #: The options that narrow the calls of a pattern.
-FILTERS = ("where", "state", "since", "until", "queue", "scope")
+FILTERS = ("where", "state", "since", "until", "queue", "scope", "confirm_names")
 _NOT_WAITING = "No such call is waiting."
 _HOW_TO_GO_AHEAD = "Nothing was changed. To go ahead, add a --reason for the audit log."
 _SPARED = "Operations match too, and are left out. For those, repeat the command with --operations."
@@ -111,21 +110,21 @@ class BulkActions:
             chosen = Q(request_id=request_id_of(task_id), payload__celery__id=task_id)
             rows = rows.filter(Q(pk=operation_id_of(task_id)) | chosen)
         if self.calls.where:
-            found = call_filter.find(rows, self.calls.where, Limits())
+            found = call_filter.find(rows, self.calls, Limits())
             return call_filter.with_ids(found.ids + found.mixed * or_mixed)
         return rows
 
     def _write_remarks(self) -> None:
         calls = self.calls
         if calls.where:
-            selecting.write_remarks(self.command, remarks(calls.rows(), calls.kinds, calls.where))
+            selecting.write_remarks(self.command, calls.remarks(calls.rows()))
 
     def _mention_spared_operations(self) -> None:
         """Say if the filter matches operations too, since ``'*'`` seems to include them."""
         if not self.spared_kinds or self.options["id"] or self.options["json"]:
             return
         spared = replace(self.calls, kinds=tuple(self.spared_kinds))
-        if call_filter.find(spared.rows(), spared.where, _FOR_A_HINT, enough=1).ids:
+        if call_filter.find(spared.rows(), spared, _FOR_A_HINT, enough=1).ids:
             self.err.write(_SPARED, str)
 
     def waiting(self) -> None:
@@ -171,7 +170,10 @@ class BulkActions:
         kinds = call_filter.with_argument(self.calls.kinds, name, field="group_by")
         self.calls = replace(self.calls, kinds=kinds)
         counts = argument_values.count_values(
-            self._rows(or_mixed=True), seconds=LIMITS.seconds, only=name
+            self._rows(or_mixed=True),
+            seconds=LIMITS.seconds,
+            only=name,
+            confirm_names=self.calls.confirm_names,
         )
         values = counts.most_common(name, limit)
         if self.options["json"]:

@@ -15,11 +15,11 @@ from operations.celery.operators.describing import (
     erases_arguments,
 )
 from operations.celery.operators.finding import find
-from operations.controls import argument_values
+from operations.controls import argument_search, argument_values
 from operations.controls.filter_remarks import HOW_VALUES_MATCH
 from operations.diagnostics.figures.history import done_after_loss
 from operations.kinds import registry
-from operations.management.selecting import limit_of
+from operations.management.selecting import limit_of, write_remarks
 from operations.models import Operation
 from operations.observability.durations import local
 from operations.observability.stored_text import storable
@@ -47,6 +47,7 @@ def write(command: BaseCommand, value: str, options: dict[str, Any]) -> None:
         among = among.filter(kind__startswith=CELERY_PREFIX)
     found = find(value, limit=limit_of(options) or LIMIT, among=among, before=options["before"])
     calls = [Call(row) for row in Operation.objects.filter(pk__in=found.ids).order_by("-pk")]
+    write_remarks(command, argument_search.warnings(value, found.ids))
     if options.get("json"):
         report = {"calls": [_report(call) for call in calls], "before": found.before}
         command.stdout.write(json.dumps(report, default=str))

@@ -14,12 +14,17 @@ from sekali.one_line import one_line
 
 #: Tenants that a preview names.
 TENANTS = 20
+_ACTIONS: dict[str, dict[str, Any]] = {
+    "where": {"action": "append", "metavar": "NAME=VALUE"},
+    "confirm_names": {"action": "store_const", "const": "yes"},
+}
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     for name, field in CallFields.base_fields.items():
-        many: Any = {"action": "append", "metavar": "NAME=VALUE"} if name == "where" else {}
-        parser.add_argument(f"--{name}", help=str(field.help_text), **many)
+        parser.add_argument(
+            f"--{name.replace('_', '-')}", help=str(field.help_text), **_ACTIONS.get(name, {})
+        )
 
 
 @contextmanager

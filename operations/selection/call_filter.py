@@ -13,7 +13,7 @@ from django import forms
 from django.db.models import Q, QuerySet
 from django.db.models.expressions import RawSQL
 
-from operations.controls import argument_values, kind_names
+from operations.controls import argument_values, filter_remarks, kind_names
 from operations.controls.operation_conditions import STATES, selecting
 from operations.database import array
 from operations.kinds import Kind, registry
@@ -44,6 +44,7 @@ class CallFilter:
     :param until: the time of acceptance must be before it
     :param scope: the tenant
     :param where: the names of arguments, each with the text of its value
+    :param confirm_names: an operator has confirmed that no decorator of a task moves its arguments
     """
 
     kinds: tuple[str, ...] = ()
@@ -53,6 +54,7 @@ class CallFilter:
     queue: str = ""
     where: Where = ()
     scope: str = ""
+    confirm_names: bool = False
 
     def rows(self) -> QuerySet[Operation]:
         """The operations that match all but ``where``, for which PostgreSQL is not enough."""
@@ -67,6 +69,12 @@ class CallFilter:
             kinds += loops.KINDS
         return found & selecting(self.state, kinds, since, until, self.queue)
 
+    def remarks(self, rows: QuerySet[Any]) -> list[str]:
+        """Sentences about those of the rows that ``where`` passes over, but may have meant."""
+        return filter_remarks.remarks(
+            rows, self.kinds, self.where, confirm_names=self.confirm_names
+        )
+
     def _may_be_in_loops(self) -> bool:
         """An index has the successes of one kind in order, so add no other kind needlessly."""
         if not any(map(celery_kinds.is_task, self.kinds)):
@@ -79,6 +87,7 @@ class CallFilter:
         texts = self.as_json()
         texts["kind"] = ", ".join(texts.pop("kinds", ()))
         texts["where"] = ", ".join(map("=".join, self.where))
+        texts["confirm_names"] = "yes" if self.confirm_names else ""
         return {name: text for name, text in texts.items() if text}
 
     def as_json(self) -> dict[str, Any]:
@@ -86,6 +95,7 @@ class CallFilter:
         times = {"since": self.since, "until": self.until}
         values = vars(self) | {name: at and at.isoformat() for name, at in times.items()}
         values |= {"kinds": list(self.kinds), "where": [list(pair) for pair in self.where]}
+        del values["confirm_names"]  # a run has it as an option, which earlier releases ignore
         return {name: value for name, value in values.items() if value}
 
     @classmethod
@@ -95,7 +105,7 @@ class CallFilter:
         values = {**data, "kinds": tuple(data.get("kinds", ()))}
         values["where"] = tuple(map(tuple, data.get("where", ())))
         values |= {name: datetime.fromisoformat(data[name]) for name in data.keys() & _TIMES}
-        return cls(**values)
+        return cls(**values, confirm_names="confirm_names" in run.filter)
 
 
 _TIMES = {"since", "until"}
@@ -110,6 +120,7 @@ _FIELDS: dict[str, forms.Field] = {
     "until": Instant(),
     "queue": forms.CharField(max_length=255),
     "scope": forms.CharField(max_length=255),
+    "confirm_names": forms.TypedChoiceField(choices=[("yes", "Yes")], coerce=bool),
 }
 
 
@@ -210,7 +221,7 @@ class Found:
 
 
 def find(
-    rows: QuerySet[Operation], where: Where, limits: Limits, enough: float = math.inf
+    rows: QuerySet[Operation], wanted: CallFilter, limits: Limits, enough: float = math.inf
 ) -> Found:
     """Compare the arguments of the rows, newest first, if any are wanted.
 
@@ -218,6 +229,7 @@ def find(
 
     :param enough: stop after so many matches
     """
+    where = wanted.where
     if not where:
         ids = list(rows.values_list("pk", flat=True)[: limits.rows])
         return Found(ids, [], len(ids) != limits.rows)
@@ -227,7 +239,9 @@ def find(
     for part, oldest in _newest_first(rows.order_by()):
         possible = part.filter(argument_values.may_match(where))
         ids = sorted(possible.values_list("pk", flat=True), reverse=True)
-        more_whole, more_mixed, read = compare(ids[:left], where, deadline, enough - len(whole))
+        more_whole, more_mixed, read = compare(
+            ids[:left], where, deadline, enough - len(whole), confirm_names=wanted.confirm_names
+        )
         whole += more_whole
         mixed += more_mixed
         left -= read
@@ -256,21 +270,26 @@ def _newest_first(rows: QuerySet[Operation]) -> Iterator[tuple[QuerySet[Operatio
     yield rows.filter(older), None
 
 
-def find_oldest(rows: QuerySet[Operation], where: Where, limits: Limits) -> Found:
+def find_oldest(rows: QuerySet[Operation], wanted: CallFilter, limits: Limits) -> Found:
     """Compare the arguments of the oldest rows, for a dispatcher that goes on in its next step.
 
     Its statements must be short even if payloads are large, so it searches few of them at a time.
     """
     deadline = time.monotonic() + limits.seconds
     ids = list(rows.order_by("pk").values_list("pk", flat=True)[: limits.rows])
-    whole, mixed, read = compare(ids, where, deadline)
+    whole, mixed, read = compare(ids, wanted.where, deadline, confirm_names=wanted.confirm_names)
     if read == len(ids) != limits.rows:
         return Found(whole, mixed, True)
     return Found(whole, mixed, False, ids[read - 1])
 
 
 def compare(
-    ids: list[UUID], where: Where, deadline: float, enough: float = math.inf
+    ids: list[UUID],
+    where: Where,
+    deadline: float,
+    enough: float = math.inf,
+    *,
+    confirm_names: bool = False,
 ) -> tuple[list[UUID], list[UUID], int]:
     """Compare the arguments of operations, in order and at least one, until a monotonic time.
 
@@ -287,7 +306,7 @@ def compare(
         columns = rows.values_list("id", "kind", "payload", "validated", named=True)
         loaded = {row.id: row for row in columns}
         for id in part:
-            if id in loaded and any(fits := _calls_that_match(loaded[id], where)):
+            if id in loaded and any(fits := _calls_that_match(loaded[id], where, confirm_names)):
                 (whole if all(fits) else mixed).append(id)
             read += 1
             if len(whole) >= enough or time.monotonic() > deadline:
@@ -297,6 +316,8 @@ def compare(
     return whole, mixed, read
 
 
-def _calls_that_match(row: Any, where: Where) -> list[bool]:
-    calls = argument_values.calls_in(row, only=[name for name, _ in where])
+def _calls_that_match(row: Any, where: Where, confirm_names: bool) -> list[bool]:
+    calls = argument_values.calls_in(
+        row, only=[name for name, _ in where], confirm_names=confirm_names
+    )
     return [bool(named and argument_values.matches(kind, named, where)) for kind, named in calls]

@@ -72,6 +72,13 @@ class CallFields(forms.Form):
         label="Tenant", max_length=255, required=False, help_text="Only calls of this tenant."
     )
     queue = forms.CharField(max_length=255, required=False, help_text="Only calls in this queue.")
+    confirm_names = forms.ChoiceField(
+        label="Names confirmed",
+        choices=[("yes", "Yes")],
+        required=False,
+        widget=forms.HiddenInput,
+        help_text="Take the names of arguments as lists show them, even under a task's decorator.",
+    )
 
 
 def single_values(query: QueryDict, *, besides: Container[str] = ()) -> dict[str, str]:

@@ -12,10 +12,12 @@ from functools import cached_property
 from typing import Any
 
 from django import forms
-from django.db.models import Max, Q, QuerySet
+from django.db.models import Max, Q, QuerySet, TextField, Value
+from django.db.models.functions import Concat
+from django.db.models.lookups import IRegex
 
 from operations.choices import Category, LetterState, State
-from operations.controls import filter_remarks
+from operations.controls import copied_text
 from operations.controls.users import find_user
 from operations.kinds import drf
 from operations.models import DeadLetter, Operation
@@ -43,6 +45,7 @@ class LetterFilter:
     :param since: the earliest time of arrival
     :param until: the time of arrival must be before it
     :param text: a part of the message, in any case
+    :param error: a part of the error's type and message, as a list prints them
     :param group: the signature of a group
     :param canvas: the root id of a chain, group or chord
     :param calls: the letter's call must match this
@@ -62,6 +65,7 @@ class LetterFilter:
     text: str = ""
     group: str = ""
     canvas: str = ""
+    error: str = field(default="", kw_only=True)
     calls: CallFilter = field(default_factory=CallFilter)
     newest: int | None = field(default=None, compare=False)
     at_most: int | None = field(default=None, compare=False)
@@ -98,7 +102,7 @@ class LetterFilter:
         """Sentences about the calls that a filter by an argument has passed over."""
         if not self.calls.where:
             return []
-        return filter_remarks.remarks(self._dead_calls(), self.calls.kinds, self.calls.where)
+        return self.calls.remarks(self._dead_calls())
 
     def _dead_calls(self) -> QuerySet[Operation]:
         """The calls of the letters, before their arguments are compared."""
@@ -106,7 +110,7 @@ class LetterFilter:
 
     @cached_property
     def _compared(self) -> Found:
-        found = call_filter.find(self._dead_calls(), self.calls.where, self.limits)
+        found = call_filter.find(self._dead_calls(), self.calls, self.limits)
         if not found.is_complete:
             text = "There are too many calls to compare. Narrow the filter, or use the command."
             raise InvalidFilter({"where": [text]})
@@ -132,6 +136,8 @@ class LetterFilter:
                 found = found.filter(operation__state=State.DEAD)
         if self.canvas:
             found = found.filter(operation__in=Operation.objects.filter(in_canvas(self.canvas)))
+        if self.error:
+            found = with_error(found, self.error)
         conditions = {
             "created_at__gte": self.since,
             "created_at__lt": self.until,
@@ -149,6 +155,12 @@ class LetterFilter:
         texts = {each.name: _as_text(value) for each, value in values if value != each.default}
         of_calls = self.calls.as_query().items()
         return texts | {name: text for name, text in of_calls if name in CallFields.base_fields}
+
+
+def with_error(rows: QuerySet[Any], text: str) -> QuerySet[Any]:
+    """The dead letters or attempts whose error has this text, such as ``KeyError: 'template'``."""
+    line = Concat("error_type", Value(": "), "message", output_field=TextField())
+    return rows.filter(IRegex(line, copied_text.pattern(text)))
 
 
 def _of_kind(kind: str) -> Q:
@@ -197,6 +209,11 @@ class FilterForm(CallFields):
     until = Instant(required=False, help_text="Arrived before this time.")
     text = forms.CharField(
         max_length=200, required=False, help_text="Only messages that contain this text."
+    )
+    error = forms.CharField(
+        max_length=512,
+        required=False,
+        help_text="Only errors whose type and message contain this text.",
     )
     group = forms.CharField(
         max_length=64, required=False, help_text="Only the group with this signature."

@@ -53,7 +53,7 @@ def scan(action: Action, limits: Limits, *within: Q, run: ReplayRun | None = Non
     is_complete, reached = True, None
     if selection.to_compare:
         find = call_filter.find_oldest if run else call_filter.find
-        found = find(rows, selection.to_compare, limits)
+        found = find(rows, selection.calls, limits)
         rows, mixed = call_filter.with_ids(found.ids + found.mixed), set(found.mixed)
         is_complete, reached = found.is_complete, found.reached
 

@@ -8,7 +8,6 @@ from math import ceil
 from typing import Any
 
 from operations.choices import State
-from operations.controls.filter_remarks import remarks
 from operations.controls.operation_conditions import time_of
 from operations.dead_letters import effects
 from operations.models import Operation
@@ -151,7 +150,7 @@ def preview(
     if selection.letters:
         found.remarks = selection.letters.remarks()
     elif calls.where and scan.is_complete:  # otherwise the remarks would take too long as well
-        found.remarks = remarks(planned.rows().filter(*within), calls.kinds, calls.where)
+        found.remarks = calls.remarks(planned.rows().filter(*within))
     in_chords = sum(item.is_in_chord for item in counted)
     if isinstance(planned, RunAgain):
         found.in_chords = in_chords
@@ -205,5 +204,5 @@ def _tally(values: Iterable[str]) -> dict[str, int]:
 
 def count_dead(calls: CallFilter, limits: Limits) -> int:
     """How many dead calls the filter would match. To a user of Celery, these have failed."""
-    found = call_filter.find(replace(calls, state=State.DEAD).rows(), calls.where, limits)
+    found = call_filter.find(replace(calls, state=State.DEAD).rows(), calls, limits)
     return len(found.ids) + len(found.mixed)

@@ -62,7 +62,11 @@ def decision_of(action: str, selection: Selection) -> dict[str, Any]:
 
 def options_of(selection: Selection) -> dict[str, Any]:
     """The options that are set, and that make two runs with one decision differ."""
-    options = {"limit": selection.limit, "skip_surprises": selection.skip_surprises}
+    options = {
+        "limit": selection.limit,
+        "skip_surprises": selection.skip_surprises,
+        "confirm_names": selection.calls.confirm_names,
+    }
     return {name: value for name, value in options.items() if value}
 
 
@@ -98,10 +102,10 @@ def range_of(calls: CallFilter, extent: dict[str, tuple[UUID, UUID]]) -> dict[st
 
 
 def can_be_collected(selection: Selection) -> bool:
-    """Whether a dispatcher can find the items from the run's columns."""
+    """Whether a dispatcher of any release can find the items from the run's columns."""
     if selection.letters is None:
-        return selection.counted is None
-    return selection.calls == CallFilter()
+        return selection.counted is None and not selection.calls.confirm_names
+    return selection.calls == CallFilter() and not selection.letters.error
 
 
 def selection_of(run: ReplayRun) -> Selection:

@@ -22,6 +22,8 @@ def conditions(query: Mapping[str, str]) -> list[tuple[str, str]]:
     shown |= {name: local_text(shown[name]) for name in shown.keys() & {"since", "until"}}
     if "kind" in shown:
         shown["task"] = kind_names.label(shown.pop("kind"))
+    if shown.pop("confirm_names", ""):
+        shown["names"] = "confirmed"
     if signature := shown.pop("group", ""):
         shown["cause"] = groups.described(signature)
     return [(name, Truncator(value).chars(LONGEST)) for name, value in shown.items()]

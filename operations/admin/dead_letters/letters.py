@@ -10,7 +10,7 @@ from django.db.models import QuerySet
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
 from django.urls import URLPattern, path, reverse
 
-from operations.admin.dead_letters import way_back
+from operations.admin.dead_letters import search, way_back
 from operations.admin.dead_letters.decide import decide_page
 from operations.admin.dead_letters.edit import edit_page
 from operations.admin.pages import badge, link, payload_text, relative, show, two_lines
@@ -19,7 +19,7 @@ from operations.admin.timeline import timeline
 from operations.celery.canvas import prospects
 from operations.celery.operators.describing import Call, arguments_line
 from operations.choices import LetterState
-from operations.controls import kind_names
+from operations.controls import argument_search, kind_names
 from operations.dead_letters import access, effects
 from operations.dead_letters.blocked_operations import with_blocked
 from operations.diagnostics.figures.history import links, redacted
@@ -33,11 +33,13 @@ from sekali import lazy
 summary_rows = lazy.function("operations.dead_letters.representation:LetterSummary.rows")
 LetterDetails = lazy.function("operations.dead_letters.representation:LetterDetails")
 
+_FILTER = "sekali.letter_filter"
+
 
 class LetterSearchForm(FilterForm):
-    """The shared filter, with ``q`` as the admin's name for ``text``."""
+    """The shared filter, with a search. Its box also shows a ``text`` from the address."""
 
-    q = forms.CharField(label="Error message contains", required=False, max_length=200)
+    q = forms.CharField(label="Search", required=False, max_length=512)
     kind = TypedKindName(required=False, max_length=100)
     field_order = ("q", "state", "category", "kind")
 
@@ -45,17 +47,17 @@ class LetterSearchForm(FilterForm):
         if data.get("q") and data.get("text"):
             raise InvalidFilter({"q": ["Use either q or text."]})
         text = data.pop("text", "")
+        self.is_search = not text
         super().__init__({"state": LetterState.OPEN, **data, "q": text or data.get("q", "")})
-        for name in ("text", "group", "canvas", "id"):
+        for name in ("text", "error", "group", "canvas", "id"):
             self.fields[name].widget = forms.HiddenInput()
 
     def letter_filter(self) -> LetterFilter:
         values = dict(self.cleaned_data)
-        values["text"] = values.pop("q")
-        return letter_filter.from_cleaned(values)
-
-    def query(self) -> str:
-        return urlencode(self.letter_filter().as_query())
+        text = values.pop("q")
+        if text and self.is_search:
+            return search.narrowed(letter_filter.from_cleaned(values), text)
+        return letter_filter.from_cleaned(values | {"text": text})
 
 
 @admin.register(DeadLetter)
@@ -63,6 +65,10 @@ class DeadLetterAdmin(ReadOnlyAdmin):
     list_display = ("id", "cause", "of_kind", "owner", "arrived", "attempts", "blocked", "status")
     filter_form = LetterSearchForm
     change_list_template = "operations/letters.html"
+    search_help_text = (
+        "The search finds a part of an error. Otherwise it looks for a task, owner, category, id "
+        "or argument."
+    )
     ordering = ("-pk",)
     actions = ("replay", "discard")
     action_permissions: ClassVar = {"replay": access.REPLAY, "discard": access.DISCARD}
@@ -80,9 +86,16 @@ class DeadLetterAdmin(ReadOnlyAdmin):
     def get_changelist_instance(self, request: HttpRequest) -> Any:
         changelist: Any = super().get_changelist_instance(request)
         letters = _filter(request)
+        changelist.decision_query = urlencode(letters.as_query())
+        text = changelist.form.cleaned_data["q"]
         if letters.calls.where:
             with bounded_queries():
                 changelist.remarks = letters.remarks()
+        elif text and letters.id:
+            calls = letters.letters().values_list("operation", flat=True)
+            changelist.remarks = argument_search.warnings(text, calls)
+        elif _number(text) and DeadLetter.objects.filter(pk=text).exists():
+            changelist.remarks = [link("deadletter", text, f"Show dead letter {text} instead.")]
         return changelist
 
     def annotate_page(self, rows: list[Any]) -> None:
@@ -165,9 +178,12 @@ class DeadLetterAdmin(ReadOnlyAdmin):
 
 
 def _filter(request: HttpRequest) -> LetterFilter:
-    form = LetterSearchForm(single_values(request.GET))
-    form.full_clean()  # the change list has refused an invalid one
-    return form.letter_filter()
+    if _FILTER not in request.META:  # a search takes several queries
+        form = LetterSearchForm(single_values(request.GET))
+        form.full_clean()  # the change list has refused an invalid one
+        request.META[_FILTER] = form.letter_filter()
+    letters: LetterFilter = request.META[_FILTER]
+    return letters
 
 
 def _to_preview(request: HttpRequest, action: str, letters: QuerySet[Any]) -> HttpResponse:

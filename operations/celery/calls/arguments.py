@@ -55,12 +55,18 @@ def is_decorated(task: Any) -> bool:
     that sets ``__signature__`` has said what callers pass.
     """
     function = function_of(task)
-    while hasattr(function, "__wrapped__") and not hasattr(function, "__signature__"):
+    while hasattr(function, "__wrapped__") and not _has_own_signature(function):
         package = getattr(function, "__globals__", {}).get("__name__", "").partition(".")[0]
         if package not in _KEEPING_POSITIONS:
             return True
         function = function.__wrapped__
     return False
+
+
+def _has_own_signature(wrapper: Any) -> bool:
+    """``functools.wraps()`` copies a ``__signature__``, such as that of ``@leased``, outwards."""
+    own = getattr(wrapper, "__signature__", None)
+    return own is not None and own is not getattr(wrapper.__wrapped__, "__signature__", None)
 
 
 @cache

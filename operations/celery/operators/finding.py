@@ -15,7 +15,7 @@ from uuid import UUID
 
 from django.db.models import Q, QuerySet
 
-from operations.controls import bounded, value_search
+from operations.controls import argument_search, bounded, value_search
 from operations.controls.operation_conditions import STATES, time_of
 from operations.kinds import registry
 from operations.models import Operation
@@ -65,13 +65,14 @@ def find(
 ) -> Found:
     """Find the calls and operations that have this value in an argument that is not hidden.
 
+    :param text: a value, or arguments with their names as a list prints them
     :param among: search only these rows
     :param before: continue an earlier search
     :param since: stop at this id
     """
     deadline, rows = time.monotonic() + TIME_LIMIT, Operation.objects.order_by()
     calls = rows if among is None else among
-    search = partial(value_search.containing, text=text)
+    search = partial(argument_search.find, text=text)
     top, size = before or _LAST, WINDOWS[0]
     found: set[UUID] = set()
     of_open: list[UUID] = []

@@ -8,14 +8,19 @@ import pytest
 from django.core.management import CommandError
 from django.db import transaction
 
+from locks import leased
 from operations import Refused, operation, testing
 from operations.celery.calls import arguments
 from operations.controls.filter_remarks import remarks
-from operations.models import Operation
+from operations.models import Operation, ReplayRun
 from tests.operations.admin.conftest import chief, staff
-from tests.operations.admin.test_operations import found
+from tests.operations.admin.test_operations import LIST, found
 from tests.operations.celery_tasks import declare
+from tests.operations.celery_tasks.test_bulk_actions import states
+from tests.operations.celery_tasks.test_confirmations import confirm
 from tests.operations.celery_tasks.test_console import command
+from tests.operations.dead_letters.dead import advance
+from tests.operations.dead_letters.pages import LETTERS, read
 
 __all__ = ["chief", "staff"]
 
@@ -72,6 +77,55 @@ def test_moved_arguments_are_shown_and_edited_without_names(task):
 def test_a_certain_position_keeps_its_name(task, decorator, args, condition):
     task(decorator(ship)).delay(*args)
     assert "cancel: 1" in preview(condition)
+
+
+def test_a_decorator_above_a_lease_leaves_the_positions_in_doubt(task):
+    locked = leased("shop:{shop}", ttl=30)(ship)
+    task(supplying(locked, "post")).delay(9, 5)
+    assert "cancel: 0" in preview("shop=5")
+    assert not arguments.is_decorated(task(locked, name="shop.locked"))
+
+
+@pytest.mark.parametrize("way", ["command", "admin"])
+def test_an_operator_confirms_the_names_under_a_harmless_decorator(task, chief, way):
+    shipping = task(supplying(ship))
+    shipping.delay("post", 5), shipping.delay(5, 9)
+    if way == "command":
+        assert "--confirm-names" in preview("shop=5")
+        command("sekali_tasks", "cancel", "*", "--where=shop=5", "--confirm-names", "--reason=r")
+    else:
+        assert "confirm_names=yes" in read(chief, f"{LIST}?where=shop=5")
+        assert "may move its arguments" in read(chief, f"{LIST}?q=shop=5")
+        page = chief.get(f"{LIST}?where=shop=5&confirm_names=yes")
+        assert (page.context["cl"].result_count, page.context["cl"].remarks) == (1, [])
+        confirm(chief, f"action=cancel&{page.context['cl'].bulk_query}")
+    assert states() == ["cancelled", "pending"]
+    assert "confirm_names" not in ReplayRun.objects.get().selection, "0.9.0 would not read it"
+
+
+def test_names_are_confirmed_for_dead_letters_too(task, chief):
+    task(supplying(lambda carrier, shop, parcel=0: carrier / shop / parcel)).delay(1, 5)
+    testing.drain()
+    assert "one of them has carrier=1, shop=5." in read(chief, f"{LETTERS}?where=shop=5")
+    command("dead_letters", "replay", "--where=shop=5", "--confirm-names", "--reason=r")
+    assert advance(ReplayRun.objects.get()).in_progress == 1
+
+
+def test_a_call_that_does_not_fit_has_no_names_to_confirm(task):
+    task(supplying(ship, "post")).delay(5)
+    said = command("sekali_tasks", "cancel", "shop.ship", "--where=shop=5", "--confirm-names")
+    assert "cancel: 0" in said
+    assert "Not selected: 1 call" in said
+
+
+@pytest.mark.parametrize("text", ["“north”", "„north“", "\u2018north\u2019"])
+def test_curly_quotes_are_straight_unless_a_call_has_them(task, chief, text):
+    shipping = task(ship)
+    shipping.delay("post", "north"), shipping.delay("post", "north")
+    assert "cancel: 2" in preview(f"shop={text}")
+    assert len(found(chief, q=text)) == len(found(chief, q=f"shop={text}")) == 2
+    shipping.delay("post", text)
+    assert "cancel: 1" in preview(f"shop={text}")
 
 
 def test_a_decorator_can_say_what_callers_pass(task):

@@ -51,6 +51,8 @@ def in_command(text, *parameter):
         (NONE, NONE, "Smith, Ada", "Smith, Ada"),
         (str, NONE, "4711, 4712", "4711, 4712"),
         *((list[int], NONE, text, [4711, 4712]) for text in LISTS),
+        (list[str], NONE, "[“a”, “O\u2019Brien”]", ["a", "O\u2019Brien"]),
+        (str, NONE, "She said “no”.", "She said “no”."),
         (list[str], NONE, "007\r\n12\r\n", ["007", "12"]),
         (list[str], NONE, "Smith, Ada\nLee, Bo", ["Smith, Ada", "Lee, Bo"]),
         (list[Decimal], NONE, "19.90\n1.10", [Decimal("19.90"), Decimal("1.10")]),
@@ -67,6 +69,14 @@ def test_where_a_text_could_be_meant_a_form_asks_and_a_command_warns(text):
         in_form(text)
     assert in_command(text) == (text, True)
     assert in_command(json.dumps(text)) == (text, False)
+
+
+@pytest.mark.parametrize("text", ["“ada@example.com”", "[“a”, “b”]", "{“a”: 1}"])
+def test_curly_quotes_that_could_be_meant_get_a_question_or_a_warning(text):
+    with pytest.raises(forms.ValidationError, match="could mean"):
+        in_form(text)
+    assert in_command(text) == (text, True)
+    assert in_command(f'"{text}"') == (text, False)
 
 
 @pytest.mark.parametrize("text", ["A-100 ", "A-100\n", "\u00a0A-100"])

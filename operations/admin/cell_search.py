@@ -1,0 +1,41 @@
+"""Looks for a text in the cells of a list, as it prints them.
+
+A cell may be a sentence or a timetable that no column of the table holds. So a list whose own
+search has found nothing prints its first rows, and compares those.
+"""
+
+import html
+from typing import Any
+
+from django.contrib.admin.utils import lookup_field
+from django.core.exceptions import ObjectDoesNotExist
+from django.db.models import QuerySet
+from django.http import HttpRequest
+from django.utils.html import conditional_escape, strip_tags
+
+from operations.controls.copied_text import CUT, comparable
+
+#: Rows that one search prints.
+PRINTED = 500
+
+
+def printing(model_admin: Any, request: HttpRequest, rows: QuerySet[Any], text: str) -> list[Any]:
+    """Return the primary keys of those among the first rows whose cells have this text."""
+    first = list(rows[:PRINTED])
+    model_admin.annotate_page(first)
+    columns, wanted = model_admin.get_list_display(request), comparable(text).lower()
+
+    def has_text(row: Any) -> bool:
+        cells = (_cell(model_admin, row, name) for name in columns)
+        line = comparable(html.unescape(strip_tags(" ".join(cells).replace("<div", " <div"))))
+        # Whole words only, so that the number 7 doesn't find each row with a 7 in its time.
+        return f" {wanted} " in f" {line.lower().replace(CUT + ' ', ' ')} "
+
+    return [row.pk for row in first if has_text(row)]
+
+
+def _cell(model_admin: Any, row: Any, column: Any) -> str:
+    try:
+        return conditional_escape(lookup_field(column, row, model_admin)[2] or "")
+    except ObjectDoesNotExist:  # the admin shows a dash
+        return ""

@@ -1,0 +1,94 @@
+"""Looks for a text in the other columns of the list of calls, if no id or argument has it.
+
+Most of them have no index, so each gets a short time.
+"""
+
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any
+
+from django.db.models import Exists, OuterRef, Q, QuerySet
+
+from operations.controls import bounded, copied_text, kind_names
+from operations.controls.operation_conditions import STATES, UNFINISHED
+from operations.diagnostics.figures.history import redacted
+from operations.models import Attempt
+from operations.models.operation import NOT_DONE
+from operations.selection.call_filter import CallFilter
+from operations.selection.letter_filter import with_error
+from operations.templatetags.sekali_admin import state_label
+
+#: Milliseconds for each statement that searches a column.
+COLUMN_TIME = 1_000
+#: Attempts whose error messages one search compares.
+MESSAGES = 1_000
+
+
+class ColumnSearch:
+    """The search for one text among the rows that match the list's other filters."""
+
+    def __init__(self, rows: QuerySet[Any], text: str) -> None:
+        self.rows, self.text = rows.order_by(), text
+        #: Sentences that say where the text was found, and what was left out.
+        self.remarks: list[str] = []
+
+    def matches(self) -> QuerySet[Any]:
+        """Return the rows that have the text, in the first column in which any row has it."""
+        too_slow = []
+        for column, find in self._columns():
+            with bounded.suppress_timeout(), bounded.within(COLUMN_TIME):
+                found = find()
+                if found.exists():
+                    self.remarks.insert(0, f"These calls were found by their {column}.")
+                    return found
+                continue
+            too_slow.append(column)
+        if too_slow:
+            self.remarks.append(
+                f"There are too many calls to search by {' or '.join(too_slow)}. "
+                "For that, choose a task, a state or a period."
+            )
+        return self.rows.none()
+
+    def _columns(self) -> Iterator[tuple[str, Callable[[], QuerySet[Any]]]]:
+        text, rows = self.text, self.rows
+        for state, condition in STATES.items():
+            if state_label(state) == text.lower():
+                yield "state", partial(rows.filter, condition)
+        yield "task", partial(rows.filter, CallFilter((kind_names.resolved(text),)).conditions())
+        yield "error", partial(rows.filter, UNFINISHED | NOT_DONE, _has_attempt(Q(error_type=text)))
+        yield "queue", partial(rows.filter, CallFilter(queue=text).conditions())
+        yield "tenant", partial(rows.filter, scope=text)
+        now, earlier = (
+            Q((column, text)) | Q((f"{column}__startswith", f"{text}/"))
+            for column in ("claimed_by", "worker")
+        )
+        yield "worker", partial(rows.filter, (STATES["running"] & now) | _has_attempt(earlier))
+        yield "error message", self._by_message
+
+    def _by_message(self) -> QuerySet[Any]:
+        """Only what viewers see of a message decides, so that no match reveals a hidden value."""
+        calls = self.rows.filter(UNFINISHED | NOT_DONE)
+        attempts = with_error(Attempt.objects.filter(operation__in=calls), self.text)
+        ids = sorted(attempts.values_list("pk", flat=True), reverse=True)
+        newest = Attempt.objects.filter(pk__in=ids[:MESSAGES]).select_related("operation")
+        found = {one.operation_id for one in newest.iterator(100) if self._is_error_of(one)}
+        if found and len(ids) > MESSAGES:
+            self.remarks.append(
+                f"Only the newest {MESSAGES:,} attempts with such a message were read. "
+                "Search for the type of the error to find all."
+            )
+        return self.rows.filter(pk__in=found)
+
+    def _is_error_of(self, attempt: Attempt) -> bool:
+        """One word must be the whole message, or a customer's number would find other numbers."""
+        wanted = copied_text.comparable(self.text)
+        message = copied_text.comparable(redacted(attempt.operation, attempt.message))
+        lines = f"{attempt.error_type}: {message}".strip(), f"{attempt.error_type} {message}"
+        if " " in wanted or (wanted and self.text.endswith(copied_text.CUT)):
+            return any(wanted in line for line in lines)
+        return wanted in (message, *lines)
+
+
+def _has_attempt(condition: Q) -> Q:
+    return Q(Exists(Attempt.objects.filter(condition, operation=OuterRef("pk"))))

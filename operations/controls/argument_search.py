@@ -1,0 +1,86 @@
+"""Finds calls by a value, or by arguments as lists print them: ``user_id=4711, plan="pro"``."""
+
+import re
+from collections.abc import Iterable
+from typing import Any
+from uuid import UUID
+
+from django.db.models import Q, QuerySet
+
+from operations.controls import argument_values, kind_names, value_search
+from operations.controls.copied_text import CUT
+from operations.kinds import registry
+from operations.kinds.value_text import loaded, printed, straightened
+from operations.models import Operation
+from operations.observability.redaction import HIDDEN
+
+#: A text in quotes, which may have been cut; or else the beginning of an argument.
+_TOKEN = re.compile(r'"(?:[^"\\]++|\\.)*+"?|“[^”]*+”|(?:^|, )(\*?\w++)=')
+#: The parts of a printed value that its stored JSON doesn't have, with a last word that is cut.
+_NOTATION = re.compile(
+    rf"{re.escape(HIDDEN)}|\\u[0-9a-f]*|\\.|\b\w++\(|True|False|None|\b[A-Za-z]{{1,8}}{CUT}$"
+)
+
+
+def find(rows: QuerySet[Any], text: str, *, limit: int) -> list[UUID]:
+    """Return the ids of the newest rows that show this value or these arguments."""
+    found: set[UUID] = set()
+    for spelling in {text, straightened(text)}:
+        found.update(value_search.containing(rows, spelling, limit=limit))
+    pairs = pairs_in(text)
+    conditions = [condition for _, value in pairs if (condition := _may_hold(value))]
+    if conditions:
+        candidates = rows.filter(*conditions)
+        found.update(value_search.newest(candidates, lambda row: _shows(row, pairs), limit))
+    return sorted(found, reverse=True)[:limit]
+
+
+def pairs_in(text: str) -> list[tuple[str, str]]:
+    """Return the name and the printed value of each argument; none if the text has another form."""
+    text = re.sub(rf"(?:, ?\*?\w*{CUT}|,)$", lambda end: CUT * end[0].endswith(CUT), text.strip())
+    starts = [token for token in _TOKEN.finditer(text) if token[1]]
+    if not starts or starts[0].start():
+        return []
+    ends = [*(token.start() for token in starts[1:]), len(text)]
+    return [(token[1], text[token.end() : end]) for token, end in zip(starts, ends, strict=True)]
+
+
+def warnings(text: str, found: Iterable[UUID]) -> list[str]:
+    """Return a sentence for each task whose calls were found by a name that is not certain."""
+    names = {name for name, _ in pairs_in(text)}
+    tasks = {kind.name: kind.task for kind in registry.kinds() if kind.task and names}
+    doubts = {name: task.doubtful_names for name, task in tasks.items() if task.doubtful_names}
+    rows = Operation.objects.filter(pk__in=found, kind__in=doubts).values_list("kind", "payload")
+    kinds = {kind for kind, payload in rows.iterator(100) if names & doubts[kind](payload)}
+    return [
+        f"The decorator of {kind_names.label(kind)} may move its arguments. Check that their names "
+        "are right before you act on these calls."
+        for kind in sorted(kinds)
+    ]
+
+
+def _may_hold(value: str) -> Q | None:
+    """Return what PostgreSQL can check of a printed value, if anything."""
+    if not (value.endswith(CUT) or HIDDEN in value):
+        spellings = {value, straightened(value)}
+        return Q(*map(value_search.holding, spellings), _connector=Q.OR)
+    words = re.findall(r"\w+", _NOTATION.sub(" ", value))
+    return Q(payload__icontains=max(words, key=len)) if words else None
+
+
+def _shows(row: Any, pairs: list[tuple[str, str]]) -> bool:
+    """Whether the row has these arguments, or one of the calls in its loop has."""
+    names = [name for name, _ in pairs]
+    calls = [argument_values.named_of(row, names)]
+    calls += [named for _, named in argument_values.calls_in(row, names)]
+    return any(
+        all(name in named and _is_printed_as(named[name], text) for name, text in pairs)
+        for named in filter(None, calls)
+    )
+
+
+def _is_printed_as(data: Any, text: str) -> bool:
+    if text.endswith(CUT):
+        return printed(data).startswith(text.removesuffix(CUT))
+    wanted = map(value_search.wanted_by, (text, straightened(text)))
+    return printed(data) == text or any(each.matches(loaded(data)) for each in wanted)

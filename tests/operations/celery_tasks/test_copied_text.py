@@ -1,0 +1,156 @@
+"""Whatever a list prints about a row can be pasted into its search, and finds that row."""
+
+import html
+import json
+import random
+import re
+from datetime import UTC, date, datetime
+from decimal import Decimal
+from typing import Any
+from uuid import UUID
+
+import pytest
+from django.utils.html import strip_tags
+
+from operations import operation, testing
+from operations.celery.operators.describing import arguments_line
+from operations.controls import argument_search, kind_controls
+from operations.models import Attempt, DeadLetter, Operation, ReplayRun
+from tests.lab.accepting import operator, owner
+from tests.operations.admin.conftest import chief, staff
+from tests.operations.admin.test_operations import LIST, found
+from tests.operations.celery_tasks import declare
+from tests.operations.celery_tasks.test_bulk_actions import command
+from tests.operations.dead_letters.dead import KIND, advance, dead_letter, failure
+from tests.operations.dead_letters.pages import CARE, GROUPS, LETTERS, read
+from tests.operations.dead_letters.runs import start
+
+__all__ = ["chief", "staff"]
+
+pytestmark = pytest.mark.usefixtures("database", "locks")
+WORDS = ["ada", "4711", '"', "'", "\\", "  ", "\n", ", a=", "é😀", "<b>", "%", "(", "“x”", "\u202e"]
+PLAIN = [7, -1.5, True, None, "", [], {}]
+TYPED = [Decimal("19.90"), UUID(int=2**100), date(2026, 1, 2), datetime(2026, 1, 2, tzinfo=UTC)]
+#: These columns have times and counts, which are not searched.
+FIGURES = {"accepted", "arrived", "at", "attempts", "blocked", "expires_at", "last_24_hours"}
+FIGURES |= {"last_run", "next_run", "open", "replays", "run_time", "seen"}
+
+
+def any_text(chance):
+    return "".join(chance.choices(WORDS, k=chance.choice([1, 4, 8, 120])))
+
+
+def any_value(chance, scalars, depth=2):
+    sort = chance.randrange(4 if depth else 2)
+    if sort < 2:
+        return any_text(chance) if sort else chance.choice(scalars)
+    items = [any_value(chance, scalars, depth - 1) for _ in range(2)]
+    return items if sort == 2 else dict(zip(("sku", "password"), items, strict=True))
+
+
+@pytest.fixture(params=["task", "operation"])
+def send(request, durable_app):
+    def send(user_id: int, data: Any = None, why: str = "", token: str = "") -> None:
+        raise ValueError(f"No {why} for {token}") if why else KeyError("template")
+
+    if request.param == "task":
+        return declare(durable_app, send, name="shop.send").delay
+    return operation("shop.send", max_retries=0)(send).enqueue
+
+
+def rows_of(client, address, **query):
+    page = client.get(address, query)
+    assert page.status_code == 200, query
+    return [row.pk for row in page.context["cl"].result_list]
+
+
+def assert_that_each_line_is_found(client, address, **query):
+    """Copy each line of each cell as a browser does, and search for it."""
+    table = client.get(address, query).text.partition('id="result_list"')[2].partition("<tbody>")[2]
+    rows = re.findall("<tr.*?</tr>", table.partition("</tbody>")[0], re.DOTALL)
+    printed = {}
+    for pk, row in zip(rows_of(client, address, **query), rows, strict=True):
+        for name, cell in re.findall(r'class="field-(\w+)[^>]*>(.*?)</t[dh]>', row, re.DOTALL):
+            for line in re.split("</?div[^>]*>", cell) if name not in FIGURES else ():
+                text = " ".join(html.unescape(strip_tags(line)).split())
+                printed.setdefault(text, set()).add(pk)
+    assert len(printed) > 2
+    for text in printed.keys() - {"", "-"}:
+        page = client.get(address, {**query, "q": text})
+        listed = {row.pk for row in page.context["cl"].result_list}
+        assert printed[text] <= listed or f"Show dead letter {text} " in page.text, text
+
+
+@pytest.mark.slow
+def test_each_line_about_a_call_is_found(chief, send):
+    chance = random.Random(1)
+    send(4711)
+    for number in range(3):
+        send(4712 + number, any_value(chance, PLAIN), any_text(chance), "hunter2222")
+    testing.drain()
+    Operation.objects.update(scope="acme")
+    Operation.objects.filter(pk=Operation.objects.earliest("seq").pk).update(owner=owner())
+    kind = Operation.objects.earliest("seq").kind
+    assert_that_each_line_is_found(chief, LIST, kind=kind)
+    assert_that_each_line_is_found(chief, LIST, state="dead")
+    assert_that_each_line_is_found(chief, LETTERS)
+    assert_that_each_line_is_found(chief, GROUPS)
+
+
+@pytest.mark.slow
+def test_each_line_of_the_other_lists_is_found(chief):
+    dead_letter()
+    start()
+    kind_controls.change(KIND, operator(), 'It says "no"', paused=True)
+
+    @operation("shop.report")
+    def report() -> None: ...
+
+    report.schedule("weekly", cron="0 9 * * MON")
+    for name in ("auditentry", "idempotencyrecord", "schedule"):
+        assert_that_each_line_is_found(chief, f"/admin/operations/{name}/")
+        assert rows_of(chief, f"/admin/operations/{name}/", q="nothing like it") == []
+
+
+@pytest.mark.slow
+def test_any_arguments_are_found_whole_and_cut(durable_app):
+    chance = random.Random(2)
+    task = declare(durable_app, lambda a, b: (a, b), name="shop.any")
+    for _ in range(100):
+        task.delay(*(any_value(chance, PLAIN + TYPED) for _ in "ab"))
+    for row in Operation.objects.order_by("seq"):
+        line, rows = arguments_line(row), Operation.objects.filter(pk=row.pk)
+        for text in (line, *(f"{line[:end]}…" for end in (60, 61, 199) if end < len(line))):
+            assert argument_search.find(rows, text, limit=1) == [row.pk], text
+
+
+def test_a_name_and_a_value_find_only_their_calls(chief, send):
+    send(4711), send(47110), send(1, 4711)
+    testing.drain()
+    first = Operation.objects.earliest("seq")
+    assert found(chief, q="user_id=4711") == {first.pk}
+    assert rows_of(chief, LETTERS, q="user_id=4711") == [first.letters.get().pk]
+    calls = json.loads(command("find", "user_id=4711", "--operations", "--json"))["calls"]
+    assert [call["id"] for call in calls] == [str(first.pk)]
+
+
+def test_no_search_reveals_a_hidden_value(chief, send):
+    send(1, why="paper", token="hunter2222")
+    testing.drain()
+    Attempt.objects.update(message="No paper for hunter2222")  # stored before it was hidden
+    assert found(chief, q="No paper for [hidden]")
+    for text in ('token="hunter2222"', 'token="hunter2…', "No paper for hunter2", "…", "[hidden]"):
+        assert not found(chief, q=text), text
+
+
+def test_a_decision_takes_what_the_search_has_shown(chief, send):
+    send(1)
+    testing.drain()
+    dead_letter(how=failure(message="after a KeyError")), dead_letter()
+    by_type, by_message, _ = DeadLetter.objects.order_by("pk").values_list("pk", flat=True)
+    assert rows_of(chief, LETTERS, text="KeyError") == [by_message]
+    assert rows_of(chief, LETTERS, q="KeyError: \u2018template\u2019") == [by_type]
+    link = re.search(r'href="(decide/\?action=replay.*?)"', read(chief, f"{LETTERS}?q=KeyError"))
+    chief.post(LETTERS + html.unescape(link[1]), CARE)
+    run = advance(ReplayRun.objects.get())
+    assert set(run.items.values_list("letter", flat=True)) == {by_type, by_message}
