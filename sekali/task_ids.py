@@ -7,6 +7,7 @@ no index is needed to find a call.
 """
 
 import hashlib
+import re
 import secrets
 import time
 from functools import lru_cache
@@ -50,6 +51,16 @@ def operation_id_of(task_id: str) -> UUID | None:
         return resolved(UUID(task_id))
     except ValueError:
         return None
+
+
+def request_id_of(task_id: str) -> str:
+    """Return the request id by which the operation of a task id is found.
+
+    A task id that the caller chose is no operation's id, since it may be any text, and repeat.
+    """
+    if re.fullmatch(r"[\w.:-]{1,128}", task_id, re.ASCII):
+        return task_id
+    return hashlib.sha256(task_id.encode(errors="replace")).hexdigest()
 
 
 def _is_ours(number: int) -> bool:

@@ -17,7 +17,7 @@ from operations.database import fetch_one, forks, persistently
 from operations.database.stale_reads import confirming_absence
 from operations.errors import OperationFailed, OperationNotFound, UnknownKind
 from operations.kinds import invocation, registry
-from operations.states import cancellation, steps
+from operations.states import cancellation, steps, task_results
 from sekali import task_ids
 
 R = TypeVar("R")
@@ -49,11 +49,33 @@ class Progress(NamedTuple):
 
 
 class Handle(Generic[R]):
-    """The operation ``id``. Attributes keep their values until :meth:`refresh` or :meth:`wait`."""
+    """The operation ``id``. Attributes keep their values until :meth:`refresh` or :meth:`wait`.
 
-    def __init__(self, id: uuid.UUID, row: dict[str, Any] | None = None) -> None:
-        self.id = id if row else task_ids.operation_id_of(str(id)) or id
+    ``id`` may also be any Celery task id, such as that of a link or one that a caller chose. The
+    first read finds its latest call, and raises ``OperationNotFound`` until that is sent.
+    """
+
+    def __init__(self, id: uuid.UUID | str, row: dict[str, Any] | None = None) -> None:
+        self.id = cast("uuid.UUID", id if row else task_ids.operation_id_of(str(id)) or id)
         self._row = row or {}
+        #: The id as it was given, until its row is known.
+        self._sought = None if row else str(id)
+        #: Finding the row may change ``id``, but must not change the hash.
+        self._identity = self.id
+
+    def _locate(self) -> bool:
+        """Make ``id`` that of the row, and return False if there is none yet."""
+        if (sought := self._sought) is not None:
+            with forks.avoiding_inherited():
+                found = confirming_absence(lambda: task_results.operation_named(sought))
+            if found:
+                self.id, self._sought = found, None
+        return self._sought is None
+
+    def _read(self) -> dict[str, Any] | None:
+        id = task_ids.operation_id_of(str(self.id))
+        with forks.avoiding_inherited():
+            return confirming_absence(lambda: fetch_one(_READ, {"id": id})) if id else None
 
     def _column(self, name: str) -> Any:
         if name not in self._row:
@@ -102,13 +124,14 @@ class Handle(Generic[R]):
     def refresh(self) -> None:
         """Read the operation again.
 
-        :raises OperationNotFound: it was rolled back or pruned
+        :raises OperationNotFound: it was rolled back or pruned, or is a link that is not sent yet
         """
-        with forks.avoiding_inherited():
-            row = confirming_absence(lambda: fetch_one(_READ, {"id": self.id}))
+        row = self._read()
+        if row is None and self._sought is not None and self._locate():
+            row = self._read()
         if row is None:
             raise OperationNotFound(f"There is no operation {self.id}.")
-        self._row = row
+        self._row, self._sought = row, None
 
     def wait(self, timeout: float | timedelta | None = None) -> R:
         """Block until the operation ends, and return its result.
@@ -154,6 +177,8 @@ class Handle(Generic[R]):
 
     def cancel(self) -> bool:
         """Cancel the operation, or ask running work to stop. Return False if it is too late."""
+        if self._sought is not None:
+            self.refresh()
         asked, envelopes = persistently(lambda: cancellation.request_cancel([self.id]))
         publish_on_commit(envelopes)
         self.refresh()
@@ -164,13 +189,13 @@ class Handle(Generic[R]):
 
         :returns: whether it was stored
         """
-        return steps.signal(self.id, name, value)
+        return self._locate() and steps.signal(self.id, name, value)
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, Handle) and other.id == self.id
+        return isinstance(other, Handle) and other._identity == self._identity
 
     def __hash__(self) -> int:
-        return hash(self.id)
+        return hash(self._identity)
 
     def __repr__(self) -> str:
         return f"<Handle {self.id}>"

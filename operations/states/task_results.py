@@ -1,13 +1,20 @@
 """Finds the calls that have a Celery task id, and erases their results."""
 
-from operations.database import Row, execute
+import uuid
+
+from operations.database import Row, execute, fetch_one
 from sekali.celery_kinds import CELERY_PREFIX
+from sekali.task_ids import operation_id_of, request_id_of
 
 #: The calls with this task id. Operations that a task enqueues inherit its request id.
 OF_TASK = f"""
 starts_with(kind, '{CELERY_PREFIX}') AND (id = %(id)s OR (
     request_id = %(request_id)s AND request_id <> '' AND payload #>> '{{celery,id}}' = %(task_id)s
 ))
+"""
+_NAMED = f"""
+SELECT id FROM operations_operation WHERE id = %(id)s OR {OF_TASK}
+ORDER BY id = %(id)s DESC, seq DESC LIMIT 1
 """
 #: The settlement of a running call sees ``result_until``, and stores no result.
 _FORGET = f"""
@@ -16,6 +23,22 @@ SET result = NULL, returned = NULL, result_until = statement_timestamp(),
     progress = progress - 'celery'
 WHERE {OF_TASK} AND (finished_at IS NOT NULL OR %(is_early)s AND state = 'running')
 """
+
+
+def ids_of(task_id: str) -> Row:
+    """Return the parameters of ``OF_TASK``."""
+    return {
+        "id": operation_id_of(task_id),
+        "request_id": request_id_of(task_id),
+        "task_id": task_id,
+    }
+
+
+def operation_named(id: str) -> uuid.UUID | None:
+    """Return the operation with this id, or else the latest call with this task id."""
+    can_be_stored = "\0" not in id and id.encode(errors="ignore").decode() == id
+    row = fetch_one(_NAMED, ids_of(id)) if can_be_stored else None
+    return row["id"] if row else None
 
 
 def forget(task: Row, *, also_running: bool) -> None:

@@ -17,7 +17,6 @@ from django.db import connection
 
 from operations.celery.caller import blocking, database, left_out
 from operations.celery.calls import codec, running
-from operations.celery.calls.message import request_id_of
 from operations.celery.tasks import selection
 from operations.choices import OPEN, Category, State
 from operations.database import DatabaseUnavailable, Row, fetch_all, persistently
@@ -27,9 +26,8 @@ from operations.kinds import invocation
 from operations.observability import logs
 from operations.states import chords, task_results
 from operations.states.task_payloads import LAST_NOTE
-from operations.states.task_results import OF_TASK
+from operations.states.task_results import OF_TASK, ids_of
 from sekali import lazy
-from sekali.task_ids import operation_id_of
 
 _handle = lazy.function("operations.python_api.handles:Handle")
 
@@ -41,15 +39,6 @@ SELECT id, state, epoch, attempts, result, returned, error, progress, finished_a
     payload #>> '{{celery,task}}' AS task, ({LAST_NOTE.format(id="o.id")}) AS note
 FROM operations_operation AS o WHERE {OF_TASK} ORDER BY seq DESC LIMIT 1
 """  # noqa: S608
-
-
-def ids_of(task_id: str) -> Row:
-    """Return the parameters of ``OF_TASK``."""
-    return {
-        "id": operation_id_of(task_id),
-        "request_id": request_id_of(task_id),
-        "task_id": task_id,
-    }
 
 
 def about_task(sql: str, task_id: Any) -> list[Row]:

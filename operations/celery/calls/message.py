@@ -1,9 +1,7 @@
 """A task's message, and its way into a payload and back; see ``sekali.stored_call``."""
 
 import base64
-import hashlib
 import json
-import re
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -21,6 +19,7 @@ from operations.states import loops
 from sekali.celery_kinds import CELERY_PREFIX
 from sekali.stored_call import CANVAS, Notes, StoredCall
 from sekali.task_ids import operation_id_of as operation_id_of  # noqa: PLC0414
+from sekali.task_ids import request_id_of as request_id_of  # noqa: PLC0414
 from sekali.task_ids import task_id_of as task_id_of  # noqa: PLC0414
 
 #: The header that names a message's operation.
@@ -244,13 +243,3 @@ def erased(payload: dict[str, Any], quoted: list[Any] | None = None) -> dict[str
     """What is left of a payload after the task has succeeded."""
     call = StoredCall(payload)
     return call.erased(_loops_over(call.task_name, payload), quoted)
-
-
-def request_id_of(task_id: str) -> str:
-    """Return the request id by which the operation of a task id is found.
-
-    A task id that the caller chose is no operation's id, since it may be any text, and repeat.
-    """
-    if re.fullmatch(r"[\w.:-]{1,128}", task_id, re.ASCII):
-        return task_id
-    return hashlib.sha256(task_id.encode(errors="replace")).hexdigest()

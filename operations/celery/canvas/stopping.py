@@ -9,13 +9,13 @@ from collections.abc import Callable
 
 from django.db import transaction
 
-from operations.celery.caller import results
 from operations.states import chords
+from operations.states.task_results import ids_of
 
 
 def stop_some(canvas: str, cancel: Callable[[list[uuid.UUID]], object]) -> int:
     """Pass the next unfinished calls to ``cancel``, and return how many those were."""
     with transaction.atomic():
-        ids = chords.stop_canvas(canvas, results.ids_of(canvas))
+        ids = chords.stop_canvas(canvas, ids_of(canvas))
         cancel(ids)
     return len(ids)

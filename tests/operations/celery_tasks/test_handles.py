@@ -1,0 +1,56 @@
+"""``Handle`` finds a call by any task id."""
+
+import uuid
+
+import pytest
+from celery import group
+
+from operations import Handle, OperationNotFound, testing
+from operations.models import Operation
+
+
+@pytest.fixture
+def echo(durable_app, db):
+    @durable_app.task(name="shop.echo", shared=False)
+    def echo(word):
+        return word
+
+    return echo
+
+
+def test_a_member_of_a_canvas_is_found_once_it_is_sent(echo):
+    last = (echo.si("first") | echo.si("last")).delay()
+    (member,) = group([echo.si("member")]).delay().results
+    handles = [Handle(each.id) for each in (last.parent, last, member)]
+    as_set = set(handles)
+    with pytest.raises(OperationNotFound):
+        handles[1].refresh()
+    testing.drain()
+    assert [each.wait() for each in handles] == ["first", "last", "member"]
+    assert {each.id for each in handles} == set(Operation.objects.values_list("id", flat=True))
+    assert all(each in as_set for each in handles)
+
+
+@pytest.mark.parametrize("id", [str(uuid.UUID(int=7)), "AB" * 16, "report 7/é"])
+def test_a_chosen_id_names_its_latest_call_and_a_handle_keeps_its_row(echo, id):
+    echo.apply_async(["first"], task_id=id)
+    (first := Handle(id)).refresh()
+    echo.apply_async(["second"], task_id=id)
+    assert Handle(id).cancel()
+    testing.drain()
+    assert (first.wait(), Handle(id).state) == ("first", "cancelled")
+
+
+def test_a_generated_id_keeps_its_row_when_another_call_takes_it(echo):
+    id = echo.delay("first").id
+    echo.apply_async(["second"], task_id=id)
+    testing.drain()
+    assert Handle(id).result == "first"
+
+
+@pytest.mark.parametrize("id", ["", "unknown", "a\0b", "\ud800", None], ids=ascii)
+def test_any_other_id_is_not_found(db, id):
+    for method in Handle(id).refresh, Handle(id).cancel:
+        with pytest.raises(OperationNotFound):
+            method()
+    assert not Handle(id).signal("go")
