@@ -1,5 +1,6 @@
 """An operation as clients see it."""
 
+import json
 import math
 from typing import Any, ClassVar
 
@@ -113,11 +114,21 @@ def represent_all(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
         if one["id"] in task_ids:
             one["task_id"] = task_ids[one["id"]]
             one["result"] = without_markers(one["result"])
+            one["progress"] = one["progress"] and _without_error(one["progress"])
     return shown
 
 
+def _without_error(progress: dict[str, Any]) -> dict[str, Any]:
+    """Leave out the ``meta`` of ``update_state()`` if it is an error, which only staff may read."""
+    report = json.loads(progress.get("celery") or "{}")
+    is_exception = isinstance(meta := report.get("meta"), dict) and "exc_type" in meta
+    if is_exception or report.get("state") == "FAILURE":
+        return {name: value for name, value in progress.items() if name != "celery"}
+    return progress
+
+
 def _task_ids(calls: list[dict[str, Any]]) -> dict[Any, str]:
-    """Return the task id of each call. Only the row of a call that was just made includes it."""
+    """Return the task id of each call. It is read unless the rows include it."""
     known = {row["id"]: row.get("task_id") for row in calls}
     if not all(known.values()):
         stored = Operation.objects.filter(pk__in=known).values_list("pk", "payload__celery__id")

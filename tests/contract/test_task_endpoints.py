@@ -7,6 +7,7 @@ from typing import Annotated, Any, Literal, NewType, TypedDict
 
 import pytest
 from celery import Task
+from celery.exceptions import Ignore
 from celery.local import Proxy
 from django.contrib.auth.models import User
 from django.core import checks
@@ -288,3 +289,44 @@ def test_a_base_class_may_supply_an_argument_that_the_serializer_lacks(tasks, si
     site.post()
     testing.drain()
     assert site.post().json()["result"] == ["pen", 7]
+
+
+@pytest.mark.parametrize("option", ["resource", "unique"])
+def test_a_base_class_may_add_a_keyword_that_it_removes_in_the_worker(tasks, site, option):
+    class WithUser(Task):
+        typing = False
+
+        def apply_async(self, args=None, kwargs=None, **options):
+            return super().apply_async(args, kwargs | {"user": 7}, **options)
+
+        def __call__(self, *args, user, **kwargs):
+            return [user, *super().__call__(*args, **kwargs)]
+
+    task = tasks.declare(for_task={"base": WithUser}, **{option: "stock:{sku}"})(restock)
+    site.serve(task)
+    site.post()
+    called = task.delay("ink")
+    testing.drain()
+    assert (site.post().json()["result"], called.get()) == ([7, "pen", 1], [7, "ink", 1])
+
+
+@pytest.mark.parametrize(
+    ("state", "meta", "is_shown"),
+    [
+        ("FAILURE", {"reason": "sesame"}, False),
+        ("BROKEN", OSError("sesame"), False),
+        ("PROGRESS", {"file": "sesame"}, True),
+    ],
+)
+def test_a_client_reads_no_reported_error_in_the_progress(tasks, site, state, meta, is_shown):
+    @tasks.declare(for_task={"bind": True})
+    def locate(self):
+        self.update_state(state=state, meta=meta)
+        raise Ignore
+
+    site.serve(locate)
+    status = site.post()["Location"]
+    testing.drain()
+    assert "sesame" in str(Operation.objects.get().progress)
+    for response in site.get(status), site.post(), site.get("/api/operations"):
+        assert (b"sesame" in response.content) == is_shown

@@ -221,7 +221,13 @@ def named_arguments(task: Any, args: Any, kwargs: Any) -> dict[str, Any]:
     """The values for templates such as ``resource``, as JSON data. The payload gets a copy."""
     if not (names := _copied(task)):
         return {}
-    bound = arguments.parameters(task).bind(*args, **kwargs)
+    signature = arguments.parameters(task)
+    try:
+        bound = signature.bind(*args, **kwargs)
+    except TypeError:
+        # Celery has accepted the call. A base class may add a keyword, and remove it in the worker.
+        known = {name: value for name, value in kwargs.items() if name in signature.parameters}
+        bound = signature.bind(*args, **known)
     bound.apply_defaults()
     values = codec.encode({name: bound.arguments[name] for name in names}, task.serializer)
     return {name: codec.packed(value) for name, value in values.items()}
