@@ -14,7 +14,7 @@ from rest_framework.request import Request
 
 from operations.choices import OPEN
 from operations.database import DatabaseUnavailable, persistently
-from operations.states import reading
+from operations.states import reading, replacements
 from sekali.conf import conf
 
 #: Seconds between two reads. The pause grows with the time waited, from the first to the second.
@@ -42,7 +42,11 @@ def preferred_wait(header: str) -> int:
 def wait_if_preferred(
     request: Request, row: dict[str, Any]
 ) -> tuple[dict[str, Any], dict[str, str]]:
-    """Return the operation's latest row, and ``Preference-Applied`` if the wait was granted."""
+    """Return the operation's latest row, and ``Preference-Applied`` if the wait was granted.
+
+    A task that has replaced itself has the state of its replacement.
+    """
+    row = replacements.followed(row)
     seconds = min(preferred_wait(request.META.get("HTTP_PREFER", "")), conf.SEKALI_MAX_WAIT)
     owner = getattr(request.user, "pk", None)
     # Inside the project's transaction, no worker could see the operation.
@@ -60,7 +64,7 @@ def wait_if_preferred(
             latest = persistently(lambda: reading.find(id, owner=owner))
             if latest is None:
                 return row, {}
-            row = latest
+            row = replacements.followed(latest)
     except DatabaseUnavailable:  # The operation is accepted, so this is no error.
         return row, {}
     finally:

@@ -38,6 +38,8 @@ _HAS_ENDED = "(c.ended >= c.size + c.added) IS TRUE"
 _IS_CLOSED = "c.state IN ('sent', 'refused')"
 #: All its parts have ended, and nobody has sent its body or reported its failure.
 _IS_UNFINISHED = f"(NOT {_IS_CLOSED} AND {_HAS_ENDED} AND ({_IS_COMPLETE} OR c.state <> 'failed'))"
+#: All its parts have succeeded, so its body is about to be sent.
+OWES_BODY = f"(NOT {_IS_CLOSED} AND {_IS_COMPLETE})"
 #: Whether its canvas has a call ``o`` that meets a condition.
 _HAS_CALL = """EXISTS (
     SELECT FROM operations_operation AS o

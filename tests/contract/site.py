@@ -29,8 +29,8 @@ class Site:
         headers = {"Idempotency-Key": key} if key else {}
         return self._client().post(f"/stock/{sku}", body or {}, "json", headers=headers, **environ)
 
-    def get(self, location):
-        return self._client().get(location)
+    def get(self, location, **environ):
+        return self._client().get(location, **environ)
 
     def cancel(self, location):
         return self._client().post(f"{location}/cancel", {}, "json")

@@ -99,6 +99,8 @@ def place_of(headers: Mapping[str, Any], options: Mapping[str, Any]) -> dict[str
         place["body"] = signatures.name_of(options["chord"])
     if "size" in mark:
         place["size"] = mark["size"]
+    if (parent or sender) and place["id"] in map(request_id_of, signatures.last_ids(options)):
+        place["replaces_root"] = True  # see ``states.replacements``
     return place
 
 

@@ -1,6 +1,6 @@
 """Reads Celery's signatures as the dictionaries that they are in a message."""
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 #: The option of a chord's body that identifies the chord. Celery copies the body to every part.
@@ -59,6 +59,17 @@ def last_group(options: Mapping[str, Any]) -> str | None:
             last = _end_of(last)
         group = options.get("group_id") or group
     return group
+
+
+def last_ids(options: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the task ids with which the chains and chords after a call with these options end."""
+    for name in ("chain", "chord"):
+        last = next(iter(listed(options.get(name))), None)  # Celery keeps a chain in reverse
+        while last:
+            if id := options_of(last).get("task_id"):
+                yield str(id)
+            yield from last_ids(options_of(last))
+            last = _end_of(last)
 
 
 def _end_of(signature: Any) -> Any:

@@ -1,0 +1,65 @@
+"""Reads how the replacement of a Celery task stands. This changes nothing.
+
+A task that calls ``replace()`` is stored as done. The last call of its replacement inherits its
+task id, and the calls that lead to that one have ``replaces_root`` in their place in the canvas.
+"""
+
+import json
+
+from operations.choices import State
+from operations.database import Row, fetch_one, persistently
+from operations.states.chords import IN_CANVAS, OWES_BODY
+from operations.states.shared_sql import VISIBLE_COLUMNS
+from operations.states.task_payloads import LAST_NOTE
+from operations.states.task_results import OF_TASK, ids_of
+from sekali.celery_kinds import is_task
+from sekali.task_ids import request_id_of
+
+_ENDING = f"""
+SELECT seq, owner_id AS owner, payload #>> '{{celery,id}}' AS task_id,
+    ({LAST_NOTE.format(id="o.id")}) AS note
+FROM operations_operation AS o WHERE id = %(id)s
+"""
+#: The call that speaks for the replacement: its last one, else one that is open, else one that has
+#: not succeeded. A later call with the same task id, which is its request id, supersedes a call.
+_CURRENT = f"""
+WITH part AS (
+    SELECT id, seq, state, canvas ->> 'part_of' AS chord, sum(version + 1) OVER () AS changes,
+        request_id = %(request_id)s AND seq = max(seq) OVER () AS is_last,
+        seq < max(seq) OVER (PARTITION BY request_id) AS is_superseded
+    FROM operations_operation
+    WHERE ({IN_CANVAS} AND canvas ? 'replaces_root' OR {OF_TASK})
+      AND (seq > %(seq)s AND (owner_id IS NULL OR owner_id = %(owner)s)) IS TRUE
+)
+SELECT {VISIBLE_COLUMNS}, is_last, changes::bigint, EXISTS (
+    SELECT FROM operations_chord AS c
+    WHERE c.canvas = %(canvas)s AND {OWES_BODY} AND c.id::text IN (SELECT chord FROM part)
+) AS awaits_body
+FROM (
+    SELECT id, is_last, changes FROM part WHERE NOT is_superseded
+    ORDER BY is_last DESC, state <> 'running', state <> 'pending', state = 'done', seq LIMIT 1
+) AS chosen JOIN operations_operation AS o USING (id)
+"""
+_FOLLOWED = ("state", "result", "error", "attempts", "wait", "waiting", "progress", "finished_at")
+
+
+def followed(row: Row) -> Row:
+    """Return a call's visible columns, with the state and the result of its stored replacement.
+
+    Its ``version`` then grows with each change of the replacement.
+    """
+    if row["state"] != State.DONE or row["result"] is not None or not is_task(row["kind"]):
+        return row
+    ending = persistently(lambda: fetch_one(_ENDING, {"id": row["id"]}, prepared=True))
+    if ending is None or not (task_id := ending["task_id"]):
+        return row
+    row = row | {"task_id": task_id}
+    if json.loads(ending["note"] or "{}").get("state") != "IGNORED":
+        return row
+    parameters = ending | ids_of(task_id) | {"canvas": request_id_of(task_id)}
+    if (current := persistently(lambda: fetch_one(_CURRENT, parameters))) is None:
+        return row
+    row["version"] += current["changes"]
+    if current["is_last"] or current["state"] != State.DONE:
+        return row | {name: current[name] for name in _FOLLOWED}
+    return row | {"state": State.PENDING, "finished_at": None} if current["awaits_body"] else row

@@ -1,0 +1,122 @@
+"""The client of a task that has replaced itself sees how the replacement stands."""
+
+import pytest
+from celery import chord, group
+from celery.exceptions import Ignore
+
+from operations import Handle, Refused
+from operations.api import waiting
+from operations.celery.canvas.body import Body
+from operations.models import IdempotencyRecord, Operation
+from tests.contract.jobs import Tasks, act_as_child
+
+SHAPES = {
+    "task": lambda step, word: step(word),
+    "chain": lambda step, word: step("a") | step(word) | step("z"),
+    "group": lambda step, word: group(step(word), step("z")),
+    "chord": lambda step, word: chord([step(word) | step("a"), step("b")], step("c") | step("z")),
+    "chain with a group": lambda step, word: step(word) | group(step("a"), step("z")),
+    "replaced again": lambda step, word: step("again") | step(word) | step("again"),
+}
+
+
+@pytest.fixture
+def tasks(durable_app, database, broker, monkeypatch):
+    act_as_child(monkeypatch)
+    durable_app.conf.result_backend = broker.url
+    return Tasks(durable_app)
+
+
+@pytest.fixture
+def replaced(tasks, site):
+    """Submits a request whose task replaces itself, and returns the URL of its status."""
+
+    @tasks.declare(for_task={"bind": True})
+    def step(self, word):
+        if word == "again":
+            return self.replace(step.si("x") | step.si("y"))
+        if word == "aside":
+            (step.si("dead") | step.si("z")).delay()
+        errors = {"dead": ValueError(), "failed": Refused("full", "No room."), "ignored": Ignore()}
+        if word in errors:
+            raise errors[word]
+        return word
+
+    def submit(shape, word):
+        @tasks.declare(for_task={"bind": True})
+        def start(self):
+            return self.replace(SHAPES[shape](step.si, word))
+
+        site.serve(start)
+        location = site.post()["Location"]
+        tasks.work()
+        return location
+
+    return submit
+
+
+def next_call():
+    return Operation.objects.filter(state="pending").order_by("seq").first()
+
+
+def finish(tasks):
+    while call := next_call():
+        tasks.attempt(call)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ending", ["done", "dead"])
+@pytest.mark.parametrize("shape", SHAPES)
+def test_the_status_is_open_until_the_replacement_has_ended(tasks, site, replaced, shape, ending):
+    location = replaced(shape, ending)
+    status = site.get(location)
+    while call := next_call():
+        assert (status.json()["state"], site.post().status_code) == ("pending", 202)
+        assert site.get(location, HTTP_IF_NONE_MATCH=status["ETag"]).status_code == 304
+        tasks.attempt(call)
+        before, status = status, site.get(location, HTTP_IF_NONE_MATCH=status["ETag"])
+        assert status.json()["version"] > before.json()["version"]
+    shown = status.json()
+    assert (shown["state"], shown) == (ending, site.post().json())
+    celerys = tasks.app.AsyncResult(shown["task_id"])
+    assert celerys.successful() == (ending == "done")
+    assert shown["result"] == (celerys.result if ending == "done" else None)
+
+
+def test_a_request_waits_for_the_replacement(tasks, site, replaced, monkeypatch, settings):
+    settings.SEKALI_MAX_WAIT = 600
+    replaced("chain", "failed")
+    monkeypatch.setattr(waiting.stopping, "wait", lambda _: tasks.work())
+    shown = site.post(HTTP_PREFER="wait=600", **{"wsgi.multithread": True}).json()
+    assert (shown["state"], shown["error"]["code"]) == ("failed", "full")
+
+
+def test_lists_and_cancelling_use_the_stored_state(site, replaced):
+    location = replaced("chain", "b")
+    assert [each["state"] for each in site.get("/api/operations").json()["results"]] == ["done"]
+    refusal = site.cancel(location)
+    assert (refusal.status_code, refusal.json()["state"]) == (409, "done")
+    Handle(next_call().id).cancel()
+    assert site.get(location).json()["state"] == "cancelled"
+
+
+@pytest.mark.parametrize(("word", "result"), [("aside", "z"), ("ignored", None)])
+def test_only_the_last_link_gives_the_result(tasks, site, replaced, word, result):
+    location = replaced("chain", word)
+    finish(tasks)
+    shown = site.get(location).json()
+    assert (shown["state"], shown["result"]) == ("done", result)
+
+
+def test_a_replacement_without_rows_gives_done(site, replaced):
+    location = replaced("chain", "b")
+    IdempotencyRecord.objects.filter(operation=next_call()).delete()
+    next_call().delete()
+    assert site.get(location).json()["state"] == "done"
+
+
+def test_a_chord_is_open_until_its_body_is_stored(tasks, site, replaced, monkeypatch):
+    monkeypatch.setattr(Body, "send", lambda *_, **__: None)
+    location = replaced("chord", "b")
+    finish(tasks)
+    assert site.get(location).json()["state"] == "pending"
