@@ -183,6 +183,9 @@ class Submission:
             raise drf.ValidationError(str(error)) from error
         if url:
             fields = fields_of(self.shape)
+            for name in url:
+                if from_url := getattr(fields.get(name), "from_url", None):
+                    sent[name] = from_url(sent[name])
             url = {name: value for name, value in url.items() if name not in fields}
             data = {name: plain(value) for name, value in sent.items() if name not in url}
         make = make or partial(self.kind.serializer, context=payload.context_for(self.owner))

@@ -1,5 +1,6 @@
 """The serializers of kinds that declare none. This module is imported on first use; see ``drf``."""
 
+import re
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
@@ -8,6 +9,8 @@ from rest_framework import serializers
 from rest_framework.fields import empty
 
 from operations.kinds import encoding
+
+_NUMBER = re.compile(r"-?[0-9]{1,100}(\.[0-9]{1,100})?")
 
 
 class ParameterField(serializers.Field):  # type: ignore[type-arg]
@@ -35,6 +38,19 @@ class ParameterField(serializers.Field):  # type: ignore[type-arg]
             return self.annotation.parse(sent)
         except (TypeError, ValueError) as error:
             raise serializers.ValidationError(str(error)) from error
+
+    def from_url(self, value: Any) -> Any:
+        """Return a URL parameter as JSON data. Digits are a number unless the type takes text."""
+        if (
+            type(value) is str
+            and (number := _NUMBER.fullmatch(value))
+            and self.annotation.may_be_number
+        ):
+            try:
+                self.annotation.parse(value)
+            except (TypeError, ValueError):
+                return float(value) if number[1] else int(value)
+        return value
 
     def to_representation(self, value: Any) -> Any:
         return encoding.plain(value)

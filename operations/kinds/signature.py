@@ -74,6 +74,17 @@ class Annotation:
         return any(each in (*_LISTS, tuple, set, frozenset) for each in classes)
 
     @cached_property
+    def may_be_number(self) -> bool:
+        """Whether it names ``int`` or ``float``, or some of their values."""
+        classes: list[Any] = []
+        for each in alternatives(self.hint):
+            if typing.get_origin(each) is typing.Literal:
+                classes += map(type, typing.get_args(each))
+            else:
+                classes.append(getattr(each, "__supertype__", each))
+        return any(isinstance(each, type) and issubclass(each, int | float) for each in classes)
+
+    @cached_property
     def adapter(self) -> Any:
         """For input from clients, where an unknown field is a mistake."""
         return self._adapter("forbid")

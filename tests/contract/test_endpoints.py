@@ -297,3 +297,19 @@ def test_the_check_passes_before_the_table_of_a_serializer_exists(jobs, site, me
 
     site.serve(export, serializer_class=serializer)
     assert site.check() == []
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"), [(int, 7), (float | None, -0.5), (int | str, "7")]
+)
+def test_a_url_parameter_needs_no_converter_to_be_a_number(jobs, site, annotation, value):
+    @jobs.declare(resource="stock:{sku}")
+    def ship(sku: annotation):
+        return sku
+
+    site.serve(ship)
+    assert site.post(sku=value).status_code == 202
+    jobs.work()
+    assert site.post({"sku": value}, sku=value).json()["result"] == value
+    assert site.post(sku=8).status_code == 422
+    assert site.post(sku="1_0", key="odd").status_code == (202 if value == "7" else 400)
