@@ -8,7 +8,6 @@ backend, the task's chord and its ``link_error`` learn of that from here, once; 
 import json
 import uuid
 from collections.abc import Callable
-from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any
@@ -17,12 +16,12 @@ from billiard.einfo import ExceptionInfo
 from celery import signals, states
 from celery.app.task import Context
 from celery.utils.nodenames import gethostname
-from kombu.exceptions import KombuError
 
 from operations.celery.caller import results
 from operations.celery.calls import publishing, running
 from operations.celery.calls.message import Message
 from operations.celery.calls.places import Origin
+from operations.celery.dispatcher import events
 from operations.celery.tasks import declaration, selection
 from operations.choices import State
 from operations.database import Row, persistently
@@ -124,9 +123,7 @@ def _tell_backend(task: Any, row: Row) -> Callable[[], None]:
 def _signal_revocation(task: Any, request: Any, *, is_expired: bool) -> None:
     how = {"terminated": False, "signum": None, "expired": is_expired}
     signals.task_revoked.send(task, request=request, **how)
-    if selection.runs_on_celery_worker(task) and task.app.conf.worker_send_task_events:
-        with suppress(KombuError), task.app.events.default_dispatcher() as events:
-            events.send("task-revoked", uuid=request.id, **how)
+    events.send(task, "task-revoked", uuid=request.id, **how)
 
 
 def _signal_failure(task: Any, request: Any, error: Exception) -> None:
@@ -137,3 +134,4 @@ def _signal_failure(task: Any, request: Any, error: Exception) -> None:
         signals.task_failure.send(
             task, exception=error, traceback=None, einfo=ExceptionInfo(), **call
         )
+    events.send(task, "task-failed", uuid=request.id, exception=repr(error), traceback="")

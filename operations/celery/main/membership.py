@@ -19,6 +19,7 @@ from django.conf import settings
 from kombu.utils.compat import detect_environment
 
 from operations.celery.caller import left_out
+from operations.celery.dispatcher import events
 from operations.celery.main import writes
 from operations.celery.main.tickets import tickets_of
 from operations.dispatch.presence import Offer, Presence, in_background, listed, start_thread
@@ -46,6 +47,8 @@ class Membership(bootsteps.StartStopStep):
         presence = Presence(Node.Role.CELERY_WORKER, parent.hostname, offer, renew_claims)
         self._listed.enter_context(listed(presence, _start_native_thread))
         signals.worker_shutdown.connect(self._sign_off, sender=parent)
+        events.workers.add(parent)
+        self._dispatching.callback(events.workers.discard, parent)
         turns = partial(take_turns, presence, None)
         self._dispatching.enter_context(in_background("sekali-dispatcher", turns))
 

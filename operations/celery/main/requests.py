@@ -39,7 +39,7 @@ from operations.celery.child.session import ProjectSession
 from operations.celery.dispatcher import endings
 from operations.celery.main import missing_rows, requeueing, writes
 from operations.celery.tasks import declaration
-from operations.choices import Category
+from operations.choices import Category, State
 from operations.middleware import chain
 from operations.observability import logs, process_exits
 from operations.states import announcements, claims, delivery, rescue
@@ -67,7 +67,7 @@ class StoredRequest:
     execute_using_pool: Callable[..., Any]
     is_requeued = False
     _claim: Claim | None = None
-    _has_started = _has_ended = False
+    _has_started = _has_ended = _is_lost_for_good = False
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
@@ -167,7 +167,9 @@ class StoredRequest:
         """Report that the task runs again. Celery would call ``link_error`` and fail its chord."""
         state.task_ready(self)
         self._celery.acknowledge()
-        return self._celery.send_event("task-retried", exception=repr(error), traceback="")
+        # The dispatcher announces a final loss, and in Flower a late retry would hide that.
+        if not self._is_lost_for_good:
+            self._celery.send_event("task-retried", exception=repr(error), traceback="")
 
     def on_timeout(self, soft: bool, timeout: float) -> Any:
         def as_celery() -> Any:
@@ -185,7 +187,7 @@ class StoredRequest:
         """Give back the claim when the worker shuts down at once, or has lost its broker."""
         self._celery.cancel(*args, **options)
         if self.ticket:
-            self._store(partial(_take_back, self.ticket, rescue.end_stopped_claims_of))
+            self._store(partial(self._take_back, rescue.end_stopped_claims_of))
 
     def _announce_revoked(self, reason: str, terminated: bool, signum: Any, expired: bool) -> None:
         is_news = (
@@ -202,11 +204,20 @@ class StoredRequest:
 
     def _rescue(self, error: BaseException) -> bool:
         """End the claim of this request's lost child. Return False if the call has no operation."""
-        assert self.ticket is not None
         message = process_exits.describe(self.worker_pid, process_exits.code_in(error))
         as_lost: Callable[[str], Any] = partial(rescue.rescue_claims_of, message=message)
         end = rescue.end_stopped_claims_of if state.should_terminate else as_lost
-        return self._store(partial(_take_back, self.ticket, end)) is not False
+        return self._store(partial(self._take_back, end)) is not False
+
+    def _take_back(self, end: Callable[[str], tuple[Any, Any]]) -> bool:
+        """End the claim of a child that is gone. Return False if the call has no operation."""
+        assert self.ticket is not None
+        if delivery.find(self.ticket.id) is None:
+            return False
+        rescued, woken = end(self.ticket.claimed_by)
+        self._is_lost_for_good = any(each.state != State.PENDING for each in rescued)
+        complete_rescue(rescued, woken, publish_woken)
+        return True
 
     def _end(self, error: BaseException, as_celery: Callable[[], Any]) -> Any:
         """Let Celery handle the error, and end the attempt as it has decided."""
@@ -253,14 +264,6 @@ class StoredRequest:
         if isinstance(error, TimeLimitExceeded | WorkerLostError):
             return None
         return _claim_unread(self.task, ticket)  # the child has failed before its claim
-
-
-def _take_back(ticket: Ticket, end: Callable[[str], tuple[Any, Any]]) -> bool:
-    """End the claim of a child that is gone. Return False if the call has no operation."""
-    if delivery.find(ticket.id) is None:
-        return False
-    complete_rescue(*end(ticket.claimed_by), publish_woken)
-    return True
 
 
 def _cancel(ticket: Ticket, expired: bool) -> bool:
