@@ -4,10 +4,26 @@ import json
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from operations.observability.metrics import METRICS
+from operations.observability.metrics import (
+    METRICS,
+    PUBLISHED,
+    REQUEST_SECONDS,
+    REQUESTS,
+    SUBMISSIONS,
+    UNCLAIMED,
+)
 
 DIRECTORY = Path(__file__).parents[2] / "operations" / "diagnostics" / "monitoring"
 _WIDTH, _HEIGHT = 12, 8
+#: Why a panel may be empty in a project that has only called ``make_durable()``.
+_NEEDS = {
+    metric.name: f"This panel needs {needs}."
+    for needs, metrics in (
+        ("SEKALI_REDIS_URL", (PUBLISHED, UNCLAIMED)),
+        ("SEKALI_REDIS_URL and RequestLogMiddleware", (REQUESTS, REQUEST_SECONDS, SUBMISSIONS)),
+    )
+    for metric in metrics
+}
 
 
 class Panel(NamedTuple):
@@ -175,7 +191,7 @@ def _panel(number: int, panel: Panel) -> dict[str, Any]:
         "id": number + 1,
         "type": "timeseries",
         "title": panel.title,
-        "description": METRICS[named].help,
+        "description": f"{METRICS[named].help} {_NEEDS.get(named, '')}".strip(),
         "datasource": source,
         "gridPos": {"x": column * _WIDTH, "y": row * _HEIGHT, "w": _WIDTH, "h": _HEIGHT},
         "fieldConfig": {"defaults": {"unit": panel.unit, "min": 0}, "overrides": []},

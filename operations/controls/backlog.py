@@ -284,6 +284,11 @@ def count() -> list[Group]:
     return snapshot.groups
 
 
+def already_counted() -> list[Group]:
+    """What the current :class:`Snapshot` has, for a reader that must work without the database."""
+    return (_snapshot.get() or Snapshot()).groups or []
+
+
 #: A sample has so many operations from each place, and so many owners and scopes of a kind.
 SAMPLED, SAMPLED_TENANTS = 3, 100
 _QUEUE_KEY = f"{DEPLOYMENT}, COALESCE(queue, ''), priority"

@@ -89,3 +89,17 @@ def test_a_call_that_an_old_worker_does_not_know_fails_or_runs(new_service, brok
         worker.terminate(120)
         new.worker()
         assert new.runs(2) == [("new", "unknown"), ("old", "known")]
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("is_durable", [True])
+def test_a_script_and_a_recycled_child_send_their_counts_as_they_end(new_service, broker):
+    shop = new_service("shop", broker.url)
+    shop.env["SEKALI_REDIS_URL"] = broker.url
+    shop.call("(note.si('first') | note.si('second')).delay()")
+    shop.worker("-c 1 --max-tasks-per-child 1")
+    shop.runs(2)
+    assert shop.call(
+        "from operations.observability.process_counts import totals",
+        "print(totals()['sekali_messages_published_total', 'celery:note'])",
+    ) == ["2"]

@@ -21,6 +21,7 @@ FOR_CALLS = """
     locks.cache.invalidation_records locks.cache.invalidation_target locks.database
     locks.leases locks.leases.backends locks.leases.backends.interface locks.leases.errors
     locks.leases.forced_release locks.leases.jobs locks.leases.side_thread locks.unsent_counts
+    locks.leases.counters
     operations operations.apps operations.choices operations.errors operations.submission
     operations.attempts operations.attempts.awaiting operations.attempts.event_loop
     operations.celery operations.celery.application operations.celery.beat operations.celery.checks
@@ -33,7 +34,7 @@ FOR_CALLS = """
 """
 #: Django imports the admin's pages in every process.
 FOR_THE_ADMIN = """
-    celery.schedules locks.admin* locks.leases.counters locks.leases.held_leases locks.lua_script
+    celery.schedules locks.admin* locks.leases.held_leases locks.lua_script
     operations.admin* operations.templatetags* operations.http operations.http.tokens
     operations.broker operations.broker.after_commit operations.broker.deprecated
     operations.broker.interface operations.broker.messages operations.broker.selection

@@ -139,6 +139,7 @@ def _publish(app: Any, producer: Any, call: OutgoingCall, message: Message) -> N
         if time.monotonic() > call.publish_by:  # the dispatcher may have sent one too
             ticket = replace(ticket, is_resent=True)
         publishing.publish(app, producer, message, ticket)
+        publishing.count(call.kind.name)
     elif call.needs_probe:
         about = call.id, call.kind.name, call.submission.deployment
         receipts.send_probe(app, producer, call.message, *about)

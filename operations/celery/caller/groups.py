@@ -123,6 +123,7 @@ def _publish_on_new_connection(calls: list[OutgoingCall]) -> None:
                 for call in same:
                     if call.ticket and not call.kept.is_drained:
                         publishing.publish(app, producer, call.message, call.ticket)
+                        publishing.count(call.kind.name)
                         call.ticket, call.is_published = None, True
     except Exception as error:  # noqa: BLE001  (each transport has its own)
         about = {"task": calls[0].task.name, "reason": refusals.reason(error)}

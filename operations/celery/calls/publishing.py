@@ -16,6 +16,8 @@ from kombu.utils.url import url_to_parts
 from locks.cache.breaker import Breaker, breaker_for
 from operations.celery.calls import addresses, refusals
 from operations.celery.calls.message import OWN, Message
+from operations.observability import process_counts
+from operations.observability.metrics import PUBLISHED
 from sekali import lazy
 from sekali.conf import conf
 
@@ -146,6 +148,11 @@ def publish(app: Any, producer: Any, message: Message, ticket: Ticket) -> None:
         elif (left := (expires - now).total_seconds()) >= 1:
             options["expiration"] = left
     send_message(app, producer, message, headers=headers, **options)
+
+
+def count(kind: str) -> None:
+    """Count a published call for the metrics. A message that a worker puts back is no new one."""
+    process_counts.add({(PUBLISHED.name, kind): 1})
 
 
 def send_message(app: Any, producer: Any, message: Message, **options: Any) -> None:

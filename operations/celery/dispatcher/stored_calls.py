@@ -109,6 +109,7 @@ def _try(app: Any, producers: Producers, message: Message, ticket: Ticket) -> bo
         return False
     try:
         publishing.publish(app, producer, message, ticket)
+        publishing.count(ticket.kind)
     except Exception as error:  # noqa: BLE001  (each transport has its own)
         # Unless it confirms each message, RabbitMQ reports a refusal at some later one.
         if not refusals.is_outage(error) and producers.begin_to_confirm():

@@ -25,7 +25,7 @@ from operations.celery.main.tickets import tickets_of
 from operations.dispatch.presence import Offer, Presence, in_background, listed, start_thread
 from operations.dispatch.turns import take_turns
 from operations.models import Node
-from operations.observability import liveness
+from operations.observability import liveness, process_counts
 from operations.states import heartbeats
 from sekali.conf import conf
 
@@ -37,6 +37,7 @@ class Membership(bootsteps.StartStopStep):
         super().__init__(parent, **options)
         self._listed, self._dispatching = ExitStack(), ExitStack()
         self._is_stopping = False
+        signals.worker_process_shutdown.connect(_send_last_counts)
 
     def include_if(self, parent: Any) -> bool:
         return not left_out.why_without_store(parent.app)
@@ -74,6 +75,11 @@ class Membership(bootsteps.StartStopStep):
         queues = list(consumer.queues) if consumer else []
         capacity = getattr(worker, "max_concurrency", None) or worker.pool.num_processes
         return Offer([queue.name for queue in queues], _name_of(worker.pool), capacity)
+
+
+def _send_last_counts(**_: Any) -> None:
+    """Send what a child of the pool has counted, since it ends without running ``atexit``."""
+    process_counts.send()
 
 
 def renew_claims() -> None:

@@ -19,9 +19,8 @@ from prometheus_client.core import (
 )
 from prometheus_client.registry import Collector
 
-from operations.celery.calls import connections as project_brokers
 from operations.controls.backlog import Snapshot
-from operations.controls.needed_servers import needs_own_broker, needs_redis
+from operations.controls.needed_servers import needs_redis
 from operations.diagnostics.exporter import (
     cache_metrics,
     dependency_metrics,
@@ -37,21 +36,13 @@ from operations.observability.metrics import METRICS, SOURCE_SECONDS, SOURCE_UP,
 
 log = logs.get_logger(__name__)
 
-
-def _broker() -> Samples:
-    if needs_own_broker():
-        yield from queue_metrics.queues()
-    else:
-        project_brokers.ping_all()
-
-
 #: By the name of the source: the server that it asks, and the function that reads it.
 SOURCES: dict[str, tuple[str, Callable[[], Samples]]] = {
     "backlog": ("postgresql", operation_metrics.backlog),
     "dead_letters": ("postgresql", operation_metrics.dead_letters),
     "invalidations": ("postgresql", cache_metrics.invalidations),
     "attempts": ("postgresql", operation_metrics.attempts),
-    "broker": ("broker", _broker),
+    "broker": ("broker", queue_metrics.queues),
     "dependencies": ("leases", dependency_metrics.statuses),
     "leases": ("leases", lease_metrics.leases),
     "processes": ("leases", process_metrics.counts),

@@ -1,14 +1,60 @@
-"""The queues of the broker."""
+"""The queues of Sekali's own broker, and those of the project's Celery."""
+
+from collections import Counter
+from contextlib import ExitStack
+from functools import cache
+from typing import Any
 
 from operations.broker import get_broker
 from operations.broker.queue_names import DEAD_LETTER, HOUSEKEEPING
+from operations.celery.calls import addresses, connections, refusals
+from operations.controls import backlog
+from operations.controls.needed_servers import needs_own_broker
+from operations.controls.workers import Role, place_of
 from operations.diagnostics.exporter.sample import Sample, Samples
 from operations.kinds import registry
-from operations.observability import metrics
+from operations.observability import logs, metrics
+from operations.states import deployments
+from sekali.conf import conf
+
+log = logs.get_logger(__name__)
 
 
 def queues() -> Samples:
-    """The length of each queue."""
-    broker = get_broker()
-    for queue in (*registry.queues(), HOUSEKEEPING, DEAD_LETTER):
-        yield Sample(metrics.MESSAGES, broker.count_ready(queue), (queue,))
+    """The length of each queue. Those with the same name on several brokers are added up."""
+    lengths: Counter[str] = Counter()
+    if needs_own_broker():
+        for queue in (*registry.queues(), HOUSEKEEPING, DEAD_LETTER):
+            lengths[queue] = get_broker().count_ready(queue)
+    else:
+        connections.ping_all()
+    apps = [app for app in list(deployments.applications) if not app.conf.task_always_eager]
+    for address, app in {addresses.address_of(app): app for app in apps}.items():
+        try:
+            lengths.update(_lengths_of_task_queues(app))
+        except Exception as error:  # noqa: BLE001  (it must not hide another broker's queues)
+            reason = f"{address}: {refusals.reason(error)}"
+            log.warning("source_not_read", extra={"source": "broker", "reason": reason})
+    for queue, length in lengths.items():
+        yield Sample(metrics.MESSAGES, length, (queue,))
+
+
+def _lengths_of_task_queues(app: Any) -> dict[str, int]:
+    """Ask about each queue that has a waiting call, or is a task's usual one."""
+    places = {
+        place_of(group.kind, group.queue)
+        for group in backlog.already_counted()
+        if group.reason != "deployment"
+    }
+    with ExitStack() as stack:
+        timeout = conf.SEKALI_PUBLISH_TIMEOUT
+        producer = stack.enter_context(connections.new_producer(app, timeout=timeout))
+        # On SQS, asking about an unused queue would create it.
+        if producer.connection.transport.driver_type in ("redis", "amqp"):
+            places |= {place_of(kind.name) for kind in registry.kinds()}
+        channel = cache(lambda producer: stack.enter_context(producer.connection.channel()))
+        return {
+            name: connections.state_of(app, producer, name, channel).length
+            for role, name in sorted(places)
+            if name and role == Role.CELERY_WORKER
+        }
