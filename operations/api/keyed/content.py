@@ -103,6 +103,9 @@ class _Recording:
     def readline(self, *size: Any) -> bytes:
         return self._kept(self._source.readline(*size))
 
+    def seekable(self) -> bool:
+        return False
+
     def close(self) -> None:
         self._source.close()
 
