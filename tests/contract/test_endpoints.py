@@ -283,7 +283,7 @@ def reorder(sku: str):
     return sku
 
 
-@feature("`If-Match` and `precondition`")
+@feature("A serializer for the input")
 @pytest.mark.parametrize("method", ["__init__", "get_field_names"])
 def test_the_check_passes_before_the_table_of_a_serializer_exists(jobs, site, method):
     def read_choices(*_, **__):
@@ -300,7 +300,7 @@ def test_the_check_passes_before_the_table_of_a_serializer_exists(jobs, site, me
     assert site.check() == []
 
 
-@feature("`If-Match` and `precondition`")
+@feature("Endpoints")
 @pytest.mark.parametrize(
     ("annotation", "value"), [(int, 7), (float | None, -0.5), (int | str, "7")]
 )
