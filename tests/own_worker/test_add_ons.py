@@ -80,6 +80,7 @@ def test_django_celery_email_and_celery_batches_with_the_base_class(new_shop):
     assert shop.open_calls() == []
 
 
+@pytest.mark.usefixtures("cold_starts")  # Sentry patches Celery before the worker is imported
 def test_sentry_gets_each_failure_once_in_the_trace_of_the_caller(new_shop, lab):
     def observe(stage):
         with receiver(lab.port()) as sentry:

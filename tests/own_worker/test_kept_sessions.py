@@ -108,6 +108,7 @@ def test_a_task_sees_what_it_sees_on_plain_celery_whatever_the_last_one_has_done
     assert observe("durable")[:2] == (expected, harmless)
 
 
+@pytest.mark.usefixtures("cold_starts")
 @pytest.mark.parametrize(
     "pin",
     ["==3.3.11", *(pytest.param(each, marks=pytest.mark.release) for each in ("<3.3", ">=3.3"))],
