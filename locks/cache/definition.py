@@ -43,6 +43,9 @@ class EntryDefinition(Generic[T]):
     :param invalidated_by: events that invalidate it, for the documentation. Kinds of operation
         that declare it are added
     :param hot: dimensions of the values that ``manage.py warm_cache`` loads
+    :param in_transactions: use the cache inside a transaction too, as views under
+        ``ATOMIC_REQUESTS`` need. A cached value may then predate the reader's own write or row
+        lock, unless that transaction has invalidated it
     :raises ImproperlyConfigured: the parameters do not fit together
     """
 
@@ -69,6 +72,7 @@ class EntryDefinition(Generic[T]):
         revision: int = 1,
         invalidated_by: Sequence[str] = (),
         hot: Callable[[], Iterable[Mapping[str, Any]]] | None = None,
+        in_transactions: bool = False,
     ) -> None:
         self.name = name
         self.key_template = key
@@ -83,6 +87,7 @@ class EntryDefinition(Generic[T]):
         self.fallback = fallback
         self.invalidated_by = list(invalidated_by)
         self.hot = hot
+        self.in_transactions = in_transactions
         #: Name of the module, for the documentation.
         self.declared_in = load.__module__
         self.keys = Keys(name, revision, key, load)

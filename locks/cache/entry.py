@@ -38,7 +38,7 @@ class CacheEntry(EntryDefinition[T]):
     def get(self, **dimensions: Any) -> T | None:
         """The value, or None if it does not exist. One round trip when it is cached.
 
-        Inside a transaction it is read from the source.
+        Inside a transaction it is read from the source, unless the entry has ``in_transactions``.
 
         :raises Overloaded: it is not cached, and too many loads are running
         """

@@ -2,7 +2,7 @@
 
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 
@@ -39,6 +39,12 @@ def invalidate(*keys: str) -> None:
     invalidation_records.record(keys)
     transaction.on_commit(InvalidationHook(drop, keys), using=database_alias(), robust=True)
     run_last_hook_first(connections[database_alias()])
+
+
+def pending_keys() -> set[str]:
+    """The keys that the commit of the open transaction will delete, unless it is a job's."""
+    hooks = (hook[1] for hook in commit_hooks(connections[database_alias()]))
+    return {key for hook in hooks if isinstance(hook, InvalidationHook) for key in hook.args[0]}
 
 
 class Collected:
@@ -78,6 +84,17 @@ def collecting() -> Iterator[Collected]:
         yield _current.collected
     finally:
         _current.collected = None
+
+
+def is_collecting() -> bool:
+    """Whether this thread is inside :func:`collecting`, as in the transaction of a job."""
+    return getattr(_current, "collected", None) is not None
+
+
+def drop_early(keys: Sequence[str]) -> None:
+    """Delete keys ahead of their invalidation, which records and counts them."""
+    with suppress(CacheUnavailable):
+        CacheServer().delete(keys)
 
 
 def drop(keys: Sequence[str]) -> None:

@@ -19,16 +19,13 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
-from django.db import connections
-
-from locks.cache import counters, stored_value
+from locks.cache import counters, in_transactions, stored_value
 from locks.cache.definition import EntryDefinition
 from locks.cache.errors import CacheUnavailable, Overloaded
 from locks.cache.keys import MAX_LENGTH
 from locks.cache.load_limits import is_loading, process_slot, shared_slot
 from locks.cache.server import AlreadyLoaded, CacheServer, Fill, LoadGranted, LoadRunning
 from locks.cache.stored_value import StoredValue
-from locks.database import database_alias
 from sekali.reporting import GuardedLogger
 
 log = GuardedLogger(__name__)
@@ -54,9 +51,22 @@ def read(entry: Entry, wanted: Wanted) -> Found:
     :raises Overloaded: too many loads are running
     """
     server = CacheServer()
-    if _in_transaction() or is_loading():
-        counters.add(entry.name, {"bypassed": len(wanted)})
-        return _load(entry, server, wanted)
+    if is_loading():
+        return _bypass(entry, server, wanted)
+    if not in_transactions.is_open():
+        return _read(entry, server, wanted)
+    bypassed = {key: wanted[key] for key in in_transactions.bypassed(entry, wanted)}
+    found = _bypass(entry, server, bypassed) if bypassed else {}
+    rest = {key: wanted[key] for key in wanted if key not in found}
+    return found | _read(entry, server, rest) if rest else found
+
+
+def _bypass(entry: Entry, server: CacheServer, wanted: Wanted) -> Found:
+    counters.add(entry.name, {"bypassed": len(wanted)})
+    return _load(entry, server, wanted)
+
+
+def _read(entry: Entry, server: CacheServer, wanted: Wanted) -> Found:
     if max(map(len, wanted)) > MAX_LENGTH:
         with process_slot():
             return _load(entry, server, wanted)
@@ -95,18 +105,6 @@ def read_fresh(entry: Entry, keys: Sequence[str], *, stale: bool = False) -> dic
         if value.is_fresh(entry.longest_ttl) or (stale and value.may_be_served(entry.stale)):
             found[key] = raw
     return found
-
-
-def _in_transaction() -> bool:
-    """Whether this thread has an open transaction. Then it neither uses nor fills the cache.
-
-    The transaction may see changes that are not committed yet. With a strict isolation level
-    it may also not see changes after which other processes have invalidated values.
-    """
-    connection = connections[database_alias()]
-    return connection.in_atomic_block or (
-        connection.connection is not None and not connection.autocommit
-    )
 
 
 def _load_or_wait(
@@ -199,9 +197,11 @@ def _load_and_store(
     try:
         with process_slot():
             found = _load(entry, server, granted)
+        may_store = in_transactions.may_store()
     except BaseException as error:
         _abandon(server, granted, token)
-        if isinstance(error, Exception) and not isinstance(error, entry.never_hides):
+        may_hide = isinstance(error, Exception) and not isinstance(error, entry.never_hides)
+        if may_hide and not in_transactions.is_open():  # which the error may have aborted
             for key in granted:
                 if key in expired:
                     _decode_into(found, key, expired[key], server)
@@ -217,7 +217,7 @@ def _load_and_store(
     fills, not_stored = [], []
     for key, value in found.items():
         ttl = entry.random_ttl(value) - age
-        if ttl > 0:
+        if may_store and ttl > 0:
             stale = 0 if value is None else entry.stale
             fills.append(Fill(key, versions[key], server.encoded(value), ttl, stale))
         else:

@@ -6,12 +6,15 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from django.apps import apps
+from django.conf import settings
 from django.core import checks
 from django.db import connection
 from django.db.migrations.executor import MigrationExecutor
 from redis import ResponseError
 
+from locks.cache.entry import entries
 from locks.cache.server import CacheServer
+from locks.database import database_alias
 from locks.leases.backends.valkey.server import server_for
 from locks.sentinel import client_for, place_of
 from operations.broker import get_broker
@@ -211,10 +214,17 @@ def check_queues() -> Iterator[Finding]:
 
 
 def check_cache() -> Iterator[Finding]:
-    """The cache answers."""
+    """The cache answers, and views can use it."""
     if uses_redis():
         CacheServer().totals()
-    yield from ()
+    names = ", ".join(entry.name for entry in entries() if not entry.in_transactions)
+    if names and settings.DATABASES[database_alias()].get("ATOMIC_REQUESTS"):
+        yield Finding(
+            f"ATOMIC_REQUESTS is on, so views bypass these cache entries: {names}.",
+            "Declare each entry that views read with CacheEntry(in_transactions=True), unless "
+            "they need its value to be current under a row lock.",
+            advice=True,
+        )
 
 
 def check_clocks() -> Iterator[Finding]:

@@ -1,0 +1,51 @@
+"""What a reader may do with the cache while it has a transaction open.
+
+A transaction may see changes that are not committed yet. With a strict isolation level it may also
+miss changes after which other processes have invalidated values. So it bypasses the cache, unless
+the entry has ``in_transactions``.
+"""
+
+from collections.abc import Collection
+from typing import Any
+
+from django.db import connections
+
+from locks.cache.definition import EntryDefinition
+from locks.cache.invalidation import is_collecting, pending_keys
+from locks.database import database_alias
+from locks.transactions import is_in_test_case
+from sekali.database import sql_cursor
+
+_SEES_WHAT_OTHERS_SEE = """
+SELECT pg_current_xact_id_if_assigned() IS NULL
+    AND current_setting('transaction_isolation') = 'read committed'
+"""
+
+
+def is_open() -> bool:
+    """Whether this thread has an open transaction."""
+    connection = connections[database_alias()]
+    return connection.in_atomic_block or (
+        connection.connection is not None and not connection.autocommit
+    )
+
+
+def bypassed(entry: EntryDefinition[Any], keys: Collection[str]) -> Collection[str]:
+    """Return the keys whose values the open transaction must read from the source."""
+    connection = connections[database_alias()]
+    if not (entry.in_transactions and connection.in_atomic_block):
+        return keys
+    # A job names its keys only at its commit, and a test case never commits.
+    if is_collecting() or is_in_test_case(connection):
+        return keys
+    invalidated = pending_keys()
+    return keys if entry.version_key in invalidated else [key for key in keys if key in invalidated]
+
+
+def may_store() -> bool:
+    """Whether other readers may get what was just loaded. In a transaction, that costs a query."""
+    if not is_open():
+        return True
+    with sql_cursor(connections[database_alias()]) as cursor:
+        cursor.execute(_SEES_WHAT_OTHERS_SEE)
+        return bool(cursor.fetchone()[0])
