@@ -56,6 +56,7 @@ from operations.kinds.serializer_fields import (
 )
 from operations.observability import logs
 from sekali.conf import conf
+from sekali.type_markers import is_marker
 
 log = logs.get_logger(__name__)
 
@@ -485,10 +486,28 @@ def template_values(kind: Kind, input: Input) -> Payload:
     }
 
 
+_warned_of_names: set[str] = set()
+
+
+def _warn_of_marked_name(kind_name: str, argument: str) -> None:
+    """Warn once for each task. The name stays, since stored calls must keep excluding new ones."""
+    if kind_name not in _warned_of_names:
+        _warned_of_names.add(kind_name)
+        reason = (
+            f"The argument {argument!r} has a type that JSON lacks, such as a UUID, a decimal or a "
+            "date. In resource, unique and rate_key it gives another name than its text does. "
+            f"Pass str({argument}) in every call, once no call with the old name is waiting."
+        )
+        log.warning("name_differs_from_text", extra={"task": kind_name, "reason": reason})
+
+
 def _template_value(kind: Kind, name: str, input: Input) -> Any:
     if kind.signature and name in input.data and not is_secret(type(input.data[name])):
         with suppress(*MISMATCH):
-            return plain(input.data[name])  # as its field would show it
+            value = plain(input.data[name])  # as its field would show it
+            if isinstance(value, dict) and kind.task and is_marker(value):
+                _warn_of_marked_name(kind.name, name)
+            return value
     field = shape_of(kind.serializer).fields[name]
     value = value_of(field, input.data)
     if is_secret(type(value)):  # every secret has the same mask
