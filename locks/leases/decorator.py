@@ -2,24 +2,42 @@
 
 import inspect
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from datetime import timedelta
 from functools import wraps
 from string import Formatter
-from typing import Any, TypeVar
+from typing import Any, Literal, Never, ParamSpec, Protocol, TypeVar, overload
 
-from locks.leases import jobs
+from locks.leases import jobs, marks
 from locks.leases.backends.interface import Backend
+from locks.leases.borrowing import borrowed_or
+from locks.leases.errors import LeaseHeld
 from locks.leases.lease import Lease
+from sekali import lazy
 from sekali.annotations import signature_of
 
+P = ParamSpec("P")
 T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
+Skipped_co = TypeVar("Skipped_co", covariant=True)
 
-#: The attribute in which a function has a mark for each of its ``@leased``. ``functools.wraps``
-#: copies it to the decorators above, and so to the function that a job runs.
-_MARKS = "sekali_leases"
+_skip = lazy.function("locks.leases.skipping:skip")  # it imports Celery
 
 
+class _TakesLease(Protocol[T_co]):
+    def __call__(self, *args: Any, lease: Lease, **kwargs: Any) -> T_co: ...
+
+
+class Decorator(Protocol[Skipped_co]):
+    """Keeps a function's parameters, unless it has ``lease``: no type can remove a keyword."""
+
+    @overload
+    def __call__(self, function: _TakesLease[T], /) -> Callable[..., T | Skipped_co]: ...
+    @overload
+    def __call__(self, function: Callable[P, T], /) -> Callable[P, T | Skipped_co]: ...
+
+
+@overload
 def leased(
     key: str,
     *,
@@ -27,7 +45,27 @@ def leased(
     wait: float | timedelta = 0,
     backend: Backend | str | None = None,
     fenced: bool = True,
-) -> Callable[[Callable[..., T]], Callable[..., T]]:
+    if_held: Literal["raise"] = "raise",
+) -> Decorator[Never]: ...
+@overload
+def leased(
+    key: str,
+    *,
+    ttl: float | timedelta,
+    wait: float | timedelta = 0,
+    backend: Backend | str | None = None,
+    fenced: bool = True,
+    if_held: Literal["skip"],
+) -> Decorator[None]: ...
+def leased(
+    key: str,
+    *,
+    ttl: float | timedelta,
+    wait: float | timedelta = 0,
+    backend: Backend | str | None = None,
+    fenced: bool = True,
+    if_held: Literal["raise", "skip"] = "raise",
+) -> Callable[..., Any]:
     """Hold a lease, and keep it renewed, while the function runs.
 
     If the function has a keyword-only argument ``lease``, it gets the lease there (for its
@@ -38,8 +76,9 @@ def leased(
         @leased("report:{report_id}", ttl=30)
         def build_report(report_id: int, *, lease: Lease) -> None: ...
 
-    On the function of an operation or of a durable task, the lease also covers the transaction
-    that Sekali opens for that job, and an operation's model arguments are read again under it.
+    On the function of an operation, a durable task or a step, the lease also covers the transaction
+    that Sekali opens for it, and an operation's model arguments are read again under it. The key
+    may be the job's ``resource``, whose lease the function then shares.
     If a lost attempt at the same call still holds the lease, the call waits and uses no retry.
 
     A call raises :class:`LeaseHeld`, :class:`LeaseUnavailable`, or :class:`LeaseLost` if the
@@ -47,13 +86,17 @@ def leased(
 
     :param key: may contain arguments of the function: ``"report:{report_id}"``
     :param ttl: as for :class:`Lease`, like the other parameters
-    :raises ValueError: the TTL or the wait is not valid
+    :param if_held: with ``"skip"``, a call returns None while another owner holds the lease. A job
+        that has begun before waits instead, and a step raises :class:`LeaseHeld`
+    :raises ValueError: the TTL, the wait or ``if_held`` is not valid
     :raises TypeError: the key names an unknown argument, or the function is a generator or a
         coroutine, which would run after the lease has ended
     """
     Lease("checks-the-options", ttl=ttl, wait=wait, backend=backend)
+    if if_held not in ("raise", "skip"):
+        raise ValueError(f"if_held must be 'raise' or 'skip', not {if_held!r}.")
 
-    def decorate(function: Callable[..., T]) -> Callable[..., T]:
+    def decorate(function: Callable[..., T]) -> Callable[..., T | None]:
         if inspect.iscoroutinefunction(function) or inspect.isgeneratorfunction(function):
             raise TypeError(f"{function.__qualname__} would run after its lease has ended.")
         signature = signature_of(function)
@@ -69,38 +112,56 @@ def leased(
             ]
         )
         _check_key(key, public_signature)
-        mark = object()
         function_name = f"{function.__module__}.{getattr(function, '__qualname__', function)}"
 
-        def call(lease: Lease, args: tuple[Any, ...], kwargs: dict[str, Any]) -> T:
-            if takes_lease:
-                return function(*args, lease=lease, **kwargs)
-            return function(*args, **kwargs)
-
         @wraps(function)
-        def run(*args: Any, **kwargs: Any) -> T:
+        def run(*args: Any, **kwargs: Any) -> T | None:
             bound = public_signature.bind(*args, **kwargs)
             bound.apply_defaults()
             full_key = key.format(**bound.arguments)
             lease = Lease(full_key, ttl=ttl, wait=wait, backend=backend, fenced=fenced)
             lease._function_name = function_name
-            job = jobs.current.get()
-            # A job's function that calls itself is an ordinary function the second time.
-            if job is None or mark in job.entered or mark not in getattr(job.function, _MARKS, ()):
-                with lease:
-                    return call(lease, args, kwargs)
-            job.entered.add(mark)
-            try:
-                with _kept(lease, job) if job.is_in_own_transaction else lease as held:
-                    return call(held, *job.with_fresh_rows(args, kwargs))
-            finally:
-                job.entered.remove(mark)
+            job = _job_running(run)
+            with ExitStack() as stack:
+                try:
+                    held = _take(lease, run, stack, needs_fence=fenced and takes_lease)
+                except LeaseHeld:
+                    if if_held == "skip" and _skip(full_key, run, job):
+                        return None
+                    raise
+                if job is not None:
+                    job.begun.add(run)
+                    args, kwargs = job.with_fresh_rows(args, kwargs)
+                    stack.callback(job.invalidate_early)  # the next holder may read the cache
+                return function(*args, **({"lease": held} if takes_lease else {}), **kwargs)
 
-        setattr(run, _MARKS, (*getattr(function, _MARKS, ()), mark))
+        setattr(run, marks.ATTRIBUTE, (*marks.of(function), run))
         run.__signature__ = public_signature  # type: ignore[attr-defined]
         return run
 
     return decorate
+
+
+def _job_running(wrapper: object) -> jobs.Job | None:
+    """Return the current job if this is its function, and not a call from inside that function."""
+    job = jobs.current.get()
+    return job if job and wrapper in marks.of(job.function) and wrapper not in job.entered else None
+
+
+def _take(lease: Lease, wrapper: object, stack: ExitStack, *, needs_fence: bool) -> Lease:
+    """Hold the lease until ``stack`` ends, or until the commit of the wrapper's job or step."""
+    job = jobs.current.get()
+    if job is None:
+        return stack.enter_context(lease)
+    lease = stack.enter_context(borrowed_or(lease, job.resource_lease, fenced=needs_fence))
+    called_by_sekali = marks.of(job.function) + marks.of(jobs.step_function.get())
+    # A function that calls itself is an ordinary function the second time.
+    if wrapper in called_by_sekali and wrapper not in job.entered:
+        job.entered.add(wrapper)
+        stack.callback(job.entered.discard, wrapper)
+        if job.is_in_own_transaction:
+            return stack.enter_context(_kept(lease, job))
+    return stack.enter_context(lease)
 
 
 @contextmanager

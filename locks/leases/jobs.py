@@ -3,6 +3,8 @@
 ``locks`` runs no jobs. The app ``operations`` sets :data:`current` during each attempt.
 """
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, Protocol
 
@@ -12,8 +14,10 @@ class Job(Protocol):
 
     #: The leases that the job releases when its open transaction has ended, by their keys.
     kept_leases: dict[str, Any]
-    #: The marks of those ``@leased`` decorators on :attr:`function` that it is inside of now.
+    #: The wrappers of ``@leased`` on :attr:`function`, or on a step's, that it is inside of now.
     entered: set[object]
+    #: Those that have called their function in this attempt.
+    begun: set[object]
 
     @property
     def function(self) -> object:
@@ -22,6 +26,10 @@ class Job(Protocol):
     @property
     def is_in_own_transaction(self) -> bool:
         """Whether a transaction is open that Sekali has begun for the job."""
+
+    @property
+    def resource_lease(self) -> Any:
+        """The ``Lease`` that Sekali has taken for the job's resource, or None."""
 
     @property
     def owner_prefix(self) -> str:
@@ -33,6 +41,18 @@ class Job(Protocol):
         Raise :class:`LeaseHeld` if it holds the lease as its resource, since no wait would help.
         """
 
+    def skip_or_wait(self, key: str, *, has_begun: bool) -> None:
+        """Record that the job skips its function, or raise an error that makes it wait.
+
+        :param has_begun: the caller knows of earlier work. So may the job
+        """
+
+    def invalidate_early(self) -> None:
+        """Delete the cached values that the job declares, since its writes have committed."""
+
+    def note_rows(self) -> None:
+        """Remember the model arguments as they are before :attr:`function` is called."""
+
     def with_fresh_rows(
         self, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> tuple[tuple[Any, ...], dict[str, Any]]:
@@ -40,6 +60,18 @@ class Job(Protocol):
 
 
 current: ContextVar[Job | None] = ContextVar("job", default=None)
+#: The function of the step that is running.
+step_function: ContextVar[object] = ContextVar("step_function", default=None)
+
+
+@contextmanager
+def in_step(function: object) -> Iterator[None]:
+    """Surround the call of a step's function."""
+    token = step_function.set(function)
+    try:
+        yield
+    finally:
+        step_function.reset(token)
 
 
 def owner_prefix() -> str:

@@ -38,6 +38,8 @@ class LeaseState:
         self.claim = claim
         self.backend = backend
         self.lock = threading.Lock()
+        #: Held by the ``@leased`` function that uses this lease of its job's resource.
+        self.borrower = threading.Lock()
         self.fence = 0
         #: The start of the owner token, which stands for the attempt of a job that has made it.
         self.owner_prefix = ""

@@ -13,6 +13,7 @@ from functools import cached_property, partial
 from itertools import islice
 from typing import Any, NoReturn, ParamSpec, TypeVar, cast, overload
 
+from locks.leases.jobs import in_step
 from operations.attempts import event_loop, soft_time_limit
 from operations.attempts.awaiting import Awaiting, Completed, Errand
 from operations.attempts.caught_errors import CaughtErrors
@@ -73,7 +74,8 @@ class Claim(FencedClaim):
                 self._stop_if_cancelled()
 
             with self._noting_errors(name), self._transaction(name, checkpoint):
-                result = _stored(function(*args, **kwargs))
+                with in_step(function):
+                    result = _stored(function(*args, **kwargs))
                 crash_point("step.ran")
             crash_point("step.committed")
         return cast("T", self._leave(name, function))
@@ -86,7 +88,7 @@ class Claim(FencedClaim):
         """
         if (key := self._begin_call(name)) is None:
             return cast("T", self._leave(name, function))
-        with self._noting_errors(name):
+        with self._noting_errors(name), in_step(function):
             result = function(key)
         return cast("T", self._end_call(name, function, result))
 
@@ -188,7 +190,8 @@ class Claim(FencedClaim):
             if (key := await on_thread(self._begin_call, name)) is None:
                 return await on_thread(self._leave, name, function)
             try:
-                result = await self._awaiting.result_of(function, key)
+                with in_step(function):
+                    result = await self._awaiting.result_of(function, key)
             except Exception as error:
                 await on_thread(self._note_error, name, error)
                 raise

@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 from django.db import transaction
 
 from locks import Lease, LeaseUnavailable
+from locks.leases import marks
 from operations import dependencies
 from operations.attempts import endings, soft_time_limit
 from operations.attempts.batch import BatchClaim, claim_for, split_or
@@ -275,12 +276,14 @@ class Executor:
         with (
             self.heartbeat(claim),
             dependencies.calling(retry=is_retry, waited=waited) as caller,
-            RunningJob(claim),
+            RunningJob(claim) as job,
             chain.around(claim),
         ):
             claim.calls = caller.calls
             caller.began = claim.row.received_at  # the timeline places calls from the claim on
             claim.payload = claim.load_payload()
+            if kind.task is None:
+                job.note_rows()
             if kind.handler_in_transaction:
                 with claim.fenced():
                     result = _invoke(claim)
@@ -293,8 +296,11 @@ class Executor:
                 result = _invoke(claim)
             if self.session.in_transaction:
                 raise RuntimeError("The handler returned with a transaction still open.")
-            if claim.ended is None:
+            if kind.invalidates and claim.ended is None:
                 invocation.invalidated_keys(kind, claim)  # in settle(), its error would be lost
+                # A failure deletes them before it is stored, and a task's tracer has done so.
+                if not (kind.task or marks.ends_with_lease(claim.function)):
+                    job.invalidate_early()
             if isinstance(claim, BatchClaim):
                 return claim.ended or claim.done_with(result)
             if isinstance(result, Done):  # a Celery task's, which has no limit of size

@@ -93,7 +93,7 @@ class FencedClaim:
         self.lease: Lease | None = None
         # The project's function. A handler of Sekali's that calls such a function puts it here.
         self.function: object = kind.handler
-        # The leases of ``@leased`` on that function, which end with the open transaction.
+        # The leases of ``@leased`` on that function or on a step's, which end with its transaction.
         self.kept_leases: dict[str, Lease] = {}
         # The attempt ends before its handler has started.
         self.is_turned_away = False
@@ -288,7 +288,7 @@ class FencedClaim:
         self.reporter.flush()
         ending = self.requested_end
         if checkpoint and ending is None and not keys:  # an ordinary step needs nothing else
-            checkpoint(with_commit=self.session.may_commit_early)
+            checkpoint(with_commit=self.session.may_commit_early and not self.kept_leases)
             return
         if checkpoint:
             checkpoint(with_commit=False)

@@ -1,4 +1,4 @@
-"""Applies ``invalidates=`` after an attempt that has not succeeded.
+"""Applies ``invalidates=`` where no transaction of Sekali's does.
 
 A handler that is not atomic commits where Sekali does not see it, and so does every Celery task or
 its hooks. However such an attempt ends, it may have changed the source of a cached value.
@@ -13,7 +13,7 @@ from typing import Any
 from django.apps import apps
 
 from locks.cache import invalidation_records
-from locks.cache.invalidation import drop
+from locks.cache.invalidation import drop, drop_early
 from operations.database import DatabaseUnavailable, persistently
 from operations.kinds import Kind, invocation, registry
 from operations.observability import logs
@@ -34,6 +34,18 @@ def invalidate(kind: Kind, claim: Any) -> list[str]:
         drop(keys)
         persistently(partial(invalidation_records.record, keys))
     return keys
+
+
+def invalidate_early(kind: Kind, claim: Any) -> None:
+    """Delete the entries when the job's function ends, before anybody hears of that."""
+    if kind.atomic:
+        return
+    try:
+        keys = invocation.invalidated_keys(kind, claim)
+    except (AttributeError, LookupError, TypeError, ValueError):
+        return  # the end of the attempt reports it
+    if keys:
+        drop_early(keys)
 
 
 def invalidate_for_lost(id: uuid.UUID, kind_name: str) -> None:

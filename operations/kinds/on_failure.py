@@ -11,6 +11,7 @@ from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
 
+from locks.leases import jobs
 from operations.database import fetch_one
 from operations.kinds.kind import Kind
 from operations.kinds.signature import Annotation, starts_with_claim
@@ -52,6 +53,8 @@ def on_failure_of(kind: Kind, callback: Callable[..., Any], defaults: Mapping[st
             enqueuer.enqueue(*data, **arguments)
             return None
         claim.function = callback
+        if job := jobs.current.get():
+            job.note_rows()
         result = callback(*([claim] if takes_claim else []), *data, **arguments)
         return _awaited(result) if inspect.isawaitable(result) else None
 

@@ -1,10 +1,14 @@
-import pytest
+from unittest.mock import Mock
 
-from locks import Lease
+import pytest
+from celery.backends.base import Backend
+from django.db.models import F
+
+from locks import Lease, leased
 from locks.models import InvalidationRecord
 from operations import Cancelled, NotReady, Refused
-from operations.attempts import complete_rescue
-from operations.states import claims, rescue
+from operations.attempts import complete_rescue, unseen_commits
+from operations.states import claims, rescue, settlement
 from tests.contract import feature
 from tests.lab.scripted.caches import COUNTER
 from tests.lab.scripted.models import Counter
@@ -69,3 +73,42 @@ def test_a_call_that_could_not_start_invalidates_nothing(jobs):
     with Lease("counter:a", ttl=600):
         assert jobs.attempt(jobs.call(write, "a")).deferrals == 1
     assert not InvalidationRecord.objects.exists()
+
+
+@feature(INVALIDATES)
+@pytest.mark.parametrize("raises", [False, True])
+@pytest.mark.parametrize("is_leased", [False, True])
+def test_nobody_hears_of_the_ending_before_the_invalidation(jobs, monkeypatch, is_leased, raises):
+    seen, early = [], Mock(wraps=unseen_commits.drop_early)
+    monkeypatch.setattr(unseen_commits, "drop_early", early)
+
+    def read_before(owner, name):
+        original = getattr(owner, name)
+
+        def call(*args, **kwargs):
+            seen.append(COUNTER.get(name="a"))
+            return original(*args, **kwargs)
+
+        monkeypatch.setattr(owner, name, call)
+
+    read_before(Lease, "release")
+    read_before(settlement, "settle")
+    read_before(Backend, "mark_as_done")
+    read_before(Backend, "mark_as_failure")
+
+    def write(name: str):
+        Counter.objects.update(value=F("value") + 1)
+        if raises:
+            raise LookupError
+
+    job = jobs.declare(**OPTIONS)(leased("a", ttl=600)(write) if is_leased else write)
+    jobs.attempt(jobs.call(job, "a"))
+    assert seen == [2] * (1 + is_leased + jobs.is_task)
+    assert early.call_count <= 1
+
+    if not raises:  # the negative control
+        seen.clear()
+        early.side_effect = lambda _: None
+        assert COUNTER.get(name="a") == 2
+        jobs.attempt(jobs.call(job, "a"))
+        assert set(seen) == {2}

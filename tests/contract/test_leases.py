@@ -1,12 +1,13 @@
 import re
 from contextlib import nullcontext, suppress
-from functools import wraps
+from functools import partial, wraps
 
 import pytest
 from django.db import transaction
 
 from locks import Lease, LeaseHeld, LeaseLost, leased, release
 from locks.leases.held_leases import held_leases
+from operations import current_claim
 from operations.attempts import fence
 from operations.states import cancellation, rescue
 from tests.contract import feature
@@ -216,3 +217,37 @@ def test_a_function_that_releases_its_lease_itself_commits(jobs):
 
     row = jobs.attempt(jobs.call(write))
     assert (row.state, row.result, Counter.objects.count()) == ("done", [], 1)
+
+
+@feature(COVERS)
+def test_the_lease_of_a_step_lasts_until_its_commit(jobs, before_commit):
+    seen = []
+    before_commit.append(lambda: seen.append(held()))
+
+    @leased("a", ttl=600)
+    def add():
+        transaction.on_commit(lambda: seen.append(held()))
+
+    @jobs.declare(atomic=False, for_task={"sekali": {"steps": True}})
+    def work():
+        current_claim().step("plain", add)
+        current_claim().step("partial", partial(add))
+        current_claim().step("helper", lambda: [add()])
+
+    assert jobs.attempt(jobs.call(work)).state == "done"
+    assert seen == [["a"], [], ["a"], [], [], []]
+
+
+@feature(COVERS)
+def test_a_lost_lease_rolls_its_step_back(jobs, before_commit):
+    @leased("a", ttl=600)
+    def add(*, lease):
+        Counter.objects.create(name="a")
+        before_commit.append(lease._state.take_away)
+
+    @jobs.declare(atomic=False, for_task={"sekali": {"steps": True}})
+    def work():
+        current_claim().step("add", add)
+
+    row = jobs.attempt(jobs.call(work))
+    assert (row.state, row.deferrals, Counter.objects.count()) == ("pending", 1, 0)

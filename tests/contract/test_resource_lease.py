@@ -1,15 +1,110 @@
-from locks import leased
+from contextlib import suppress
+from datetime import date
+from decimal import Decimal
+from uuid import UUID
+
+import pytest
+
+from locks import Lease, LeaseLost, leased, release
+from locks.leases.held_leases import held_leases
+from operations import current_claim
+from operations.kinds import payload
 from tests.contract import feature
+from tests.lab.scripted.models import Counter
+
+RESOURCE = "`resource` and `concurrency`"
 
 
-@feature("`resource` and `concurrency`")
-def test_a_lease_with_the_name_of_the_jobs_resource_says_who_holds_it(jobs):
-    @jobs.declare(resource="a")
-    @leased("{name}", ttl=600)
-    def work(name: str):
+@feature(RESOURCE)
+@pytest.mark.parametrize(
+    ("backend", "atomic"), [("valkey", True), ("valkey", False), ("postgres", False)]
+)
+def test_leased_shares_the_lease_of_the_resource_and_has_a_fence(jobs, settings, backend, atomic):
+    settings.LOCKS_BACKEND = backend
+
+    @jobs.declare(resource="stock:{sku}", atomic=atomic)
+    @leased("stock:{sku}", ttl=600)
+    def work(sku: str, *, lease):
+        lease.check()
+        return lease.fence
+
+    with Lease("stock:pen", ttl=600) as earlier:
+        row = jobs.attempt(jobs.call(work, "pen"))
+    assert (row.state, row.attempts) == ("pending", 0)
+    jobs.skip_wait()
+    fence = jobs.attempt(row).result
+    with Lease("stock:pen", ttl=600) as later:
+        assert earlier.fence < fence < later.fence
+
+
+@feature(RESOURCE)
+def test_the_resource_outlasts_a_step_or_helper_that_shares_it(jobs):
+    @leased("a", ttl=600)
+    def part(*, lease):
+        lease.release()
+
+    @jobs.declare(resource="a", atomic=False, for_task={"sekali": {"steps": True}})
+    def work():
+        part()
+        current_claim().step("part", part)
+        return len(held_leases())
+
+    assert (jobs.attempt(jobs.call(work)).result, held_leases()) == (1, [])
+
+
+@feature(RESOURCE)
+@pytest.mark.parametrize(("concurrency", "backend"), [(2, "valkey"), (1, "postgres")])
+def test_a_lease_that_the_job_does_not_hold_is_not_shared(jobs, concurrency, backend):
+    @jobs.declare(resource="a", concurrency=concurrency, atomic=False)
+    @leased("a", ttl=600, backend=backend)
+    def work():
         pass
 
-    assert jobs.attempt(jobs.call(work, "b")).state == "done"
-    attempt = jobs.attempt(jobs.call(work, "a")).history.get()
+    with Lease("a", ttl=600, backend=backend):
+        assert jobs.attempt(jobs.call(work)).history.get().error_type == "LeaseHeld"
+
+
+@feature(RESOURCE)
+def test_the_loss_of_a_shared_lease_rolls_the_job_back(jobs):
+    @jobs.declare(resource="a", atomic=True)
+    @leased("a", ttl=600)
+    def work(*, lease):
+        Counter.objects.create(name="a")
+        release("a", lease.owner)
+        with suppress(LeaseLost):
+            lease.renew()
+
+    row = jobs.attempt(jobs.call(work))
+    assert (row.history.get().error_type, Counter.objects.count()) == ("LeaseLost", 0)
+
+
+@feature(RESOURCE)
+def test_a_second_lease_with_the_name_of_the_jobs_resource_says_who_holds_it(jobs):
+    @jobs.declare(resource="a")
+    @leased("a", ttl=600)
+    @leased("{name}", ttl=600)
+    def work(name: str):
+        with Lease(name.lower(), ttl=600):
+            pass
+
+    assert jobs.attempt(jobs.call(work, "B")).state == "done"
+    attempt = jobs.attempt(jobs.call(work, "A")).history.get()
     assert attempt.error_type == "LeaseHeld"
     assert "already holds the lease on 'a' as its resource" in attempt.message
+
+
+@feature(RESOURCE)
+@pytest.mark.parametrize("value", [UUID(int=7), Decimal("1.5"), date(2026, 1, 2)], ids=repr)
+def test_a_name_that_differs_from_its_text_gets_one_warning(jobs, value, caplog, monkeypatch):
+    monkeypatch.setattr(payload, "_warned_of_names", set())
+
+    @jobs.declare(resource="a:{id}")
+    def work(id):
+        pass
+
+    assert jobs.call(work, str(value)).resource == f"a:{value}"
+    assert "name_differs_from_text" not in caplog.text
+    (name,) = {jobs.call(work, value).resource for _ in range(2)}
+    reasons = [each.reason for each in caplog.records if each.msg == "name_differs_from_text"]
+    assert (name != f"a:{value}") == jobs.is_task
+    assert ["Pass str(id)" in each for each in reasons] == [True] * jobs.is_task

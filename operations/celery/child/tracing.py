@@ -1,10 +1,11 @@
 """Runs a task through Celery's own tracer, with its hooks, signals and callbacks."""
 
+import inspect
 import json
 from collections.abc import Callable
 from contextlib import ExitStack
 from datetime import UTC, datetime
-from functools import cache, partial
+from functools import cache, partial, wraps
 from typing import Any
 
 from celery import states
@@ -14,10 +15,13 @@ from celery.exceptions import Ignore, Reject
 from celery.utils.nodenames import gethostname
 from django.db import transaction
 
+from locks.leases.marks import ends_with_lease
 from operations.attempts.claim import Claim
 from operations.attempts.endings import Decided
+from operations.attempts.unseen_commits import invalidate_early
 from operations.celery.caller.hooks import install_for_attempts, store_calls_on_commit
 from operations.celery.calls import codec, hiding, places
+from operations.celery.calls.arguments import function_of
 from operations.celery.calls.message import Message
 from operations.celery.calls.running import (
     DeliveredMessage,
@@ -164,7 +168,8 @@ def _read(
 
 
 def _trace(this: Run, args: Any, kwargs: Any, delivery: DeliveredMessage | None) -> Any:
-    if delivery and not this.awaits_function:
+    invalidates = this.claim.kind.invalidates and _must_invalidate(this.task)
+    if delivery and not (this.awaits_function or invalidates):
         tracer = delivery.tracer
     else:
         # A worker keeps its tracers, as Celery's does. Tests patch their tasks between calls.
@@ -195,11 +200,40 @@ def _trace(this: Run, args: Any, kwargs: Any, delivery: DeliveredMessage | None)
 def _tracer(task: Any) -> Any:
     if options_of(task).get("atomic") and not hasattr(task.run, "commits"):
         task.run = _committing(task, task.run)
+    elif _must_invalidate(task) and not hasattr(task.run, "invalidates"):
+        task.run = _invalidating(task, task.run)
     # Sentry replaces this function of the module.
     return trace.build_tracer(task.name, task, app=task.app, Info=_on_error)
 
 
 _kept_tracer = cache(_tracer)
+
+
+def _must_invalidate(task: Any) -> bool:
+    """Whether neither a commit nor ``@leased`` deletes its entries when its function ends.
+
+    An ``async def`` is left as it is, since the libraries that await one must recognize it.
+    """
+    options, function = options_of(task), function_of(task)
+    return bool(options.get("invalidates")) and not (
+        options.get("atomic") or ends_with_lease(function) or inspect.iscoroutinefunction(function)
+    )
+
+
+def _invalidating(task: Any, function: Callable[..., Any]) -> Callable[..., Any]:
+    """Delete the task's cache entries before Celery stores its result or sends a link."""
+
+    @wraps(function)
+    def run(*args: Any, **kwargs: Any) -> Any:
+        try:
+            return function(*args, **kwargs)
+        finally:
+            if (this := current.get()) and this.task.name == task.name:
+                invalidate_early(this.claim.kind, this.claim)
+
+    vars(run)["invalidates"] = True
+    vars(run).pop("__signature__", None)  # that of a bound task's function includes ``self``
+    return run
 
 
 def _on_error(state: str, error: BaseException) -> Any:

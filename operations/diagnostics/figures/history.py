@@ -260,7 +260,9 @@ def _attempt(attempt: Attempt) -> Iterator[Event]:
 
 def ending_of(attempt: Attempt) -> dict[str, Any]:
     limit = (attempt.details or {}).get("soft_time_limit")
+    held = (attempt.details or {}).get("skipped")
     return {
+        "skipped": held and f"because another owner held the lease on {held}",
         "interrupted_by": limit and f"its soft_time_limit of {limit:g} s",
         "category": attempt.category,
         "dependency": attempt.dependency,

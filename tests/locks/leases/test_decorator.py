@@ -2,11 +2,12 @@
 
 import inspect
 from collections.abc import Iterator
+from unittest.mock import Mock
 
 import pytest
 from celery.utils.functional import head_from_fun
 
-from locks import Lease, LeaseHeld, LeaseLost, leased, release
+from locks import Lease, LeaseHeld, LeaseLost, LeaseUnavailable, leased, release
 from tests.lab.services import ValkeyServer
 
 
@@ -95,3 +96,25 @@ def test_generators_and_coroutines_are_refused() -> None:
     for function in (later, bit_by_bit):
         with pytest.raises(TypeError, match="after its lease"):
             leased("a", ttl=5)(function)
+
+
+def test_skip_concerns_only_the_decorators_own_lease(locks):
+    @leased("feed:{pk}", ttl=600, fenced=False, if_held="skip")
+    def poll(pk):
+        return build(pk)
+
+    with Lease("feed:1", ttl=600, fenced=False), Lease("report:2", ttl=600, fenced=False):
+        assert (poll(1), poll(3)) == (None, ("report:3", 1))
+        with pytest.raises(LeaseHeld):
+            poll(2)
+
+
+def test_an_outage_is_no_reason_to_skip():
+    backend = Mock(**{"acquire.side_effect": LeaseUnavailable("down")})
+    with pytest.raises(LeaseUnavailable):
+        leased("a", ttl=600, backend=backend, if_held="skip")(lambda: None)()
+
+
+def test_if_held_is_checked():
+    with pytest.raises(ValueError, match="'raise' or 'skip', not 'wait'"):
+        leased("a", ttl=600, if_held="wait")

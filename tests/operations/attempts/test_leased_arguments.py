@@ -114,3 +114,38 @@ def test_a_field_that_a_decorator_has_removed_stays_removed(counter, broker):
         return list(data)
 
     assert result_of(read.enqueue(counter=counter.pk, signature="x")) == ["counter"]
+
+
+def renamed(function):
+    @wraps(function)
+    def run(one, **others):
+        one.name = "renamed"
+        return function(one, **others)
+
+    return run
+
+
+def test_a_field_that_a_decorator_has_set_is_applied_to_the_fresh_row(counter, broker):
+    @operation("t.read")
+    @renamed
+    @leased("first", ttl=600)
+    @leased("second", ttl=600)
+    def read(one: Counter, same: Counter):
+        return [one.name, one.value, same.name]
+
+    assert result_of(read.enqueue(counter, counter)) == ["renamed", 3, "a"]
+
+
+def test_on_failure_keeps_its_decorators_change_too(counter, broker):
+    @renamed
+    @leased("counter", ttl=600)
+    def tell(one, error):
+        one.save()
+
+    @operation("t.refuse", on_failure=tell)
+    def refuse(one: Counter):
+        raise Refused("no")
+
+    refuse.enqueue(counter)
+    drain()
+    assert Counter.objects.values_list("name", "value").get() == ("renamed", 2)

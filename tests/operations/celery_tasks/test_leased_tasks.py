@@ -3,7 +3,7 @@
 import pytest
 from django.contrib.auth.models import Group
 
-from locks import LeaseHeld, leased
+from locks import Lease, LeaseHeld, leased
 from locks.leases.held_leases import held_leases
 from operations.models import DeadLetter
 from operations.testing import drain
@@ -29,3 +29,22 @@ def test_on_failure_follows_the_rollback_and_the_release(either_app, locks, capl
     drain()
     assert (DeadLetter.objects.get().error_type, seen) == ("LookupError", [(0, [])])
     assert "lease_released_before_commit" not in caplog.text
+
+
+def test_a_chain_goes_on_after_a_skip_and_an_unstored_retry_is_not_skipped(either_app, locks):
+    seen = []
+
+    @either_app.task(shared=False)
+    @leased("a", ttl=600, fenced=False, if_held="skip")
+    def poll():
+        return "polled"
+
+    @either_app.task(shared=False)
+    def report(value):
+        seen.append(value)
+
+    with Lease("a", ttl=600, fenced=False):
+        (poll.s() | report.s()).delay()
+        drain()
+        assert isinstance(poll.apply(retries=1).result, LeaseHeld)
+    assert seen == [None]

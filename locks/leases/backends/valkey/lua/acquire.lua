@@ -18,7 +18,8 @@
 --          {'block', mark}                     fetch a block, then call again with it and the mark
 --
 -- If the first answer was lost and the same owner calls again, it gets the same lease with the
--- same fence. An expired lease has no owner, because its key is gone.
+-- same fence, or with a new one if it had none and asks for one.
+-- An expired lease has no owner, because its key is gone.
 
 local owner = redis.call('HGET', KEYS[1], 'owner')
 
@@ -28,24 +29,21 @@ local function count()
   end
 end
 
-if owner == ARGV[1] then
+local is_own = owner == ARGV[1]
+if is_own then
   redis.call('PEXPIRE', KEYS[1], ARGV[2])
-  if ARGV[5] ~= '' and redis.call('HGET', KEYS[1], 'fence') == '0' then
-    if ARGV[6] == '' then
-      return {'block', ARGV[5]}
-    end
-    redis.call('HSET', KEYS[1], 'fence', string.match(ARGV[6], '%d+'))
-    redis.call('DEL', KEYS[3]) -- what is left of an earlier block is lower
+  local fence = redis.call('HGET', KEYS[1], 'fence')
+  if ARGV[5] == '' or fence ~= '0' then
+    count()
+    return {'granted', fence}
   end
-  count()
-  return {'granted', redis.call('HGET', KEYS[1], 'fence')}
 end
 
 local clock = redis.call('TIME')
 local now = clock[1] * 1000 + math.floor(clock[2] / 1000)
 local wait = tonumber(ARGV[3])
 
-if owner then
+if owner and not is_own then
   if wait > 0 then
     redis.call('ZADD', KEYS[2], now + wait, ARGV[1])
     if redis.call('PTTL', KEYS[2]) < wait then
@@ -86,9 +84,13 @@ if history then
   end
   fence = tostring(redis.call('HGET', KEYS[3], 'next'))
   redis.call('HINCRBY', KEYS[3], 'next', 1)
+elseif is_own and ARGV[6] ~= '' then
+  fence = string.match(ARGV[6], '%d+')
+  redis.call('DEL', KEYS[3]) -- what is left of an earlier block is lower
 end
 
-redis.call('HSET', KEYS[1], 'owner', ARGV[1], 'fence', fence, 'since', now, 'who', ARGV[4])
+local since = is_own and redis.call('HGET', KEYS[1], 'since') or now
+redis.call('HSET', KEYS[1], 'owner', ARGV[1], 'fence', fence, 'since', since, 'who', ARGV[4])
 redis.call('PEXPIRE', KEYS[1], ARGV[2])
 redis.call('ZREM', KEYS[2], ARGV[1])
 if ARGV[5] ~= '' and fence == '0' then

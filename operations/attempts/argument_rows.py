@@ -1,0 +1,58 @@
+"""The model instances among a job's arguments, and the fields that its decorators set on them."""
+
+from collections import defaultdict, deque
+from collections.abc import Iterator, Mapping
+from copy import deepcopy
+from typing import Any
+
+from django.db.models import Model
+
+from operations.kinds import records
+
+
+def rows_in(value: Any) -> Iterator[Model]:
+    """Yield the model instances in a value, also inside collections and dataclasses."""
+    if isinstance(value, Model):
+        yield value
+    elif isinstance(value, Mapping | list | tuple | set | frozenset):
+        for item in value.items() if isinstance(value, Mapping) else value:
+            yield from rows_in(item)
+    elif records.is_record(type(value)):
+        yield from rows_in(records.attributes_of(value))
+
+
+def contains_row(value: Any) -> bool:
+    return next(rows_in(value), None) is not None
+
+
+class Snapshot:
+    """The rows of a payload, with the values that were read from the database."""
+
+    def __init__(self, payload: Any) -> None:
+        self._rows = [(row, row.pk, _values_of(row)) for row in rows_in(payload)]
+
+    def apply_changes_to(self, fresh: Any) -> None:
+        """Set each field that has changed since on the same row in another payload."""
+        successors: defaultdict[tuple[type, Any], deque[Model]] = defaultdict(deque)
+        for row in rows_in(fresh):
+            successors[type(row), row.pk].append(row)
+        for row, pk, values in self._rows:
+            if waiting := successors[type(row), pk]:
+                _copy_changes(row, values, waiting.popleft())
+
+
+def _values_of(row: Model) -> dict[Any, Any]:
+    deferred = row.get_deferred_fields()
+    values = {}
+    for field in row._meta.concrete_fields:
+        if field.attname not in deferred:
+            value = getattr(row, field.attname)
+            values[field] = deepcopy(value) if isinstance(value, dict | list) else value
+    return values
+
+
+def _copy_changes(row: Model, before: dict[Any, Any], successor: Model) -> None:
+    for field, old in before.items():
+        new = getattr(row, field.attname)
+        if new is not old and (new == old) is not True:  # arrays compare by element
+            setattr(successor, field.attname, new)

@@ -1,0 +1,84 @@
+import pytest
+from django.contrib.auth import get_user_model
+from django.core.management import call_command
+from django.urls import reverse
+
+from locks import Lease, leased
+from operations import NotReady, current_claim
+from operations.models import DeadLetter
+from tests.contract import feature
+
+SKIP = '`if_held="skip"`'
+
+
+@feature(SKIP)
+@pytest.mark.parametrize("atomic", [True, False])
+def test_a_new_call_is_skipped_and_its_page_says_so(jobs, atomic, client):
+    client.force_login(get_user_model().objects.create_superuser("operator"))
+
+    @jobs.declare(atomic=atomic)
+    @leased("feed:{pk}", ttl=600, if_held="skip")
+    def poll(pk: int):
+        return pk
+
+    with Lease("feed:1", ttl=600):
+        skipped, other = (jobs.attempt(jobs.call(poll, pk)) for pk in (1, 2))
+    assert (skipped.state, skipped.result, other.result) == ("done", None, 2)
+    for row in skipped, other:
+        page = client.get(reverse("admin:operations_operation_change", args=[row.pk]))
+        assert (b"another owner held the lease on feed:" in page.content) == (row is skipped)
+
+
+@feature(SKIP)
+@pytest.mark.parametrize("error", [ConnectionError(), NotReady(600)], ids=["retry", "resumed"])
+def test_a_call_that_has_begun_waits_and_uses_no_retry(jobs, error):
+    errors, retrying = [error], {"autoretry_for": (ConnectionError,), "max_retries": 1}
+
+    @jobs.declare(for_operation=retrying, for_task=retrying)
+    @leased("a", ttl=600, if_held="skip")
+    def ship():
+        if errors:
+            raise errors.pop()
+        return "shipped"
+
+    row = jobs.attempt(jobs.call(ship))
+    jobs.skip_wait()
+    with Lease("a", ttl=600):
+        row = jobs.attempt(row)
+    assert row.state == "pending"
+    assert "has begun its work" in row.deferred_why
+    jobs.skip_wait()
+    assert jobs.attempt(row).result == "shipped"
+
+
+@feature(SKIP)
+def test_a_replayed_call_waits(jobs):
+    @jobs.declare(for_operation={"max_retries": 0})
+    @leased("a", ttl=600, if_held="skip")
+    def ship():
+        raise LookupError
+
+    row = jobs.attempt(jobs.call(ship))
+    call_command("dead_letters", "replay", str(DeadLetter.objects.get().pk), "--reason", "repaired")
+    with Lease("a", ttl=600):
+        assert "has begun its work" in jobs.attempt(row).deferred_why
+
+
+@feature(SKIP)
+@pytest.mark.parametrize("method", ["step", "call"])
+def test_a_step_raises_and_a_helper_is_skipped(jobs, method):
+    seen = []
+
+    @leased("a", ttl=600, if_held="skip")
+    def part(key=None):
+        return "ran"
+
+    @jobs.declare(atomic=False, for_task={"sekali": {"steps": True}})
+    def work():
+        seen.append(part())
+        getattr(current_claim(), method)("part", part)
+
+    with Lease("a", ttl=600):
+        attempt = jobs.attempt(jobs.call(work)).history.get()
+    assert (seen, attempt.error_type) == ([None], "LeaseHeld")
+    assert "skipped" not in attempt.details
