@@ -6,8 +6,6 @@
 from contextvars import ContextVar
 from typing import Any, Protocol
 
-from locks.leases.backends.interface import Backend
-
 
 class Keeper(Protocol):
     """Postpones the release of leases. Each ``state`` is a ``LeaseState``."""
@@ -18,7 +16,7 @@ class Keeper(Protocol):
     def before_acquire(self, state: Any) -> None:
         """Note an acquisition. If its lease is being kept, give it the owner that the store has."""
 
-    def keep(self, backend: Backend, key: str, owner: str) -> bool | None:
+    def keep(self, backend: object, key: str, owner: str) -> bool | None:
         """Take over a lease in place of its release, and return whether ``owner`` held it.
 
         None means that the caller must release it in the store.

@@ -12,7 +12,7 @@ from django.core.signals import request_finished
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 
 from locks.leases import keepers
-from locks.leases.backends.interface import Backend, Claim
+from locks.leases.backends.interface import Claim
 from locks.leases.errors import LeaseLost, LeaseUnavailable
 from locks.leases.lease_state import LeaseState
 from locks.leases.renewal import keep_renewed, renew, stop_renewing
@@ -51,7 +51,7 @@ class KeyedRequest:
                 kept.hand_over()
         stop_renewing(kept)
 
-    def keep(self, backend: Backend, key: str, owner: str) -> bool | None:
+    def keep(self, backend: object, key: str, owner: str) -> bool | None:
         state = self._taken.get((id(backend), key, owner))
         if state is None or not (self.is_open and self._db.in_atomic_block):
             return None
