@@ -6,35 +6,20 @@ from contextlib import ExitStack, contextmanager
 from datetime import timedelta
 from functools import wraps
 from string import Formatter
-from typing import Any, Literal, Never, ParamSpec, Protocol, TypeVar, overload
+from typing import Any, Literal, TypeVar, overload
 
 from locks.leases import jobs, marks
 from locks.leases.backends.interface import Backend
 from locks.leases.borrowing import borrowed_or
+from locks.leases.decorator_types import Raising, Skipping
 from locks.leases.errors import LeaseHeld
 from locks.leases.lease import Lease
 from sekali import lazy
 from sekali.annotations import signature_of
 
-P = ParamSpec("P")
 T = TypeVar("T")
-T_co = TypeVar("T_co", covariant=True)
-Skipped_co = TypeVar("Skipped_co", covariant=True)
 
 _skip = lazy.function("locks.leases.skipping:skip")  # it imports Celery
-
-
-class _TakesLease(Protocol[T_co]):
-    def __call__(self, *args: Any, lease: Lease, **kwargs: Any) -> T_co: ...
-
-
-class Decorator(Protocol[Skipped_co]):
-    """Keeps a function's parameters, unless it has ``lease``: no type can remove a keyword."""
-
-    @overload
-    def __call__(self, function: _TakesLease[T], /) -> Callable[..., T | Skipped_co]: ...
-    @overload
-    def __call__(self, function: Callable[P, T], /) -> Callable[P, T | Skipped_co]: ...
 
 
 @overload
@@ -46,7 +31,7 @@ def leased(
     backend: Backend | str | None = None,
     fenced: bool = True,
     if_held: Literal["raise"] = "raise",
-) -> Decorator[Never]: ...
+) -> Raising: ...
 @overload
 def leased(
     key: str,
@@ -56,7 +41,7 @@ def leased(
     backend: Backend | str | None = None,
     fenced: bool = True,
     if_held: Literal["skip"],
-) -> Decorator[None]: ...
+) -> Skipping: ...
 def leased(
     key: str,
     *,

@@ -1,11 +1,11 @@
 import pytest
 from django.contrib.auth import get_user_model
-from django.core.management import call_command
 from django.urls import reverse
 
 from locks import Lease, leased
 from operations import NotReady, current_claim
 from operations.models import DeadLetter
+from operations.states import dead_letters
 from tests.contract import feature
 
 SKIP = '`if_held="skip"`'
@@ -59,7 +59,7 @@ def test_a_replayed_call_waits(jobs):
         raise LookupError
 
     row = jobs.attempt(jobs.call(ship))
-    call_command("dead_letters", "replay", str(DeadLetter.objects.get().pk), "--reason", "repaired")
+    assert dead_letters.replay(DeadLetter.objects.get().pk, by=None)
     with Lease("a", ttl=600):
         assert "has begun its work" in jobs.attempt(row).deferred_why
 

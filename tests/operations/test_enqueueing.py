@@ -458,6 +458,20 @@ async def steps(claim: Claim) -> None:
     assert_type(await claim.astep("e", bare, 1), str)
     assert_type(await (await named.aenqueue(1)).await_result(timeout=5), str)
     await claim.astep("f", fetch, 1)  # type: ignore
+
+from locks import Lease, leased
+
+@leased("a", ttl=1)
+def alone(order: int) -> str: return ""
+@leased("a", ttl=1)
+def fenced(order: int, *, copies: int, lease: Lease) -> str: return ""
+@leased("a", ttl=1, if_held="skip")
+def skipping(order: int) -> str: return ""
+
+assert_type(alone(order=1), str)
+assert_type(fenced(1, copies=2), str)
+assert_type(skipping(1), str | None)
+alone("1")  # type: ignore[arg-type]
 """
 
 
@@ -465,7 +479,7 @@ async def steps(claim: Claim) -> None:
 def test_mypy_checks_the_arguments(tmp_path):
     """An ignore comment without its error fails too."""
     config = tmp_path / "mypy.ini"
-    modules = "operations,operations.python_api.*"
+    modules = "operations,operations.python_api.*,locks,locks.leases.*"
     config.write_text(
         f"[mypy]\nwarn_unused_ignores = 1\nfollow_imports = skip\ncache_dir = {tmp_path}\n"
         "no_site_packages = 1\n"

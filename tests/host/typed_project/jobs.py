@@ -53,7 +53,12 @@ def remind(self, order_id: int) -> None: ...
 
 
 @leased("feed:{pk}", ttl=30)
-def import_feed(pk: int, lease: Lease) -> None: ...
+def import_feed(pk: int, *, lease: Lease) -> None: ...
+
+
+@leased("feed:{pk}", ttl=30, if_held="skip")
+def poll_feed(pk: int) -> int:
+    return pk
 
 
 @operation
@@ -69,3 +74,4 @@ def call_them() -> None:
     ship.apply_async((7,), countdown=5)
     remind.delay(7)
     import_feed(7)
+    assert_type(poll_feed(7), int | None)

@@ -1,6 +1,6 @@
 """Planted errors. A comment names the rule by which pyright must report its line."""
 
-from jobs import add_points, count_stock
+from jobs import add_points, count_stock, poll_feed, refresh_stock
 
 from operations.celery import task_options
 
@@ -10,4 +10,6 @@ task_options(debounce=5)  # reportArgumentType
 
 count_stock.delay(7)  # reportArgumentType
 count_stock.delay()  # reportCallIssue
+refresh_stock.delay(7)  # reportArgumentType
+poll_feed("7")  # reportArgumentType
 add_points.enqueue(7, points="many")  # reportArgumentType
