@@ -41,6 +41,7 @@ def test_one_customer_starves_the_others(shop, page):
     look(page, "one-customer")
     click(page, "Cancel all")
     expect(page.locator(".numbers")).to_contain_text("58")
+    says(page, "The cancel begins at once")
     page.get_by_label("Reason").fill("Sent by mistake")
     look(page, "cancel-all")
     click(page, "Cancel all")
