@@ -18,7 +18,7 @@ from tests.operations.dead_letters.runs import counts, start
 
 __all__ = ["chief", "staff"]
 
-pytestmark = pytest.mark.usefixtures("database", "locks")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database", "locks")]
 DAY = 86_400
 
 

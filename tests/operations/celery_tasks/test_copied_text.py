@@ -13,6 +13,7 @@ import pytest
 from django.utils.html import strip_tags
 
 from operations import operation, testing
+from operations.admin import column_search
 from operations.celery.operators.describing import arguments_line
 from operations.controls import argument_search, kind_controls
 from operations.models import Attempt, DeadLetter, Operation, ReplayRun
@@ -27,7 +28,7 @@ from tests.operations.dead_letters.runs import start
 
 __all__ = ["chief", "staff"]
 
-pytestmark = pytest.mark.usefixtures("database", "locks")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database", "locks")]
 WORDS = ["ada", "4711", '"', "'", "\\", "  ", "\n", ", a=", "é😀", "<b>", "%", "(", "“x”", "\u202e"]
 PLAIN = [7, -1.5, True, None, "", [], {}]
 TYPED = [Decimal("19.90"), UUID(int=2**100), date(2026, 1, 2), datetime(2026, 1, 2, tzinfo=UTC)]
@@ -46,6 +47,11 @@ def any_value(chance, scalars, depth=2):
         return any_text(chance) if sort else chance.choice(scalars)
     items = [any_value(chance, scalars, depth - 1) for _ in range(2)]
     return items if sort == 2 else dict(zip(("sku", "password"), items, strict=True))
+
+
+@pytest.fixture(autouse=True)
+def _patient_search(monkeypatch):
+    monkeypatch.setattr(column_search, "COLUMN_TIME", 60_000)
 
 
 @pytest.fixture(params=["task", "operation"])
@@ -81,7 +87,6 @@ def assert_that_each_line_is_found(client, address, **query):
         assert printed[text] <= listed or f"Show dead letter {text} " in page.text, text
 
 
-@pytest.mark.slow
 def test_each_line_about_a_call_is_found(chief, send):
     chance = random.Random(1)
     send(4711)
@@ -97,7 +102,6 @@ def test_each_line_about_a_call_is_found(chief, send):
     assert_that_each_line_is_found(chief, GROUPS)
 
 
-@pytest.mark.slow
 def test_each_line_of_the_other_lists_is_found(chief):
     dead_letter()
     start()
@@ -112,7 +116,6 @@ def test_each_line_of_the_other_lists_is_found(chief):
         assert rows_of(chief, f"/admin/operations/{name}/", q="nothing like it") == []
 
 
-@pytest.mark.slow
 def test_any_arguments_are_found_whole_and_cut(durable_app):
     chance = random.Random(2)
     task = declare(durable_app, lambda a, b: (a, b), name="shop.any")
@@ -154,3 +157,11 @@ def test_a_decision_takes_what_the_search_has_shown(chief, send):
     chief.post(LETTERS + html.unescape(link[1]), CARE)
     run = advance(ReplayRun.objects.get())
     assert set(run.items.values_list("letter", flat=True)) == {by_type, by_message}
+
+
+def test_a_search_says_which_columns_took_too_long(monkeypatch):
+    monkeypatch.setattr(column_search, "COLUMN_TIME", 50)
+    slow = Operation.objects.extra(where=["(SELECT pg_sleep(60)) IS NOT NULL"])
+    search = column_search.ColumnSearch(slow, "KeyError")
+    assert not search.matches()
+    assert "too many calls to search by task or error" in search.remarks[0]
