@@ -198,6 +198,10 @@ def _start(
     # A script that posts without the page keeps its whole selection.
     skips = "skip_surprises" in request.POST and not form.cleaned_data.get(_INCLUDE)
     shown, counted = _as_shown(request, calls)
+    if action == BulkAction.CANCEL:
+        earlier = runs.find_finished_cancel(Selection(shown, counted=counted))
+        if earlier:  # the first request of a double click has left nothing to cancel
+            return earlier, False
     at_once = _begins_at_once(action, shown, counted)
     run, is_new = runs.start(
         action,

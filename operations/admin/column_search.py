@@ -34,15 +34,17 @@ class ColumnSearch:
 
     def matches(self) -> QuerySet[Any]:
         """Return the rows that have the text, in the first column in which any row has it."""
-        too_slow = []
-        for column, find in self._columns():
+        columns = list(self._columns())
+        too_slow = [column for column, _ in columns]
+        while columns:  # they share a transaction, until a slow one ends it
             with bounded.suppress_timeout(), bounded.within(COLUMN_TIME):
-                found = find()
-                if found.exists():
-                    self.remarks.insert(0, f"These calls were found by their {column}.")
-                    return found
-                continue
-            too_slow.append(column)
+                while columns:
+                    column, find = columns.pop(0)
+                    found = find()
+                    if found.exists():
+                        self.remarks.insert(0, f"These calls were found by their {column}.")
+                        return found
+                    too_slow.remove(column)
         if too_slow:
             self.remarks.append(
                 f"There are too many calls to search by {' or '.join(too_slow)}. "

@@ -92,7 +92,9 @@ class ScheduleAdmin(ScheduleColumns, ScheduleActions, ReadOnlyAdmin):
         declared = self.get_queryset(request).filter(
             Q() if _may_view_declared(request) else nothing
         )
-        stored = StoredSchedule.objects.filter(Q() if may_view_stored(request) else nothing)
+        stored: QuerySet[Any] = StoredSchedule.objects.filter(
+            Q() if may_view_stored(request) else nothing
+        )
         in_code, in_table = declared, stored
         for word in text.split():
             named = Q(name__icontains=word)

@@ -110,14 +110,7 @@ def start(
         selection = replace(selection, counted=first.counted)
     planned = ACTIONS[action](selection)
 
-    try:
-        columns, items = _contents(planned)
-    except ValueError:
-        # The first request of a double click may have cancelled all that the preview counted.
-        earlier = ReplayRun.objects.filter(digest=_digest(planned), succeeded__gt=0)
-        if isinstance(planned, Cancel) and selection.counted and (found := earlier.last()):
-            return found, False
-        raise
+    columns, items = _contents(planned)
     delay = timedelta(seconds=0 if at_once else conf.SEKALI_UNDO_TIME)
     columns |= asdict(pace or Pace()) | {"starts_at": Now() + delay, "digest": _digest(planned)}
     for _ in range(TRIES):
@@ -208,6 +201,14 @@ def _close_unique_calls(run: ReplayRun, action: Cancel, limits: Limits) -> None:
             free = rows.select_for_update(skip_locked=True, no_key=True)
             locked = call_filter.with_ids(list(free.values_list("pk", flat=True)))
             locked.update(unique_key=Cast("pk", CharField()))
+
+
+def find_finished_cancel(selection: Selection) -> ReplayRun | None:
+    """Find the run that has already cancelled the calls which a preview has counted."""
+    cancel = Cancel(selection)
+    if not selection.counted or cancel.rows().exists():
+        return None
+    return ReplayRun.objects.filter(digest=_digest(cancel), succeeded__gt=0).last()
 
 
 def find_by_key(author: Author, key: str, *, digest: str = "") -> ReplayRun | None:

@@ -279,7 +279,9 @@ class Game:
             for call in calls:
                 call.state = "cancelled"
         else:
-            assert run.succeeded == 0, "a count is wrong"  # no repeat has run yet
+            # No repeat has run yet, and only a scheduled one counts before it has.
+            scheduled = sum(call.due > self.now and not call.has_started for call in calls)
+            assert run.succeeded <= scheduled, "a count is wrong"
             order = [number for _, number, _ in self.rows()[len(self.calls) :]]
             assert sorted(order) == sorted(call.number for call in calls), "others are repeated"
             by_number = {call.number: call for call in calls}
