@@ -234,7 +234,7 @@ class Claim(FencedClaim):
             self._awaiting.check_not_ended()
             self._progress_errand.send((done, total, str(message)))
         else:
-            self.reporter.report((done, total, str(message)))
+            self.reporter.report((done, total, str(message)), is_fenced=self.is_fenced)
 
     def check_cancelled(self) -> None:
         """Stop if the operation was asked to cancel. This costs one query. Steps check it too.

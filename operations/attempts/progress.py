@@ -26,15 +26,22 @@ class Reporter:
         self._stored: _Whole | None = None
         self._storing = threading.Lock()
         self._is_strict: bool | None = None
+        #: The job's transaction may be strict, but its connection was too busy to ask.
+        self._is_in_doubt = False
 
-    def report(self, latest: Report, **more: str) -> None:
+    def report(self, latest: Report, *, is_fenced: bool = True, **more: str) -> None:
+        """:param is_fenced: the open transaction may end with a write to the operation's row"""
+        is_in_doubt = False
         if not self._session.in_transaction:
             self._is_strict = None
+        elif self._is_strict is None and self._session.is_busy:
+            is_in_doubt = is_fenced
         elif self._is_strict is None:
             # The job may be reporting the very error that has aborted its transaction.
             with suppress(InternalError):
                 level = self._session.execute("SHOW transaction_isolation").fetchone()
                 self._is_strict = level != ("read committed",)
+        self._is_in_doubt = is_in_doubt
         self._latest = latest, more
 
     def publish(self) -> None:
@@ -43,7 +50,7 @@ class Reporter:
             try:
                 latest = self._latest
                 # Above READ COMMITTED, a transaction cannot settle a row that has changed since.
-                if not self._is_strict:
+                if not (self._is_strict or self._is_in_doubt):
                     self._store(latest)
             finally:
                 self._storing.release()

@@ -282,6 +282,14 @@ class Session:
         return bool(self.db.in_atomic_block)
 
     @property
+    def is_busy(self) -> bool:
+        """Whether another statement would have to wait, as during a ``COPY`` or a stream."""
+        status = self._status()
+        if status is None:
+            return False
+        return status == TransactionStatus.ACTIVE or bool(self.db.connection.lock.locked())
+
+    @property
     def rollback_requested(self) -> bool:
         """Whether the handler called ``set_rollback(True)``, as opposed to hiding an error."""
         is_sound = self._status() in (TransactionStatus.IDLE, TransactionStatus.INTRANS)

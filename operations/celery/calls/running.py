@@ -143,12 +143,14 @@ class Run:
         progress = done or 0, total, str(state or "")
         if self.claim.kind.runs_on_celery_worker and has_backend(self.task):
             # ``AsyncResult`` reads ``meta`` from the backend, so the row needs no copy.
-            self.claim.reporter.report(progress)
+            self.claim.reporter.report(progress, is_fenced=self.claim.is_fenced)
             return
         if isinstance(meta, BaseException):
             meta = DisabledBackend(self.task.app).prepare_exception(meta, "json")
         custom = {"epoch": self.claim.epoch, "state": state, "meta": as_data(self.task, meta)}
-        self.claim.reporter.report(progress, celery=json.dumps(custom))
+        self.claim.reporter.report(
+            progress, is_fenced=self.claim.is_fenced, celery=json.dumps(custom)
+        )
 
     @contextmanager
     def entered(self) -> Iterator[None]:
