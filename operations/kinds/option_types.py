@@ -8,6 +8,7 @@ from types import UnionType
 from typing import Any
 
 from locks.cache.invalidation_target import Target
+from sekali.names import name_of
 
 LARGEST_BATCH = 10_000
 
@@ -57,10 +58,14 @@ def _backoff(value: Any) -> Any:
     return tuple(map(_seconds, value)) if isinstance(value, Iterable) else _seconds(value)
 
 
+def _name(value: Any) -> Any:
+    return _text(name_of(value))
+
+
 def _names(value: Any) -> tuple[str, ...]:
     if isinstance(value, str):
         raise TypeError
-    return tuple(map(_text, value))
+    return tuple(map(_name, value))
 
 
 def _exceptions(value: Any) -> tuple[type[BaseException], ...]:
@@ -79,7 +84,8 @@ def _targets(value: Any) -> tuple[Target, ...]:
 _READERS: dict[str, tuple[str, Callable[[Any], Any]]] = {
     option: (expected, reader)
     for options, expected, reader in (
-        (("rate", "cron", "timezone", "queue"), "a string", _text),
+        (("rate", "cron", "timezone"), "a string", _text),
+        (("queue",), "a string", _name),
         (("resource", "unique", "rate_key"), "a string such as 'order:{order_id}'", _template),
         (("atomic", "retry_jitter", "critical", "cancellable"), "True or False", _instance_of(int)),
         (("retry_failed_steps",), "True or False", _instance_of(bool)),

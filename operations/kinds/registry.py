@@ -118,7 +118,7 @@ def register(
     except TypeError as error:
         raise ImproperlyConfigured(f"Operation kind {name!r}: {error}") from error
     renamed = partial(replace, kind, alias_of=name, aliases=(), cron="", every=None, timezone="")
-    queue = options.get("queue")
+    queue = options.get("queue") and kind.queue
     for one in (kind, *(renamed(name=old, queue=queue or old) for old in kind.aliases)):
         if one.on_failure is not None:
             _add(on_failure_of(one, one.on_failure, _with_defaults({})), again)

@@ -142,7 +142,8 @@ def operation(name: Any = None, *, serializer: Any = None, **options: Unpack[All
         the handler
     :param time_limit: seconds until its process is killed. If only one of the two limits is
         given, the other one follows it
-    :param queue: by default the name of the kind
+    :param queue: by default the name of the kind. A member of an enumeration stands for its value,
+        and a ``kombu.Queue`` for its name
     :param key_retention: how long an idempotency key is kept after its operation has ended
     :param retention: how long an ended operation is kept with its history; at least
         ``key_retention``. By default ``SEKALI_OPERATION_RETENTION``

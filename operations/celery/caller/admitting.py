@@ -15,6 +15,7 @@ from operations.celery.tasks import declaration
 from operations.controls import quotas
 from operations.states import acceptance
 from operations.submission import owner_id
+from sekali.names import name_of
 
 
 @dataclass(frozen=True)
@@ -49,7 +50,7 @@ def ask(task: Any, options: dict[str, Any]) -> Admission | None:
     """Ask in the caller's transaction. Return None if everything is left to the commit."""
     queue = options.get("queue")
     try:
-        kind = declaration.kind_of(task, getattr(queue, "name", queue))
+        kind = declaration.kind_of(task, name_of(queue))
         owner = owner_id(options.get("owner"))
     except (ImproperlyConfigured, ValueError):
         return None  # making the call raises this again

@@ -17,6 +17,7 @@ from operations.celery.calls import codec
 from operations.errors import BadPayload
 from operations.states import loops
 from sekali.celery_kinds import CELERY_PREFIX
+from sekali.names import name_of
 from sekali.stored_call import CANVAS, Notes, StoredCall
 from sekali.task_ids import operation_id_of as operation_id_of  # noqa: PLC0414
 from sekali.task_ids import request_id_of as request_id_of  # noqa: PLC0414
@@ -58,7 +59,7 @@ class Message:
         :raises kombu.exceptions.EncodeError: the serializer does not know a type
         """
         options = {name: value for name, value in published.items() if value is not None}
-        options["exchange"] = getattr(options["exchange"], "name", options["exchange"])
+        options["exchange"] = name_of(options["exchange"])
         headers, declare = dict(options.pop("headers")), options.pop("declare", [])
         if isinstance(body, dict):  # protocol 1, whose workers also read protocol 2
             from celery.worker.strategy import hybrid_to_proto2  # noqa: PLC0415

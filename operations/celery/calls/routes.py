@@ -9,6 +9,7 @@ from celery.app import routes
 from kombu.common import Broadcast
 
 from operations.celery.calls import publishing
+from sekali.names import name_of
 
 
 class _Names(dict[str, str]):
@@ -26,7 +27,7 @@ def route(task: Any, options: Mapping[str, Any], args: Any, kwargs: Any) -> dict
     queue = routed.get("queue")
     if "queue" not in given and given.keys() & {"exchange", "routing_key"}:
         queue = None
-    return routed | {"queue": getattr(queue, "name", queue)}
+    return routed | {"queue": name_of(queue)}
 
 
 def of_call(task: Any, options: Mapping[str, Any], args: Any, kwargs: Any) -> dict[str, Any]:
@@ -39,15 +40,15 @@ def own_queue(task: Any) -> str:
     queue = None
     with suppress(Exception):  # a router function may need the arguments
         queue = route(task, {"queue": getattr(task, "queue", None)}, (), {})["queue"]
-    return str(queue or task.app.conf.task_default_queue)
+    return str(queue or name_of(task.app.conf.task_default_queue))
 
 
 def destination(app: Any, published: Mapping[str, Any]) -> str | None:
     """The queue of a finished message: empty if it is not known, and None for a broadcast."""
-    exchange, key = published["exchange"], published["routing_key"] or ""
+    exchange, key = published["exchange"], name_of(published["routing_key"] or "")
     if getattr(exchange, "type", None) == "fanout":
         return None
-    exchange, key = publishing.without_delay(getattr(exchange, "name", exchange), key)
+    exchange, key = publishing.without_delay(name_of(exchange), key)
     if exchange == "":
         return key
     found = set()
@@ -58,7 +59,7 @@ def destination(app: Any, published: Mapping[str, Any]) -> str | None:
             if exchange in (None, bound.name) and _matches(bound.type, pattern or "", key):
                 if isinstance(queue, Broadcast):  # each worker has a queue of its own
                     return None
-                found.add(queue.name)
+                found.add(name_of(queue))
     if exchange is not None and not (found or published.get("declare")):
         return None  # it may be a ``Broadcast``, which Celery does not declare
     return None if len(found) > 1 else str(min(found, default=""))
