@@ -10,6 +10,8 @@ from typing import Any
 
 from django.core.exceptions import ObjectDoesNotExist
 
+from sekali.names import name_of
+
 
 def _seconds(delay: float | timedelta) -> float:
     """Raise in the handler. An error while its ending is stored would look like a lost worker."""
@@ -42,6 +44,8 @@ class NotReady(Exception):
 
     #: A ``Dependency`` has raised it, and not the job's own code.
     is_imposed = False
+    # That dependency's bulkhead is full, which says nothing against the service.
+    waits_for_share = False
 
     def __init__(self, delay: float | timedelta, why: str = "", *, dependency: str = "") -> None:
         super().__init__(delay, why)
@@ -62,7 +66,7 @@ class DependencyError(Exception):
         self, dependency: str, detail: str = "", *, retry_after: float | timedelta | None = 0
     ) -> None:
         super().__init__(dependency, detail)
-        self.dependency = str(dependency)
+        self.dependency = str(name_of(dependency))
         self.detail = detail
         self.retry_after = _seconds(retry_after or 0)
 

@@ -226,15 +226,37 @@ def seconds_deferred(claim: Claim) -> float:
     """How long the operation has been deferred since its last counted attempt."""
     since = claim.row.deferred_since
     # In the session's time zone, a subtraction would count a change of the clocks.
-    return 0 if since is None else claim.row.started_at.timestamp() - since.timestamp()
+    return 0 if since is None else max(claim.row.started_at.timestamp() - since.timestamp(), 0)
+
+
+def seconds_waited(claim: Claim) -> float:
+    """The time with which the delay grows when a dependency refuses a call.
+
+    With endless retries that wait is not deferred time, so the call's age stands for it.
+    """
+    row = claim.row
+    if row.deferred_since is None:
+        return 0
+    if _retries_for_ever(claim.kind):
+        return row.started_at.timestamp() - row.created_at.timestamp()
+    return seconds_deferred(claim)
+
+
+def _retries_for_ever(kind: Kind) -> bool:
+    return bool(kind.task and kind.task.retries_for_ever)
 
 
 def deferral(claim: Claim, cause: NotReady, *, began: bool) -> Defer | Dead:
     """Try again later without counting an attempt, for up to ``SEKALI_DEFER_LIMIT``.
 
+    The limit leaves out the wait for a share, which is only a backlog. It also leaves out any wait
+    that a dependency imposes on a task which would have retried for ever.
+
     :param began: whether the handler has started
     """
     reason, waited = _stored(cause.why)[:MESSAGE_LIMIT], seconds_deferred(claim)
+    if cause.waits_for_share or (cause.is_imposed and _retries_for_ever(claim.kind)):
+        return Defer(cause.delay, reason, began, is_limited=False)
     if waited <= conf.SEKALI_DEFER_LIMIT:
         return Defer(cause.delay, reason, began)
     category, dependency = _cause_of(cause, claim.kind, is_retried=False)

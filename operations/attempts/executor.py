@@ -220,7 +220,7 @@ class Executor:
                 raise _later(f"The payload has revision {revision}; this worker knows {known}.")
             self.lease(claim)
             for dependency in dependencies.registered(claim.kind.dependencies):
-                if refusal := dependency.refusal(endings.seconds_deferred(claim)):
+                if refusal := dependency.refusal(endings.seconds_waited(claim)):
                     raise refusal
             if not patiently(lambda: claims.drop_unique_key(claim.row)):
                 delay = min(conf.SEKALI_PARK_DELAY, endings.seconds_deferred(claim) / 4 + HANDOVER)
@@ -272,10 +272,12 @@ class Executor:
 
     def _call_handler(self, claim: Claim) -> AnyEnding:
         kind = claim.kind
-        is_retry, waited = endings.tries_of(claim) > 1, endings.seconds_deferred(claim)
+        is_retry, waited = endings.tries_of(claim) > 1, endings.seconds_waited(claim)
         with (
             self.heartbeat(claim),
-            dependencies.calling(retry=is_retry, waited=waited) as caller,
+            dependencies.calling(
+                retry=is_retry, waited=waited, declared=kind.dependencies
+            ) as caller,
             RunningJob(claim) as job,
             chain.around(claim),
         ):

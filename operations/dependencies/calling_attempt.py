@@ -23,6 +23,7 @@ class CallingAttempt:
     :param counted: names of the dependencies whose retry budget has counted the attempt
     :param calls: what it has called, in the form in which the history stores it
     :param can_wait: it runs a Celery task that waits when a dependency refuses a call
+    :param declared: the ``dependencies`` of its kind; None if it has no kind
     """
 
     retry: bool
@@ -31,6 +32,10 @@ class CallingAttempt:
     calls: list[dict[str, Any]] = field(default_factory=list)
     began: float = field(default_factory=time.monotonic)
     can_wait: bool = False
+    declared: tuple[str, ...] | None = None
+
+    def declares(self, dependency: str) -> bool:
+        return self.declared is None or dependency in self.declared
 
     def note(self, dependency: str, result: str, *, since: float) -> None:
         """Note a call that has ended now.
@@ -54,9 +59,11 @@ _current: ContextVar[CallingAttempt | None] = ContextVar("sekali_calling_attempt
 
 
 @contextmanager
-def calling(*, retry: bool, waited: float) -> Iterator[CallingAttempt]:
+def calling(
+    *, retry: bool, waited: float, declared: tuple[str, ...] | None = None
+) -> Iterator[CallingAttempt]:
     """All calls inside the block belong to one attempt. See :class:`CallingAttempt`."""
-    attempt = CallingAttempt(retry=retry, waited=waited)
+    attempt = CallingAttempt(retry=retry, waited=waited, declared=declared)
     token = _current.set(attempt)
     try:
         yield attempt

@@ -22,6 +22,7 @@ from operations.errors import DependencyError, NotReady, Refused
 from operations.observability import logs, traces
 from operations.observability.traces import Span
 from sekali.deprecated import renamed
+from sekali.names import name_of
 
 log = logs.get_logger(__name__)
 
@@ -68,6 +69,7 @@ class Dependency:
         budget: RetryBudget | None = None,
         share: float | None = None,
     ) -> None:
+        name = name_of(name)
         if name in _registered:
             raise ValueError(f"A dependency named {name!r} already exists.")
         is_share_valid = share is None or 0 < share <= 1
@@ -104,7 +106,7 @@ class Dependency:
             is_first = self.name not in attempt.counted
             decision = self._admit(call_id, first=is_first, retry=attempt.retry)
             if not decision.allowed:
-                raise self._not_allowed(decision, attempt.waited)
+                raise self._not_allowed(decision, attempt.waited, attempt.declares(self.name))
             attempt.counted.add(self.name)
             result, retry_after, began = "none", 0.0, time.monotonic()
             try:
@@ -166,11 +168,14 @@ class Dependency:
 
     def _full_bulkhead(self) -> NotReady:
         reason = f"As many attempts of this worker call {self.name} as may do so at once."
-        return self._not_ready(delay_after_full_bulkhead(), reason)
+        error = self._not_ready(delay_after_full_bulkhead(), reason)
+        error.waits_for_share = True
+        return error
 
-    def _not_allowed(self, decision: Decision, waited: float) -> NotReady:
-        # The dispatcher cannot pace retries, since it does not know which attempts will be retries.
-        paced = decision.shared and decision.verdict != "retry_budget"
+    def _not_allowed(self, decision: Decision, waited: float, is_declared: bool = True) -> NotReady:
+        # The dispatcher paces only the kinds that declare the dependency. It cannot pace retries,
+        # since it does not know which attempts will be retries.
+        paced = is_declared and decision.shared and decision.verdict != "retry_budget"
         delay = delay_until_allowed(decision.wait, waited, paced=paced)
         reason = _REASONS[decision.verdict].format(self.name)
         return self._not_ready(delay, reason)

@@ -18,6 +18,8 @@ class Task:
     #: Otherwise a call becomes a dead letter as soon as it loses its worker.
     reruns_lost: bool
     has_steps: bool
+    #: Its ``max_retries`` is None.
+    retries_for_ever: bool = False
     #: The members of a payload: those of a stored call, and the arguments that are copied there
     #: for templates such as ``resource``.
     members: tuple[str, ...]

@@ -20,6 +20,11 @@ from operations.states.shared_sql import (
     for_a_batch,
 )
 
+#: Moves ``deferred_since`` so that the next claim finds no more deferred time than this one did.
+#: That claim counts up to a second of the wait for a worker.
+_WITHOUT_THIS_WAIT = f"""{AFTER_DELAY} + interval '1 second'
+    - GREATEST(interval '0', started_at - deferred_since)"""
+
 DEFER = f"""
 UPDATE operations_operation
 SET state = 'pending', claimed_by = '', version = version + 1, sent_at = NULL,
@@ -27,7 +32,8 @@ SET state = 'pending', claimed_by = '', version = version + 1, sent_at = NULL,
     epoch = CASE WHEN %(began)s THEN epoch ELSE %(prior_epoch)s END,
     started_at = CASE WHEN %(began)s THEN started_at ELSE %(prior_started_at)s END,
     deferrals = deferrals + 1,
-    deferred_since = COALESCE(deferred_since, statement_timestamp()),
+    deferred_since = CASE WHEN %(is_limited)s THEN COALESCE(deferred_since, statement_timestamp())
+        ELSE {_WITHOUT_THIS_WAIT} END,
     deferred_why = %(why)s,
     not_before = {AFTER_DELAY}, due_at = {AFTER_DELAY}
 WHERE {CLAIM_IS_HELD}
@@ -45,6 +51,7 @@ def defer(claim: ClaimedRow, ending: Defer) -> list[Envelope]:
     :raises ClaimLost: the claim is lost
     """
     shared = {"began": ending.began, "delay": float(ending.delay), "why": ending.why}
+    shared["is_limited"] = ending.is_limited
     if claim.others:
         own = batch_parameters(
             claim,

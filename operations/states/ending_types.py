@@ -69,6 +69,8 @@ class Defer:
     delay: float
     why: str
     began: bool
+    #: The delay counts towards ``SEKALI_DEFER_LIMIT``.
+    is_limited: bool = True
 
 
 class Split(Defer):

@@ -1,5 +1,7 @@
 """Each exception means the same in an operation and in a Celery task."""
 
+from datetime import timedelta
+
 import pytest
 from django.contrib.auth.models import Group
 from django.db import OperationalError
@@ -12,6 +14,7 @@ from operations.dependencies import BreakerPolicy, bulkhead, dependency
 from operations.errors import BadPayload, UnusableAnswer
 from operations.models import DeadLetter, Operation
 from operations.selection.run_again import run_again
+from operations.states import simulation
 from tests.contract import feature
 from tests.contract.jobs import fresh
 
@@ -27,6 +30,11 @@ def courier(jobs, monkeypatch):
     monkeypatch.setattr(dependency, "STATE_TTL", 0)
     policy = BreakerPolicy(minimum=1, window=600, cooldown=600, longest_cooldown=600)
     return Dependency("courier", connect_timeout=1, total_timeout=60, breaker=policy)
+
+
+def open_breaker(service):
+    with pytest.raises(DependencyError), service.call():
+        raise DependencyError(service.name, "503")
 
 
 @feature("`NotReady`")
@@ -158,8 +166,7 @@ def test_an_open_breaker_makes_a_call_wait_if_it_may_start_again(jobs, courier, 
         with courier.call():
             pass
 
-    with pytest.raises(DependencyError), courier.call():
-        raise DependencyError("courier", "503")
+    open_breaker(courier)
     row = jobs.attempt(jobs.call(label))
     may_start_again = options or not jobs.is_task
     assert (row.state, row.attempts) == (("pending", 0) if may_start_again else ("dead", 1))
@@ -179,8 +186,7 @@ def test_failed_trials_use_retries_so_that_one_call_cannot_keep_a_breaker_open(
                 raise DependencyError("courier", "500")
 
     bad, good = jobs.call(label, "bad"), jobs.call(label, "good")
-    with pytest.raises(DependencyError), courier.call():
-        raise DependencyError("courier", "503")
+    open_breaker(courier)
     for row in (bad, bad, good):
         with locks.client() as client:  # the cooldown is over
             client.hset("sekali:dependency:courier", "open_until", 1)
@@ -207,6 +213,52 @@ def test_a_full_bulkhead_makes_a_call_wait(jobs, courier, monkeypatch, share, op
         row = jobs.attempt(jobs.call(pay))
     is_limited = not jobs.is_task or (share and options)
     assert (row.state, row.attempts) == (("pending", 0) if is_limited else ("done", 1))
+
+
+def wait_twice(jobs, row):
+    """Make three attempts, skip the waits between them, and return the call's state."""
+    for _ in range(3):
+        simulation.skip_ahead()
+        row = jobs.attempt(row)
+    return row.state
+
+
+@feature("Bulkheads")
+@pytest.mark.parametrize("options", [{"dependencies": ["bank"]}, retrying(Exception)], ids=min)
+def test_only_the_wait_for_a_share_is_left_out_of_the_defer_limit(
+    jobs, courier, monkeypatch, settings, options
+):
+    settings.SEKALI_DEFER_LIMIT = 1000
+    bank = Dependency("bank", connect_timeout=1, total_timeout=60, share=0.5)
+    pool = bulkhead._Pool(-1, processes=1, threads=2, worker="w", is_projects=jobs.is_task)
+    monkeypatch.setattr(bulkhead, "_pool", pool)
+    monkeypatch.setattr(bulkhead, "MAX_WAIT", 0)
+    monkeypatch.setattr(dependency, "delay_after_full_bulkhead", lambda: 5000)
+
+    @jobs.declare(**options)
+    def pay():
+        with bank.call():
+            raise NotReady(600)
+
+    row = jobs.attempt(jobs.call(pay))
+    for after_own_wait in ("pending", "dead"):
+        with bank._bulkhead.place("another call"):
+            assert wait_twice(jobs, row) == "pending"
+        jobs.skip_wait()
+        assert jobs.attempt(row).state == after_own_wait
+
+
+@feature("Circuit breakers and `dependencies`")
+@pytest.mark.parametrize("declared", [[], ["courier"]], ids=len)
+def test_a_call_sleeps_through_the_cooldown_unless_the_dispatcher_holds_it(jobs, courier, declared):
+    @jobs.declare(dependencies=declared, **retrying(DependencyError))
+    def ship():
+        open_breaker(courier)
+        with courier.call():
+            pass
+
+    row = jobs.attempt(jobs.call(ship))
+    assert (row.not_before - row.started_at > timedelta(seconds=590)) is not bool(declared)
 
 
 @feature("`rerun_lost`")

@@ -152,6 +152,7 @@ def _wait(run: Run, cause: NotReady, at_least: float = 0) -> Any:
     """Note that the call waits, and return the ``Retry`` that tells Celery so."""
     delay = max(cause.delay, at_least)
     run.wait = NotReady(delay, cause.why, dependency=cause.dependency)
+    run.wait.is_imposed, run.wait.waits_for_share = cause.is_imposed, cause.waits_for_share
     return Retry(exc=cause, when=delay)
 
 

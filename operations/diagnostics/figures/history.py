@@ -388,7 +388,9 @@ def _present(operation: Operation) -> Event:
     if operation.is_open:
         details |= {"message_sent": operation.sent_at, "not_before": operation.not_before}
         if operation.deferred_since:
-            details |= {"waits_since": operation.deferred_since, "why": deferred_why(operation)}
+            # It lies ahead during a wait that doesn't count towards the limit.
+            since = min(operation.deferred_since, datetime.now(UTC))
+            details |= {"waits_since": since, "why": deferred_why(operation)}
     else:
         # Not the result, which may be personal.
         details |= {"error": Filter.of(operation).data(operation.error)}
