@@ -21,43 +21,34 @@ markdown_extensions:
   - toc: {permalink: true, toc_depth: 3}
 nav:
   - Home: README.md
-  - Install: install.md
-  - I have Celery tasks:
-      - Tutorial: celery-tutorial.md
-      - Moving your project: adopt.md
-      - From a POST to a task: how-to/task-endpoint.md
-      - The exact rules: reference/celery.md
-  - I am writing new jobs:
-      - Tutorial: tutorial.md
-      - Background jobs: operations/declaring.md
-      - Retries: guides/retries.md
-      - Schedules: operations/schedules.md
-      - Order and concurrency: how-to/priorities.md
-      - Merging jobs: guides/merging.md
-      - Batches: how-to/batches.md
-      - Rates and load: load.md
-      - Calling a service: guides/services.md
-      - Steps: guides/steps.md
-      - Idempotent endpoints: guides/endpoints.md
+  - Start:
+      - Install: install.md
+      - tutorial.md
+      - adopt.md
+  - Concepts:
+      - states.md
+      - guarantees.md
+      - choosing.md
+  - Guides:
+      - guides/endpoints.md
+      - guides/retries.md
       - Webhooks: guides/webhooks.md
-      - Clients: how-to/client.md
-      - Tenants and middleware: guides/tenants.md
-      - Leases: guides/leases.md
-      - Caching: guides/cache.md
+      - Other services: guides/services.md
+      - guides/leases.md
+      - guides/merging.md
+      - Cache: guides/cache.md
+      - Steps: guides/steps.md
+      - Tenants: guides/tenants.md
       - Testing: guides/testing.md
-      - Recipes: operations/signals.md
-  - Running Sekali:
-      - Guarantees: guarantees.md
-      - States: states.md
+  - Operations:
+      - Declaring them: operations/declaring.md
+      - operations/schedules.md
+      - operations/signals.md
+  - Running it:
+      - deploy.md
       - Admin: operators.md
-      - Without an admin: reference/console.md
-      - Troubleshooting: troubleshooting.md
-      - Deploying: deploy.md
+      - monitoring.md
       - Upgrading: upgrading.md
-      - Logs and traces: monitoring.md
-      - Security: reference/security.md
-      - Scaling: reference/scaling.md
-      - Performance: performance.md
       - Runbook:
           - runbook/README.md
           - runbook/backlog.md
@@ -90,6 +81,8 @@ nav:
           - System checks: reference/checks.md
           - Metrics: reference/metrics.md
       - Behaviour:
+          - reference/celery.md
+          - reference/views.md
           - reference/features.md
           - reference/jobs.md
           - reference/handlers.md
@@ -105,7 +98,11 @@ nav:
           - reference/installation.md
           - reference/workers.md
           - reference/servers.md
+          - reference/scaling.md
+          - performance.md
+          - reference/security.md
           - reference/admin.md
+          - reference/console.md
           - reference/logs.md
           - reference/deprecated.md
           - reference/earlier-upgrades.md

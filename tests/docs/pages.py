@@ -11,13 +11,15 @@ from tests.host.installation import WHEEL, Project
 from tests.lab.waiting import PATIENCE
 
 _SHELL = """
-names = dict(globals())
+names, sessions = dict(globals()), {}
 import contextlib, io, json, sys, traceback
 for line in sys.stdin:
+    code, session = json.loads(line)
+    variables = sessions.setdefault(session, dict(names)) if session else dict(names)
     error = ""
     with contextlib.redirect_stdout(io.StringIO()) as printed:
         try:
-            exec(json.loads(line), dict(names))
+            exec(code, variables)
         except (Exception, SystemExit):
             error = traceback.format_exc()
     print(json.dumps([printed.getvalue(), error]))
@@ -63,10 +65,10 @@ def run_in_shell(shell, code):
 
 @contextmanager
 def open_shell(project):
-    """Like ``project.shell``, but all calls share one process. Each has its own variables."""
+    """Like ``project.shell``, but in one process. Only calls of a ``session`` share variables."""
 
-    def shell(code):
-        process.stdin.write(f"{json.dumps(code)}\n")
+    def shell(code, session=None):
+        process.stdin.write(f"{json.dumps([code, session])}\n")
         process.stdin.flush()
         printed, error = json.loads(process.stdout.readline())
         assert not error, printed + error

@@ -29,7 +29,7 @@ def test_the_python_reference_names_no_internals():
     assert "<factory>" not in text
     assert "retry_step_of" not in text
     constants = set(re.findall(r"`(?!SEKALI_)([A-Z][A-Z_]{3,})`", text))
-    assert constants <= {"TIME_ZONE", "UUID"}
+    assert constants <= {"ATOMIC_REQUESTS", "TIME_ZONE", "UUID"}
 
 
 @pytest.mark.parametrize("figure", ["256 KiB", "64 KiB", "72 hours", "45 and 120"])

@@ -1,105 +1,58 @@
-"""The tutorials, block by block, in a new project."""
+"""The tutorial, block by block, in a new project."""
 
-import shlex
-from contextlib import ExitStack
+import re
 
 import pytest
 
-from tests.docs.pages import blocks, new_project, on_test_servers, open_shell, read, run_in_shell
-from tests.host.installation import commands
+from tests.docs.pages import new_project, read, run_in_shell
+from tests.docs.reader import Reader
+from tests.lab.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 
-WORKER = "manage.py sekali_worker --concurrency 1"
-AT_THE_END = """
-from django.contrib.auth.models import User
+#: In place of the task's sleep: the first attempt waits to be killed, and no other waits at all.
+HANG_ONCE = "while __import__('os').path.exists('hang'): time.sleep(0.1)"
+ADMIN = """
 from django.test import Client
-from shop.models import Shipment
-from shop.operations import ship
 
-print(ship.using(key="order-3").enqueue(3, "NL").wait(timeout=60))  # PostNL on attempt 1
-print(sorted(Shipment.objects.values_list("order_id", flat=True)))  # [1, 2, 3]
 client = Client(HTTP_HOST="localhost")
-client.force_login(User.objects.create_superuser("admin"))
+client.force_login(User.objects.get())
 print(client.get("/admin/operations/overview/").status_code)  # 200
-"""
-SEARCH = """
-from django.contrib.auth.models import User
-from django.test import Client
-
-client = Client(HTTP_HOST="localhost")
-client.force_login(User.objects.create_superuser("admin"))
 page = client.get("/admin/operations/operation/?q=order-1", follow=True)
 print("shop.tasks.total" in page.text)  # True
 """
 
 
-class Reader(ExitStack):
-    """Follows a tutorial. The fixtures stand in for pip and createdb."""
-
-    def __init__(self, project):
-        super().__init__()
-        self.project = self.enter_context(project)
-        self.printed, self.shell = "", None
-
-    def follow(self, text):
-        for language, file, code in blocks(on_test_servers(text, self.project)):
-            if file:
-                self.project.append(file, code)
-                self.last_file = self.project.path / file
-            elif language == "python":
-                self.shell = self.shell or self.enter_context(open_shell(self.project))
-                run_in_shell(self.shell, code)
-            elif language == "diff":
-                old, new = (line[1:] for line in code.splitlines())
-                self.last_file.write_text(self.last_file.read_text().replace(old, new))
-                assert self.project.started[-1].terminate() == 0
-                self.start_worker(self.worker)
-            else:
-                self.printed += "".join(map(self.run_command, code.splitlines()))
-
-    def start_worker(self, line):
-        for earlier in self.project.started:
-            earlier.discard()
-        self.worker = line
-        self.project.start(line, ready="ready.")
-
-    def run_command(self, line):
-        match shlex.split(line):
-            case ["django-admin", *arguments]:
-                return self.project.run("-m", "django", *arguments)
-            case ["python", "manage.py", "sekali_worker", "--reload"]:
-                self.start_worker(WORKER)  # the test restarts it, at a known moment
-            case ["celery", *_]:
-                self.start_worker(f"-m {line}")
-            case ["python", "manage.py", name, *rest] if name not in (
-                "createsuperuser",
-                "runserver",
-            ):
-                if self.shell:
-                    return self.shell(commands(shlex.join([name, *rest])))
-                return self.project.manage(name, *rest)
-        return ""
-
-
-@pytest.fixture
-def reader(lab, postgres, broker, tmp_path):
-    with Reader(new_project(lab, tmp_path, postgres.create("tutorial"))) as reader:
-        yield reader
-
-
-def test_from_startproject_to_a_replayed_dead_letter(reader):
-    reader.follow(read("tutorial"))
-    assert "KeyError" in reader.printed
-    assert "Added PostNL" in reader.printed
-    run_in_shell(reader.shell, AT_THE_END)
-
-
-def test_from_a_killed_worker_to_a_repaired_chord(reader):
-    until_it_runs = (
-        "while 'exporting' not in pathlib.Path('process-0.log').read_text(): time.sleep(0.1)"
+def test_a_resent_post_a_killed_worker_and_two_replays(lab, postgres, broker, tmp_path):
+    """The guide's chord runs here too, because this project has a result backend."""
+    page = read("tutorial").replace("time.sleep(20)", HANG_ONCE)
+    create, build, kill, restart, replay = re.split(
+        "Append each block|When it prints|With Celery's default|We have no courier", page
     )
-    reader.follow(read("celery-tutorial").replace("time.sleep(5)", until_it_runs))
-    for text in ("shop.tasks.export", "lost", "KeyError"):
+    chord = re.search("(?s)## Repair a chord(.*?)\n## ", read("guides/steps"))[1]
+    break_chord, repair_chord = chord.split("Add the price")
+
+    with Reader(new_project(lab, tmp_path, postgres.create("tutorial"))) as reader:
+
+        def wait_for(expression):
+            code = f"from mysite import app; print({expression})"
+            wait_until(lambda: reader.shell(code) == "True\n", every=0.1)
+
+        reader.act(create)
+        reader.write(build + chord)
+        (reader.project.path / "hang").touch()
+        reader.act(build)
+        wait_until(lambda: "Packing order 1" in reader.worker.output())
+        reader.act(kill)
+        (reader.project.path / "hang").unlink()
+        reader.act(restart + break_chord)
+        wait_for("DeadLetter.objects.count() == 2")
+        reader.act(replay + repair_chord)
+        wait_for("app.AsyncResult('order-1').result == 10")
+        run_in_shell(reader.shell, ADMIN)
+
+    for response in reader.responses[0]:
+        assert "201 Created" in response
+        assert '"id":1,' in response
+    for text in ("shop.tasks.ship", "lost", "KeyError", "Added PostNL"):
         assert text in reader.printed
-    run_in_shell(reader.shell, SEARCH)

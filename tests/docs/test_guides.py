@@ -1,0 +1,140 @@
+"""The manual's examples share a new project, its two workers and a shell.
+
+Each page's ``shop`` is an app of its own. The page's file in ``sequels`` continues it with the
+code that the page takes for granted, and with checks of what its text promises.
+"""
+
+import json
+import re
+from pathlib import Path
+
+import pytest
+
+from deploy.local import TREE
+from tests.docs.pages import blocks, new_project, on_test_servers, read
+from tests.docs.reader import Reader
+from tests.lab.waiting import PATIENCE
+
+pytestmark = pytest.mark.slow
+
+PAGES = ["adopt"] + [
+    f"{section}/{path.stem}"
+    for section in ("guides", "operations")
+    for path in sorted((TREE / "docs" / section).glob("*.md"))
+]
+SETTINGS = """
+DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": "mysite"}}
+DATABASES["default"]["ATOMIC_REQUESTS"] = True
+EMAIL_BACKEND = "django.core.mail.backends.locmem.EmailBackend"
+SEKALI_RETRY_BACKOFF = [0.1, 0.1]
+CELERY_BROKER_URL = SEKALI_REDIS_URL
+"""
+#: The names that a sequel can use.
+HELPERS = f"""
+```python
+import time
+from rest_framework.test import APIClient
+from operations import Handle
+
+calls = Operation.objects.filter(kind__contains="shop.")
+client = APIClient(HTTP_HOST="localhost")
+client.force_authenticate(User.objects.get(username="admin"))
+
+def post(url, data, key, **headers):
+    return client.post(url, data, format="json", headers={{"Idempotency-Key": key, **headers}})
+
+def wait_until(condition):
+    deadline = time.monotonic() + {PATIENCE}
+    while not condition():
+        assert time.monotonic() < deadline, list(calls.values_list("kind", "state"))
+        time.sleep(0.1)
+
+def ended(id):
+    wait_until(lambda: not calls.get(pk=id).is_open)
+    return calls.get(pk=id)
+
+def settle():
+    wait_until(lambda: not calls.filter(state__in=["pending", "running"]))
+```
+"""
+#: These need another project. ``test_tutorial.py`` and ``test_tenants.py`` run them.
+ELSEWHERE = "(?s)## (Repair a chord|Carry the tenant to the worker).*?(?=\n## )"
+
+
+def app_of(page):
+    return f"shop_{Path(page).name}"
+
+
+def text_of(page):
+    sequel = (Path(__file__).parent / "sequels" / f"{Path(page).name}.md").read_text()
+    if page == "readme":
+        (task,) = (code for _, _, code in blocks(read("../README")) if "@leased" in code)
+        text = sequel.replace("# The README's task stands here.", task)
+    else:
+        text = re.sub(ELSEWHERE, "", read(page)) + sequel
+    return re.sub(r"\bshop(?=[./]| import)|mysite(?=/urls)", app_of(page), HELPERS + text)
+
+
+@pytest.fixture(scope="module")
+def reader(lab, migrated_template, tmp_path_factory):
+    lab.postgres.start()
+    lab.broker.start()
+    lab.broker.flush()
+    database = lab.postgres.create("guides", migrated_template)
+    project = new_project(lab, tmp_path_factory.mktemp("guides"), database)
+    with Reader(project) as reader:
+        reader.run_command("django-admin startproject mysite .")
+        project.append("mysite/settings.py", "INSTALLED_APPS = tuple(INSTALLED_APPS)")
+        reader.write(read("install") + read("monitoring"))
+        project.append("mysite/settings.py", on_test_servers(SETTINGS, project))
+        project.append("mysite/__init__.py", "from mysite.celery import app")
+        project.append("logo.svg", "<svg/>")
+        project.env |= {"DJANGO_SETTINGS_MODULE": "mysite.settings", "C_FORCE_ROOT": "1"}
+        apps = " ".join(add_app(reader, page) for page in [*PAGES, "readme"])
+        for command in (f"makemigrations {apps}", "migrate", "createsuperuser", "runserver"):
+            reader.run_command(f"python manage.py {command}")
+        reader.start_worker("-m celery -A mysite worker --concurrency 1 -l INFO")
+        reader.celery_worker = reader.worker
+        reader.start_worker("manage.py sekali_worker --concurrency 1")
+        yield reader
+
+
+def add_app(reader, page):
+    app, project = app_of(page), reader.project
+    project.append(f"{app}/__init__.py", "")
+    project.append(f"{app}/urls.py", "from django.urls import path\nurlpatterns = []")
+    project.append("mysite/settings.py", f"INSTALLED_APPS += [{app!r}]")
+    project.append("mysite/urls.py", f"import {app}.urls; urlpatterns += {app}.urls.urlpatterns")
+    reader.write(text_of(page))
+    return app
+
+
+@pytest.mark.parametrize("page", PAGES)
+def test_the_examples_do_what_the_page_says(reader, page):
+    reader.responses.clear()
+    reader.act(text_of(page))
+
+    statuses = {"guides/endpoints": ["201", "202"], "guides/webhooks": ["202"]}
+    assert [first.split()[1] for first, _ in reader.responses] == statuses.get(page, [])
+    if page.startswith("guides/"):
+        done = reader.shell("print(*Operation.objects.filter(state='done').values_list('kind'))")
+        assert f"celery:{app_of(page)}.tasks." in done
+        assert f"{app_of(page)}.operations." in done
+
+
+def test_the_task_in_the_readme_from_a_request_to_a_log_line_and_a_replay(reader):
+    reader.act(text_of("readme"))
+
+    log = reader.celery_worker.output().splitlines()
+    (line,) = (json.loads(line) for line in log if "The stock of pen is 12." in line)
+    first = "print(Operation.objects.filter(kind__endswith='refresh_stock').earliest('seq').pk)"
+    assert line["operation_id"] == reader.shell(first).strip()
+    assert line["request_id"] == "my-first-request"
+
+
+def test_the_example_tests_pass(reader, lab):
+    lab.postgres.create("test_guides")  # empty, so the test runner migrates it
+    project = reader.project
+    assert "Found 3 test(s)" in project.manage("test", "--noinput", "--keepdb", "shop_testing")
+    arguments = ("-p", "no:schemathesis", "--reuse-db", "shop_testing", "shop_endpoints")
+    assert "4 passed" in project.run("-m", "pytest", *arguments)
