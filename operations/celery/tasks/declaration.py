@@ -14,6 +14,7 @@ from django.utils.module_loading import import_string
 from operations.celery.calls import arguments, codec, hiding, routes
 from operations.celery.calls.message import Message
 from operations.celery.tasks import renewal, selection
+from operations.celery.tasks.options import TaskOptions
 from operations.celery.tasks.selection import options_of
 from operations.errors import UnknownKind
 from operations.kinds import Kind, option_types, registry
@@ -25,13 +26,8 @@ from sekali.stored_call import MEMBERS, REQUEST, StoredCall
 if TYPE_CHECKING:
     from operations.attempts.claim import Claim
 
-#: What ``sekali=`` takes. For retries, time limits and schedules, Celery's own options apply.
-OPTIONS = frozenset(
-    {"atomic", "queues", "resource", "concurrency", "order", "on_dead", "unique", "debounce"}
-    | {"max_delay", "rate", "rate_key", "expires", "dependencies", "invalidates", "personal"}
-    | {"key_retention", "retention", "critical", "cancellable", "keep_arguments"}
-    | {"dead_letter_retention", "steps", "retry_failed_steps", *selection.SWITCHES}
-)
+#: What ``sekali=`` takes.
+OPTIONS = frozenset(TaskOptions.__annotations__)
 #: The options that can name a task's parameters.
 _NAMING = frozenset({"personal", "resource", "unique", "rate_key", "invalidates"})
 
