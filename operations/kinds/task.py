@@ -19,7 +19,7 @@ class Task:
     reruns_lost: bool
     has_steps: bool
     #: Its ``max_retries`` is None.
-    retries_for_ever: bool = False
+    retries_for_ever: bool
     #: The members of a payload: those of a stored call, and the arguments that are copied there
     #: for templates such as ``resource``.
     members: tuple[str, ...]

@@ -249,6 +249,36 @@ def test_only_the_wait_for_a_share_is_left_out_of_the_defer_limit(
 
 
 @feature("Circuit breakers and `dependencies`")
+@pytest.mark.parametrize("jobs", ["task"], indirect=True)
+@pytest.mark.parametrize(
+    ("options", "state"),
+    [
+        ({}, "pending"),
+        ({"sekali": {"dependencies": ["courier"]}}, "pending"),
+        ({"max_retries": 9}, "dead"),
+        ({"retry_kwargs": {"max_retries": 9}}, "dead"),
+    ],
+)
+def test_endless_retries_outlast_an_open_breaker_but_not_the_tasks_own_wait(
+    jobs, courier, locks, settings, options, state
+):
+    settings.SEKALI_DEFER_LIMIT = 1
+
+    @jobs.declare(for_task={"autoretry_for": (Exception,), "max_retries": None} | options)
+    def label():
+        with courier.call():
+            raise NotReady(600, dependency="courier")
+
+    open_breaker(courier)
+    row = jobs.call(label)
+    assert wait_twice(jobs, row) == state
+    locks.flush()
+    simulation.skip_ahead()
+    assert jobs.attempt(row).state == state
+    assert wait_twice(jobs, row) == "dead"
+
+
+@feature("Circuit breakers and `dependencies`")
 @pytest.mark.parametrize("declared", [[], ["courier"]], ids=len)
 def test_a_call_sleeps_through_the_cooldown_unless_the_dispatcher_holds_it(jobs, courier, declared):
     @jobs.declare(dependencies=declared, **retrying(DependencyError))

@@ -1,6 +1,7 @@
 """The kinds of a task: one for its own queue, and one for each of ``sekali["queues"]``."""
 
 import hashlib
+import math
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
@@ -21,6 +22,7 @@ from operations.kinds import Kind, option_types, registry
 from operations.kinds.kind import NO_LIMIT, names_in
 from operations.kinds.task import Task
 from sekali import celery_kinds
+from sekali.names import name_of
 from sekali.stored_call import MEMBERS, REQUEST, StoredCall
 
 if TYPE_CHECKING:
@@ -51,7 +53,7 @@ def kind_of(task: Any, queue: str | None = None) -> Kind | None:
         return own
     return (
         registry.get(kind_name(task.name, queue))
-        if queue in options_of(task).get("queues", ())
+        if queue in map(name_of, options_of(task).get("queues", ()))
         else None
     )
 
@@ -109,7 +111,7 @@ def declare(task: Any, old_names: Sequence[str] = ()) -> Kind:
         return registry.register(name, handler, None, own, again=True, task=described, **fields)
 
     for queue in others:
-        register(queue)
+        register(name_of(queue))
     return register(None)
 
 
@@ -125,6 +127,7 @@ def _described(task: Any) -> Task:
         runs_on_celery_worker=on_celery_worker,
         reruns_lost=selection.is_switched_on(task, "rerun_lost"),
         has_steps=selection.has_steps(task),
+        retries_for_ever=_max_retries(task) in (None, math.inf),
         members=(*MEMBERS, *sorted(_copied(task))),
         signature=partial(arguments.parameters, task),
         by_name=partial(arguments.by_name, task),
@@ -132,6 +135,12 @@ def _described(task: Any) -> Task:
         edited=partial(_with_copies, task),
         renewal=renewed if on_celery_worker else None,
     )
+
+
+def _max_retries(task: Any) -> Any:
+    """In ``retry_kwargs``, None stands for the task's own value."""
+    given = (getattr(task, "retry_kwargs", None) or {}).get("max_retries")
+    return task.max_retries if given is None else given
 
 
 def _limits(task: Any, options: dict[str, Any]) -> dict[str, Any]:
