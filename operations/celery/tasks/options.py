@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 from datetime import timedelta
-from typing import Any, Literal, TypedDict, Unpack
+from typing import Literal, TypedDict, Unpack, cast
 
 from locks.cache.invalidation_target import Target
 
@@ -37,16 +37,20 @@ class TaskOptions(TypedDict, total=False):
     queues: Sequence[str]
 
 
-def task_options(**options: Unpack[TaskOptions]) -> dict[str, Any]:
-    """Return ``{"sekali": options}``, to be unpacked into ``@shared_task()``.
+class Keywords(TypedDict):
+    """Has ``sekali``, but declares no key, so that a type checker sees only Celery's keywords.
+
+    A plain dictionary might supply ``bind`` or ``base``, and the task would lose its type.
+    """
+
+
+def task_options(**options: Unpack[TaskOptions]) -> Keywords:
+    """Return ``{"sekali": options}``, to be unpacked into a task's decorator.
 
     With the stubs of celery-types, a type checker rejects the keyword ``sekali=``. It accepts this
     form, and checks the name and the type of each option::
 
         @shared_task(max_retries=5, **task_options(resource="order:{order_id}"))
         def ship(order_id: int) -> None: ...
-
-    With ``@app.task()``, write ``sekali=``. Its stubs accept that, but lose the task's type if a
-    dictionary is unpacked.
     """
-    return {"sekali": options}
+    return cast("Keywords", {"sekali": options})

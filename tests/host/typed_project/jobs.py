@@ -44,7 +44,7 @@ def count_stock(sku: str) -> int:
     return current_claim().step("count", load_stock, sku)
 
 
-@app.task(sekali={"resource": "order:{order_id}"})
+@app.task(**task_options(resource="order:{order_id}", order="fifo"))
 def ship(order_id: int) -> None: ...
 
 
@@ -67,7 +67,8 @@ def add_points(customer_id: int, points: int) -> int:
 
 
 def call_them() -> None:
-    refresh_stock.delay("pen")
+    assert_type(refresh_stock.delay("pen").get(), int)
+    assert_type(poll_feed(7), int | None)
     assert_type(add_points.using(key="order-4711").enqueue(7, points=50).result, int | None)
     assert_type(STOCK.get(sku="pen"), int | None)
     count_stock.delay(sku=sekali.__version__)
