@@ -30,7 +30,7 @@ from tests.failure_lab.mixed.kinds import call, of
 from tests.lab.waiting import wait_until
 from tests.operations.states.steps import claim, in_thread
 
-pytestmark = [pytest.mark.release, pytest.mark.usefixtures("own_kinds")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 
 DAY = timedelta(days=1)
 
@@ -244,6 +244,7 @@ def test_a_missed_wake_up_is_found(mixed, monkeypatch):
     assert waited == [f"3 probes overtook mixed.alone {parked}"]
 
 
+@pytest.mark.release
 @pytest.mark.new_database
 def test_an_operation_that_steady_callers_keep_from_starting_is_found(mixed, monkeypatch):
     def let_a_worker_pull_during_the_next_call():
