@@ -10,7 +10,7 @@ INSTALLED_PEERS := .local/peers/installed
 # The locks are complete, so pip has nothing to resolve.
 PIP_INSTALL = -m pip install -qq --disable-pip-version-check --require-hashes --no-deps \
 	$(addprefix -r ,$(filter %.txt,$^))
-COMPILE = $(BIN)/uv pip compile --quiet --universal --python-version 3.11 \
+COMPILE = $(BIN)/uv pip compile --quiet --universal --python-version $(or $(1),3.11) \
 	--generate-hashes --custom-compile-command "make lock" $(if $(UPGRADE),--upgrade)
 
 # Processes start faster when they find compiled code.
@@ -113,6 +113,10 @@ lock: | $(BIN)/uv ## pin the dependencies of pyproject.toml; UPGRADE=1 takes the
 	$(COMPILE) -o $(LOCKS)/docs.txt -c $(LOCKS)/base.txt -c $(LOCKS)/dev.txt --group docs
 	$(COMPILE) -o $(LOCKS)/stubs.txt --no-deps --group stubs
 	$(COMPILE) -o $(LOCKS)/bench.txt -c $(LOCKS)/base.txt --group bench
+	$(BIN)/uv pip compile --quiet --python-version 3.11 --resolution lowest-direct pyproject.toml \
+		| $(COMPILE) -o $(LOCKS)/oldest.txt -c - pyproject.toml --extra sentry --group versions
+	echo Django | $(call COMPILE,3.14) -o $(LOCKS)/newest.txt --override - pyproject.toml \
+		--extra sentry --group versions
 
 clean: ## remove the environment, all local data and the caches
 	@test ! -x $(BIN)/python || $(BIN)/python -m deploy.local.make_down --clean
