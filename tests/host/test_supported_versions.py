@@ -27,6 +27,7 @@ VERSIONS = {
 #: The quick tests of these run. That of the last file kills a child of a real Celery worker.
 TESTS = (
     "tests/contract",
+    "tests/operations/idempotent",
     "tests/operations/celery_tasks/test_project_worker.py",
 )
 SHOW_VERSIONS = """
