@@ -17,7 +17,7 @@ COMPILE = $(BIN)/uv pip compile --quiet --universal --python-version $(or $(1),3
 export PYTHONDONTWRITEBYTECODE =
 
 # Each test process has its own servers, and spends much of its time waiting for them.
-PROCESSES = 4
+PROCESSES = 5
 test coverage: PROCESSES = 3
 PARALLEL ?= --numprocesses $(PROCESSES) --dist loadfile --no-loadscope-reorder
 PYTEST = -m pytest $(PARALLEL) $(TESTS)

@@ -109,6 +109,7 @@ _CONTROLS = {
 }
 
 
+@pytest.mark.release
 @pytest.mark.timeout(900)
 @pytest.mark.req("I2")
 @pytest.mark.short_timeouts
@@ -116,8 +117,8 @@ _CONTROLS = {
     "guards",
     [
         "key,resource,release,fill",
-        pytest.param("settle,fence", marks=pytest.mark.release),
-        pytest.param("step,gateway key", marks=pytest.mark.release),
+        "settle,fence",
+        "step,gateway key",
     ],
 )
 def test_the_lab_names_the_broken_invariant(

@@ -241,6 +241,7 @@ def test_every_extra_declares_its_oldest_version():
     assert [requirement for requirement in OPTIONAL if ">=" not in requirement] == []
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", VERSIONS)
 def test_a_post_and_a_job_reach_every_extra(name, host, original, lab, tmp_path):
     # A copy of the environment brings the bytecode along.

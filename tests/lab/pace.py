@@ -13,18 +13,17 @@ from tests.lab.suites import suite_of
 
 #: The files whose slow tests take longest, as the end of ``make test-slow`` lists them.
 LONGEST = (
+    "tests/host/test_supported_versions.py",
+    "tests/deploy/test_make_up.py",
     "tests/differential/test_database.py",
     "tests/upgrade/test_stored_data.py",
     "tests/own_worker/test_kept_sessions.py",
     "tests/failure_lab/test_failure_lab.py",
-    "tests/operations/states/test_next_up_model.py",
     "tests/own_worker/test_failures.py",
-    "tests/deploy/test_make_up.py",
     "tests/own_worker/test_add_ons.py",
     "tests/host/test_host_project.py",
     "tests/failover/test_rabbitmq_cluster.py",
     "tests/own_worker/test_pools.py",
-    "tests/failure_lab/test_every_call.py",
     "tests/differential/test_set_ups.py",
     "tests/operations/worker/test_ordinary_code.py",
     "tests/operations/worker/test_sekali_worker.py",
@@ -35,7 +34,6 @@ LONGEST = (
     "tests/operations/broker/test_load.py",
     "tests/operations/dead_letters/test_in_a_browser.py",
     "tests/operations/broker/test_crash_points.py",
-    "tests/failure_lab/test_negative_controls.py",
     "tests/operations/broker/test_rolling_deploy.py",
     "tests/incidents/test_bulk_actions.py",
     "tests/operations/worker/test_thread_processes.py",

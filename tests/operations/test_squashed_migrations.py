@@ -109,6 +109,7 @@ def test_both_ways_give_the_same_database_and_each_migration_gives_up_a_lock(wai
     assert_each_gives_up(waits)
 
 
+@pytest.mark.release
 def test_a_new_database_rolls_back_to_each_release_and_each_migration_gives_up_a_lock(waits):
     new = schema()
     migrate("operations", "0063")

@@ -66,6 +66,7 @@ def test_a_worker_child_dies_at_every_point_of_a_purchase(
     assert market.agrees()
 
 
+@pytest.mark.release
 def test_a_whole_worker_dies_in_the_middle_of_a_purchase(
     stack: Stack, sandbox: SandboxControls
 ) -> None:
@@ -208,6 +209,7 @@ def test_a_compensation_survives_the_death_of_its_worker(
     assert market.agrees()
 
 
+@pytest.mark.release
 def test_a_repair_survives_the_death_of_its_worker(stack: Stack, sandbox: SandboxControls) -> None:
     """Of a purchase that ended with a charge and reserved pieces. There is one refund."""
     crash, market, id = charged_and_dead(stack, sandbox)

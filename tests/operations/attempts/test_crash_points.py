@@ -91,6 +91,7 @@ def test_a_worker_child_dies_between_two_commits_and_before_it_wakes_the_next(
         done_once(id)
 
 
+@pytest.mark.release
 @pytest.mark.req("B2")
 @pytest.mark.short_timeouts
 def test_a_whole_worker_dies_at_every_point(stack: Stack) -> None:
@@ -116,6 +117,7 @@ def test_a_worker_dies_after_it_received_a_message(stack: Stack) -> None:
     done_once(id)
 
 
+@pytest.mark.release
 @pytest.mark.short_timeouts
 def test_a_dispatcher_dies_at_every_point(stack: Stack) -> None:
     """Messages that it only marked as sent count as lost, and are sent."""

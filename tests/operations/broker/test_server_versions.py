@@ -94,7 +94,9 @@ def rabbit_4(lab):
         yield server
 
 
-@pytest.fixture(params=["system", "conda-forge with RabbitMQ 4.2"])
+@pytest.fixture(
+    params=[pytest.param("system", marks=pytest.mark.release), "conda-forge with RabbitMQ 4.2"]
+)
 def servers(request: pytest.FixtureRequest) -> Servers:
     if request.param == "system":
         return request.getfixturevalue("system_servers")

@@ -170,6 +170,7 @@ def test_a_discard_with_compensation_lets_the_next_one_run_afterwards(
         crash.wait("settle.committed")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("kind", "kept"), [(BLOCKED, True), pytest.param("scripted.fifo", False, id="control")]
 )

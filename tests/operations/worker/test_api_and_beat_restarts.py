@@ -39,6 +39,7 @@ def database_has_unread_data() -> bool:
     )
 
 
+@pytest.mark.release
 def test_apis_and_beats_restart_under_load(stack: Stack) -> None:
     """No request is lost, done twice or answered by 5xx, while two beats run."""
     stack.env |= {

@@ -37,6 +37,7 @@ def test_an_idle_worker_ends_at_once(stack: Stack) -> None:
     assert stack.workers[0].terminate(timeout=60) == 0
 
 
+@pytest.mark.release
 @pytest.mark.short_timeouts(SEKALI_MAX_LOSSES=100)
 def test_rolling_deploys_under_load_lose_and_double_nothing(stack: Stack) -> None:
     """Workers and dispatchers restart in turn, some of them killed."""
