@@ -1,0 +1,84 @@
+"""Tasks and views that do next to nothing, so that what reaches the servers is Sekali's."""
+
+# ruff: noqa: E402  (Django must be set up first)
+
+import os
+import socket
+import sys
+import time
+from urllib.parse import urlsplit
+from wsgiref.simple_server import make_server
+
+import django
+
+django.setup()
+
+from celery import Celery, signals
+from django.core.handlers.wsgi import WSGIHandler
+from django.db import connection
+from django.urls import include, path
+from rest_framework.decorators import api_view
+from rest_framework.response import Response
+
+from locks import leased
+from locks.cache import CacheEntry
+from operations.api import SubmitView, idempotent
+from operations.attempts import heartbeat
+from operations.celery import make_durable
+from operations.observability import process_counts
+
+app = Celery("costs", broker=os.environ["REDIS_URL"], task_acks_late=True)
+make_durable(app)
+
+
+@signals.worker_process_init.connect
+def be_counted(**_):
+    """Lead this process through its proxies, and stop its clock.
+
+    Without the passing of time there is no periodic work, and a child always counts as busy. So
+    the counts are the same however slow the machine is.
+    """
+    now, resolve = time.monotonic(), socket.getaddrinfo
+    time.monotonic = lambda: now
+    heartbeat.TICK = process_counts.INTERVAL = 3600  # their threads sleep without reading the clock
+    os.environ["PGPORT"], redis = os.environ["PROXIES"].split()
+    ports = {urlsplit(os.environ["REDIS_URL"]).port: int(redis)}
+    socket.getaddrinfo = lambda host, port, *more: resolve(host, ports.get(port, port), *more)
+
+
+def load_stock(sku: str):
+    return 0
+
+
+STOCK = CacheEntry("stock", key="{sku}", load=load_stock, ttl=60, tolerates=60, source="Product")
+
+
+@app.task
+def empty():
+    pass
+
+
+@app.task(sekali={"invalidates": [STOCK.on(sku="{sku}")]})
+@leased("stock:{sku}", ttl=600)
+def sell(sku: str):
+    with connection.cursor() as cursor:
+        cursor.execute("UPDATE auth_user SET first_name = %s", [sku])
+
+
+def delay(request):
+    return Response({"id": empty.delay().id})
+
+
+urlpatterns = [
+    path("delay", api_view(["POST"])(delay)),
+    path("idempotent", idempotent(api_view(["POST"])(delay))),
+    path("endpoint", SubmitView.as_view(kind=sell)),
+    path("api/", include("operations.api.urls")),
+]
+
+
+def serve():
+    server = make_server("127.0.0.1", int(sys.argv[1]), WSGIHandler())
+    be_counted()
+    sys.stdout.write("ready.\n")
+    server.serve_forever()

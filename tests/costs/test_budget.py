@@ -1,0 +1,140 @@
+"""What the busiest paths send to PostgreSQL and Redis, counted between real processes and servers.
+
+Timings vary too much to show one more statement. Raise a number here only for a stated reason.
+The worker's main process is left out, since it also dispatches.
+"""
+
+import re
+import sys
+import uuid
+from contextlib import ExitStack
+from typing import NamedTuple
+
+import httpx
+import psycopg
+import pytest
+
+from deploy.local import TREE
+from operations.celery.child.kept_sessions import IN_A_ROW
+from tests.host.installation import Project
+from tests.lab.fixtures import DATABASE
+from tests.lab.proxy import Proxy
+from tests.lab.waiting import PATIENCE, wait_until
+
+pytestmark = pytest.mark.slow
+
+#: PostgreSQL's message that ends a session. It may arrive after the response.
+TERMINATE = b"X\0\0\0\4"
+MAX_AGES = (0, 3600)
+
+
+class Cost(NamedTuple):
+    statements: int
+    sessions: int
+    redis: str
+
+
+class Meter:
+    """The proxies of one process."""
+
+    def __init__(self, opened, *urls):
+        self.postgres, self.redis = (opened.enter_context(Proxy(url)) for url in urls)
+        self.env = {"PROXIES": f"{self.postgres.port} {self.redis.port}"}
+
+    def take(self):
+        """Return what the process has sent since the last time."""
+        statements = sessions = 0
+        data = self._sent_to(self.postgres)
+        while data:
+            if data[0] == 0:  # only the first message of a session has no type
+                sessions, data = sessions + 1, b"?" + data
+            end = 1 + int.from_bytes(data[1:5])
+            if data.startswith(b"Q"):
+                statements += len(data[5:end].rstrip(b"\0; \n").split(b";"))
+            statements += data.startswith(b"E")  # it executes a prepared one
+            data = data[end:]
+        commands = re.findall(rb"\*\d+\r\n\$\d+\r\n(\w+)\r\n", self._sent_to(self.redis))
+        return Cost(statements, sessions, b" ".join(commands).decode())
+
+    @staticmethod
+    def _sent_to(proxy):
+        chunks, proxy.requests = proxy.requests, []
+        return b"".join(chunk for chunk in chunks if chunk != TERMINATE)
+
+
+class Installation(ExitStack):
+    """A worker with one child, and a web process for each ``CONN_MAX_AGE``."""
+
+    def start(self, lab, directory, database):
+        self.db = self.enter_context(psycopg.connect(database, autocommit=True))
+        self.db.execute(
+            "INSERT INTO auth_user VALUES (1, '', NULL, false, 'a', '', '', '', false, true, now())"
+        )
+        self.broker = self.enter_context(lab.broker.client())
+        self.client = self.enter_context(httpx.Client(timeout=PATIENCE, trust_env=False))
+        self.web, self.child = (Meter(self, database, lab.broker.url) for _ in range(2))
+        env = {"DJANGO_SETTINGS_MODULE": "tests.costs.settings", "REDIS_URL": lab.broker.url}
+        env |= {"PYTHONPATH": str(TREE), "C_FORCE_ROOT": "1", "PGTZ": "UTC"}
+        env |= {"PGSSLMODE": "disable", "PGGSSENCMODE": "disable", **self.child.env}
+        project = self.enter_context(Project(lab, sys.executable, directory, database, **env))
+        worker = "-m celery -A tests.costs.project worker -c 1 -l INFO --without-mingle"
+        project.start(f"{worker} --without-gossip", ready="ready.")
+        self.ports = {age: lab.port() for age in MAX_AGES}
+        for age, port in self.ports.items():
+            project.env = project.env | self.web.env | {"MAX_AGE": str(age)}
+            project.start(f"-m tests.costs.web {port}", ready="ready.")
+
+    def post(self, path, age, key):
+        """Return what one request has cost the web process, and what its task the child."""
+        url = f"http://127.0.0.1:{self.ports[age]}/{path}"
+        headers = {"Idempotency-Key": key} if key else {}
+        self.client.post(url, json={"sku": "pen"}, headers=headers).raise_for_status()
+        unfinished = "SELECT state FROM operations_operation WHERE state <> 'done'"
+        wait_until(lambda: not self.db.execute(unfinished).fetchall())
+        wait_until(lambda: not self.broker.exists("unacked"))  # the child has returned
+        return self.web.take(), self.child.take()
+
+
+@pytest.fixture(scope="module")
+def installation(lab, migrated_template, tmp_path_factory):
+    for server in (lab.postgres, lab.broker):
+        server.start()
+    lab.broker.flush()
+    database = lab.postgres.create(f"{DATABASE}_costs", migrated_template)
+    with Installation() as started:
+        started.start(lab, tmp_path_factory.mktemp("costs"), database)
+        yield started
+
+
+NOTHING = Cost(0, 0, "")
+#: The claim and the ending.
+EMPTY_TASK = Cost(2, 0, "")
+#: Also the task's own statement, and two that reset its session for the next task.
+LEASED_TASK = Cost(5, 0, "EVALSHA EVALSHA DEL ZRANGE")
+
+
+@pytest.mark.parametrize("age", MAX_AGES)
+@pytest.mark.parametrize(
+    ("path", "key", "statements", "redis", "task"),
+    [
+        ("delay", None, 1, "LPUSH", EMPTY_TASK),
+        ("endpoint", "new", 2, "LPUSH", LEASED_TASK),
+        ("idempotent", None, 1, "LPUSH", EMPTY_TASK),
+        # BEGIN, the key, whether the transaction may store a call, the call, the response, COMMIT
+        ("idempotent", "new", 6, "LPUSH", EMPTY_TASK),
+        ("idempotent", "repeated", 4, "", NOTHING),
+    ],
+)
+def test_the_cost_of_a_request_and_its_task(installation, age, path, key, statements, redis, task):
+    warm_up = IN_A_ROW + 2
+    costs = [
+        installation.post(path, age, uuid.uuid4().hex if key == "new" else key and f"{key}-{age}")
+        for _ in range(warm_up + 3)
+    ]
+    assert set(costs[warm_up:]) == {(Cost(statements, 0 if age else 1, redis), task)}
+
+
+def test_the_operation_table_gets_no_further_index(installation):
+    """PostgreSQL opens each one for every write, even if it stays empty."""
+    indexes = "SELECT FROM pg_index WHERE indrelid = 'operations_operation'::regclass"
+    assert installation.db.execute(indexes).rowcount == 29

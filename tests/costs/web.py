@@ -1,0 +1,3 @@
+from tests.costs.project import serve
+
+serve()
