@@ -51,3 +51,16 @@ def _copy(side, table, count, condition="true", **changed):
     ).rowcount
     if copies != count - 1:
         raise RuntimeError(f"{table} got {copies} copies instead of {count - 1}")
+
+
+def stored_responses(count, side):
+    side.db.execute(
+        """
+        INSERT INTO operations_storedresponse
+            (id, key, owner, fingerprint, status, headers, body, created_at, expires_at)
+        SELECT md5(n::text)::uuid, md5(n::text), '1', repeat('f', 64), 201, '[]',
+            repeat('b', 100)::bytea, now(), now() + interval '1 day'
+        FROM generate_series(1, %s) AS n
+        """,
+        [count],
+    )

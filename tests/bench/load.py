@@ -6,6 +6,7 @@ import re
 import subprocess
 import tempfile
 import time
+import uuid
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -82,12 +83,14 @@ def send(url: str, requests: Sequence[Request]) -> list[httpx.Response]:
             return list(pool.map(answer, requests))
 
 
-def send_orders(url: str, customers: Sequence[str], count: int, rate: float) -> list[float]:
+def send_orders(
+    url: str, customers: Sequence[str], count: int, rate: float, *, keyed: bool = True
+) -> list[float]:
     """POST orders at random times, ``rate`` a second on average; return when each was due.
 
     A slow response does not postpone the later times. The quantity numbers the orders from 1.
     """
-    target, arrivals, run = urlsplit(url), random.Random(0), time.time_ns()
+    target, arrivals = urlsplit(url), random.Random(0)
     gaps = [arrivals.expovariate(rate) for _ in range(count - 1)]
     due = list(accumulate(gaps, initial=time.time() + 0.02))
     remaining = enumerate(due, 1)
@@ -99,14 +102,15 @@ def send_orders(url: str, customers: Sequence[str], count: int, rate: float) -> 
                 headers = {
                     "Authorization": customers[number % len(customers)],
                     "Content-Type": "application/json",
-                    "Idempotency-Key": f"{run}-{number}",
                 }
+                if keyed:
+                    headers["Idempotency-Key"] = str(uuid.uuid4())
                 body = json.dumps({"sku": f"sku-{number % PRODUCTS}", "quantity": number})
                 time.sleep(max(0, at - time.time()))
                 connection.request("POST", target.path, body, headers)
                 response = connection.getresponse()
                 content = response.read()
-                if response.status != 202:
+                if response.status not in (201, 202):
                     raise RuntimeError(f"{url}: {response.status} {content!r}")
 
     with ThreadPoolExecutor(CONNECTIONS) as pool:

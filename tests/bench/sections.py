@@ -19,7 +19,7 @@ from tests.bench.load import Request, send, send_orders
 from tests.bench.report import BUFFERS, CLAIMS, CPU, RATE, ROWS, Comparison
 from tests.bench.rounds import Case
 from tests.bench.shop import BATCH, BUSY_KINDS, GROUP, QUEUES, STARTS_PER_SECOND
-from tests.bench.side import CELERY, EVERY_CALL_WAKES, ORDERS, WORKERS, per_job
+from tests.bench.side import CELERY, EVERY_CALL_WAKES, ORDERS, PEERS, WORKERS, per_job
 from tests.lab.waiting import poll
 
 _IN_POSTGRES = {"Procrastinate": "procrastinate", "django-tasks-db": "django_tasks", "DBOS": "dbos"}
@@ -28,6 +28,7 @@ _EVENTS = {"BENCH_EVENTS": "1"}
 _POOL = {"BENCH_POOL": "10"}
 #: The defaults of Django and Celery, with which each request and each task connects anew.
 _AS_INSTALLED = {"BENCH_AS_INSTALLED": "1"}
+_RESPONSES = "operations_storedresponse"
 _main = partial(Comparison, is_main=True)
 
 
@@ -66,10 +67,10 @@ def baselines(side, options):
         _main("Purchases", installed, 1.8, 2.5),
         _main("Purchases", history, 1.1, 1.4),
         _main("Purchases", tuned),
-        _main("Durable purchases, as installed", installed, 1.2, 2.0),
-        _main("Durable purchases, as installed", installed, 0.83, 0.5, unit=CPU),
+        _main("Durable purchases, as installed", installed, 1.2),
+        _main("Durable purchases, as installed", installed, 0.83, unit=CPU),
         _main("Durable purchases, as installed", installed, 0.6, 0.3, unit=f"{CPU} (PostgreSQL)"),
-        _main("Durable purchases, tuned", tuned, 0.62, 0.75),
+        _main("Durable purchases, tuned", tuned, 0.62),
         Comparison("Durable purchases, tuned", history),
     ]
 
@@ -121,7 +122,61 @@ def task_endpoint(side, options):
         "Built by hand, as installed": by_hand(**_AS_INSTALLED),
     }
     tuned = {"Task endpoint, tuned": ours(), "Built by hand, tuned": by_hand()}
-    return installed | tuned, [_main(*installed, 1.0, 1.5), _main(*tuned, aim=1.0)]
+    return installed | tuned, [_main(*installed, 1.0, 1.5), _main(*tuned)]
+
+
+def _with_keys(side, stored=0, **env):
+    def prepare(side):
+        side.call("migrate")
+        large_tables.stored_responses(stored, side)
+
+    return _durable(partial(side, prepare=prepare), BENCH_KEYS="1", PYTHONPATH=PEERS, **env)
+
+
+def _posts(side, options, path, keys_in):
+    return Case(side, methodcaller("cost_of_posts", path, options.seconds, keys_in))
+
+
+def idempotent(side, options):
+    """The same processes serve a view with each package, and its task is always durable."""
+    shared, many = _with_keys(side), _size(options, 1_000_000)
+    peers = {
+        "drf-idempotency": "drf_idempotency_idempotencyrecord",
+        "drf-idempotencykey": "drf_idempotencykey_idempotencykey",
+    }
+    cases, comparisons = {}, []
+    for view, title in {"row": "A row", "task": "A row and a task"}.items():
+        unkeyed, keyed = f"{title}, without a key", f"{title}, `@idempotent`"
+        for peer, table in peers.items():
+            cases[name := f"{title}, {peer}"] = _posts(shared, options, f"/{view}/{peer}", table)
+            comparisons += [_main(keyed, name, 1.0, unit=CPU), Comparison(name, unkeyed, unit=CPU)]
+        cases[unkeyed] = _posts(shared, options, f"/{view}/sekali", None)
+        cases[keyed] = _posts(shared, options, f"/{view}/sekali", _RESPONSES)
+        comparisons.append(_main(keyed, unkeyed, 1.45, 1.15, unit=CPU))
+    large = f"The same beside {many:,} stored responses"
+    cases[large] = _posts(_with_keys(side, many), options, "/task/sekali", _RESPONSES)
+    return cases, [*comparisons, Comparison(large, keyed, 1.1, unit=CPU)]
+
+
+def sessions(side, options):
+    sides = {
+        "`CONN_MAX_AGE`": _with_keys(side, BENCH_MAX_AGE="1"),
+        "a new session": _with_keys(side, **_AS_INSTALLED),
+        "Django's pool": _with_keys(side, **_POOL),
+    }
+    requests = {
+        "A view with `delay()`": ("/task/sekali", None),
+        "An `@idempotent` view": ("/task/sekali", _RESPONSES),
+        "A task's endpoint": ("/endpoint", "operations_idempotencyrecord"),
+    }
+    cases, comparisons = {}, []
+    for title, request in requests.items():
+        kept, new, pooled = ways = {
+            f"{title}, {way}": _posts(one, options, *request) for way, one in sides.items()
+        }
+        cases |= ways
+        comparisons += [Comparison(name, new, unit=CPU) for name in (kept, pooled)]
+    return cases, comparisons
 
 
 def callers(side, options):
@@ -285,7 +340,7 @@ def durable(side, options):
         _main("Durable purchases", "Tuned Celery's purchases"),
         Comparison("Empty durable tasks", "Tuned Celery's empty tasks"),
         Comparison("Durable `delay()`", "Celery's `delay()`", unit=per_call),
-        _main("Durable `delay()`", "Celery's `delay()`", 2.5, 2.0, unit=CPU),
+        _main("Durable `delay()`", "Celery's `delay()`", 2.5, unit=CPU),
         Comparison("Durable purchases", None, unit=disk),
     ]
 
@@ -578,6 +633,10 @@ def backlog(side, options):
     def case(work, count, way):
         def measure(side):
             side.empty_broker()
+            if work == "send" and side.count("operations_operation WHERE NOT asleep"):
+                # The round before has sent some of the calls, and woken others.
+                side.db.execute("TRUNCATE operations_operation, operations_node CASCADE")
+                side.fill()
             figures = side.call("beside_backlog", work, side.postgres_pid)
             is_report = work not in ("idle", "send")
             return figures | ({per_call: figures[ROWS] / count} if is_report else {})
@@ -609,6 +668,8 @@ class Section(NamedTuple):
 SECTIONS = {
     "baselines": Section("Purchases, beside three set-ups of Celery", baselines, 150),
     "task-endpoint": Section("A Celery task, from POST to done", task_endpoint, 170),
+    "idempotent": Section("A view with an idempotency key", idempotent, 120),
+    "sessions": Section("Requests on new, kept and pooled sessions", sessions, 120),
     "callers": Section("What `make_durable` costs a caller", callers, 60),
     "idle": Section("One second of an idle worker", idle, 80),
     "processes": Section("Empty jobs on few and many processes", processes, 45),

@@ -10,7 +10,7 @@ import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import count as numbers
 
 import httpx
@@ -20,7 +20,7 @@ import psycopg
 from deploy.local import TREE
 from deploy.local.command import Command
 from deploy.local.ports import HOST
-from tests.bench.load import NEW, Request, requests_per_second, send
+from tests.bench.load import NEW, Request, requests_per_second, send, send_orders
 from tests.bench.report import CLAIMS, CPU, RATE
 from tests.bench.shop import STEPS
 from tests.lab.process import Process
@@ -30,7 +30,7 @@ from tests.lab.waiting import poll
 
 ORDERS = "/api/v1/orders"
 #: Added to this environment: DRF and redis-py import optional packages, which cost memory.
-_PEERS = os.pathsep.join(map(str, TREE.glob(".local/peers/lib/*/site-packages")))
+PEERS = os.pathsep.join(map(str, TREE.glob(".local/peers/lib/*/site-packages")))
 #: The worker class and threads of ``manage.py serve``.
 _GUNICORN = (
     "gunicorn --workers 2 --worker-class gthread --threads 8 --preload --keep-alive 75 "
@@ -57,6 +57,8 @@ EVERY_CALL_WAKES = {"SEKALI_OWNER_BURST": "1000000"}
 PATIENCE = 30
 #: Jobs a second below which it fails too.
 _SLOWEST = 20
+#: The requests of one turn, which take many ticks of the clock that counts CPU time.
+_TURN = 100
 #: By job: the table that it writes to, and how many rows.
 _WRITES = {
     "purchase": ("shop_payment", 1),
@@ -96,7 +98,7 @@ class Side(ExitStack):
 
     :param broker: the server that carries its messages
     :param workers: the command lines of its workers, after ``python -m``
-    :param prepare: fills its database, once
+    :param prepare: fills its database
     :param source: a directory with Sekali's packages of another commit
     """
 
@@ -111,7 +113,7 @@ class Side(ExitStack):
         self.env = {
             "PATH": os.environ["PATH"],
             "DJANGO_SETTINGS_MODULE": "tests.bench.shop.settings",
-            "PYTHONPATH": "" if tool == "sekali" else _PEERS,
+            "PYTHONPATH": "" if tool == "sekali" else PEERS,
             "BENCH_TOOL": tool,
             "BENCH_TALLY": str(self.tally),
             "BROKER_URL": broker.url,
@@ -138,11 +140,14 @@ class Side(ExitStack):
         self.db = self.enter_context(psycopg.connect(self.env["DATABASE_URL"], autocommit=True))
         self.callback(lambda: [process.discard() for process in self.processes])
         if self.prepare:
-            self.empty_broker()
-            self.prepare(self)
-            self.db.execute("VACUUM ANALYZE")
-            with postgres.connect() as superuser:
-                superuser.execute("CHECKPOINT")  # or it would slow down whatever runs next
+            self.fill()
+
+    def fill(self):
+        self.empty_broker()
+        self.prepare(self)
+        self.db.execute("VACUUM ANALYZE")
+        with self.lab.postgres.connect() as superuser:
+            superuser.execute("CHECKPOINT")  # or it would slow down whatever runs next
 
     def call(self, function, *arguments):
         """Run a function of ``shop/__main__.py`` in a new process, and return its result."""
@@ -205,6 +210,29 @@ class Side(ExitStack):
             self.discard_backlog()
         yield  # so that no side goes on while another still empties the broker
         return {RATE: served / seconds, **per_job(cpu, served)}
+
+    def cost_of_posts(self, path, turns, keys_in):
+        """Measure the CPU of a fixed number of requests in each turn, while no worker runs.
+
+        :param keys_in: the table that must get a row for each key; None sends no keys
+        """
+        post = partial(
+            send_orders, self.url + path, self.customers, _TURN, 1e9, keyed=bool(keys_in)
+        )
+        post()  # so that each thread has its session, and each session its plans
+        cpu = Counter()
+        for _ in range(turns):
+            yield
+            keys = keys_in and self.count(keys_in)
+            before = self.cpu()
+            post()
+            time.sleep(0.05)  # for sessions that are ending
+            cpu += self.cpu() - before
+            if keys_in:
+                self.wait_for_rows(keys_in, keys + _TURN)
+        yield
+        self.discard_backlog()
+        return per_job(cpu, turns * _TURN)
 
     def enqueue(self, seconds, *, backlog=True, loop="keep_enqueueing"):
         """Measure a loop that enqueues while no worker runs, for one second in each turn."""

@@ -64,6 +64,8 @@ def send(postgres):
 
         with _metered(postgres) as used:
             Dispatcher(None).run(lambda _: sent() >= SENT or time.monotonic() > until)
+        if sent() < SENT:
+            raise RuntimeError(f"The dispatcher has sent only {sent()} of {SENT} calls")
         return {unit: value / sent() for unit, value in used.items()}
 
 

@@ -44,6 +44,12 @@ if "BENCH_AS_INSTALLED" in os.environ:
     del DATABASES["default"]["CONN_MAX_AGE"]
 if "BENCH_RESULTS" in os.environ:
     INSTALLED_APPS.append("django_celery_results")
+if "BENCH_KEYS" in os.environ:
+    INSTALLED_APPS += ["drf_idempotency", "drf_idempotencykey"]
+    IDEMPOTENCY = {"BACKEND": "drf_idempotency.backends.database.DatabaseBackend"}
+    ROOT_URLCONF = "tests.bench.shop.keyed_urls"
+if "BENCH_MAX_AGE" in os.environ:
+    DATABASES["default"] |= {"CONN_MAX_AGE": 60, "CONN_HEALTH_CHECKS": True}
 if "BENCH_CONSOLE" in os.environ:
     INSTALLED_APPS += [f"django.contrib.{name}" for name in ("admin", "sessions", "messages")]
     MIDDLEWARE = [
