@@ -72,6 +72,7 @@ The modules follow the life of a call or an operation.
 
    - ``reading`` reads its state, at this time or any other.
    - ``task_results`` finds calls by their task id, and erases their results.
+   - ``replacements`` follows a task that has called ``replace()``.
    - ``dead_letters`` replays or discards it.
    - ``aged_letters`` discards it when nobody has decided in time.
    - ``removal`` deletes it, or what it contains.
