@@ -109,8 +109,9 @@ def installation(lab, migrated_template, tmp_path_factory):
 NOTHING = Cost(0, 0, "")
 #: The claim and the ending.
 EMPTY_TASK = Cost(2, 0, "")
-#: Also the task's own statement, and two that reset its session for the next task.
-LEASED_TASK = Cost(5, 0, "EVALSHA EVALSHA DEL ZRANGE")
+#: Also the task's own statement, and two that reset its session for the next task. The cache
+#: entry is deleted before the lease is released, and again with the ending.
+LEASED_TASK = Cost(5, 0, "EVALSHA DEL ZRANGE EVALSHA DEL ZRANGE")
 
 
 @pytest.mark.parametrize("age", MAX_AGES)
