@@ -103,6 +103,7 @@ nav:
           - reference/security.md
           - reference/admin.md
           - reference/console.md
+          - reference/checklists.md
           - reference/logs.md
           - reference/deprecated.md
           - reference/earlier-upgrades.md

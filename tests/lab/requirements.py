@@ -65,7 +65,7 @@ REQUIREMENTS = {
     "H2": ("ids in every log line", "monitoring.md"),
     "H3": ("alerts", "reference/metrics.md"),
     "H4": ("runbook", "runbook/README.md"),
-    "H5": ("checklists", "deploy.md"),
+    "H5": ("checklists", "reference/checklists.md"),
     "H6": ("admin, Flower, REST", "operators.md"),
     "I1": ("failures, automated", "guarantees.md"),
     "I2": ("negative controls", "guarantees.md"),
