@@ -11,12 +11,12 @@ from typing import Any, Literal
 
 from locks.cache.invalidation_target import Target
 from operations.kinds import drf
+from operations.kinds.deprecated import with_former_fields
 from operations.kinds.rate import Rate, parse_rate
 from operations.kinds.serializer_fields import shape_of
 from operations.kinds.signature import Signature
 from operations.kinds.task import Payload as Payload  # noqa: PLC0414
 from operations.kinds.task import Task
-from sekali import deprecated
 
 #: Takes an :class:`operations.Claim` and the validated payload. (The type of the claim is not named
 #: here, since that module imports this one.)
@@ -49,16 +49,7 @@ class _SerializerOfSignature:
 _MADE_ON_FIRST_USE: Any = _SerializerOfSignature()
 
 
-def _moved_to_task(old: str, new: str = "", *, default: Any = None) -> Any:
-    """Return a deprecated attribute of a kind, which its ``task`` has now."""
-
-    def read(kind: "Kind") -> Any:
-        deprecated.warn(f"Kind.{old}", f"Kind.task.{new or old}")
-        return getattr(kind.task, new or old, default)
-
-    return property(read)
-
-
+@with_former_fields
 @dataclass(frozen=True, kw_only=True)
 class Kind:
     """An operation or a Celery task with its options, as in :func:`operations.operation`."""
@@ -126,14 +117,6 @@ class Kind:
     #: Hides the arguments of a payload that does not have them by name, as for the tasks of Celery
     #: and of Django; see ``hidden.Filter``.
     shown: Callable[..., Payload] | None = None
-
-    relayed = deprecated.renamed("relayed", "runs_on_celery_worker")
-    reruns_lost = _moved_to_task("reruns_lost", default=True)
-    parameters = _moved_to_task("parameters", "signature")
-    by_name = _moved_to_task("by_name")
-    doubtful_names = _moved_to_task("doubtful_names")
-    edited = _moved_to_task("edited")
-    renewal = _moved_to_task("renewal")
 
     @cached_property
     def runs_on_celery_worker(self) -> bool:

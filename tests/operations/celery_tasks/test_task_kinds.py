@@ -2,6 +2,7 @@
 
 import inspect
 import math
+from dataclasses import replace
 
 import pytest
 
@@ -48,6 +49,14 @@ def test_the_attributes_that_moved_to_the_task_can_still_be_read(durable_app):
     for name, values in expected.items():
         with pytest.warns(DeprecationWarning, match=f"Kind.{name} is deprecated"):
             assert (getattr(of_task, name), getattr(other, name)) == values
+
+
+def test_the_attributes_that_moved_to_the_task_are_still_arguments(durable_app):
+    of_task, other = declaration.kind_of(task_of(durable_app)), operation("ship")(ship).kind
+    with pytest.warns(DeprecationWarning, match="is deprecated"):  # noqa: PT031
+        assert not replace(of_task, reruns_lost=False).task.reruns_lost
+        assert replace(other, relayed=True).runs_on_celery_worker
+        assert replace(other, relayed=False, parameters=None).task is None
 
 
 def test_doctor_copes_with_a_project_without_any_time_limit(durable_app, db, monkeypatch):
