@@ -24,6 +24,7 @@ from django.core.files.uploadhandler import FileUploadHandler
 from django.http.multipartparser import MultiPartParser, MultiPartParserError
 
 from operations.http.problem import ApiProblem
+from operations.http.request_body import LimitedRequest
 
 #: Larger JSON and URL-encoded forms are compared by their bytes, since parsing needs memory.
 PARSE_LIMIT = 8 * 2**20
@@ -47,13 +48,18 @@ class Content:
         if stream is not None and not request._read_started and not _is_seekable(stream):
             request._stream = _Recording(request)
 
-    def digest(self) -> str:
+    def digest(self, drf_request: object) -> str:
         """Return a text that is the same for the same content, however it was encoded.
 
         :raises ApiProblem: the client has not sent all of it
         """
         request = self._request
-        file = self._whole()
+        # An ``ApiView`` also reads a chunked body, which Django takes for an empty one.
+        file = (
+            io.BytesIO(drf_request.body)
+            if isinstance(drf_request, LimitedRequest)
+            else self._whole()
+        )
         if file is None:  # middleware has parsed the form
             return _of_form(request.POST, request.FILES)
         position, size = file.tell(), file.seek(0, io.SEEK_END)

@@ -134,7 +134,9 @@ class KeyedRequest:
             return
         self._until_response.enter_context(logs.context(idempotency_key=identity.key))
         add_log_fields(request, idempotency_key=identity.key)
-        sent = fingerprint(self._request, "" if self._options.key else self._content.digest())
+        sent = fingerprint(
+            self._request, "" if self._options.key else self._content.digest(request)
+        )
         if self._is_atomic:
             self._transaction.begin()
         elif is_in_own_block(self._transaction.db):
