@@ -8,6 +8,7 @@ _LINKS = {
         ("operations_retrieve", "id", "/id"),
         ("operations_cancel", "id", "/id"),
     ),
+    "Review": (("reviews_retrieve", "id", "/id"),),
     "RunRepresentation": (
         ("replay_runs_retrieve", "id", "/id"),
         ("replay_runs_change", "id", "/id"),

@@ -1,15 +1,18 @@
-"""The operation that updates a user's inventory from the supplier."""
+"""The operations that update a user's inventory from the supplier, and verify a review."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
+from uuid import UUID
 
 from django.conf import settings
 from django.contrib.auth import get_user_model
+from django.db.models import Exists, OuterRef
 from rest_framework import serializers
 
 from inventory import supplier
 from inventory.caches import INVENTORY
+from inventory.models import OwnedItem, Review
 from inventory.user_inventory import apply_snapshot, lock_inventory_version
 from operations import Claim, DependencyError, NotReady, Refused, UnusableAnswer, operation
 from operations.dependencies import Dependency
@@ -66,6 +69,14 @@ def sync(claim: Claim, _payload: Payload) -> None:
         claim.finish(
             {"revision": snapshot.revision, "applied": applied, "items": len(snapshot.items)}
         )
+
+
+# It shares a queue, so that workers which name their queues need no further one.
+@operation("inventory.verify_review", queue="inventory.sync")
+def verify_review(review_id: UUID) -> None:
+    """Note on a review whether its author owns the product."""
+    owned = OwnedItem.objects.filter(owner=OuterRef("owner"), sku=OuterRef("sku"))
+    Review.objects.filter(pk=review_id).update(verified=Exists(owned))
 
 
 @contextmanager

@@ -213,9 +213,9 @@ class SubmitView(ApiView):
         except KeyReused as error:
             raise _key_reused(error, request) from error
         except QuotaUsedUp as error:
-            raise _quota_used_up(error) from error
+            raise quota_used_up(error) from error
         except NotAccepting as error:
-            raise _not_accepting(error) from error
+            raise not_accepting(error) from error
         except APIException as error:
             if wait is None:
                 raise
@@ -276,7 +276,7 @@ def _key_reused(error: KeyReused, request: Request) -> ApiProblem:
     )
 
 
-def _quota_used_up(error: QuotaUsedUp) -> ApiProblem:
+def quota_used_up(error: QuotaUsedUp) -> ApiProblem:
     return ApiProblem(
         429,
         "quota_used_up",
@@ -285,7 +285,7 @@ def _quota_used_up(error: QuotaUsedUp) -> ApiProblem:
     )
 
 
-def _not_accepting(error: NotAccepting) -> ApiProblem:
+def not_accepting(error: NotAccepting) -> ApiProblem:
     why = (
         "Too many operations are waiting"
         if error.overloaded

@@ -187,6 +187,26 @@ def test_on_a_fresh_clone_ten_requests_make_one_charge_and_report_to_sentry(tree
     )
 
 
+def test_the_manuals_review_is_saved_once_when_it_is_resent(tree):
+    tree.ensure_up()
+    (example,) = (code for _, _, code in blocks(read("example/README")) if "/reviews" in code)
+    (head, body), (second_head, second_body) = (
+        tree.run("sh", "-c", f". .local/run.env\n{example}").stdout.split("\n\n") for _ in range(2)
+    )
+    assert head.split()[1] == second_head.split()[1] == "201"
+    assert "Idempotent-Replayed: true" not in head
+    assert "Idempotent-Replayed: true" in second_head
+    assert second_body == body
+
+    def shown(path):
+        headers = {"Authorization": f"Bearer {tree.addresses['USER_TOKEN']}"}
+        return get(f"{tree.addresses['API_URL']}/api/v1/{path}", headers=headers).json()
+
+    (job,) = shown("operations?kind=inventory.verify_review")["results"]
+    tree.wait_done(job["id"])
+    assert shown(f"reviews/{json.loads(body)['id']}")["verified"] is not None
+
+
 def test_a_stock_celery_worker_restocks_as_the_manual_says_and_flower_shows_it(tree):
     tree.ensure_up()
     given = tree.addresses

@@ -15,5 +15,6 @@ class Command(export_user.Command):
             "account": {name: getattr(user, name) for name in _ACCOUNT},
             "inventory": inventory.export(user.pk),
             "purchases": purchases.export(user.pk),
+            "reviews": inventory.export_reviews(user.pk),
             **super().export(user),
         }

@@ -59,6 +59,16 @@ def test_a_submit_view_documents_its_key_answers_and_headers(paths: Any) -> None
         assert post["security"] == [{"bearer": []}]
 
 
+def test_the_shops_viewset_documents_its_optional_key(paths: Any) -> None:
+    post = paths["/api/v1/reviews"]["post"]
+    (key,) = post["parameters"]
+    assert (key["name"], key.get("required", False)) == ("Idempotency-Key", False)
+    assert {"409", "422"} <= set(post["responses"])
+    assert "Idempotent-Replayed" in post["responses"]["201"]["headers"]
+    (link,) = post["responses"]["201"]["links"]
+    assert link == paths["/api/v1/reviews/{id}"]["get"]["operationId"]
+
+
 def test_the_form_of_each_parameter_is_documented(paths: Any) -> None:
     """So a client that is made from the document sends nothing that is refused for its form."""
     listed = {p["name"]: p["schema"] for p in paths["/api/v1/operations"]["get"]["parameters"]}

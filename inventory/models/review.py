@@ -1,0 +1,24 @@
+"""What customers say about products."""
+
+import uuid
+
+from django.conf import settings
+from django.db import models
+
+
+class Review(models.Model):
+    """A user may review a product several times, so only a request's key prevents a duplicate."""
+
+    id = models.UUIDField(primary_key=True, default=uuid.uuid4, editable=False)
+    owner = models.ForeignKey(settings.AUTH_USER_MODEL, on_delete=models.CASCADE, related_name="+")
+    sku = models.CharField(max_length=64)
+    text = models.TextField()
+    verified = models.BooleanField(
+        null=True,
+        editable=False,
+        help_text="Whether the author owns the product; null until that has been checked.",
+    )
+    created_at = models.DateTimeField(auto_now_add=True)
+
+    def __str__(self) -> str:
+        return f"Review of {self.sku}"
