@@ -8,6 +8,7 @@ from copy import copy
 from functools import cache
 from types import ModuleType
 from typing import Any
+from uuid import uuid4
 
 from django.apps import AppConfig
 
@@ -137,6 +138,22 @@ def _supplier_key() -> None:
     _replace(supplier, "order", lambda _key, *wanted: order(secrets.token_hex(8), *wanted))
 
 
+def _view_key() -> None:
+    """Run an ``@idempotent`` view for each request, as if its key were new."""
+    from operations.api.keyed import request
+
+    identify = request.identify
+    _replace(request, "identify", lambda *given: identify(*given)._replace(id=uuid4()))
+
+
+def _view_transaction() -> None:
+    """Commit the key of a review before the review."""
+    from inventory.reviews import ReviewViewSet
+    from operations.api import idempotent
+
+    idempotent(ReviewViewSet, atomic=False)
+
+
 def _replace(owner: object, name: str, replacement: object) -> None:
     if not hasattr(owner, name):
         raise RuntimeError(f"{owner} has no {name} now.")
@@ -171,4 +188,6 @@ _GUARDS = {
     "release": release,
     "gateway key": _gateway_key,
     "supplier key": _supplier_key,
+    "view key": _view_key,
+    "view transaction": _view_transaction,
 }
