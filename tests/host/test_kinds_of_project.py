@@ -177,3 +177,63 @@ def test_the_project_keeps_its_names(host):
     assert code == 0
     assert "(operations.W017) Sekali's command 'doctor' hides that of the app 'parcels'" in said
     assert "(operations.W016) psycopg2 is installed" in said
+
+
+KEYED_VIEW = """
+from decimal import Decimal
+from django.contrib.auth.models import Group
+from operations.api import idempotent
+from parcels.operations import send
+
+@idempotent
+@api_view(["POST"])
+def order(request):
+    Group.objects.create(name=f"order {uuid4()}")
+    job = send.using(owner=request.user).enqueue(Decimal(1))
+    return Response({"job": job.id}, request.data["status"])
+
+urlpatterns += [path("order", order)]
+"""
+RESEND = """
+from django.contrib.auth.models import Group
+from django.core.management import call_command
+from django.db import connection
+from rest_framework.test import APIClient
+from operations import Handle
+from operations.models import Operation, StoredResponse
+from people.models import Person
+
+def post(user, status):
+    client = APIClient(headers={"Idempotency-Key": "1"})
+    client.force_authenticate(user)
+    response = client.post("/order", {"status": status}, format="json")
+    connection.close()  # as a server does
+    return response
+
+ann, bob = (Person.objects.create(email=f"{name}@shop.test") for name in ("ann", "bob"))
+for user in ann, bob:
+    responses = _, first, repeat, _ = [post(user, status) for status in (503, 201, 201, 200)]
+    assert [each.status_code for each in responses] == [503, 201, 201, 422], responses
+    assert (repeat.content, repeat["Idempotent-Replayed"]) == (first.content, "true")
+    Handle(first.data["job"]).cancel()
+assert Group.objects.filter(name__startswith="order").count() == Operation.objects.count() == 2
+call_command("erase_user", ann.email, reason="A letter.")
+assert StoredResponse.objects.get().owner == str(bob.pk)
+assert post(ann, 400).status_code == 400
+assert StoredResponse.objects.count() == 1
+"""
+WITHOUT_REDIS = 'del CACHES, CELERY_RESULT_BACKEND; CELERY_BROKER_URL = "memory://"'
+BINDING_AND_POOL = """
+DATABASES["default"]["OPTIONS"] = {"server_side_binding": True, "pool": {"min_size": 1}}
+DATABASES["default"]["ATOMIC_REQUESTS"] = False
+"""
+
+
+@pytest.mark.parametrize("set_up", [WITHOUT_REDIS, BINDING_AND_POOL], ids=["no_redis", "pool"])
+def test_an_idempotent_view_serves_and_erases_users_whose_primary_key_is_a_uuid(host, set_up):
+    if set_up == WITHOUT_REDIS:
+        host.env["REDIS_URL"] = ""
+    host.append("shop/settings.py", set_up)
+    host.append("shop/urls.py", KEYED_VIEW)
+    host.append("resend.py", RESEND)
+    host.shell(commands("makemigrations people -v0", "migrate -v0") + "import resend")

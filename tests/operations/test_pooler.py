@@ -1,17 +1,20 @@
 """The platform behind pgbouncer in transaction mode."""
 
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from urllib.parse import urlsplit
 
 import pytest
-from django.db import connection
+from django.db import connection, transaction
 from psycopg import sql
 
+from inventory.models import Product, Review
 from operations.database import fetch_one
 from operations.models import Attempt, Operation
 from tests.lab.pgbouncer import PoolerServer
 from tests.lab.processes import Stack
 from tests.lab.scripted.models import Effect
+from tests.lab.threads import together
 from tests.lab.waiting import wait_until
 from tests.operations.api.client import new_client
 
@@ -26,6 +29,9 @@ _ROLE = {
     "statement_timeout": "30s",
     "default_transaction_isolation": "read committed",
 }
+_WAITS_FOR_REVIEWS = (
+    "SELECT pid FROM pg_locks WHERE relation = 'inventory_review'::regclass AND NOT granted"
+)
 
 
 def give_to_role(stack: Stack, settings: dict[str, str]) -> None:
@@ -88,3 +94,24 @@ def test_a_pooler_is_noticed_without_any_setting(pooler, monkeypatch, settings):
     monkeypatch.setitem(connection.settings_dict, "OPTIONS", {})
     assert fetch_one(count, {}, prepared=True) == {"n": 0}
     connection.close()
+
+
+def test_an_idempotent_view_runs_once_for_simultaneous_repeats(pooled):
+    stack = pooled({})
+    stack.add_api()
+    Product.objects.create(sku="pen", price_minor=1, currency="eur")
+    with new_client(stack.api_url) as client, ThreadPoolExecutor(1) as pool:
+
+        def send(key):
+            return client.post("/api/v1/reviews", {"sku": "pen", "text": "Good."}, key=key)
+
+        with transaction.atomic(), connection.cursor() as cursor:
+            cursor.execute("SET LOCAL idle_in_transaction_session_timeout = 0")
+            cursor.execute("LOCK inventory_review")
+            first = pool.submit(send, "held")
+            wait_until(lambda: fetch_one(_WAITS_FOR_REVIEWS, {}))
+            assert together(6, lambda _: send("held").status_code) == [409] * 6
+        assert first.result().status_code == 201
+        assert together(8, lambda _: send("held").text) == [first.result().text] * 8
+        assert set(together(12, lambda n: send(f"race-{n % 3}").status_code)) <= {201, 409}
+    assert Review.objects.count() == Operation.objects.count() == 4

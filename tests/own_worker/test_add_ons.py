@@ -46,6 +46,14 @@ def test_tenant_schemas_celery_runs_each_task_in_the_schema_of_its_caller(new_sh
         assert durable.open_calls() == []
 
 
+def test_an_idempotent_view_runs_once_for_each_tenant(new_shop):
+    shop = new_shop("durable", ADD_ONS="tenants")
+    assert shop.evaluate("clients.resending", "run()") == {
+        name: {"responses": [[name, None], [name, "true"]], "rows": 1} for name in ("a", "b")
+    }
+    assert shop.stored_calls() == {("clients.tasks.look", "pending"): 2}
+
+
 def test_django_celery_email_celery_batches_and_django_structlog(new_shop):
     def observe(shop):
         worker = shop.worker("-c 1")

@@ -4,9 +4,12 @@ from contextlib import nullcontext, suppress
 
 import pytest
 from django.contrib.auth.models import Group
+from django.core.cache.backends.db import DatabaseCache
+from django.core.management import call_command
 from django.db import DatabaseError, connection, transaction
 from rest_framework import exceptions
 from rest_framework.response import Response
+from rest_framework.throttling import UserRateThrottle
 
 from locks import Lease, LeaseHeld
 from operations.api.keyed import request as keyed
@@ -102,6 +105,18 @@ def test_a_failure_rolls_back_the_handler_but_not_the_throttle(site, either_mode
         status, _, counted = effects(site, key=None)
         assert effects(site) == (status, 0, counted), outcome
         assert not StoredResponse.objects.exists()
+
+
+@pytest.mark.new_database
+def test_a_throttle_on_the_database_cache_counts_requests_that_end_with_5xx(site, either_mode):
+    class Twice(UserRateThrottle):
+        cache, rate = DatabaseCache("throttles", {}), "2/day"
+
+    call_command("createcachetable", "throttles")
+    for base in BASES:
+        Twice.cache.clear()
+        site.serve(ending_with(503), base=base, attributes={"throttle_classes": [Twice]})
+        assert (site.statuses(3), saved()) == ([503, 503, 429], 0), base
 
 
 @pytest.mark.parametrize("base", BASES)
