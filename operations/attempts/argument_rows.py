@@ -8,6 +8,9 @@ from typing import Any
 from django.db.models import Model
 
 from operations.kinds import records
+from operations.observability import logs
+
+log = logs.get_logger(__name__)
 
 
 def rows_in(value: Any) -> Iterator[Model]:
@@ -52,7 +55,22 @@ def _values_of(row: Model) -> dict[Any, Any]:
 
 
 def _copy_changes(row: Model, before: dict[Any, Any], successor: Model) -> None:
+    """Copy the changed fields, except those that have also changed in the database.
+
+    The decorator may have saved its value, and the lease's last holder may have replaced it since.
+    A "running" must not hide that holder's "paid", and an ``F()`` must not count twice.
+    """
     for field, old in before.items():
-        new = getattr(row, field.attname)
-        if new is not old and (new == old) is not True:  # arrays compare by element
-            setattr(successor, field.attname, new)
+        own = getattr(row, field.attname)
+        if _is_same(own, old):
+            continue
+        stored = getattr(successor, field.attname)
+        if _is_same(stored, old):
+            setattr(successor, field.attname, own)
+        elif not (_is_same(stored, own) or hasattr(own, "resolve_expression")):
+            reason = "It was changed in the database too. Move the decorator below @leased."
+            log.warning("field_change_dropped", extra={"field": str(field), "reason": reason})
+
+
+def _is_same(one: Any, other: Any) -> bool:
+    return one is other or (one == other) is True  # arrays compare by element

@@ -149,3 +149,30 @@ def test_on_failure_keeps_its_decorators_change_too(counter, broker):
     refuse.enqueue(counter)
     drain()
     assert Counter.objects.values_list("name", "value").get() == ("renamed", 2)
+
+
+@pytest.mark.parametrize(
+    ("own", "later", "seen"), [(50, 7, 57), (50, 0, 50), (F("value") + 1, 0, 1)]
+)
+def test_a_saved_change_hides_no_later_one_and_counts_once(
+    database, locks, broker, caplog, own, later, seen
+):
+    def saving(function):
+        @wraps(function)
+        def run(one):
+            one.value = own
+            one.save()
+            Counter.objects.update(value=F("value") + later)
+            return function(one)
+
+        return run
+
+    @operation("t.save")
+    @saving
+    @leased("counter", ttl=600)
+    def save(one: Counter):
+        one.save()
+        return Counter.objects.get().value
+
+    assert result_of(save.enqueue(Counter.objects.create(name="a", value=0))) == seen
+    assert ("field_change_dropped" in caplog.text) == bool(later)
