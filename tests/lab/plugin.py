@@ -62,7 +62,7 @@ def pytest_configure(config: pytest.Config) -> None:
         config.addinivalue_line("markers", marker)
     config.addinivalue_line("markers", "new_database: no earlier test has used its ``database``")
     # After pytest-django, so that these fixtures replace its test database.
-    for name in ("leaks", "own_kinds", "timeouts", "fixtures"):
+    for name in ("leaks", "own_kinds", "redis_sockets", "timeouts", "fixtures"):
         config.pluginmanager.register(importlib.import_module(f"tests.lab.{name}"), f"lab-{name}")
 
 
