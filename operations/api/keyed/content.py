@@ -28,6 +28,8 @@ from operations.http.request_body import LimitedRequest
 
 #: Larger JSON and URL-encoded forms are compared by their bytes, since parsing needs memory.
 PARSE_LIMIT = 8 * 2**20
+#: Django masks this field anew whenever it renders a form.
+_CSRF_FIELD = "csrfmiddlewaretoken"
 _CHUNK = 2**16
 
 
@@ -167,7 +169,7 @@ def _of_body(request: Any, file: Any, size: int) -> str:
 def _fields(text: str, limit: int | None = None) -> list[tuple[str, str]]:
     """Sort the fields by name. The values of one name keep their order."""
     pairs = parse_qsl(text, keep_blank_values=True, errors="surrogateescape", max_num_fields=limit)
-    return sorted(pairs, key=itemgetter(0))
+    return sorted((pair for pair in pairs if pair[0] != _CSRF_FIELD), key=itemgetter(0))
 
 
 def _number(text: str) -> dict[str, tuple[str, int]]:
@@ -193,7 +195,8 @@ def _of_form(fields: Any, files: Any) -> str:
         name: [(file.name, _hash_of_upload(file)) for file in uploads]
         for name, uploads in files.lists()
     }
-    return f"form {json.dumps([dict(fields.lists()), hashes], sort_keys=True)}"
+    texts = {name: values for name, values in fields.lists() if name != _CSRF_FIELD}
+    return f"form {json.dumps([texts, hashes], sort_keys=True)}"
 
 
 def _hash_of_upload(file: Any) -> str:

@@ -41,6 +41,7 @@ def _dispatch_twice(
         return _dispatch(view, request, *args, **kwargs)
     key = request.META[HEADER] = str(uuid.uuid4())
     second_view, second_request = _copy_of_view(view), _copy_of_request(request)
+    was_modified = _is_session_modified(request)
     try:
         first = _dispatch(view, request, *args, **kwargs)
     finally:
@@ -48,12 +49,21 @@ def _dispatch_twice(
     is_rolled_back = transaction.get_connection().needs_rollback
     if first.status_code >= 400 or is_rolled_back or not StoredResponse.objects.filter(key=key):
         return first
+    changes_session = _is_session_modified(request) and not was_modified
     second_view.request = second_request
     with _rolled_back():
         repeat = _dispatch(second_view, second_request, *args, **kwargs)
     resent.append(f"{request.method} {request.path}")
     _compare(resent[-1], first, repeat)
+    if changes_session:
+        _warn(
+            f"{resent[-1]} changes the session, which a repeat does not. Exempt it if that matters."
+        )
     return first
+
+
+def _is_session_modified(request: Any) -> bool:
+    return bool(getattr(getattr(request, "session", None), "modified", False))
 
 
 @contextmanager

@@ -20,16 +20,16 @@ FORM = "application/x-www-form-urlencoded"
 RAW = "application/octet-stream"
 
 
-def upload(boundary="one", content=b"abc", name="a.csv", title="t"):
-    fields = {"title": title, "file": SimpleUploadedFile(name, content)}
+def upload(boundary="one", content=b"abc", name="a.csv", title="t", **more):
+    fields = {"title": title, "file": SimpleUploadedFile(name, content), **more}
     return encode_multipart(boundary, fields), f"multipart/form-data; boundary={boundary}"
 
 
 SAME = [
     (('{"a": 1, "b": {"c": "é", "d": 0}}',), ('{"b":{"d":-0.0,"c":"\\u00e9"},"a":10e-1}',)),
     (('["\\u0000", "\\ud800", 1e999999999999]',), ('["\\u0000","\\ud800",10e999999999998]',)),
-    (("a=1&b=x+y", FORM), ("b=x%20y&a=1", FORM)),
-    (upload("one"), upload("two")),
+    (("a=1&b=x+y", FORM), ("b=x%20y&a=1&csrfmiddlewaretoken=new", FORM)),
+    (upload("one"), upload("two", csrfmiddlewaretoken="new")),
     (("[" * 100_000,), ("[" * 100_000,)),
     ((b"\0\xff", RAW), (b"\0\xff", RAW)),
 ]

@@ -58,3 +58,10 @@ def test_it_warns_of_a_refused_repeat_and_of_cookies(site, either_mode):
     site.serve(lambda _: login)
     with resend_requests(), pytest.warns(RuntimeWarning, match="sets cookies"):
         site.send(key=None)
+
+
+def test_it_warns_of_a_change_to_the_session(site, settings):
+    settings.MIDDLEWARE = ["django.contrib.sessions.middleware.SessionMiddleware"]
+    site.serve(lambda request: Response(request.session.setdefault("cart", 7)))
+    with resend_requests(), pytest.warns(RuntimeWarning, match="changes the session"):
+        site.send(key=None)
