@@ -3,6 +3,8 @@
 import time
 from collections.abc import Iterable, Iterator
 
+from psycopg import errors
+
 from operations.controls.backlog import Snapshot
 from operations.database import deadline
 from operations.diagnostics.doctor import causes, fleet, growth, kinds, servers, unclaimed, work
@@ -46,11 +48,17 @@ CHECKS: dict[str, tuple[str, Check]] = {
 }
 #: A server that lets a check fail after so many seconds is not asked again.
 SLOW = 1.0
+#: The result of a check that needs what an unapplied migration creates.
+UNMIGRATED = Finding(
+    "Skipped: the database has unapplied migrations.", "Run manage.py migrate.", hides_others=True
+)
+_UNDEFINED = (errors.UndefinedTable, errors.UndefinedColumn, errors.UndefinedFunction)
 
 
 def examine(names: Iterable[str] = CHECKS) -> Iterator[tuple[str, list[Finding]]]:
     """The name of each check, and what it finds. A check that fails is a finding itself."""
     silent: set[str] = set()
+    is_unmigrated = False
     snapshot = Snapshot()
     for name in names:
         server, check = CHECKS[name]
@@ -62,7 +70,11 @@ def examine(names: Iterable[str] = CHECKS) -> Iterator[tuple[str, list[Finding]]
         try:
             with deadline.unless_busy(), snapshot.shared():
                 found = list(check())
+            is_unmigrated |= name == "migrations" and bool(found)
         except Exception as error:  # noqa: BLE001  (the other checks must run all the same)
+            if is_unmigrated and isinstance(error.__cause__, _UNDEFINED):
+                yield name, [UNMIGRATED]
+                continue
             if time.monotonic() - started > SLOW:
                 silent.add(server)
             reason = " ".join(str(error).split()) or type(error).__name__

@@ -12,7 +12,7 @@ from django.db import DatabaseError
 from locks.management.base import ReportCommand
 from operations.controls import workers
 from operations.diagnostics.doctor import examine
-from operations.diagnostics.doctor.examination import CHECKS
+from operations.diagnostics.doctor.examination import CHECKS, UNMIGRATED
 from operations.diagnostics.doctor.finding import RUNBOOK, Finding, merged
 from operations.diagnostics.notifications.rounds import notify_now
 from sekali.conf import conf
@@ -50,16 +50,20 @@ class Command(ReportCommand):
             sys.exit(1)
 
     def _write_report(self, report: dict[str, list[Finding]]) -> None:
-        """A database that is down is one problem, however many checks need it."""
+        """A database that is down or not migrated is one problem, however many checks need it."""
         failed = [name for name in report if any(each.hides_others for each in report[name])]
         unchecked = [name for name in failed if CHECKS[name][0] == "PostgreSQL"]
         unchecked = unchecked[1:] if "database" in failed else []
-        findings = merged({name: report[name] for name in report if name not in unchecked})
+        unmigrated = [name for name in failed if UNMIGRATED in report[name]]
+        skipped = unchecked + unmigrated
+        findings = merged({name: report[name] for name in report if name not in skipped})
         for name, found in report.items():
             if not found:
                 self.stdout.write(f"{self.style.SUCCESS('ok')}       {name}")
         for name, finding in findings:
             self._write(name, finding)
+        if unmigrated:
+            self.stdout.write(f"Not checked before migrate: {', '.join(unmigrated)}.")
         if "database" not in failed:
             self._list_workers()
         elif unchecked:

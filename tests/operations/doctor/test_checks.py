@@ -217,3 +217,20 @@ def test_the_id_of_a_cause_selects_its_letters(capsys):
     cause = finding.problem.partition("(cause ")[2].rstrip(").")
     call_command("dead_letters", "list", "--group", cause)
     assert capsys.readouterr().out.startswith(f"{letter.pk}\t")
+
+
+@pytest.mark.usefixtures("cache_server")
+def test_a_database_without_tables_is_one_problem(capsys):
+    with connection.cursor() as cursor:
+        cursor.execute("SET search_path TO nothing")
+    try:
+        with pytest.raises(SystemExit, match="1"):
+            call_command("doctor")
+        (unexplained,) = dict(examine(["claims"]))["claims"]
+    finally:
+        connection.close()
+    output = capsys.readouterr().out
+    assert output.count("Run manage.py migrate.") == 1
+    assert "Not checked before migrate: role, " in output
+    assert "does not exist" not in output
+    assert "does not exist" in unexplained.problem
