@@ -131,3 +131,13 @@ def test_a_slow_count_is_left_out_and_the_list_still_opens(chief, monkeypatch):
     monkeypatch.setattr(call_states, "COUNT_TIME", 200)
     found = counts(read(chief, f"{LIST}?state=queued"))
     assert found == {**dict.fromkeys(LABELS, ""), "All": "2+", "Queued": "2"}
+
+
+def test_breadcrumbs_have_the_markup_of_this_version_of_django(chief):
+    def tags(address):
+        return re.findall(r'<(\w+) class="breadcrumbs"', chief.get(address).text)
+
+    (expected,) = tags("/admin/auth/group/")
+    pages = f"{LIST}by-hand/", f"{ADMIN}kindcontrol/{KIND}/change/", "/admin/locks/leaserow/"
+    for address in (LIST, *pages):
+        assert tags(address) == [expected], address
