@@ -9,6 +9,7 @@ from typing import Any
 
 from django.db.models import Exists, OuterRef, Q, QuerySet
 
+from operations.choices import Outcome
 from operations.controls import bounded, copied_text, kind_names
 from operations.controls.operation_conditions import STATES, UNFINISHED
 from operations.diagnostics.figures.history import redacted
@@ -22,6 +23,8 @@ from operations.templatetags.sekali_admin import state_label
 COLUMN_TIME = 1_000
 #: Attempts whose error messages one search compares.
 MESSAGES = 1_000
+#: What the list prints beside a state.
+AFTER_LOSS, CANCELLING = "after a lost attempt", "cancelling"
 
 
 class ColumnSearch:
@@ -54,9 +57,8 @@ class ColumnSearch:
 
     def _columns(self) -> Iterator[tuple[str, Callable[[], QuerySet[Any]]]]:
         text, rows = self.text, self.rows
-        for state, condition in STATES.items():
-            if state_label(state) == text.lower():
-                yield "state", partial(rows.filter, condition)
+        if condition := _printed_states().get(copied_text.comparable(text).lower()):
+            yield "state", partial(rows.filter, condition)
         yield "task", partial(rows.filter, CallFilter((kind_names.resolved(text),)).conditions())
         yield "error", partial(rows.filter, UNFINISHED | NOT_DONE, _has_attempt(Q(error_type=text)))
         yield "queue", partial(rows.filter, CallFilter(queue=text).conditions())
@@ -90,6 +92,15 @@ class ColumnSearch:
         if " " in wanted or (wanted and self.text.endswith(copied_text.CUT)):
             return any(wanted in line for line in lines)
         return wanted in (message, *lines)
+
+
+def _printed_states() -> dict[str, Q]:
+    after_loss = Q(STATES["done"], _has_attempt(Q(outcome=Outcome.LOST)), attempts__gt=1)
+    return {state_label(state): condition for state, condition in STATES.items()} | {
+        AFTER_LOSS: after_loss,
+        f"done {AFTER_LOSS}": after_loss,
+        CANCELLING: Q(UNFINISHED, cancel_requested=True),
+    }
 
 
 def _has_attempt(condition: Q) -> Q:

@@ -22,7 +22,7 @@ from django.utils.text import Truncator
 
 from operations.admin import bulk_pages, call_facts, call_states, canvas
 from operations.admin.by_hand_page import by_hand_page
-from operations.admin.column_search import ColumnSearch
+from operations.admin.column_search import AFTER_LOSS, CANCELLING, ColumnSearch
 from operations.admin.confirmation import author_of, confirm
 from operations.admin.pages import badge, json_text, relative, show, two_lines
 from operations.admin.read_only import (
@@ -259,9 +259,9 @@ class OperationAdmin(ReadOnlyAdmin):
     def status(self, row: Operation) -> str:
         state = badge(call_states.state_of(row))
         if getattr(row, "is_done_after_loss", False):
-            return two_lines(state, "after a lost attempt")
+            return two_lines(state, AFTER_LOSS)
         is_cancelling = row.is_open and row.cancel_requested
-        return format_html("{} {}", state, badge("cancelling")) if is_cancelling else state
+        return format_html("{} {}", state, badge(CANCELLING)) if is_cancelling else state
 
     @admin.display(description="Owner and resource")
     def belongs_to(self, row: Operation) -> str:

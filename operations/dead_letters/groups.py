@@ -5,6 +5,7 @@ adds these changes to the groups. The dispatcher calls it in every round, and a 
 counters calls it first. So nothing ever counts the dead letters themselves.
 """
 
+import re
 from collections.abc import Iterable
 from datetime import datetime, timedelta
 from typing import Any
@@ -182,3 +183,11 @@ def described(signature: str) -> str:
     for group in filtered(list(LetterGroup.objects.filter(pk=signature))):
         return f"{group.error_type or group.category}: {group.message}"
     return signature
+
+
+def signatures_starting(text: str) -> list[str]:
+    """Return up to two signatures that a cause's id, short or whole, may stand for."""
+    if not re.fullmatch(f"[0-9a-f]{{{SHORT_SIGNATURE},64}}", text):
+        return []
+    letters = DeadLetter.objects.filter(signature__startswith=text).order_by()
+    return list(letters.values_list("signature", flat=True).distinct()[:2])

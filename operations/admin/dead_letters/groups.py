@@ -23,7 +23,7 @@ from operations.diagnostics.figures.history import links, redacted
 from operations.kinds.printed_times import PrintedOrRelativeTime
 from operations.models import DeadLetter, LetterGroup
 from operations.selection.filter_fields import TypedKindName
-from operations.selection.letter_filter import LetterFilter
+from operations.selection.letter_filter import LetterFilter, with_error
 from sekali import lazy
 
 summary_rows = lazy.function("operations.dead_letters.representation:LetterSummary.rows")
@@ -83,6 +83,20 @@ class LetterGroupAdmin(ReadOnlyAdmin):
         return super().changelist_view(
             request, {"title": "Dead letters by cause", **(extra_context or {})}
         )
+
+    def get_search_results(self, request: HttpRequest, queryset: Any, search_term: str) -> Any:
+        """Also find a cause by its id, task or error, as other pages and commands print them."""
+        found, may_repeat = super().get_search_results(request, queryset, search_term)
+        if text := search_term.strip():
+            found |= with_error(queryset, text) | queryset.filter(
+                Q(pk__in=groups.signatures_starting(text))
+                | Q(kinds__contains=[kind_names.resolved(text)])
+            )
+            # A cause has only the message of its newest letter.
+            if request.user.has_perm(access.VIEW) and not found.filter(open__gt=0).exists():
+                letters = LetterFilter(error=text).letters()
+                found = queryset.filter(pk__in=letters.values("signature"))
+        return found, may_repeat
 
     def filter_rows(self, request: HttpRequest, rows: Any, values: dict[str, Any]) -> Any:
         muted = Q(muted_until__gt=timezone.now())

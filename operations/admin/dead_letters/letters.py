@@ -66,8 +66,8 @@ class DeadLetterAdmin(ReadOnlyAdmin):
     filter_form = LetterSearchForm
     change_list_template = "operations/letters.html"
     search_help_text = (
-        "The search finds a part of an error. Otherwise it looks for a task, owner, category, id "
-        "or argument."
+        "The search finds a part of an error. Otherwise it looks for a task, owner, category or "
+        "argument, or for the id of a letter, cause or call."
     )
     ordering = ("-pk",)
     actions = ("replay", "discard")
@@ -88,14 +88,16 @@ class DeadLetterAdmin(ReadOnlyAdmin):
         letters = _filter(request)
         changelist.decision_query = urlencode(letters.as_query())
         text = changelist.form.cleaned_data["q"]
+        changelist.remarks = []
         if letters.calls.where:
             with bounded_queries():
                 changelist.remarks = letters.remarks()
         elif text and letters.id:
             calls = letters.letters().values_list("operation", flat=True)
             changelist.remarks = argument_search.warnings(text, calls)
-        elif _number(text) and DeadLetter.objects.filter(pk=text).exists():
-            changelist.remarks = [link("deadletter", text, f"Show dead letter {text} instead.")]
+        number, listed = _number(text), [letter.pk for letter in changelist.result_list]
+        if number and listed != [number] and DeadLetter.objects.filter(pk=number).exists():
+            changelist.remarks += [link("deadletter", text, f"Show dead letter {text} instead.")]
         return changelist
 
     def annotate_page(self, rows: list[Any]) -> None:

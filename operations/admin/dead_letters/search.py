@@ -8,6 +8,8 @@ from contextlib import suppress
 from dataclasses import replace
 
 from operations.controls import argument_search, copied_text, kind_names
+from operations.dead_letters import groups
+from operations.diagnostics.figures import history
 from operations.models import Operation
 from operations.selection import letter_filter
 from operations.selection.filter_fields import InvalidFilter
@@ -35,6 +37,7 @@ def narrowed(letters: LetterFilter, text: str) -> LetterFilter:
     if len(having) > NAMED:
         advice = f"More than {NAMED} dead calls have this. Search for one argument, as name=value."
         raise InvalidFilter({"q": [advice]})
+    having = having or [call.pk for call in history.find(text)]
     ids = letters.letters().filter(operation__in=having).values_list("pk", flat=True)
     return replace(letters, id=tuple(sorted(ids)) or (0,))  # no ids would mean every letter
 
@@ -51,3 +54,5 @@ def _readings(letters: LetterFilter, text: str) -> Iterator[tuple[str, str]]:
     if len(argument_search.pairs_in(text)) == 1 and not text.endswith(copied_text.CUT):
         yield "where", text
     yield "error", text
+    if len(signatures := groups.signatures_starting(text)) == 1:
+        yield "group", signatures[0]

@@ -2,7 +2,6 @@
 
 import argparse
 import json
-import re
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
@@ -266,10 +265,7 @@ def _check_column(column: str, name: str, declared: list[str], listed_by: str) -
 
 
 def _whole_signature(start: str) -> str:
-    if not re.fullmatch(f"[0-9a-f]{{{groups.SHORT_SIGNATURE},63}}", start):
-        return start
-    letters = DeadLetter.objects.filter(signature__startswith=start).order_by()
-    found = list(letters.values_list("signature", flat=True).distinct()[:2])
+    found = groups.signatures_starting(start)
     if len(found) > 1:
         raise CommandError(f"Several signatures start with {start}. 'causes --json' shows them.")
     return found[0] if found else start

@@ -116,6 +116,47 @@ def test_each_line_of_the_other_lists_is_found(chief):
         assert rows_of(chief, f"/admin/operations/{name}/", q="nothing like it") == []
 
 
+def test_letters_and_causes_are_found_by_what_other_pages_print(chief, send):
+    call = send(1, why="page 17")
+    send(2, why="page 18")
+    testing.drain()
+    older, newer = DeadLetter.objects.order_by("operation__seq")
+    dead_letter()
+    ids = older.signature[:12], older.signature
+    for text in (*ids, older.kind, "ValueError: No page 17 for", "ValueError: No page 18 for"):
+        assert rows_of(chief, GROUPS, q=text) == [older.signature], text
+    for text in ids:
+        assert set(rows_of(chief, LETTERS, q=text)) == {older.pk, newer.pk}
+    assert rows_of(chief, LETTERS, q=call.id) == [older.pk]
+    for text in (*ids, call.id):
+        assert rows_of(chief, LETTERS, text=text) == []
+        assert rows_of(chief, LETTERS, q=text, kind=KIND) == []
+    assert rows_of(chief, GROUPS, q="ValueError: No page 19 for") == []
+
+
+@pytest.mark.parametrize("state", ["open", "discarded"])
+def test_a_number_links_to_its_letter(chief, state):
+    dead_letter(how=failure(message="timeout"))
+    number = DeadLetter.objects.get().pk
+    dead_letter(how=failure(message=f"status {number}0"))
+    assert number not in rows_of(chief, LETTERS, q=number, state=state)
+    assert f"Show dead letter {number} " in read(chief, f"{LETTERS}?q={number}&state={state}")
+
+
+def test_the_remarks_beside_a_state_are_found(chief, durable_app):
+    send = declare(durable_app, lambda number: number, name="shop.any").delay
+    send(1), send(2)
+    testing.drain()
+    send(3), send(4)
+    lost, _, cancelling, _ = Operation.objects.order_by("seq").values_list("pk", flat=True)
+    Operation.objects.filter(state="done").update(attempts=2)
+    Attempt.objects.filter(operation=lost).update(outcome="lost")
+    Operation.objects.filter(pk=cancelling).update(cancel_requested=True)
+    assert found(chief, q="after a lost attempt") == {lost}
+    assert found(chief, q="Done after a lost attempt") == {lost}
+    assert found(chief, q="cancelling") == {cancelling}
+
+
 def test_any_arguments_are_found_whole_and_cut(durable_app):
     chance = random.Random(2)
     task = declare(durable_app, lambda a, b: (a, b), name="shop.any")
