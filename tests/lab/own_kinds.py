@@ -14,12 +14,14 @@ class KindsBefore:
 
     def __init__(self) -> None:
         self.may_change = False
+        # ``monkeypatch`` may replace a table, and put it back only after :meth:`restore`.
+        self._tables = registry._kinds, submission._refused_until
         self._kinds, self._refusals = dict(registry._kinds), dict(submission._refused_until)
         self._invalidators = [(each.invalidated_by, [*each.invalidated_by]) for each in entries()]
 
     def restore(self) -> None:
         """Undo any change. One that was not announced fails the test."""
-        kinds, refusals = registry._kinds, submission._refused_until
+        kinds, refusals = self._tables
         changed = {n for n in {*self._kinds, *kinds} if self._kinds.get(n) is not kinds.get(n)}
         changed |= {name for (_, name), _ in refusals.items() - self._refusals.items()}
         for table, before in ((kinds, self._kinds), (refusals, self._refusals)):
