@@ -7,7 +7,6 @@ only its last counts. The totals start again at zero when that server loses its 
 
 import atexit
 import threading
-import time
 
 from locks import LeaseUnavailable
 from locks.leases import counters as lease_counters
@@ -102,6 +101,6 @@ def totals() -> dict[Series, int]:
 
 
 def _send_regularly() -> None:
-    while True:
-        time.sleep(INTERVAL)
+    never = threading.Event()  # a project's test may mock ``time.sleep()``, and count its calls
+    while not never.wait(INTERVAL):
         send()

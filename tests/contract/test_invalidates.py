@@ -1,6 +1,8 @@
+import inspect
 from unittest.mock import Mock
 
 import pytest
+from celery import Task
 from celery.backends.base import Backend
 from django.db.models import F
 
@@ -112,3 +114,22 @@ def test_nobody_hears_of_the_ending_before_the_invalidation(jobs, monkeypatch, i
         assert COUNTER.get(name="a") == 2
         jobs.attempt(jobs.call(job, "a"))
         assert set(seen) == {2}
+
+
+@feature(INVALIDATES)
+@pytest.mark.parametrize("jobs", ["task"], indirect=True)
+@pytest.mark.parametrize("bind", [False, True])
+def test_a_base_class_can_still_inspect_the_function(jobs, bind):
+    seen = []
+
+    class Audited(Task):
+        def __call__(self, *args):
+            seen.append((inspect.getcallargs(self.run, *args)["name"], inspect.ismethod(self.run)))
+            return self.run(*args)
+
+    def bound(self, name): ...
+    def unbound(name): ...
+
+    declare = jobs.declare(**OPTIONS, for_task={"base": Audited, "bind": bind})
+    assert jobs.attempt(jobs.call(declare(bound if bind else unbound), "a")).state == "done"
+    assert seen == [("a", bind)]

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from datetime import UTC, datetime
 from functools import cache, partial, wraps
+from types import MethodType
 from typing import Any
 
 from celery import states
@@ -47,6 +48,7 @@ from operations.observability.redaction import redact
 from operations.observability.stored_text import MESSAGE_LIMIT
 from operations.states import task_payloads
 from operations.states.ending_types import Done
+from sekali.annotations import signature_of
 from sekali.conf import conf
 from sekali.stored_call import StoredCall
 
@@ -221,7 +223,12 @@ def _must_invalidate(task: Any) -> bool:
 
 
 def _invalidating(task: Any, function: Callable[..., Any]) -> Callable[..., Any]:
-    """Delete the task's cache entries before Celery stores its result or sends a link."""
+    """Delete the task's cache entries before Celery stores its result or sends a link.
+
+    The wrapper keeps the function's form, because a base class may inspect ``run``.
+    """
+    if inspect.ismethod(function):
+        return MethodType(_invalidating(task, function.__func__), function.__self__)
 
     @wraps(function)
     def run(*args: Any, **kwargs: Any) -> Any:
@@ -231,8 +238,7 @@ def _invalidating(task: Any, function: Callable[..., Any]) -> Callable[..., Any]
             if (this := current.get()) and this.task.name == task.name:
                 invalidate_early(this.claim.kind, this.claim)
 
-    vars(run)["invalidates"] = True
-    vars(run).pop("__signature__", None)  # that of a bound task's function includes ``self``
+    vars(run).update(invalidates=True, __signature__=signature_of(function))
     return run
 
 

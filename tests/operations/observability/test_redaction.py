@@ -214,6 +214,7 @@ def test_a_secret_in_the_settings_need_not_be_a_text(password, form):
         ("GEO_API_KEY_EU_WEST", "quiet river", True),
         ("FTP_PASSWORD2", "quiet river", True),
         ("PASSWORD_HELP_EMAIL", "support@shop.example", False),
+        ("TOKEN_EXPIRED_CODE", "session-expired", False),
         ("TOKEN_STORAGE", "database", False),
         ("API_KEY_HEADER", "X-Partner", False),
         ("INVITE_TOKEN_MAKER", "django.utils.crypto.get_random_string", False),
