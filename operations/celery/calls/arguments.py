@@ -24,7 +24,14 @@ _KEEPING_POSITIONS = {"celery", "contextlib", "django", "locks", "operations", "
 
 @cache
 def parameters(task: Any) -> inspect.Signature:
-    return signature_of(function_of(task))
+    function = function_of(task)
+    try:
+        return signature_of(function)
+    except ValueError:
+        if not inspect.ismethod(function):
+            raise
+        # A decorator takes the ``self`` of ``bind=True``, and wraps a function without one.
+        return signature_of(function.__func__)
 
 
 def accepted_parameters(task: Any) -> inspect.Signature:

@@ -3,6 +3,7 @@
 import inspect
 import math
 from dataclasses import replace
+from functools import wraps
 
 import pytest
 
@@ -11,6 +12,7 @@ from operations.celery.tasks import declaration, selection
 from operations.diagnostics.doctor.work import check_time_limits
 from operations.kinds import registry
 from operations.models import Operation
+from operations.testing import drain
 from sekali.stored_call import StoredCall
 
 
@@ -87,3 +89,17 @@ def test_a_stored_call_is_read_as_it_was_made(durable_app, db):
 def test_a_payload_without_notes_can_be_read(payload, queue):
     values = dict(inspect.getmembers(StoredCall(payload)))
     assert (values["queue"], values["chosen"], values["is_opaque"]) == (queue, None, False)
+
+
+def test_a_decorator_may_keep_the_bound_task_from_its_function(durable_app, db):
+    seen = []
+
+    def sweep(*, days=1):
+        seen.append(days)
+
+    wrapper = wraps(sweep)(lambda _task, **kwargs: sweep(**kwargs))
+    task = durable_app.task(wrapper, name="sweep", bind=True, shared=False, lazy=False)
+    task.delay(days=7)
+    assert declaration.kind_of(task).task.by_name(Operation.objects.get().payload) == {"days": 7}
+    drain()
+    assert (seen, Operation.objects.get().state) == ([7], "done")
