@@ -1,13 +1,25 @@
 """The objects with which kombu's JSON marks a decimal, a date or another type that JSON lacks."""
 
+import json
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 from uuid import UUID
 
+from sekali import lazy
+
+_loads = lazy.function("kombu.utils.json:loads")
+
 
 def is_marker(data: Mapping[Any, Any]) -> bool:
     return data.keys() == {"__type__", "__value__"}
+
+
+def with_types(data: Any) -> Any:
+    """Return JSON data with each marked value as Celery restores it, or unchanged if one fails."""
+    with suppress(Exception):  # a decoder that a project has registered may raise anything
+        return _loads(json.dumps(data))
+    return data
 
 
 def without_markers(data: Any) -> Any:

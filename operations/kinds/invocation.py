@@ -133,6 +133,18 @@ def load_result(kind: Kind | None, result: Any, returned: str | None) -> Any:
     return value
 
 
+def load_task_data(result: Any, returned: str | None) -> Any:
+    """Return what a Celery task has returned, as the JSON data that its serializer wrote.
+
+    Data that is too large for ``result``, or that PostgreSQL would refuse, is stored as a text.
+    """
+    data = load_result(None, result, returned)
+    if result is None and isinstance(data, str):
+        with suppress(ValueError):
+            return json.loads(data)
+    return data
+
+
 def personal_values(kind: Kind, row: Any) -> list[Any]:
     """Return the values to hide in the logs and errors of an attempt."""
     return Filter(kind, row.payload, row.validated).values

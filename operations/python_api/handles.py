@@ -4,7 +4,6 @@ import asyncio
 import time
 import uuid
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 from datetime import datetime, timedelta
 from typing import Any, Generic, NamedTuple, TypeVar, cast, overload
 
@@ -15,10 +14,12 @@ from operations.broker.after_commit import publish_on_commit
 from operations.choices import OPEN, State
 from operations.database import fetch_one, forks, persistently
 from operations.database.stale_reads import confirming_absence
-from operations.errors import OperationFailed, OperationNotFound, UnknownKind
+from operations.errors import OperationFailed, OperationNotFound
 from operations.kinds import invocation, registry
 from operations.states import cancellation, steps, task_results
 from sekali import task_ids
+from sekali.celery_kinds import is_task
+from sekali.type_markers import with_types
 
 R = TypeVar("R")
 
@@ -105,10 +106,10 @@ class Handle(Generic[R]):
         """
         if self.state != State.DONE:
             return None
-        kind, returned = None, self._column("returned")
-        with suppress(UnknownKind):
-            kind = registry.get(self.kind)
-        return cast("R | None", invocation.load_result(kind, self._column("result"), returned))
+        stored = self._column("result"), self._column("returned")
+        if is_task(self.kind):
+            return cast("R | None", with_types(invocation.load_task_data(*stored)))
+        return cast("R | None", invocation.load_result(registry.find(self.kind), *stored))
 
     @property
     def error(self) -> dict[str, Any] | None:

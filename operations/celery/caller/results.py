@@ -231,8 +231,7 @@ def _status(row: Row, note: dict[str, Any], *, tracks_start: bool) -> tuple[str,
         is_retry = note.get("next") and row["attempts"]
         return (states.RETRY, note.get("error")) if is_retry else (states.PENDING, None)
     if state == State.DONE:
-        data = invocation.load_result(None, row["result"], row["returned"])
-        return states.SUCCESS, codec.unpacked(data) if row["result"] is None else data
+        return states.SUCCESS, invocation.load_task_data(row["result"], row["returned"])
     error = row["error"] or {}
     if error.get("category") == "expired":
         return states.REVOKED, TaskRevokedError("expired")

@@ -1,6 +1,8 @@
 """``Handle`` finds a call by any task id."""
 
 import uuid
+from datetime import UTC, datetime
+from decimal import Decimal
 
 import pytest
 from celery import group
@@ -54,3 +56,30 @@ def test_any_other_id_is_not_found(db, id):
         with pytest.raises(OperationNotFound):
             method()
     assert not Handle(id).signal("go")
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        {"total": Decimal("1.50"), "at": [datetime(2030, 1, 1, tzinfo=UTC)]},
+        uuid.UUID(int=7),
+        {"text": "with \0"},
+        '{"looks": "like JSON"}',
+    ],
+)
+def test_the_result_of_a_task_is_the_one_that_celery_gives(echo, value):
+    call = echo.delay(value)
+    testing.drain()
+    assert Handle(call.id).result == call.get() == value
+
+
+def test_a_result_of_a_type_that_is_no_longer_known_is_json_data(durable_app, db):
+    stored = {"__type__": "removed", "__value__": "1"}
+
+    @durable_app.task(name="shop.old", shared=False)
+    def old():
+        return stored
+
+    call = old.delay()
+    testing.drain()
+    assert Handle(call.id).result == stored
