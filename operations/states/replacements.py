@@ -46,7 +46,8 @@ _FOLLOWED = ("state", "result", "error", "attempts", "wait", "waiting", "progres
 def followed(row: Row) -> Row:
     """Return a call's visible columns, with the state and the result of its stored replacement.
 
-    Its ``version`` then grows with each change of the replacement.
+    Its ``version`` then grows with each change of the replacement. The result stays empty if the
+    task has ``ignore_result``, or ran on a release that showed clients no such result.
     """
     if row["state"] != State.DONE or row["result"] is not None or not is_task(row["kind"]):
         return row
@@ -54,12 +55,15 @@ def followed(row: Row) -> Row:
     if ending is None or not (task_id := ending["task_id"]):
         return row
     row = row | {"task_id": task_id}
-    if json.loads(ending["note"] or "{}").get("state") != "IGNORED":
+    note = json.loads(ending["note"] or "{}")
+    if note.get("state") != "IGNORED":
         return row
     parameters = ending | ids_of(task_id) | {"canvas": request_id_of(task_id)}
     if (current := persistently(lambda: fetch_one(_CURRENT, parameters))) is None:
         return row
     row["version"] += current["changes"]
+    if not note.get("shows_result"):
+        current["result"] = None
     if current["is_last"] or current["state"] != State.DONE:
         return row | {name: current[name] for name in _FOLLOWED}
     return row | {"state": State.PENDING, "finished_at": None} if current["awaits_body"] else row

@@ -42,8 +42,8 @@ def replaced(tasks, site):
             raise errors[word]
         return word
 
-    def submit(shape, word):
-        @tasks.declare(for_task={"bind": True})
+    def submit(shape, word, **options):
+        @tasks.declare(for_task={"bind": True, **options})
         def start(self):
             return self.replace(SHAPES[shape](step.si, word))
 
@@ -106,6 +106,14 @@ def test_only_the_last_link_gives_the_result(tasks, site, replaced, word, result
     finish(tasks)
     shown = site.get(location).json()
     assert (shown["state"], shown["result"]) == ("done", result)
+
+
+def test_a_task_that_ignores_its_result_shows_none_of_its_replacement(tasks, site, replaced):
+    location = replaced("task", "internal", ignore_result=True)
+    assert site.get(location).json()["state"] == "pending"
+    finish(tasks)
+    shown = site.get(location).json()
+    assert (shown["state"], shown["result"]) == ("done", None)
 
 
 def test_a_replacement_without_rows_gives_done(site, replaced):

@@ -255,6 +255,8 @@ def _note(run: Run) -> str:
     note = _minimal_note(run)
     if run.children:
         note["children"] = run.children
+    if run.state == states.IGNORED and not ignores_result(run.task, run.request):
+        note["shows_result"] = True  # of the replacement, if the task has called ``replace()``
     if (cause := _error_for_caller(run)) is not None:
         described = DisabledBackend(run.task.app).prepare_exception(cause, "json")
         error = as_data(run.task, described)
