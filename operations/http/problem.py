@@ -63,6 +63,7 @@ class ApiProblem(APIException):
     ) -> None:
         super().__init__(detail, name)
         self.status_code = status
+        self.default_code = name  # many exception handlers report this instead of ``get_codes()``
         self.problem = describe(status, name, detail, title=title, **extra)
         self.headers = dict(headers or {})
 

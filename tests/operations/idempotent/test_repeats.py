@@ -5,6 +5,7 @@ import threading
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from operator import attrgetter, methodcaller
 from types import SimpleNamespace
 
 import pytest
@@ -221,9 +222,10 @@ def test_a_stored_response_is_final_and_has_no_cookies(site):
     assert (list(first.cookies), list(repeat.cookies)) == (["session"], [])
 
 
-def test_errors_have_the_projects_format(site):
+@pytest.mark.parametrize("code", [methodcaller("get_codes"), attrgetter("default_code")])
+def test_errors_have_the_projects_format(site, code):
     def handle(error, _context):
-        return Response({"errors": [error.get_codes()]}, error.status_code)
+        return Response({"errors": [code(error)]}, error.status_code)
 
     site.serve(attributes={"get_exception_handler": lambda _: handle})
     site.send()
