@@ -25,13 +25,17 @@ _WORD = (
 #: A setting with such a name is a secret, whatever its value looks like.
 _SECRET_NAME = re.compile(rf"{_WORD}(?:_FALLBACKS)?\Z")
 _SUFFIX = r"\d*(?:_[A-Z0-9]+){0,2}"
-#: The group may say which secret is meant, as in ``SFTP_PASSWORD_LIVE`` and ``SECRETS.FAST``. An
+#: The ``rest`` may say which secret is meant, as in ``SFTP_PASSWORD_LIVE`` and ``SECRETS.FAST``. An
 #: inner dictionary needs a plain name: a schedule named ``clear_tokens`` holds no secrets.
 _QUALIFIED_NAMES = (
-    re.compile(rf"{_WORD}({_SUFFIX})\Z"),
-    re.compile(rf"(?:\A[^.]*|\.){_WORD}({_SUFFIX}\..*)"),
+    re.compile(rf"(?P<word>{_WORD})(?P<rest>{_SUFFIX})\Z"),
+    re.compile(rf"(?:\A[^.]*|\.)(?P<word>{_WORD})(?P<rest>{_SUFFIX}\..*)"),
 )
-#: With such a word in that group, the setting only says something about a secret.
+#: Such a ``rest`` names one of several secrets.
+_VARIANT = re.compile(
+    r"_?\d+|_(?:LIVE|PROD|PRODUCTION|STAGING|SANDBOX|TEST|DEV|OLD|NEW|PREVIOUS|PRIMARY|SECONDARY)"
+)
+#: With such a word in the ``rest``, the setting only says something about a secret.
 _DESCRIPTIVE = re.compile(
     r"(?<![A-Z])(?:ALGORITHM|ALIAS|AUDIENCE|BACKEND|CACHE|CHANGE|CHAR|CLAIM|CLASS|CONFIG|COOKIE|DIR"
     r"|DOMAIN|ENDPOINT|ENGINE|ENV|ENVIRONMENT|FIELD|FILE|FORMAT|HANDLER|HASHER|HEADER|HOST|ID|ISSUER"
@@ -45,6 +49,8 @@ _DOUBTFUL_NAME = re.compile(r"KEY|TOKEN|SECRET|PASS|CREDENTIAL|SIGNATURE|SALT|AU
 _PUBLIC_NAME = re.compile(r"PUBLIC|PUBLISHABLE")
 #: A generated value has a long run of letters and digits, or digits in the middle of a word.
 _GENERATED = re.compile(r"[A-Za-z0-9]{16}|\d[A-Za-z]{1,15}\d")
+#: A chosen password has a digit or a symbol, and is neither a code in capitals nor an address.
+_CHOSEN = re.compile(r"(?=.*[a-z])(?=.*[\d!#$%&*+=?^~])(?!.*://|.*@.*\.)\S{8,}")
 _PATH_OF_CODE = re.compile(r"(?:[a-z_][a-z0-9_]*\.)+[A-Za-z_]\w*")
 #: The path and the query of a URL, together and on their own.
 _TARGET = re.compile(r"https?://[^/?#]+(([^?#]*)\??([^#]*))")
@@ -101,16 +107,27 @@ def _named(name: str, value: Any, depth: int = 0) -> Iterator[str]:
 
 
 def _is_secret(name: str, text: str) -> bool:
-    if _SECRET_NAME.search(name) or (_is_qualified(name) and not _names_code(text)):
+    if _SECRET_NAME.search(name) or (_is_qualified_secret(name, text) and not _names_code(text)):
         return True
     if not _DOUBTFUL_NAME.search(name) or _PUBLIC_NAME.search(name):
         return False
     return bool(_GENERATED.search(text)) and not _PATH_OF_CODE.fullmatch(text)
 
 
-def _is_qualified(name: str) -> bool:
-    matches = (pattern.search(name) for pattern in _QUALIFIED_NAMES)
-    return any(match and not _DESCRIPTIVE.search(match[1]) for match in matches)
+def _is_qualified_secret(name: str, text: str) -> bool:
+    """Whether a setting is a secret although its name goes on after a word such as ``PASSWORD``.
+
+    ``TOKEN_NETWORK`` and the items of ``DESIGN_TOKENS`` have such names too, so the value decides
+    unless the name leaves no doubt.
+    """
+    for pattern in _QUALIFIED_NAMES:
+        match = pattern.search(name)
+        if match is None or _DESCRIPTIVE.search(match["rest"]):
+            continue
+        is_listed_secret = match["rest"].startswith(".") and match["word"] != "TOKENS"
+        if is_listed_secret or _VARIANT.fullmatch(match["rest"]) or _CHOSEN.fullmatch(text):
+            return True
+    return False
 
 
 def _names_code(text: str) -> bool:
