@@ -23,6 +23,7 @@ class Target:
             raise TypeError(
                 f"Cache entry {entry!r} has {list(keys.dimensions)}, not {sorted(templates)}."
             )
+        self.entry = entry
         self._keys = keys
         self._templates = dict(templates)
         self._invalidated_by = invalidated_by
@@ -38,9 +39,25 @@ class Target:
         }
 
     def key(self, fields: Mapping[str, Any]) -> str:
-        """The key for one operation."""
-        dimensions = {name: template.format(**fields) for name, template in self._templates.items()}
-        return self._keys.rendered(self._keys.converted(dimensions))
+        """The key for one operation.
+
+        :raises ValueError: its values make no key. The message quotes none, as they may be personal
+        """
+        try:
+            texts = {name: template.format(**fields) for name, template in self._templates.items()}
+            return self._keys.rendered(self._keys.converted(texts))
+        except (ArithmeticError, AttributeError, LookupError, TypeError, ValueError) as error:
+            raise ValueError(self._problem_with(fields)) from error
+
+    def _problem_with(self, fields: Mapping[str, Any]) -> str:
+        def described(name: str) -> str:
+            if name not in fields:
+                return "missing"
+            return "None" if fields[name] is None else f"a {type(fields[name]).__name__}"
+
+        types = ", ".join(f"{name}: {each.__name__}" for name, each in self._keys.types.items())
+        values = ", ".join(f"{name} is {described(name)}" for name in sorted(self.fields))
+        return f"The key needs {types}, which this call's values don't give: {values}."
 
     def declared_by(self, kind: str) -> None:
         """Add this kind of operation to the list of what invalidates the entry."""

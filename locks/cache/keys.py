@@ -67,6 +67,7 @@ class Keys:
                 f"Cache entry {name!r}: the key has {sorted(self.dimensions)}, but what is "
                 f"loaded depends on {sorted(hints)}."
             )
+        self.types: dict[str, type] = hints
         try:
             self._types = [(dimension, _TYPES[hints[dimension]]) for dimension in self.dimensions]
         except KeyError as error:

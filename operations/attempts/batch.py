@@ -40,7 +40,8 @@ class BatchClaim(Claim):
                 if self.row.others:  # only this item must wait for a newer worker
                     raise BadPayload(error.why) from error
                 raise
-            self.items.append(SimpleNamespace(id=row.id, owner_id=row.owner_id, payload=payload))
+            item = SimpleNamespace(id=row.id, owner_id=row.owner_id, row=row, payload=payload)
+            self.items.append(item)
         return {name: [item.payload[name] for item in self.items]}
 
     def finish(self, result: Any = None) -> None:

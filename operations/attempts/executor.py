@@ -298,11 +298,10 @@ class Executor:
                 result = _invoke(claim)
             if self.session.in_transaction:
                 raise RuntimeError("The handler returned with a transaction still open.")
-            if kind.invalidates and claim.ended is None:
-                invocation.invalidated_keys(kind, claim)  # in settle(), its error would be lost
-                # A failure deletes them before it is stored, and a task's tracer has done so.
-                if not (kind.task or marks.ends_with_lease(claim.function)):
-                    job.invalidate_early()
+            is_left_to_delete = kind.invalidates and claim.ended is None
+            # A failure deletes them before it is stored, and a task's tracer has done so.
+            if is_left_to_delete and not (kind.task or marks.ends_with_lease(claim.function)):
+                job.invalidate_early()
             if isinstance(claim, BatchClaim):
                 return claim.ended or claim.done_with(result)
             if isinstance(result, Done):  # a Celery task's, which has no limit of size

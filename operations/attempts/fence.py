@@ -106,6 +106,8 @@ class FencedClaim:
         # left out if hooks or middleware follow the commit, since that operation would wait.
         self.next_claim: Callable[[], Pipelined | None] | None = None
         self._invalidated: list[str] = []
+        # The entries of ``invalidates=`` that were logged as skipped, each with the reason.
+        self.skipped_entries: set[tuple[str, str]] = set()
         self._interruption: BaseException | None = None
         self.is_fenced = False
 

@@ -38,13 +38,7 @@ def invalidate(kind: Kind, claim: Any) -> list[str]:
 
 def invalidate_early(kind: Kind, claim: Any) -> None:
     """Delete the entries when the job's function ends, before anybody hears of that."""
-    if kind.atomic:
-        return
-    try:
-        keys = invocation.invalidated_keys(kind, claim)
-    except (AttributeError, LookupError, TypeError, ValueError):
-        return  # the end of the attempt reports it
-    if keys:
+    if not kind.atomic and (keys := invocation.invalidated_keys(kind, claim)):
         drop_early(keys)
 
 
@@ -73,7 +67,7 @@ def _as_claim(kind: Kind, row: Any) -> SimpleNamespace:
     # The attempt may have deleted a row among its arguments. The JSON still has its primary key.
     with suppress(Exception):
         item.payload = invocation.load(kind, row)
-    return SimpleNamespace(items=[item]) if kind.batch else item
+    return SimpleNamespace(**vars(item), items=[item], skipped_entries=set())
 
 
 def _log_skipped(kind: Kind, error: Exception) -> None:

@@ -156,13 +156,30 @@ def for_viewers(kind_name: str, stored: dict[str, Any]) -> Any:
 
 
 def invalidated_keys(kind: Kind, claim: Any) -> list[str]:
-    """Return the cache keys that ``invalidates=`` declares for this operation or batch."""
+    """Return the cache keys that ``invalidates=`` declares for this operation or batch.
+
+    Values that make no key must not fail finished work, so their entry is only logged, once in
+    each attempt.
+    """
     if not kind.invalidates:
         return []
-    return [key for item in (claim.items if kind.batch else [claim]) for key in _keys(kind, item)]
+    keys = []
+    for item in claim.items if kind.batch else [claim]:
+        values = _template_values(kind, item)
+        for target in kind.invalidates:
+            if not (kind.task or target.fields <= values.keys()):
+                continue  # an optional field that was left out names no entry
+            try:
+                keys.append(target.key(values))
+            except ValueError as error:
+                if (skipped := (target.entry, str(error))) not in claim.skipped_entries:
+                    claim.skipped_entries.add(skipped)
+                    fields = {"task": kind.name, "entry": target.entry, "reason": str(error)}
+                    log.warning("invalidation_skipped", extra=fields)
+    return keys
 
 
-def _keys(kind: Kind, claim: Any) -> list[str]:
+def _template_values(kind: Kind, claim: Any) -> dict[str, Any]:
     values = {}
     for name in kind.field_names & {name for target in kind.invalidates for name in target.fields}:
         if kind.signature and name in claim.payload:
@@ -172,9 +189,10 @@ def _keys(kind: Kind, claim: Any) -> list[str]:
             value = value_of(field, claim.payload)
             value = claim.row.payload.get(name, field.default) if value is drf.empty else value
             if value is drf.empty:
-                continue  # an optional field that was left out names no entry
-        values[name] = value.pk if isinstance(value, Model) else value
+                continue
+        if isinstance(value, Model):  # ``delete()`` clears its primary key
+            value = claim.row.payload.get(name) if value.pk is None else value.pk
+        values[name] = value
     if kind.task:  # a Celery task's values are as its message has them
         values = without_markers(values)
-    values = kind.with_own_fields(values, claim.id, claim.owner_id)
-    return [target.key(values) for target in kind.invalidates if target.fields <= values.keys()]
+    return kind.with_own_fields(values, claim.id, claim.owner_id)

@@ -1,11 +1,14 @@
 import inspect
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
 from celery import Task
 from celery.backends.base import Backend
+from django.core.exceptions import ImproperlyConfigured
 from django.db.models import F
 
+from inventory.caches import INVENTORY
 from locks import Lease, leased
 from locks.models import InvalidationRecord
 from operations import Cancelled, NotReady, Refused
@@ -39,6 +42,47 @@ def test_every_ending_invalidates_what_the_attempt_has_committed(jobs):
         jobs.attempt(jobs.call(write, "a", index))
         assert COUNTER.get(name="a") == 10 + index, error
         assert InvalidationRecord.objects.count() == index + 1
+
+
+@feature(INVALIDATES)
+@pytest.mark.parametrize(
+    ("template", "value", "atomic", "raises"),
+    [
+        ("{number}", None, False, False),
+        ("{number}", None, True, False),
+        ("{number}", None, False, True),
+        ("{number}", "sesame", False, False),
+        ("{number}", {"id": 1}, True, False),
+        ("{number:d}", None, False, False),
+    ],
+)
+def test_a_value_that_makes_no_key_skips_only_its_entry(
+    jobs, caplog, template, value, atomic, raises
+):
+    targets = [INVENTORY.on(owner=template), COUNTER.on(name="{name}")]
+
+    @jobs.declare(atomic=atomic, invalidates=targets)
+    def write(name: str, number: Any):
+        Counter.objects.update(value=F("value") + 1)
+        if raises:
+            raise Refused("no")
+
+    assert jobs.attempt(jobs.call(write, "a", value)).state == ("failed" if raises else "done")
+    assert COUNTER.get(name="a") == 2
+    (record,) = [each for each in caplog.records if each.msg == "invalidation_skipped"]
+    assert (record.levelname, record.entry) == ("WARNING", INVENTORY.name)
+    assert "owner: int" in record.reason
+    assert f"number is {'None' if value is None else f'a {type(value).__name__}'}" in record.reason
+    assert "sesame" not in record.reason
+
+
+@feature(INVALIDATES)
+@pytest.mark.parametrize("template", ["{data[id]}", "{data.id}"])
+def test_a_template_cannot_name_a_member_that_a_call_may_lack(jobs, template):
+    def write(data: dict): ...
+
+    with pytest.raises(ImproperlyConfigured, match="names 'data"):
+        jobs.declare(invalidates=[COUNTER.on(name=template)])(write)
 
 
 @feature(INVALIDATES)

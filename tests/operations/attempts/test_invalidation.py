@@ -3,6 +3,7 @@
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from django.contrib.auth.models import User
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connection, connections, transaction
 from django.test.utils import CaptureQueriesContext
@@ -144,13 +145,36 @@ def test_a_declared_invalidation_is_recorded_where_the_dispatcher_looks(
 
 
 @pytest.mark.parametrize("atomic", [True, False])
-def test_a_key_that_cannot_be_made_is_a_bug_and_no_lost_worker(counter, atomic):
+def test_a_key_that_cannot_be_made_repeats_no_work(counter, atomic):
     @operation("t.keyless", atomic=atomic, invalidates=[INVENTORY.on(owner="{number}")])
     def keyless(number: int | None = None):
         pass
 
-    assert execute(keyless.enqueue().id, "t.keyless", process="test:1") is DeliveryOutcome.RETRY
-    assert Operation.objects.get().history.get().category == "bug"
+    assert execute(keyless.enqueue().id, "t.keyless", process="test:1") is DeliveryOutcome.DONE
+
+
+def test_a_skipped_entry_is_logged_once_for_all_steps(counter, caplog):
+    @operation("t.keyless", atomic=False, invalidates=[INVENTORY.on(owner="{number}")])
+    def keyless(claim, number: int | None):
+        claim.step("a", int), claim.step("b", int)
+
+    assert execute(keyless.enqueue(None).id, "t.keyless", process="t:1") is DeliveryOutcome.DONE
+    assert [record.msg for record in caplog.records].count("invalidation_skipped") == 1
+
+
+@pytest.mark.parametrize("batch", [None, 2])
+def test_a_row_that_the_handler_deletes_still_names_its_entry(counter, batch):
+    def remove(user: User):
+        user.delete()
+
+    def remove_all(user: list[User]):
+        user[0].delete()
+
+    options = {"invalidates": [INVENTORY.on(owner="{user}")]} | ({"batch": batch} if batch else {})
+    job = operation("t.remove", **options)(remove_all if batch else remove)
+    user = User.objects.create(username="leaving")
+    assert execute(job.enqueue(user).id, "t.remove", process="t:1") is DeliveryOutcome.DONE
+    assert InvalidationRecord.objects.get().key == INVENTORY.key(owner=user.pk)
 
 
 def test_on_commit_hooks_read_the_new_value(counter):
