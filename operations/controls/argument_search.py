@@ -2,15 +2,16 @@
 
 import re
 from collections.abc import Iterable
+from functools import partial
 from typing import Any
 from uuid import UUID
 
 from django.db.models import Q, QuerySet
 
-from operations.controls import argument_values, kind_names, value_search
+from operations.controls import argument_values, copied_text, kind_names, value_search
 from operations.controls.copied_text import CUT
 from operations.kinds import registry
-from operations.kinds.value_text import loaded, printed, straightened
+from operations.kinds.value_text import loaded, printed
 from operations.models import Operation
 from operations.observability.redaction import HIDDEN
 
@@ -24,14 +25,24 @@ _NOTATION = re.compile(
 
 def find(rows: QuerySet[Any], text: str, *, limit: int) -> list[UUID]:
     """Return the ids of the newest rows that show this value or these arguments."""
+    return find_spelled(rows, spellings_in(rows, text), limit=limit)
+
+
+def spellings_in(rows: QuerySet[Any], text: str) -> list[str]:
+    """Decide how the quotes of a text are read, once for all parts of a search."""
+    return copied_text.meant(text, lambda each: find_spelled(rows, [each], limit=1))
+
+
+def find_spelled(rows: QuerySet[Any], spellings: list[str], *, limit: int) -> list[UUID]:
+    """Like :func:`find`, for the result of :func:`spellings_in`."""
     found: set[UUID] = set()
-    for spelling in {text, straightened(text)}:
-        found.update(value_search.containing(rows, spelling, limit=limit))
-    pairs = pairs_in(text)
-    conditions = [condition for _, value in pairs if (condition := _may_hold(value))]
-    if conditions:
-        candidates = rows.filter(*conditions)
-        found.update(value_search.newest(candidates, lambda row: _shows(row, pairs), limit))
+    for text in spellings:
+        found.update(value_search.containing(rows, text, limit=limit))
+        pairs = pairs_in(text)
+        conditions = [condition for _, value in pairs if (condition := _may_hold(value))]
+        if conditions:
+            candidates = rows.filter(*conditions)
+            found.update(value_search.newest(candidates, partial(_shows, pairs=pairs), limit))
     return sorted(found, reverse=True)[:limit]
 
 
@@ -62,8 +73,7 @@ def warnings(text: str, found: Iterable[UUID]) -> list[str]:
 def _may_hold(value: str) -> Q | None:
     """Return what PostgreSQL can check of a printed value, if anything."""
     if not (value.endswith(CUT) or HIDDEN in value):
-        spellings = {value, straightened(value)}
-        return Q(*map(value_search.holding, spellings), _connector=Q.OR)
+        return value_search.holding(value)
     words = re.findall(r"\w+", _NOTATION.sub(" ", value))
     return Q(payload__icontains=max(words, key=len)) if words else None
 
@@ -82,5 +92,4 @@ def _shows(row: Any, pairs: list[tuple[str, str]]) -> bool:
 def _is_printed_as(data: Any, text: str) -> bool:
     if text.endswith(CUT):
         return printed(data).startswith(text.removesuffix(CUT))
-    wanted = map(value_search.wanted_by, (text, straightened(text)))
-    return printed(data) == text or any(each.matches(loaded(data)) for each in wanted)
+    return printed(data) == text or value_search.wanted_by(text).matches(loaded(data))

@@ -13,19 +13,19 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import date, datetime
 from decimal import Decimal
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any
 from uuid import UUID
 
 from django import forms
 from django.db.models import Q, QuerySet
 
-from operations.controls import bounded, kind_names, value_search
+from operations.controls import bounded, copied_text, kind_names, value_search
 from operations.kinds import Kind, registry
 from operations.kinds.hidden import Filter
 from operations.kinds.task import Task
 from operations.kinds.value_reader import FROM_TEXT, Ambiguous, Reader
-from operations.kinds.value_text import loaded, parsed, plain, printed, straightened
+from operations.kinds.value_text import loaded, parsed, plain, printed
 from operations.models import Operation
 from operations.observability import redaction
 from operations.observability.redaction import HIDDEN
@@ -39,8 +39,6 @@ SAMPLE = 100_000
 #: Stands for the value of an argument that a call does not have.
 NOT_PASSED = "(not passed)"
 
-#: Milliseconds in which a text that looks like a mistake must be found, to be taken as it is.
-_LOOKUP_TIME = 5_000
 _ID = r"(?:[0-9a-fA-F-]{32,36}|#?[0-9]++|\"[^\"]*+\")"
 _SEVERAL_IDS = re.compile(rf"(?:{_ID}(?: or | and |[,;|\s]++))++{_ID}?")
 
@@ -92,10 +90,11 @@ def _as_text(data: Any) -> str:
     return printed(value) if is_changed else text
 
 
-def parse(text: str, kinds: Collection[str] = ()) -> tuple[str, str]:
+def parse(text: str, kinds: Collection[str] = (), *, keep_quotes: bool = False) -> tuple[str, str]:
     """Read the condition ``NAME=VALUE``, and return the name and the text of the value.
 
     :param kinds: those whose annotations apply; empty: all
+    :param keep_quotes: never read curly quotes as straight ones
     :raises forms.ValidationError: it is no condition, or the value is hidden or ambiguous
     """
     name, equals, wanted = text.partition("=")
@@ -104,8 +103,8 @@ def parse(text: str, kinds: Collection[str] = ()) -> tuple[str, str]:
     pair = {(name := name.strip()): wanted}
     if redaction.redact_value(pair) != pair:  # a run's filter is shown, and is in the audit log
         raise forms.ValidationError("This value is hidden, so calls cannot be selected by it.")
-    if straightened(wanted) != wanted and not _is_stored(wanted, kinds):
-        wanted = straightened(wanted)
+    if not keep_quotes:
+        wanted = copied_text.meant(wanted, partial(_with_value, kinds))[0]
     named = [kind for kind in registry.kinds() if kind.name in kinds or not kinds]
     readers = [_reader(k.task, k.signature, name) for k in named if has_parameter(k, name)]
     typed = wanted.removeprefix("=")
@@ -145,10 +144,15 @@ def _misreading(text: str, readers: list[Reader], kinds: list[Kind]) -> str:
 
 def _is_stored(text: str, kinds: Collection[str]) -> bool:
     """Return whether a call is found that has this text. Celery lets a caller pass anything."""
-    rows = Operation.objects.filter(Q(kind__in=[*kinds, *loops.KINDS]) if kinds else Q())
-    with bounded.suppress_timeout(), bounded.within(_LOOKUP_TIME):
-        return bool(value_search.containing(rows, text, limit=1))
+    with bounded.suppress_timeout(), bounded.within(copied_text.LOOKUP_TIME):
+        return bool(_with_value(kinds, text))
     return False
+
+
+def _with_value(kinds: Collection[str], text: str) -> list[UUID]:
+    """Return one call of these kinds that has this value in any argument, if there is one."""
+    rows = Operation.objects.filter(Q(kind__in=[*kinds, *loops.KINDS]) if kinds else Q())
+    return value_search.containing(rows, text, limit=1)
 
 
 def _misspelling(reader: Reader, text: str) -> forms.ValidationError | None:
@@ -207,33 +211,39 @@ def calls_in(
 
     The row of a ``map()`` or of a chunk stands for many calls.
 
-    :param confirm_names: keep the arguments that a decorator may pass to another parameter
+    :param confirm_names: name the positions that a decorator may pass to another parameter too
     """
+    kind = registry.find(loops.inner_kind(row.kind, row.payload))
+    if not (kind and kind.task):
+        kind = registry.find(row.kind)
+    if not (kind and kind.task) or (kind.name == row.kind and not kind.task.doubtful_names):
+        return [(row.kind, named_of(row, only))]
+    task = kind.task
 
-    def certain(
-        kind: Kind | None, payload: Any, named: dict[str, Any] | None
-    ) -> dict[str, Any] | None:
-        return named if confirm_names else _certain(kind, payload, named)
+    def named(payload: dict[str, Any]) -> dict[str, Any] | None:
+        found = (task.by_confirmed_name if confirm_names else task.by_name)(payload)
+        doubtful = task.doubtful_names(payload) if task.doubtful_names and not confirm_names else ()
+        return found and {
+            name: value
+            for name, value in found.items()
+            if name not in doubtful and (name in only or not only)
+        }
 
-    inner = registry.find(loops.inner_kind(row.kind, row.payload))
-    if not (inner and inner.task):
-        return [(row.kind, certain(registry.find(row.kind), row.payload, named_of(row, only)))]
-    items, by_name = (named_of(row, ["it"]) or {}).get("it"), inner.task.by_name
+    # ``only`` would spare reading the positions that have no name until they are confirmed.
+    payloads = payloads_in(row, kind, () if confirm_names else only)
+    if payloads is None:
+        return [(kind.name, None)]
+    return [(kind.name, named(payload)) for payload in payloads]
+
+
+def payloads_in(row: Any, kind: Kind, only: Collection[str] = ()) -> list[dict[str, Any]] | None:
+    """The calls of a task in its own row or in a loop, as viewers see them. None if hidden."""
+    if row.kind == kind.name:
+        return [Filter.of(row).payload(only=only)]
+    items = (named_of(row, ["it"]) or {}).get("it")
     if not isinstance(items, list):
-        return [(inner.name, None)]
-    calls = ([item] if row.kind.endswith(".map") else item for item in items)
-    payloads: list[dict[str, Any]] = [{"args": args, "kwargs": {}} for args in calls]
-    return [(inner.name, certain(inner, payload, by_name(payload))) for payload in payloads]
-
-
-def _certain(
-    kind: Kind | None, payload: dict[str, Any], named: dict[str, Any] | None
-) -> dict[str, Any] | None:
-    """Leave out the arguments that a decorator may pass to another parameter."""
-    if not (named and kind and kind.task and kind.task.doubtful_names):
-        return named
-    doubtful = kind.task.doubtful_names(payload)
-    return {name: value for name, value in named.items() if name not in doubtful}
+        return None
+    return [{"args": [item] if row.kind.endswith(".map") else item, "kwargs": {}} for item in items]
 
 
 def _read(ids: Sequence[UUID]) -> Iterator[Any]:

@@ -5,8 +5,10 @@ quotes.
 """
 
 import re
+from collections.abc import Callable
 
-from operations.kinds.value_text import STRAIGHT_QUOTES
+from operations.controls import bounded
+from operations.kinds.value_text import STRAIGHT_QUOTES, spellings
 from operations.observability.redaction import HIDDEN
 from operations.observability.visible_text import visible_page
 
@@ -15,6 +17,22 @@ CUT = "…"
 _QUOTE = f"""['"{"".join(map(chr, STRAIGHT_QUOTES))}]"""
 #: What a list prints instead of a hidden value or of a control character.
 _REPLACED = re.compile(rf"{re.escape(HIDDEN)}|\\u[0-9a-f]{{4}}")
+#: Milliseconds in which a text that looks like a mistake must be found.
+LOOKUP_TIME = 5_000
+
+
+def meant(text: str, is_found: Callable[[str], object]) -> list[str]:
+    """Return the spelling to search for: curly quotes are straight ones, unless they are found.
+
+    If the lookup takes too long, all that are not ruled out remain, the nearest to the text first.
+    """
+    left = spellings(text)
+    if len(left) > 1:
+        with bounded.suppress_timeout(), bounded.within(LOOKUP_TIME):
+            while len(left) > 1 and not is_found(left[0]):
+                del left[0]
+            del left[1:]
+    return left
 
 
 def comparable(text: str) -> str:

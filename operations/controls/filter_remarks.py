@@ -11,7 +11,8 @@ from django.utils.text import Truncator
 
 from operations.controls import argument_values, kind_names, value_search
 from operations.kinds import Kind, registry
-from operations.kinds.value_text import parsed
+from operations.kinds.value_text import loaded, parsed, spellings
+from operations.states import loops
 
 #: A remark counts at most this many calls.
 COUNTED = 10_000
@@ -38,7 +39,7 @@ def remarks(
 
     :param rows: the operations that match the rest of the filter
     :param kinds: the kinds of the filter; empty: all
-    :param confirm_names: the filter takes the names that lists show, even under a decorator
+    :param confirm_names: the filter takes it that no decorator moves an argument
     """
     chosen = [kind for kind in registry.kinds() if kind.name in kinds or not kinds]
     sentences = []
@@ -49,12 +50,45 @@ def remarks(
         sentences += [
             *_defaults(candidates, having, name),
             *_doubts(candidates, having, name, text, confirm_names),
+            *_straight(candidates, name, text, confirm_names),
         ]
         if "," in text and parsed(text) is text:
             sentences.append(f"{name} is compared with one text that contains a comma.")
         elif {"\n", "\t"} & set(text.strip()) and parsed(text) is text:
             sentences.append(f"{name} is compared with one text, not with each line or cell of it.")
     return sentences
+
+
+def without_counts(kinds: Collection[str], *, confirm_names: bool) -> list[str]:
+    """Return what can be said if there are too many calls for :func:`remarks`."""
+    return [
+        f"Not selected: any call of {kind_names.label(kind.name)} whose decorator hides which "
+        "position the argument has. A narrower filter counts those. If the decorator moves no "
+        "argument, confirm the names, which a command does with --confirm-names."
+        for kind in registry.kinds()
+        if kind.name in kinds and kind.task and kind.task.doubtful_names and not confirm_names
+    ]
+
+
+def _straight(rows: QuerySet[Any], name: str, text: str, is_confirmed: bool) -> Iterator[str]:
+    """Count the calls that the text would match if its quotes were straight."""
+    others = spellings(text)[1:]
+    if not others:
+        return
+
+    def fits(row: Any) -> bool:
+        return any(
+            named and argument_values.matches(kind, named, [(name, other)])
+            for kind, named in argument_values.calls_in(row, [name], confirm_names=is_confirmed)
+            for other in others
+        )
+
+    candidates = rows.filter(Q(*map(value_search.holding, others), _connector=Q.OR))
+    if count := len(value_search.newest(candidates, fits, COUNTED + 1)):
+        yield (
+            f"Not selected: {_calls(count)} whose {name} has straight quotes where this filter has "
+            "curly ones."
+        )
 
 
 def _defaults(rows: QuerySet[Any], kinds: list[Kind], name: str) -> Iterator[str]:
@@ -89,23 +123,31 @@ def _doubts(
     for kind in kinds:
         if kind.task is None or kind.task.doubtful_names is None:
             continue
-        ids = value_search.containing(rows.filter(kind=kind.name), text, limit=COUNTED + 1)
+        task, of_kind = kind.task, rows.filter(Q(kind=kind.name) | loops.over([kind.name]))
+        ids = value_search.containing(of_kind, text, limit=COUNTED + 1)
         read = rows.filter(pk__in=ids).values_list("id", "kind", "payload", "validated", named=True)
-        count, example = 0, ""
-        for row in read:
-            if name not in kind.task.doubtful_names(row.payload):
+        count = 0
+        example: dict[str, Any] = {}
+        for call in (call for row in read for call in argument_values.payloads_in(row, kind) or ()):
+            named = task.by_confirmed_name(call) or {}
+            has_value = value_search.has(loaded(list(named.values())), text)
+            if not (has_value and name in kind.task.doubtful_names(call)):
                 continue
-            named = kind.task.by_name(row.payload) or {}
-            # The positions of a call that doesn't fit the function have no names to confirm.
-            has_no_names = name not in named and any(key.startswith("*") for key in named)
-            count += has_no_names or not is_confirmed
-            if name in named and not (example or is_confirmed):
-                example = Truncator(argument_values.summary(row)).chars(200)
+            # If a call that doesn't fit the function ends before this position, no name helps.
+            is_too_short = name not in named and any(
+                key.startswith("*") for key in task.by_name(call) or ()
+            )
+            count += is_too_short or not is_confirmed
+            # The best example is a call that confirming the names would select.
+            is_better = not example or argument_values.matches(kind.name, named, [(name, text)])
+            if name in named and is_better and not is_confirmed:
+                example = named
         if count:
+            line = Truncator(argument_values.in_line(example)).chars(200)
             yield (
                 f"Not selected: {_calls(count)} of {kind_names.label(kind.name)} with this value, "
                 f"because the task's decorator hides which position is {name}. "
-                + (_HOW_TO_CONFIRM.format(example) if example else _WITHOUT_NAMES)
+                + (_HOW_TO_CONFIRM.format(line) if example else _WITHOUT_NAMES)
             )
 
 

@@ -221,5 +221,10 @@ def _items(data: Any) -> list[Any]:
     return list(data.values()) if isinstance(data, dict) else data if isinstance(data, list) else []
 
 
+def has(values: list[Any], text: str) -> bool:
+    """Whether this value is among the loaded ones, at any depth."""
+    return _has(values, wanted_by(text))
+
+
 def _has(values: list[Any], wanted: Wanted) -> bool:
     return any(wanted.matches(value) or _has(_items(value), wanted) for value in values)

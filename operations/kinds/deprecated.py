@@ -25,6 +25,7 @@ _BARE_TASK = Task(
     members=(),
     signature=inspect.Signature,
     by_name=dict,
+    by_confirmed_name=dict,
     doubtful_names=None,
     edited=dict,
     renewal=None,

@@ -27,6 +27,8 @@ class Task:
     signature: Callable[[], inspect.Signature]
     #: Returns the arguments in a payload by their names, or None if they cannot be read.
     by_name: Callable[[Payload], dict[str, Any] | None]
+    #: The same, as if no decorator moved an argument.
+    by_confirmed_name: Callable[[Payload], dict[str, Any] | None]
     #: For a task under a decorator: the names by which a payload must not be selected.
     doubtful_names: Callable[[Payload], set[str]] | None
     #: Completes a payload that an operator has edited. It raises TypeError if that does not fit.

@@ -114,8 +114,13 @@ def straightened(text: str) -> str:
 
     Any other text stays as it is, and so does a curly apostrophe between double quotes.
     """
-    spellings = text, text.translate(_DOUBLE_QUOTES), text.translate(STRAIGHT_QUOTES)
-    return next((each for each in spellings if parsed(each) is not each), text)
+    return next((each for each in spellings(text) if parsed(each) is not each), text)
+
+
+def spellings(text: str) -> list[str]:
+    """Return the text, then with straight double quotes, then with all straight, each only once."""
+    tables = _DOUBLE_QUOTES, STRAIGHT_QUOTES
+    return list(dict.fromkeys([text, *map(text.translate, tables)]))
 
 
 def loaded(data: Any) -> Any:

@@ -242,7 +242,7 @@ class BulkActions:
         elif letters.letters().exists():
             letter_runs.start(self.command, RunAction.REPLAY, letters, self.options, pace)
         else:
-            raise CommandError("No such call is dead.")
+            raise CommandError(" ".join(["No such call is dead.", *letters.remarks()]))
 
     def _write_preview(self) -> None:
         began, limits = timezone.now(), Limits() if self.limit else LIMITS

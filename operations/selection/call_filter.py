@@ -125,19 +125,23 @@ _FIELDS: dict[str, forms.Field] = {
 
 
 def parse(
-    kinds: Collection[str], values: Mapping[str, Any], where: Collection[str] = ()
+    kinds: Collection[str],
+    values: Mapping[str, Any],
+    where: Collection[str] = (),
+    *,
+    keep_quotes: bool = False,
 ) -> CallFilter:
     """Read a filter from texts. A value of None is left out.
 
+    :param keep_quotes: never read curly quotes as straight ones
     :raises InvalidFilter: a name is unknown, or a value is empty or invalid. A typo or an unset
         shell variable must not select every call
     """
     errors = {name: ["Unknown filter."] for name in values.keys() - _FIELDS.keys()}
 
     def argument(text: str) -> tuple[str, str]:
-        return argument_values.parse(
-            forms.CharField(max_length=2_000, strip=False).clean(text), kinds
-        )
+        text = forms.CharField(max_length=2_000, strip=False).clean(text)
+        return argument_values.parse(text, kinds, keep_quotes=keep_quotes)
 
     def cleaned(name: str, clean: Callable[[Any], Any], text: Any) -> Any:
         try:

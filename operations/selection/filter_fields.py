@@ -77,7 +77,7 @@ class CallFields(forms.Form):
         choices=[("yes", "Yes")],
         required=False,
         widget=forms.HiddenInput,
-        help_text="Take the names of arguments as lists show them, even under a task's decorator.",
+        help_text="Name positions as the task's function does, even under a decorator.",
     )
 
 

@@ -98,6 +98,14 @@ class LetterFilter:
         oldest = whole.order_by("pk").values_list("pk", flat=True)[:count]
         return replace(self, newest=max(oldest, default=0), at_most=count)
 
+    def with_meant_text(self) -> "LetterFilter":
+        """The same with straight quotes in ``text``, unless a letter has its curly ones."""
+
+        def is_found(text: str) -> bool:
+            return replace(self, text=text)._candidates().exists()
+
+        return replace(self, text=copied_text.meant(self.text, is_found)[0])
+
     def remarks(self) -> list[str]:
         """Sentences about the calls that a filter by an argument has passed over."""
         if not self.calls.where:
@@ -224,10 +232,13 @@ class FilterForm(CallFields):
     id = Ids(max_length=20_000, required=False, help_text="Only these, separated by commas.")
 
 
-def parse(values: Mapping[str, str], where: Collection[str] = ()) -> LetterFilter:
+def parse(
+    values: Mapping[str, str], where: Collection[str] = (), *, keep_quotes: bool = False
+) -> LetterFilter:
     """Read a filter from texts.
 
     :param where: further arguments, each as ``NAME=VALUE``
+    :param keep_quotes: for the filter of a run, whose meaning must not change as its letters close
     :raises InvalidFilter: a name is unknown, or a value is empty or invalid. A typo or an unset
         shell variable must not select every dead letter
     """
@@ -247,10 +258,12 @@ def parse(values: Mapping[str, str], where: Collection[str] = ()) -> LetterFilte
                 for name, errors in form.errors.items()
             }
         )
-    return from_cleaned(form.cleaned_data, where)
+    return from_cleaned(form.cleaned_data, where, keep_quotes=keep_quotes)
 
 
-def from_cleaned(data: Mapping[str, Any], where: Collection[str] = ()) -> LetterFilter:
+def from_cleaned(
+    data: Mapping[str, Any], where: Collection[str] = (), *, keep_quotes: bool = False
+) -> LetterFilter:
     """Make a filter from the values of a valid :class:`FilterForm`.
 
     :raises InvalidFilter: an argument is invalid
@@ -259,7 +272,9 @@ def from_cleaned(data: Mapping[str, Any], where: Collection[str] = ()) -> Letter
     texts = {name: own.pop(name) or None for name in CallFields.base_fields}
     where = [*where, *filter(None, [texts.pop("where")])]
     kinds = [own["kind"]] if own["kind"] and where else []
-    return LetterFilter(**own, calls=call_filter.parse(kinds, texts, where))
+    calls = call_filter.parse(kinds, texts, where, keep_quotes=keep_quotes)
+    letters = LetterFilter(**own, calls=calls)
+    return letters if keep_quotes else letters.with_meant_text()
 
 
 def _as_text(value: Any) -> str:

@@ -8,6 +8,7 @@ from math import ceil
 from typing import Any
 
 from operations.choices import State
+from operations.controls.filter_remarks import without_counts
 from operations.controls.operation_conditions import time_of
 from operations.dead_letters import effects
 from operations.models import Operation
@@ -149,8 +150,10 @@ def preview(
     calls = selection.calls
     if selection.letters:
         found.remarks = selection.letters.remarks()
-    elif calls.where and scan.is_complete:  # otherwise the remarks would take too long as well
+    elif calls.where and scan.is_complete:
         found.remarks = calls.remarks(planned.rows().filter(*within))
+    elif calls.where:  # counting would take too long as well
+        found.remarks = without_counts(calls.kinds, confirm_names=calls.confirm_names)
     in_chords = sum(item.is_in_chord for item in counted)
     if isinstance(planned, RunAgain):
         found.in_chords = in_chords

@@ -116,8 +116,12 @@ def selection_of(run: ReplayRun) -> Selection:
             limit=run.filter.get("limit"),
             skip_surprises="skip_surprises" in run.filter,
         )
-    letters = letter_filter.LetterFilter() if run.collected else letter_filter.parse(run.filter)
+    letters = letter_filter.LetterFilter() if run.collected else _letters_of(run)
     return Selection.of(letters, force=run.force, payload=run.payload)
+
+
+def _letters_of(run: ReplayRun) -> letter_filter.LetterFilter:
+    return letter_filter.parse(run.filter, keep_quotes=True)
 
 
 def next_range(run: ReplayRun, size: int) -> tuple[Q, Any]:
@@ -208,7 +212,7 @@ def add_later_letters(run: ReplayRun, last_letter: int, items: list[Item] | None
     :param items: all that match, unless a dispatcher collects them
     """
     if items is None:
-        letters = letter_filter.parse(run.filter).letters()
+        letters = _letters_of(run).letters()
         count = letters.filter(pk__gt=run.last_letter, pk__lte=last_letter).count()
     else:
         known = set(run.items.values_list("letter", flat=True))

@@ -116,15 +116,21 @@ def doubtful_names(task: Any, payload: dict[str, Any]) -> set[str]:
     return set()
 
 
-def by_name(task: Any, payload: dict[str, Any]) -> dict[str, Any] | None:
+def by_name(
+    task: Any, payload: dict[str, Any], *, is_confirmed: bool = False
+) -> dict[str, Any] | None:
     """Return a call's arguments by name, or None if :func:`read` cannot read them.
 
     This also works for a call that no longer fits its task.
+
+    :param is_confirmed: an operator has said that no decorator moves an argument
     """
     if (call := read(payload)) is None:
         return None
     args, kwargs = call
-    names, rest = _names_of(task, args, kwargs), _positions(task)[1]
+    names, rest = _positions(task)
+    if not is_confirmed:
+        names = _names_of(task, args, kwargs)
     named = dict(zip(names, args, strict=False))
     if further := args[len(names) :]:
         named[rest] = further

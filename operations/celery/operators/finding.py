@@ -70,9 +70,11 @@ def find(
     :param before: continue an earlier search
     :param since: stop at this id
     """
-    deadline, rows = time.monotonic() + TIME_LIMIT, Operation.objects.order_by()
+    rows = Operation.objects.order_by()
     calls = rows if among is None else among
-    search = partial(argument_search.find, text=text)
+    spellings = argument_search.spellings_in(calls, text)
+    search = partial(argument_search.find_spelled, spellings=spellings)
+    deadline = time.monotonic() + TIME_LIMIT
     top, size = before or _LAST, WINDOWS[0]
     found: set[UUID] = set()
     of_open: list[UUID] = []

@@ -131,6 +131,7 @@ def _described(task: Any) -> Task:
         members=(*MEMBERS, *sorted(_copied(task))),
         signature=partial(arguments.parameters, task),
         by_name=partial(arguments.by_name, task),
+        by_confirmed_name=partial(arguments.by_name, task, is_confirmed=True),
         doubtful_names=partial(arguments.doubtful_names, task) if is_decorated else None,
         edited=partial(_with_copies, task),
         renewal=renewed if on_celery_worker else None,

@@ -11,8 +11,10 @@ from django.db import transaction
 from locks import leased
 from operations import Refused, operation, testing
 from operations.celery.calls import arguments
+from operations.choices import BulkAction
 from operations.controls.filter_remarks import remarks
 from operations.models import Operation, ReplayRun
+from operations.selection import call_filter, run_preview, stored
 from tests.operations.admin.conftest import chief, staff
 from tests.operations.admin.test_operations import LIST, found
 from tests.operations.celery_tasks import declare
@@ -42,6 +44,14 @@ def remarks_on(name, text):
 
 def supplying(function, *supplied):
     return wraps(function)(lambda *args, **kwargs: function(*supplied, *args, **kwargs))
+
+
+def with_client(function):
+    return wraps(function)(lambda *args, **kwargs: function(*args, client="http", **kwargs))
+
+
+def notify(shop, note, client):
+    raise ConnectionError
 
 
 def ship(carrier, shop, parcel=None):
@@ -116,6 +126,89 @@ def test_a_call_that_does_not_fit_has_no_names_to_confirm(task):
     said = command("sekali_tasks", "cancel", "shop.ship", "--where=shop=5", "--confirm-names")
     assert "cancel: 0" in said
     assert "Not selected: 1 call" in said
+
+
+@pytest.mark.parametrize("way", ["command", "admin"])
+@pytest.mark.parametrize("lease", [leased("shop:{shop}", ttl=30), lambda function: function])
+def test_names_are_confirmed_if_a_decorator_supplies_a_keyword(task, chief, way, lease):
+    shipping = task(with_client(lease(notify)), typing=False)
+    shipping.delay(5, "long " * 2000), shipping.delay(9, 5)
+    said = preview("shop=5")
+    assert "cancel: 0" in said
+    assert "--confirm-names" in said
+    if way == "command":
+        said = command(
+            "sekali_tasks", "cancel", "*", "--where=shop=5", "--confirm-names", "--reason=r"
+        )
+        assert "Not selected" not in said
+    else:
+        assert "confirm_names=yes" in read(chief, f"{LIST}?where=shop=5")
+        page = chief.get(f"{LIST}?where=shop=5&confirm_names=yes")
+        confirm(chief, f"action=cancel&{page.context['cl'].bulk_query}")
+    assert states() == ["cancelled", "pending"]
+
+
+def test_a_replay_of_calls_in_doubt_names_the_remedy_which_works(task):
+    failing = task(with_client(notify), typing=False)
+    failing.delay(5, 1), failing.delay(9, 5)
+    testing.drain()
+    with pytest.raises(CommandError, match=r"one of them has shop=5, note=1\..*--confirm-names"):
+        command("sekali_tasks", "run-again", "*", "--state=dead", "--where=shop=5", "--reason=r")
+    command("dead_letters", "replay", "--where=shop=5", "--confirm-names", "--reason=r")
+    assert advance(ReplayRun.objects.get()).in_progress == 1
+
+
+def test_a_loop_in_doubt_is_mentioned_too(task):
+    task(with_client(notify), typing=False).starmap([(5, 1)]).delay()
+    assert "one of them has shop=5, note=1." in preview("shop=5")
+    said = command("sekali_tasks", "cancel", "shop.ship", "--where=shop=5", "--confirm-names")
+    assert "cancel: 1" in said
+
+
+def test_a_preview_that_stops_early_still_mentions_the_doubt(task):
+    shipping = task(supplying(ship))
+    shipping.delay("post", 5), shipping.delay("post", 5)
+    calls = call_filter.parse([], {}, ["shop=5"])
+    (remark,) = run_preview.preview(BulkAction.CANCEL, calls, call_filter.Limits(rows=1)).remarks
+    assert "--confirm-names" in remark
+
+
+@pytest.mark.parametrize("text", ["O\u2019Brien", "“O\u2019Brien”"])
+def test_a_curly_apostrophe_is_straight_unless_a_call_has_it(task, chief, text):
+    def counts():
+        calls = json.loads(command("sekali_tasks", "find", text, "--json"))["calls"]
+        searches = {"q": text}, {"q": f"shop={text}"}, {"where": f"shop={text}"}
+        return {len(calls), *(len(found(chief, **search)) for search in searches)}
+
+    shipping = task(ship)
+    shipping.delay("post", "O'Brien"), shipping.delay("post", "O'Brien")
+    assert "cancel: 2" in preview(f"shop={text}")
+    assert counts() == {2}
+    shipping.delay("post", "O\u2019Brien")
+    assert "cancel: 1" in preview(f"shop={text}")
+    assert counts() == {1}
+
+
+def test_a_filter_that_keeps_its_curly_quotes_mentions_the_straight_ones(task):
+    shipping = task(ship)
+    shipping.delay("O\u2019Brien", 1), shipping.delay("post", "O'Brien")
+    said = preview("shop=O\u2019Brien")
+    assert "cancel: 0" in said
+    assert "Not selected: 1 call whose shop has straight quotes" in said
+
+
+@pytest.mark.parametrize("name", ["text", "where"])
+def test_dead_letters_are_found_by_a_curly_apostrophe_but_a_run_keeps_its_spelling(task, name):
+    def fail(shop):
+        raise ValueError(f"shop={shop}")
+
+    failing, option = task(fail), f"--{name}=shop=O\u2019Brien"
+    failing.delay("O'Brien")
+    testing.drain()
+    assert len(json.loads(command("dead_letters", "list", option, "--json"))) == 1
+    assert "O'Brien" in command("dead_letters", "list", option)
+    run = ReplayRun(action="replay", collected=False, filter={name: "shop=O\u2019Brien"})
+    assert not stored.selection_of(run).letters.letters().exists()
 
 
 @pytest.mark.parametrize("text", ["“north”", "„north“", "\u2018north\u2019"])
