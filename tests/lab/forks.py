@@ -22,6 +22,8 @@ from tests.lab.launching.launcher import Launcher
 from tests.lab.waiting import PATIENCE, wait_until
 
 _PR_SET_CHILD_SUBREAPER = 36
+#: That flag belongs to the whole process, so one thread must not clear it while another needs it.
+_starting = threading.Lock()
 #: The variables that Python, coverage, Celery and kombu read only once, when they are loaded.
 _READ_AT_START = re.compile(r"PYTHON(?!PATH)|LANG|LC_|TZ$|COVERAGE_|C_|KOMBU_|FORKED_BY_")
 
@@ -61,7 +63,6 @@ class ForkServer:
 
     def __init__(self, *options: str, env: Mapping[str, str] | None = None) -> None:
         self._options, self._env = options, env
-        self._lock = threading.Lock()
         self._requests: socket.socket | None = None
         self._process: subprocess.Popen[bytes] | None = None
 
@@ -73,7 +74,7 @@ class ForkServer:
             {"arguments": command.argv[2:], "env": env, "cwd": command.cwd}, default=os.fspath
         ).encode()
         assert len(request) <= REQUEST_BYTES
-        with self._lock, _adopting():
+        with _starting, _adopting():
             if self._requests is None:
                 self._requests = self._start()
             socket.send_fds(self._requests, [request], [stdout, stderr, may_start])
