@@ -13,6 +13,7 @@ from django.utils.html import format_html
 from operations.admin.audit_text import sentence
 from operations.admin.pages import link
 from operations.admin.read_only import ReadOnlyAdmin, SearchForm
+from operations.controls import argument_search
 from operations.diagnostics.figures import history
 from operations.models import AuditEntry, DeadLetter
 from operations.selection.letter_filter import LARGEST_ID
@@ -43,7 +44,7 @@ class AuditEntryAdmin(ReadOnlyAdmin):
     ordering = ("-pk",)
 
     def get_search_results(self, request: HttpRequest, queryset: Any, search_term: str) -> Any:
-        """Also search by a Celery call's task id, which the lists show but no entry contains."""
+        """Also search by a task id and by ``name=value``, which no entry contains as printed."""
         found, may_repeat = super().get_search_results(request, queryset, search_term)
         text = search_term.strip()
         if text and (calls := history.find(text)):
@@ -51,6 +52,8 @@ class AuditEntryAdmin(ReadOnlyAdmin):
             subjects = [f"operation:{call.pk}" for call in calls]
             subjects += [f"letter:{id}" for id in letters]
             found |= queryset.filter(subject__in=subjects)
+        if pairs := argument_search.pairs_in(text):
+            found |= queryset.filter(after__selection__where__contains=pairs)
         return found, may_repeat
 
     def listed_apart(self, rows: Any) -> list[Any]:

@@ -1,11 +1,13 @@
 """An entry of the audit log as a sentence, which says who has done what."""
 
+import re
 from typing import Any
 
 from django.template.defaultfilters import pluralize
 
+from operations.admin.undone_runs import is_undone
 from operations.controls import kind_names
-from operations.models import AuditEntry
+from operations.models import AuditEntry, ReplayRun
 from operations.observability.durations import local_text
 from sekali import celery_kinds
 from sekali.celery_kinds import QUEUE_CONTROL
@@ -65,8 +67,15 @@ def sentence(entry: AuditEntry) -> str:
     if entry.reason.startswith("Refused: the permission ") and not (entry.before or entry.after):
         tried = "start a run" if entry.action == "run.start" else verbs[0].format(subject)
         return f"{who} was not allowed to {tried}."
+    if _is_undo(entry):
+        return f"{who} undid {subject} before it had changed anything."
     before, after = (each if isinstance(each, dict) else {} for each in (entry.before, entry.after))
     return f"{who} {_deed(entry.action, verbs[1].format(subject), subject, before, after)}."
+
+
+def _is_undo(entry: AuditEntry) -> bool:
+    run = entry.action == "run.cancel" and re.fullmatch("run:([0-9]+)", entry.subject)
+    return any(map(is_undone, ReplayRun.objects.filter(pk=run[1]))) if run else False
 
 
 def _subject(entry: AuditEntry) -> str:

@@ -5,6 +5,7 @@ search has found nothing prints its first rows, and compares those.
 """
 
 import html
+import re
 from typing import Any
 
 from django.contrib.admin.utils import lookup_field
@@ -24,12 +25,13 @@ def printing(model_admin: Any, request: HttpRequest, rows: QuerySet[Any], text: 
     first = list(rows[:PRINTED])
     model_admin.annotate_page(first)
     columns, wanted = model_admin.get_list_display(request), comparable(text).lower()
+    # Whole words only, so that the number 7 doesn't find each row with a 7 in its time.
+    words = re.compile(rf" \(?{re.escape(wanted)}[).,;]* ")
 
     def has_text(row: Any) -> bool:
         cells = (_cell(model_admin, row, name) for name in columns)
         line = comparable(html.unescape(strip_tags(" ".join(cells).replace("<div", " <div"))))
-        # Whole words only, so that the number 7 doesn't find each row with a 7 in its time.
-        return f" {wanted} " in f" {line.lower().replace(CUT + ' ', ' ')} "
+        return bool(words.search(f" {line.lower().replace(CUT + ' ', ' ')} "))
 
     return [row.pk for row in first if has_text(row)]
 

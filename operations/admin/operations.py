@@ -61,6 +61,7 @@ from operations.diagnostics.figures.history import (
     stored_logs,
     waiting_text,
 )
+from operations.diagnostics.figures.known_requests import known_requests
 from operations.diagnostics.figures.waiting import blocked_by
 from operations.kinds import registry
 from operations.kinds.hidden import Filter
@@ -159,7 +160,9 @@ class OperationAdmin(ReadOnlyAdmin):
         changelist.remarks = request.META.get(_REMARKS, [])
         values = changelist.form.cleaned_data
         is_by_value = values["q"] or values["where"] or values["scope"]
-        if is_by_value and not (changelist.result_count or values["state"]):
+        if requests := _requests_with_key(changelist):
+            changelist.remarks = [*requests, *changelist.remarks]
+        elif is_by_value and not (changelist.result_count or values["state"]):
             changelist.remarks = [*changelist.remarks, HOW_VALUES_MATCH]
         changelist.has_successes = values["state"] in ("", State.DONE)
         changelist.bulk_query = request.META[_BULK_QUERY] = bulk_pages.query_of(values)
@@ -413,6 +416,16 @@ class OperationAdmin(ReadOnlyAdmin):
         )
 
 
+def _requests_with_key(changelist: Any) -> list[str]:
+    """Describe the requests whose key a list was searched for.
+
+    A project may restrict the list in ``get_queryset()``. Its conditions cannot be applied to
+    requests, so such a list names none.
+    """
+    key = changelist.form.cleaned_data["q"]
+    return known_requests(key) if key and not changelist.root_queryset.query.where else []
+
+
 def _sorts() -> set[str]:
     """Which of ``task`` and ``operation`` the project has."""
     return {_sort_of(kind.name) for kind in registry.kinds()}
@@ -508,6 +521,15 @@ class IdempotencyRecordAdmin(ReadOnlyAdmin):
     list_display = ("kind", "key", "owner", "operation", "replays", "expires_at")
     list_select_related = ("owner", "operation")
     filter_form = SearchForm
+
+    def get_changelist_instance(self, request: HttpRequest) -> Any:
+        changelist: Any = super().get_changelist_instance(request)
+        left_out = (
+            "This list has the keys of calls. It leaves out those of @idempotent views, which "
+            "only a search for the whole key finds."
+        )
+        changelist.remarks = _requests_with_key(changelist) or [left_out]
+        return changelist
 
     def filter_rows(self, request: HttpRequest, rows: Any, values: dict[str, Any]) -> Any:
         text = values["q"]

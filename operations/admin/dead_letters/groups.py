@@ -96,6 +96,8 @@ class LetterGroupAdmin(ReadOnlyAdmin):
             if request.user.has_perm(access.VIEW) and not found.filter(open__gt=0).exists():
                 letters = LetterFilter(error=text).letters()
                 found = queryset.filter(pk__in=letters.values("signature"))
+            if (names := kind_names.ending_with(text)) and not found.filter(open__gt=0).exists():
+                found = queryset.filter(kinds__overlap=list(map(kind_names.resolved, names)))
         return found, may_repeat
 
     def filter_rows(self, request: HttpRequest, rows: Any, values: dict[str, Any]) -> Any:

@@ -20,6 +20,7 @@ from operations.admin.pages import badge, decisions, show, two_lines
 from operations.admin.plain_number import Number
 from operations.admin.read_only import ReadOnlyAdmin
 from operations.admin.reason_field import ReasonField
+from operations.admin.undone_runs import is_undone
 from operations.choices import RunState
 from operations.dead_letters import access
 from operations.models import AuditEntry, ReplayRun
@@ -53,7 +54,7 @@ class ReplayRunAdmin(ReadOnlyAdmin):
         return [path("<int:run>/change/", page, name="operations_replayrun_change")]
 
     def status(self, run: ReplayRun) -> str:
-        return two_lines(badge(run.state), run.pause_reason)
+        return two_lines(badge("undone" if is_undone(run) else run.state), run.pause_reason)
 
     def started_by(self, run: ReplayRun) -> str:
         return two_lines(run.author_name, run.reason)
@@ -83,6 +84,7 @@ class ReplayRunAdmin(ReadOnlyAdmin):
             list=way_back.address(request) if "list" in request.GET else "",
             run=RunDetails(found).data,
             conditions=call_conditions(calls) if calls else conditions(found.filter),
+            unit=action.unit,
             items="Calls" if action.unit == "call" else "Dead letters",
             failed=action.failed.capitalize(),
             is_waiting=holds.goes_on_by_itself(found),
@@ -95,6 +97,7 @@ class ReplayRunAdmin(ReadOnlyAdmin):
             ended=found.total - found.waiting - found.in_progress,
             time_left=_time_left(found, now),
             is_active=is_active,
+            is_undone=is_undone(found),
             can_change=found.state in (RunState.RUNNING, RunState.PAUSED)
             and request.user.has_perm(access.needed_for(found.action)),
             stalled=is_active and (now - found.advanced_at).total_seconds() > STALLED,

@@ -22,14 +22,12 @@ NAMED = 200
 def narrowed(letters: LetterFilter, text: str) -> LetterFilter:
     """Add the first reading of a text that finds a letter to the list's other filters.
 
-    :raises InvalidFilter: too many letters have the text in an argument
+    :raises InvalidFilter: too many letters have the text in an argument, or it is the short name
+        of several tasks that have letters
     """
-    given = letters.as_query()
     for name, value in _readings(letters, text):
-        with suppress(InvalidFilter):  # the text is no value of that filter
-            found = letter_filter.parse(given | {name: value})
-            if given.get(name, value) == value and found.letters().exists():
-                return found
+        if found := _if_any(letters, name, value):
+            return found
     if letters.letters().filter(state=text.lower()).exists():
         return replace(letters, state=text.lower())
     calls = Operation.objects.filter(pk__in=letters.letters().values("operation"))
@@ -39,7 +37,30 @@ def narrowed(letters: LetterFilter, text: str) -> LetterFilter:
         raise InvalidFilter({"q": [advice]})
     having = having or [call.pk for call in history.find(text)]
     ids = letters.letters().filter(operation__in=having).values_list("pk", flat=True)
-    return replace(letters, id=tuple(sorted(ids)) or (0,))  # no ids would mean every letter
+    if ids:
+        return replace(letters, id=tuple(sorted(ids)))
+    return _of_short_name(letters, text) or replace(letters, id=(0,))  # no ids would mean all
+
+
+def _if_any(letters: LetterFilter, name: str, value: str) -> LetterFilter | None:
+    """Add one filter to the others, unless no letter would be left."""
+    given = letters.as_query()
+    with suppress(InvalidFilter):  # the text is no value of that filter
+        found = letter_filter.parse(given | {name: value})
+        if given.get(name, value) == value and found.letters().exists():
+            return found
+    return None
+
+
+def _of_short_name(letters: LetterFilter, text: str) -> LetterFilter | None:
+    found = {
+        name: of_task
+        for name in kind_names.ending_with(text)
+        if (of_task := _if_any(letters, "kind", kind_names.resolved(name)))
+    }
+    if len(found) > 1:
+        raise InvalidFilter({"q": [f"This fits several tasks. Choose from: {', '.join(found)}."]})
+    return next(iter(found.values()), None)
 
 
 def _readings(letters: LetterFilter, text: str) -> Iterator[tuple[str, str]]:

@@ -123,6 +123,8 @@ class KindHealth:
         state = next((each for each in ("retrying", "dead", *states) if each in states), "retrying")
         problem = f"{self.error_rate} of the recent attempts of {name} failed."
         is_over = not (self.has_letters or self.status.pending or self.status.running)
+        # An error that a retry has overcome is no problem beside those that last.
+        lasting = [row for row in errors if row["state"] != "done"] or errors
         return Finding(
             problem,
             "All its calls have ended." if is_over else "Read the errors, and fix their cause.",
@@ -134,7 +136,7 @@ class KindHealth:
                 f"dead {kind} {row['error_type']}"
                 if self.breakers.get(row["dependency"], "closed") == "closed"
                 else f"dependency {row['dependency']}"
-                for row in errors
+                for row in lasting
             ),
             addition=problem,
         )

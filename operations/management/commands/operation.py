@@ -23,6 +23,7 @@ from operations.diagnostics.figures.history import (
     local_log,
     stored_logs,
 )
+from operations.diagnostics.figures.known_requests import known_requests
 from operations.http import json_parser
 from operations.management.author import add_author_arguments, author_of
 from operations.models import Operation
@@ -56,7 +57,8 @@ class Command(ReportCommand):
         named = find(options["operation"])
         found = named or in_canvas_with(options["operation"])
         if not found:
-            raise CommandError("There is no operation with this id or idempotency key.")
+            missing = "There is no operation with this id or idempotency key."
+            raise CommandError(one_line(" ".join([missing, *known_requests(options["operation"])])))
         if options["value"] is not None and options["signal"] is None:
             raise CommandError("--value needs --signal.")
         action = next((name for name in _ACTIONS if options[name]), None)

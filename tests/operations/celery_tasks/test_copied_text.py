@@ -13,10 +13,10 @@ import pytest
 from django.utils.html import strip_tags
 
 from operations import operation, testing
-from operations.admin import column_search
+from operations.admin import cell_search, column_search
 from operations.celery.operators.describing import arguments_line
 from operations.controls import argument_search, kind_controls
-from operations.models import Attempt, DeadLetter, Operation, ReplayRun
+from operations.models import Attempt, AuditEntry, DeadLetter, Operation, ReplayRun
 from tests.lab.accepting import operator, owner
 from tests.operations.admin.conftest import chief, staff
 from tests.operations.admin.test_operations import LIST, found
@@ -29,6 +29,7 @@ from tests.operations.dead_letters.runs import start
 __all__ = ["chief", "staff"]
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database", "locks")]
+AUDIT = "/admin/operations/auditentry/"
 WORDS = ["ada", "4711", '"', "'", "\\", "  ", "\n", ", a=", "é😀", "<b>", "%", "(", "“x”", "\u202e"]
 PLAIN = [7, -1.5, True, None, "", [], {}]
 TYPED = [Decimal("19.90"), UUID(int=2**100), date(2026, 1, 2), datetime(2026, 1, 2, tzinfo=UTC)]
@@ -70,6 +71,12 @@ def rows_of(client, address, **query):
     return [row.pk for row in page.context["cl"].result_list]
 
 
+def conditions_in(sentence):
+    """Each condition of a run's filter, with and without its label."""
+    conditions = re.findall(r"(?:\(|; )(\w+: ([^;)]+))", sentence)
+    return [text for both in conditions for text in both]
+
+
 def assert_that_each_line_is_found(client, address, **query):
     """Copy each line of each cell as a browser does, and search for it."""
     table = client.get(address, query).text.partition('id="result_list"')[2].partition("<tbody>")[2]
@@ -79,7 +86,8 @@ def assert_that_each_line_is_found(client, address, **query):
         for name, cell in re.findall(r'class="field-(\w+)[^>]*>(.*?)</t[dh]>', row, re.DOTALL):
             for line in re.split("</?div[^>]*>", cell) if name not in FIGURES else ():
                 text = " ".join(html.unescape(strip_tags(line)).split())
-                printed.setdefault(text, set()).add(pk)
+                for part in (text, *(conditions_in(text) if name == "decision" else ())):
+                    printed.setdefault(part, set()).add(pk)
     assert len(printed) > 2
     for text in printed.keys() - {"", "-"}:
         page = client.get(address, {**query, "q": text})
@@ -114,6 +122,52 @@ def test_each_line_of_the_other_lists_is_found(chief):
     for name in ("auditentry", "idempotencyrecord", "schedule"):
         assert_that_each_line_is_found(chief, f"/admin/operations/{name}/")
         assert rows_of(chief, f"/admin/operations/{name}/", q="nothing like it") == []
+
+
+def test_each_condition_of_a_run_is_found_in_the_audit_log(chief, send, monkeypatch):
+    for user in (101, 1010):
+        send(user)
+        query = f"action=cancel&state=pending&where=user_id={user}"
+        chief.post(f"{LIST}bulk/?{query}", {"reason": "By mistake"})
+    assert_that_each_line_is_found(chief, AUDIT)
+    first = AuditEntry.objects.filter(action="run.start").earliest("pk").pk
+    assert rows_of(chief, AUDIT, q="where: user_id=101") == [first]
+    monkeypatch.setattr(cell_search, "PRINTED", 0)  # however old the entry is
+    assert rows_of(chief, AUDIT, q="user_id=101") == [first]
+
+
+def test_a_search_that_finds_an_entry_of_beat_counts_no_schedules(chief, durable_app):
+    durable_app.conf.beat_schedule = {"nightly": {"task": "shop.send", "schedule": 60}}
+    page = read(chief, "/admin/operations/schedule/?q=nightly")
+    assert ('id="beat"' in page, "0 schedules" in page) == (True, False)
+    assert "0 schedules" in read(chief, "/admin/operations/schedule/?q=weekly")
+
+
+def test_a_short_name_finds_letters_and_causes_if_nothing_else_does(chief, send):
+    send(1)
+    testing.drain()
+    letter = DeadLetter.objects.get()
+    dead_letter()
+    assert rows_of(chief, LETTERS, q="send") == [letter.pk]
+    assert rows_of(chief, GROUPS, q="send") == [letter.signature]
+    assert rows_of(chief, LETTERS, q="send", kind=KIND) == []
+    other = dead_letter(how=failure("c" * 64, message="cannot send"))
+    assert rows_of(chief, LETTERS, q="send") == [other.pk]
+    assert rows_of(chief, GROUPS, q="send") == [other.signature]
+
+
+def test_a_short_name_selects_no_letters_of_several_tasks(chief, send):
+    @operation("depot.send", max_retries=0)
+    def other() -> None:
+        raise LookupError
+
+    send(1)
+    testing.drain()
+    assert rows_of(chief, LETTERS, q="send") == [DeadLetter.objects.get().pk]
+    other.enqueue()
+    testing.drain()
+    assert "Choose from: depot.send, shop.send." in chief.get(LETTERS, {"q": "send"}).text
+    assert len(rows_of(chief, GROUPS, q="send")) == 2
 
 
 def test_letters_and_causes_are_found_by_what_other_pages_print(chief, send):

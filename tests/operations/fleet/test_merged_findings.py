@@ -89,6 +89,15 @@ def test_failures_join_their_dead_letters_only_with_the_same_error(durable_app, 
     assert len(shown(chief)) == 2
 
 
+def test_an_error_that_a_retry_has_overcome_is_no_second_problem(durable_app, worker, chief):
+    divide = declare(durable_app, lambda by: 1 / by, name="shop.divide")
+    divide.delay(0), divide.delay(1)
+    testing.drain()
+    Attempt.objects.filter(outcome="done").update(outcome="retry", error_type="TimeoutError")
+    (problem,) = (finding.problem for finding in shown(chief))
+    assert re.match(r"ZeroDivisionError in shop.divide has left 1 .*% of the recent", problem)
+
+
 def test_a_cause_leads_only_to_its_own_calls(durable_app, worker, chief):
     divide = declare(durable_app, lambda by: 1 / by, name="shop.divide")
     for by in (0, 0, "one"):

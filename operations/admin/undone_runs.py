@@ -1,0 +1,10 @@
+"""A run that was undone is stored as cancelled, which reads as if it had cancelled its calls."""
+
+from operations.choices import RunState
+from operations.models import ReplayRun
+
+
+def is_undone(run: ReplayRun) -> bool:
+    """Whether the run was cancelled before its start."""
+    ended_early = run.finished_at is not None and run.finished_at < run.starts_at
+    return run.state == RunState.CANCELLED and ended_early
