@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import date, datetime
 from decimal import Decimal
-from functools import lru_cache, partial
+from functools import lru_cache
 from typing import Any
 from uuid import UUID
 
@@ -25,7 +25,7 @@ from operations.kinds import Kind, registry
 from operations.kinds.hidden import Filter
 from operations.kinds.task import Task
 from operations.kinds.value_reader import FROM_TEXT, Ambiguous, Reader
-from operations.kinds.value_text import loaded, parsed, plain, printed
+from operations.kinds.value_text import loaded, parsed, plain, printed, straightened
 from operations.models import Operation
 from operations.observability import redaction
 from operations.observability.redaction import HIDDEN
@@ -103,8 +103,10 @@ def parse(text: str, kinds: Collection[str] = (), *, keep_quotes: bool = False) 
     pair = {(name := name.strip()): wanted}
     if redaction.redact_value(pair) != pair:  # a run's filter is shown, and is in the audit log
         raise forms.ValidationError("This value is hidden, so calls cannot be selected by it.")
-    if not keep_quotes:
-        wanted = copied_text.meant(wanted, partial(_with_value, kinds))[0]
+    # Only the quotes around a text are straightened. An apostrophe in it may be another customer's
+    # name, which an action must not guess, so ``filter_remarks`` counts those calls instead.
+    if not keep_quotes and straightened(wanted) != wanted and not _is_stored(wanted, kinds):
+        wanted = straightened(wanted)
     named = [kind for kind in registry.kinds() if kind.name in kinds or not kinds]
     readers = [_reader(k.task, k.signature, name) for k in named if has_parameter(k, name)]
     typed = wanted.removeprefix("=")
@@ -144,15 +146,10 @@ def _misreading(text: str, readers: list[Reader], kinds: list[Kind]) -> str:
 
 def _is_stored(text: str, kinds: Collection[str]) -> bool:
     """Return whether a call is found that has this text. Celery lets a caller pass anything."""
-    with bounded.suppress_timeout(), bounded.within(copied_text.LOOKUP_TIME):
-        return bool(_with_value(kinds, text))
-    return False
-
-
-def _with_value(kinds: Collection[str], text: str) -> list[UUID]:
-    """Return one call of these kinds that has this value in any argument, if there is one."""
     rows = Operation.objects.filter(Q(kind__in=[*kinds, *loops.KINDS]) if kinds else Q())
-    return value_search.containing(rows, text, limit=1)
+    with bounded.suppress_timeout(), bounded.within(copied_text.LOOKUP_TIME):
+        return bool(value_search.containing(rows, text, limit=1))
+    return False
 
 
 def _misspelling(reader: Reader, text: str) -> forms.ValidationError | None:

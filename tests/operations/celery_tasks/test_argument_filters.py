@@ -174,15 +174,19 @@ def test_a_preview_that_stops_early_still_mentions_the_doubt(task):
 
 
 @pytest.mark.parametrize("text", ["O\u2019Brien", "“O\u2019Brien”"])
-def test_a_curly_apostrophe_is_straight_unless_a_call_has_it(task, chief, text):
+def test_a_curly_apostrophe_is_straight_in_a_search_and_gets_a_remark_in_a_filter(
+    task, chief, text
+):
     def counts():
         calls = json.loads(command("sekali_tasks", "find", text, "--json"))["calls"]
-        searches = {"q": text}, {"q": f"shop={text}"}, {"where": f"shop={text}"}
+        searches = {"q": text}, {"q": f"shop={text}"}
         return {len(calls), *(len(found(chief, **search)) for search in searches)}
 
     shipping = task(ship)
     shipping.delay("post", "O'Brien"), shipping.delay("post", "O'Brien")
-    assert "cancel: 2" in preview(f"shop={text}")
+    assert "Not selected: 2 calls whose shop has straight quotes" in preview(f"shop={text}")
+    with pytest.raises(CommandError, match="No such call is waiting"):
+        command("sekali_tasks", "cancel", "*", f"--where=shop={text}", "--reason=r")
     assert counts() == {2}
     shipping.delay("post", "O\u2019Brien")
     assert "cancel: 1" in preview(f"shop={text}")
@@ -197,17 +201,16 @@ def test_a_filter_that_keeps_its_curly_quotes_mentions_the_straight_ones(task):
     assert "Not selected: 1 call whose shop has straight quotes" in said
 
 
-@pytest.mark.parametrize("name", ["text", "where"])
-def test_dead_letters_are_found_by_a_curly_apostrophe_but_a_run_keeps_its_spelling(task, name):
+def test_dead_letters_are_found_by_a_curly_apostrophe_but_a_run_keeps_its_spelling(task):
     def fail(shop):
         raise ValueError(f"shop={shop}")
 
-    failing, option = task(fail), f"--{name}=shop=O\u2019Brien"
+    failing, option = task(fail), "--text=shop=O\u2019Brien"
     failing.delay("O'Brien")
     testing.drain()
     assert len(json.loads(command("dead_letters", "list", option, "--json"))) == 1
     assert "O'Brien" in command("dead_letters", "list", option)
-    run = ReplayRun(action="replay", collected=False, filter={name: "shop=O\u2019Brien"})
+    run = ReplayRun(action="replay", collected=False, filter={"text": "shop=O\u2019Brien"})
     assert not stored.selection_of(run).letters.letters().exists()
 
 
