@@ -6,7 +6,7 @@ from typing import Self
 
 from locks.leases.backends.interface import Refused
 from locks.leases.lease import Lease
-from locks.leases.renewal import renew
+from locks.leases.renewal import is_still_held, renew
 from locks.leases.retry import retry_once
 
 
@@ -22,6 +22,13 @@ class _BorrowedLease(Lease):
             self._add_fence()
         self.check()
         return self
+
+    def __exit__(self, error_type: type[BaseException] | None, *rest: object) -> None:
+        """Ask the store about the lease, since there is no release that would reveal its loss."""
+        if error_type is None:
+            with self._state.lock:
+                is_still_held(self._state)
+        super().__exit__(error_type, *rest)
 
     def _add_fence(self) -> None:
         """A resource's lease has no fence. The store adds one when its owner asks again."""

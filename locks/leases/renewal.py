@@ -1,6 +1,7 @@
 """Renewal of leases: on demand, and in the background while a ``with`` block runs."""
 
 from collections.abc import Sequence
+from contextlib import suppress
 
 from django.db import connections
 
@@ -36,6 +37,17 @@ def renew(leases: Sequence[LeaseState]) -> None:
             lease.extend(sent)
         else:
             lease.take_away()
+
+
+def is_still_held(lease: LeaseState) -> bool:
+    """Ask the store by renewing the lease. If it does not respond, the clock decides.
+
+    The caller holds the lease's lock.
+    """
+    if lease.held:
+        with suppress(LeaseUnavailable):
+            renew([lease])
+    return lease.held
 
 
 def keep_renewed(lease: LeaseState) -> None:

@@ -6,7 +6,7 @@ the next holder would read old rows. So the view sees a release, while the store
 
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 
 from django.core.signals import request_finished
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
@@ -15,7 +15,7 @@ from locks.leases import keepers
 from locks.leases.backends.interface import Claim
 from locks.leases.errors import LeaseLost, LeaseUnavailable
 from locks.leases.lease_state import LeaseState
-from locks.leases.renewal import keep_renewed, renew, stop_renewing
+from locks.leases.renewal import is_still_held, keep_renewed, stop_renewing
 from locks.transactions import commit_hooks, is_in_own_block, run_last_hook_after_invalidations
 from sekali import lazy
 from sekali.reporting import GuardedLogger
@@ -44,7 +44,7 @@ class KeyedRequest:
         if (kept := self._kept.pop(place, None)) is None:
             return
         with kept.lock:
-            if _is_still_held(kept):
+            if is_still_held(kept):
                 state.claim = Claim(kept.claim.key, kept.claim.owner, state.claim.ttl)
                 self._taken[*place, state.claim.owner] = state
                 self._needed.append(state)
@@ -57,7 +57,7 @@ class KeyedRequest:
             return None
         if state.is_handed_over:
             return False
-        if not _is_still_held(state):
+        if not is_still_held(state):
             return None
         kept = self._kept[id(backend), key] = state.copy()
         state.hand_over()
@@ -75,7 +75,7 @@ class KeyedRequest:
             return
         for state in self._needed:
             with state.lock:
-                if not (state.is_handed_over or _is_still_held(state)):
+                if not (state.is_handed_over or is_still_held(state)):
                     key, reason = state.claim.key, state.why_not_held()
                     raise LeaseLost(f"The lease on {key!r} ended before the commit: {reason}.")
         # The next holder must read no stale value, and a later hook may send a job that needs one.
@@ -134,11 +134,3 @@ def _release_after_rollback(**_: object) -> None:
     """Django has no hook for a rollback, so the end of the request stands in for it."""
     if request := vars(_awaiting_commit).pop("request", None):
         request.release()
-
-
-def _is_still_held(state: LeaseState) -> bool:
-    """Ask the store by renewing the lease. If it does not respond, the clock decides."""
-    if state.held:
-        with suppress(LeaseUnavailable):
-            renew([state])
-    return state.held

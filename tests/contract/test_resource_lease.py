@@ -79,6 +79,16 @@ def test_the_loss_of_a_shared_lease_rolls_the_job_back(jobs):
 
 
 @feature(RESOURCE)
+def test_a_shared_lease_that_was_lost_unnoticed_raises_as_any_other(jobs):
+    @jobs.declare(resource="a", atomic=False)
+    @leased("a", ttl=600)
+    def work(*, lease):
+        release("a", lease.owner)
+
+    assert jobs.attempt(jobs.call(work)).history.get().error_type == "LeaseLost"
+
+
+@feature(RESOURCE)
 def test_a_second_lease_with_the_name_of_the_jobs_resource_says_who_holds_it(jobs):
     @jobs.declare(resource="a")
     @leased("a", ttl=600)
