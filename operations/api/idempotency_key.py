@@ -72,6 +72,15 @@ def checked_scope(named: Any) -> str:
 
 
 @contextmanager
+def refusing_missing_scope() -> Iterator[None]:
+    """Turn the ``LookupError`` of a project's function that names the scope into a 400 response."""
+    try:
+        yield
+    except LookupError as error:
+        raise ApiProblem(400, "malformed_request", "The request names no scope.") from error
+
+
+@contextmanager
 def refusing_invalid() -> Iterator[None]:
     """Turn :class:`InvalidKey` into a 400 response."""
     try:

@@ -110,7 +110,7 @@ class SubmitView(ApiView):
         """Return the tenant or partner whose keys are separate from all others.
 
         It is called first, so a webhook can verify its signature here. If it is empty, the scope
-        comes from ``SEKALI_MIDDLEWARE``.
+        comes from ``SEKALI_MIDDLEWARE``. A ``LookupError``, as for a missing header, gives 400.
         """
         return ""
 
@@ -196,7 +196,9 @@ class SubmitView(ApiView):
         return accepted_response(request, row, replayed=accepted.replayed)
 
     def _accept(self, request: Request) -> tuple[Submission, Accepted]:
-        kind, partner = self.get_kind(), self.get_scope(request)
+        kind = self.get_kind()
+        with idempotency_key.refusing_missing_scope():
+            partner = self.get_scope(request)
         scope = idempotency_key.checked_scope(partner)
         owner, ids = owner_id(self.get_owner(request)), ids_of(request)
         caller = f"scope:{partner or client_address(request)}" if owner is None else owner

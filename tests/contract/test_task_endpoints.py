@@ -330,3 +330,14 @@ def test_a_client_reads_no_reported_error_in_the_progress(tasks, site, state, me
     assert "sesame" in str(Operation.objects.get().progress)
     for response in site.get(status), site.post(), site.get("/api/operations"):
         assert (b"sesame" in response.content) == is_shown
+
+
+def test_a_request_without_the_header_of_its_scope_gets_400(tasks, site):
+    class PerCompany(SubmitView):
+        def get_scope(self, request):
+            return request.headers["X-Company"]
+
+    site.serve(tasks.declare()(restock), PerCompany)
+    refusal = site.post({"quantity": 1})
+    assert (refusal.status_code, refusal.json()["detail"]) == (400, "The request names no scope.")
+    assert site.post({"quantity": 1}, HTTP_X_COMPANY="a").status_code == 202

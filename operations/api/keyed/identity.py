@@ -12,7 +12,6 @@ from rest_framework.request import Request
 from operations.api import idempotency_key
 from operations.api.keyed.options import Options
 from operations.errors import InvalidKey
-from operations.http.problem import ApiProblem
 
 #: Callers without a user share their keys, so a key must be too long to guess or to hit by chance.
 SHORTEST_ANONYMOUS_KEY = 32
@@ -76,10 +75,8 @@ def _user_of(request: Request) -> tuple[str, str]:
 
 
 def _scope_of(request: Request, options: Options) -> str:
-    try:
+    with idempotency_key.refusing_missing_scope():
         scope = options.scope(request) if options.scope else None
-    except LookupError as error:
-        raise ApiProblem(400, "malformed_request", "The request names no scope.") from error
     if isinstance(scope, Model):
         scope = scope.pk
     return idempotency_key.checked_scope(str(scope) if isinstance(scope, int | UUID) else scope)
