@@ -63,7 +63,9 @@ class ApiProblem(APIException):
     ) -> None:
         super().__init__(detail, name)
         self.status_code = status
-        self.default_code = name  # many exception handlers report this instead of ``get_codes()``
+        # Many exception handlers report ``default_code``. A subclass may have chosen its own.
+        if self.default_code == APIException.default_code:
+            self.default_code = name
         self.problem = describe(status, name, detail, title=title, **extra)
         self.headers = dict(headers or {})
 

@@ -19,6 +19,7 @@ from rest_framework.renderers import BrowsableAPIRenderer
 from rest_framework.response import Response
 
 from operations.api import idempotent
+from operations.http.problem import ApiProblem
 from operations.models import StoredResponse
 from tests.lab.waiting import PATIENCE
 from tests.operations.idempotent.site import (
@@ -261,3 +262,10 @@ def test_a_view_can_pass_its_request_to_another(site):
 def test_a_request_can_delete_its_own_user(site):
     site.serve(lambda _: Response(User.objects.all().delete()[0]))
     assert site.send().json() == 1
+
+
+def test_a_projects_own_problem_keeps_its_default_code():
+    class Billing(ApiProblem):
+        default_code = "billing_error"
+
+    assert Billing(402, "declined", "It was declined.", title="No").default_code == "billing_error"
