@@ -3,6 +3,7 @@
 Most of them have no index, so each gets a short time.
 """
 
+import re
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
@@ -85,13 +86,18 @@ class ColumnSearch:
         return self.rows.filter(pk__in=found)
 
     def _is_error_of(self, attempt: Attempt) -> bool:
-        """One word must be the whole message, or a customer's number would find other numbers."""
+        """One word must stand alone, and a number must be the whole message.
+
+        A customer's number would otherwise find other numbers, such as a status code.
+        """
         wanted = copied_text.comparable(self.text)
         message = copied_text.comparable(redacted(attempt.operation, attempt.message))
         lines = f"{attempt.error_type}: {message}".strip(), f"{attempt.error_type} {message}"
         if " " in wanted or (wanted and self.text.endswith(copied_text.CUT)):
             return any(wanted in line for line in lines)
-        return wanted in (message, *lines)
+        is_word = any(map(str.isalpha, wanted))
+        alone = rf"(?<![\w.@-]){re.escape(wanted)}(?![\w@-]|\.\w)"
+        return wanted in (message, *lines) or (is_word and bool(re.search(alone, message)))
 
 
 def _printed_states() -> dict[str, Q]:

@@ -526,7 +526,7 @@ class IdempotencyRecordAdmin(ReadOnlyAdmin):
         changelist: Any = super().get_changelist_instance(request)
         left_out = (
             "This list has the keys of calls. It leaves out those of @idempotent views, which "
-            "only a search for the whole key finds."
+            "only a search for the whole key finds. A request that failed leaves no key."
         )
         changelist.remarks = _requests_with_key(changelist) or [left_out]
         return changelist

@@ -197,6 +197,15 @@ def test_a_number_links_to_its_letter(chief, state):
     assert f"Show dead letter {number} " in read(chief, f"{LETTERS}?q={number}&state={state}")
 
 
+def test_one_word_of_an_error_finds_its_call_unless_it_is_a_number(chief, send):
+    send(1, why="mailbox <bad.bob@shop.example> (550)")
+    testing.drain()
+    for word in ("mailbox", "bad.bob@shop.example"):
+        assert found(chief, q=word) == {Operation.objects.get().pk}
+    for part in ("mail", "bob@shop.example", "bad.bob@shop", "550"):
+        assert found(chief, q=part) == set()
+
+
 def test_the_remarks_beside_a_state_are_found(chief, durable_app):
     send = declare(durable_app, lambda number: number, name="shop.any").delay
     send(1), send(2)
