@@ -144,7 +144,7 @@ class Conf(Source):
     SEKALI_CREATE_GROUPS = Setting(
         flag, True, "The first migrate creates the groups viewer and operator."
     )
-    SEKALI_UNDO_TIME = Setting(seconds, 5, "How long a replay or discard can be undone.")
+    SEKALI_UNDO_TIME = Setting(seconds, 5, "How long a bulk action or a replay can be undone.")
     SEKALI_OPERATION_RETENTION = Setting(
         seconds, 90 * _DAY, "How long ended operations and settled dead letters are kept."
     )
