@@ -21,7 +21,7 @@ from django.db import connections
 from kombu.common import QoS
 
 from operations.celery import make_durable
-from operations.celery.calls import own_connection, receipts, running
+from operations.celery.calls import receipts
 from operations.celery.canvas import overdue
 from operations.celery.child.executor import ProjectExecutor
 from operations.celery.dispatcher import dispatching
@@ -37,7 +37,9 @@ from operations.states import outbox, unknown_kinds
 IS_RELEASED = hasattr(upkeep.Upkeep, "_renew_claims")
 if IS_RELEASED:
     from operations.celery.main import bookkeeping
+    from operations.celery.tasks import own_connection, running
 else:
+    from operations.celery.calls import own_connection, running
     from operations.celery.child import executor
     from operations.celery.main import writes
 
