@@ -15,6 +15,7 @@ from redis.exceptions import RedisError
 
 from inventory.caches import PRODUCT
 from inventory.models import Product
+from locks import LeaseUnavailable
 from operations.choices import RunAction
 from operations.controls import kind_controls
 from operations.database import persistently
@@ -130,7 +131,8 @@ class Disturbances:
     def old_operations_pruned(self) -> None:
         """While others are accepted and end."""
         _decide(lambda: backlog(2_000, state="cancelled", analyze=False))
-        _decide(prune)
+        with suppress(LeaseUnavailable):  # the database has died while old leases were deleted
+            _decide(prune)
 
     def _lose(self, how: Callable[[Proxy], None]) -> None:
         for _ in range(10):
