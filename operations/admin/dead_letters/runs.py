@@ -84,7 +84,6 @@ class ReplayRunAdmin(ReadOnlyAdmin):
             list=way_back.address(request) if "list" in request.GET else "",
             run=RunDetails(found).data,
             conditions=call_conditions(calls) if calls else conditions(found.filter),
-            unit=action.unit,
             items="Calls" if action.unit == "call" else "Dead letters",
             failed=action.failed.capitalize(),
             is_waiting=holds.goes_on_by_itself(found),

@@ -30,7 +30,7 @@ def test_a_run_that_was_undone_says_so(chief, settings, in_time):
     run = ReplayRun.objects.get()
     page = chief.post(f"{RUNS}{run.pk}/change/", {"action": "cancel"}, follow=True).text
     assert ReplayRun.objects.get().state == "cancelled"
-    assert ("No call was changed." in page, "Cancelled" in page) == (in_time, not in_time)
+    assert ("undone before it started" in page, "Cancelled" in page) == (in_time, not in_time)
     assert ("undone" in read(chief, RUNS)) == in_time
     verb = "undid" if in_time else "cancelled"
     assert f"chief {verb} run {run.pk}" in read(chief, "/admin/operations/auditentry/")
