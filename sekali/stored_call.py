@@ -5,7 +5,9 @@ and the canvas, by Celery's own names. Sekali's *notes* are in ``celery["sekali"
 release 0.4 lack. Any other member is the copy of an argument, for a template such as ``resource``.
 """
 
+import json
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from typing import Any, Self, TypedDict, Unpack
 
 Payload = dict[str, Any]
@@ -247,3 +249,11 @@ class StoredCall:
 
 def _without(members: Mapping[str, Any], names: Iterable[str]) -> dict[str, Any]:
     return {name: value for name, value in members.items() if name not in names}
+
+
+def unpacked(data: Any) -> Any:
+    """Return the data in a JSON text, which stands for what PostgreSQL would refuse or change."""
+    if isinstance(data, str):
+        with suppress(ValueError):
+            return json.loads(data)
+    return data

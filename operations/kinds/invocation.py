@@ -15,6 +15,7 @@ from operations.kinds.serializer_fields import shape_of, value_of
 from operations.kinds.signature import result_hint
 from operations.observability import logs
 from sekali.conf import conf
+from sekali.stored_call import unpacked
 from sekali.type_markers import without_markers
 
 __all__ = ["call", "encode_result", "invalidated_keys", "load", "personal_values"]
@@ -139,10 +140,7 @@ def load_task_data(result: Any, returned: str | None) -> Any:
     Data that is too large for ``result``, or that PostgreSQL would refuse, is stored as a text.
     """
     data = load_result(None, result, returned)
-    if result is None and isinstance(data, str):
-        with suppress(ValueError):
-            return json.loads(data)
-    return data
+    return unpacked(data) if result is None else data
 
 
 def personal_values(kind: Kind, row: Any) -> list[Any]:

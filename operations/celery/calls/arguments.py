@@ -15,7 +15,7 @@ from kombu.serialization import registry
 from operations.celery.calls import codec
 from operations.kinds.value_reader import Reader
 from sekali.annotations import signature_of
-from sekali.stored_call import StoredCall
+from sekali.stored_call import StoredCall, unpacked
 
 _JSON_TYPES = {str, int, float, bool, list, dict, type(None)}
 #: The decorators of these packages move no argument. ``transaction.atomic`` is contextlib's.
@@ -50,7 +50,7 @@ def read(payload: dict[str, Any]) -> tuple[list[Any], dict[str, Any]] | None:
     """``args`` and ``kwargs`` as JSON data; None if they are something else, such as a pickle."""
     if (call := StoredCall(payload)).is_opaque:
         return None
-    args, kwargs = codec.unpacked(call.args), codec.unpacked(call.kwargs)
+    args, kwargs = unpacked(call.args), unpacked(call.kwargs)
     return (args, kwargs) if isinstance(args, list) and isinstance(kwargs, dict) else None
 
 

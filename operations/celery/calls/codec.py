@@ -3,7 +3,6 @@
 import json
 import math
 from collections.abc import Iterator
-from contextlib import suppress
 from functools import cache
 from typing import Any
 
@@ -43,15 +42,11 @@ def _for_json(serializer: str) -> str:
 
 
 def packed(data: Any) -> Any:
-    """What PostgreSQL would refuse or change is stored as text: NaN or NUL, for example."""
+    """What PostgreSQL would refuse or change is stored as text: NaN or NUL, for example.
+
+    :func:`sekali.stored_call.unpacked` reads it.
+    """
     return data if is_storable(data) else json.dumps(data)
-
-
-def unpacked(data: Any) -> Any:
-    if isinstance(data, str):
-        with suppress(ValueError):
-            return json.loads(data)
-    return data
 
 
 def is_storable(data: Any, depth: int = 0) -> bool:

@@ -18,7 +18,7 @@ from operations.errors import BadPayload
 from operations.states import loops
 from sekali.celery_kinds import CELERY_PREFIX
 from sekali.names import name_of
-from sekali.stored_call import CANVAS, Notes, StoredCall
+from sekali.stored_call import CANVAS, Notes, StoredCall, unpacked
 from sekali.task_ids import operation_id_of as operation_id_of  # noqa: PLC0414
 from sekali.task_ids import request_id_of as request_id_of  # noqa: PLC0414
 from sekali.task_ids import task_id_of as task_id_of  # noqa: PLC0414
@@ -121,7 +121,7 @@ class Message:
             data = [call.args, call.kwargs, *canvas.values()]
             if orders := call.key_orders:
                 data = codec.in_order(data, iter(orders))
-            args, kwargs, *linked = map(codec.unpacked, data)
+            args, kwargs, *linked = map(unpacked, data)
             body = json.dumps([args, kwargs, dict(zip(CANVAS, linked, strict=True))])
             if isinstance(args, list) and not call.args_are_list:
                 args = tuple(args)
