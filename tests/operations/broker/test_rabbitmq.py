@@ -22,6 +22,7 @@ from operations.models import DeadLetter, Operation
 from operations.states import Envelope
 from tests.lab.accepting import accept
 from tests.lab.processes import Stack
+from tests.lab.proxy import Proxy
 from tests.lab.rabbitmq import RabbitServer
 from tests.lab.services import Lab, ValkeyServer
 from tests.lab.threads import together
@@ -56,6 +57,16 @@ def test_a_message_survives_a_restart(rabbit: RabbitServer, broker: Broker) -> N
     accept(KIND)
     rabbit.restart()
     wait_until(lambda: _count(broker) == 1, timeout=10)
+
+
+@pytest.mark.release
+def test_a_worker_starts_although_its_first_event_is_never_confirmed(
+    rabbit: RabbitServer, stack: Stack
+) -> None:
+    with Proxy(rabbit.url) as wire:
+        wire.drop_request(b"worker.online")
+        stack.add_worker(env={"BROKER_URL": wire.url})
+        assert any(b"worker.online" in request for request in wire.requests)  # sent again
 
 
 def _count(broker: Broker) -> int | None:
