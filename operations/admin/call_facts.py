@@ -1,6 +1,5 @@
 """What the pages say about the call of a Celery task, beyond its arguments."""
 
-import json
 from typing import Any
 
 from django.utils import timezone
@@ -15,6 +14,7 @@ from operations.kinds.value_text import printed
 from operations.models import Attempt, Operation
 from operations.observability.durations import duration
 from sekali.stored_call import StoredCall
+from sekali.stored_notes import AttemptNote
 
 
 def worker_of(operation: Operation, last: Attempt | None) -> str:
@@ -79,5 +79,4 @@ def _traceback(operation: Operation, last: Attempt | None) -> str:
         letters = operation.letters.order_by("-pk").values_list("traceback", flat=True)
         return letters.first() or ""
     details = (last.details if last else None) or {}
-    note = json.loads(details.get("celery") or "{}")
-    return str(details.get("traceback") or note.get("traceback") or "")
+    return str(details.get("traceback") or AttemptNote.of(details).traceback or "")

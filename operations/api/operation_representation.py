@@ -1,6 +1,5 @@
 """An operation as clients see it."""
 
-import json
 import math
 from typing import Any, ClassVar
 
@@ -15,6 +14,7 @@ from operations.http.addresses import operations_url
 from operations.http.etags import etag
 from operations.models import Operation
 from sekali import celery_kinds
+from sekali.stored_notes import ReportedState
 from sekali.task_ids import task_id_of
 from sekali.type_markers import without_markers
 
@@ -120,11 +120,7 @@ def represent_all(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
 
 def _without_error(progress: dict[str, Any]) -> dict[str, Any]:
     """Leave out the ``meta`` of ``update_state()`` if it is an error, which only staff may read."""
-    report = json.loads(progress.get("celery") or "{}")
-    is_exception = isinstance(meta := report.get("meta"), dict) and "exc_type" in meta
-    if is_exception or report.get("state") == "FAILURE":
-        return {name: value for name, value in progress.items() if name != "celery"}
-    return progress
+    return ReportedState.removed_from(progress) if ReportedState.of(progress).is_error else progress
 
 
 def _task_ids(calls: list[dict[str, Any]]) -> dict[Any, str]:

@@ -4,8 +4,6 @@ A task that calls ``replace()`` is stored as done. The last call of its replacem
 task id, and the calls that lead to that one have ``replaces_root`` in their place in the canvas.
 """
 
-import json
-
 from operations.choices import State
 from operations.database import Row, fetch_one, persistently
 from operations.states.chords import IN_CANVAS, OWES_BODY
@@ -13,6 +11,7 @@ from operations.states.shared_sql import VISIBLE_COLUMNS
 from operations.states.task_payloads import LAST_NOTE
 from operations.states.task_results import OF_TASK, ids_of
 from sekali.celery_kinds import is_task
+from sekali.stored_notes import AttemptNote
 from sekali.task_ids import request_id_of
 
 _ENDING = f"""
@@ -55,14 +54,14 @@ def followed(row: Row) -> Row:
     if ending is None or not (task_id := ending["task_id"]):
         return row
     row = row | {"task_id": task_id}
-    note = json.loads(ending["note"] or "{}")
-    if note.get("state") != "IGNORED":
+    note = AttemptNote.read(ending["note"])
+    if note.state != "IGNORED":
         return row
     parameters = ending | ids_of(task_id) | {"canvas": request_id_of(task_id)}
     if (current := persistently(lambda: fetch_one(_CURRENT, parameters))) is None:
         return row
     row["version"] += current["changes"]
-    if not note.get("shows_result"):
+    if not note.shows_result:
         current["result"] = None
     if current["is_last"] or current["state"] != State.DONE:
         return row | {name: current[name] for name in _FOLLOWED}

@@ -1,6 +1,5 @@
 """An operation as Celery's ``AsyncResult``: without a result backend, or for a ``DurableTask``."""
 
-import json
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -28,6 +27,7 @@ from operations.states import chords, task_results
 from operations.states.task_payloads import LAST_NOTE
 from operations.states.task_results import OF_TASK, ids_of
 from sekali import lazy
+from sekali.stored_notes import AttemptNote, ReportedState
 
 _handle = lazy.function("operations.python_api.handles:Handle")
 
@@ -153,20 +153,20 @@ class Operations(DisabledBackend):
         if row is None or row["is_forgotten"]:
             return {"status": states.PENDING, "result": None}
         task = self.app.tasks.get(row["task"])
-        note = json.loads(row["note"] or "{}")
+        note = AttemptNote.read(row["note"])
         status, data = _status(row, note, tracks_start=bool(task and task.track_started))
         serializer = task.serializer if task else "json"
         result = data if isinstance(data, BaseException) else codec.decode(data, serializer)
         traceback = None
         if status in states.EXCEPTION_STATES:
-            result, traceback = self.exception_to_python(result), note.get("traceback")
+            result, traceback = self.exception_to_python(result), note.traceback
         return {
             "task_id": task_id,
             "status": status,
             "result": result,
             "traceback": traceback,
             "date_done": row["finished_at"],
-            "children": [DurableResult(id, app=self.app) for id in note.get("children", ())],
+            "children": [DurableResult(id, app=self.app) for id in note.children],
         }
 
 
@@ -214,22 +214,22 @@ class _BeforeBackend(Operations):
         self._projects.forget(task_id)
 
 
-def _status(row: Row, note: dict[str, Any], *, tracks_start: bool) -> tuple[str, Any]:
+def _status(row: Row, note: AttemptNote, *, tracks_start: bool) -> tuple[str, Any]:
     state = row["state"]
-    custom = json.loads((row["progress"] or {}).get("celery", "{}"))
+    custom = ReportedState.of(row["progress"])
     # A note with a next call is an earlier attempt's, since a success leaves none.
-    has_no_result = note.get("state") in (states.IGNORED, states.RETRY) and not note.get("next")
+    has_no_result = note.state in (states.IGNORED, states.RETRY) and not note.next
     is_ignored = state in (State.DONE, State.FAILED) and has_no_result
     if state == State.RUNNING or is_ignored:
-        if custom.get("state") and custom["epoch"] == row["epoch"]:
-            return custom["state"], custom["meta"]
+        if custom.state and custom.epoch == row["epoch"]:
+            return custom.state, custom.meta
         if tracks_start:
             return states.STARTED, None
     if state in OPEN or is_ignored:
         if row["deferred_since"] and row["epoch"] and not row["attempts"]:
             return states.RETRY, None  # it has raised ``NotReady``
-        is_retry = note.get("next") and row["attempts"]
-        return (states.RETRY, note.get("error")) if is_retry else (states.PENDING, None)
+        is_retry = note.next and row["attempts"]
+        return (states.RETRY, note.error) if is_retry else (states.PENDING, None)
     if state == State.DONE:
         return states.SUCCESS, invocation.load_task_data(row["result"], row["returned"])
     error = row["error"] or {}
@@ -237,9 +237,9 @@ def _status(row: Row, note: dict[str, Any], *, tracks_start: bool) -> tuple[str,
         return states.REVOKED, TaskRevokedError("expired")
     if state == State.CANCELLED:
         return states.REVOKED, TaskRevokedError("revoked")
-    is_traced = note.get("error") and not note.get("next")
+    is_traced = note.error and not note.next
     is_lost = error.get("category") == Category.WORKER_LOST
-    return states.FAILURE, note["error"] if is_traced and not is_lost else error_of(row)
+    return states.FAILURE, note.error if is_traced and not is_lost else error_of(row)
 
 
 def error_of(row: Row) -> Exception:

@@ -3,7 +3,6 @@
 The calls that a task makes need to know it, so it stands below ``caller``. ``child`` runs it.
 """
 
-import json
 import uuid
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -28,6 +27,7 @@ from operations.states import task_payloads
 from operations.states.claimed_row import ClaimedRow
 from operations.states.ending_types import Done
 from sekali.conf import conf
+from sekali.stored_notes import AttemptNote, ReportedState
 
 if TYPE_CHECKING:
     from operations.attempts.claim import Claim
@@ -147,9 +147,9 @@ class Run:
             return
         if isinstance(meta, BaseException):
             meta = DisabledBackend(self.task.app).prepare_exception(meta, "json")
-        custom = {"epoch": self.claim.epoch, "state": state, "meta": as_data(self.task, meta)}
+        reported = ReportedState(self.claim.epoch, state, as_data(self.task, meta))
         self.claim.reporter.report(
-            progress, is_fenced=self.claim.is_fenced, celery=json.dumps(custom)
+            progress, is_fenced=self.claim.is_fenced, **reported.as_progress()
         )
 
     @contextmanager
@@ -193,7 +193,7 @@ def stores_errors(task: Any, request: Any) -> bool:
 
 def next_call(payload: dict[str, Any], note: str | None) -> dict[str, Any]:
     """The call of an operation that has made an attempt: that of its last ``retry()``, if any."""
-    return (note and json.loads(note).get("next")) or payload
+    return AttemptNote.read(note).next or payload
 
 
 def stored_call(claim: "Claim") -> dict[str, Any]:
@@ -201,8 +201,7 @@ def stored_call(claim: "Claim") -> dict[str, Any]:
 
 
 def was_requeued(claim: "Claim") -> bool:
-    note = _last_note(claim)
-    return bool(note and json.loads(note).get("state") == states.REJECTED)
+    return bool(AttemptNote.read(_last_note(claim)).state == states.REJECTED)
 
 
 def replays(claim: "Claim") -> int:

@@ -7,6 +7,7 @@ they commit with the end of the attempt, and a lost worker uses up no retry.
 import json
 import re
 from contextlib import suppress
+from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from typing import Any
@@ -25,7 +26,6 @@ from operations.celery.calls.running import (
     delivered,
     has_backend,
     ignores_result,
-    next_call,
     stored_call,
 )
 from operations.celery.tasks import declaration, outcomes
@@ -41,6 +41,7 @@ from operations.states.shared_sql import EXTRA_RETENTION
 from sekali.celery_kinds import FOLLOW_UP_KEY
 from sekali.conf import conf
 from sekali.stored_call import StoredCall
+from sekali.stored_notes import AttemptNote
 
 log = logs.get_logger(__name__)
 
@@ -85,7 +86,7 @@ def _full_ending(run: Run, value: Any) -> Done | Decided:
         return Decided(run.wait, waits=True)
     keeps_children = run.children and not has_backend(run.task)
     if run.state != states.SUCCESS or not _is_done(run) or keeps_children:
-        run.claim.details["celery"] = _note(run)
+        _note(run).store_in(run.claim.details)
     if _is_done(run):
         return _done(run, value if run.state == states.SUCCESS else None)
     if run.next_call is not None:
@@ -148,11 +149,11 @@ def withdraw_separate_retry(claim: Claim, ending: ending_types.Retry) -> Ending:
 
     If that row has been sent, it runs instead of a next attempt. This can be repeated.
     """
-    note = json.loads(claim.details.get("celery") or "{}")
-    id = note.get("retry_row")
+    note = AttemptNote.of(claim.details)
+    id = note.retry_row
     if id is None or persistently(partial(task_payloads.withdraw_retry, claim.row, id)):
         return ending
-    claim.details["celery"] = json.dumps(note | {"next": None})
+    replace(note, next=None).store_in(claim.details)
     return handed_over(ending.failure, _erased_payload(declaration.tasks[claim.kind.name], claim))
 
 
@@ -189,7 +190,7 @@ def _minimal_ending(run: Run, problem: Exception) -> Done | Decided:
     if _is_done(run):
         return Done(None, payload=_erased(run))
     if run.next_call is not None:
-        run.claim.details["celery"] = json.dumps(_minimal_note(run))
+        _minimal_note(run).store_in(run.claim.details)
     return Decided(cause, retry_in=run.delay if run.next_call or _is_requeued(run) else None)
 
 
@@ -243,28 +244,27 @@ def _error_for_caller(run: Run) -> Any:
     return _reported_error(run)
 
 
-def _minimal_note(run: Run) -> dict[str, Any]:
-    note = {"state": run.state, "next": run.next_call}
+def _minimal_note(run: Run) -> AttemptNote:
+    note = AttemptNote(run.state, run.next_call)
     retry = run.separate_retry
     if retry and retry.id and retry.call is run.next_call:
-        note["retry_row"] = str(retry.id)
+        return replace(note, retry_row=str(retry.id))
     return note
 
 
-def _note(run: Run) -> str:
+def _note(run: Run) -> AttemptNote:
     note = _minimal_note(run)
     if run.children:
-        note["children"] = run.children
+        note = replace(note, children=run.children)
     if run.state == states.IGNORED and not ignores_result(run.task, run.request):
-        note["shows_result"] = True  # of the replacement, if the task has called ``replace()``
+        note = replace(note, shows_result=True)
     if (cause := _error_for_caller(run)) is not None:
         described = DisabledBackend(run.task.app).prepare_exception(cause, "json")
         error = as_data(run.task, described)
         if error is None or len(json.dumps(error)) > conf.SEKALI_RESULT_LIMIT:
             error = described | {"exc_message": [text_of(cause)[:TRACEBACK_LIMIT]]}
-        note["error"] = error
-        note["traceback"] = tracebacks.formatted(cause)[-TRACEBACK_LIMIT:]
-    return json.dumps(note)
+        note = replace(note, error=error, traceback=tracebacks.formatted(cause)[-TRACEBACK_LIMIT:])
+    return note
 
 
 def _erased(run: Run) -> str | None:
@@ -315,6 +315,6 @@ def erase_retries(claim: Claim) -> None:
 
 
 def move_to_queue_of_retry(claim: Claim) -> None:
-    if call := next_call({}, claim.details.get("celery")):
+    if call := AttemptNote.of(claim.details).next:
         queue = StoredCall(call).queue
         persistently(partial(task_payloads.move_to_queue, claim.row, queue))

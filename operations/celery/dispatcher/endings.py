@@ -5,7 +5,6 @@ backend, the task's chord and its ``link_error`` learn of that from here, once; 
 ``states.announcements``.
 """
 
-import json
 import uuid
 from collections.abc import Callable
 from datetime import UTC, datetime
@@ -29,6 +28,7 @@ from operations.middleware import chain
 from operations.observability import logs
 from operations.states import announcements
 from sekali.stored_call import StoredCall
+from sekali.stored_notes import AttemptNote
 
 log = logs.get_logger(__name__)
 
@@ -51,7 +51,7 @@ def _is_news(row: Row) -> bool:
     if row["traced"] != "dead":
         return True
     # Celery reports a rejection in the main process of its own worker.
-    is_rejected = json.loads(row["note"])["state"] == states.REJECTED
+    is_rejected = AttemptNote.read(row["note"]).state == states.REJECTED
     return is_rejected and not selection.runs_on_celery_worker(declaration.tasks[row["kind"]])
 
 

@@ -1,0 +1,85 @@
+"""What an attempt at a Celery task stores besides its outcome. Only SQL also knows these keys.
+
+Each is a JSON text under the key ``celery``, because it may hold what ``jsonb`` would refuse or
+reorder. A reader ignores the members that it doesn't know, so a release may add some.
+"""
+
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, fields
+from typing import Any, Self
+
+from sekali.stored_call import Payload
+
+KEY = "celery"
+
+
+@dataclass(frozen=True)
+class AttemptNote:
+    """How Celery saw an attempt end, in the attempt's ``details``. Most successes leave none."""
+
+    #: Celery's name of the state. It is empty if the attempt has left no note.
+    state: str = ""
+    #: The payload of the next attempt, which ``retry()`` has made.
+    next: Payload | None = None
+    #: The id of the row that ``retry(throw=False)`` has stored for that payload.
+    retry_row: str | None = None
+    #: The ids of the tasks that the attempt has called.
+    children: Sequence[str] = ()
+    #: Clients may see the result of the replacement, if the task has called ``replace()``.
+    shows_result: bool = False
+    #: The exception that ``AsyncResult`` shows without a result backend, in Celery's form.
+    error: Any = None
+    traceback: str | None = None
+
+    @classmethod
+    def read(cls, text: str | None) -> Self:
+        """Return the note in a stored text, or an empty note if there is no text."""
+        return cls(**_known_members(cls, text)) if text else cls()
+
+    @classmethod
+    def of(cls, details: Mapping[str, Any] | None) -> Self:
+        """Return the note in an attempt's details."""
+        return cls.read((details or {}).get(KEY))
+
+    def store_in(self, details: dict[str, Any]) -> None:
+        """Put the note into an attempt's details, without the members that have their default."""
+        members = {"state": self.state, "next": self.next}
+        for member in fields(self):
+            if (value := getattr(self, member.name)) != member.default:
+                members[member.name] = value
+        details[KEY] = json.dumps(members)
+
+
+@dataclass(frozen=True)
+class ReportedState:
+    """A task's last ``update_state()``, in its call's ``progress``, unless a backend keeps it."""
+
+    #: The epoch of the attempt that has reported it.
+    epoch: int | None = None
+    state: str | None = None
+    meta: Any = None
+
+    @classmethod
+    def of(cls, progress: Mapping[str, Any] | None) -> Self:
+        """Return the report in a call's progress, or an empty report if it has none."""
+        return cls(**_known_members(cls, (progress or {}).get(KEY)))
+
+    @property
+    def is_error(self) -> bool:
+        is_exception = isinstance(self.meta, dict) and "exc_type" in self.meta
+        return is_exception or self.state == "FAILURE"
+
+    def as_progress(self) -> dict[str, str]:
+        """Return the member that it adds to a call's progress."""
+        return {KEY: json.dumps(vars(self))}
+
+    @staticmethod
+    def removed_from(progress: Mapping[str, Any]) -> dict[str, Any]:
+        """Return a copy of a call's progress without the report."""
+        return {name: value for name, value in progress.items() if name != KEY}
+
+
+def _known_members(cls: type[Any], text: str | None) -> dict[str, Any]:
+    stored = json.loads(text or "{}")
+    return {member.name: stored[member.name] for member in fields(cls) if member.name in stored}
