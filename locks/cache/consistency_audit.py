@@ -1,4 +1,4 @@
-"""Comparison of a sample of cached values with their source.
+"""Comparison of cached values with their source.
 
 It should never find a difference. A difference means that some code changes the source of a
 value without an invalidation, or that an invalidation got lost for good.
@@ -6,6 +6,7 @@ value without an invalidation, or that an invalidation got lost for good.
 
 import time
 from collections import Counter
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -38,6 +39,51 @@ class _Suspect:
     raw: bytes
 
 
+class Comparison:
+    """Compares values with their source, and deletes those that still differ a moment later.
+
+    Its methods raise :class:`CacheUnavailable`, and whatever a loader raises.
+    """
+
+    def __init__(self) -> None:
+        #: Both count values by the name of their entry.
+        self.compared: Counter[str] = Counter()
+        self.mismatched: Counter[str] = Counter()
+        #: The values that have differed once, for :meth:`delete_wrong_values`.
+        self.suspects: list[_Suspect] = []
+
+    def compare(self, entry: EntryDefinition[Any], keys: Sequence[str]) -> None:
+        """Compare those of an entry's keys that have a value which readers may get."""
+        served = read_fresh(entry, keys, stale=True)
+        truths = _load(entry, served)
+        for (key, raw), truth in zip(served.items(), truths, strict=True):
+            if _differs(raw, truth):
+                self.suspects.append(_Suspect(entry, key, raw))
+        if served:
+            self.compared[entry.name] += len(served)
+            counters.add(entry.name, {"audited": len(served)})
+
+    def compare_sample(self, size: int) -> None:
+        """Compare the values among ``size`` random keys, and delete the wrong ones."""
+        for key in sorted(set(CacheServer().random_keys(size))):
+            if entry := definition_of(key):
+                self.compare(entry, [key])
+        self.delete_wrong_values()
+
+    def delete_wrong_values(self) -> None:
+        """Delete each suspect that the cache still has, and that still differs from the source."""
+        suspects, self.suspects = self.suspects, []
+        if suspects:
+            time.sleep(GRACE)
+        for suspect in suspects:
+            entry, key, raw = suspect.entry, suspect.key, suspect.raw
+            if _served(entry, key) == raw and _differs(raw, *_load(entry, [key])):
+                log.error("wrong_value_deleted", extra={"key": key})
+                CacheServer().delete([key])
+                self.mismatched[entry.name] += 1
+                counters.add(entry.name, {"mismatched": 1})
+
+
 def audit(sample: int = 100) -> Audit:
     """Compare random values with their source, and delete the wrong ones.
 
@@ -45,35 +91,12 @@ def audit(sample: int = 100) -> Audit:
     """
     if not definitions:  # the project may have no cache server
         return Audit({}, {})
-    compared: Counter[str] = Counter()
-    mismatched: Counter[str] = Counter()
+    comparison = Comparison()
     try:
-        suspects = []
-        for key in sorted(set(CacheServer().random_keys(sample))):
-            if (entry := definition_of(key)) and (raw := _served(entry, key)):
-                compared[entry.name] += 1
-                if _differs(entry, key, raw):
-                    suspects.append(_Suspect(entry, key, raw))
-        if suspects:
-            time.sleep(GRACE)
-        for suspect in suspects:
-            if _delete_if_wrong(suspect):
-                mismatched[suspect.entry.name] += 1
+        comparison.compare_sample(sample)
     except CacheUnavailable as error:
         log.warning("cache_audit_stopped", extra={"reason": str(error)})
-    for name, number in compared.items():
-        counters.add(name, {"audited": number, "mismatched": mismatched[name]})
-    return Audit(dict(compared), dict(mismatched))
-
-
-def _delete_if_wrong(suspect: _Suspect) -> bool:
-    """Delete the value if the cache still has it and it still differs from the source."""
-    entry, key = suspect.entry, suspect.key
-    if _served(entry, key) != suspect.raw or not _differs(entry, key, suspect.raw):
-        return False
-    log.error("wrong_value_deleted", extra={"key": key})
-    CacheServer().delete([key])
-    return True
+    return Audit(dict(comparison.compared), dict(comparison.mismatched))
 
 
 def _served(entry: EntryDefinition[Any], key: str) -> bytes | None:
@@ -84,10 +107,12 @@ def _served(entry: EntryDefinition[Any], key: str) -> bytes | None:
     return read_fresh(entry, [key], stale=True).get(key)
 
 
-def _differs(entry: EntryDefinition[Any], key: str, raw: bytes) -> bool:
-    dimensions = entry.keys.parsed(key)
-    assert dimensions is not None
-    (truth,) = entry.load_from_source([dimensions])
+def _load(entry: EntryDefinition[Any], keys: Iterable[str]) -> Sequence[Any]:
+    many = [dimensions for key in keys if (dimensions := entry.keys.parsed(key)) is not None]
+    return entry.load_from_source(many)
+
+
+def _differs(raw: bytes, truth: Any) -> bool:
     server = CacheServer()
     try:
         cached = server.decoded(raw.partition(b"\n")[2])

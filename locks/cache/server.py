@@ -18,14 +18,16 @@ All keys have the ``KEY_PREFIX`` of the cache. All calls go to the primary. Each
 trip, or two if the server has lost a script.
 """
 
+import re
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
 from typing import Any, cast
 
 from django.conf import settings
 from django.core.cache import caches
+from django.core.exceptions import ImproperlyConfigured
 from django_redis.cache import RedisCache
 from redis.exceptions import RedisError, ResponseError
 
@@ -222,6 +224,28 @@ class CacheServer:
         found = self._pipeline([("RANDOMKEY",)] * number)
         names = [name.decode(errors="replace") for name in found if name]
         return [name.removeprefix(prefix) for name in names if name.startswith(prefix)]
+
+    def all_keys(self) -> Iterator[str]:
+        """Every key of an entry that exists during the whole search. Some may be repeated.
+
+        :raises ImproperlyConfigured: the keys can't be read back from their names on the server
+        """
+        prefix = self._full_key("")
+        if self._full_key("entry@1") != f"{prefix}entry@1":
+            raise ImproperlyConfigured(
+                "The cache's KEY_FUNCTION does more than add a prefix, so its keys can't be listed."
+            )
+        pattern = re.sub(r"[\\*?\[\]]", r"\\\g<0>", prefix) + "*@*"
+        cursor = 0
+        while True:
+            cursor, names = self._call("SCAN", cursor, "MATCH", pattern, "COUNT", 1000)
+            yield from (name.decode(errors="replace").removeprefix(prefix) for name in names)
+            if int(cursor) == 0:
+                return
+
+    def key_count(self) -> int:
+        """How many keys the Redis database has, including those of other programs."""
+        return int(self._call("DBSIZE"))
 
     def totals(self) -> dict[str, int]:
         """The counters that all processes have sent, by ``entry:name``."""

@@ -5,15 +5,19 @@ from argparse import ArgumentParser
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import CommandError
 from django.db import DatabaseError
 
 from locks.cache import CacheEntry, entries, invalidation_records
-from locks.cache.consistency_audit import audit
+from locks.cache.consistency_audit import Comparison
+from locks.cache.errors import CacheUnavailable
+from locks.cache.full_comparison import RATE, FullComparison
 from locks.cache.metrics import totals
 from locks.cache.server import CacheServer
 from locks.management.base import ReportCommand
 from locks.management.table import aligned
+from sekali.one_line import one_line
 
 _COLUMNS = (
     "entry",
@@ -43,6 +47,8 @@ _COUNTERS = (
 )
 #: Random keys of the cache server that --compare looks at.
 _SAMPLE = 1_000
+#: Values between two lines of progress.
+_PROGRESS_STEP = 1_000
 
 
 class Command(ReportCommand):
@@ -56,8 +62,8 @@ class Command(ReportCommand):
         mode.add_argument(
             "--compare",
             action="store_true",
-            help="instead, compare many cached values with their source, and delete wrong ones; "
-            "fails if there are any",
+            help="instead, compare a sample of the values with their source, and delete wrong "
+            "ones; fails if there are any",
         )
         mode.add_argument(
             "--state",
@@ -65,14 +71,19 @@ class Command(ReportCommand):
             help="instead, show whether the cache responds, the counters of all processes, and how "
             "many invalidations wait; fails if the cache does not respond or they wait too long",
         )
+        parser.add_argument(
+            "--all", action="store_true", help=f"with --compare: every value, {RATE} a second"
+        )
         form = parser.add_mutually_exclusive_group()
         form.add_argument("--json", action="store_true", help="for programs, with more details")
         form.add_argument("--markdown", action="store_true", help="as a Markdown table")
 
     def handle(self, *_args: Any, **options: Any) -> None:
         chosen = _entries_named(options["entries"])
+        if options["all"] and not options["compare"]:
+            raise CommandError("--all needs --compare.")
         if options["compare"]:
-            self._compare(chosen)
+            self._compare(chosen, everything=options["all"])
         elif options["state"]:
             if options["markdown"]:
                 raise CommandError("--markdown is for the list of entries, not for --state.")
@@ -82,23 +93,60 @@ class Command(ReportCommand):
         else:
             self._table(_COLUMNS, [_cells(entry) for entry in chosen], options["markdown"])
 
-    def _compare(self, chosen: Sequence[CacheEntry[Any]]) -> None:
-        found = audit(_SAMPLE)
-        if CacheServer().breaker_is_open:
-            raise CommandError("The cache does not respond.")
-        rows = [
-            (
-                entry.name,
-                str(found.compared.get(entry.name, 0)),
-                str(found.mismatched.get(entry.name, 0)),
-            )
-            for entry in chosen
-        ]
+    def _compare(self, chosen: Sequence[CacheEntry[Any]], *, everything: bool) -> None:
+        try:
+            if not chosen:  # the project may have no cache server
+                found = Comparison()
+            elif everything:
+                found = self._compare_all(chosen)
+            else:
+                found = self._compare_sample(chosen)
+        except CacheUnavailable as error:
+            raise CommandError(f"The cache does not respond. {error}") from error
+        except ImproperlyConfigured as error:
+            raise CommandError(str(error)) from error
+        # A sample also meets the values of entries that were not chosen.
+        names = dict.fromkeys([*(entry.name for entry in chosen), *found.mismatched])
+        rows = [(name, str(found.compared[name]), str(found.mismatched[name])) for name in names]
         self._table(("entry", "compared", "wrong"), rows)
+        problems = []
         if found.mismatched:
-            raise CommandError(
+            problems.append(
                 "Wrong values were deleted. Find the change that does not invalidate them."
             )
+        if isinstance(found, FullComparison) and found.errors:
+            key, reason = next(iter(found.errors.items()))
+            problems.append(
+                f"The loader failed for {len(found.errors):,} of the values, so they stay in the "
+                f"cache unchecked. For {key} it raised {one_line(reason)}"
+            )
+        if problems:
+            raise CommandError(" ".join(problems))
+
+    def _compare_sample(self, chosen: Sequence[CacheEntry[Any]]) -> Comparison:
+        found = Comparison()
+        found.compare_sample(_SAMPLE)
+        compared = sum(found.compared[entry.name] for entry in chosen)
+        self._remark(
+            f"This is only a sample. It compared {compared:,} of the {CacheServer().key_count():,} "
+            "keys in the cache's Redis database. Add --all to compare every value."
+        )
+        return found
+
+    def _compare_all(self, chosen: Sequence[CacheEntry[Any]]) -> Comparison:
+        self._remark("Listing the cached values.")
+        found = FullComparison(chosen)
+        reported = 0
+        self._remark(f"Comparing {found.total:,} values, at most {RATE} a second.")
+        for done in found.run():
+            if done - reported >= _PROGRESS_STEP or done == found.total:
+                self._remark(f"{done:,} of {found.total:,}")
+                reported = done
+        return found
+
+    def _remark(self, text: str) -> None:
+        """Write to stderr, since programs read the table, but not in the colour of an error."""
+        self.stderr.write(text, style_func=str)
 
     def _show_state(self, chosen: Sequence[CacheEntry[Any]], *, as_json: bool) -> None:
         counts = totals()
