@@ -61,6 +61,7 @@ def pytest_configure(config: pytest.Config) -> None:
     for marker in timeouts.MARKERS:
         config.addinivalue_line("markers", marker)
     config.addinivalue_line("markers", "new_database: no earlier test has used its ``database``")
+    config.addinivalue_line("markers", "verifies(page): the control of a runbook page's Verify")
     # After pytest-django, so that these fixtures replace its test database.
     for name in ("leaks", "own_kinds", "redis_sockets", "timeouts", "fixtures"):
         config.pluginmanager.register(importlib.import_module(f"tests.lab.{name}"), f"lab-{name}")

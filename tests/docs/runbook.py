@@ -1,0 +1,23 @@
+"""The runbook's pages, for the tests that do what they say."""
+
+import re
+
+from deploy.local import TREE
+
+PAGES = {path.name: path.read_text() for path in (TREE / "docs" / "runbook").glob("*.md")}
+
+
+def section(page, heading):
+    """The text below a heading of the second level."""
+    _, found, rest = PAGES[page].partition(f"\n## {heading}\n")
+    assert found, f"{page} has no section {heading!r}"
+    return rest.partition("\n## ")[0]
+
+
+def code_in(text, language):
+    """The blocks of code in this language."""
+    return re.findall(rf"^```{language}\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
+
+
+def verify_blocks(page, language):
+    return code_in(section(page, "Verify"), language)
