@@ -3,6 +3,10 @@
 The project's parsers and upload handlers are not used for this. They may have effects, may return
 a stream, and may be chosen only by the handler. Stored fingerprints depend on this module, so a
 change of its results makes repeats fail with 422.
+
+JSON and URL-encoded forms above ``DATA_UPLOAD_MAX_MEMORY_SIZE`` are usually refused, but a parser
+or a view that reads the stream accepts them, and only its response tells. So such a request takes
+its key with the hash of its bytes, and is parsed once it has succeeded or meets a used key.
 """
 
 import hashlib
@@ -11,10 +15,11 @@ import json
 import shutil
 import tempfile
 import weakref
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
+from functools import cache, partial
 from operator import itemgetter
-from typing import IO, Any
+from typing import IO, Any, NamedTuple
 from urllib.parse import parse_qsl
 
 from django.conf import settings
@@ -23,6 +28,7 @@ from django.core.files.uploadedfile import UploadedFile
 from django.core.files.uploadhandler import FileUploadHandler
 from django.http.multipartparser import MultiPartParser, MultiPartParserError
 
+from operations.api.keyed import canonical_json
 from operations.http.problem import ApiProblem
 from operations.http.request_body import LimitedRequest
 
@@ -33,11 +39,48 @@ _CSRF_FIELD = "csrfmiddlewaretoken"
 _CHUNK = 2**16
 
 
-def fingerprint(request: Any, content: str) -> str:
+class _Parsable(NamedTuple):
+    """A body that is parsed while it is hashed, so that its canonical text is never kept."""
+
+    body: bytes
+    to_pieces: Callable[[bytes], Iterable[str]]
+    disposition: str
+
+    def by_bytes(self) -> str:
+        return _of_bytes(io.BytesIO(self.body), self.disposition)
+
+
+#: Stands for a request's content in :func:`fingerprint`. The empty string stands for none.
+Digest = str | _Parsable
+
+
+def fingerprint(request: Any, content: Digest) -> str:
     """Return the hash of what a repeat must have in common with its first request."""
+    return _fingerprint(_target_of(request), content)
+
+
+def _target_of(request: Any) -> list[Any]:
     query = _fields(request.META.get("QUERY_STRING", ""))
-    parts = [request.method, request.get_host().lower(), request.path, query, content]
-    return hashlib.sha256(json.dumps(parts).encode()).hexdigest()
+    return [request.method, request.get_host().lower(), request.path, query]
+
+
+def _fingerprint(target: list[Any], content: Digest) -> str:
+    if isinstance(content, str):
+        return _hash_of_list(target, [content])
+    try:
+        return _hash_of_list(target, content.to_pieces(content.body))
+    except (ValueError, RecursionError):  # It is left for the view to refuse.
+        return _hash_of_list(target, [content.by_bytes()])
+
+
+def _hash_of_list(target: list[Any], pieces: Iterable[str]) -> str:
+    """Return the hash of ``json.dumps([*target, "".join(pieces)])``, without building that text."""
+    hash = hashlib.sha256(json.dumps([*target, ""]).removesuffix('"]').encode())
+    for piece in pieces:
+        for start in range(0, len(piece), _CHUNK):
+            hash.update(json.dumps(piece[start : start + _CHUNK])[1:-1].encode())
+    hash.update(b'"]')
+    return hash.hexdigest()
 
 
 class Content:
@@ -45,13 +88,15 @@ class Content:
 
     def __init__(self, request: Any) -> None:
         self._request = request
+        #: Computes the fingerprint to keep, if :meth:`digest` has left a large body unparsed.
+        self.final_fingerprint: Callable[[], str] | None = None
         stream = getattr(request, "_stream", None)
         # Under ASGI, and after ``request.body``, Django has a copy already.
         if stream is not None and not request._read_started and not _is_seekable(stream):
             request._stream = _Recording(request)
 
-    def digest(self, drf_request: object) -> str:
-        """Return a text that is the same for the same content, however it was encoded.
+    def digest(self, drf_request: object) -> Digest:
+        """Return what gives the same content the same fingerprint, however it was encoded.
 
         :raises ApiProblem: the client has not sent all of it
         """
@@ -67,9 +112,14 @@ class Content:
         position, size = file.tell(), file.seek(0, io.SEEK_END)
         try:
             file.seek(0)
-            return _of_body(request, file, size) if size else ""
+            digest = _of_body(request, file, size) if size else ""
         finally:
             file.seek(position)
+        limit: int | None = settings.DATA_UPLOAD_MAX_MEMORY_SIZE
+        if isinstance(digest, str) or limit is None or size <= limit:
+            return digest
+        self.final_fingerprint = cache(partial(_fingerprint, _target_of(request), digest))
+        return digest.by_bytes()
 
     @contextmanager
     def left_unread(self) -> Iterator[None]:
@@ -149,45 +199,41 @@ def _file_closed_with(request: Any) -> IO[bytes]:
     return file
 
 
-def _of_body(request: Any, file: Any, size: int) -> str:
+def _of_body(request: Any, file: Any, size: int) -> Digest:
     media_type = request.content_type or ""
-    # What cannot be parsed is compared by its bytes, and is left for the view to refuse.
-    with suppress(ValueError, RecursionError, MultiPartParserError, SuspiciousOperation):
-        if media_type == "multipart/form-data":
+    disposition = request.META.get("HTTP_CONTENT_DISPOSITION", "")
+    if size <= PARSE_LIMIT and media_type == "application/x-www-form-urlencoded":
+        return _Parsable(file.read(), _pieces_of_fields, disposition)
+    if size <= PARSE_LIMIT and media_type.endswith(("/json", "+json")):
+        return _Parsable(file.read(), _pieces_of_json, disposition)
+    if media_type == "multipart/form-data":
+        # What cannot be parsed is compared by its bytes, and is left for the view to refuse.
+        with suppress(ValueError, RecursionError, MultiPartParserError, SuspiciousOperation):
             parser = MultiPartParser(request.META, file, [_Hashing()], request.encoding)
             return _of_form(*parser.parse())
-        if size <= PARSE_LIMIT and media_type == "application/x-www-form-urlencoded":
-            limit = settings.DATA_UPLOAD_MAX_NUMBER_FIELDS
-            return f"fields {json.dumps(_fields(file.read().decode(), limit))}"
-        if size <= PARSE_LIMIT and media_type.endswith(("/json", "+json")):
-            return f"json {json.dumps(_JSON.decode(file.read().decode()))}"
-    file.seek(0)
-    name = request.META.get("HTTP_CONTENT_DISPOSITION", "")  # it names a raw upload
-    return f"bytes {_hash_of(file)} {name}"
+        file.seek(0)
+    return _of_bytes(file, disposition)
+
+
+def _of_bytes(file: IO[bytes], disposition: str) -> str:
+    """``Content-Disposition`` counts, because it names a raw upload."""
+    return f"bytes {_hash_of(file)} {disposition}"
+
+
+def _pieces_of_json(body: bytes) -> Iterator[str]:
+    yield "json "
+    yield from canonical_json.pieces(body)
+
+
+def _pieces_of_fields(body: bytes) -> Iterator[str]:
+    yield "fields "
+    yield json.dumps(_fields(body.decode(), settings.DATA_UPLOAD_MAX_NUMBER_FIELDS))
 
 
 def _fields(text: str, limit: int | None = None) -> list[tuple[str, str]]:
     """Sort the fields by name. The values of one name keep their order."""
     pairs = parse_qsl(text, keep_blank_values=True, errors="surrogateescape", max_num_fields=limit)
     return sorted((pair for pair in pairs if pair[0] != _CSRF_FIELD), key=itemgetter(0))
-
-
-def _number(text: str) -> dict[str, tuple[str, int]]:
-    """Give ``1``, ``1.0`` and ``10e-1`` one form. A float would round a long number."""
-    mantissa, _, exponent = text.lower().partition("e")
-    whole, _, fraction = mantissa.partition(".")
-    digits = (whole + fraction).lstrip("-0")
-    significant = digits.rstrip("0")
-    power = int(exponent or 0) - len(fraction) + len(digits) - len(significant)
-    sign = "-" if text.startswith("-") else ""
-    return {"number": (sign + significant, power) if significant else ("0", 0)}
-
-
-_JSON = json.JSONDecoder(
-    parse_float=_number,
-    parse_int=_number,
-    object_pairs_hook=lambda members: {"object": sorted(members, key=itemgetter(0))},
-)
 
 
 def _of_form(fields: Any, files: Any) -> str:

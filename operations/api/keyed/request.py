@@ -141,7 +141,7 @@ class KeyedRequest:
             self._transaction.begin()
         elif is_in_own_block(self._transaction.db):
             raise ImproperlyConfigured(f"{type(self._view).__name__}: {NEEDS_MARK}")
-        self._first = responses.take(identity, sent)
+        self._first = responses.take(identity, sent, self._content.final_fingerprint)
         if self._first:
             log.info("request_replayed", extra={"status": self._first.status})
             self._count("replayed")
@@ -218,6 +218,8 @@ class KeyedRequest:
 
     def _store(self, id: UUID, response: Any) -> None:
         db, stored = self._transaction.db, len(self._calls)
+        if final_fingerprint := self._content.final_fingerprint:
+            responses.store_fingerprint(id, final_fingerprint())
         responses.store(id, response, self._calls)
         self._count("accepted")
 

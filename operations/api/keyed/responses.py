@@ -1,7 +1,7 @@
 """Takes a key, stores its response, and gives that response to a repeat."""
 
 import json
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from datetime import UTC
 from typing import Any
@@ -38,12 +38,16 @@ _STORE = """
 UPDATE operations_storedresponse SET status = %s, headers = %s, body = %b, calls = %s WHERE id = %s
 """
 _SET_CALLS = "UPDATE operations_storedresponse SET calls = %s WHERE id = %s"
+_SET_FINGERPRINT = "UPDATE operations_storedresponse SET fingerprint = %s WHERE id = %s"
 _FREE = "DELETE FROM operations_storedresponse WHERE id = %s"
 
 
-def take(identity: Identity, fingerprint: str) -> StoredResponse | None:
+def take(
+    identity: Identity, fingerprint: str, final_fingerprint: Callable[[], str] | None
+) -> StoredResponse | None:
     """Take a new key and return None, or return the response of a known one.
 
+    :param final_fingerprint: computes what a request with a large body stores once it succeeds
     :raises ApiProblem: the key is in use, and has no response for this request
     """
     lock = int.from_bytes(identity.id.bytes[:8], signed=True)
@@ -58,6 +62,8 @@ def take(identity: Identity, fingerprint: str) -> StoredResponse | None:
     first = StoredResponse.objects.filter(pk=identity.id).first()
     if first is None:
         raise _in_progress("is still running")
+    if final_fingerprint and first.fingerprint != fingerprint:
+        fingerprint = final_fingerprint()
     if first.fingerprint != fingerprint:
         raise idempotency_key.reused()
     if first.body is None:
@@ -102,6 +108,10 @@ def store(id: UUID, response: Any, calls: Iterable[UUID]) -> None:
 def store_status(id: UUID, status: int, calls: Iterable[UUID]) -> None:
     """Store how a request has ended whose response cannot be repeated."""
     _execute(_STORE, status, None, None, array(calls), id)
+
+
+def store_fingerprint(id: UUID, fingerprint: str) -> None:
+    _execute(_SET_FINGERPRINT, fingerprint, id)
 
 
 def store_calls(id: UUID, calls: Iterable[UUID]) -> None:
