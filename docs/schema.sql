@@ -1051,6 +1051,17 @@ CREATE TABLE operations_storedresponse (
     calls uuid[],  -- The operations of the request.
     created_at timestamptz NOT NULL,
     expires_at timestamptz NOT NULL,
+    method text,
+    path text,  -- Without its query and its secret parts.
+    scope text,
+    caller text,  -- Names a caller that is not a saved user.
+    repeats integer NOT NULL DEFAULT 0,  -- How often the response was repeated.
+    repeated_at timestamptz,
+    ended_at timestamptz,
+    is_form boolean NOT NULL DEFAULT false,  -- A browser has submitted a form.
+    messages jsonb,  -- What a form's view has told its user.
+    non_atomic boolean NOT NULL DEFAULT false,  -- The key has committed first.
+    checked_at timestamptz,  -- An operator has checked the outcome.
     PRIMARY KEY (id)
 );
 
@@ -1059,6 +1070,11 @@ CREATE INDEX operations_response_expiry ON operations_storedresponse (expires_at
 
 -- Finds the calls of a request by its idempotency key alone, for the admin.
 CREATE INDEX operations_response_key ON operations_storedresponse (key);
+
+-- Finds the requests whose outcome may be unknown.
+CREATE INDEX operations_response_non_atomic
+    ON operations_storedresponse (created_at)
+    WHERE non_atomic;
 
 
 -- A timetable, and the input of its operations. `operations.schedules` writes these.

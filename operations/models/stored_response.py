@@ -28,11 +28,34 @@ class StoredResponse(PinnedModel):
     created_at = models.DateTimeField()
     expires_at = models.DateTimeField()
 
+    # Rows of 0.10.0 have none of the following values.
+    method = models.TextField(null=True)  # noqa: DJ001
+    path = models.TextField(  # noqa: DJ001
+        null=True, help_text="Without its query and its secret parts."
+    )
+    scope = models.TextField(null=True)  # noqa: DJ001
+    caller = models.TextField(  # noqa: DJ001
+        null=True, help_text="Names a caller that is not a saved user."
+    )
+    repeats = models.IntegerField(db_default=0, help_text="How often the response was repeated.")
+    repeated_at = models.DateTimeField(null=True)
+    ended_at = models.DateTimeField(null=True)
+    is_form = models.BooleanField(db_default=False, help_text="A browser has submitted a form.")
+    messages = models.JSONField(null=True, help_text="What a form's view has told its user.")
+    non_atomic = models.BooleanField(db_default=False, help_text="The key has committed first.")
+    checked_at = models.DateTimeField(null=True, help_text="An operator has checked the outcome.")
+
     class Meta(PinnedModel.Meta):
         default_permissions = ()
         indexes: ClassVar = [
             models.Index(fields=["expires_at"], name="operations_response_expiry"),
             models.Index(fields=["key"], name="operations_response_key"),
+            # An index that names ``status`` would make each request's update write to all three.
+            models.Index(
+                fields=["created_at"],
+                condition=models.Q(non_atomic=True),
+                name="operations_response_non_atomic",
+            ),
         ]
 
     def __str__(self) -> str:

@@ -26,7 +26,8 @@ GRANT SELECT ON {tables} TO {role};
 REVOKE SELECT ON auth_user, django_session, operations_apitoken, axes_accessattempt FROM {role};
 -- A stored response may contain a token.
 REVOKE SELECT ON operations_storedresponse FROM {role};
-GRANT SELECT (id, key, owner, status, calls, created_at, expires_at)
+GRANT SELECT (id, key, owner, status, calls, created_at, expires_at, method, path, scope, caller,
+              repeats, repeated_at, ended_at, is_form, non_atomic, checked_at)
     ON operations_storedresponse TO {role};
 GRANT SELECT (id, username, is_active, is_staff, is_superuser) ON auth_user TO {role};
 DO $$ BEGIN
