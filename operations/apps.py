@@ -6,7 +6,7 @@ from django.conf import settings
 from django.core.checks import Tags, register
 from django.utils.module_loading import import_string
 
-from locks.leases.forced_release import register_guard
+from locks.leases.forced_release import register_guard, register_recorder
 from operations.database import forks  # noqa: F401  (it must be loaded before any fork)
 from operations.diagnostics import checks
 from operations.dispatch import duties
@@ -28,6 +28,7 @@ class OperationsApp(AppConfig):
             register(check, Tags.compatibility)
         register(lazy.function("operations.api.checks:check_views"), Tags.urls)
         register_guard(lazy.function("operations.attempts.release:operation_is_running"))
+        register_recorder(lazy.function("operations.controls.forced_releases:record"))
         redis_use.decide_by(
             needed=lazy.function("operations.controls.needed_servers:needs_redis"),
             used=lazy.function("operations.controls.needed_servers:uses_redis"),

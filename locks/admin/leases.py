@@ -66,7 +66,9 @@ class LeaseAdmin(ReadOnlyAdmin):
         by = request.user.get_username()
         try:
             reason = _REASON.clean(request.POST.get("reason", ""))
-            released = force_release(key, by=by, reason=reason, owner=owner)
+            released = force_release(
+                key, by=by, reason=reason, owner=owner, user_id=request.user.pk
+            )
         except ValidationError as error:
             messages.error(request, f"Reason: {' '.join(error.messages)}")
         except (LeaseError, ValueError) as error:

@@ -28,6 +28,7 @@ _VERBS = {
     "issue": ("issue {}", "issued {}"),
     "pause": ("pause {}", "paused {}"),
     "rate": ("change {}", "changed {}"),
+    "release": ("release {} by force", "released {} by force"),
     "repeat": ("start {}", "started {}"),
     "replay": ("replay {}", "replayed {}"),
     "resume": ("resume {}", "resumed {}"),

@@ -45,7 +45,9 @@ class Command(ReportCommand):
             raise CommandError(str(error)) from error
 
     def _release(self, key: str, reason: str, backend: str | None) -> None:
-        lease = force_release(key, by=login_name(), reason=reason, backend=backend)
+        lease = force_release(
+            key, by=login_name(), reason=reason, backend=backend, from_command=True
+        )
         if lease is None:
             self.stdout.write(f"Nobody holds {key}, or its holder has just changed.")
         else:

@@ -4,10 +4,17 @@ import pytest
 from django.core.management import CommandError
 
 from locks import Lease, LeaseLost
+from locks.leases import forced_release
 from locks.leases.backends.interface import HeldLease
 from locks.leases.forced_release import Guard, LeaseInUse, force_release, register_guard
 from tests.lab.services import ValkeyServer
 from tests.locks.command_output import output_of
+
+
+@pytest.fixture(autouse=True)
+def _no_audit_log(monkeypatch: pytest.MonkeyPatch) -> None:
+    """These tests commit to a shared database, from which no audit entry can be deleted."""
+    monkeypatch.setattr(forced_release, "_recorders", [])
 
 
 def logged(caplog: pytest.LogCaptureFixture, event: str) -> dict[str, object]:
