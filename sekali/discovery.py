@@ -15,6 +15,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from django.apps import apps
+from django.conf import settings
 from django.utils.module_loading import module_has_submodule
 
 from sekali.reporting import logging_kept
@@ -58,6 +59,8 @@ def finish() -> None:
 
 def finish_for_operators(*, is_command: bool = False) -> None:
     """For the admin, the API and commands, which are still of use if a module is broken."""
+    if is_command:
+        postponed.append(_import_urls)  # the last one runs first
     while postponed:
         token = is_for_request.set(not is_command)
         try:
@@ -66,6 +69,16 @@ def finish_for_operators(*, is_command: bool = False) -> None:
             log.exception("tasks_not_imported")
         finally:
             is_for_request.reset(token)
+
+
+def _import_urls() -> None:
+    """Import the project's URLs, as Django's checks do in beat and in a worker.
+
+    They may import a module that adds a schedule in ``on_after_finalize``. That signal is sent only
+    once, so this must happen before the tasks are declared.
+    """
+    if isinstance(urls := getattr(settings, "ROOT_URLCONF", None), str):
+        import_module(urls)
 
 
 def is_installed(path: str) -> bool:
