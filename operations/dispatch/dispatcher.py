@@ -23,7 +23,7 @@ from operations.database import Row, execute, is_outage, is_read_only, polling
 from operations.database.dedicated import accepts_connections
 from operations.dead_letters import groups
 from operations.dead_letters.recorder import Recorder
-from operations.dispatch import duties
+from operations.dispatch import duties, stranded_calls
 from operations.dispatch.presence import Presence
 from operations.dispatch.wake_ups import Waker
 from operations.housekeeping import ledger_totals
@@ -68,6 +68,7 @@ class Dispatcher:
         self._waker = broker and Waker(broker, self._errors_logged)
         self._load_shedding = LoadShedding()
         self._scheduler = Scheduler()
+        self._stranded_calls = stranded_calls.StrandedCalls()
         self._next_run: dict[Callable[[], object], float] = {}
         self._swept_to: Row | None = None
         self._next_sweep = self._next_ping = 0.0
@@ -109,6 +110,7 @@ class Dispatcher:
             self._every(ledger_totals.INTERVAL, ledger_totals.add_newest)
             interval = min(unknown_kinds.INTERVAL, conf.SEKALI_DEFER_LIMIT / 4)
             self._every(interval, unknown_kinds.report_and_expire)
+            self._every(stranded_calls.INTERVAL, self._stranded_calls.report)
 
             next_round = time.monotonic() + pause
             while not failed and (wait := self._until_room()) < pause:

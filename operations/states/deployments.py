@@ -24,6 +24,13 @@ from sekali.conf import conf
 
 #: May this process send, expire or end the operation? It takes :func:`parameters`.
 IS_OURS = "(deployment IS NULL OR deployment = ANY(%(deployments)s::text[]))"
+#: So many calls of another deployment are counted for a report.
+COUNTED = 1000
+#: What to do about the calls of a deployment that is not running.
+REMEDY = (
+    "If this deployment replaces that one, take them over: manage.py sekali_tasks adopt "
+    "--reason '...'. Don't do so on a copy of its database."
+)
 
 #: For each Celery application whose calls are stored, the function that returns its address.
 applications: WeakKeyDictionary[Any, Callable[[Any], str]] = WeakKeyDictionary()

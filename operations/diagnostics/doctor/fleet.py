@@ -21,13 +21,12 @@ from operations.kinds import registry
 from operations.observability.durations import duration
 from operations.schedules.overdue import overdue
 from operations.states import deployments
+from operations.states.deployments import COUNTED
 from sekali import celery_kinds
 
 #: A queue with workers is a problem once a call has waited for so many seconds, and until none has
 #: waited for ``START_TIME``. With one limit, a steady backlog could begin and end all the time.
 LONGEST_WAIT = 900
-#: So many calls of another deployment are counted.
-COUNTED = 1000
 
 
 def check_workers() -> Iterator[Finding]:
@@ -218,8 +217,7 @@ def check_deployments() -> Iterator[Finding]:
             * (number == COUNTED)
             + f"{number:,} call{pluralize(number, ' waits,s wait')} for the deployment {name}, "
             "which is " + ("running." if name in running else "not running."),
-            "If this deployment replaces that one, take them over: manage.py sekali_tasks adopt "
-            "--reason '...'. Don't do so on a copy of its database.",
+            deployments.REMEDY,
             "deployments",
             advice=name in running,
             subject=name,

@@ -45,6 +45,7 @@ def fill(cached, count):
 
 
 @pytest.mark.slow
+@pytest.mark.verifies("stale-cache.md")
 def test_the_runbooks_check_fails_while_ten_of_5000_values_are_stale(
     source, wire, cache_server, pauses
 ):

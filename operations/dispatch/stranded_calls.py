@@ -1,0 +1,35 @@
+"""Logs the Celery calls that wait for a deployment which is not running.
+
+That happens when a project sets or changes ``SEKALI_DEPLOYMENT``. Only a person can tell a new name
+from a copy of the database, so nothing is adopted here.
+"""
+
+import math
+import time
+
+from operations.controls import workers
+from operations.observability import logs
+from operations.states import deployments
+
+log = logs.get_logger(__name__)
+
+#: Seconds between two searches, and between two warnings about the same deployment.
+INTERVAL, REPEAT = 30, 600
+
+
+class StrandedCalls:
+    """Remembers when it has last warned of each deployment."""
+
+    def __init__(self) -> None:
+        self._warned_at: dict[str, float] = {}
+
+    def report(self) -> None:
+        """Warn of each such deployment, unless this process has no Celery calls to send."""
+        others = deployments.foreign(deployments.COUNTED) if deployments.applications else []
+        running = workers.running_deployments() if others else set()
+        now = time.monotonic()
+        for name, number in others:
+            if name not in running and now >= self._warned_at.get(name, -math.inf) + REPEAT:
+                self._warned_at[name] = now
+                fields = {"deployment": name, "waiting": number, "remedy": deployments.REMEDY}
+                log.warning("calls_of_another_deployment", extra=fields)
