@@ -39,6 +39,9 @@ class Conf(Source):
     SEKALI_MIDDLEWARE: Setting[list[str]] = Setting(
         env.words, [], "Classes that carry the caller's tenant or language to the worker."
     )
+    SEKALI_STATUS_BY_SCOPE = Setting(
+        flag, False, "Users list, read and cancel only the calls of their current tenant."
+    )
     SEKALI_DEPLOYMENT = Setting(
         text,
         "",
@@ -89,7 +92,9 @@ class Conf(Source):
         lambda conf: int(conf.BEHIND_TLS),
         "How many of your proxies append to X-Forwarded-For. Default: 1 behind TLS, else 0.",
     )
-    SEKALI_BODY_LIMIT = Setting(whole, 64 * 1024, "The largest request body, in bytes.", least=1024)
+    SEKALI_BODY_LIMIT = Setting(
+        whole, 64 * 1024, "The largest body of a request to Sekali's views, in bytes.", least=1024
+    )
     SEKALI_MAX_WAIT = Setting(whole, 20, "The most seconds that `Prefer: wait` is granted.")
     SEKALI_MAX_WAITERS: Setting[int | None] = Setting(
         whole, None, "Requests per process that may wait. Default: 16 with ASGI, 1 with WSGI."

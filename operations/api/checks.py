@@ -23,6 +23,7 @@ from operations.errors import UnknownKind
 from operations.kinds import drf
 from operations.kinds.serializer_fields import declared_fields
 from sekali import lazy
+from sekali.conf import conf
 
 _COMPUTED = (property, cached_property, functional.cached_property)
 _mismatches = lazy.function("operations.celery.endpoint.parameters:mismatches")
@@ -63,7 +64,7 @@ def check_views(**_: Any) -> list[checks.CheckMessage]:
     urls = list(_urls(get_resolver(), "", set()))
     routes, messages = list(_routes(urls)), list(keyed_checks.check(url.callback for url in urls))
     for route in routes:
-        found = list(_check_permissions(route))
+        found = [*_check_permissions(route), *_check_scope(route)]
         if view := route.fixed_view():
             with suppress(DatabaseError):  # checks also run before ``migrate``
                 found += _check(view, route.in_url)
@@ -154,6 +155,19 @@ def _check_permissions(route: _Route) -> Iterator[checks.CheckMessage]:
             hint="Override check(), load the row there, and pass it to "
             "self.check_object_permissions(request, row).",
             id="operations.W043",
+        )
+
+
+def _check_scope(route: _Route) -> Iterator[checks.CheckMessage]:
+    """Warn of a view whose calls the status routes may not find."""
+    get_scope = route.attributes.get("get_scope", route.cls.get_scope)
+    if conf.SEKALI_STATUS_BY_SCOPE and get_scope is not api.SubmitView.get_scope:
+        yield checks.Warning(
+            "The view has its own get_scope(). With SEKALI_STATUS_BY_SCOPE, its Location gives "
+            "404 unless that scope is within the one of SEKALI_MIDDLEWARE.",
+            hint='Begin it with the middleware\'s scope and a slash, as in f"{tenant}/bulk", and '
+            "then silence this check.",
+            id="operations.W045",
         )
 
 

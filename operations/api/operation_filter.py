@@ -5,6 +5,9 @@ from django.db.models.expressions import RawSQL
 
 from operations.choices import State
 from operations.models import Operation
+from operations.states.reading import IS_IN_SCOPE
+
+_IS_IN_SCOPE = IS_IN_SCOPE.replace("%(scope)s", "%s")  # ``RawSQL`` takes no named parameters
 
 #: The numbers on a page of a filtered list. The index ``operations_list`` has the operations of
 #: one kind and one state in order. So a page of each combination is read, and nothing else; the
@@ -24,7 +27,7 @@ operations_operation.seq = ANY(ARRAY(
     CROSS JOIN LATERAL (
         SELECT seq FROM operations_operation AS o
         WHERE o.owner_id = %s AND o.kind = kinds.kind AND o.state = states.state
-          AND seq < %s AND seq > %s
+          AND seq < %s AND seq > %s AND {is_in_scope}
         ORDER BY seq {order} LIMIT %s
     ) AS page
 ))
@@ -39,6 +42,7 @@ def listed(
     beyond: int | None,
     reverse: bool,
     limit: int,
+    scope: str | None = None,
 ) -> QuerySet[Operation]:
     """The operations of an owner, or at least those of one page of the filtered list.
 
@@ -47,14 +51,17 @@ def listed(
     :param beyond: the ``seq`` at which the page begins; None: the newest
     :param reverse: the page has later operations than ``beyond``, not earlier ones
     :param limit: operations on the page
+    :param scope: only this scope and those below it; None: all
     """
     found = Operation.objects.filter(owner_id=owner)
     if kind is None and state is None:
-        return found
-    sql = _NUMBERS.format(order="ASC" if reverse else "DESC")
+        if scope is None:
+            return found
+        return found.filter(RawSQL(_IS_IN_SCOPE, [scope], output_field=BooleanField()))  # noqa: S611
+    sql = _NUMBERS.format(order="ASC" if reverse else "DESC", is_in_scope=_IS_IN_SCOPE)
     lowest, highest = (beyond, None) if reverse else (None, beyond)
     parameters = (
         *(owner, owner, kind, kind, list(State.values) if state is None else [state], owner),
-        *(2**63 - 1 if highest is None else highest, lowest or 0, limit),
+        *(2**63 - 1 if highest is None else highest, lowest or 0, scope, limit),
     )
     return found.filter(RawSQL(sql, parameters, output_field=BooleanField()))  # noqa: S611

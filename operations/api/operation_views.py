@@ -9,6 +9,7 @@ from rest_framework.exceptions import ErrorDetail, Throttled, ValidationError
 from rest_framework.request import Request
 from rest_framework.response import Response
 
+from operations.api import idempotency_key
 from operations.api.operation_filter import listed
 from operations.api.operation_representation import (
     OperationPage,
@@ -35,6 +36,7 @@ from operations.kinds import registry
 from operations.states import cancellation, reading
 from operations.states.cancellation import request_cancel
 from sekali import celery_kinds, discovery, task_ids
+from sekali.conf import conf
 from sekali.crashpoints import crash_point
 
 #: How often a cancel is tried. The operation may change between the cancel that fails and the
@@ -74,6 +76,7 @@ class OperationList(ApiView):
             reverse=bool(cursor and cursor.reverse),
             # One more tells whether there is a next page.
             limit=pages.get_page_size(request) + 1,
+            scope=_visible_scope(),
         )
         found = operations.values(*OperationRepresentation.NAMES, "seq").order_by()
         page: list[dict[str, Any]] | None = persistently(
@@ -166,26 +169,38 @@ class OperationCancel(ApiView):
         return precondition_of(request, member)
 
 
+def _visible_scope() -> str | None:
+    """Return the scope outside which this request sees no calls, or None if it sees all.
+
+    :raises ApiProblem: 400, if the middleware finds no valid scope
+    """
+    if not conf.SEKALI_STATUS_BY_SCOPE:
+        return None
+    with idempotency_key.refusing_missing_scope():
+        return idempotency_key.checked_scope(None)
+
+
 def _find(request: Request, id: str) -> dict[str, Any]:
     """Return an operation of the user.
 
     :raises ApiProblem: 404
     """
-    known = _read_id(request, id)
-    row = confirming_absence(lambda: reading.find(known, owner=owner_of(request)))
+    known, scope = _read_id(request, id), _visible_scope()
+    row = confirming_absence(lambda: reading.find(known, owner=owner_of(request), scope=scope))
     if row is None:
         raise _not_found(id)
     return row
 
 
 def _cancel(request: Request, id: str, precondition: Precondition | None) -> dict[str, Any] | None:
-    known = _read_id(request, id)
+    known, scope = _read_id(request, id), _visible_scope()
     versions = precondition.versions if precondition else None
     found = persistently(
         lambda: cancellation.cancel(
             known,
             owner=owner_of(request),
             versions=None if versions is None else sorted(versions),
+            scope=scope,
         )
     )
     if found is None:

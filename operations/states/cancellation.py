@@ -17,6 +17,7 @@ from operations.states import new_rows, operation_errors, steps
 from operations.states.claimed_row import ClaimedRow
 from operations.states.messages import Envelope
 from operations.states.next_up import wake_on_commit
+from operations.states.reading import IS_IN_SCOPE
 from operations.states.shared_sql import (
     CLAIM_IS_HELD,
     IS_OWNED,
@@ -61,15 +62,16 @@ def cancel_where(
 
 
 def cancel(
-    id: uuid.UUID, *, owner: int, versions: list[int] | None
+    id: uuid.UUID, *, owner: int, versions: list[int] | None, scope: str | None = None
 ) -> tuple[dict[str, Any], list[Envelope]] | None:
     """Cancel an operation for its owner, if nothing has ever claimed it.
 
     :param versions: cancel only if its version is one of these
+    :param scope: cancel only if it is in this scope, or below it
     :returns: the operation, and messages to publish; or None if it cannot be cancelled
     """
-    conditions = _CHOSEN, _NEVER_CLAIMED, IS_OWNED, _AS_THE_OWNER_EXPECTS
-    rows = cancel_where(*conditions, ids=[id], owner=owner, versions=versions)
+    conditions = _CHOSEN, _NEVER_CLAIMED, IS_OWNED, IS_IN_SCOPE, _AS_THE_OWNER_EXPECTS
+    rows = cancel_where(*conditions, ids=[id], owner=owner, scope=scope, versions=versions)
     return (rows[0], wake_on_commit([rows[0]["resource"]])) if rows else None
 
 

@@ -10,15 +10,18 @@ from operations.states.delivery import wait_for_commit
 from operations.states.next_up import TENANT
 from operations.states.shared_sql import CLAIM_IS_HELD, IS_OWNED, VISIBLE_COLUMNS, claim_parameters
 
+#: Is the operation in this scope, or in one that begins with it and a slash? NULL means any scope.
+IS_IN_SCOPE = "COALESCE(starts_with(scope || '/', %(scope)s::text || '/'), true)"
+
 FIND = f"""
 SELECT {VISIBLE_COLUMNS}, o.epoch FROM operations_operation AS o
-WHERE o.id = %(id)s AND {IS_OWNED}
+WHERE o.id = %(id)s AND {IS_OWNED} AND {IS_IN_SCOPE}
 """
 
 
-def find(id: uuid.UUID, *, owner: int) -> dict[str, Any] | None:
+def find(id: uuid.UUID, *, owner: int, scope: str | None = None) -> dict[str, Any] | None:
     """The operation as its owner may see it, with its ``epoch``; None: there is none."""
-    return fetch_one(FIND, {"id": id, "owner": owner}, prepared=True)
+    return fetch_one(FIND, {"id": id, "owner": owner, "scope": scope}, prepared=True)
 
 
 NAMED = f"""
