@@ -90,8 +90,12 @@ class Outcome(models.TextChoices):
     DEAD = "dead"
     #: Its worker is gone.
     LOST = "lost"
-    #: Remote control ended it. It is not counted, and the operation is tried again.
+    #: Remote control ended it, or it was interrupted. It is no error, and uses no retry.
     REVOKED = "revoked"
+
+
+#: The ``error_type`` of a revoked attempt that a stopping worker or a lost lease has interrupted.
+INTERRUPTED = "Interrupted"
 
 
 class Category(models.TextChoices):

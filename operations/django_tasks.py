@@ -133,7 +133,8 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[misc, name-defined]
 
     def _result(self, task: Any, call: dict[str, Any], row: Operation) -> Any:
         history = Attempt.objects.using("default").filter(operation=row.pk).order_by("epoch")
-        attempts = list(history.filter(epoch__lte=row.epoch)) if row.epoch else []
+        runs = list(history.filter(epoch__lte=row.epoch)) if row.epoch else []
+        attempts = [run for run in runs if not run.is_interruption]
         workers = {attempt.epoch: attempt.worker for attempt in attempts}
         if row.state == State.RUNNING and row.epoch:
             workers[row.epoch] = row.claimed_by
@@ -146,7 +147,7 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[misc, name-defined]
             id=str(row.pk),
             status=_STATUS.get(row.state, Status.FAILED),
             enqueued_at=row.created_at,
-            started_at=attempts[0].started_at if attempts else row.started_at,
+            started_at=runs[0].started_at if runs else row.started_at,
             last_attempted_at=row.started_at,
             finished_at=row.finished_at,
             args=call["args"],

@@ -37,9 +37,10 @@ def queue_of(call: Call) -> str:
     return "" if call.is_erased and not call.operation.queue else queues.of(call.operation)
 
 
-def call_facts(call: Call, *, sensitive: bool) -> dict[str, Any]:
+def call_facts(call: Call, *, attempts: int, sensitive: bool) -> dict[str, Any]:
     """The values of ``operations/call.html``.
 
+    :param attempts: how many its timeline has
     :param sensitive: show its result and its personal arguments
     """
     operation = call.operation
@@ -51,7 +52,7 @@ def call_facts(call: Call, *, sensitive: bool) -> dict[str, Any]:
         "Worker": worker_of(operation, last),
         "Called": local_text(operation.created_at),
         "Run time": run_time(operation, last),
-        "Attempts": operation.attempts,
+        "Attempts": attempts,
         "Progress": history.progress_text(operation),
         "ETA": operation.run_after and local_text(operation.run_after),
         "Expires": stored.expires and local_text(stored.expires),

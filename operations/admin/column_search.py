@@ -10,10 +10,9 @@ from typing import Any
 
 from django.db.models import Exists, OuterRef, Q, QuerySet
 
-from operations.choices import Outcome
 from operations.controls import bounded, copied_text, kind_names
 from operations.controls.operation_conditions import STATES, UNFINISHED
-from operations.diagnostics.figures.history import redacted
+from operations.diagnostics.figures.history import MARKS, redacted
 from operations.models import Attempt
 from operations.models.operation import NOT_DONE
 from operations.selection.call_filter import CallFilter
@@ -25,7 +24,7 @@ COLUMN_TIME = 1_000
 #: Attempts whose error messages one search compares.
 MESSAGES = 1_000
 #: What the list prints beside a state.
-AFTER_LOSS, CANCELLING = "after a lost attempt", "cancelling"
+CANCELLING = "cancelling"
 
 
 class ColumnSearch:
@@ -101,10 +100,10 @@ class ColumnSearch:
 
 
 def _printed_states() -> dict[str, Q]:
-    after_loss = Q(STATES["done"], _has_attempt(Q(outcome=Outcome.LOST)), attempts__gt=1)
+    # Either mark finds the calls with both, since an operator must check them for the same reason.
+    is_marked = Q(STATES["done"], _has_attempt(Q(outcome__in=MARKS)))
     return {state_label(state): condition for state, condition in STATES.items()} | {
-        AFTER_LOSS: after_loss,
-        f"done {AFTER_LOSS}": after_loss,
+        **{text: is_marked for mark in MARKS.values() for text in (mark, f"done {mark}")},
         CANCELLING: Q(UNFINISHED, cancel_requested=True),
     }
 

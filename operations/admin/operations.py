@@ -22,7 +22,7 @@ from django.utils.text import Truncator
 
 from operations.admin import bulk_pages, call_facts, call_states, canvas
 from operations.admin.by_hand_page import by_hand_page
-from operations.admin.column_search import AFTER_LOSS, CANCELLING, ColumnSearch
+from operations.admin.column_search import CANCELLING, ColumnSearch
 from operations.admin.confirmation import author_of, confirm
 from operations.admin.pages import badge, json_text, relative, show, two_lines
 from operations.admin.read_only import (
@@ -51,11 +51,11 @@ from operations.controls.operation_conditions import STATES, UNFINISHED, time_of
 from operations.dead_letters import effects
 from operations.dead_letters.access import CANCEL, RUN_AGAIN, VIEW_SENSITIVE
 from operations.diagnostics.figures.history import (
-    done_after_loss,
     find,
     killed_runs,
     links,
     local_log,
+    marks_of,
     progress_text,
     redacted,
     stored_logs,
@@ -66,6 +66,7 @@ from operations.diagnostics.figures.waiting import blocked_by
 from operations.kinds import registry
 from operations.kinds.hidden import Filter
 from operations.models import Attempt, DeadLetter, IdempotencyRecord, Operation
+from operations.models.attempt import INTERRUPTION
 from operations.models.operation import NOT_DONE
 from operations.selection import call_filter, interventions, run_again, surprises
 from operations.selection.actions import ALLOWED_STATES
@@ -222,15 +223,15 @@ class OperationAdmin(ReadOnlyAdmin):
         return paginator
 
     def annotate_page(self, rows: list[Any]) -> None:
-        errors = Attempt.objects.exclude(error_type="").order_by("-epoch")[:1]
+        errors = Attempt.objects.exclude(Q(error_type="") | INTERRUPTION).order_by("-epoch")[:1]
         prefetch_related_objects(rows, "owner", "record", Prefetch("history", errors, "errors"))
         latest = Prefetch(
             "history", Attempt.objects.defer("details").order_by("-epoch")[:1], "latest"
         )
         prefetch_related_objects([row for row in rows if celery_kinds.is_task(row.kind)], latest)
-        lost = done_after_loss(rows)
+        marks = marks_of(rows)
         for row in rows:
-            row.is_done_after_loss = row.pk in lost
+            row.mark = marks.get(row.pk)
 
     @admin.display(description="Task")
     def operation(self, row: Operation) -> str:
@@ -261,8 +262,8 @@ class OperationAdmin(ReadOnlyAdmin):
     @admin.display(description="State")
     def status(self, row: Operation) -> str:
         state = badge(call_states.state_of(row))
-        if getattr(row, "is_done_after_loss", False):
-            return two_lines(state, AFTER_LOSS)
+        if mark := getattr(row, "mark", None):
+            return two_lines(state, mark)
         is_cancelling = row.is_open and row.cancel_requested
         return format_html("{} {}", state, badge(CANCELLING)) if is_cancelling else state
 
@@ -392,7 +393,8 @@ class OperationAdmin(ReadOnlyAdmin):
             if value is not None
         }
         logs = stored_logs(operation) if request.user.has_perm(VIEW_LOGS) else []
-        call = Call.of(operation)
+        call, drawn = Call.of(operation), timeline(operation, sensitive=sensitive)
+        attempts = drawn["attempts"]
         return show(
             request,
             self.admin_site,
@@ -409,10 +411,10 @@ class OperationAdmin(ReadOnlyAdmin):
             logs=[(log, local_log(log)) for log in logs],
             killed_runs=killed_runs(operation),
             links=links(operation),
-            timeline=timeline(operation, sensitive=sensitive),
+            timeline=drawn,
             effects=effects.described(operation),
             **situation(operation),
-            **(call_facts.call_facts(call, sensitive=sensitive) if call else {}),
+            **(call_facts.call_facts(call, attempts=attempts, sensitive=sensitive) if call else {}),
         )
 
 

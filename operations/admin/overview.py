@@ -89,7 +89,7 @@ class OverviewAdmin(PageAdmin):
         with backlog.Snapshot().shared():
             report = dict(examine(checks))
             kinds, groups = examine_tasks(report), backlog.count()
-        report["operations"] = [one for kind in kinds for one in kind.findings()]
+        report["operations"] = [one for kind in kinds for one in kind.findings() if not one.is_over]
         report["causes"] = report.pop("causes")  # last, since there may be more than the page shows
         findings = [(one, _page_of(request, one, name)) for name, one in merged(report)]
         retried = sum(group.retried for group in groups)

@@ -11,6 +11,7 @@ from operations.choices import UNSETTLED, State
 from operations.diagnostics.figures import hanging, history
 from operations.kinds.hidden import Filter
 from operations.models import DeadLetter, Operation
+from operations.models.attempt import INTERRUPTION
 from operations.observability.durations import duration
 from operations.selection import interventions, run_again
 
@@ -56,6 +57,7 @@ def _error(operation: Operation, letter: DeadLetter | None) -> str:
     if letter:  # the error of a dead operation is meant for its client, and says less
         parts = [letter.error_type or letter.category, letter.message]
     elif operation.state == State.PENDING and operation.attempts > operation.retry_base:
-        last = operation.history.order_by("-epoch").values_list("error_type", "message").first()
+        counted = operation.history.exclude(INTERRUPTION).order_by("-epoch")
+        last = counted.values_list("error_type", "message").first()
         parts = ["Its last attempt failed", *last] if last and last[0] else []
     return Filter.of(operation).text(": ".join(str(part) for part in parts if part))

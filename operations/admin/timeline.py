@@ -109,6 +109,7 @@ def timeline(operation: Operation, *, sensitive: bool) -> dict[str, Any]:
     rows += _pending(operation, rows, now)
     return {
         **_drawn(list(_in_order(rows))),
+        "attempts": len(runs) + omitted_attempts,
         "omitted": {"attempts": omitted_attempts, "steps": omitted_steps},
         "notes": [{"what": one.what, "details": one.shown} for one in history.leases(operation)],
         "zone": timezone.get_current_timezone_name(),
@@ -158,7 +159,7 @@ def _attempts(attempts: list[Attempt]) -> Iterator[Row]:
             start,
             end,
             tone=_OUTCOMES.get(attempt.outcome, "dead"),
-            outcome=attempt.outcome,
+            outcome=attempt.shown_outcome,
             details=as_texts(details),
             error=error,
             # The first item of a batch has the handler's log.

@@ -7,6 +7,7 @@ import time
 import uuid
 from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
+from dataclasses import replace
 from datetime import datetime
 from functools import partial
 from typing import Any, TypeVar
@@ -254,7 +255,8 @@ class Executor:
             if not claim.lease_lost:
                 raise
             cause = _later(f"Other code took the lease on {claim.resource}.")
-            return endings.deferral(claim, cause, began=True)
+            wait = endings.deferral(claim, cause, began=True)
+            return replace(wait, is_interruption=True) if isinstance(wait, Defer) else wait
         except Suspended as interruption:
             return interruption
         except BaseException as error:

@@ -18,6 +18,7 @@ from collections import defaultdict
 
 from django.db import transaction
 
+from operations.choices import INTERRUPTED
 from operations.database import fetch_all
 from sekali.celery_kinds import IS_PLANNED_RETRY
 from sekali.database import sql_cursor
@@ -119,10 +120,11 @@ ON CONFLICT (name, labels) DO UPDATE SET value = total.value + excluded.value
 #: Bucket ``n`` of ``AttemptTotal.run_times`` has the attempts that ran for about ``GROWTH ** n``
 #: milliseconds. Percentiles of two periods cannot be added up, but their buckets can.
 GROWTH = 1.1
+#: Nobody knows when a lost attempt stopped, or how long an interrupted one would have taken.
+_HAS_RUN_TIME = f"outcome <> 'lost' AND (outcome, error_type) <> ('revoked', '{INTERRUPTED}')"
 #: The rows of ``AttemptTotal`` for the attempts with ids above ``after`` and up to ``up_to``.
-#: From ``queued_at`` on, an attempt has lacked nothing but a worker. A lost attempt has no run
-#: time, because nobody knows when it stopped. But ``ran`` counts one that was killed at its time
-#: limit, and it counts the time of a batch once, in equal parts for its items.
+#: From ``queued_at`` on, an attempt has lacked nothing but a worker. ``ran`` also counts one that
+#: was killed at its time limit, and the time of a batch once, in equal parts for its items.
 ACTIVITY = f"""
 SELECT span, at, kind, sum(attempts) AS attempts, sum(done) AS done, sum(errors) AS errors,
     sum(waited) AS waited, sum(ran) AS ran,
@@ -133,14 +135,14 @@ FROM (
         sum(ran) AS ran
     FROM (
         SELECT date_bin('1 minute', finished_at, 'epoch') AS minute, kind,
-            CASE WHEN outcome <> 'lost' THEN round(
+            CASE WHEN {_HAS_RUN_TIME} THEN round(
                 ln(greatest(1, 1000 * date_part('epoch', finished_at - started_at)))
                 / ln({GROWTH}::float8))::int END AS bucket,
             count(*) AS attempts, count(*) FILTER (WHERE outcome IN ('done', 'refused')) AS done,
             count(*) FILTER (WHERE outcome IN ('retry', 'dead', 'lost') AND NOT {IS_PLANNED_RETRY})
                 AS errors,
             sum(greatest(0, date_part('epoch', started_at - queued_at))) AS waited,
-            sum(CASE WHEN outcome <> 'lost' OR category = 'timeout'
+            sum(CASE WHEN {_HAS_RUN_TIME} OR category = 'timeout'
                 THEN greatest(0, date_part('epoch', finished_at - started_at))
                     / COALESCE((details -> 'batch' ->> 'size')::int, 1) ELSE 0 END) AS ran
         FROM operations_attempt WHERE id > %(after)s AND id <= %(up_to)s GROUP BY 1, 2, 3

@@ -17,7 +17,7 @@ from operations.celery.operators.describing import (
 from operations.celery.operators.finding import find
 from operations.controls import argument_search, argument_values
 from operations.controls.filter_remarks import HOW_VALUES_MATCH
-from operations.diagnostics.figures.history import done_after_loss
+from operations.diagnostics.figures.history import marks_of
 from operations.kinds import registry
 from operations.management.selecting import limit_of, write_remarks
 from operations.models import Operation
@@ -75,10 +75,10 @@ def write(command: BaseCommand, value: str, options: dict[str, Any]) -> None:
 
 
 def mention_losses(command: BaseCommand, ids: Iterable[uuid.UUID | str]) -> None:
-    """Name the listed calls that are done after a lost attempt. The list keeps its columns."""
-    lost = done_after_loss(Operation.objects.filter(pk__in=ids).only("state", "attempts"))
-    for row in Operation.objects.filter(pk__in=lost).order_by("seq"):
-        command.stderr.write(one_line(f"{_id_of(Call(row))} is done after a lost attempt."), str)
+    """Name the listed calls that have a mark, so that the list can keep its columns."""
+    marks = marks_of(Operation.objects.filter(pk__in=ids).only("state"))
+    for row in Operation.objects.filter(pk__in=marks).order_by("seq"):
+        command.stderr.write(one_line(f"{_id_of(Call(row))} is done {marks[row.pk]}."), str)
 
 
 def _id_of(call: Call) -> str:

@@ -4,9 +4,12 @@ from typing import ClassVar
 
 from django.db import models
 
-from operations.choices import Outcome
+from operations.choices import INTERRUPTED, Outcome
 from operations.models.operation import Operation
 from sekali.pinned_model import PinnedModel
+
+#: Selects the attempts whose ``is_interruption`` is true.
+INTERRUPTION = models.Q(outcome=Outcome.REVOKED, error_type=INTERRUPTED)
 
 
 class Attempt(PinnedModel):
@@ -47,3 +50,13 @@ class Attempt(PinnedModel):
 
     def __str__(self) -> str:
         return f"{self.outcome} {self.operation_id}"
+
+    @property
+    def is_interruption(self) -> bool:
+        """Whether it was stopped through no fault of its own, so that it counts as no error."""
+        return self.outcome == Outcome.REVOKED and self.error_type == INTERRUPTED
+
+    @property
+    def shown_outcome(self) -> str:
+        """Its outcome for people, to whom "revoked" says that somebody has cancelled the call."""
+        return "interrupted" if self.is_interruption else self.outcome

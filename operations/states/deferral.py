@@ -2,6 +2,8 @@
 
 import uuid
 
+from django.db import transaction
+
 from operations.database import execute, fetch_one
 from operations.errors import ClaimLost
 from operations.kinds import registry
@@ -14,10 +16,12 @@ from operations.states.rates import HELD
 from operations.states.shared_sql import (
     AFTER_DELAY,
     CLAIM_IS_HELD,
+    INSERT_ATTEMPTS,
     IS_EXPIRED,
     batch_parameters,
     claim_parameters,
     for_a_batch,
+    interruption_parameters,
 )
 
 #: Moves ``deferred_since`` so that the next claim finds no more deferred time than this one did.
@@ -39,6 +43,14 @@ SET state = 'pending', claimed_by = '', version = version + 1, sent_at = NULL,
 WHERE {CLAIM_IS_HELD}
 """
 _DEFER_BATCH = for_a_batch(DEFER, prior_epoch="bigint", prior_started_at="timestamptz")
+_RECORD_INTERRUPTION = f"""
+WITH freed AS (
+    SELECT id, epoch, kind, claimed_by AS worker, sent_at AS queued_at, not_before AS ready_at,
+        started_at, 'pending' AS state
+    FROM operations_operation WHERE {CLAIM_IS_HELD} FOR NO KEY UPDATE
+)
+{INSERT_ATTEMPTS}
+"""
 
 
 def defer(claim: ClaimedRow, ending: Defer) -> list[Envelope]:
@@ -50,6 +62,15 @@ def defer(claim: ClaimedRow, ending: Defer) -> list[Envelope]:
     :returns: messages to publish
     :raises ClaimLost: the claim is lost
     """
+    if not ending.is_interruption:
+        return _defer(claim, ending)
+    attempt = interruption_parameters(ending.why, delay=float(ending.delay))
+    with transaction.atomic():
+        execute(_RECORD_INTERRUPTION, claim_parameters(claim) | attempt)
+        return _defer(claim, ending)
+
+
+def _defer(claim: ClaimedRow, ending: Defer) -> list[Envelope]:
     shared = {"began": ending.began, "delay": float(ending.delay), "why": ending.why}
     shared["is_limited"] = ending.is_limited
     if claim.others:

@@ -71,6 +71,8 @@ class Defer:
     began: bool
     #: The delay counts towards ``SEKALI_DEFER_LIMIT``.
     is_limited: bool = True
+    #: The handler did not ask to wait, but was stopped. So the history records its attempt.
+    is_interruption: bool = False
 
 
 class Split(Defer):

@@ -24,6 +24,7 @@ from operations.states.shared_sql import (
     RUNNING,
     claim_parameters,
     failure_parameters,
+    interruption_parameters,
 )
 from sekali.conf import conf
 
@@ -170,7 +171,11 @@ def rescue_claims_of(
     return _rescue(_prefix(process), 10_000, _TIMED_OUT if timed_out else lost)
 
 
-#: Without history, unless remote control has ended the process because of its operation.
+_INTERRUPTED = interruption_parameters(_STOPPED.message)
+_TERMINATED = interruption_parameters(
+    "Remote control ended the attempt. The operation will be retried.", error_type="Terminated"
+)
+
 RETURN_CLAIMS = f"""
 WITH held AS (
     SELECT id, claimed_by, sent_at, epoch, not_before FROM operations_operation
@@ -186,7 +191,7 @@ WITH held AS (
         o.request_id, held.claimed_by AS worker, held.sent_at AS queued_at,
         held.not_before AS ready_at
 ), attempt AS (
-    {INSERT_ATTEMPTS} WHERE %(revoked)s
+    {INSERT_ATTEMPTS} WHERE %(is_recorded)s
 )
 {_RESCUED}
 """
@@ -195,28 +200,13 @@ WITH held AS (
 def return_claims_of(
     process: str, *, revoked: bool = False
 ) -> tuple[list[Rescued], list[Envelope]]:
-    """Give back the claims of a process that has ended as it was asked to. Not counted.
+    """Give back claims whose handlers have not begun. They are neither counted nor recorded.
 
     :param process: its name in its claims, with its start time
     :param revoked: remote control ended it because of its operation; the history says so
     :returns: the operations, and messages to publish
     """
-    rows = fetch_all(
-        RETURN_CLAIMS,
-        {
-            "process": _prefix(process),
-            "revoked": revoked,
-            "outcome": Outcome.REVOKED,
-            "category": "",
-            "dependency": "",
-            "error_type": "Terminated",
-            "message": "Remote control ended the attempt. The operation will be retried.",
-            "details": None,
-            "delay": 0,
-        },
-        indexed=True,
-    )
-    return _rescued(rows), wake_on_commit(row["resource"] for row in rows)
+    return _give_back(process, _TERMINATED, is_recorded=revoked)
 
 
 def end_stopped_claims_of(
@@ -224,11 +214,21 @@ def end_stopped_claims_of(
 ) -> tuple[list[Rescued], list[Envelope]]:
     """:func:`return_claims_of` for a process that was stopped in the middle of its work.
 
-    A call with ``rerun_lost=False`` must not run again, and becomes a dead letter instead.
+    The history records each attempt, since it may have left half of its effects behind. A call with
+    ``rerun_lost=False`` must not run again, and becomes a dead letter instead.
     """
     dead, woken = _rescue(_prefix(process), 10_000, _STOPPED) if _final_kinds() else ([], [])
-    returned, also_woken = return_claims_of(process, revoked=revoked)
+    attempt = _TERMINATED if revoked else _INTERRUPTED
+    returned, also_woken = _give_back(process, attempt, is_recorded=True)
     return dead + returned, woken + also_woken
+
+
+def _give_back(
+    process: str, attempt: dict[str, Any], *, is_recorded: bool
+) -> tuple[list[Rescued], list[Envelope]]:
+    parameters = {"process": _prefix(process), "is_recorded": is_recorded, **attempt}
+    rows = fetch_all(RETURN_CLAIMS, parameters, indexed=True)
+    return _rescued(rows), wake_on_commit(row["resource"] for row in rows)
 
 
 def _final_kinds() -> list[str]:

@@ -16,6 +16,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from locks.cache.invalidation_records import insert_statement, repair_delay
+from operations.choices import INTERRUPTED, Outcome
 from operations.states.claimed_row import ClaimedRow
 from operations.states.ending_types import Failure
 
@@ -205,6 +206,21 @@ def failure_parameters(failure: Failure) -> dict[str, Any]:
         "message": failure.message,
         "traceback": failure.traceback,
         "signature": failure.signature,
+    }
+
+
+def interruption_parameters(
+    message: str, *, error_type: str = INTERRUPTED, delay: float = 0
+) -> dict[str, Any]:
+    """What ``INSERT_ATTEMPTS`` says about an attempt that was stopped, and is not counted."""
+    return {
+        "outcome": Outcome.REVOKED,
+        "category": "",
+        "dependency": "",
+        "error_type": error_type,
+        "message": message,
+        "details": None,
+        "delay": delay,
     }
 
 

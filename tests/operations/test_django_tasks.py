@@ -12,11 +12,12 @@ from asgiref.sync import async_to_sync
 from django.contrib.auth.models import Group
 from django.utils import timezone
 
-from operations import Handle, OperationFailed, testing
+from operations import Handle, OperationFailed, states, testing
 from operations.attempts.executor import Executor
 from operations.dead_letters import review
 from operations.django_tasks import Backend, base, exceptions, signals
 from operations.models import DeadLetter, Operation
+from operations.states import rescue
 from tests.lab.accepting import operator
 
 pytestmark = pytest.mark.usefixtures("own_kinds")
@@ -195,3 +196,13 @@ def test_enqueued_lists_the_calls_of_one_task_on_all_queues():
     assert testing.enqueued(echo) == [{"args": [1], "kwargs": {}}, {"args": [], "kwargs": {"a": 2}}]
     testing.drain()
     assert testing.enqueued(echo) == []
+
+
+def test_an_interrupted_run_is_neither_an_attempt_nor_an_error():
+    result, row = echo.enqueue(), Operation.objects.get()
+    assert states.claim(row.id, row.kind, claimed_by="old#1", fifo=False)
+    rescue.end_stopped_claims_of("old")
+    testing.drain()
+    result.refresh()
+    assert (result.attempts, result.errors) == (1, [])
+    assert result.started_at == row.history.earliest("epoch").started_at

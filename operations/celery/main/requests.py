@@ -67,7 +67,7 @@ class StoredRequest:
     execute_using_pool: Callable[..., Any]
     is_requeued = False
     _claim: Claim | None = None
-    _has_started = _has_ended = _is_lost_for_good = False
+    _has_started = _has_ended = _is_lost_for_good = _only_claims = False
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
@@ -136,7 +136,8 @@ class StoredRequest:
     def _submit(self, pool: Any, start: running.Start) -> Any:
         own = self._request_dict, self.time_limits
         self._request_dict = self._request_dict | {START: start}
-        if start.row is None:
+        self._only_claims = start.row is None
+        if self._only_claims:
             self.time_limits = _LIMITS_OF_CLAIM
         try:
             return self.execute_using_pool(pool)
@@ -187,7 +188,12 @@ class StoredRequest:
         """Give back the claim when the worker shuts down at once, or has lost its broker."""
         self._celery.cancel(*args, **options)
         if self.ticket:
-            self._store(partial(self._take_back, rescue.end_stopped_claims_of))
+            self._store(partial(self._take_back, self._end_stopped_claim))
+
+    def _end_stopped_claim(self, claimed_by: str) -> tuple[Any, Any]:
+        """Record an interruption, unless the child was only to claim the call and not to run it."""
+        end = rescue.return_claims_of if self._only_claims else rescue.end_stopped_claims_of
+        return end(claimed_by)
 
     def _announce_revoked(self, reason: str, terminated: bool, signum: Any, expired: bool) -> None:
         is_news = (
@@ -206,7 +212,7 @@ class StoredRequest:
         """End the claim of this request's lost child. Return False if the call has no operation."""
         message = process_exits.describe(self.worker_pid, process_exits.code_in(error))
         as_lost: Callable[[str], Any] = partial(rescue.rescue_claims_of, message=message)
-        end = rescue.end_stopped_claims_of if state.should_terminate else as_lost
+        end = self._end_stopped_claim if state.should_terminate else as_lost
         return self._store(partial(self._take_back, end)) is not False
 
     def _take_back(self, end: Callable[[str], tuple[Any, Any]]) -> bool:

@@ -71,6 +71,7 @@ class Finding:
     :param addition: the sentence that is kept if other findings report all its facts
     :param tasks: the tasks that pages must not call healthy, if their own figures don't show why
     :param action_on_page: replaces an ``action`` that advises a command, where a page has a button
+    :param is_over: none of its calls is open or dead, so the overview leaves it out
     """
 
     problem: str
@@ -86,6 +87,7 @@ class Finding:
     addition: str = ""
     tasks: tuple[str, ...] = ()
     action_on_page: str = ""
+    is_over: bool = False
 
 
 #: A check finds nothing if all is well. It may raise any exception.

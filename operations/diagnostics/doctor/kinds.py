@@ -34,6 +34,17 @@ FROM (
 WHERE kind = %(kind)s AND outcome IN ('retry', 'dead', 'lost') AND NOT {IS_PLANNED_RETRY}
 ORDER BY finished_at DESC LIMIT 100
 """  # noqa: S608
+#: The kinds whose recent losses all come from one kill, and have left no call dead. One kill takes
+#: attempts that run at the same moment. The period is that of ``kind_history.recent()``.
+_RESCUED = """
+SELECT kind, count(*) AS losses FROM (
+    SELECT * FROM operations_attempt
+    WHERE finished_at >= date_bin('1 minute', statement_timestamp(), 'epoch') - interval '5 minutes'
+    ORDER BY finished_at DESC LIMIT 100000
+) AS recent
+WHERE outcome = 'lost' AND category = 'worker_lost' GROUP BY kind
+HAVING max(started_at) <= min(finished_at) AND bool_and(next_delay IS NOT NULL)
+"""
 
 
 @dataclass(frozen=True)
@@ -45,6 +56,7 @@ class KindHealth:
     :param has_worker: False if it has work for a queue that nobody consumes
     :param slow_queues: those of its queues in which a call has waited for too long
     :param reported: the symptoms that other checks have found
+    :param rescued: how many of the recent errors are the losses of a single kill
     """
 
     status: kind_status.KindStatus
@@ -54,6 +66,7 @@ class KindHealth:
     has_letters: bool
     slow_queues: tuple[queues.Queue, ...] = ()
     reported: tuple[str, ...] = ()
+    rescued: int = 0
 
     @property
     def error_rate(self) -> str:
@@ -70,7 +83,7 @@ class KindHealth:
         found = {
             "no worker": not self.has_worker,
             "dependency down": {"open", "half-open"} & set(self.breakers.values()),
-            "failing": self.recent.errors > FAILING * self.recent.attempts,
+            "failing": _is_failing(self.recent, self.rescued),
             **dict.fromkeys(self.reported, True),
             "overloaded": status.shedding,
             "delayed": status.worker_wait > START_TIME,
@@ -139,7 +152,12 @@ class KindHealth:
                 for row in lasting
             ),
             addition=problem,
+            is_over=is_over and not {"retrying", "running"}.intersection(states),
         )
+
+
+def _is_failing(recent: kind_history.Activity, rescued: int = 0) -> bool:
+    return recent.errors - rescued > FAILING * recent.attempts
 
 
 def examine_kinds() -> list[KindHealth]:
@@ -156,6 +174,8 @@ def examine_kinds() -> list[KindHealth]:
     causes = LetterGroup.objects.filter(open__gt=0).values_list("kinds", flat=True).distinct()
     with_letters = set().union(*causes)
     recent = kind_history.recent()
+    kills = fetch_all(_RESCUED, {}, indexed=True) if any(map(_is_failing, recent.values())) else []
+    rescued = {row["kind"]: row["losses"] for row in kills}
     found = [
         KindHealth(
             status,
@@ -164,6 +184,7 @@ def examine_kinds() -> list[KindHealth]:
             status.kind not in unserved,
             status.kind in with_letters,
             tuple(each for each in slow if status.kind in each.kinds),
+            rescued=rescued.get(status.kind, 0),
         )
         for status in statuses
     ]

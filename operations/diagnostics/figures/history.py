@@ -34,6 +34,12 @@ from sekali.conf import conf
 from sekali.stored_call import StoredCall
 
 _READY = "ready for a worker"
+#: After an attempt with one of these outcomes, the next one may have repeated or missed work. So
+#: lists say this of a call that is done.
+MARKS: dict[str, str] = {
+    Outcome.LOST: "after a lost attempt",
+    Outcome.REVOKED: "after an interrupted attempt",
+}
 
 
 class Event(NamedTuple):
@@ -104,11 +110,11 @@ def stored_logs(operation: Operation) -> list[AttemptLog]:
     return logs
 
 
-def done_after_loss(operations: Iterable[Operation]) -> set[uuid.UUID]:
-    """The ids of those that are done after a lost attempt, and may have repeated or missed work."""
-    ids = [each.pk for each in operations if each.state == State.DONE and each.attempts > 1]
-    lost = Attempt.objects.filter(operation__in=ids, outcome=Outcome.LOST)
-    return set(lost.values_list("operation", flat=True))
+def marks_of(operations: Iterable[Operation]) -> dict[uuid.UUID, str]:
+    """The mark of each that is done after an unfinished attempt. A loss is the one to name."""
+    ids = [each.pk for each in operations if each.state == State.DONE]
+    unfinished = Attempt.objects.filter(operation__in=ids, outcome__in=MARKS).order_by("-outcome")
+    return {id: MARKS[outcome] for id, outcome in unfinished.values_list("operation", "outcome")}
 
 
 def killed_runs(operation: Operation) -> set[datetime]:
@@ -255,7 +261,8 @@ def _attempt(attempt: Attempt) -> Iterator[Event]:
         "invalidated": ", ".join(shown_keys(attempt)),
     }
     traceback = redact((attempt.details or {}).get("traceback", ""))
-    yield Event(attempt.finished_at, f"attempt ended: {attempt.outcome}", details, None, traceback)
+    what = f"attempt ended: {attempt.shown_outcome}"
+    yield Event(attempt.finished_at, what, details, None, traceback)
 
 
 def ending_of(attempt: Attempt) -> dict[str, Any]:

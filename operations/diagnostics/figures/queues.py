@@ -38,7 +38,8 @@ WITH recent AS (
 )
 SELECT kind, queue, (count(*) * 60 / (TABLE period))::float8 AS rate,
     array_agg(DISTINCT worker) FILTER (
-        WHERE finished_at > statement_timestamp() - interval '20 seconds' AND outcome <> 'lost'
+        WHERE finished_at > statement_timestamp() - interval '20 seconds'
+          AND outcome NOT IN ('lost', 'revoked')
           AND worker NOT IN (SELECT name FROM operations_node)
     ) AS unlisted
 FROM recent, LATERAL (

@@ -124,6 +124,7 @@ def test_an_attempt_that_lost_its_lease_to_other_code_is_deferred(locks):
 
     row = attempt(long.enqueue())
     assert (row.state, row.attempts, row.deferrals, written()) == ("pending", 0, 1, [])
+    assert row.history.get().is_interruption
 
 
 def test_a_lease_server_that_does_not_answer_holds_up_no_heartbeat(settings, monkeypatch):

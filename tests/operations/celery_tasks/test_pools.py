@@ -94,6 +94,8 @@ def test_a_cold_shutdown_gives_the_task_to_the_next_worker(site):
         os.kill(worker.pid, signal.SIGQUIT)
         wait_until(lambda: row(result)[0] == "pending")
         site.notes.add(result.id, "go")
+        assert row(result) == ("pending", 0, 0)
+        assert Operation.objects.get(pk=result.id).history.get().is_interruption
         site.worker("-c 1")
         assert result.get(timeout=PATIENCE) == "finished"
 

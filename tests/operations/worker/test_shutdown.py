@@ -23,7 +23,7 @@ def test_a_worker_finishes_short_attempts_and_releases_long_ones(stack: Stack) -
     assert Operation.objects.get(pk=short).state == "done"
     back = Operation.objects.get(pk=long)
     assert (back.state, back.attempts, back.losses) == ("pending", 0, 0)
-    assert not Attempt.objects.filter(operation_id=long).exists()
+    assert Attempt.objects.get(operation_id=long).is_interruption
     stack.workers[0].start()
     # This is the first counted attempt, so the script starts from its beginning.
     wait_until(lambda: Operation.objects.get(pk=long).state == "running", timeout=10)

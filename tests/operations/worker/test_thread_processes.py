@@ -49,6 +49,7 @@ def test_after_the_grace_attempts_are_handed_back_uncounted(stack, tmp_path):
     at_gate(gate, 2)
     assert worker.terminate() == 0
     assert set(rows.values_list("state", "attempts", "losses")) == {("pending", 0, 0)}
+    assert [row.history.get().is_interruption for row in rows] == [True, True]
     assert labels(rows) == []
 
 
