@@ -28,6 +28,7 @@ OPERATE = {
         ("rerun_operation", "Can run ended operations again"),
     ],
     "worker": [("terminate_operation", "Can terminate running operations")],
+    "requests": [("settle_request", "Can free or check requests with an unknown outcome")],
     "schedule": [("change_schedule", "Can change schedule")],
     "deadletter": [
         ("replay_deadletter", "Can replay dead letters"),

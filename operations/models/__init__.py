@@ -25,6 +25,7 @@ from operations.models.rate import RateStart as RateStart
 from operations.models.rate import ThrottledKey as ThrottledKey
 from operations.models.receipt import Receipt as Receipt
 from operations.models.replay_run import ReplayItem, ReplayRun, ReplayRunKey
+from operations.models.requests import Requests as Requests
 from operations.models.schedule import Schedule
 from operations.models.step import Signal, Step
 from operations.models.stored_response import StoredResponse as StoredResponse

@@ -1,0 +1,65 @@
+"""The requests to ``@idempotent`` views, as operators see them."""
+
+from datetime import timedelta
+from enum import StrEnum
+from typing import ClassVar, Self
+
+from django.db.models import Q, QuerySet
+from django.db.models.functions import Now
+from django.utils import timezone
+
+from operations.models.stored_response import StoredResponse
+from sekali.pinned_model import PinnedManager, PinnedModel
+
+#: A request that has had no status for so long has an unknown outcome.
+LONGEST_REQUEST = timedelta(minutes=15)
+#: The unknown outcomes that nobody has checked. ``non_atomic`` lets a partial index find them.
+IS_UNKNOWN = Q(non_atomic=True, checked_at__isnull=True) & (
+    Q(status__gte=500) | Q(status__isnull=True, created_at__lte=Now() - LONGEST_REQUEST)
+)
+
+
+class RequestState(StrEnum):
+    SUCCEEDED = "succeeded"
+    #: It has no status yet. It may also have been killed, which leaves no trace.
+    RUNNING = "running"
+    UNKNOWN = "unknown"
+    #: Its outcome was unknown, and an operator has decided that it must not run again.
+    CHECKED = "checked"
+
+
+class _WithoutContent(PinnedManager["Requests"]):
+    def get_queryset(self) -> QuerySet["Requests"]:
+        return super().get_queryset().defer("fingerprint", "headers", "body", "messages")
+
+
+class Requests(StoredResponse):
+    """A request without its response. The plural gives the admin's page its address."""
+
+    objects: ClassVar[PinnedManager[Self]] = _WithoutContent()  # type: ignore[assignment]
+
+    class Meta(PinnedModel.Meta):
+        proxy = True
+        default_permissions = ()
+        permissions = (("settle_request", "Can free or check requests with an unknown outcome"),)
+        verbose_name = "request"
+
+    @property
+    def state(self) -> RequestState:
+        if self.status is not None and self.status < 500:
+            return RequestState.SUCCEEDED
+        if self.checked_at:
+            return RequestState.CHECKED
+        if self.status is None and timezone.now() - self.created_at < LONGEST_REQUEST:
+            return RequestState.RUNNING
+        return RequestState.UNKNOWN
+
+    @property
+    def line(self) -> str:
+        """The method and the path. Release 0.10.0 has stored neither."""
+        return f"{self.method} {self.path}" if self.method else "(path not recorded)"
+
+    @property
+    def subject(self) -> str:
+        """Its name in the audit log."""
+        return f"request:{self.pk}"
