@@ -86,7 +86,11 @@ def _read(entry: Entry, server: CacheServer, wanted: Wanted) -> Found:
     counters.add(entry.name, {"read": 1, "read_us": _us_since(started), "hit": len(found)})
     if len(found) < len(wanted):
         missing = {key: wanted[key] for key in wanted if key not in found}
-        found |= _load_or_wait(entry, server, missing, expired)
+        if in_transactions.may_store():
+            found |= _load_or_wait(entry, server, missing, expired)
+        else:  # nobody could use its values, so it must make nobody wait
+            counters.add(entry.name, {"miss": len(missing)})
+            found |= _load(entry, server, missing)
     return found
 
 
@@ -197,7 +201,7 @@ def _load_and_store(
     try:
         with process_slot():
             found = _load(entry, server, granted)
-        may_store = in_transactions.may_store()
+        may_store = in_transactions.may_still_store()
     except BaseException as error:
         _abandon(server, granted, token)
         may_hide = isinstance(error, Exception) and not isinstance(error, entry.never_hides)

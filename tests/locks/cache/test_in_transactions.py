@@ -5,7 +5,7 @@ from contextlib import suppress
 import pytest
 from django.db import connection, transaction
 
-from locks.cache import in_transactions
+from locks.cache import in_transactions, load_limits
 from locks.cache.invalidation import collecting
 from operations.diagnostics.doctor.servers import check_cache
 from tests.locks.cache.cached_counter import CachedCounter, Failure, let_it_expire
@@ -49,6 +49,38 @@ def test_a_writer_stores_nothing_and_frees_the_load(cached, monkeypatch, is_guar
     # Behind a token that was left, the next reader could not store its value.
     found = [cached.get(), cached.get()], len(cached.loads)
     assert found == (([1, 1], 2) if is_guarded else ([2, 2], 1))
+
+
+@pytest.mark.parametrize("is_writer", [True, False])
+def test_a_writer_takes_neither_a_turn_nor_a_slot_from_other_readers(
+    cached, cache_server, is_writer
+):
+    seen = []
+
+    def load(name: str):
+        with cache_server.client() as client:
+            seen.append((bool(client.keys(f"*{entry.name}*")), load_limits.is_loading()))
+
+    entry = CachedCounter(in_transactions=True, load=load, load_many=None).entry
+    with transaction.atomic():
+        if is_writer:
+            cached.put("a", 2)
+        entry.get(name="a")
+    assert seen == [(not is_writer, not is_writer)]
+
+
+def test_a_value_is_not_stored_if_its_loader_has_written(cached):
+    values = [2, 3]
+
+    def load(name: str):
+        cached.put(name, values[0])
+        return values.pop(0)
+
+    entry = CachedCounter(in_transactions=True, load=load, load_many=None).entry
+    with transaction.atomic():
+        assert entry.get(name="a") == 2
+        transaction.set_rollback(True)
+    assert entry.get(name="a") == 3
 
 
 def test_a_reader_with_an_older_snapshot_stores_nothing(cached):
