@@ -1,70 +1,74 @@
-"""Lets ``@leased`` use the lease that its job already holds as a resource."""
+"""Lets a block share a lease that its own thread or job already holds.
 
-from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import Self
+Whoever has taken that lease renews and releases it.
+"""
 
-from locks.leases.backends.interface import Refused
-from locks.leases.lease import Lease
+from contextlib import suppress
+
+from locks.leases import blocks, jobs
+from locks.leases.backends.interface import Backend, Refused
+from locks.leases.blocks import Block
+from locks.leases.errors import LeaseError
+from locks.leases.lease_state import LeaseState
 from locks.leases.renewal import is_still_held, renew
 from locks.leases.retry import retry_once
 
 
-class _BorrowedLease(Lease):
-    """A view of the job's lease. Only the job renews and releases that."""
-
-    def __init__(self, own: Lease, *, fenced: bool) -> None:
-        super().__init__(own.key, ttl=own.ttl, backend=own._backend, fenced=fenced)
-        self._latest = self._shared = own._state
-
-    def __enter__(self) -> Self:
-        if self._fenced and not self._state.fence:
-            self._add_fence()
-        self.check()
-        return self
-
-    def __exit__(self, error_type: type[BaseException] | None, *rest: object) -> None:
-        """Ask the store about the lease, since there is no release that would reveal its loss."""
-        if error_type is None:
-            with self._state.lock:
-                is_still_held(self._state)
-        super().__exit__(error_type, *rest)
-
-    def _add_fence(self) -> None:
-        """A resource's lease has no fence. The store adds one when its owner asks again."""
-        state = self._state
-        with state.lock:
-            renew([state])  # asking again would hide that the store has lost it
-            self.check()
-            answer = retry_once(lambda: state.backend.acquire(state.claim, fenced=True, wait=0))
-            if isinstance(answer, Refused):
-                state.take_away()
-            else:
-                state.fence = answer.fence
-
-    def stop_renewing(self) -> None:
-        """Do nothing, since the job still needs the lease."""
-
-    def release(self) -> bool:
-        return self.held
+def from_enclosing_block(key: str, backend: Backend) -> Block | None:
+    """Begin a block under the lease of a block that surrounds it."""
+    state = blocks.enclosing(key, backend)
+    return None if state is None else blocks.begin(state, is_shared=True)
 
 
-@contextmanager
-def borrowed_or(wanted: Lease, own: Lease | None, *, fenced: bool) -> Iterator[Lease]:
-    """Yield the job's ``own`` lease if that is the ``wanted`` one, and otherwise ``wanted``.
+def from_resource(key: str, backend: Backend, *, wait: float, even_if_lost: bool) -> Block | None:
+    """Begin a block under the lease of the job's resource.
 
-    Only one function has it at a time, so that it still keeps the job's threads apart.
+    Only one block has it at a time, so that it still keeps the job's threads apart.
     """
-    if not (
-        own is not None
-        and own.key == wanted.key
-        and own._backend is wanted._backend
-        and own.held
-        and own._state.borrower.acquire(timeout=wanted.wait)
-    ):
-        yield wanted
-        return
-    try:
-        yield _BorrowedLease(own, fenced=fenced)
-    finally:
-        own._state.borrower.release()
+    job = jobs.current.get()
+    lease = job.resource_lease if job else None
+    if lease is None or lease.key != key or lease._backend is not backend:
+        return None
+    state: LeaseState = lease._state
+    if state.foreign or not (state.held or (even_if_lost and state.lost)):
+        return None
+    block = blocks.begin(state, is_shared=True, wait=wait)
+    if block.is_outermost:
+        return block
+    blocks.end(block)
+    return None
+
+
+def from_returned_function(key: str, backend: Backend, *, needs_fence: bool) -> Block | None:
+    """Begin a block under a lease that the job's function has left held for the commit.
+
+    A hook such as ``on_success`` runs in between, and must not wait for its own job.
+    """
+    job = jobs.current.get()
+    kept = job.kept_leases.get(key) if job and not job.entered else None
+    if kept is None or not kept.held or kept._backend is not backend:
+        return None
+    if needs_fence and not kept._state.fence:
+        return None
+    return blocks.begin(kept._state, is_shared=True)
+
+
+def add_fence(state: LeaseState) -> None:
+    """Get a fence for a lease that has none. The store adds one when its owner asks again."""
+    with state.lock:
+        if state.held:
+            renew([state])  # asking again would hide that the store has lost it
+        if not state.held:
+            return
+        answer = retry_once(lambda: state.backend.acquire(state.claim, fenced=True, wait=0))
+        if isinstance(answer, Refused):
+            state.take_away()
+        else:
+            state.fence = answer.fence
+
+
+def notice_loss(state: LeaseState) -> None:
+    """Ask the store about the lease, since a shared block has no release that reveals a loss."""
+    # PostgreSQL's backend refuses a call inside a transaction. The clock then decides.
+    with state.lock, suppress(LeaseError):
+        is_still_held(state)

@@ -8,9 +8,8 @@ from functools import wraps
 from string import Formatter
 from typing import Any, Literal, TypeVar, overload
 
-from locks.leases import jobs, marks
+from locks.leases import blocks, jobs, marks
 from locks.leases.backends.interface import Backend
-from locks.leases.borrowing import borrowed_or
 from locks.leases.decorator_types import Raising, Skipping
 from locks.leases.errors import LeaseHeld
 from locks.leases.lease import Lease
@@ -31,6 +30,7 @@ def leased(
     backend: Backend | str | None = None,
     fenced: bool = True,
     if_held: Literal["raise"] = "raise",
+    reentrant: bool = False,
 ) -> Raising: ...
 @overload
 def leased(
@@ -41,6 +41,7 @@ def leased(
     backend: Backend | str | None = None,
     fenced: bool = True,
     if_held: Literal["skip"],
+    reentrant: bool = False,
 ) -> Skipping: ...
 def leased(
     key: str,
@@ -50,6 +51,7 @@ def leased(
     backend: Backend | str | None = None,
     fenced: bool = True,
     if_held: Literal["raise", "skip"] = "raise",
+    reentrant: bool = False,
 ) -> Callable[..., Any]:
     """Hold a lease, and keep it renewed, while the function runs.
 
@@ -73,6 +75,7 @@ def leased(
     :param ttl: as for :class:`Lease`, like the other parameters
     :param if_held: with ``"skip"``, a call returns None while another owner holds the lease. A job
         that has begun before waits instead, and a step raises :class:`LeaseHeld`
+    :param reentrant: share the lease of an enclosing block, so that a holder may call the function
     :raises ValueError: the TTL, the wait or ``if_held`` is not valid
     :raises TypeError: the key names an unknown argument, or the function is a generator or a
         coroutine, which would run after the lease has ended
@@ -104,18 +107,25 @@ def leased(
             bound = public_signature.bind(*args, **kwargs)
             bound.apply_defaults()
             full_key = key.format(**bound.arguments)
-            lease = Lease(full_key, ttl=ttl, wait=wait, backend=backend, fenced=fenced)
+            lease = Lease(
+                full_key, ttl=ttl, wait=wait, backend=backend, fenced=fenced, reentrant=reentrant
+            )
             lease._function_name = function_name
+            lease._shares_resource = True
+            lease._needs_shared_fence = fenced and takes_lease
             job = _job_running(run)
             with ExitStack() as stack:
+                if job is not None:
+                    stack.callback(job.leased_function_ended, run)
                 try:
-                    held = _take(lease, run, stack, needs_fence=fenced and takes_lease)
-                except LeaseHeld:
-                    if if_held == "skip" and _skip(full_key, run, job):
+                    held = _take(lease, run, stack)
+                except LeaseHeld as error:
+                    if if_held == "skip" and _skip(full_key, run, job, str(error)):
                         return None
                     raise
+                held.ttl = held._state.claim.ttl  # a shared lease has its own
                 if job is not None:
-                    job.begun.add(run)
+                    job.leased_function_began(run, held)
                     args, kwargs = job.with_fresh_rows(args, kwargs)
                     stack.callback(job.invalidate_early)  # the next holder may read the cache
                 return function(*args, **({"lease": held} if takes_lease else {}), **kwargs)
@@ -133,12 +143,11 @@ def _job_running(wrapper: object) -> jobs.Job | None:
     return job if job and wrapper in marks.of(job.function) and wrapper not in job.entered else None
 
 
-def _take(lease: Lease, wrapper: object, stack: ExitStack, *, needs_fence: bool) -> Lease:
+def _take(lease: Lease, wrapper: object, stack: ExitStack) -> Lease:
     """Hold the lease until ``stack`` ends, or until the commit of the wrapper's job or step."""
     job = jobs.current.get()
     if job is None:
         return stack.enter_context(lease)
-    lease = stack.enter_context(borrowed_or(lease, job.resource_lease, fenced=needs_fence))
     called_by_sekali = marks.of(job.function) + marks.of(jobs.step_function.get())
     # A function that calls itself is an ordinary function the second time.
     if wrapper in called_by_sekali and wrapper not in job.entered:
@@ -154,9 +163,13 @@ def _kept(lease: Lease, job: jobs.Job) -> Iterator[Lease]:
     """Take the lease, and leave it to the job to release it after the commit or rollback."""
     # A decorator above ``@leased`` may call the function again, which must not wait for itself.
     kept: Lease | None = job.kept_leases.get(lease.key)
-    if kept is None or not (kept.held or kept.lost):
-        kept = job.kept_leases[lease.key] = lease.__enter__()
-    yield kept
+    with ExitStack() as stack:
+        if kept is None or not (kept.held or kept.lost):
+            kept = job.kept_leases[lease.key] = lease.__enter__()
+            stack.callback(kept._end_block)
+        else:
+            stack.callback(blocks.end, blocks.begin(kept._state, is_shared=True))
+        yield kept
     # The function may have released the lease itself, which is no loss.
     if kept.lost:
         kept.check()

@@ -47,6 +47,12 @@ class Job(Protocol):
         :param has_begun: the caller knows of earlier work. So may the job
         """
 
+    def leased_function_began(self, wrapper: object, lease: Any) -> None:
+        """Note that a wrapper of ``@leased`` on :attr:`function` has got its ``Lease``."""
+
+    def leased_function_ended(self, wrapper: object) -> None:
+        """Release the resource's lease, if :attr:`function` has shared it and is now over."""
+
     def invalidate_early(self) -> None:
         """Delete the cached values that the job declares, since its writes have committed."""
 

@@ -8,11 +8,21 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from datetime import timedelta
 from functools import partial
-from typing import Any, Self
+from typing import Any, NoReturn, Self
 
-from locks.leases import boot_clock, counters, early_release, jobs, keepers, side_thread
+from locks.leases import (
+    blocks,
+    boot_clock,
+    borrowing,
+    counters,
+    early_release,
+    jobs,
+    keepers,
+    side_thread,
+)
 from locks.leases.backends.interface import Backend, Claim, Refused, Release
 from locks.leases.backends.selection import backend_for
+from locks.leases.blocks import Block
 from locks.leases.errors import LeaseError, LeaseHeld, LeaseLost, LeaseUnavailable
 from locks.leases.lease_state import LeaseState
 from locks.leases.release import release_from
@@ -52,6 +62,8 @@ class Lease:
     :param fenced: whether the lease gets a fence; None: yes, except for a caller that names the
         owner, because it has a fence of its own
     :param on_lost: called once for each loss, from the thread that notices it
+    :param reentrant: a ``with`` block shares the lease of an enclosing block or of its job's
+        ``resource``, instead of raising :class:`LeaseHeld`, and doesn't release it
     :raises ValueError: the key, TTL, owner or wait is not valid
     """
 
@@ -65,6 +77,7 @@ class Lease:
         wait: float | timedelta = 0,
         fenced: bool | None = None,
         on_lost: "Callable[[Lease], object] | None" = None,
+        reentrant: bool = False,
     ) -> None:
         ttl, wait = (n.total_seconds() if isinstance(n, timedelta) else n for n in (ttl, wait))
         if not 1 <= len(key.encode()) <= 512 or "\0" in key:
@@ -82,8 +95,13 @@ class Lease:
         self._named_owner = owner
         self._backend = backend_for(backend)
         self._on_lost = on_lost
+        self._reentrant = reentrant
         # ``@leased`` sets this, so that a warning names the decorated function.
         self._function_name = ""
+        # ``@leased`` changes these two. It shares its job's resource without ``reentrant``, and
+        # spares a shared lease the request for a fence that the function cannot read.
+        self._shares_resource = reentrant
+        self._needs_shared_fence = self._fenced
         self._reset()
 
     def _reset(self) -> None:
@@ -91,7 +109,9 @@ class Lease:
         self._thread = threading.local()
         #: The acquisition of each task that is inside ``async with``.
         self._tasks: dict[asyncio.Task[Any] | None, LeaseState] = {}
-        #: The job's own acquisition, if a ``with`` block has shared it.
+        #: The open ``with`` blocks of this object, the innermost last.
+        self._blocks: list[Block] = []
+        #: The acquisition that a ``with`` block has shared, until this object makes its own.
         self._shared: LeaseState | None = None
         self._release_failed = False
 
@@ -105,9 +125,10 @@ class Lease:
 
     @property
     def _state(self) -> LeaseState:
+        latest = self._shared or self._latest
         if self._tasks and side_thread.has_event_loop():
-            return self._tasks.get(asyncio.current_task(), self._latest)
-        return getattr(self._thread, "state", self._latest)
+            return self._tasks.get(asyncio.current_task(), latest)
+        return getattr(self._thread, "state", latest)
 
     def _call_on_lost(self) -> None:
         if self._on_lost is not None:
@@ -179,6 +200,7 @@ class Lease:
                 state.owner_prefix = before.owner_prefix
             state.lock = before.lock
             self._thread.state = self._latest = state
+            self._shared = None
             return self._acquire()
 
     def _acquire(self) -> bool:
@@ -246,10 +268,12 @@ class Lease:
 
     def keep_renewed(self) -> None:
         """Renew it in the background, as a ``with`` block does, until :meth:`stop_renewing`."""
-        keep_renewed(self._state)
+        if self._state is not self._shared:
+            keep_renewed(self._state)
 
     def stop_renewing(self) -> None:
-        stop_renewing(self._state)
+        if self._state is not self._shared:
+            stop_renewing(self._state)
 
     def release(self) -> bool:
         """Release the lease. True if this object held it until now.
@@ -260,6 +284,8 @@ class Lease:
         """
         if self._state.foreign:
             return False
+        if self._state is self._shared:
+            return self.held
         with self._state.lock:
             if self._state is not self._latest or not self._state.may_be_stored:
                 return False
@@ -285,12 +311,14 @@ class Lease:
 
     def __enter__(self) -> Self:
         """Acquire and keep renewed. Raises :class:`LeaseHeld`, :class:`LeaseUnavailable`."""
-        if (kept := self._kept_by_job()) is not None:
-            self._thread.state = self._shared = kept
+        if (block := self._borrow()) is not None:
+            self._share(block)
             return self
         try:
             acquired = self.acquire()
         except LeaseHeld:
+            if blocks.enclosing(self.key, self._backend) is self._latest:
+                raise self._held_by_this_thread() from None
             raise
         except BaseException:
             # The store may have granted the lease: an answer was lost, or a time limit of
@@ -298,41 +326,96 @@ class Lease:
             self._release_or_log()
             raise
         if not acquired:
-            job, refusal = jobs.current.get(), self._state.refusal
-            if job and refusal:
-                job.wait_if_own(self.key, refusal.holder, refusal.remaining)
-            raise LeaseHeld(f"Another owner holds the lease on {self.key!r}.")
+            self._refuse()
         keep_renewed(self._state)
+        self._blocks.append(blocks.begin(self._state, is_shared=False))
         return self
 
-    def _kept_by_job(self) -> LeaseState | None:
-        """Return this lease if the job's function has returned and left it held for the commit.
+    def _borrow(self) -> Block | None:
+        key, backend = self.key, self._backend
+        block = borrowing.from_enclosing_block(key, backend) if self._reentrant else None
+        if block is None and self._shares_resource:
+            block = borrowing.from_resource(
+                key, backend, wait=self.wait, even_if_lost=self._reentrant
+            )
+        if block is None and not self._named_owner:
+            block = borrowing.from_returned_function(key, backend, needs_fence=self._fenced)
+        return block
 
-        A hook such as ``on_success`` runs in between, and must not wait for its own job.
-        """
-        job = jobs.current.get()
-        if job is None or job.entered or self._named_owner:
-            return None
-        kept: Lease | None = job.kept_leases.get(self.key)
-        if kept is None or not kept.held or kept._backend is not self._backend:
-            return None
-        return kept._state if kept._fenced or not self._fenced else None
+    def _share(self, block: Block) -> None:
+        state = self._thread.state = self._shared = block.state
+        self._blocks.append(block)
+        if self._on_lost is not None and state is not self._latest:
+            state.on_lost_in_block[block] = self._call_on_lost
+        try:
+            if self._needs_shared_fence and not state.fence:
+                borrowing.add_fence(state)
+            self.check()
+        except BaseException:
+            self._end_block()
+            raise
+
+    def _refuse(self) -> NoReturn:
+        """Raise the error that says who holds the lease."""
+        job, refusal = jobs.current.get(), self._state.refusal
+        if job and refusal:
+            job.wait_if_own(self.key, refusal.holder, refusal.remaining)
+        outer = blocks.enclosing(self.key, self._backend)
+        if outer and refusal and refusal.holder == outer.claim.owner:
+            raise self._held_by_this_thread()
+        raise LeaseHeld(f"Another owner holds the lease on {self.key!r}.")
+
+    def _held_by_this_thread(self) -> LeaseHeld:
+        return LeaseHeld(
+            f"The lease on {self.key!r} is held already, by an enclosing block in this thread. "
+            "To share it, pass reentrant=True to the inner one."
+        )
 
     def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
         """Release. Raises :class:`LeaseLost` if the block succeeded but the lease was lost."""
-        if self._state is not self._shared:
-            stop_renewing(self._state)
+        state, block = self._state, self._innermost_block()
+        is_shared = block is not None and block.is_shared
+        try:
+            if is_shared and error_type is None:
+                borrowing.notice_loss(state)
+        finally:
+            self._end_block()
+        if not is_shared:
+            stop_renewing(state)
             self._release_or_log()
-            if not (self._state.is_fence_used or self._state.keeper):
+            if not (state.is_fence_used or state.keeper):
                 early_release.warn_if_in_transaction(self.key, self._function_name)
-        if error_type is None and self.lost:
-            reason = self._state.why_not_held()
+        if error_type is None and state.lost:
+            reason = state.why_not_held()
             raise LeaseLost(f"The lease on {self.key!r} ended before the work did: {reason}.")
+
+    def _end_block(self) -> None:
+        """Close the caller's innermost block of this object, and leave the lease as it is."""
+        if (block := self._innermost_block()) is None:
+            return
+        state = block.state
+        self._blocks.remove(block)
+        blocks.end(block)
+        state.on_lost_in_block.pop(block, None)
+        if state is self._latest and not any(each.is_shared for each in self._blocks_under(state)):
+            self._shared = None  # the object was nested in itself, and its outer block goes on
+
+    def _innermost_block(self) -> Block | None:
+        if not (found := self._blocks_under(self._state)):  # a block may call ``acquire()`` again
+            runner = blocks.current_runner()
+            found = [block for block in self._blocks.copy() if block.runner == runner]
+        return found[-1] if found else None
+
+    def _blocks_under(self, state: LeaseState) -> list[Block]:
+        return [block for block in self._blocks.copy() if block.state is state]
 
     async def __aenter__(self) -> Self:
         """Like ``with``, on another thread."""
 
+        runner = blocks.current_runner()
+
         def enter() -> LeaseState:
+            blocks.on_behalf_of.set(runner)
             return self.__enter__()._state
 
         def give_back(entered: Future[LeaseState]) -> None:
@@ -352,6 +435,8 @@ class Lease:
         # An async generator may end the block in another task than it began it in.
         task = asyncio.current_task()
         state = self._tasks.pop(task) if task in self._tasks else self._tasks.popitem()[1]
+        if len(self._blocks_under(state)) > 1:  # an outer block of this object goes on
+            self._tasks[task] = state
         await asyncio.wrap_future(side_thread.start(partial(self._exit, state, error_type)))
 
     def _exit(self, state: LeaseState, error_type: type[BaseException] | None) -> None:

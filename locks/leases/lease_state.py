@@ -38,8 +38,10 @@ class LeaseState:
         self.claim = claim
         self.backend = backend
         self.lock = threading.Lock()
-        #: Held by the ``@leased`` function that uses this lease of its job's resource.
+        #: Held by the outermost block under this lease; see :mod:`locks.leases.blocks`.
         self.borrower = threading.Lock()
+        #: The ``on_lost`` of each open block that shares this lease.
+        self.on_lost_in_block: dict[object, Callable[[], object]] = {}
         self.fence = 0
         #: The start of the owner token, which stands for the attempt of a job that has made it.
         self.owner_prefix = ""
@@ -154,9 +156,9 @@ class LeaseState:
             self._phase = _Phase.LOST
         counters.add(counter)
         log.warning("lease_lost", extra={"resource": self.claim.key, "reason": reason})
-        if self._on_lost is not None:
+        for on_lost in filter(None, (self._on_lost, *self.on_lost_in_block.values())):
             try:
-                self._on_lost()
+                on_lost()
             except Exception:
                 log.exception("on_lost_failed", extra={"resource": self.claim.key})
 

@@ -24,7 +24,7 @@ log = GuardedLogger(__name__)
 release_from = lazy.function("locks.leases.release:release_from")
 
 
-class KeyedRequest:
+class RequestLeases:
     """The leases of one request; see :class:`locks.leases.keepers.Keeper`."""
 
     def __init__(self) -> None:
@@ -114,9 +114,9 @@ class KeyedRequest:
 
 
 @contextmanager
-def keyed_request() -> Iterator[KeyedRequest]:
+def keyed_request() -> Iterator[RequestLeases]:
     """Surround the ``atomic()`` block of a request that has an idempotency key."""
-    request = KeyedRequest()
+    request = RequestLeases()
     token = keepers.current.set(request)
     try:
         yield request

@@ -3,9 +3,12 @@
 import hashlib
 from typing import Any, Self
 
+from django.db import connections
+
 from locks.leases import jobs, marks
 from locks.leases.errors import LeaseHeld
 from locks.leases.lease import Lease
+from locks.transactions import is_in_own_block, run_last_hook_after_invalidations
 from operations.attempts import unseen_commits
 from operations.attempts.argument_rows import Snapshot, contains_row
 from operations.attempts.claim import Claim
@@ -15,12 +18,16 @@ from sekali.conf import conf
 
 #: Seconds that a call waits beyond the end of its old lease, since two clocks measure that wait.
 MARGIN = 0.1
+#: Stands for the resource's lease in ``kept_leases``, where its key names the function's share.
+_OF_RESOURCE = ""
 
 
 class RunningJob:
     """Is the current job inside a ``with`` block."""
 
     _snapshot: Snapshot | None = None
+    #: ``@leased`` on the job's own function has shared the lease of the resource.
+    _has_shared_resource = False
 
     def __init__(self, claim: Claim) -> None:
         self.claim = claim
@@ -59,8 +66,8 @@ class RunningJob:
         resource_lease = self.claim.lease
         if resource_lease is not None and holder == resource_lease.owner:
             raise LeaseHeld(
-                f"This call already holds the lease on {key!r} as its resource, and cannot take "
-                "it again. Share it through one @leased function, or use another key."
+                f"This thread's call already holds the lease on {key!r} as its resource. With "
+                "reentrant=True, one thread at a time can share it."
             )
         # The old lease is not taken away, because its worker may only have lost the database.
         if holder.startswith(self._call_prefix) and not holder.startswith(self.owner_prefix):
@@ -74,6 +81,35 @@ class RunningJob:
             why = f"Another owner holds the lease on {key}, and this call has begun its work."
             raise NotReady(conf.SEKALI_PARK_DELAY, why)
         claim.details["skipped"] = redact(redact_key(key))
+
+    def leased_function_began(self, wrapper: object, lease: Lease) -> None:
+        self.begun.add(wrapper)
+        resource_lease = self.claim.lease
+        if resource_lease is not None and lease.owner == resource_lease.owner:
+            self._has_shared_resource = True
+
+    def leased_function_ended(self, wrapper: object) -> None:
+        # Celery stores a task's result and sends its links before the attempt ends, and whoever
+        # hears of those may need the lease. An operation's ending is followed by the release.
+        task = self.claim.kind.task
+        if task and self._has_shared_resource and wrapper is task.function:
+            self._release_resource_lease_after_commit()
+
+    def _release_resource_lease_after_commit(self) -> None:
+        """The call's row still keeps other calls away from the resource."""
+        claim = self.claim
+        if claim.lease is None:
+            return
+        claim.kept_leases[_OF_RESOURCE] = claim.lease
+        if claim.is_fenced:
+            return
+        # A base class or a middleware may have opened a transaction around the function.
+        for db in connections.all(initialized_only=True):
+            if is_in_own_block(db):
+                db.on_commit(self._release_resource_lease_after_commit)
+                run_last_hook_after_invalidations(db)
+                return
+        claim.release_kept_leases()
 
     def invalidate_early(self) -> None:
         unseen_commits.invalidate_early(self.claim.kind, self.claim)

@@ -1,6 +1,7 @@
 """What only the kind of a Celery task has. The core reads it here, since it knows no Celery."""
 
 import inspect
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
@@ -18,8 +19,10 @@ class Task:
     #: Otherwise a call becomes a dead letter as soon as it loses its worker.
     reruns_lost: bool
     has_steps: bool
-    #: Its ``max_retries`` is None.
-    retries_for_ever: bool
+    #: Returns its ``max_retries``. That may be a property, which must not run at start-up.
+    max_retries: Callable[[], Any]
+    #: Its function with the project's decorators, but without the wrappers of libraries' options.
+    function: object = None
     #: The members of a payload: those of a stored call, and the arguments that are copied there
     #: for templates such as ``resource``.
     members: tuple[str, ...]
@@ -37,3 +40,10 @@ class Task:
     #: members of its request that change, since the task has new time limits or a new route.
     #: None on ``sekali_worker``, which takes both from the kind.
     renewal: Callable[[Payload, str | None], dict[str, Any]] | None
+
+    @property
+    def retries_for_ever(self) -> bool:
+        try:
+            return self.max_retries() in (None, math.inf)
+        except Exception:  # noqa: BLE001  (a property may need the request, which is not set here)
+            return False

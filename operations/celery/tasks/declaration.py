@@ -1,7 +1,6 @@
 """The kinds of a task: one for its own queue, and one for each of ``sekali["queues"]``."""
 
 import hashlib
-import math
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
@@ -127,7 +126,9 @@ def _described(task: Any) -> Task:
         runs_on_celery_worker=on_celery_worker,
         reruns_lost=selection.is_switched_on(task, "rerun_lost"),
         has_steps=selection.has_steps(task),
-        retries_for_ever=_max_retries(task) in (None, math.inf),
+        max_retries=partial(_max_retries, task),
+        # ``autoretry_for``, ``atomic`` and Sentry wrap ``run`` on the instance.
+        function=task.__class__.run,
         members=(*MEMBERS, *sorted(_copied(task))),
         signature=partial(arguments.parameters, task),
         by_name=partial(arguments.by_name, task),
