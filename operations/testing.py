@@ -60,8 +60,8 @@ def enqueued(operation: Any) -> list[dict[str, Any]]:
 
 def _store_calls_on_commit() -> None:
     """Store the calls of ``delay_on_commit()`` now, since the test may never commit."""
-    if hooks := sys.modules.get("operations.celery.caller.hooks"):
-        hooks.store_calls_on_commit(transaction.get_connection())
+    if on_commit := sys.modules.get("operations.celery.caller.on_commit"):
+        on_commit.store_calls_on_commit(transaction.get_connection())
 
 
 @contextmanager

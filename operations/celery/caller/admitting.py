@@ -4,18 +4,22 @@ Its caller must learn of a refusal where it can catch it. A call on a resource a
 in the order now, ahead of the transaction's later calls.
 """
 
+import time
 from dataclasses import dataclass
 from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
 from django.db import transaction
 
-from operations.celery.caller import database
+from operations.celery.caller import database, many_calls
 from operations.celery.tasks import declaration
 from operations.controls import quotas
 from operations.states import acceptance
 from operations.submission import owner_id
 from sekali.names import name_of
+
+#: The seconds for which a loop relies on an admission, and so may miss an operator's stop.
+VALID_FOR = 0.25
 
 
 @dataclass(frozen=True)
@@ -46,7 +50,7 @@ class Admission:
         return wait is not None
 
 
-def ask(task: Any, options: dict[str, Any]) -> Admission | None:
+def ask(task: Any, options: dict[str, Any], memory: many_calls.Memory) -> Admission | None:
     """Ask in the caller's transaction. Return None if everything is left to the commit."""
     queue = options.get("queue")
     try:
@@ -56,6 +60,15 @@ def ask(task: Any, options: dict[str, Any]) -> Admission | None:
         return None  # making the call raises this again
     if kind is None:
         return None
+    now = time.monotonic()
+    memory.questions += 1
+    earlier: Admission | None
+    earlier, valid_until = memory.admissions.get((kind.name, owner), (None, 0))
+    if now < valid_until and memory.questions > many_calls.FEW:
+        return earlier
     sql = acceptance.ADMIT_IN_ORDER if kind.resource else acceptance.ADMIT
     row = database.read_if_permitted(sql, {"kind": kind.name, "owner": owner})
-    return Admission(kind.name, owner, **row) if row else None
+    admission = Admission(kind.name, owner, **row) if row else None
+    can_be_reused = admission and not (admission.is_refusing or kind.resource)
+    memory.admissions[kind.name, owner] = admission, now + VALID_FOR if can_be_reused else 0
+    return admission

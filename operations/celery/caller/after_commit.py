@@ -3,10 +3,10 @@
 import time
 from collections import deque
 from collections.abc import Sequence
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from itertools import groupby
+from itertools import groupby, islice, takewhile
 from typing import Any
 
 from celery.backends.rpc import RPCBackend
@@ -27,6 +27,8 @@ log = logs.get_logger(__name__)
 _EACH = 0.01
 #: How many times the usual time a call gets that waits for the project's own ``on_commit`` hooks.
 _BEHIND_HOOK = 18
+#: The most messages in one round trip to Redis. If its response is lost, all are sent again.
+BATCH = 100
 
 
 def allow_time(calls: Sequence[OutgoingCall], *, is_behind_hook: bool = False) -> None:
@@ -36,8 +38,9 @@ def allow_time(calls: Sequence[OutgoingCall], *, is_behind_hook: bool = False) -
     """
     calls, now = [call for call in calls if call.ticket], time.monotonic()
     usual = conf.SEKALI_LOST_MESSAGE_AGE * (_BEHIND_HOOK if is_behind_hook else 1)
-    if any(call.publish_by < now + usual / 2 for call in calls):
-        more = _EACH * len(calls)
+    more = _EACH * len(calls)
+    soonest = now + max(usual, more) / 2
+    if any(call.publish_by < soonest for call in calls):
         extend = partial(plain_calls.extend, [call.id for call in calls], usual + more)
         extended = database.write(calls[0].task.app, extend, in_outage=lambda _: set())
         for call in calls:
@@ -54,7 +57,7 @@ def publish(calls: Sequence[OutgoingCall], producer: Any, *, can_raise: bool = F
         call.kept.is_committed = True
     for app, same in groupby(calls, lambda call: call.task.app):
         if waiting := deque(call for call in same if _needs_broker(call)):
-            _publish_by_queue(app, waiting, producer, can_raise)
+            _publish_or_leave(app, waiting, producer, can_raise)
 
 
 def _needs_broker(call: OutgoingCall) -> bool:
@@ -67,33 +70,48 @@ def _needs_broker(call: OutgoingCall) -> bool:
     return bool(call.ticket or call.needs_probe or kept.subscription or kept.events)
 
 
-def _publish_by_queue(app: Any, waiting: deque[OutgoingCall], given: Any, can_raise: bool) -> None:
-    """Publish the waiting calls. After an error, go on with those for other queues."""
-    breaker, refused = publishing.breaker_of(app), []
+def _publish_or_leave(app: Any, waiting: deque[OutgoingCall], given: Any, can_raise: bool) -> None:
+    """Publish the waiting calls. Leave those that the broker does not take to the dispatcher."""
+    breaker = publishing.breaker_of(app)
+    refused: list[OutgoingCall] = []
     try:
         while waiting and breaker.may_ask():
             try:
                 with app.producer_or_acquire(given) as producer:
-                    _publish_all(app, producer, waiting)
+                    _publish_all(app, producer, waiting, in_batches=not refused)
                 breaker.succeeded()
             except SoftTimeLimitExceeded:  # the calling task's limit, and no fault of the broker
                 raise
             except Exception as error:  # each transport has its own
                 call = waiting[0]
-                queue = call.message.queue
-                publishing.note_failure(app, queue, error)
+                publishing.note_failure(app, call.message.queue, error)
                 if can_raise and refusals.is_permanent(error) and _withdraw(app, waiting):
                     raise
                 extra = {"task": call.task.name, "reason": refusals.reason(error)}
                 log.warning("publishing_paused", extra=extra)
-                refused += [each for each in waiting if each.message.queue == queue]
-                waiting = deque(each for each in waiting if each.message.queue != queue)
+                refused += _take_refused(waiting)
     finally:
         ids = [call.id for call in (*refused, *waiting) if call.ticket]
         if ids:
             # After an outage, they are found as lost messages.
             leave = partial(delivery.mark_unsent, dict.fromkeys(ids))
             database.write(app, leave, in_outage=lambda _: None)
+
+
+def _take_refused(waiting: deque[OutgoingCall]) -> list[OutgoingCall]:
+    """Remove the first call, and the rest of its group in that queue, which must not pass it."""
+
+    def place(call: OutgoingCall) -> tuple[object, str]:
+        return call.message.headers.get("group"), call.message.queue
+
+    first = waiting.popleft()
+    if not first.message.headers.get("group"):
+        return [first]
+    members = [call for call in waiting if place(call) == place(first)]
+    others = [call for call in waiting if place(call) != place(first)]
+    waiting.clear()
+    waiting.extend(others)
+    return [first, *members]
 
 
 def _withdraw(app: Any, calls: deque[OutgoingCall]) -> bool:
@@ -108,38 +126,99 @@ def _withdraw(app: Any, calls: deque[OutgoingCall]) -> bool:
     return ids[0] in database.write(app, withdraw, in_outage=lambda _: set())
 
 
-def _publish_all(app: Any, producer: Any, waiting: deque[OutgoingCall]) -> None:
-    """Remove each call from ``waiting`` once the broker has its message."""
+def _publish_all(
+    app: Any, producer: Any, waiting: deque[OutgoingCall], *, in_batches: bool
+) -> None:
+    """Remove each call from ``waiting`` once the broker has it. An error is about the first one."""
+    live_backends: list[Any] = []
     # kombu 5.6 has no batches.
-    is_batch = len(waiting) > 1 and getattr(producer, "supports_batch_publish", False)
-    if is_batch:
-        publishing.connect(producer)
+    if in_batches and len(waiting) > 1 and getattr(producer, "supports_batch_publish", False):
+        _publish_batches(app, producer, waiting, live_backends)
+    while waiting:
+        call = waiting[0]
+        refusals.despite_earlier(
+            partial(_publish, app, producer, call, call.message, live_backends)
+        )
+        _note_published(waiting.popleft())
+
+
+def _publish_batches(
+    app: Any, producer: Any, waiting: deque[OutgoingCall], live_backends: list[Any]
+) -> None:
+    """Publish batches until one fails. Its calls stay, to be published one by one.
+
+    Redis runs the rest of a batch after it has refused a command. So a batch has several routes
+    only if each has just taken a message, or the good ones would get their messages twice.
+    """
+    publishing.connect(producer)
+    working: set[str] = set()
+    while len(waiting) > 1:
+        first = _route_of(waiting[0])
+        routes = working if first in working else {first}
+        batch = list(takewhile(lambda call: _route_of(call) in routes, islice(waiting, BATCH)))  # noqa: B023
+        if not _publish_batch(app, producer, batch, live_backends):
+            live_backends.clear()
+            return
+        for _ in batch:
+            _note_published(waiting.popleft())
+        working.add(first)
+
+
+def _route_of(call: OutgoingCall) -> str:
+    """Return the route of the call's message. A call without a ticket sends at most a probe."""
+    return call.ticket.route if call.ticket else ""
+
+
+def _publish_batch(
+    app: Any, producer: Any, calls: list[OutgoingCall], live_backends: list[Any]
+) -> bool:
+    """Publish the calls in one round trip. After False, the broker may have any of them."""
+    events = [call.kept.events.copy() for call in calls]
     declared: set[str] = set()
-    with producer.batch() if is_batch else nullcontext():
-        for call in waiting.copy():
-            message = call.message
-            if is_batch and message.queue in declared:  # it would copy the queue each time
-                message = replace(message, declare=[], queue="")
-            refusals.despite_earlier(partial(_publish, app, producer, call, message))
-            if call.ticket and message.queue:
-                declared.add(message.queue)
-            if not is_batch:
-                waiting.popleft()
-    waiting.clear()
+    try:
+        with producer.batch():
+            for call in calls:
+                message = call.message
+                if message.queue in declared:  # kombu would copy the queue each time
+                    message = replace(message, declare=[], queue="")
+                _publish(app, producer, call, message, live_backends)
+                if call.ticket and message.queue:
+                    declared.add(message.queue)
+    except Exception as error:  # noqa: BLE001  (a single message will raise it again)
+        for each in (error, error.__cause__):  # kombu wraps what interrupts a batch
+            if isinstance(each, SoftTimeLimitExceeded):
+                raise each from None
+        for call, own_events in zip(calls, events, strict=True):
+            call.kept.events = own_events
+            call.publish_by = 0  # so its next message says that it may be a repeat
+        return False
+    return True
 
 
-def _publish(app: Any, producer: Any, call: OutgoingCall, message: Message) -> None:
+def _note_published(call: OutgoingCall) -> None:
+    if call.ticket:
+        publishing.count(call.kind.name)
+
+
+def _publish(
+    app: Any, producer: Any, call: OutgoingCall, message: Message, live_backends: list[Any]
+) -> None:
+    """Subscribe to the call's result, and publish its message and its events.
+
+    :param live_backends: the result backends that have just responded, and are not asked again
+    """
     kept = call.kept
     if kept.must_subscribe():
         if isinstance(kept.backend, RPCBackend):  # it uses the broker
             publishing.connect(producer)
-        publishing.check_backend(kept.backend)
+        if kept.backend not in live_backends:
+            publishing.check_backend(kept.backend)
+            live_backends.append(kept.backend)
         kept.subscribe(producer)
     if ticket := call.ticket:
         if time.monotonic() > call.publish_by:  # the dispatcher may have sent one too
             ticket = replace(ticket, is_resent=True)
         publishing.publish(app, producer, message, ticket)
-        publishing.count(call.kind.name)
     elif call.needs_probe:
         about = call.id, call.kind.name, call.submission.deployment
         receipts.send_probe(app, producer, call.message, *about)

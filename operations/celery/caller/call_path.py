@@ -1,7 +1,8 @@
 """The path of a call in its caller. It reads from top to bottom:
 
 1. :func:`send` runs all of Celery's own code, with a producer that keeps the finished message.
-2. :func:`_take` decides when the call is stored: now, with its group, or when its task ends.
+2. :func:`_take` decides when the call is stored: now, with its group, with the other calls of a
+   commit, or when its task ends.
 3. :func:`_store` inserts it, in the caller's transaction if there is one and the task is
    ``transactional``.
 4. After the commit it is published. If the database is away, it is sent as Celery would send it.
@@ -10,13 +11,13 @@
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
-from dataclasses import dataclass
 from functools import partial
 from itertools import groupby
 from typing import Any
 
-from django.db import DEFAULT_DB_ALIAS, connections, transaction
+from django.db import DEFAULT_DB_ALIAS, connections
 
+from locks.transactions import is_in_test_case
 from operations.celery.caller import (
     after_commit,
     blocking,
@@ -31,6 +32,7 @@ from operations.celery.caller import (
 from operations.celery.caller.call import OutgoingCall
 from operations.celery.caller.causes import Cause
 from operations.celery.caller.kept_messages import KeptMessages
+from operations.celery.caller.uncommitted import Uncommitted
 from operations.celery.calls import addresses, publishing, routes, running
 from operations.celery.calls.message import OWN, Message, arguments_in
 from operations.celery.tasks import declaration
@@ -45,7 +47,12 @@ log = logs.get_logger(__name__)
 ON_COMMIT = "sekali_on_commit"
 #: The option by which it names the kind that has admitted the call, and so cannot refuse it.
 ADMITTED_BY = "sekali_admitted_by"
-_OWN_OPTIONS = ("key", "scope", "owner", ON_COMMIT, ADMITTED_BY)
+#: The option by which it passes ``HeldCalls.hold``, if its transaction has many such calls.
+HOLD = "sekali_hold"
+_OWN_OPTIONS = ("key", "scope", "owner", ON_COMMIT, ADMITTED_BY, HOLD)
+
+#: Returns whether it has taken the call, to store it later.
+Hold = Callable[[OutgoingCall], bool]
 
 
 def take_own_options(options: dict[str, Any]) -> dict[str, Any]:
@@ -94,6 +101,7 @@ class StandIn(KeptMessages):
         super().__init__(task.app, is_drained, on_commit=own.pop(ON_COMMIT, None))
         self.task, self.kind, self.id = task, kind, task_ids.new_operation_id()
         self._is_admitted = own.pop(ADMITTED_BY, None) == kind.name
+        self._hold: Hold | None = own.pop(HOLD, None)
         self._own, self._options = own, options
         #: The producer of a group or of beat. The pool may allow no second producer.
         self._given = options.get("producer") or options.get("publisher")
@@ -137,13 +145,13 @@ class StandIn(KeptMessages):
                 call.submission.can_be_refused = False
             if self.kind.runs_on_celery_worker:
                 call.submission.deployment = groups.once(addresses.deployment_of, self.app)
-            _take(call, group, self._given)
+            _take(call, group, self._given, self._hold)
             return call.task_id
 
         self.task_id = blocking.query(take)
 
 
-def _take(call: OutgoingCall, group: groups.Group | None, producer: Any) -> None:
+def _take(call: OutgoingCall, group: groups.Group | None, producer: Any, hold: Hold | None) -> None:
     if run := running.current.get():
         if call.cause is Cause.RETRY:
             retries.take(call, run, partial(_store, [call]), producer)
@@ -159,13 +167,23 @@ def _take(call: OutgoingCall, group: groups.Group | None, producer: Any) -> None
             return
         if call.task_id != str(run.request["id"]):
             run.children.append(call.task_id)
-    if group and call.can_be_held():
-        if group.hold(call):
-            _store_group(group, producer)
-        return
     if group:
+        _take_in_group(call, group, producer)
+    elif not (hold and hold(call)):
+        _store([call], producer)
+
+
+def _take_in_group(call: OutgoingCall, group: groups.Group, producer: Any) -> None:
+    if not call.can_be_held():
         _store_group(group, producer)  # the calls keep their order
-    _store([call], producer)
+        _store([call], producer)
+    elif group.hold(call):
+        _store_group(group, producer)
+
+
+def store_in_transaction(calls: Sequence[OutgoingCall]) -> None:
+    """Insert calls of ``delay_on_commit()`` that :func:`_take` has left to a :data:`Hold`."""
+    _store_on_connection(calls, None)
 
 
 @contextmanager
@@ -235,11 +253,9 @@ def _store_on_connection(
         db = connections[DEFAULT_DB_ALIAS]
         is_atomic, is_committed = db.in_atomic_block, database.commits_at_once(db)
         inserting.insert(calls, can_send=is_atomic or is_committed, block=block)
-        if is_atomic:
-            rollbacks.watch(db, calls)
         new = [call for call in calls if call.is_new and _has_work_after_commit(call)]
-        if new and is_atomic:
-            (calls[0].kept.on_commit or transaction.on_commit)(Uncommitted(new))
+        if is_atomic:
+            _add_hooks(db, calls, new)
         return new if is_committed else []
 
     def send_unstored(error: DatabaseUnavailable) -> list[OutgoingCall]:
@@ -260,6 +276,7 @@ def _store_on_connection(
         in_outage=send_unstored,
         needs_row=any(call.needs_row for call in calls),
         is_checked=all(call.kept.on_commit for call in calls),
+        is_insert=True,
     )
     after_commit.publish(committed, producer, can_raise=not has_returned)
 
@@ -270,13 +287,18 @@ def _has_work_after_commit(call: OutgoingCall) -> bool:
     )
 
 
-@dataclass
-class Uncommitted:
-    """The ``on_commit`` hook that publishes calls."""
+def _add_hooks(db: Any, calls: Sequence[OutgoingCall], new: list[OutgoingCall]) -> None:
+    """Arrange that the ``new`` calls are published after the commit, and a rollback is logged.
 
-    calls: Sequence[OutgoingCall]
-    #: Tells ``sekali_worker`` to leave the COMMIT to Django's ``commit()``, which ``hooks`` wraps.
-    needs_djangos_commit = True
-
-    def __call__(self) -> None:
-        after_commit.publish(self.calls, None)  # by now, the producer of the call may be released
+    A call gets at most one hook, because Django reads them all when a savepoint rolls back.
+    """
+    if calls[0].kept.on_commit:
+        for call in new:
+            assert call.kept.on_commit is not None
+            call.kept.on_commit(Uncommitted([call]))
+        return
+    watched = [(call.task.name, call.task_id) for call in calls if call.is_plain_delay]
+    if is_in_test_case(db):  # it always rolls back
+        watched = []
+    if new or watched:
+        db.on_commit(Uncommitted(new, watched))

@@ -8,17 +8,18 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
+from functools import partial
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
-from django.db import DEFAULT_DB_ALIAS, ProgrammingError, connections
+from django.db import DEFAULT_DB_ALIAS, DataError, ProgrammingError, connections
 from psycopg import ClientCursor, errors
 from psycopg.pq import TransactionStatus
 from psycopg.rows import dict_row
 
 from locks.cache.breaker import Breaker
-from locks.transactions import close_as_lost
-from operations.celery.caller import left_out
+from locks.transactions import close_as_lost, is_in_test_case
+from operations.celery.caller import left_out, many_calls
 from operations.celery.calls import own_connection, running
 from operations.database import (
     DatabaseUnavailable,
@@ -45,9 +46,17 @@ _without_pooler: set[tuple[bytes, bytes]] = set()
 
 #: The caller may have made its transaction read-only, or changed its role or its search path.
 _MAY_INSERT = """
-SELECT current_setting('transaction_read_only'),
-    has_table_privilege(to_regclass('operations_operation'), 'INSERT')
+current_setting('transaction_read_only') = 'off'
+    AND has_table_privilege(to_regclass('operations_operation'), 'INSERT')
 """
+_CANNOT_INSERT = "Sekali stores this call on another connection"
+#: Only an error keeps PostgreSQL from running the statement behind these three. The savepoint ends
+#: before that statement, so it uses up no transaction id.
+_STOP_UNLESS_MAY_INSERT = f"""SAVEPOINT sekali;
+SELECT (CASE WHEN {_MAY_INSERT} THEN '1' ELSE '{_CANNOT_INSERT}' END)::int;
+RELEASE SAVEPOINT sekali;
+"""
+_UNDO = "ROLLBACK TO SAVEPOINT sekali; RELEASE SAVEPOINT sekali"
 
 
 def write(
@@ -57,6 +66,7 @@ def write(
     in_outage: Callable[[DatabaseUnavailable], T],
     needs_row: bool = False,
     is_checked: bool = False,
+    is_insert: bool = False,
 ) -> T:
     """Run the statements in the caller's transaction if it can take them, and otherwise at once.
 
@@ -67,19 +77,85 @@ def write(
     :param needs_row: wait longer, because the caller has no other way. Another transaction may
         hold its key, for example
     :param is_checked: :func:`transaction_takes_calls` has just said yes
+    :param is_insert: the statements store calls, as they do again and again in a loop
     """
     db = _default()
     if _is_doomed(db):
         return in_outage(DatabaseUnavailable("The caller's transaction has failed."))
     try:
-        if is_checked or (is_in_transaction(db) and _may_insert()):
+        if is_checked:
             with deadline.unless_busy(PATIENCE):  # giving up would end the transaction
                 return statements()
+        if is_in_transaction(db):
+            with suppress(_CannotInsert), deadline.unless_busy(PATIENCE):
+                return _check_and_insert(db, statements) if is_insert else _checked(statements)
         is_second = _is_on_second.get() or is_in_transaction(db)
         with _bounded(app, needs_row=needs_row, is_second=is_second), _workers_own():
             return _outside_transaction(statements)
     except DatabaseUnavailable as error:
         return in_outage(error)
+
+
+class _CannotInsert(Exception):
+    """The caller's transaction cannot take a call. Nothing has run, and the transaction goes on."""
+
+
+def _checked(statements: Callable[[], T]) -> T:
+    if not _may_insert():
+        raise _CannotInsert
+    return statements()
+
+
+def _check_and_insert(db: Any, statements: Callable[[], T]) -> T:
+    """Like :func:`_checked`, but a loop sends the check in the round trip of its first statement.
+
+    A check that fails there leaves an error in PostgreSQL's log. So that is done only after the
+    check has passed several times in a row.
+    """
+    memory = many_calls.memory_of(db)
+    inserts, memory.inserts = memory.inserts, 0
+    if inserts >= many_calls.FEW and _can_check_on_the_way(db):
+        with db.execute_wrapper(_CheckOnTheWay()):
+            result = statements()
+    else:
+        result = _checked(statements)
+    memory.inserts = inserts + 1
+    return result
+
+
+def _can_check_on_the_way(db: Any) -> bool:
+    """A pipeline takes one statement at a time, and the tests of a class share a transaction."""
+    if not db.in_atomic_block or hasattr(db, "is_sekalis") or _is_unusable(db):
+        return False
+    return not (db.connection.pgconn.pipeline_status or is_in_test_case(db))
+
+
+class _CheckOnTheWay:
+    """An execute wrapper that puts the check of the transaction before the first statement."""
+
+    has_checked = False
+
+    def __call__(
+        self, execute: Callable[..., T], sql: Any, values: Any, many: bool, context: dict[str, Any]
+    ) -> T:
+        run = partial(execute, sql, values, many, context)
+        if self.has_checked:
+            return run()
+        self.has_checked = True
+        cursor = context["cursor"].cursor
+        if many or not (isinstance(cursor, ClientCursor) and isinstance(sql, str)):
+            return _checked(run)  # ``server_side_binding`` allows one statement at a time
+        try:
+            result = execute(_STOP_UNLESS_MAY_INSERT + sql, values, many, context)
+        except DataError as error:
+            if _CANNOT_INSERT not in str(error).partition("\n")[0]:
+                raise
+            with context["connection"].wrap_database_errors:
+                cursor.execute(_UNDO)
+            raise _CannotInsert from None
+        for _ in range(_STOP_UNLESS_MAY_INSERT.count(";")):
+            cursor.nextset()
+        return result
 
 
 @contextmanager
@@ -183,8 +259,8 @@ def _may_insert() -> bool:
     def ask() -> bool:
         # Past Django's log of queries, which the project's tests may count.
         with db.wrap_database_errors, db.cursor() as cursor:
-            cursor.cursor.execute(_MAY_INSERT)
-            return tuple(cursor.fetchone()) == ("off", True)
+            cursor.cursor.execute(f"SELECT {_MAY_INSERT}")
+            return tuple(cursor.fetchone()) == (True,)
 
     with deadline.unless_busy(PATIENCE):
         if running.current.get() is None:
@@ -208,7 +284,7 @@ def read_if_permitted(sql: str, parameters: dict[str, Any]) -> dict[str, Any] | 
         try:
             cursor.execute(f"SAVEPOINT sekali; {sql}; RELEASE SAVEPOINT sekali", parameters)
         except (errors.ProgrammingError, errors.ReadOnlySqlTransaction):
-            cursor.execute("ROLLBACK TO SAVEPOINT sekali; RELEASE SAVEPOINT sekali")
+            cursor.execute(_UNDO)
             return None
         cursor.nextset()
         return cursor.fetchone()

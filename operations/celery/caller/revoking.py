@@ -5,7 +5,7 @@ from typing import Any
 
 from celery.utils.imports import symbol_by_name
 
-from operations.celery.caller import blocking, database, hooks, left_out, results
+from operations.celery.caller import blocking, database, left_out, on_commit, results
 from operations.celery.calls import places
 from operations.celery.tasks import selection
 from operations.database import DatabaseUnavailable
@@ -59,7 +59,7 @@ class Cancelling:
         ids = task_id if isinstance(task_id, list | tuple | set) else [task_id]
         if places.is_unsent_body(ids):
             return None
-        hooks.store_calls_with_ids(ids)
+        on_commit.store_calls_with_ids(ids)
         if self.app in selection.applications:
             # The project's workers may hold the task, or have to terminate it.
             if not left_out.why_without_store(self.app):

@@ -1,12 +1,10 @@
 """Logs each ``delay()`` that a rollback drops, because plain Celery would have sent it."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
 from typing import Any
 
-from locks.transactions import commit_hooks, is_in_test_case
-from operations.celery.caller.call import OutgoingCall
+from locks.transactions import commit_hooks
 from operations.observability import logs
 
 log = logs.get_logger(__name__)
@@ -17,41 +15,32 @@ _REASON = (
 )
 
 
-@dataclass(eq=False)
-class _Watched:
-    """An ``on_commit`` hook that names calls. Django discards it when their rows roll back."""
-
-    #: The name and the task id of each call.
-    calls: list[tuple[str, str]]
+class WatchedHook:
+    """An ``on_commit`` hook that learns of the rollback at which Django discards it."""
 
     def __call__(self) -> None:
-        """Do nothing, since the calls have committed."""
+        """Do nothing, since the transaction has committed."""
 
-
-def watch(db: Any, calls: Sequence[OutgoingCall]) -> None:
-    """Note calls that were stored in an ``atomic()`` block. A test case always rolls back."""
-    named = [(call.task.name, call.task_id) for call in calls if call.is_plain_delay]
-    if named and not is_in_test_case(db):
-        db.on_commit(_Watched(named))
+    def rolled_back(self) -> None:
+        raise NotImplementedError
 
 
 @contextmanager
-def logging_dropped(db: Any) -> Iterator[None]:
-    """Log the calls that the rollback in this block drops.
+def telling_hooks(db: Any) -> Iterator[None]:
+    """Tell each :class:`WatchedHook` that the rollback in this block discards.
 
-    A rollback that raises logs nothing, because it may follow a commit whose response was lost.
+    A rollback that raises tells none, because it may follow a commit whose response was lost.
     """
-    before = _watched(db)
+    before = commit_hooks(db)  # Django replaces this list
     yield
-    remaining = set(_watched(db))
-    for hook in before:
-        if hook not in remaining:
-            for name, task_id in hook.calls:
-                report(name, task_id)
-
-
-def _watched(db: Any) -> list[_Watched]:
-    return [hook for _, hook, _ in commit_hooks(db) if isinstance(hook, _Watched)]
+    remaining = commit_hooks(db)
+    # An import may roll back a savepoint for each bad row, so only the end of the list is read.
+    # That includes a few remaining hooks if the savepoint has moved some of its own to the front.
+    last = before[len(remaining) :]
+    spared = {id(hook) for _, hook, _ in remaining[-len(last) :]} if last else ()
+    for _, hook, _ in last:
+        if isinstance(hook, WatchedHook) and id(hook) not in spared:
+            hook.rolled_back()
 
 
 def report(name: str, task_id: str) -> None:

@@ -20,7 +20,8 @@ from locks.leases.marks import ends_with_lease
 from operations.attempts.claim import Claim
 from operations.attempts.endings import Decided
 from operations.attempts.unseen_commits import invalidate_early
-from operations.celery.caller.hooks import install_for_attempts, store_calls_on_commit
+from operations.celery.caller.hooks import install_for_attempts
+from operations.celery.caller.on_commit import store_calls_on_commit
 from operations.celery.calls import codec, hiding, places
 from operations.celery.calls.arguments import function_of
 from operations.celery.calls.message import Message

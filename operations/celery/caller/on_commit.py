@@ -1,0 +1,355 @@
+"""``delay_on_commit()``, whose call is stored just before the commit and published after it."""
+
+import json
+import pickle
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, suppress
+from contextvars import copy_context
+from functools import partial
+from typing import Any
+
+from celery import Task
+from celery._state import pop_current_task, push_current_task
+from celery.exceptions import SoftTimeLimitExceeded
+from django.db import DEFAULT_DB_ALIAS, connections, transaction
+from kombu import serialization
+
+from locks.transactions import commit_hooks, is_in_test_case
+from operations.celery.caller import (
+    admitting,
+    after_commit,
+    call_path,
+    database,
+    left_out,
+    many_calls,
+    uncommitted,
+)
+from operations.celery.caller.call import OutgoingCall
+from operations.celery.caller.held_calls import HeldCalls
+from operations.celery.caller.kept_messages import Hook
+from operations.celery.caller.uncommitted import PublishingHook, Uncommitted
+from operations.celery.calls import routes
+from operations.celery.tasks import selection
+from operations.errors import NotAccepting, QuotaUsedUp
+from operations.middleware import chain
+from operations.observability import logs
+from operations.states import acceptance, plain_calls
+
+log = logs.get_logger(__name__)
+
+#: Stands for the state of arguments that nothing can change before their call is published.
+_FINAL = object()
+
+
+def apply_async(original: Callable[[], Any], task: Any, given: Any, options: Any) -> None:
+    """Take the place of ``apply_async_on_commit()``. ``given`` has its positional arguments."""
+    db = connections[DEFAULT_DB_ALIAS]
+    if not (db.in_atomic_block and _can_precede_commit(task, options)):
+        original()
+        return
+    call = _CallOnCommit(task, given, options)
+    if not is_in_test_case(db):
+        _admit(db, call)
+    elif database.transaction_takes_calls():  # no commit will come
+        call.store()
+    db.on_commit(call)
+
+
+def _admit(db: Any, call: "_CallOnCommit") -> None:
+    """Raise the call's refusal now, where its caller can catch it and go on.
+
+    A call that may be refused is made at once, since only that tells. One with a known key, for
+    example, is never refused.
+    """
+    admission = call.ask_for_admission(many_calls.memory_of(db))
+    if admission is None:
+        return
+    if admission.is_refusing:
+        _store_early(db, [call])
+    elif quota := admission.quota():
+        earlier = [each for each in _calls_on_commit(db) if each.will_share_quota(admission)]
+        if admission.exceeds(quota, unstored=len(earlier)):
+            _store_early(db, [*earlier, call])
+
+
+def store_calls_with_ids(task_ids: Iterable[Any]) -> None:
+    """Make the transaction's calls that have these task ids, so that ``revoke()`` finds them."""
+    if not left_out.why_no_database():
+        db, wanted = connections[DEFAULT_DB_ALIAS], set(map(str, task_ids))
+        _store_early(db, [call for call in _calls_on_commit(db) if call.chosen_id() in wanted])
+
+
+def _store_early(db: Any, calls: list["_CallOnCommit"]) -> None:
+    if calls and database.transaction_takes_calls():
+        for call in calls:
+            call.store_early(db)
+
+
+def prepare_commit(db: Any) -> None:
+    """Store the transaction's remaining calls, and get all of them ready to be published."""
+    for hook, is_behind in _hooks_in_order(db):
+        if isinstance(hook, _CallOnCommit):
+            hook.may_change = is_behind
+    store_calls_on_commit(db)
+    _allow_time(db)
+    if len(hooks := commit_hooks(db)) > 1:
+        uncommitted.link_neighbours(hook for _, hook, _ in hooks)
+
+
+def store_calls_on_commit(db: Any) -> None:
+    """Make the calls that ``delay_on_commit()`` has registered in the open transaction."""
+    calls = _calls_on_commit(db)
+    if not (calls and database.transaction_takes_calls()):
+        return
+    if len(calls) > many_calls.FEW:
+        held = HeldCalls(db, call_path.store_in_transaction)
+        with held.stored_at_end():
+            for call in calls:
+                call.store(held)
+    else:
+        for call in calls:
+            call.store()
+    for call in calls[:-1]:
+        call.ignore_changes()
+
+
+def _calls_on_commit(db: Any) -> list["_CallOnCommit"]:
+    """Return the transaction's calls. A savepoint that rolls back has removed its hooks."""
+    hooks = [hook for _, hook, _ in commit_hooks(db)]
+    calls = [hook for hook in hooks if isinstance(hook, _CallOnCommit)]
+    for call in calls:
+        call.forget_if_rolled_back(hooks)
+    return calls
+
+
+def _hooks_in_order(db: Any) -> Iterator[tuple[Any, bool]]:
+    """Yield each ``on_commit`` hook, and whether a hook of the project runs before it.
+
+    Sekali's own hooks are quick, and change no arguments.
+    """
+    is_behind = False
+    for _, hook, _ in commit_hooks(db):
+        yield hook, is_behind
+        if not str(getattr(hook, "__module__", "")).startswith("operations."):
+            is_behind = True
+
+
+def _allow_time(db: Any) -> None:
+    first: list[OutgoingCall] = []
+    behind: list[OutgoingCall] = []
+    for hook, is_behind in _hooks_in_order(db):
+        if isinstance(hook, _CallOnCommit):
+            (behind if is_behind else first).extend(hook.stored())
+        elif isinstance(hook, Uncommitted):
+            first += hook.calls  # Celery would not have waited for any hook
+    after_commit.allow_time(first)
+    after_commit.allow_time(behind, is_behind_hook=True)
+
+
+class _CallOnCommit(PublishingHook):
+    """The hook of a ``delay_on_commit()``. Its call is stored just before the commit.
+
+    So the call commits with the transaction, and its times and arguments are those of the commit,
+    as in Celery. If the transaction cannot take it, the hook makes the call as Celery's does.
+    """
+
+    needs_djangos_commit = True
+
+    def __init__(self, task: Any, given: tuple[Any, ...], options: dict[str, Any]) -> None:
+        self._task, self._given, self._options = task, given, options
+        # By the commit, the caller may have left its tenant, and its own task may have returned.
+        self._context, self._parent = copy_context(), task.app.current_worker_task
+        self._request = self._parent and self._parent.request
+        self._captured = json.loads(chain.capture() or "{}"), chain.default_scope()
+        #: The state of the arguments with which the call was made, and their JSON.
+        self._made_with: object = None
+        self._json: object = None
+        self._task_id: str | None = None
+        self._hooks: list[Hook] = []
+        self._error: Exception | None = None
+        #: Whether the project's code may still run, and change the arguments, before this hook.
+        self.may_change = True
+        self._admission: admitting.Admission | None = None
+        #: If the call was stored early, a hook that Django discards when that is rolled back.
+        self._savepoint_mark: Hook | None = None
+
+    def ask_for_admission(self, memory: many_calls.Memory) -> admitting.Admission | None:
+        self._admission = admitting.ask(self._task, self._options, memory)
+        return self._admission
+
+    def will_share_quota(self, other: admitting.Admission) -> bool:
+        """Whether the call is not made yet, and has the same kind and owner."""
+        if self._admission is None or self._made_with is not None:
+            return False
+        return (self._admission.kind, self._admission.owner) == (other.kind, other.owner)
+
+    def chosen_id(self) -> str | None:
+        """Return the task id that the caller has passed, by name or as the third argument."""
+        task_id = self._options.get("task_id") or next(iter(self._given[2:]), None)
+        return str(task_id) if task_id else None
+
+    def store_early(self, db: Any) -> None:
+        """Make the call before the commit, possibly in a savepoint that began after the call."""
+        if self._made_with is None:
+            self.store()
+            self._savepoint_mark = lambda: None
+            db.on_commit(self._savepoint_mark)
+
+    def forget_if_rolled_back(self, hooks: list[Any]) -> None:
+        """Let the call be made again if a savepoint has taken its row along."""
+        if self._savepoint_mark and self._savepoint_mark not in hooks:
+            self._forget()
+
+    def _forget(self) -> None:
+        self._made_with = self._error = self._savepoint_mark = None
+        self._hooks = []
+
+    def store(self, held: HeldCalls | None = None) -> None:
+        """Make the call. Its error waits until after the commit, unless it prevents the commit."""
+        try:
+            if self._is_made() or _is_left_to_celery(self._task, *self._given, **self._options):
+                return
+            self._apply_in_transaction(held)
+        except (NotAccepting, QuotaUsedUp, SoftTimeLimitExceeded):
+            self._forget()
+            raise  # the transaction can be tried again, but after its commit the call would be lost
+        except Exception as error:  # noqa: BLE001
+            self._error = error
+        if database.is_doomed():  # Celery hides the errors of signal receivers
+            why = f"The call of {self._task.name} has broken the transaction."
+            raise self._error or transaction.TransactionManagementError(why)
+
+    def _apply_in_transaction(self, held: HeldCalls | None) -> None:
+        admission = self._admission
+        options: dict[str, Any] = {call_path.ON_COMMIT: self._hooks.append}
+        if admission and not admission.is_refusing:
+            options[call_path.ADMITTED_BY] = admission.kind
+        if held:
+            options[call_path.HOLD] = held.hold
+        self._context.run(self._apply, options)
+        if admission and admission.seq:
+            for call in self.stored():
+                acceptance.take_place(call.id, admission.seq)
+
+    def ignore_changes(self) -> None:
+        """Ignore what later calls did to shared arguments. Celery sends this call first."""
+        if self._made_with is not None:
+            self._made_with = self._context.run(self._state) if self.may_change else _FINAL
+
+    def ready_calls(self) -> Sequence[OutgoingCall] | None:
+        only_publishes = all(isinstance(hook, Uncommitted) for hook in self._hooks)
+        is_made = self._made_with is not None and not self._error
+        return list(self.stored()) if only_publishes and is_made and self._is_unchanged() else None
+
+    def __call__(self) -> None:
+        if self.is_done:
+            return
+        if self.following and (calls := self.ready_calls()) is not None:
+            self.publish_with_following(calls)
+            return
+        if not self._is_made():
+            self._context.run(self._apply, {})
+        elif self._error:
+            raise self._error
+        for hook in self._hooks:
+            hook()
+
+    def stored(self) -> Iterator[OutgoingCall]:
+        for hook in self._hooks:
+            yield from hook.calls if isinstance(hook, Uncommitted) else ()
+
+    def _is_made(self) -> bool:
+        """Whether the call is made. It is made again if an earlier hook has filled its list."""
+        if self._made_with is None or self._is_unchanged():
+            return self._made_with is not None
+        write: Any = partial(database.write, self._task.app, in_outage=lambda _: None)
+        call = next(self.stored(), None)
+        if call and self._may_be_joined(call):
+            write(partial(plain_calls.close_unique_key, call.id))
+            transaction.on_commit(Uncommitted([call]))
+        elif call and not write(partial(plain_calls.withdraw, [call.id])):
+            reason = "Its arguments changed after it had begun or ended, or during an outage."
+            log.warning("task_not_corrected", extra={"task": self._task.name, "reason": reason})
+            return True
+        self._forget()
+        return False
+
+    def _may_be_joined(self, call: OutgoingCall) -> bool:
+        """Whether other calls may rely on the row. After the commit, any process can join it."""
+        db = connections[DEFAULT_DB_ALIAS]
+        is_joined = not db.in_atomic_block or any(
+            hook._task_id == call.task_id and hook._made_with and hook._is_unchanged()
+            for _, hook, _ in commit_hooks(db)
+            if isinstance(hook, _CallOnCommit)
+        )
+        return is_joined and bool(call.kind.unique) and not call.has_own_key
+
+    def _is_unchanged(self) -> bool:
+        """Whether the arguments have the same state or the same JSON as when the call was made.
+
+        The state alone changes when a cache is filled, and the JSON alone may contain the time.
+        """
+        if self._made_with is _FINAL:
+            return True
+        return self._made_with == self._state() or bool(self._json and self._json == self._encode())
+
+    def _state(self) -> object:
+        """Return a value that changes with the arguments. ``repr()`` may hide a change."""
+        return self._describe(pickle.dumps) or self._encode() or self._describe(repr) or "unknown"
+
+    def _encode(self) -> object:
+        is_json = self._options.get("serializer", self._task.serializer) == "json"
+        return self._describe(partial(serialization.dumps, serializer="json")) if is_json else None
+
+    def _describe(self, dump: Callable[[Any], object]) -> object:
+        with suppress(Exception):
+            return dump((self._given[:2], self._options.get("args"), self._options.get("kwargs")))
+        return None
+
+    def _note_arguments(self) -> None:
+        if self.may_change:
+            self._json = self._encode()
+            self._made_with = self._state()
+        else:
+            self._made_with = _FINAL
+
+    def _apply(self, more: dict[str, Any]) -> None:
+        with chain.inheriting(*self._captured), ExitStack() as stack:
+            stack.callback(self._note_arguments)  # last, since a signal's receiver may change them
+            if self._parent:
+                push_current_task(self._parent)
+                stack.callback(pop_current_task)
+                self._parent.request_stack.push(self._request)
+                stack.callback(self._parent.pop_request)
+            result = self._task.apply_async(*self._given, **self._options | more)
+            self._task_id = getattr(result, "id", None)  # a test's stub may return None
+
+
+def _can_precede_commit(task: Any, options: dict[str, Any]) -> bool:
+    """Whether calling the task does nothing that a rollback would leave behind."""
+    if not selection.is_durable(task) or task.app.conf.task_always_eager:
+        return False
+    names_broker = options.get("connection") or options.get("producer")
+    is_wrapped = _is_patched(task) or selection.wrapper_of_calls(task)
+    return not (names_broker or is_wrapped or left_out.why_without_store(task.app))
+
+
+def _is_left_to_celery(
+    task: Any, /, args: Any = None, kwargs: Any = None, *_: Any, **options: Any
+) -> bool:
+    """Whether a ``DurableTask`` would publish this call at once, because of its route."""
+    if selection.runs_on_celery_worker(task):
+        return False
+    routed = routes.of_call(task, options, args, kwargs)
+    return bool(left_out.why_not_on_sekali_worker(task, routed))
+
+
+def _is_patched(task: Any) -> bool:
+    """Whether a test has replaced a method that sends the task.
+
+    Such a test expects the method to be called only after the commit.
+    """
+    app = selection.app_of(task)
+    ways = task.delay, task.apply_async, Task.apply_async, app.send_task, type(app).send_task
+    is_mocked = any(hasattr(way, "mock_calls") for way in ways)
+    return is_mocked or bool(vars(task).keys() & {"delay", "apply_async"})
