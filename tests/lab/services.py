@@ -206,6 +206,11 @@ class ValkeyServer(Server):
         finally:
             connection.disconnect()
 
+    def delete_data(self) -> None:
+        """Make a server that does not run come back empty, as one without a disk does."""
+        assert isinstance(self._server, Valkey)
+        shutil.rmtree(self._server.data / "appendonlydir")
+
     def rewind(self, seconds: float) -> None:
         """Wait so long, then restore the data of before, as a restart from an old file does."""
         with self.client() as client, client.pipeline(transaction=True) as restored:
