@@ -141,11 +141,17 @@ def _give_up(id: uuid.UUID, task: str, error_type: str, why: str) -> None:
     undeliverable.give_up_sent(id, undeliverable.failure(error_type, why))
 
 
-def message_of(task: Any, row: Row, *, is_resent: bool) -> tuple[Message, Ticket]:
+def next_message(task: Any, row: Row) -> Message:
+    """Return the message for a call's next attempt, with its id and its route."""
     message = Message.stored(task, running.next_call(row["payload"], row["note"]))
     message.headers.setdefault("id", task_id_of(row["id"]))
     if route := missing_route(task, message.queue, message.options):
         message.queue, message.options = route["routing_key"], message.options | route
+    return message
+
+
+def message_of(task: Any, row: Row, *, is_resent: bool) -> tuple[Message, Ticket]:
+    message = next_message(task, row)
     return message, Ticket(
         row["id"],
         sent=row["sent_at"].timestamp(),

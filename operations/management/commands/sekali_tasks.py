@@ -1,4 +1,4 @@
-"""``manage.py sekali_tasks [waiting|cancel|run-again|run|find|adopt] [PATTERN] [--json]``."""
+"""``manage.py sekali_tasks [waiting|cancel|run-again|run|find|adopt|hand-back] [PATTERN]``."""
 
 import argparse
 import json
@@ -11,7 +11,7 @@ from locks.management.base import ReportCommand
 from operations.celery.caller import left_out
 from operations.celery.tasks import differences, discovery, selection
 from operations.controls import audit, workers
-from operations.management import bulk_actions, finding, running, selecting
+from operations.management import bulk_actions, finding, handing_back, running, selecting
 from operations.management.author import add_author_arguments, author_of
 from operations.states import deployments
 
@@ -31,16 +31,16 @@ _ONLY_FOR = {
 class Command(ReportCommand):
     help = (
         "List the project's Celery tasks, which of them are durable, and what differs for each. "
-        "Or act on their calls. Without --reason, cancel and run-again only count them."
+        "Or act on their calls. Without --reason, cancel, run-again and hand-back only count."
     )
 
     def add_arguments(self, parser: argparse.ArgumentParser) -> None:
         parser.add_argument(
             "action",
             nargs="?",
-            choices=[*_BULK, "run", "find", "adopt"],
+            choices=[*_BULK, "run", "find", "adopt", "hand-back"],
             help="List or cancel waiting calls, run ended ones again, make a call, find calls by "
-            "an argument, or take over those of another deployment.",
+            "an argument, take over those of another deployment, or leave delayed ones to Celery.",
         )
         parser.add_argument(
             "pattern",
@@ -57,16 +57,7 @@ class Command(ReportCommand):
 
     def handle(self, *_: Any, **options: Any) -> None:
         action = options["action"]
-        if (reason := options["reason"]) is None:
-            options["reason"] = ""
-        elif action in ("cancel", "run-again", "run") and not reason.strip():
-            # An unset shell variable must not turn an action into its preview.
-            raise CommandError("--reason is empty. Give a reason for the audit log.")
-        for name, actions in _ONLY_FOR.items():
-            is_given = options[name] is not None and (options[name] is not False or name == "wait")
-            if is_given and action not in actions:
-                names = " or ".join(map(repr, actions))
-                raise CommandError(f"--{name.replace('_', '-')} needs {names}.")
+        _check_options(options)
         if action and (why := left_out.why_no_database()):
             raise CommandError(f"No calls are stored, since {why}.")
         if action in _BULK:
@@ -77,6 +68,8 @@ class Command(ReportCommand):
             finding.write(self, options["pattern"], options)
         elif action == "adopt":
             self._adopt(options)
+        elif action == "hand-back":
+            handing_back.run(self, options)
         else:
             self._list_tasks(as_json=options["json"])
 
@@ -124,6 +117,21 @@ class Command(ReportCommand):
             self.stdout.write(json.dumps({"adopted": count, "deployment": name}))
         else:
             self.stdout.write(f"Adopted calls of {name!r}: {count}.")
+
+
+def _check_options(options: dict[str, Any]) -> None:
+    """Refuse what does not fit the action, and make a missing reason an empty one."""
+    action = options["action"]
+    if (reason := options["reason"]) is None:
+        options["reason"] = ""
+    elif action in ("cancel", "run-again", "run", "hand-back") and not reason.strip():
+        # An unset shell variable must not turn an action into its preview.
+        raise CommandError("--reason is empty. Give a reason for the audit log.")
+    for name, actions in _ONLY_FOR.items():
+        is_given = options[name] is not None and (options[name] is not False or name == "wait")
+        if is_given and action not in actions:
+            names = " or ".join(map(repr, actions))
+            raise CommandError(f"--{name.replace('_', '-')} needs {names}.")
 
 
 def _describe(task: Any) -> dict[str, Any]:

@@ -1,0 +1,89 @@
+"""``manage.py sekali_tasks hand-back``: sends stored calls as plain Celery messages."""
+
+import json
+import uuid
+from collections import Counter
+from typing import Any
+
+from django.core.management.base import BaseCommand, CommandError
+from django.db import transaction
+
+from operations.celery.calls import publishing, refusals
+from operations.celery.dispatcher import stored_calls
+from operations.celery.tasks import declaration, selection
+from operations.controls import audit, kind_names
+from operations.database import Row
+from operations.kinds import registry
+from operations.management.author import author_of
+from operations.middleware import chain
+from operations.states import handing_back
+from sekali import celery_kinds
+
+
+def run(command: BaseCommand, options: dict[str, Any]) -> None:
+    """Hand back the calls that wait for their time. Without a reason, only count them."""
+    if not options["pattern"]:
+        raise CommandError("Name the calls by a pattern. '*' stands for all.")
+    pattern = celery_kinds.of_task(options["pattern"])
+    kinds = [kind.name for kind in registry.kinds() if kind_names.fits(kind.name, pattern)]
+    if not kinds:
+        raise CommandError(f"No task has a name like {options['pattern']!r}.")
+    calls = handing_back.find(kinds, list(chain.installed()))
+    left = Counter(why for call in calls if (why := _why_not(call)))
+    ids = [call["id"] for call in calls if not _why_not(call)]
+    reason = options["reason"]
+    count = _send_all(ids, author_of(options["by"]), reason) if reason else len(ids)
+
+    if options["json"]:
+        command.stdout.write(
+            json.dumps({"handed_back" if reason else "count": count, "left": left})
+        )
+        return
+    command.stdout.write(f"Calls {'handed' if reason else 'to hand'} back: {count:,}.")
+    for why, number in left.items():
+        command.stdout.write(f"Left, because {why}: {number:,}.")
+    if not reason:
+        command.stdout.write("Nothing was changed. To go ahead, add a --reason for the audit log.")
+
+
+def _why_not(call: Row) -> str:
+    task = declaration.tasks[call["kind"]]
+    if selection.is_durable(task) or not selection.runs_on_celery_worker(task):
+        return "their task is still durable. First deploy make_durable(app, only=[])"
+    if call["has_steps"]:
+        return "they have begun their steps, or a job waits for them"
+    if call["has_context"]:
+        return "they would lose their context from SEKALI_MIDDLEWARE"
+    return ""
+
+
+def _send_all(ids: list[uuid.UUID], author: audit.Author, reason: str) -> int:
+    """Give each call its own transaction, so that an interruption can repeat only one."""
+    count = 0
+    with stored_calls.Producers(stored_calls.confirming) as producers:
+        for id in ids:
+            try:
+                with transaction.atomic():
+                    if call := handing_back.take(id):
+                        audit.record(
+                            author, "operation.hand_back", f"operation:{id}", reason=reason
+                        )
+                        _send(call, producers)
+            except Exception as error:  # each transport has its own
+                raise CommandError(
+                    f"Calls handed back: {count:,}. Then {id} failed, and is still stored: "
+                    f"{refusals.reason(error)}"
+                ) from error
+            count += call is not None
+    return count
+
+
+def _send(call: Row, producers: stored_calls.Producers) -> None:
+    """Publish the call's next message without a ticket, so that any worker runs it."""
+    task = declaration.tasks[call["kind"]]
+    message = stored_calls.next_message(task, call)
+    message.headers["eta"] = call["not_before"].isoformat()
+    app = stored_calls.app_of(task, message.app, call["deployment"])
+    if (producer := producers.of(app)) is None:
+        raise ConnectionError("The broker does not respond.")
+    publishing.send_message(app, producer, message)

@@ -1,0 +1,65 @@
+"""Calls that wait for their time, and that an operator leaves to plain Celery: pending → cancelled.
+
+A call that is due needs no such step, because a worker with ``make_durable()`` still runs it.
+"""
+
+import json
+import uuid
+from collections.abc import Sequence
+
+from operations.database import Row, fetch_all, fetch_one
+from operations.states import announcements, cancellation, deployments, operation_errors
+from operations.states.next_up import wake_on_commit
+from operations.states.task_payloads import NOTE
+
+_WAITS_FOR_ITS_TIME = f"""o.finished_at IS NULL AND o.state = 'pending' AND o.sent_at IS NULL
+    AND o.not_before > statement_timestamp() AND NOT o.cancel_requested AND {deployments.IS_OURS}"""
+#: A plain call would repeat its finished steps, and could not wake the job that waits for it.
+_HAS_STEPS = """(
+    o.parent_step IS NOT NULL OR EXISTS (SELECT FROM operations_step WHERE operation_id = o.id)
+)"""
+
+_FIND = f"""
+SELECT id, kind, {_HAS_STEPS} AS has_steps,
+    COALESCE(captured ?| %(middleware)s::text[], false) AS has_context
+FROM operations_operation AS o
+WHERE kind = ANY(%(kinds)s::text[]) AND {_WAITS_FOR_ITS_TIME} ORDER BY not_before, seq
+"""
+
+
+def find(kinds: Sequence[str], middleware: Sequence[str]) -> list[Row]:
+    """Return the calls of these kinds that wait for their time, the earliest first.
+
+    :param middleware: ``has_context`` says whether one of these has captured a value for the call
+    """
+    deployments.refresh()
+    parameters = {"kinds": list(kinds), "middleware": list(middleware)}
+    return fetch_all(_FIND, parameters | deployments.parameters())
+
+
+_READ = f"""
+SELECT id, kind, payload, deployment, not_before, {NOTE}
+FROM operations_operation AS o WHERE id = %(id)s
+"""
+
+
+def take(id: uuid.UUID) -> Row | None:
+    """End a call, and return what its message needs. None: it no longer waits for its time.
+
+    Publish that message in the same transaction. Celery never hears of the cancellation, since it
+    would report the task as revoked and call its ``link_error``.
+    """
+    error = operation_errors.of_refusal("handed_back", "Plain Celery runs it, under the same id.")
+    ended = cancellation.cancel_where(
+        "o.id = %(id)s",
+        _WAITS_FOR_ITS_TIME,
+        f"NOT {_HAS_STEPS}",
+        id=id,
+        error=json.dumps(error),
+        **deployments.parameters(),
+    )
+    if not ended:
+        return None
+    announcements.take(id, "cancelled")
+    wake_on_commit([ended[0]["resource"]])
+    return fetch_one(_READ, {"id": id})
