@@ -36,6 +36,7 @@ The modules follow the life of a call or an operation.
    - ``unknown_kinds`` lets it wait for a deploy, if no process knows its kind.
    - ``undeliverable`` gives up when it cannot be brought to a worker.
    - ``expiry`` cancels it when it has not started by its deadline.
+   - ``handing_back`` leaves a delayed call to plain Celery.
 
 3. It is claimed:
 
@@ -82,6 +83,7 @@ At any stage:
    - ``shared_sql`` has the parts that several statements use.
    - ``bookmarks`` keeps scans short while vacuum is held back.
    - ``cutoff`` lets a search skip the old entries of its index.
+   - ``copies`` ends all work in a copy of the database.
    - ``simulation`` stands in for the dispatcher and the clock in users' tests.
    - ``aliases`` has the names that earlier releases exported.
    - ``deprecated`` has the functions that only those names need.

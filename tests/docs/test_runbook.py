@@ -9,24 +9,22 @@ import pytest
 from django.core.management import call_command
 from django.db import connection
 
-from deploy.local import TREE
 from locks import Lease
 from operations.selection import replay_runs
+from tests.docs.runbook import PAGES, code_in
 from tests.lab import promql
 from tests.lab.accepting import operator
 from tests.lab.processes import Stack
 from tests.operations.dead_letters.dead import dead_letter
 from tests.operations.dead_letters.runs import start
 
-PAGES = {path.name: path.read_text() for path in (TREE / "docs" / "runbook").glob("*.md")}
 #: These report problems by their exit status.
 REPORTS = ("doctor", "caches")
 
 
 def blocks(language: str) -> list[str]:
     """The blocks of code in this language, on all pages, each once."""
-    pattern = re.compile(rf"^```{language}\n(.*?)^```", re.MULTILINE | re.DOTALL)
-    return list(dict.fromkeys(found for page in PAGES.values() for found in pattern.findall(page)))
+    return list(dict.fromkeys(code for page in PAGES.values() for code in code_in(page, language)))
 
 
 def lines(language: str) -> list[str]:
@@ -61,6 +59,8 @@ def test_every_command_works(stack: Stack) -> None:
     for command in commands:
         program, *arguments = [given.get(word, word) for word in shlex.split(command)]
         assert program == "manage.py"
+        if arguments[0] == "sekali_neutralize":  # tests/incidents/drills runs it on a copy
+            continue
         if arguments[:2] == ["sekali_tasks", "cancel"]:  # as the page says for an operation
             arguments.append("--operations")
         try:

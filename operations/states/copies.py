@@ -1,0 +1,49 @@
+"""Ends all work in a copy of a database, without anything that usually follows an ending.
+
+A cancellation would still run a compensation, a ``link_error`` or the next call of a chain. On a
+copy, those repeat what the original does.
+"""
+
+import json
+
+from operations.database import execute
+from operations.states import cancellation, operation_errors
+
+_DISCARD = """
+UPDATE operations_deadletter
+SET state = 'discarded', decided_by_id = %(by)s, decided_at = statement_timestamp(),
+    reason = %(reason)s
+WHERE state IN ('open', 'discarding')
+"""
+_ANNOUNCE = """
+UPDATE operations_operation SET announced = true
+WHERE announced IS NULL AND kind LIKE 'celery:%%' AND state = 'cancelled'
+"""
+_DELETE_CHORDS = """
+WITH parts AS (DELETE FROM operations_chordpart) DELETE FROM operations_chord
+"""
+_PAUSE_STORED = "UPDATE operations_storedschedule SET due_at = NULL WHERE due_at IS NOT NULL"
+_PAUSE_DECLARED = """
+UPDATE operations_schedule SET paused = true WHERE NOT paused AND name <> ALL(%(spared)s::text[])
+"""
+
+
+def cancel_all() -> int:
+    """Cancel each call and operation that is pending, running or dead. Return how many."""
+    error = operation_errors.of_refusal("copied", "It was unfinished when the database was copied.")
+    rows = cancellation.cancel_where(
+        "o.state IN ('pending', 'running', 'dead')", error=json.dumps(error)
+    )
+    execute(_ANNOUNCE, {})
+    execute(_DELETE_CHORDS, {})
+    return len(rows)
+
+
+def discard_letters(*, by: int | None, reason: str) -> int:
+    """Discard each unsettled dead letter, so that no replay can include it. Return how many."""
+    return execute(_DISCARD, {"by": by, "reason": reason})
+
+
+def pause_schedules(*, spared: list[str]) -> int:
+    """Pause the stored schedules, and the declared ones but for ``spared``. Return how many."""
+    return execute(_PAUSE_STORED, {}) + execute(_PAUSE_DECLARED, {"spared": spared})
