@@ -13,6 +13,7 @@ with registering("operations"):
     from operations.admin.operations import IdempotencyRecordAdmin, OperationAdmin
     from operations.admin.overview import OverviewAdmin, QueueAdmin, WorkerAdmin
     from operations.admin.owner_quotas import OwnerQuotaAdmin
+    from operations.admin.requests import RequestAdmin
     from operations.admin.schedules import ScheduleAdmin
     from operations.admin.stored_schedules import StoredScheduleAdmin
 
@@ -31,4 +32,5 @@ __all__ = [
     "StoredScheduleAdmin",
     "OwnerQuotaAdmin",
     "ReplayRunAdmin",
+    "RequestAdmin",
 ]

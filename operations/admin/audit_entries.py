@@ -14,6 +14,7 @@ from operations.admin.audit_text import sentence
 from operations.admin.pages import link
 from operations.admin.read_only import ReadOnlyAdmin, SearchForm
 from operations.controls import argument_search
+from operations.controls.unknown_outcomes import CHECK
 from operations.diagnostics.figures import history
 from operations.models import AuditEntry, DeadLetter
 from operations.selection.letter_filter import LARGEST_ID
@@ -77,6 +78,8 @@ class AuditEntryAdmin(ReadOnlyAdmin):
             text = link("operation", call[1], text)
         elif letter := re.fullmatch("letter:([0-9]+)", entry.subject):
             text = link("deadletter", letter[1], text)
+        elif entry.action == CHECK and (id := re.fullmatch("request:(.+)", entry.subject)):
+            text = link("requests", id[1], text)
         elif entry.action == "run.start" and (run := re.fullmatch("run:([0-9]+)", entry.subject)):
             text = _with_calls(text, run=run[1])
         elif entry.action.startswith("selection."):

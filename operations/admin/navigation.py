@@ -3,6 +3,9 @@
 from typing import Any, NamedTuple
 
 from django.apps import apps
+from django.db.models import Max
+
+from operations.models import StoredResponse
 
 _NAMES = {
     "operation": ("call", "calls"),
@@ -15,6 +18,7 @@ _NAMES = {
 _TABS = {
     "Overview": ["overview"],
     "Calls": ["operation"],
+    "Requests": ["requests"],
     "Dead letters": ["lettergroup", "deadletter"],
     "Tasks": ["kindcontrol"],
     "Schedules": ["schedule"],
@@ -50,6 +54,8 @@ def links(path: str, available_apps: list[dict[str, Any]]) -> dict[str, list[Lin
         for model in app["models"]
         if (url := model["admin_url"])
     }
+    if "requests" in allowed and not (allowed["requests"].is_current or _has_requests()):
+        del allowed["requests"]
     tabs, siblings = [], []
     for label, models in _TABS.items():
         if pages := [allowed[model] for model in models if model in allowed]:
@@ -57,3 +63,8 @@ def links(path: str, available_apps: list[dict[str, Any]]) -> dict[str, list[Lin
             if len(pages) > 1 and any(page.url == path for page in pages):
                 siblings = pages
     return {"sections": tabs, "subsections": siblings}
+
+
+def _has_requests() -> bool:
+    """A project without ``@idempotent`` views gets no tab for them."""
+    return bool(StoredResponse.objects.aggregate(last=Max("expires_at"))["last"])

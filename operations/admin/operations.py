@@ -20,7 +20,7 @@ from django.urls import URLPattern, path, reverse
 from django.utils.html import format_html
 from django.utils.text import Truncator
 
-from operations.admin import bulk_pages, call_facts, call_states, canvas
+from operations.admin import bulk_pages, call_facts, call_states, canvas, request_links
 from operations.admin.by_hand_page import by_hand_page
 from operations.admin.column_search import CANCELLING, ColumnSearch
 from operations.admin.confirmation import author_of, confirm
@@ -61,7 +61,7 @@ from operations.diagnostics.figures.history import (
     stored_logs,
     waiting_text,
 )
-from operations.diagnostics.figures.known_requests import known_requests
+from operations.diagnostics.figures.request_log import STILL_RUNNING
 from operations.diagnostics.figures.waiting import blocked_by
 from operations.kinds import registry
 from operations.kinds.hidden import Filter
@@ -161,10 +161,12 @@ class OperationAdmin(ReadOnlyAdmin):
         changelist.remarks = request.META.get(_REMARKS, [])
         values = changelist.form.cleaned_data
         is_by_value = values["q"] or values["where"] or values["scope"]
-        if requests := _requests_with_key(changelist):
+        if requests := request_links.remarks(request, changelist):
             changelist.remarks = [*requests, *changelist.remarks]
         elif is_by_value and not (changelist.result_count or values["state"]):
             changelist.remarks = [*changelist.remarks, HOW_VALUES_MATCH]
+            if values["q"]:
+                changelist.remarks.append(STILL_RUNNING)
         changelist.has_successes = values["state"] in ("", State.DONE)
         changelist.bulk_query = request.META[_BULK_QUERY] = bulk_pages.query_of(values)
         # With another filter, the list of all states can cancel those that are unfinished.
@@ -411,21 +413,12 @@ class OperationAdmin(ReadOnlyAdmin):
             logs=[(log, local_log(log)) for log in logs],
             killed_runs=killed_runs(operation),
             links=links(operation),
+            request_link=request_links.link_from(request, operation),
             timeline=drawn,
             effects=effects.described(operation),
             **situation(operation),
             **(call_facts.call_facts(call, attempts=attempts, sensitive=sensitive) if call else {}),
         )
-
-
-def _requests_with_key(changelist: Any) -> list[str]:
-    """Describe the requests whose key a list was searched for.
-
-    A project may restrict the list in ``get_queryset()``. Its conditions cannot be applied to
-    requests, so such a list names none.
-    """
-    key = changelist.form.cleaned_data["q"]
-    return known_requests(key) if key and not changelist.root_queryset.query.where else []
 
 
 def _sorts() -> set[str]:
@@ -526,11 +519,8 @@ class IdempotencyRecordAdmin(ReadOnlyAdmin):
 
     def get_changelist_instance(self, request: HttpRequest) -> Any:
         changelist: Any = super().get_changelist_instance(request)
-        left_out = (
-            "This list has the keys of calls. It leaves out those of @idempotent views, which "
-            "only a search for the whole key finds. A request that failed leaves no key."
-        )
-        changelist.remarks = _requests_with_key(changelist) or [left_out]
+        left_out = "This list has the keys of calls. Those of @idempotent views are under Requests."
+        changelist.remarks = request_links.remarks(request, changelist) or [left_out]
         return changelist
 
     def filter_rows(self, request: HttpRequest, rows: Any, values: dict[str, Any]) -> Any:

@@ -47,6 +47,7 @@ _CHECKS = {
     "dependencies": "kindcontrol",
     "dead letters": "lettergroup",
     "replay runs": "replayrun",
+    "unknown outcomes": "requests/unknown",
     "leases": "../locks/leaserow",
     "causes": "lettergroup",
 }

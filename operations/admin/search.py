@@ -10,7 +10,6 @@ from urllib.parse import urlencode
 
 from django import forms
 from django.contrib import messages
-from django.contrib.auth import get_user_model
 from django.db.models import Q, QuerySet
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.utils.html import format_html
@@ -21,6 +20,7 @@ from operations.choices import OPEN
 from operations.controls import kind_names
 from operations.controls.operation_conditions import STATES as STATES  # noqa: PLC0414
 from operations.controls.operation_conditions import first_id
+from operations.controls.users import users_named
 from operations.kinds import registry
 from operations.models.canvas_lookups import in_canvas, in_group
 from operations.models.operation import HAS_ENDED
@@ -190,15 +190,9 @@ def _identified_by(text: str) -> Q:
     ids = operations_of_key(text)
     with suppress(ValueError):
         ids.append(uuid.UUID(text))
-    users = get_user_model()
-    named = Q(**{users.USERNAME_FIELD: text})
-    if "@" in text and users.get_email_field_name() in {f.name for f in users._meta.fields}:
-        named |= Q(**{f"{users.get_email_field_name()}__iexact": text})
-    with suppress(forms.ValidationError):
-        named |= Q(pk=users._meta.pk.to_python(text))
     return (
         Q(pk__in=ids)
-        | Q(owner__in=list(users._default_manager.filter(named).values_list("pk", flat=True)))
+        | Q(owner__in=users_named(text))
         | Q(request_id=text)
         | in_canvas(text)
         | in_group(text)

@@ -6,6 +6,8 @@
 ``controls.load_shedding``      refuses new operations of a kind while too many wait
 ``controls.quotas``             limits how many operations one owner has
 ``controls.backlog``            tells work that lacks a worker from work that is held
+``controls.request_search``     finds the requests to ``@idempotent`` views
+``controls.unknown_outcomes``   operators free or check a request that did not succeed
 ``controls.audit``              records who decided what, and why
 ``controls.users``              finds the user that an operator names
 ==============================  ======================================================

@@ -1,8 +1,12 @@
-"""Users by the name with which they log in."""
+"""The users that an operator names, and the names that an operator is shown."""
 
+from collections.abc import Iterable
+from contextlib import suppress
 from typing import Any
 
 from django.contrib.auth import get_user_model
+from django.core.exceptions import ValidationError
+from django.db.models import Q
 
 from sekali.routing import primary_users
 
@@ -10,3 +14,27 @@ from sekali.routing import primary_users
 def find_user(name: str) -> Any | None:
     """The user with this name. A project may have a user model whose name is an address."""
     return primary_users().filter(**{get_user_model().USERNAME_FIELD: name}).first()
+
+
+def users_named(text: str) -> list[Any]:
+    """Return the primary keys of the users who have this name, mail address or id."""
+    users = get_user_model()
+    named = Q(**{users.USERNAME_FIELD: text}) | Q(pk__in=_primary_keys([text]))
+    if "@" in text and users.get_email_field_name() in {f.name for f in users._meta.fields}:
+        named |= Q(**{f"{users.get_email_field_name()}__iexact": text})
+    return list(users._default_manager.filter(named).values_list("pk", flat=True))
+
+
+def names_of(ids: Iterable[str]) -> dict[str, str]:
+    """Return the name of each user who still exists, by the text of the primary key."""
+    users = get_user_model()
+    found = users._default_manager.filter(pk__in=_primary_keys(ids))
+    return {str(pk): str(name) for pk, name in found.values_list("pk", users.USERNAME_FIELD)}
+
+
+def _primary_keys(texts: Iterable[str]) -> list[Any]:
+    keys = []
+    for text in filter(None, texts):
+        with suppress(ValidationError):
+            keys.append(get_user_model()._meta.pk.to_python(text))
+    return keys

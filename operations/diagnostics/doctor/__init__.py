@@ -8,6 +8,7 @@
 ``fleet``         workers, queues, hanging tasks, schedules, deployments
 ``causes``        why there are dead letters
 ``growth``        how large the tables will get
+``requests``      unknown outcomes, and responses that nobody prunes
 ``work``          dispatcher, operations, leases, cache, dependencies
 ================  ==================================================================
 """

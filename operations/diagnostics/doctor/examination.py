@@ -7,7 +7,16 @@ from psycopg import errors
 
 from operations.controls.backlog import Snapshot
 from operations.database import deadline
-from operations.diagnostics.doctor import causes, fleet, growth, kinds, servers, unclaimed, work
+from operations.diagnostics.doctor import (
+    causes,
+    fleet,
+    growth,
+    kinds,
+    requests,
+    servers,
+    unclaimed,
+    work,
+)
 from operations.diagnostics.doctor.finding import Check, Finding
 
 #: By name: the server that a check asks first, and the check.
@@ -37,8 +46,10 @@ CHECKS: dict[str, tuple[str, Check]] = {
     "dead letters": ("PostgreSQL", work.check_dead_letters),
     "causes": ("PostgreSQL", causes.check_causes),
     "replay runs": ("PostgreSQL", work.check_runs),
+    "unknown outcomes": ("PostgreSQL", requests.check_unknown_outcomes),
     "transactions": ("PostgreSQL", work.check_old_transactions),
     "pruning": ("PostgreSQL", work.check_pruning),
+    "stored responses": ("PostgreSQL", requests.check_responses),
     "table size": ("PostgreSQL", growth.check_growth),
     "notifications": ("PostgreSQL", work.check_notifications),
     "leases": ("the lease server", work.check_leases),

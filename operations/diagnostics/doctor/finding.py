@@ -62,6 +62,7 @@ class Finding:
     :param action: what to do about it, with commands
     :param runbook: the name of its page in the runbook
     :param advice: a suggestion, which does not fail ``manage.py doctor``
+    :param needs_decision: ``doctor --json`` has it even if it is advice
     :param subject: names the problem for as long as it lasts, while its text changes. People are
         notified only of problems that have one, and these must quote no arguments
     :param page: the model whose list in the admin tells more, or that and a primary key
@@ -87,6 +88,7 @@ class Finding:
     addition: str = ""
     tasks: tuple[str, ...] = ()
     action_on_page: str = ""
+    needs_decision: bool = False
     is_over: bool = False
 
 

@@ -6,6 +6,7 @@
 ``figures.queues``        what waits in each queue, and who consumes it
 ``figures.hanging``       attempts that run for far longer than usual
 ``figures.history``       everything that is stored about one operation
+``figures.request_log``   the users and calls of requests
 ``figures.waiting``       what a pending operation waits for
 ========================  ==============================================================
 """

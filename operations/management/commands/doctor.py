@@ -37,7 +37,7 @@ class Command(ReportCommand):
             raise CommandError("--notify needs a mail address or a URL in SEKALI_NOTIFY.")
         report = dict(examine())
         problems = {
-            name: [_as_json(finding) for finding in findings if not finding.advice]
+            name: [_as_json(each) for each in findings if each.needs_decision or not each.advice]
             for name, findings in report.items()
         }
         if options["json"]:
@@ -46,7 +46,7 @@ class Command(ReportCommand):
             self._write_report(report)
         if options.get("notify"):
             _notify(report)
-        if any(problems.values()):
+        if any(not each.advice for findings in report.values() for each in findings):
             sys.exit(1)
 
     def _write_report(self, report: dict[str, list[Finding]]) -> None:

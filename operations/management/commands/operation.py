@@ -24,6 +24,7 @@ from operations.diagnostics.figures.history import (
     stored_logs,
 )
 from operations.diagnostics.figures.known_requests import known_requests
+from operations.diagnostics.figures.request_log import STILL_RUNNING
 from operations.http import json_parser
 from operations.management.author import add_author_arguments, author_of
 from operations.models import Operation
@@ -44,7 +45,7 @@ class Command(ReportCommand):
     help = "Show everything that happened to an operation, or act on it."
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        parser.add_argument("operation", help="its id, its task id, or its idempotency key")
+        parser.add_argument("operation", help="its id, task id, idempotency key or X-Request-ID")
         parser.add_argument("--json", action="store_true", help="Write JSON.")
         actions = parser.add_mutually_exclusive_group()
         actions.add_argument("--signal", metavar="NAME", help="Send the signal that it waits for.")
@@ -54,16 +55,19 @@ class Command(ReportCommand):
         add_author_arguments(parser, reason_required=False)
 
     def handle(self, *_: Any, **options: Any) -> None:
-        named = find(options["operation"])
-        found = named or in_canvas_with(options["operation"])
+        text = options["operation"]
+        named = find(text)
+        in_canvas = [] if named else in_canvas_with(text)
+        found = named or in_canvas or _with_request_id(text)
         if not found:
             missing = "There is no operation with this id or idempotency key."
-            raise CommandError(one_line(" ".join([missing, *known_requests(options["operation"])])))
+            remarks = known_requests(text) or [STILL_RUNNING]
+            raise CommandError(one_line(" ".join([missing, *remarks])))
         if options["value"] is not None and options["signal"] is None:
             raise CommandError("--value needs --signal.")
         action = next((name for name in _ACTIONS if options[name]), None)
         if action or options["signal"] is not None:
-            if not named:
+            if in_canvas:
                 raise CommandError(
                     f"That id is not of a stored call, but of a part of the canvas of {found[0].pk}"
                     ". Name one call, or act on the whole canvas in the admin."
@@ -83,7 +87,9 @@ class Command(ReportCommand):
         operation, *others = found
         if others:
             ids = ", ".join(str(each.pk) for each in found)
-            raise CommandError(f"Several operations have this key. Name one by its id: {ids}")
+            raise CommandError(
+                f"Several operations have this key or request id. Name one by its id: {ids}"
+            )
         id, author, reason = operation.pk, author_of(options["by"]), options["reason"]
         if not reason.strip():
             raise CommandError("Give a --reason for the audit log.")
@@ -132,6 +138,10 @@ class Command(ReportCommand):
             self.stdout.write(f"\n{log}:\n{quoted(local_log(log))}")
             if log.started_at in killed:
                 self.stdout.write("This attempt was killed, so its last lines may be missing.")
+
+
+def _with_request_id(text: str) -> list[Operation]:
+    return list(Operation.objects.filter(request_id=text).order_by("seq")) if text else []
 
 
 def _fail_unless_stopped(has_stopped: bool, text: str) -> None:

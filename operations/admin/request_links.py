@@ -1,0 +1,97 @@
+"""How pages name a request, and how the pages of calls lead to requests."""
+
+from typing import Any
+
+from django.contrib import admin
+from django.contrib.admin.exceptions import NotRegistered
+from django.db.models import QuerySet
+from django.http import HttpRequest
+from django.urls import NoReverseMatch, reverse
+from django.utils.html import format_html
+from django.utils.text import Truncator
+
+from operations.admin.pages import link, local_text
+from operations.admin.read_only import bounded_queries
+from operations.controls import request_search
+from operations.diagnostics.figures.known_requests import NAMED, known_requests
+from operations.diagnostics.figures.request_log import Entry, entries
+from operations.models import Operation
+from operations.models.requests import Requests, RequestState
+
+#: Seconds that a search for calls spends on the requests of a user or a path.
+SEARCH_TIME = 1.0
+#: By state: the class that gives its badge a colour, and the badge's text.
+_BADGES = {
+    RequestState.SUCCEEDED: ("done", ""),
+    RequestState.RUNNING: ("running", "no status yet"),
+    RequestState.UNKNOWN: ("dead", "unknown outcome"),
+    RequestState.CHECKED: ("cancelled", "checked"),
+}
+
+
+def status_of(row: Requests) -> str:
+    style, words = _BADGES[row.state]
+    text = f"{row.status or ''} {words}".strip()
+    return format_html('<span class="state state-{}">{}</span>', style, text)
+
+
+def summary_of(entry: Entry) -> str:
+    """A request in one line, with a link to its page."""
+    row = entry.request
+    details = [local_text(row.created_at), "a form" if row.is_form else f"key {row.key}"]
+    if entry.sender:
+        details.append(f"from {entry.sender}")
+    if row.repeats:
+        details.append(f"sent {row.repeats + 1:,} times")
+    return format_html("{} {} {}", _link_to(row), status_of(row), ", ".join(details))
+
+
+def _link_to(row: Requests) -> str:
+    return link("requests", row.pk, Truncator(row.line).chars(200))
+
+
+def link_from(request: HttpRequest, call: Operation) -> str:
+    """The link from a call to the request that has made it. Empty if there is none."""
+    row = request_search.request_of(call, _visible(request))
+    return format_html("{} {}", _link_to(row), status_of(row)) if row else ""
+
+
+def remarks(request: HttpRequest, changelist: Any) -> list[str]:
+    """Describe the requests whose key, user or path a list was searched for.
+
+    A project may restrict the list in ``get_queryset()``. Its conditions cannot be applied to
+    requests, so such a list names none.
+    """
+    text = changelist.form.cleaned_data["q"]
+    if not text or changelist.root_queryset.query.where:
+        return []
+    known, rows = known_requests(text), _visible(request)
+    if not rows.exists():
+        return known
+    address = reverse("admin:operations_requests_changelist", query={"q": text})
+    if known:
+        return [
+            *known[:-1],
+            format_html('{} <a href="{}">Show in Requests</a>', known[-1], address),
+        ]
+    if not request_search.of_user_or_path(text):
+        return []
+    with bounded_queries():
+        found = request_search.find(text, limit=NAMED, among=rows, seconds=SEARCH_TIME)
+        named = entries(rows.filter(pk__in=found.ids).order_by("-created_at"))
+    lines = [format_html("Request: {}", summary_of(entry)) for entry in named]
+    if found.rest:
+        lines.append(format_html('<a href="{}">Search older requests too</a>', address))
+    return lines
+
+
+def _visible(request: HttpRequest) -> QuerySet[Any]:
+    """The requests whose pages this user can open. A project may have left those pages out."""
+    try:
+        reverse("admin:operations_requests_changelist")
+        pages = admin.site.get_model_admin(Requests)
+    except (NoReverseMatch, NotRegistered):
+        return Requests.objects.none()
+    if not pages.has_view_permission(request):
+        return Requests.objects.none()
+    return pages.get_queryset(request)

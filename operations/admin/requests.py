@@ -1,0 +1,200 @@
+"""The list of requests to ``@idempotent`` views, and the page of one."""
+
+import uuid
+from typing import Any
+
+from django import forms
+from django.contrib import admin
+from django.core.exceptions import PermissionDenied
+from django.db.models import Q
+from django.http import Http404, HttpRequest, HttpResponse
+from django.urls import URLPattern, path, reverse
+from django.utils.html import format_html, format_html_join
+from django.utils.text import Truncator
+from django.views.generic import RedirectView
+
+from operations.admin import call_states, request_decisions
+from operations.admin.pages import badge, decisions, link, local_text, show, two_lines
+from operations.admin.read_only import ReadOnlyAdmin, SearchForm
+from operations.admin.request_links import status_of
+from operations.controls import kind_names, request_search, unknown_outcomes
+from operations.diagnostics.figures.request_log import NOT_FOUND, Entry, entries
+from operations.models import Operation
+from operations.models.requests import IS_UNKNOWN, Requests
+from operations.observability.durations import duration, local
+from operations.selection.filter_fields import Instant, InvalidFilter
+
+#: Requests that one search lists.
+MATCHES = 1_000
+#: Calls of one request that the list shows, and that its page shows.
+LISTED_CALLS, SHOWN_CALLS = 3, 500
+RESTRICTED = "Your list of calls is restricted, and that restriction can't be applied to requests."
+_FOUND = "sekali.found_requests"
+_TIME = {"placeholder": "YYYY-MM-DD HH:MM"}
+
+
+class RequestSearchForm(SearchForm):
+    q = forms.CharField(label="Key, user or path", required=False, max_length=512)
+    only = forms.ChoiceField(
+        label="Show",
+        required=False,
+        choices=[("", "All"), ("repeated", "Repeated"), ("unknown", "Unknown outcomes")],
+    )
+    since = Instant(required=False, widget=forms.TextInput(_TIME))
+    until = Instant(required=False, widget=forms.TextInput(_TIME))
+    before = forms.UUIDField(required=False, widget=forms.HiddenInput)
+
+
+@admin.register(Requests)
+class RequestAdmin(ReadOnlyAdmin):
+    change_list_template = "operations/requests.html"
+    filter_form = RequestSearchForm
+    list_display = ("method_and_path", "answer", "sender", "its_key", "its_calls", "arrived")
+
+    def has_view_permission(self, request: HttpRequest, obj: Any = None) -> bool:  # noqa: ARG002
+        return request.user.has_perm("operations.view_operation")
+
+    def get_queryset(self, request: HttpRequest) -> Any:
+        rows = super().get_queryset(request)
+        return rows.none() if self._sees_only_some_calls(request) else rows
+
+    def _sees_only_some_calls(self, request: HttpRequest) -> bool:
+        """Whether a project's subclass restricts the list of calls, for example to one tenant."""
+        site = self.admin_site
+        if getattr(request.user, "is_superuser", False) or not site.is_registered(Operation):
+            return False
+        return bool(site.get_model_admin(Operation).get_queryset(request).query.where)
+
+    def get_page_urls(self) -> list[URLPattern]:
+        view = self.admin_site.admin_view(self.decide)
+        # The links of the overview have no query.
+        unknown = RedirectView.as_view(url="../?only=unknown")
+        return [
+            path("unknown/", self.admin_site.admin_view(unknown)),
+            *(
+                path(f"<uuid:id>/{name}/", view, {"name": name}, name=f"operations_requests_{name}")
+                for name in request_decisions.DECISIONS
+            ),
+        ]
+
+    def decide(self, request: HttpRequest, id: uuid.UUID, name: str) -> HttpResponse:
+        if not self.has_view_permission(request):
+            raise PermissionDenied
+        return request_decisions.page(request, self.get_queryset(request), id, name)
+
+    def filter_rows(self, request: HttpRequest, rows: Any, values: dict[str, Any]) -> Any:
+        wanted = {"repeated": Q(repeats__gt=0), "unknown": IS_UNKNOWN}.get(values["only"], Q())
+        if values["since"]:
+            wanted &= Q(created_at__gte=values["since"])
+        if values["until"]:
+            wanted &= Q(created_at__lt=values["until"])
+        if not (values["q"] or values["before"]):
+            if not wanted:
+                return rows.order_by("-expires_at")
+            if values["only"] == "unknown":  # these have an index of their own
+                return rows.filter(wanted).order_by("-created_at")
+        try:
+            found = request.META[_FOUND] = request_search.find(
+                values["q"], limit=MATCHES, among=rows.filter(wanted), start=values["before"]
+            )
+        except Requests.DoesNotExist:
+            raise InvalidFilter({"before": [unknown_outcomes.NO_SUCH_REQUEST]}) from None
+        return rows.filter(pk__in=found.ids).order_by("-created_at", "pk")
+
+    def get_changelist_instance(self, request: HttpRequest) -> Any:
+        changelist: Any = super().get_changelist_instance(request)
+        changelist.found = request.META.get(_FOUND)
+        if self._sees_only_some_calls(request) and not changelist.result_count:
+            changelist.remarks = [RESTRICTED]
+        elif not (changelist.result_count or changelist.form.cleaned_data["only"] == "unknown"):
+            changelist.remarks = [NOT_FOUND]
+        return changelist
+
+    def annotate_page(self, rows: list[Any]) -> None:
+        calls = Operation.objects.only("kind", "state", "asleep", "waiting", "attempts")
+        for row, entry in zip(rows, entries(rows, calls), strict=True):
+            row.entry = entry
+
+    @admin.display(description="Request")
+    def method_and_path(self, row: Requests) -> str:
+        return Truncator(row.line).chars(200)
+
+    @admin.display(description="Status")
+    def answer(self, row: Requests) -> str:
+        return two_lines(status_of(row), f"sent {row.repeats + 1:,} times" if row.repeats else "")
+
+    @admin.display(description="User and scope")
+    def sender(self, row: Any) -> str:
+        return two_lines(row.entry.sender or "-", row.scope or "")
+
+    @admin.display(description="Idempotency key")
+    def its_key(self, row: Requests) -> str:
+        return "Form" if row.is_form else row.key
+
+    @admin.display(description="Calls")
+    def its_calls(self, row: Any) -> str:
+        calls = row.entry.calls
+        lines = format_html_join("", "<div>{} {}</div>", map(_task_and_state, calls[:LISTED_CALLS]))
+        more = len(calls) - LISTED_CALLS
+        return two_lines(lines or "-", f"and {more:,} more" if more > 0 else "")
+
+    @admin.display(description="Time")
+    def arrived(self, row: Requests) -> str:
+        return format_html("<time>{}</time>", f"{local(row.created_at):%Y-%m-%d %H:%M:%S}")
+
+    def change_view(self, request: HttpRequest, object_id: str, *_: Any, **__: Any) -> HttpResponse:
+        """The page of one request, with its calls."""
+        if not self.has_view_permission(request):
+            raise PermissionDenied
+        row: Any = self.get_object(request, object_id)
+        if row is None:
+            raise Http404(unknown_outcomes.NO_SUCH_REQUEST)
+        (entry,) = entries([row])
+        may_see_decisions = request.user.has_perm("operations.view_auditentry")
+        return show(
+            request,
+            self.admin_site,
+            "request",
+            self.method_and_path(row),
+            parents=[(reverse("admin:operations_requests_changelist"), "Requests")],
+            row=row,
+            entry=entry,
+            status=status_of(row),
+            facts=[(name, value) for name, value in _facts(entry).items() if value],
+            calls=[
+                (*_task_and_state(call), call.task_id or call.pk, call.created_at)
+                for call in entry.calls[:SHOWN_CALLS]
+            ],
+            buttons=request_decisions.buttons(request, row),
+            decisions=decisions(row.subject) if may_see_decisions else [],
+        )
+
+
+def _task_and_state(call: Operation) -> tuple[str, str]:
+    task = link("operation", call.pk, kind_names.label(call.kind))
+    return task, badge(call_states.state_of(call))
+
+
+def _facts(entry: Entry) -> dict[str, Any]:
+    row = entry.request
+    repeats = f"{row.repeats:,}"
+    if row.repeated_at:
+        repeats += f", the last at {local_text(row.repeated_at)}"
+    elif not row.method:
+        repeats = "Not recorded"
+    sender = entry.sender or "None"
+    if text := row.caller or row.owner:
+        others = reverse("admin:operations_requests_changelist", query={"q": text})
+        sender = format_html('<a href="{}">{}</a>', others, sender)
+    return {
+        "Sent as": row.is_form and "A browser's form",
+        "Idempotency key": row.key,
+        "User": sender,
+        "Scope": row.scope,
+        "Arrived": local_text(row.created_at),
+        "Took": row.ended_at and duration((row.ended_at - row.created_at).total_seconds()),
+        "Repeats": repeats,
+        "Checked": row.checked_at and local_text(row.checked_at),
+        "Kept until": local_text(row.expires_at),
+        "Id": row.pk,
+    }

@@ -1,0 +1,166 @@
+"""The search for requests by key, user and path, and for the request that has made a call.
+
+Only ``key`` and ``expires_at`` have an index, because every request would pay for a further one.
+So other searches walk the index of ``expires_at``, newest first and a window at a time. When their
+time is up, they say where the next search continues.
+"""
+
+import re
+import time
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta
+from typing import Any, NamedTuple
+from uuid import UUID
+
+from django.db.models import F, Q, QuerySet
+
+from operations.controls import bounded
+from operations.controls.users import users_named
+from operations.models import Operation
+from operations.models.requests import LONGEST_REQUEST, Requests
+from sekali.conf import conf
+
+#: Seconds for one search.
+TIME_LIMIT = 10.0
+#: Requests in one window.
+WINDOW = 50_000
+#: Milliseconds for finding the request of a call, whose page is refreshed every few seconds.
+CALL_TIME = 500
+#: The stored time of a call may be a little earlier than that of its request.
+_MARGIN = timedelta(minutes=1)
+#: A path as the list prints it or as a client's log has it, with or without a method and a query.
+_PATH = re.compile(r"(?:(?P<method>[A-Z]+) +)?(?P<path>/[^?]*)(?:\?.*)?")
+
+
+class Place(NamedTuple):
+    """A request's place in the order of the search."""
+
+    expires_at: datetime
+    created_at: datetime
+    id: UUID
+
+
+@dataclass
+class Found:
+    #: Newest first.
+    ids: list[UUID] = field(default_factory=list)
+    #: The newest request that is left for the next search. None: all have been searched.
+    rest: Place | None = None
+
+
+def find(
+    text: str,
+    *,
+    limit: int,
+    among: QuerySet[Any] | None = None,
+    start: UUID | None = None,
+    seconds: float | None = None,
+) -> Found:
+    """Find the requests with this id, key, user, caller or path. An empty text finds all.
+
+    :param among: search only these requests
+    :param start: continue an earlier search at this request
+    :param seconds: instead of :data:`TIME_LIMIT`
+    :raises Requests.DoesNotExist: ``start`` has been pruned or freed
+    """
+    rows = Requests.objects.all() if among is None else among
+    top = Place(*_places(Requests.objects.all()).get(pk=start)) if start else None
+    if top:
+        rows = rows.filter(expires_at__lte=top.expires_at)
+    deadline = time.monotonic() + (seconds or TIME_LIMIT)
+    id = _as_id(text)
+    # In the order of `expires_at`, PostgreSQL might walk that index instead of the one of keys.
+    of_key = rows.filter(Q(key=text) | Q(pk=id)).order_by("-created_at")
+    found = _first(of_key, limit + 1) if text else []
+    wanted = of_user_or_path(text)
+    if text and not (found or id):
+        wanted |= Q(owner=text) | Q(caller=text)  # of a deleted user, or of one without a row
+    rest = None
+    if wanted or not text:
+        walked, rest = _walk(rows.filter(wanted), top, limit, deadline)
+        found += walked
+    places = sorted(set(found), reverse=True)
+    if len(places) > limit:
+        rest = max(places[limit], rest or places[limit])
+    return Found([place.id for place in places[:limit]], rest)
+
+
+def of_user_or_path(text: str) -> Q:
+    """Return the condition for the user or path that the text names. It is empty if there is none.
+
+    A path that ends with ``*`` stands for all that begin so.
+    """
+    wanted = Q()
+    if text and (users := users_named(text)):
+        wanted |= Q(owner__in=list(map(str, users)))
+    if match := _PATH.fullmatch(text):
+        path, method = match["path"], Q(method=match["method"]) if match["method"] else Q()
+        if path.endswith("*"):
+            wanted |= method & Q(path__startswith=path.removesuffix("*"))
+        else:
+            wanted |= method & Q(path__in=[path.rstrip("/"), path.rstrip("/") + "/"])
+    return wanted
+
+
+def _walk(
+    matches: QuerySet[Any], top: Place | None, limit: int, deadline: float
+) -> tuple[list[Place], Place | None]:
+    """Return the newest matches, and the request at which the time was up, if it was."""
+    everything = Requests.objects.order_by("-expires_at")
+    found: list[Place] = []
+    top = top or next(iter(_first(everything, 1)), None)
+    with bounded.suppress_timeout():
+        while top and len(found) <= limit and (left := deadline - time.monotonic()) > 0:
+            with bounded.within(int(left * 1000) + 1):
+                older = everything.filter(expires_at__lt=top.expires_at)
+                bottom = next(iter(_first(older[WINDOW - 1 :], 1)), None)
+                window = matches.filter(expires_at__lte=top.expires_at)
+                if bottom:
+                    window = window.filter(expires_at__gt=bottom.expires_at)
+                found += _first(window.order_by("-expires_at"), limit + 1 - len(found))
+            top = bottom
+    return found, top
+
+
+def _places(rows: QuerySet[Any]) -> QuerySet[Any]:
+    return rows.values_list(*Place._fields)
+
+
+def _first(rows: QuerySet[Any], count: int) -> list[Place]:
+    return [Place(*row) for row in _places(rows)[:count]]
+
+
+def _as_id(text: str) -> UUID | None:
+    with suppress(ValueError):
+        return UUID(text)
+    return None
+
+
+def request_of(call: Operation, among: QuerySet[Requests]) -> Requests | None:
+    """Return the request that has made this call, if it began in the minutes before the call."""
+    earliest, latest = call.created_at - LONGEST_REQUEST, call.created_at + _MARGIN
+    with bounded.suppress_timeout(), bounded.within(CALL_TIME):
+        for retention in _retentions():
+            rows = among.filter(
+                expires_at__range=(earliest + retention, latest + retention),
+                calls__contains=[call.pk],
+            )
+            if request := rows.order_by("expires_at").first():
+                return request
+    return None
+
+
+def _retentions() -> Iterable[timedelta]:
+    """Return the present retention of keys, and any other that the first or the last row has.
+
+    The setting may have changed, or may be another one in the web processes.
+    """
+    kept = Requests.objects.annotate(kept=F("expires_at") - F("created_at"))
+    first, last = (
+        kept.order_by(order).values_list("kept", flat=True)[:1]
+        for order in ("expires_at", "-expires_at")
+    )
+    stored = list(first.union(last))
+    return dict.fromkeys([timedelta(seconds=conf.SEKALI_KEY_RETENTION), *stored] if stored else [])

@@ -1,0 +1,106 @@
+"""Requests that ran without a transaction and did not succeed, and what operators decide on them.
+
+Such a request keeps its key, because it may have had effects. Only a person can find that out.
+"""
+
+from datetime import datetime
+from typing import Any, NamedTuple
+from uuid import UUID
+
+from django.db import transaction
+from django.db.models import Count, Min, QuerySet
+from django.db.models.functions import Now
+
+from operations.controls import audit
+from operations.controls.audit import Author
+from operations.models.requests import IS_UNKNOWN, LONGEST_REQUEST, Requests, RequestState
+from operations.observability.durations import duration
+
+FREE, CHECK = "request.free", "request.check"
+NO_SUCH_REQUEST = "There is no request with this id. It may have been freed or pruned."
+
+
+class NotSettled(Exception):
+    """The decision was not carried out. The text says why."""
+
+
+class NeedsForce(NotSettled):
+    """The decision may do harm, so the operator has to insist on it."""
+
+
+class Summary(NamedTuple):
+    number: int
+    oldest: datetime | None
+
+
+def unchecked() -> QuerySet[Requests]:
+    """The unknown outcomes that nobody has checked, the newest first."""
+    return Requests.objects.filter(IS_UNKNOWN).order_by("-created_at")
+
+
+def summary() -> Summary:
+    return Summary(**unchecked().aggregate(number=Count("*"), oldest=Min("created_at")))
+
+
+def obstacle(request: Requests, action: str) -> str:
+    """Return why the action is impossible, or an empty text."""
+    if request.state == RequestState.SUCCEEDED:
+        return f"Its outcome is known: it has succeeded with status {request.status}."
+    if request.state == RequestState.CHECKED and action == CHECK:
+        return "It has been marked as checked already."
+    return ""
+
+
+def risk(request: Requests) -> str:
+    """Return why a decision needs ``force``, or an empty text."""
+    if request.state == RequestState.RUNNING:
+        limit = duration(LONGEST_REQUEST.total_seconds())
+        return f"It began less than {limit} ago, and may still be running."
+    if request.state == RequestState.CHECKED:
+        return "Somebody has marked it as checked, so it may have had its effects."
+    return ""
+
+
+def settle(
+    id: UUID,
+    action: str,
+    author: Author,
+    reason: str,
+    *,
+    force: bool = False,
+    began: datetime | None = None,
+) -> Requests:
+    """Free the key of a request or mark it as checked, and return the request as it was.
+
+    :param action: :data:`FREE` or :data:`CHECK`
+    :param began: the time of the request that the operator has looked at. After its key was
+        freed, a repeat has the same id
+    :raises NotSettled: nothing has changed
+    """
+    row = Requests.objects.filter(pk=id)
+    with transaction.atomic():
+        request = row.select_for_update().first()
+        if request is None:
+            raise NotSettled(NO_SUCH_REQUEST)
+        if began and began != request.created_at:
+            raise NotSettled("Its key was freed meanwhile, and a later request has taken it.")
+        if why := obstacle(request, action):
+            raise NotSettled(why)
+        if (why := risk(request)) and not force:
+            raise NeedsForce(why)
+        audit.record(author, action, request.subject, reason=reason, before=_facts(request))
+        if action == FREE:
+            row.delete()
+        else:
+            row.update(checked_at=Now())
+    return request
+
+
+def _facts(request: Requests) -> dict[str, Any]:
+    """The audit log can't be erased, so it gets neither the key nor the user nor the path."""
+    return {
+        "state": request.state,
+        "status": request.status,
+        "created_at": request.created_at.isoformat(),
+        "calls": sorted(map(str, request.calls or ())),
+    }

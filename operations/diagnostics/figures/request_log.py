@@ -1,0 +1,65 @@
+"""The users and calls of requests, read together for a page or a list."""
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Any
+
+from django.db.models import QuerySet
+
+from operations.controls.users import names_of
+from operations.models import Operation
+from operations.models.requests import Requests
+
+#: The log has no row for a request whose key has not been committed.
+STILL_RUNNING = (
+    "A request that is still running in its transaction can't be seen yet, not even by its "
+    "idempotency key."
+)
+NOT_FOUND = (
+    f"{STILL_RUNNING} A request also leaves no entry if it had no key, was refused with a 4xx or "
+    "was rolled back."
+)
+
+
+@dataclass(frozen=True)
+class Entry:
+    """A request with what other tables say about it.
+
+    :param username: empty if the request had no user, or if that user has no row
+    :param calls: those that are stored, the oldest first
+    """
+
+    request: Requests
+    username: str
+    calls: list[Operation]
+
+    @property
+    def sender(self) -> str:
+        """Who has sent it. Empty for an anonymous caller."""
+        owner = self.request.owner
+        return self.request.caller or self.username or (f"user {owner}" if owner else "")
+
+    @property
+    def absent_calls(self) -> int:
+        """The number of its calls that were rolled back, have joined another, or were pruned."""
+        return len(self.request.calls or ()) - len(self.calls)
+
+
+def entries(requests: Iterable[Requests], calls: QuerySet[Any] | None = None) -> list[Entry]:
+    """Return an entry for each request, with one query for the users and one for the calls.
+
+    :param calls: the table of calls, with the columns that are needed
+    """
+    requests = list(requests)
+    names = names_of({request.owner for request in requests if not request.caller})
+    ids = {id for request in requests for id in request.calls or ()}
+    calls = Operation.objects.defer("result", "returned") if calls is None else calls
+    stored = {call.pk: call for call in calls.filter(pk__in=ids)}
+    return [
+        Entry(
+            request,
+            "" if request.caller else names.get(request.owner, ""),
+            [stored[id] for id in sorted(request.calls or ()) if id in stored],
+        )
+        for request in requests
+    ]

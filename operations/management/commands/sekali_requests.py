@@ -1,0 +1,174 @@
+"""``manage.py sekali_requests find|unknown|free|checked``."""
+
+import json
+from argparse import ArgumentParser
+from collections.abc import Iterable
+from typing import Any
+from uuid import UUID
+
+from django.core.management.base import CommandError
+
+from locks.management.base import ReportCommand
+from operations.controls import kind_names, request_search, unknown_outcomes
+from operations.controls.unknown_outcomes import CHECK, FREE, NeedsForce, NotSettled
+from operations.diagnostics.figures.request_log import NOT_FOUND, Entry, entries
+from operations.management.author import add_author_arguments, author_of
+from operations.management.selecting import limit_of, write_remarks
+from operations.models import Operation
+from operations.models.requests import Requests, RequestState
+from operations.observability.durations import local
+from operations.observability.stored_text import storable
+from sekali.one_line import one_line
+
+LIMIT = 100
+#: By subcommand: the action in the audit log, its help, and what it reports.
+_DECISIONS = {
+    "free": (
+        FREE,
+        "Free the key of an unknown outcome, so that a repeat runs the view.",
+        "The key is free. The client's next repeat runs the view.",
+    ),
+    "checked": (
+        CHECK,
+        "Mark an unknown outcome as checked, so that it keeps its key and is not reported.",
+        "The request is marked as checked. Its repeats get outcome_unknown.",
+    ),
+}
+
+
+class Command(ReportCommand):
+    help = "Find the requests to @idempotent views, and decide on those with an unknown outcome."
+
+    def add_arguments(self, parser: ArgumentParser) -> None:
+        actions = parser.add_subparsers(dest="action", required=True)
+        find = actions.add_parser("find", help="List the requests with a key, user or path.")
+        find.add_argument(
+            "value", help="A key, a user's name, mail address or id, or a path that may end in *."
+        )
+        find.add_argument(
+            "--limit", type=int, help=f"Maximum number of requests (default {LIMIT})."
+        )
+        find.add_argument(
+            "--before", type=UUID, metavar="ID", help="Continue where a search has stopped."
+        )
+        actions.add_parser("unknown", help="List the unknown outcomes that nobody has checked.")
+        for name, (_, text, _) in _DECISIONS.items():
+            decision = actions.add_parser(name, help=text)
+            decision.add_argument("id", type=UUID, metavar="ID", help="As the lists print it.")
+            decision.add_argument(
+                "--force",
+                action="store_true",
+                help="Also if it may still be running, or has been checked.",
+            )
+            add_author_arguments(decision, reason_required=True)
+        for each in actions.choices.values():
+            each.add_argument("--json", action="store_true", help="Write JSON.")
+
+    def handle(self, *_: Any, **options: Any) -> None:
+        match options["action"]:
+            case "find":
+                self._find(options["value"].strip(), options)
+            case "unknown":
+                if not self._list(unknown_outcomes.unchecked(), options):
+                    write_remarks(self, ["No unknown outcome is waiting for a decision."])
+            case _:
+                self._decide(options)
+
+    def _find(self, value: str, options: dict[str, Any]) -> None:
+        if not value or storable(value) != value:
+            raise CommandError("Give the key, user or path to look for, as valid text.")
+        limit = limit_of(options) or LIMIT
+        try:
+            found = request_search.find(value, limit=limit, start=options["before"])
+        except Requests.DoesNotExist:
+            raise CommandError(f"--before: {unknown_outcomes.NO_SUCH_REQUEST}") from None
+        self._list(Requests.objects.filter(pk__in=found.ids).order_by("-created_at"), options)
+        remarks = [] if found.ids else [f"No request was found. {NOT_FOUND}"]
+        if found.rest:
+            remarks.append(
+                f"Searched back to {local(found.rest.created_at):%Y-%m-%d %H:%M:%S}. "
+                f"For older requests, add: --before {found.rest.id}"
+            )
+        write_remarks(self, remarks)
+
+    def _list(self, requests: Iterable[Requests], options: dict[str, Any]) -> list[Entry]:
+        listed = entries(requests)
+        if options["json"]:
+            self.stdout.write(json.dumps(list(map(_report, listed))))
+            return listed
+        for entry in listed:
+            self.stdout.write("\t".join(map(one_line, _cells(entry))))
+            for call in entry.calls:
+                cells = "", call.task_id or call.pk, call.state, kind_names.label(call.kind)
+                self.stdout.write("\t".join(map(one_line, cells)))
+            if entry.absent_calls:
+                self.stdout.write(f"\tCalls rolled back, merged or pruned: {entry.absent_calls:,}")
+        return listed
+
+    def _decide(self, options: dict[str, Any]) -> None:
+        action, _, done = _DECISIONS[options["action"]]
+        id, reason = options["id"], options["reason"]
+        if not reason.strip() or storable(reason) != reason:
+            raise CommandError("Give a --reason for the audit log, as valid text.")
+        author = author_of(options["by"])
+        try:
+            request = unknown_outcomes.settle(id, action, author, reason, force=options["force"])
+        except NeedsForce as error:
+            raise CommandError(f"{error} If you are sure, add --force.") from error
+        except NotSettled as error:
+            raise CommandError(str(error)) from error
+        self.stdout.write(json.dumps({"id": str(id)}) if options["json"] else done)
+        if action == FREE and (calls := entries([request])[0].calls):
+            ids = ", ".join(str(call.task_id or call.pk) for call in calls)
+            write_remarks(self, [f"Its calls stay, and a repeat may make them again: {ids}"])
+
+
+def _cells(entry: Entry) -> list[str]:
+    request = entry.request
+    status = [str(request.status)] if request.status else []
+    if request.state != RequestState.SUCCEEDED:
+        status.append(request.state)
+    repeats = f"repeats: {request.repeats:,}"
+    if request.repeated_at:
+        repeats += f", last at {local(request.repeated_at):%Y-%m-%d %H:%M:%S}"
+    return [
+        f"{local(request.created_at):%Y-%m-%d %H:%M:%S}",
+        str(request.pk),
+        request.line,
+        " ".join(status),
+        entry.sender or "-",
+        request.scope or "-",
+        "(form)" if request.is_form else request.key,
+        repeats,
+    ]
+
+
+def _report(entry: Entry) -> dict[str, Any]:
+    request = entry.request
+    times = ("created_at", "ended_at", "repeated_at", "checked_at", "expires_at")
+    return {
+        "id": str(request.pk),
+        "key": request.key,
+        "is_form": request.is_form,
+        "user": entry.username or None,
+        "user_id": request.owner or None,
+        "caller": request.caller or None,
+        "scope": request.scope or None,
+        "method": request.method or None,
+        "path": request.path or None,
+        "status": request.status,
+        "state": request.state,
+        "repeats": request.repeats,
+        **{name: (at := getattr(request, name)) and at.isoformat() for name in times},
+        "calls": list(map(_call_report, entry.calls)),
+        "absent_calls": entry.absent_calls,
+    }
+
+
+def _call_report(call: Operation) -> dict[str, Any]:
+    return {
+        "id": str(call.pk),
+        "task": kind_names.label(call.kind),
+        "task_id": call.task_id,
+        "state": call.state,
+    }
