@@ -266,6 +266,8 @@ CREATE TABLE operations_deadletter (
     operation_id uuid,
     message_id varchar(100) NOT NULL DEFAULT '',  -- Identifies the message, so that it is recorded once.
     replaced_payload jsonb,  -- The payload that the client sent, if an operator has edited it.
+    function_finished boolean,  -- True: its writes have stayed, and a replay runs it again.
+    links_sent varchar(4) NOT NULL DEFAULT '',  -- Empty unless the function had finished, and has links.
     PRIMARY KEY (id),
     FOREIGN KEY (decided_by_id) REFERENCES auth_user(id) DEFERRABLE INITIALLY DEFERRED,
     FOREIGN KEY (operation_id) REFERENCES operations_operation(id) DEFERRABLE INITIALLY DEFERRED,
@@ -1132,6 +1134,26 @@ CREATE INDEX operations_keys_due ON operations_throttledkey (kind, due_at);
 
 -- Keeps one row for each key that has used up its rate.
 CREATE UNIQUE INDEX operations_one_throttled_key ON operations_throttledkey (kind, key);
+
+
+-- A call that is done, while its result backend or its broker could not be reached.
+CREATE TABLE operations_unreportedsuccess (
+    operation_id uuid NOT NULL,
+    kind varchar(100) NOT NULL,
+    deployment text,
+    canvas text,
+    report text NOT NULL,  -- The call, its value and its unsent links, as JSON.
+    is_pickled boolean NOT NULL,  -- Only a worker of the project may read it.
+    has_links boolean NOT NULL,  -- Some of its links are not sent yet.
+    reason text NOT NULL,  -- The error of the last try.
+    created_at timestamptz NOT NULL,
+    due_at timestamptz NOT NULL,  -- When the dispatcher tries next.
+    expires_at timestamptz,  -- When the dispatcher gives up.
+    PRIMARY KEY (operation_id)
+);
+
+-- Finds the successes that the dispatcher has to report to Celery.
+CREATE INDEX operations_unreported_due ON operations_unreportedsuccess (due_at);
 
 
 -- Hands out the fencing tokens of leases, in blocks.

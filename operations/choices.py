@@ -45,6 +45,15 @@ class LetterState(models.TextChoices):
 UNSETTLED = (LetterState.OPEN, LetterState.DISCARDING)
 
 
+class LinksSent(models.TextChoices):
+    """Which of a task's links were sent, when it failed after its function had finished."""
+
+    ALL = "all"
+    #: Sending has failed half-way, so it is not known which.
+    SOME = "some"
+    NONE = "none"
+
+
 class RunAction(models.TextChoices):
     """What a replay run does with its dead letters."""
 

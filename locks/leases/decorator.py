@@ -128,7 +128,10 @@ def leased(
                     job.leased_function_began(run, held)
                     args, kwargs = job.with_fresh_rows(args, kwargs)
                     stack.callback(job.invalidate_early)  # the next holder may read the cache
-                return function(*args, **({"lease": held} if takes_lease else {}), **kwargs)
+                result = function(*args, **({"lease": held} if takes_lease else {}), **kwargs)
+                if job is not None:
+                    job.leased_function_returned()
+                return result
 
         setattr(run, marks.ATTRIBUTE, (*marks.of(function), run))
         run.__signature__ = public_signature  # type: ignore[attr-defined]

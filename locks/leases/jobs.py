@@ -50,6 +50,9 @@ class Job(Protocol):
     def leased_function_began(self, wrapper: object, lease: Any) -> None:
         """Note that a wrapper of ``@leased`` on :attr:`function` has got its ``Lease``."""
 
+    def leased_function_returned(self) -> None:
+        """Note that :attr:`function` has done its work, although its lease may turn out lost."""
+
     def leased_function_ended(self, wrapper: object) -> None:
         """Release the resource's lease, if :attr:`function` has shared it and is now over."""
 

@@ -112,6 +112,12 @@ class PreviewRepresentation(serializers.Serializer[Any]):
         child=serializers.IntegerField(), help_text="Who owns the most, and how many."
     )
     with_effects = serializers.IntegerField()
+    function_finished = serializers.IntegerField(
+        help_text="Of all that match, how many a replay would run again although they had finished."
+    )
+    warnings = serializers.ListField(
+        child=serializers.CharField(), help_text="What a replay may repeat or skip."
+    )
     remarks = serializers.ListField(
         child=serializers.CharField(), help_text="What a filter by an argument has passed over."
     )

@@ -127,6 +127,14 @@ def stops_process(error: BaseException) -> bool:
 
 def ending_of(error: BaseException, claim: Claim) -> Ending:
     """Classify an exception that a handler raised, even if the exception cannot be read."""
+    ending = _ending_of(error, claim)
+    # An atomic job has either rolled back, or has committed the mark that it must not run again.
+    if isinstance(ending, Dead) and claim.has_finished and not claim.kind.atomic:
+        return Dead(replace(ending.failure, function_finished=True, links_sent=claim.links_sent))
+    return ending
+
+
+def _ending_of(error: BaseException, claim: Claim) -> Ending:
     try:
         return error.ending(claim) if isinstance(error, Decided) else _classify(error, claim)
     except _DATABASES:

@@ -300,6 +300,7 @@ class Executor:
                 result = _invoke(claim)
             if self.session.in_transaction:
                 raise RuntimeError("The handler returned with a transaction still open.")
+            claim.has_finished = True
             is_left_to_delete = kind.invalidates and claim.ended is None
             # A failure deletes them before it is stored, and a task's tracer has done so.
             if is_left_to_delete and not (kind.task or marks.ends_with_lease(claim.function)):

@@ -97,6 +97,10 @@ class FencedClaim:
         self.kept_leases: dict[str, Lease] = {}
         # The attempt ends before its handler has started.
         self.is_turned_away = False
+        # The project's function has returned, and no open transaction can undo its writes.
+        self.has_finished = False
+        # A ``LinksSent``, if the job is a task with links.
+        self.links_sent = ""
         self.requested_end: Done | Refusal | None = None
         self.ended: Done | Refusal | None = None
         self.woken: list[Envelope] = []

@@ -88,6 +88,11 @@ class RunningJob:
         if resource_lease is not None and lease.owner == resource_lease.owner:
             self._has_shared_resource = True
 
+    def leased_function_returned(self) -> None:
+        # ``LeaseLost`` would roll back the transaction of a decorator above ``@leased``.
+        if not any(map(is_in_own_block, connections.all(initialized_only=True))):
+            self.claim.has_finished = True
+
     def leased_function_ended(self, wrapper: object) -> None:
         # Celery stores a task's result and sends its links before the attempt ends, and whoever
         # hears of those may need the lease. An operation's ending is followed by the release.

@@ -54,6 +54,13 @@ class LetterSummary(serializers.Serializer[Any]):
         source="decided_by.get_username", default=None, allow_null=True
     )
     reason = serializers.CharField()
+    function_finished = serializers.BooleanField(
+        allow_null=True,
+        help_text="True if its writes have stayed and a replay would repeat them. Otherwise null.",
+    )
+    links_sent = serializers.CharField(
+        help_text="`all`, `some` or `none`, if that function is a task with links."
+    )
 
     def to_representation(self, instance: DeadLetter) -> Any:
         data, hidden = super().to_representation(instance), Filter.of(instance.operation)

@@ -7,6 +7,7 @@ from django.core.management.base import BaseCommand
 
 from operations.celery.canvas import prospects
 from operations.choices import RunAction
+from operations.dead_letters import finished
 from operations.kinds import Payload
 from operations.management.author import author_of
 from operations.management.run_output import report_equal_run, report_start
@@ -39,7 +40,7 @@ def write_preview(
     if found.unknown_effects:
         command.stdout.write(f"{found.unknown_effects} are not atomic, and may have had effects")
     if action == RunAction.REPLAY:
-        for sentence in prospects.after_replay(letters.letters()):
+        for sentence in (*found.warnings, *prospects.after_replay(letters.letters())):
             command.stdout.write(one_line(sentence))
     for line in notes(found):
         command.stdout.write(line)
@@ -54,6 +55,9 @@ def start(
     payload: Payload | None = None,
 ) -> None:
     write_remarks(command, letters.remarks())
+    if action == RunAction.REPLAY:
+        _, warnings = finished.before_replay(letters.letters())
+        write_remarks(command, warnings)
     run, is_new = runs.start(
         action,
         letters,

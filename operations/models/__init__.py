@@ -30,6 +30,7 @@ from operations.models.schedule import Schedule
 from operations.models.step import Signal, Step
 from operations.models.stored_response import StoredResponse as StoredResponse
 from operations.models.stored_schedule import StoredSchedule
+from operations.models.unreported import UnreportedSuccess as UnreportedSuccess
 from sekali.deprecated import aliases
 
 loaded_rows.connect()

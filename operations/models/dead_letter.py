@@ -6,7 +6,7 @@ from django.conf import settings
 from django.db import models
 from django.db.models import Q
 
-from operations.choices import UNSETTLED, Category, LetterState
+from operations.choices import UNSETTLED, Category, LetterState, LinksSent
 from operations.models.operation import Operation
 from sekali.pinned_model import PinnedModel
 
@@ -47,6 +47,16 @@ class DeadLetter(PinnedModel):
     replaced_payload = models.JSONField(
         null=True,
         help_text="The payload that the client sent, if an operator has edited it.",
+    )
+    function_finished = models.BooleanField(
+        null=True, help_text="True: its writes have stayed, and a replay runs it again."
+    )
+    links_sent = models.CharField(
+        max_length=4,
+        choices=LinksSent.choices,
+        blank=True,
+        db_default="",
+        help_text="Empty unless the function had finished, and has links.",
     )
 
     class Meta(PinnedModel.Meta):

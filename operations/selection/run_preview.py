@@ -7,15 +7,16 @@ from datetime import datetime
 from math import ceil
 from typing import Any
 
-from operations.choices import State
+from operations.choices import RunAction, State
 from operations.controls.filter_remarks import without_counts
 from operations.controls.operation_conditions import time_of
-from operations.dead_letters import effects
+from operations.dead_letters import effects, finished
 from operations.models import Operation
 from operations.selection import call_filter, holds, plan, run_again
 from operations.selection.actions import ACTIONS, Action, RunAgain
 from operations.selection.call_filter import CallFilter, Limits
 from operations.selection.query import Filter, Item, Selection
+from sekali import celery_kinds
 
 #: Dead letters that are counted at most.
 COUNTED = 100_000
@@ -30,7 +31,7 @@ BEYOND_LIMIT = "It is beyond the limit."
 #: The members of a preview in JSON, for dead letters and for calls.
 OF_LETTERS = (
     *("count", "more", "kinds", "examined", "held", "skipped", "owners", "largest_owners"),
-    *("with_effects", "unknown_effects", "scopes", "remarks"),
+    *("with_effects", "unknown_effects", "scopes", "remarks", "function_finished", "warnings"),
 )
 OF_CALLS = (
     *("kinds", "scopes", "skipped", "erased", "is_complete", "in_chords", "dead", "count"),
@@ -82,6 +83,9 @@ class Preview:
     #: How many of these operations have had effects, and how many may have, as they are not atomic.
     with_effects: int = 0
     unknown_effects: int = 0
+    #: Of all letters that a replay matches: how many functions had finished, and what can go wrong.
+    function_finished: int = 0
+    warnings: list[str] = field(default_factory=list)
 
     @property
     def count(self) -> int:
@@ -150,6 +154,12 @@ def preview(
     calls = selection.calls
     if selection.letters:
         found.remarks = selection.letters.remarks()
+        if action == RunAction.REPLAY:
+            found.function_finished, found.warnings = finished.before_replay(
+                selection.letters.letters()
+            )
+            if any(map(celery_kinds.is_task, found.kinds)):
+                found.warnings.append(finished.MAY_SKIP)
     elif calls.where and scan.is_complete:
         found.remarks = calls.remarks(planned.rows().filter(*within))
     elif calls.where:  # counting would take too long as well

@@ -17,6 +17,22 @@ class Failure:
     traceback: str = ""
     dependency: str = ""
     signature: str = ""
+    #: True if the error has followed a function that had finished, and that a replay would repeat.
+    function_finished: bool | None = None
+    #: A ``LinksSent``, if that function is a task with links.
+    links_sent: str = ""
+
+
+@dataclass(frozen=True)
+class Unreported:
+    """The success of a task that Celery has not heard of; see ``states.unreported``."""
+
+    report: str
+    is_pickled: bool
+    has_links: bool
+    reason: str
+    #: Seconds after which the dispatcher gives up.
+    lifetime: float | None
 
 
 @dataclass(frozen=True)
@@ -35,6 +51,7 @@ class Done:
     others: Sequence["Done"] = ()
     #: Where a Celery task's result quotes a secret, which its stored arguments may not tell.
     quoted: Sequence[tuple[int, int]] = ()
+    unreported: Unreported | None = None
 
 
 @dataclass(frozen=True)

@@ -9,7 +9,7 @@ from operations.choices import Category, Outcome, State
 from operations.database import Aborted, Pipelined, execute, fetch_last
 from operations.errors import ClaimLost
 from operations.observability.stored_text import RETRY_TRACEBACK_LIMIT
-from operations.states import operation_errors
+from operations.states import operation_errors, unreported
 from operations.states.claimed_row import ClaimedRow
 from operations.states.ending_types import Dead, Done, Refusal, Retry
 from operations.states.messages import Envelope
@@ -81,8 +81,7 @@ SETTLE_LAST = f"{_SETTLED} SELECT operations_abort('{LOST}') WHERE NOT EXISTS (S
 #: A statement of its own, since the triggers of dead letters also run when no row is inserted.
 SETTLE_DEAD = f"{_SETTLED}, letter AS ({INSERT_DEAD_LETTERS}) SELECT FROM freed"
 #: Any earlier statement would take the results from an attempt that may still have to resume.
-SETTLE_ERASING_STEPS = f"""{_SETTLED}, {ERASE_STEPS.format(ids="ARRAY(SELECT id FROM freed)")}
-SELECT FROM freed"""
+_ERASE_STEPS = ERASE_STEPS.format(ids="ARRAY(SELECT id FROM freed)")
 
 
 def settle(
@@ -123,9 +122,7 @@ def settle(
         **_ending_parameters(ending),
         **invalidation_parameters(invalidated),
     }
-    statement = SETTLE_DEAD if isinstance(ending, Dead) else SETTLE
-    if has_steps and isinstance(ending, Done | Refusal) and ending.payload:
-        statement = SETTLE_ERASING_STEPS
+    statement = _statement(ending, has_steps=has_steps)
     if claim.others:
         _settle_batch(claim, ending, statement, parameters)
     elif is_last and statement is SETTLE:
@@ -141,6 +138,17 @@ def settle(
     elif not execute(statement, parameters, prepared=True):
         raise ClaimLost(claim.id)
     return wake_on_commit([claim.resource])
+
+
+def _statement(ending: Done | Refusal | Retry | Dead, *, has_steps: bool) -> str:
+    if isinstance(ending, Dead):
+        return SETTLE_DEAD
+    further = []
+    if has_steps and isinstance(ending, Done | Refusal) and ending.payload:
+        further.append(_ERASE_STEPS)
+    if isinstance(ending, Done) and ending.unreported:
+        further.append(f"unreported AS ({unreported.INSERT})")
+    return f"{_SETTLED}, {', '.join(further)} SELECT FROM freed" if further else SETTLE
 
 
 def _settle_batch(
@@ -190,6 +198,8 @@ def _ending_parameters(ending: Done | Refusal | Retry | Dead) -> dict[str, Any]:
                 "keep_result": keep_result,
                 "effects": True,
             }
+            if ending.unreported:
+                parameters |= unreported.parameters(ending.unreported)
         case Refusal(code, detail, payload):
             parameters |= {
                 "state": State.FAILED,

@@ -185,14 +185,15 @@ INSERT_DEAD_LETTERS = """
     INSERT INTO operations_deadletter
         (operation_id, kind, idempotency_key, attempts, first_processed_at, last_processed_at,
          category, dependency, error_type, message, traceback, signature, queue, state,
-         created_at, reason)
+         created_at, reason, function_finished, links_sent)
     SELECT id, kind,
         COALESCE((SELECT key FROM operations_idempotencyrecord WHERE operation_id = freed.id), ''),
         attempts,
         COALESCE((SELECT min(started_at) FROM operations_attempt WHERE operation_id = freed.id),
                  started_at),
         last_processed_at, %(category)s, %(dependency)s, %(error_type)s, %(message)s,
-        %(traceback)s, %(signature)s, '', 'open', statement_timestamp(), ''
+        %(traceback)s, %(signature)s, '', 'open', statement_timestamp(), '',
+        %(function_finished)s::boolean, %(links_sent)s
     FROM freed WHERE state = 'dead'
 """
 
@@ -206,6 +207,8 @@ def failure_parameters(failure: Failure) -> dict[str, Any]:
         "message": failure.message,
         "traceback": failure.traceback,
         "signature": failure.signature,
+        "function_finished": failure.function_finished,
+        "links_sent": failure.links_sent,
     }
 
 

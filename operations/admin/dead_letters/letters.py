@@ -20,7 +20,7 @@ from operations.celery.canvas import prospects
 from operations.celery.operators.describing import Call, arguments_line
 from operations.choices import LetterState
 from operations.controls import argument_search, kind_names
-from operations.dead_letters import access, effects
+from operations.dead_letters import access, effects, finished
 from operations.dead_letters.blocked_operations import with_blocked
 from operations.diagnostics.figures.history import links, redacted
 from operations.kinds.compensation import COMPENSATION_SUFFIX
@@ -169,6 +169,7 @@ class DeadLetterAdmin(ReadOnlyAdmin):
             original=letter.replaced_payload
             and Call.of(Operation(kind=letter.kind, payload=letter.replaced_payload)),
             effects=effects.described(letter.operation) if letter.operation else "",
+            finished=finished.described(letter),
             timeline=timeline(letter.operation, sensitive=sensitive) if letter.operation else None,
             links=links(letter.operation) if letter.operation else {},
             arrived=letter.created_at,

@@ -17,7 +17,7 @@ from operations.celery.operators.describing import Call
 from operations.celery.tasks import declaration
 from operations.choices import RunAction
 from operations.controls.users import find_user
-from operations.dead_letters import groups, payload_edit
+from operations.dead_letters import finished, groups, payload_edit
 from operations.dead_letters.obstacles import CannotReplay
 from operations.dead_letters.representation import (
     GroupRepresentation,
@@ -179,6 +179,9 @@ class Command(ReportCommand):
         if options["json"]:
             self.stdout.write(json.dumps(details))
             return
+        del details["function_finished"], details["links_sent"]
+        if warning := finished.described(letter):
+            details["warning"] = warning
         for name, value in details.items():
             text = value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
             below = "\n" in text

@@ -1,0 +1,51 @@
+"""What operators are told about a dead letter whose function had finished."""
+
+from django.db.models import Count, QuerySet
+from django.template.defaultfilters import pluralize
+
+from operations.choices import LetterState, LinksSent
+from operations.models import DeadLetter
+
+#: How many letters a warning names.
+NAMED = 20
+
+MAY_SKIP = (
+    "A replay skips whatever the task has marked as done, such as a status or a cache key that it "
+    "checks first. It may then succeed without doing that work."
+)
+_LINKS: dict[str, str] = {
+    "": "",
+    LinksSent.ALL: " The links were sent, and a replay sends them again.",
+    LinksSent.SOME: " Some of the links may have been sent, and a replay sends all of them.",
+    LinksSent.NONE: " The links were not sent.",
+}
+
+
+def described(letter: DeadLetter) -> str:
+    """Return the sentences for a letter's page; empty unless its function had finished."""
+    if not letter.function_finished:
+        return ""
+    return (
+        "Its function had finished before the error, and its writes have stayed. A replay runs it "
+        f"again.{_LINKS[letter.links_sent]}"
+    )
+
+
+def before_replay(letters: QuerySet[DeadLetter]) -> tuple[int, list[str]]:
+    """Return how many of the open letters had finished, and the warnings that name them.
+
+    All letters are counted, since a sample would miss the one that must not be replayed.
+    """
+    finished = letters.filter(state=LetterState.OPEN, function_finished=True)
+    counts = dict(finished.order_by("links_sent").values_list("links_sent").annotate(Count("pk")))
+    warnings = []
+    for links, count in counts.items():
+        ids = finished.filter(links_sent=links).order_by("pk").values_list("pk", flat=True)
+        names = ", ".join(map(str, ids[:NAMED]))
+        if count > NAMED:
+            names += f" and {count - NAMED:,} more"
+        warnings.append(
+            f"The function had finished for letter{pluralize(count)} {names}, so a replay does "
+            f"the work a second time.{_LINKS[links]}"
+        )
+    return sum(counts.values()), warnings

@@ -1,0 +1,114 @@
+"""The successes that wait for a result backend or a broker.
+
+The statement that makes a call ``done`` inserts its row. One dispatcher at a time reserves the row,
+and deletes it when Celery has heard of the success. The reservation expires, in case that process
+dies. The call itself has ended, so nothing that happens to open calls concerns the row.
+"""
+
+import uuid
+from collections.abc import Sequence
+from typing import Any
+
+from operations.database import Row, execute, fetch_all, fetch_one
+from operations.states import deployments
+from operations.states.ending_types import Unreported
+from sekali.conf import conf
+
+#: A part of the settlement's WITH clause. It takes :func:`parameters`.
+INSERT = """
+    INSERT INTO operations_unreportedsuccess (operation_id, kind, deployment, canvas, report,
+        is_pickled, has_links, reason, created_at, due_at, expires_at)
+    SELECT id, o.kind, o.deployment, o.canvas ->> 'id', %(report)s,
+        %(is_pickled)s, %(has_links)s, %(reason)s, statement_timestamp(), statement_timestamp(),
+        statement_timestamp() + %(lifetime)s::float8 * interval '1 second'
+    FROM freed JOIN operations_operation AS o USING (id)
+"""
+
+
+def parameters(success: Unreported) -> dict[str, Any]:
+    return vars(success)
+
+
+_HAS_EXPIRED = "(expires_at <= statement_timestamp()) IS TRUE"
+_DUE = f"""
+SELECT operation_id AS id, {_HAS_EXPIRED} AS has_expired
+FROM operations_unreportedsuccess
+WHERE due_at <= statement_timestamp() AND ({_HAS_EXPIRED} OR (
+    kind = ANY(%(kinds)s::text[]) AND {deployments.IS_OURS} AND (%(may_unpickle)s OR NOT is_pickled)
+))
+ORDER BY due_at LIMIT 1000
+"""
+
+
+def find_due(kinds: Sequence[str], *, may_unpickle: bool) -> list[Row]:
+    """Return ``id`` and ``has_expired`` of the rows that this process can report or give up."""
+    return fetch_all(
+        _DUE, {"kinds": kinds, "may_unpickle": may_unpickle, **deployments.parameters()}
+    )
+
+
+_RESERVE = """
+UPDATE operations_unreportedsuccess AS u
+SET due_at = statement_timestamp() + make_interval(secs => %(length)s)
+WHERE operation_id = %(id)s AND due_at <= statement_timestamp()
+RETURNING operation_id AS id, kind, report, EXISTS (
+    SELECT FROM operations_operation
+    WHERE id = u.operation_id AND result_until <= statement_timestamp()
+) AS is_forgotten
+"""
+
+
+def reserve(id: uuid.UUID) -> Row | None:
+    """Take the row for the length of a claim. Return None if another process was faster."""
+    return fetch_one(_RESERVE, {"id": id, "length": conf.SEKALI_CLAIM_TTL})
+
+
+_UPDATE = """
+UPDATE operations_unreportedsuccess SET report = %(report)s, has_links = %(has_links)s
+WHERE operation_id = %(id)s
+"""
+_POSTPONE = """
+UPDATE operations_unreportedsuccess
+SET due_at = statement_timestamp() + make_interval(secs => %(delay)s), reason = %(reason)s
+WHERE operation_id = %(id)s
+"""
+_DELETE = "DELETE FROM operations_unreportedsuccess WHERE operation_id = %(id)s"
+_GIVE_UP = f"""
+DELETE FROM operations_unreportedsuccess WHERE operation_id = ANY(%(ids)s) AND {_HAS_EXPIRED}
+RETURNING operation_id AS id, kind, has_links, reason
+"""
+
+
+def note_progress(id: uuid.UUID, report: str, *, has_links: bool) -> None:
+    """Store what is left to do, so that a later try doesn't send the same link."""
+    execute(_UPDATE, {"id": id, "report": report, "has_links": has_links})
+
+
+def postpone(id: uuid.UUID, delay: float, reason: str) -> None:
+    execute(_POSTPONE, {"id": id, "delay": delay, "reason": reason})
+
+
+def finish(id: uuid.UUID) -> None:
+    execute(_DELETE, {"id": id})
+
+
+def give_up(ids: list[uuid.UUID]) -> list[Row]:
+    """Delete these expired rows, and return ``id``, ``kind``, ``has_links`` and ``reason``."""
+    return fetch_all(_GIVE_UP, {"ids": ids})
+
+
+_WAITING = f"""
+SELECT count(*) OVER () AS count, count(*) FILTER (WHERE has_links) OVER () AS with_links,
+    operation_id AS id, reason,
+    extract(epoch FROM statement_timestamp() - created_at)::float8 AS age,
+    extract(epoch FROM min(expires_at) OVER () - statement_timestamp())::float8 AS time_left
+FROM (
+    SELECT operation_id, has_links, reason, created_at, expires_at
+    FROM operations_unreportedsuccess WHERE {deployments.IS_OURS}
+) AS ours ORDER BY created_at LIMIT 1
+"""
+
+
+def waiting() -> Row | None:
+    """Return the counts of this deployment's rows with the oldest one, or None if it has none."""
+    return fetch_one(_WAITING, deployments.parameters())
