@@ -1,11 +1,14 @@
 """Makes ``app.control.revoke()`` cancel operations. A worker forgets revocations at a restart."""
 
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
 from celery.utils.imports import symbol_by_name
+from django.db import connection
 
-from operations.celery.caller import blocking, database, left_out, on_commit, results
+from locks.transactions import is_in_test_case
+from operations.celery.caller import blocking, database, left_out, on_commit, results, rollbacks
 from operations.celery.calls import places
 from operations.celery.tasks import selection
 from operations.database import DatabaseUnavailable
@@ -22,6 +25,22 @@ _CALLS = f"""
 SELECT id, finished_at IS NULL AS is_open, {IS_REPLAY} AS is_replay
 FROM operations_operation AS o WHERE {OF_TASK}
 """  # noqa: S608
+
+_ROLLED_BACK = (
+    "The caller's transaction is rolled back, but the workers have heard of the revocation, so "
+    "the task will probably not run. To cancel it only if the transaction commits, use "
+    "Handle(task_id).cancel()."
+)
+
+
+@dataclass(eq=False)
+class _Revocation(rollbacks.WatchedHook):
+    """Logs that a rollback has undone the cancellation of a call, but not the broadcast."""
+
+    task_id: str
+
+    def rolled_back(self) -> None:
+        log.warning("revoke_rolled_back", extra={"task_id": self.task_id, "reason": _ROLLED_BACK})
 
 
 def cancel(task_id: Any, *, spare_replays: bool = False) -> bool:
@@ -41,7 +60,8 @@ def _cancel_all(app: Any, task_ids: Any) -> None:
 
     def cancel_each() -> None:
         for id in task_ids:
-            cancel(id)
+            if cancel(id) and connection.in_atomic_block and not is_in_test_case(connection):
+                connection.on_commit(_Revocation(str(id)))
 
     def warn(error: DatabaseUnavailable) -> None:
         log.warning("database_unavailable", extra={"reason": str(error)})
