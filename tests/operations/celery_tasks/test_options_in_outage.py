@@ -1,0 +1,16 @@
+"""Whether a task may run without its row, when the database is down, depends on its options."""
+
+from operations.celery.tasks import selection
+from operations.celery.tasks.declaration import OPTIONS
+
+#: A task with one of these would run wrongly if its call were not stored.
+NEEDING_ROW = {
+    *("atomic", "steps", "dependencies", "invalidates", "cancellable", "expires"),
+    *("resource", "concurrency", "order", "on_dead", "rate", "rate_key"),
+    *("unique", "debounce", "max_delay"),
+}
+
+
+def test_each_option_is_classified():
+    assert OPTIONS - selection._HARMLESS == NEEDING_ROW, "Add it here, or to _HARMLESS."
+    assert selection._HARMLESS <= OPTIONS
