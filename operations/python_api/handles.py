@@ -64,6 +64,11 @@ class Handle(Generic[R]):
         #: Finding the row may change ``id``, but must not change the hash.
         self._identity = self.id
 
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        # A cache may hold a pickle of release 0.9.0, which has only these two attributes.
+        Handle.__init__(self, state["id"], state["_row"])
+        vars(self).update(state)
+
     def _locate(self) -> bool:
         """Make ``id`` that of the row, and return False if there is none yet."""
         if (sought := self._sought) is not None:

@@ -176,7 +176,8 @@ def _trace(this: Run, args: Any, kwargs: Any, delivery: DeliveredMessage | None)
         tracer = delivery.tracer
     else:
         # A worker keeps its tracers, as Celery's does. Tests patch their tasks between calls.
-        tracer = (_kept_tracer if is_in_worker() else _tracer)(this.task)
+        build = _kept_tracer if is_in_worker() else _tracer
+        tracer = build(this.task, this.request.get("hostname"))
     try:
         with this.entered():
             outcome = tracer(this.request["id"], args, kwargs, this.request)
@@ -200,13 +201,14 @@ def _trace(this: Run, args: Any, kwargs: Any, delivery: DeliveredMessage | None)
     return getattr(outcome, "retval", None)
 
 
-def _tracer(task: Any) -> Any:
+def _tracer(task: Any, hostname: str | None) -> Any:
+    """Build a tracer. With ``track_started``, it stores ``hostname`` in each result."""
     if options_of(task).get("atomic") and not hasattr(task.run, "commits"):
         task.run = _committing(task, task.run)
     elif _must_invalidate(task) and not hasattr(task.run, "invalidates"):
         task.run = _invalidating(task, task.run)
     # Sentry replaces this function of the module.
-    return trace.build_tracer(task.name, task, app=task.app, Info=_on_error)
+    return trace.build_tracer(task.name, task, hostname=hostname, app=task.app, Info=_on_error)
 
 
 _kept_tracer = cache(_tracer)
