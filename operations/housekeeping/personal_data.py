@@ -32,30 +32,36 @@ SELECT count(*) FROM operations_operation
 WHERE id IN {_THEIRS} AND state IN ('pending', 'running', 'dead')
 """
 
-_ERASE = (
+#: Each takes a subquery that selects the calls.
+_EMPTY_CALLS = (
     *(
-        f"DELETE FROM operations_{table} WHERE operation_id IN {_THEIRS}"
-        for table in ("idempotencyrecord", "step", "signal", "attemptlog")
+        f"DELETE FROM operations_{table} WHERE operation_id IN {{}}"
+        for table in ("step", "signal", "attemptlog")
     ),
-    f"UPDATE operations_attempt SET message = '', details = NULL WHERE operation_id IN {_THEIRS}",
+    "UPDATE operations_attempt SET message = '', details = NULL WHERE operation_id IN {}",
+    """
+    UPDATE operations_deadletter
+    SET message = '', traceback = '', idempotency_key = '', reason = '', replaced_payload = NULL
+    WHERE operation_id IN {}
+    """,
+    # A new payload for a dead letter.
+    """
+    UPDATE operations_replayrun SET payload = NULL
+    WHERE payload IS NOT NULL AND id IN (
+        SELECT run_id FROM operations_replayitem WHERE operation IN {}
+    )
+    """,
+)
+
+_ERASE = (
+    f"DELETE FROM operations_idempotencyrecord WHERE operation_id IN {_THEIRS}",
     # A group shows the message of its newest dead letter.
     f"""
     UPDATE operations_lettergroup SET message = '' WHERE signature IN (
         SELECT signature FROM operations_deadletter WHERE operation_id IN {_THEIRS}
     )
     """,
-    f"""
-    UPDATE operations_deadletter
-    SET message = '', traceback = '', idempotency_key = '', reason = '', replaced_payload = NULL
-    WHERE operation_id IN {_THEIRS}
-    """,
-    # A new payload for a dead letter, and the name that an operator looked for.
-    f"""
-    UPDATE operations_replayrun SET payload = NULL
-    WHERE payload IS NOT NULL AND id IN (
-        SELECT run_id FROM operations_replayitem WHERE operation IN {_THEIRS}
-    )
-    """,
+    # The name that an operator looked for.
     """
     UPDATE operations_replayrun SET filter = filter || '{"owner": ""}'
     WHERE filter ->> 'owner' = %(username)s
@@ -64,6 +70,16 @@ _ERASE = (
     "DELETE FROM operations_storedresponse WHERE owner = %(owner_text)s",
     "DELETE FROM operations_storedschedule WHERE owner_id = %(owner)s",
 )
+
+_COUNT = f"""
+SELECT (SELECT count(*) FROM {_THEIRS} AS theirs) AS call,
+    (SELECT count(*) FROM operations_storedresponse WHERE owner = %(owner)s::text) AS request,
+    (SELECT count(*) FROM operations_storedschedule WHERE owner_id = %(owner)s) AS schedule,
+    (SELECT count(*) FROM operations_apitoken WHERE user_id = %(owner)s) AS token,
+    (SELECT count(*) FROM operations_operation WHERE owner_id IS NULL)
+        - cardinality(%(without_owner)s::uuid[]) AS unowned_calls,
+    (SELECT count(*) FROM operations_storedresponse WHERE owner = '') AS unowned_requests
+"""
 
 _EXPORT = """
 SELECT o.id, o.kind, o.state, o.payload, o.result, o.error, o.created_at, o.finished_at,
@@ -79,6 +95,12 @@ WHERE o.owner_id = %(owner)s ORDER BY o.seq
 _EXPORT_TOKENS = """
 SELECT name, created_at, expires_at, revoked_at FROM operations_apitoken
 WHERE user_id = %(owner)s ORDER BY id
+"""
+#: A body is only a short-lived copy of what the user has received, and may contain a secret.
+_EXPORT_REQUESTS = """
+SELECT key, scope, caller, method, path, status, messages::json, calls, created_at,
+    repeats, repeated_at
+FROM operations_storedresponse WHERE owner = %(owner)s ORDER BY created_at
 """
 _EXPORT_SCHEDULES = """
 SELECT name, kind, cron, timezone, every, scope, payload, captured FROM operations_storedschedule
@@ -105,12 +127,34 @@ def erase(owner: int) -> None:
     with sql_cursor() as cursor:
         for statement in _ERASE:
             cursor.execute(statement, parameters)
-    removal.erase_contents(_THEIRS, parameters)
+    empty_calls(_THEIRS, parameters)
+
+
+def empty_calls(subquery: str, parameters: dict[str, Any]) -> None:
+    """Erase what ended calls and their histories contain. Their keys stay.
+
+    :param subquery: SQL in parentheses that selects their ids, and takes the parameters
+    """
+    with sql_cursor() as cursor:
+        for statement in _EMPTY_CALLS:
+            cursor.execute(statement.format(subquery), parameters)
+    removal.erase_contents(subquery, parameters)
+
+
+def count(owner: int) -> dict[str, int]:
+    """Count the user's rows by their noun, and the calls and requests that belong to no user."""
+    (counts,) = fetch_all(_COUNT, _operations_of(owner))
+    return counts
 
 
 def export(owner: int) -> list[dict[str, Any]]:
     """The operations of a user, oldest first."""
     return fetch_all(_EXPORT, {"owner": owner})
+
+
+def export_requests(owner: int) -> list[dict[str, Any]]:
+    """The user's requests to ``@idempotent`` views, without the bodies of their responses."""
+    return fetch_all(_EXPORT_REQUESTS, {"owner": str(owner)})
 
 
 def export_schedules(owner: int) -> list[dict[str, Any]]:

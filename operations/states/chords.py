@@ -294,6 +294,10 @@ def forget_result(task_id: str) -> None:
 _IS_NEEDED = _HAS_CALL.format(
     f"o.state IN ('pending', 'running', 'dead') AND (NOT {_IS_CLOSED} OR {_IS_PART})"
 )
+#: The chord ``c`` must not be deleted.
+IS_IN_USE = f"({_IS_UNFINISHED} OR {_IS_NEEDED})"
+#: Its body may still be sent, and get the results of its parts.
+IS_OPEN = f"(NOT {_IS_CLOSED} AND {IS_IN_USE})"
 _PRUNE = f"""
 WITH due AS (
     SELECT id, {_IS_NEEDED} AS is_needed

@@ -17,8 +17,9 @@ class Command(erase_user.Command):
     help = "Deactivate a user and remove their data. What accounting needs stays, without a name."
 
     def handle(self, *args: Any, **options: Any) -> None:
-        # This stays in force if open operations delay the rest.
-        User.objects.filter(username=options["username"]).update(is_active=False)
+        if options["username"] and not options["dry_run"]:
+            # This stays in force if open operations delay the rest.
+            User.objects.filter(username=options["username"]).update(is_active=False)
         super().handle(*args, **options)
 
     def erase(self, user: Any) -> None:

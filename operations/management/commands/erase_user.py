@@ -1,4 +1,4 @@
-"""``manage.py erase_user``: remove the personal data in a user's operations."""
+"""``manage.py erase_user``: remove a person's data, found by its owner or by a text in it."""
 
 import argparse
 from typing import Any
@@ -6,37 +6,132 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandError
 from django.db import transaction
 from django.db.models import QuerySet
+from django.template.defaultfilters import pluralize
 
 from operations.controls import audit
 from operations.controls.users import find_user
-from operations.housekeeping import personal_data
+from operations.housekeeping import personal_data, text_search
+from operations.housekeeping.personal_text import PersonalText
+from operations.housekeeping.text_erasure import TextErasure
 from operations.management.author import author_of
+from sekali.one_line import one_line
+
+#: So many of the rows that stay for one reason are named, unless the verbosity is higher.
+_NAMED = 20
 
 
 class Command(BaseCommand):
     help = "Remove a user's payloads, results, keys and tokens. The account is left to the project."
 
     def add_arguments(self, parser: argparse.ArgumentParser) -> None:
-        parser.add_argument("username")
+        parser.add_argument("username", nargs="?")
         parser.add_argument("--reason", required=True, help="Recorded in the audit log.")
+        parser.add_argument(
+            "--text",
+            action="append",
+            help="Also erase what has this word, such as an address. May be repeated.",
+        )
+        parser.add_argument("--dry-run", action="store_true", help="Only count.")
 
-    def handle(self, *_: Any, username: str, reason: str, **__: Any) -> None:
-        user = find_user(username)
-        if user is None:
-            raise CommandError(f"There is no user {username!r}.")
-        subject = f"user:{user.pk}"
+    def handle(self, *_: Any, username: str | None, reason: str, **options: Any) -> None:
+        text, user = _text_of(options.get("text")), _user_named(username)
+        if user is None and text is None:
+            raise CommandError("Give a username, or --text.")
+        if not reason.strip():
+            raise CommandError("Give a --reason for the audit log.")
+        is_dry = options.get("dry_run", False)
+        # The search is slow, so it comes before any lock.
+        hits = text_search.search(text) if text else []
         with transaction.atomic():
-            # The foreign key makes new operations wait for this lock, so none loses its payload.
-            QuerySet(type(user)).select_for_update().get(pk=user.pk)
-            if unsettled := personal_data.unsettled(user.pk):
-                raise CommandError(
-                    f"Nothing was erased: {unsettled} operations have not ended. Wait for them, "
-                    "cancel them or discard their dead letters, and run this again."
-                )
-            self.erase(user)
-            audit.record(author_of(None), "user.erase", subject, reason=reason)
-        self.stdout.write(f"The data of {subject} has been erased.")
+            if user is not None:
+                _require_settled(user, takes_lock=not is_dry)
+            erasure = TextErasure(text, hits, getattr(user, "pk", None)) if text else None
+            lines = _about_user(user.pk, is_dry=is_dry, has_text=bool(text)) if user else []
+            if not is_dry:
+                subject = f"user:{user.pk}" if user else "a person, found by a text"
+                if user is not None:
+                    self.erase(user)
+                if erasure:
+                    erasure.apply()
+                reason = text.hidden_in(reason) if text else reason
+                audit.record(author_of(None), "user.erase", subject, reason=reason)
+        if erasure:
+            most = None if options.get("verbosity", 1) > 1 else _NAMED
+            lines += _about_text(erasure, is_dry=is_dry, most=most)
+        self.stdout.write("\n".join(lines))
 
     def erase(self, user: Any) -> None:
         """Erase the data, in a transaction. A project extends this to erase its own."""
         personal_data.erase(user.pk)
+
+
+def _text_of(given: str | list[str] | None) -> PersonalText | None:
+    if given is None:
+        return None
+    try:
+        # ``call_command()`` passes a single text as it is.
+        return PersonalText([given] if isinstance(given, str) else given)
+    except ValueError as error:
+        raise CommandError(f"--text: {error}") from None
+
+
+def _user_named(username: str | None) -> Any:
+    user = None if username is None else find_user(username)
+    if user is None and username is not None:
+        raise CommandError(f"There is no user {username!r}.")
+    return user
+
+
+def _require_settled(user: Any, *, takes_lock: bool) -> None:
+    if takes_lock:
+        # The foreign key makes new operations wait for this lock, so none loses its payload.
+        QuerySet(type(user)).select_for_update().get(pk=user.pk)
+    if unsettled := personal_data.unsettled(user.pk):
+        raise CommandError(
+            f"Nothing was erased: {unsettled} operations have not ended. Wait for them, "
+            "cancel them or discard their dead letters, and run this again."
+        )
+
+
+def _about_user(owner: Any, *, is_dry: bool, has_text: bool) -> list[str]:
+    """Say what is erased of the user's own data, and how much data can't be attributed."""
+    counts = personal_data.count(owner)
+    calls, requests = counts["unowned_calls"], counts["unowned_requests"]
+    is_incomplete = (calls or requests) and not has_text
+    if is_dry:
+        own = (_number(counts[noun], noun) for noun in ("call", "request", "schedule", "token"))
+        lines = [f"This is a dry run. It would erase of user:{owner}: {', '.join(own)}."]
+    else:
+        limit = ", as far as it has an owner" if is_incomplete else ""
+        lines = [f"The data of user:{owner} has been erased{limit}."]
+    if is_incomplete:
+        lines.append(
+            f"Not searched, because they have no owner: {_number(calls, 'call')} and "
+            f"{_number(requests, 'request')}. A call from delay() has none. To erase the user's "
+            "data there too, run this with --text and, for example, their mail address."
+        )
+    return lines
+
+
+def _about_text(erasure: TextErasure, *, is_dry: bool, most: int | None) -> list[str]:
+    """Say where the text is erased, and name what keeps it."""
+    places = [_number(len(erasure.calls), "call")]
+    places += [f"{_number(count, 'row')} of {table}" for table, count in erasure.rows.items()]
+    erased, left = ("Would erase", "Would leave") if is_dry else ("Erased", "Left")
+    lines = [f"{erased} the text in {', '.join(places)}."]
+    for reason, all_names in erasure.left.items():
+        names = list(dict.fromkeys(all_names))
+        lines.append(f"{left} {reason}:")
+        lines += [f"  {one_line(name)}" for name in names[:most]]
+        if most and len(names) > most:
+            lines.append(f"  and {len(names) - most:,} more, which -v 2 lists")
+    if erasure.similar:
+        lines.append(
+            f"The text is only a part of a longer word in {_number(erasure.similar, 'row')}. "
+            "If such a word is this person's too, give it as another --text."
+        )
+    return lines
+
+
+def _number(count: int, noun: str) -> str:
+    return f"{count:,} {noun}{pluralize(count)}"

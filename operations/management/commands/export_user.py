@@ -29,6 +29,7 @@ class Command(ReportCommand):
         """Return the data by topic. A project extends this to add its own."""
         return {
             "operations": personal_data.export(user.pk),
+            "requests": personal_data.export_requests(user.pk),
             "schedules": personal_data.export_schedules(user.pk),
             "tokens": personal_data.export_tokens(user.pk),
         }

@@ -1,0 +1,95 @@
+"""Recognizes a text that identifies a person, in each form in which Sekali may have stored it."""
+
+import base64
+import html
+import json
+import re
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from typing import Any
+from urllib.parse import unquote
+
+#: A shorter text would match the data of many people.
+SHORTEST = 6
+#: What replaces a value that has the text.
+ERASED = "(erased)"
+
+# A dot, a hyphen or a plus between letters continues a word, as in ``jo.ann@example.com.au``.
+_WORD = r"(?<!\w)(?<!\w[.+-])(?:{})(?!\w)(?![.-]\w)"
+#: An escape of JSON or of ``repr()``. Each further encoding doubles its backslashes.
+_ESCAPE = re.compile(r"\\+(?:u([0-9a-fA-F]{4})|[nrt]|x[0-9a-f]{2}|(.))")
+_BASE64 = re.compile(r"[A-Za-z0-9+/]{8,}={0,2}")
+
+
+class PersonalText:
+    """One or more texts. Each matches a whole value or word, in any case.
+
+    :raises ValueError: one of them is too short. The message doesn't quote it
+    """
+
+    def __init__(self, texts: Iterable[str]) -> None:
+        stripped = [text.strip() for text in texts]
+        if not stripped or min(map(len, stripped)) < SHORTEST:
+            raise ValueError(f"A text must have at least {SHORTEST} characters.")
+        #: For each text, the parts that no encoding but Base64 changes.
+        self.plain_parts = [re.findall("[A-Za-z0-9]+", text) for text in stripped]
+        # In a URL's query, a plus stands for a space.
+        choices = "|".join(r"[\s+]+".join(map(re.escape, text.split())) for text in stripped)
+        self._anywhere = re.compile(choices, re.IGNORECASE)
+        self._word = re.compile(_WORD.format(choices), re.IGNORECASE)
+
+    def is_in(self, value: Any) -> bool:
+        """Whether a column's value has the text as a whole value or word."""
+        return any(map(self._word.search, _readings(value)))
+
+    def is_part_of(self, value: Any) -> bool:
+        """Whether a column's value has the text at all, if only as a part of a longer word."""
+        return any(map(self._anywhere.search, _readings(value)))
+
+    def hidden_in(self, sentence: str) -> str:
+        """Return a sentence for the output or the audit log, without the text."""
+        return str(self.removed_from(self._anywhere.sub(ERASED, sentence)))
+
+    def removed_from(self, value: Any) -> Any:
+        """Return a copy of the value, in which each string that has the text is replaced."""
+        if isinstance(value, dict):
+            return {self.removed_from(key): self.removed_from(each) for key, each in value.items()}
+        if isinstance(value, list):
+            return [self.removed_from(each) for each in value]
+        if not self.is_in(value):
+            return value
+        return None if isinstance(value, bytes | memoryview) else ERASED
+
+
+def _readings(value: Any) -> Iterator[str]:
+    """Yield each string in the value, and each text that those strings may encode."""
+    waiting = [value]
+    while waiting:
+        match value := waiting.pop():
+            case dict():
+                waiting += [*value, *value.values()]
+            case list():
+                waiting += value
+            case bytes() | memoryview():
+                waiting.append(bytes(value).decode(errors="replace"))
+            case int():
+                yield str(value)
+            case str():
+                yield value
+                yield html.unescape(unquote(_unescaped(value)))
+                waiting += _nested(value)
+
+
+def _nested(text: str) -> list[Any]:
+    """Return what a JSON text or Base64 contains. Pickled arguments are stored in Base64."""
+    with suppress(ValueError, RecursionError):
+        if text.startswith(("{", "[", '"')):
+            return [json.loads(text)]
+        if _BASE64.fullmatch(text):
+            return [base64.b64decode(text)]
+    return []
+
+
+def _unescaped(text: str) -> str:
+    """Undo the escapes in a text that only quotes JSON or a ``repr()``, as a log line does."""
+    return _ESCAPE.sub(lambda found: chr(int(found[1], 16)) if found[1] else found[2] or " ", text)

@@ -1,0 +1,103 @@
+"""Finds a person's text in all of Sekali's tables.
+
+The tables and their columns come from the models, so a new one is searched without a change here.
+"""
+
+import uuid
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+import psycopg
+from django.apps import apps
+from django.db import connections, models, transaction
+
+from operations.housekeeping.personal_text import PersonalText
+from operations.models import Operation
+from sekali.routing import home_of
+
+Table = type[models.Model]
+
+_TYPES = ("CharField", "TextField", "JSONField", "BinaryField", "ArrayField")
+#: These columns have digests, or the names of the project's code and servers.
+_IMPERSONAL = {
+    *("kind", "kinds", "task", "queue", "worker", "claimed_by", "deployment", "dependency"),
+    *("error_type", "serializer", "signature", "fingerprint", "digest", "message_id"),
+}
+#: A row with one of these words may have the text in Base64, which PostgreSQL can't see.
+_HINTS = ["%opaque%", "%base64%"]
+
+
+@dataclass(frozen=True)
+class Hit:
+    """A row that has the text.
+
+    :param columns: those that have it. Empty if it is only a part of a longer word
+    :param call: the operation to which the row belongs
+    """
+
+    table: Table
+    pk: Any
+    columns: frozenset[str]
+    call: uuid.UUID | None
+
+
+def search(text: PersonalText) -> list[Hit]:
+    """Read all tables, without a lock on any row. This takes as long as they are large."""
+    return [hit for table in tables() for hit in _search_table(table, text)]
+
+
+def tables() -> list[Table]:
+    """Return the models that have a table with a column to search."""
+    found = [*apps.get_app_config("operations").get_models()]
+    found += apps.get_app_config("locks").get_models()
+    return [each for each in found if each._meta.managed and not each._meta.proxy and _fields(each)]
+
+
+@contextmanager
+def unlogged_cursor(table: Table, *, streams: bool = False) -> Iterator[Any]:
+    """A cursor in a transaction, whose parameters no query log of Django gets."""
+    database = connections[home_of(table._meta.app_label)]
+    with transaction.atomic(database.alias), database.wrap_database_errors:
+        session = database.connection
+        with session.cursor("sekali_text") if streams else psycopg.ClientCursor(session) as cursor:
+            yield cursor
+
+
+def _fields(table: Table) -> list[Any]:
+    return [
+        field
+        for field in table._meta.concrete_fields
+        if field.get_internal_type() in _TYPES and not field.choices
+        if field.name not in _IMPERSONAL
+    ]
+
+
+def _search_table(table: Table, text: PersonalText) -> Iterator[Hit]:
+    """PostgreSQL picks the rows that may have the text, and ``text`` decides."""
+    fields = _fields(table)
+    names = [field.name for field in fields]
+    has_call = any(field.attname == "operation_id" for field in table._meta.concrete_fields)
+    call = "id" if table is Operation else "operation_id" if has_call else "NULL"
+    columns = ", ".join(f'"{field.column}"' for field in fields)
+    patterns = [[f"%{part}%" for part in parts] for parts in text.plain_parts]
+    conditions = ["content ILIKE ALL(%s::text[])"] * len(patterns)
+    sql = f"""
+    SELECT "{table._meta.pk.column}", {call}, {columns} FROM (
+        SELECT *, concat_ws(' ', {", ".join(map(_as_text, fields))}) COLLATE "C" AS content
+        FROM {table._meta.db_table} OFFSET 0
+    ) AS whole WHERE {" OR ".join(conditions)} OR content LIKE ANY(%s::text[])
+    """
+    with unlogged_cursor(table, streams=True) as cursor:
+        cursor.connection.execute("SET LOCAL statement_timeout = 0", prepare=False)
+        for pk, call_id, *values in cursor.execute(sql, [*patterns, _HINTS]):
+            if text.is_part_of(values):
+                row = zip(names, values, strict=True)
+                found = frozenset(name for name, value in row if text.is_in(value))
+                yield Hit(table, pk, found, call_id)
+
+
+def _as_text(field: Any) -> str:
+    is_binary = isinstance(field, models.BinaryField)
+    return f"encode(\"{field.column}\", 'escape')" if is_binary else f'"{field.column}"'
