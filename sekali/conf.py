@@ -36,6 +36,9 @@ class Conf(Source):
     SEKALI_KEY_RETENTION = Setting(
         seconds, 3 * _DAY, "How long an idempotency key is kept after its request or operation."
     )
+    SEKALI_SEAL_FINGERPRINTS = Setting(
+        flag, False, "The stored hash of a request with a key depends on SECRET_KEY."
+    )
     SEKALI_MIDDLEWARE: Setting[list[str]] = Setting(
         env.words, [], "Classes that carry the caller's tenant or language to the worker."
     )

@@ -89,8 +89,10 @@ def refusing_invalid() -> Iterator[None]:
         raise ApiProblem(400, "idempotency_key_invalid", str(error)) from error
 
 
-def missing(*, in_header: bool) -> ApiProblem:
+def missing(*, in_header: bool, field: str | None = None) -> ApiProblem:
     detail = MISSING if in_header else "The request has no idempotency key."
+    if field:
+        detail += f" You may send the key as {field} in the body instead."
     return ApiProblem(400, "idempotency_key_missing", detail)
 
 

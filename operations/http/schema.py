@@ -101,9 +101,9 @@ _ANY_TEXT = r"^[^\u0000]*$"
 _SOME_TEXT = r"^[^\u0000]*[^\s\u0000][^\u0000]*$"
 
 
-def key_header(*, required: bool) -> OpenApiParameter:
+def key_header(name: str = "Idempotency-Key", *, required: bool) -> OpenApiParameter:
     return header(
-        "Idempotency-Key",
+        name,
         "Names the action. Send the same key each time you repeat the request, and a new key "
         "for a new action. 1 to 255 visible ASCII characters. One with a comma, a semicolon or a "
         "quote must be quoted.",

@@ -59,6 +59,10 @@ def without_payload(shape: Any, sent: Payload) -> str:
     return digest(sent)[:_HALF] + digest(_meaning(shape, sent))[:_HALF]
 
 
+def halves(fingerprint: str) -> tuple[str, str]:
+    return fingerprint[:_HALF], fingerprint[_HALF:]
+
+
 def agree(one: str, other: str) -> bool:
     """Whether two results of :func:`without_payload` belong to the same request."""
     return one[:_HALF] == other[:_HALF] or one[_HALF:] == other[_HALF:]

@@ -105,7 +105,8 @@ class _Event(str):
         return self.context.copy().run(self._line)
 
     def _line(self) -> str:
-        ids = {name: value for name in ("kind", "operation_id") if (value := current(name))}
+        names = "kind", "operation_id" if current("operation_id") else "idempotency_key"
+        ids = {name: value for name in names if (value := current(name))}
         fields = ids | dict(redact_value(self.fields, TEXT_LIMIT))
         shown = (f"{name}={_shown(value)}" for name, value in fields.items())
         return " ".join([f"{self[:]}:", *shown]).removesuffix(":")

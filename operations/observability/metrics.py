@@ -271,6 +271,12 @@ SUBMISSIONS = _metric(
     "Requests with a key that succeeded: the first one (accepted), or a repeat (replayed).",
     *("route", "result"),
 )
+REFUSED_REQUESTS = _metric(
+    "sekali_requests_refused_total",
+    "counter",
+    "Requests that `@idempotent` has refused, by the code of the problem.",
+    *("route", "code"),
+)
 UNCLAIMED = _metric(
     "sekali_messages_without_attempt_total",
     "counter",

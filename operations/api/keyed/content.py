@@ -26,6 +26,7 @@ from django.conf import settings
 from django.core.exceptions import SuspiciousOperation
 from django.core.files.uploadedfile import UploadedFile
 from django.core.files.uploadhandler import FileUploadHandler
+from django.http import QueryDict
 from django.http.multipartparser import MultiPartParser, MultiPartParserError
 
 from operations.api.keyed import canonical_json
@@ -35,8 +36,19 @@ from operations.http.request_body import LimitedRequest
 #: Larger JSON and URL-encoded forms are compared by their bytes, since parsing needs memory.
 PARSE_LIMIT = 8 * 2**20
 #: Django masks this field anew whenever it renders a form.
-_CSRF_FIELD = "csrfmiddlewaretoken"
+CSRF_FIELD = "csrfmiddlewaretoken"
+_URLENCODED, _MULTIPART = "application/x-www-form-urlencoded", "multipart/form-data"
 _CHUNK = 2**16
+_UNPARSABLE = (ValueError, RecursionError, MultiPartParserError, SuspiciousOperation)
+
+
+class BodyTooLarge(ApiProblem):
+    """The key may be in a body that Django's limit keeps us from parsing."""
+
+    def __init__(self) -> None:
+        limit = settings.DATA_UPLOAD_MAX_MEMORY_SIZE
+        detail = f"Without a key in a header, the body must not exceed {limit} bytes."
+        super().__init__(413, "body_too_large", detail)
 
 
 class _Parsable(NamedTuple):
@@ -52,6 +64,18 @@ class _Parsable(NamedTuple):
 
 #: Stands for a request's content in :func:`fingerprint`. The empty string stands for none.
 Digest = str | _Parsable
+
+
+def is_form(request: Any) -> bool:
+    return request.content_type in (_URLENCODED, _MULTIPART)
+
+
+def _is_json(request: Any) -> bool:
+    return (request.content_type or "").endswith(("/json", "+json"))
+
+
+def has_fields(request: Any) -> bool:
+    return is_form(request) or _is_json(request)
 
 
 def fingerprint(request: Any, content: Digest) -> str:
@@ -101,25 +125,58 @@ class Content:
         :raises ApiProblem: the client has not sent all of it
         """
         request = self._request
+        with self._from_start(drf_request) as (file, size):
+            if file is None:  # middleware has parsed the form
+                return _of_form(request.POST, request.FILES)
+            digest = _of_body(request, file, size) if size else ""
+        if isinstance(digest, str) or not _is_above_limit(size):
+            return digest
+        self.final_fingerprint = cache(partial(_fingerprint, _target_of(request), digest))
+        return digest.by_bytes()
+
+    def values_of(self, name: str, drf_request: object) -> list[Any]:
+        """Return the values of a form's field, or of a member of the JSON object.
+
+        A body that can't be parsed has none, and is left for the view to refuse.
+
+        :raises ApiProblem: the client has not sent all of it, or it is too large to parse
+        """
+        request = self._request
+        if not has_fields(request):
+            return []
+        if is_form(request) and request.method == "POST" and hasattr(request, "_files"):
+            return list(request.POST.getlist(name))  # middleware has parsed the form
+        with self._from_start(drf_request) as (file, size), suppress(*_UNPARSABLE):
+            if file is None:
+                return []
+            if request.content_type == _MULTIPART:
+                return list(_parse_multipart(request, file)[0].getlist(name))
+            if _is_above_limit(size):
+                raise BodyTooLarge
+            if request.content_type == _URLENCODED:
+                return list(QueryDict(file.read(), encoding=request.encoding).getlist(name))
+            data = json.loads(file.read())
+            return [data[name]] if isinstance(data, dict) and name in data else []
+        return []
+
+    @contextmanager
+    def _from_start(self, drf_request: object) -> Iterator[tuple[IO[bytes] | None, int]]:
+        """Yield the body and its size, or None if middleware has used it up."""
         # An ``ApiView`` also reads a chunked body, which Django takes for an empty one.
         file = (
             io.BytesIO(drf_request.body)
             if isinstance(drf_request, LimitedRequest)
             else self._whole()
         )
-        if file is None:  # middleware has parsed the form
-            return _of_form(request.POST, request.FILES)
+        if file is None:
+            yield None, 0
+            return
         position, size = file.tell(), file.seek(0, io.SEEK_END)
         try:
             file.seek(0)
-            digest = _of_body(request, file, size) if size else ""
+            yield file, size
         finally:
             file.seek(position)
-        limit: int | None = settings.DATA_UPLOAD_MAX_MEMORY_SIZE
-        if isinstance(digest, str) or limit is None or size <= limit:
-            return digest
-        self.final_fingerprint = cache(partial(_fingerprint, _target_of(request), digest))
-        return digest.by_bytes()
 
     @contextmanager
     def left_unread(self) -> Iterator[None]:
@@ -140,6 +197,11 @@ class Content:
         if isinstance(stream, _Recording):
             stream = request._stream = stream.finish()
         return stream if _is_seekable(stream) else None
+
+
+def _is_above_limit(size: int) -> bool:
+    limit: int | None = settings.DATA_UPLOAD_MAX_MEMORY_SIZE
+    return limit is not None and size > limit
 
 
 def _is_seekable(stream: Any) -> bool:
@@ -200,19 +262,21 @@ def _file_closed_with(request: Any) -> IO[bytes]:
 
 
 def _of_body(request: Any, file: Any, size: int) -> Digest:
-    media_type = request.content_type or ""
     disposition = request.META.get("HTTP_CONTENT_DISPOSITION", "")
-    if size <= PARSE_LIMIT and media_type == "application/x-www-form-urlencoded":
+    if size <= PARSE_LIMIT and request.content_type == _URLENCODED:
         return _Parsable(file.read(), _pieces_of_fields, disposition)
-    if size <= PARSE_LIMIT and media_type.endswith(("/json", "+json")):
+    if size <= PARSE_LIMIT and _is_json(request):
         return _Parsable(file.read(), _pieces_of_json, disposition)
-    if media_type == "multipart/form-data":
+    if request.content_type == _MULTIPART:
         # What cannot be parsed is compared by its bytes, and is left for the view to refuse.
-        with suppress(ValueError, RecursionError, MultiPartParserError, SuspiciousOperation):
-            parser = MultiPartParser(request.META, file, [_Hashing()], request.encoding)
-            return _of_form(*parser.parse())
+        with suppress(*_UNPARSABLE):
+            return _of_form(*_parse_multipart(request, file))
         file.seek(0)
     return _of_bytes(file, disposition)
+
+
+def _parse_multipart(request: Any, file: Any) -> tuple[Any, Any]:
+    return MultiPartParser(request.META, file, [_Hashing()], request.encoding).parse()
 
 
 def _of_bytes(file: IO[bytes], disposition: str) -> str:
@@ -233,7 +297,7 @@ def _pieces_of_fields(body: bytes) -> Iterator[str]:
 def _fields(text: str, limit: int | None = None) -> list[tuple[str, str]]:
     """Sort the fields by name. The values of one name keep their order."""
     pairs = parse_qsl(text, keep_blank_values=True, errors="surrogateescape", max_num_fields=limit)
-    return sorted((pair for pair in pairs if pair[0] != _CSRF_FIELD), key=itemgetter(0))
+    return sorted((pair for pair in pairs if pair[0] != CSRF_FIELD), key=itemgetter(0))
 
 
 def _of_form(fields: Any, files: Any) -> str:
@@ -241,7 +305,7 @@ def _of_form(fields: Any, files: Any) -> str:
         name: [(file.name, _hash_of_upload(file)) for file in uploads]
         for name, uploads in files.lists()
     }
-    texts = {name: values for name, values in fields.lists() if name != _CSRF_FIELD}
+    texts = {name: values for name, values in fields.lists() if name != CSRF_FIELD}
     return f"form {json.dumps([texts, hashes], sort_keys=True)}"
 
 

@@ -9,9 +9,10 @@ from typing import Any, TypedDict, TypeVar, Unpack, overload
 from django.http import HttpRequest
 from rest_framework.views import APIView
 
-from operations.api.idempotency_key import HEADER
+from operations.api.keyed import sent_key
 from operations.api.keyed.options import ATTRIBUTE, Options, options_for
-from operations.api.keyed.request import IS_RUNNING, KeyedRequest
+from operations.api.keyed.request import IS_RUNNING
+from operations.api.keyed.rest import RestRequest
 from operations.api.keyed.schema import SchemaWithKey
 from sekali import lazy
 
@@ -30,6 +31,8 @@ class _Given(TypedDict, total=False):
     scope: Callable[[Any], object] | None
     key: Callable[[Any], object] | None
     atomic: bool
+    header: str | None
+    field: str | None
 
 
 @overload
@@ -48,6 +51,8 @@ def idempotent(view: Any = None, /, **options: Unpack[_Given]) -> Any:
         unsafe ones, and ``[]`` exempts a subclass
     :param scope: a function of the request that names its tenant. By default,
         ``SEKALI_MIDDLEWARE`` names it
+    :param header: the name of a further header that may have the key
+    :param field: the name of a member of the JSON object, or of a form's field, that may have it
     :param key: a function of the request that replaces the header, and returns a string, an
         integer or None. Such a key names an event, so the content is not compared
     :param atomic: with False, no transaction is opened, and the view runs at most once unless it
@@ -113,10 +118,10 @@ def dispatch(view: Any, /, request: HttpRequest, *args: Any, **kwargs: Any) -> A
     call = partial(type(view).dispatch, view, request, *args, **kwargs)
     method = (request.method or "").lower()
     options = options_for(view, method)
-    if not (options and (HEADER in request.META or options.key or options.required)):
+    if not (options and sent_key.may_be_in(request, options)):
         return call()
     if IS_RUNNING in request.META:  # another view has passed its request on, and holds the key
         return call()
     if inspect.iscoroutinefunction(getattr(view, method)):
         raise TypeError(_IS_ASYNC.format(type(view).__name__))
-    return KeyedRequest(view, request, options).respond(call)
+    return RestRequest(view, request, options).respond(call)

@@ -1,18 +1,23 @@
 """The options of ``@idempotent``, and the requests to which they apply."""
 
+import re
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any
 
 from django.db import DEFAULT_DB_ALIAS
+from django.http.request import HttpHeaders
 
-#: The attribute of a view class that has its options.
+#: The attribute of a view class or function that has its options.
 ATTRIBUTE = "sekali_idempotent"
 UNSAFE_METHODS = ("post", "put", "patch", "delete")
 NEEDS_MARK = (
     "With atomic=False the key must commit first, but the view runs in a transaction. Under "
     "ATOMIC_REQUESTS, mark it with transaction.non_atomic_requests. Otherwise pass atomic=True."
 )
+# Servers drop a header whose name has an underscore.
+_HEADER_NAME = re.compile(r"[A-Za-z0-9-]+")
 
 
 @dataclass(frozen=True)
@@ -24,6 +29,8 @@ class Options:
     scope: Callable[[Any], object] | None = None
     key: Callable[[Any], object] | None = None
     atomic: bool | None = None
+    header: str | None = None
+    field: str | None = None
 
     def __post_init__(self) -> None:
         given = vars(self)
@@ -37,6 +44,19 @@ class Options:
         is_list = isinstance(names, list | tuple | set | frozenset)
         if not (names is None or (is_list and all(isinstance(name, str) for name in names))):
             raise TypeError(f'actions takes a list of names, such as ["create"], not {names!r}.')
+        header, field = given["header"], given["field"]
+        if not (header is None or (isinstance(header, str) and _HEADER_NAME.fullmatch(header))):
+            raise TypeError(f'header takes a name such as "X-Idempotency-Key", not {header!r}.')
+        if not (field is None or (isinstance(field, str) and field)):
+            raise TypeError(f'field takes a name such as "idempotency_key", not {field!r}.')
+        if self.key and (header or field):
+            raise TypeError("key= replaces every other place of a key. Remove header= and field=.")
+
+    @cached_property
+    def meta_names(self) -> set[str]:
+        """The names in ``request.META`` of the headers that may have the key."""
+        names = ("Idempotency-Key", self.header)
+        return {HttpHeaders.to_wsgi_name(name) for name in names if name}
 
     def covers(self, action: str) -> bool:
         """Whether an unsafe action is protected. A method may also be named in capitals."""

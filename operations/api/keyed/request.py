@@ -1,14 +1,20 @@
 """One request to an ``@idempotent`` view, from ``dispatch()`` to its response.
 
-DRF makes a view instance for each request, and only that instance is changed. Its handler is
-replaced, because the user and the tenant are known once DRF calls the handler.
+The events come in this order:
+
+1. :meth:`KeyedRequest.respond` calls the view, which checks the caller's access.
+2. The view calls its handler through :meth:`KeyedRequest.handle`. The user and the tenant are known
+   now, so that begins the transaction and takes the key. A repeat skips the handler.
+3. The view makes its response. ``respond()`` stores it or frees the key, and commits.
+
+``rest`` and ``plain`` have the subclasses for each kind of view.
 """
 
-from collections.abc import Callable
-from contextlib import ExitStack, suppress
-from functools import partial, wraps
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import cached_property
 from typing import Any
-from uuid import UUID
 
 from django.core.exceptions import ImproperlyConfigured
 from django.core.signals import request_finished
@@ -17,17 +23,17 @@ from django.db.transaction import TransactionManagementError
 from django.http import HttpRequest, HttpResponseBase
 from django.template.response import SimpleTemplateResponse
 from psycopg.errors import InFailedSqlTransaction
-from rest_framework.exceptions import APIException, ErrorDetail
-from rest_framework.request import Request
-from rest_framework.response import Response
-from rest_framework.views import APIView
+from rest_framework.exceptions import APIException
 
 from locks.leases.requests import keyed_request
 from locks.transactions import commit_hooks, is_in_own_block, is_in_test_case
-from operations.api.keyed import responses
+from operations.api import idempotency_key
+from operations.api.keyed import responses, sent_key
 from operations.api.keyed.content import Content, fingerprint
-from operations.api.keyed.identity import identify
+from operations.api.keyed.identity import Identity, identify
 from operations.api.keyed.options import NEEDS_MARK, Options, is_marked_non_atomic
+from operations.api.keyed.responses import Incoming, TakenKey
+from operations.api.keyed.shown_path import shown_path
 from operations.api.keyed.transaction import ViewTransaction
 from operations.http.middleware import add_log_fields
 from operations.http.problem import ApiProblem
@@ -48,72 +54,111 @@ _BROKEN = (
 )
 
 
-class KeyedRequest:
+class KeyedRequest(ABC):
+    """Runs a view under the request's key.
+
+    :param view: an instance of a view class, or a function
+    """
+
+    #: Whether the view may open a transaction before its handler, and end it before its response.
+    _may_nest = True
+
     def __init__(self, view: Any, request: HttpRequest, options: Options) -> None:
         self._view, self._request, self._options = view, request, options
-        self._is_atomic = options.atomic
+        #: The request that the handler gets, once the view has reached it.
+        self._handlers_request: Any = request
+        self._is_atomic = bool(options.atomic)
         if options.atomic is None:
             callback = request.resolver_match and request.resolver_match.func
-            self._is_atomic = not any(map(is_marked_non_atomic, (callback, type(view).dispatch)))
+            dispatch = getattr(type(view), "dispatch", view)
+            self._is_atomic = not any(map(is_marked_non_atomic, (callback, dispatch)))
         self._content = Content(request)
         self._transaction = ViewTransaction()
         self._until_response = ExitStack()
-        #: The row of the key, if this request has taken it.
-        self._id: UUID | None = None
-        self._calls: set[UUID] = set()
+        #: A new key has ``_taken``, a repeat has ``_first``, and a refused one has ``_problem``.
+        self._taken: TakenKey | None = None
         self._first: StoredResponse | None = None
         self._problem: ApiProblem | None = None
         self._was_broken = False
 
+    @abstractmethod
+    def _user(self) -> Any:
+        """Return the caller that the view has authenticated."""
+
+    @abstractmethod
+    def _instead_of_repeat(self) -> Any:
+        """Return what the view's own code sees instead of the stored response.
+
+        That code would wrap a success, or act on it, a second time.
+        """
+
+    @abstractmethod
+    def _replay(self, first: StoredResponse) -> Any:
+        """Return the stored response in the form that the view's callers expect."""
+
+    @abstractmethod
+    def _handle_late(self, error: Exception) -> Any:
+        """Return the project's response to an error that has rolled back the finished view."""
+
     def respond(self, dispatch: Callable[[], Any]) -> Any:
-        """Call the view's ``dispatch()``, and commit its work together with its response."""
-        transaction, cls = self._transaction, type(self._view)
-        self._replace_methods()
+        """Call the view, and commit its work together with its response."""
+        transaction = self._transaction
         with self._until_response:
             leases = None
             if self._is_atomic:
                 leases = self._until_response.enter_context(keyed_request())
-                if cls.dispatch is not APIView.dispatch or cls.initial is not APIView.initial:
+                if self._may_nest:
                     transaction.open_outer()
+            response = None
             try:
-                response = dispatch()
-                if self._id:
-                    self._record(self._id, response)
-                if leases and transaction.is_pending:
-                    leases.confirm()
-            except BaseException:
-                if self._id:
-                    self._record_failure(self._id)
-                raise
-            finally:
-                transaction.commit()
-        return responses.replay(self._first, self._view) if self._first else response
+                with self._committing():
+                    response = dispatch()
+                    if self._taken:
+                        self._record(self._taken, response)
+                    if leases and transaction.is_pending:
+                        leases.confirm()
+            except Exception as error:
+                is_late = response is not None and self._taken and self._is_atomic
+                if not (is_late and transaction.was_refused(error)):
+                    raise
+                return self._handle_late(error)
+            if self._first:
+                responses.count_repeat(self._first)
+                return self._replay(self._first)
+        return response
 
-    def _replace_methods(self) -> None:
-        view, method = self._view, (self._request.method or "").lower()
-        handler = getattr(view, method)
-
-        @wraps(handler)  # permission classes may read its attributes
-        def handle(request: Request, *args: Any, **kwargs: Any) -> Any:
-            setattr(view, method, handler)
-            return self._handle(request, partial(handler, request, *args, **kwargs))
-
-        setattr(view, method, handle)
-        view.handle_exception = partial(self._handle_exception, view.handle_exception)
-
-    def _handle(self, request: Request, handler: Callable[[], Any]) -> Any:
-        transaction = self._transaction
-        transaction.reach_handler()
+    @contextmanager
+    def _committing(self) -> Iterator[None]:
+        """After an error, only what the view has written before its handler is left to commit."""
         try:
-            self._take_key(request)
-        except ApiProblem as problem:
-            self._problem = problem
+            yield
+        except BaseException:
+            if self._taken:
+                self._record_failure(self._taken)
             raise
         finally:
-            if self._id is None:
+            self._transaction.commit()
+
+    def handle(self, request: Any, handler: Callable[[], Any]) -> Any:
+        """Take the key, and call the handler unless the request is a repeat.
+
+        :raises ApiProblem: the key is not valid, or is in use
+        """
+        transaction, self._handlers_request = self._transaction, request
+        transaction.reach_handler()
+        try:
+            self._take_key()
+        except ApiProblem as problem:
+            self._problem = problem
+            code = getattr(problem.detail, "code", "")
+            log.warning("request_refused", extra={"code": code, "status": problem.status_code})
+            self._count(metrics.REFUSED_REQUESTS.name, code)
+            raise
+        finally:
+            if self._taken is None:
                 transaction.roll_back_handler()
         if self._first:
-            return self._refusal_of_repeat()
+            return self._instead_of_repeat()
         outcome = None
         try:
             outcome = handler()
@@ -125,51 +170,59 @@ class KeyedRequest:
             transaction.leave_handler()
         return outcome
 
-    def _take_key(self, request: Request) -> None:
-        """Set ``_id`` for a new key, ``_first`` for a repeat, and neither without a key."""
+    def _take_key(self) -> None:
+        """Set ``_taken`` for a new key, ``_first`` for a repeat, and neither without a key."""
+        request = self._request
         with self._content.left_unread():
-            identity = identify(self._view, request, self._options)
+            identity = self._identify()
         if identity is None:
+            if self._options.required:
+                in_header = self._options.key is None
+                raise idempotency_key.missing(in_header=in_header, field=self._options.field)
             self._until_response.close()
             return
         self._until_response.enter_context(logs.context(idempotency_key=identity.key))
         add_log_fields(request, idempotency_key=identity.key)
-        sent = fingerprint(
-            self._request, "" if self._options.key else self._content.digest(request)
+        incoming = Incoming(
+            identity,
+            method=request.method or "",
+            path=shown_path(request),
+            fingerprint=self._fingerprint,
+            final_fingerprint=self._content.final_fingerprint,
+            is_atomic=self._is_atomic,
         )
-        if self._is_atomic:
-            self._transaction.begin()
-        elif is_in_own_block(self._transaction.db):
-            raise ImproperlyConfigured(f"{type(self._view).__name__}: {NEEDS_MARK}")
-        self._first = responses.take(identity, sent, self._content.final_fingerprint)
-        if self._first:
-            log.info("request_replayed", extra={"status": self._first.status})
-            self._count("replayed")
+        if not self._is_atomic and is_in_own_block(self._transaction.db):
+            name = getattr(self._view, "__name__", type(self._view).__name__)
+            raise ImproperlyConfigured(f"{name}: {NEEDS_MARK}")
+        found = self._take(incoming)
+        if isinstance(found, StoredResponse):
+            self._first = found
+            log.info("request_replayed", extra={"status": found.status})
+            self._count(metrics.SUBMISSIONS.name, "replayed")
             return
-        self._id = identity.id
-        calls_of_request.set(self._calls)
+        self._taken = found
+        calls_of_request.set(found.calls)
         request.META[IS_RUNNING] = "true"
         self._until_response.callback(request.META.pop, IS_RUNNING, None)
 
-    def _refusal_of_repeat(self) -> Response:
-        """Return what the view's own code sees instead of the stored response.
+    def _identify(self) -> Identity | None:
+        key = sent_key.of(self._handlers_request, self._options, self._content)
+        place = [type(self._view).__name__, self._request.path] if self._options.key else []
+        return None if key is None else self._identity_of(key, place)
 
-        That code would wrap a success, or act on it, a second time. Its ``finalize_response()``
-        runs only if it may have to end something that its ``initial()`` has begun.
-        """
-        view = self._view
-        if type(view).initial is APIView.initial:
-            view.finalize_response = partial(APIView.finalize_response, view)
-        detail = ErrorDetail("The client gets the response to its first request.", "replayed")
-        return Response({"detail": detail}, 409, headers={responses.REPLAYED: "true"})
+    def _identity_of(self, key: str, place: list[str]) -> Identity:
+        return identify(self._handlers_request, self._user(), self._options, key, place)
 
-    def _handle_exception(self, handle: Callable[[Exception], Any], exc: Exception) -> Any:
-        with self._transaction.handling_exception():
-            response = handle(exc)
-        if self._problem is not None and exc is self._problem:
-            _complete(response, self._problem)
-        self._roll_back_if_failed(response)
-        return response
+    @cached_property
+    def _fingerprint(self) -> str:
+        is_event = self._options.key is not None
+        content = "" if is_event else self._content.digest(self._handlers_request)
+        return fingerprint(self._request, content)
+
+    def _take(self, incoming: Incoming) -> TakenKey | StoredResponse:
+        if self._is_atomic:
+            self._transaction.begin()
+        return responses.take(incoming)
 
     def _roll_back_if_failed(self, outcome: Any) -> None:
         """Roll back as soon as that is certain, so that the project can still record the failure.
@@ -185,70 +238,63 @@ class KeyedRequest:
         if transaction.is_doomed or (has_status and outcome.status_code >= 500):
             transaction.roll_back_handler()
 
-    def _record(self, id: UUID, response: Any) -> None:
+    def _is_to_repeat(self, response: Any) -> bool:
+        """Whether a repeat gets this response. Otherwise the key stays unused."""
+        return bool(response.status_code < 400 and response.status_code not in _RESENT)
+
+    def _record(self, taken: TakenKey, response: Any) -> None:
         """Store the response or free the key. In a transaction, this is its last statement."""
         transaction, status = self._transaction, response.status_code
-        is_success = status < 400 and status not in _RESENT
-        if is_success and isinstance(response, SimpleTemplateResponse):
+        is_to_repeat = self._is_to_repeat(response)
+        if is_to_repeat and isinstance(response, SimpleTemplateResponse):
             response.render()
         if status < 500 and (self._was_broken or transaction.is_broken):
             log.warning("view_rolled_back", extra={"reason": _BROKEN})
             if status < 400:
                 raise TransactionManagementError(_BROKEN)
         if status >= 500 or transaction.is_doomed:
-            self._record_failure(id)
+            self._record_failure(taken)
         elif transaction.is_pending or not self._is_atomic:
             try:
-                if is_success:
-                    self._store(id, response)
+                if is_to_repeat:
+                    self._store(taken, response)
                 else:
-                    responses.free(id)
+                    taken.free()
             except Error as error:
                 if self._is_atomic:
                     raise
                 # The work has committed, so the client must still hear of it.
                 log.warning("response_not_stored", extra={"reason": str(error)})
 
-    def _record_failure(self, id: UUID) -> None:
+    def _record_failure(self, taken: TakenKey) -> None:
         if self._is_atomic:
             self._transaction.roll_back()
             return
         with suppress(Error):  # the key then looks like that of a killed request
-            responses.store_status(id, 500, self._calls)
+            taken.store_status(500)
 
-    def _store(self, id: UUID, response: Any) -> None:
-        db, stored = self._transaction.db, len(self._calls)
-        if final_fingerprint := self._content.final_fingerprint:
-            responses.store_fingerprint(id, final_fingerprint())
-        responses.store(id, response, self._calls)
-        self._count("accepted")
+    def _store(self, taken: TakenKey, response: Any) -> None:
+        db, stored = self._transaction.db, len(taken.calls)
+        taken.store(response)
+        self._count(metrics.SUBMISSIONS.name, "accepted")
 
         def store_later_calls() -> None:
-            if len(self._calls) > stored:
-                responses.store_calls(id, self._calls)
+            if len(taken.calls) > stored:
+                taken.store_calls()
 
         # A test case never commits, and may count the hooks.
         if commit_hooks(db) and not is_in_test_case(db):
             db.on_commit(store_later_calls, robust=True)
 
-    def _count(self, result: str) -> None:
+    def _count(self, metric: str, label: str) -> None:
         match = self._request.resolver_match
-        process_counts.add({(metrics.SUBMISSIONS.name, match.route if match else "", result): 1})
+        process_counts.add({(metric, match.route if match else "", label): 1})
 
 
 def _follows_caught_error(error: Exception) -> bool:
     """Whether a query was refused because an earlier one has broken the transaction."""
     is_refused_by_server = isinstance(error.__cause__, InFailedSqlTransaction)
     return is_refused_by_server or isinstance(error, TransactionManagementError)
-
-
-def _complete(response: Any, problem: ApiProblem) -> None:
-    """Add what DRF's exception handler leaves out. A project's own format of errors stays."""
-    for name, value in problem.headers.items():
-        response.headers.setdefault(name, value)
-    data = getattr(response, "data", None)
-    if isinstance(data, dict) and data.get("detail") == problem.detail:
-        response.data = problem.problem | data
 
 
 def _stop_noting_calls(**_: object) -> None:

@@ -1,21 +1,27 @@
-"""Takes a key, stores its response, and gives that response to a repeat."""
+"""Takes a key, stores its response, and finds that response for a repeat."""
 
 import json
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import suppress
-from datetime import UTC
+from dataclasses import dataclass
+from datetime import UTC, timedelta
+from functools import partial
 from typing import Any
 from uuid import UUID
 
 import psycopg
-from django.db import OperationalError, connection
+from django.core.exceptions import SynchronousOnlyOperation
+from django.db import Error, OperationalError, connection
+from django.db.models import F
+from django.db.models.functions import Now
 from psycopg.errors import SerializationFailure
-from rest_framework.response import Response
 
+from locks.transactions import is_in_test_case
 from operations.api import idempotency_key
 from operations.api.keyed.identity import Identity
 from operations.database import array
 from operations.http.problem import ApiProblem
+from operations.kinds import seals
 from operations.models import StoredResponse
 from operations.observability import logs
 from sekali.conf import conf
@@ -25,62 +31,138 @@ log = logs.get_logger(__name__)
 
 #: The bytes of the largest body that is stored.
 BODY_LIMIT = 2**20
+#: A request without a transaction stores so many calls as it makes them, and the rest at its end.
+CALLS_STORED_AT_ONCE = 1000
 REPLAYED = "Idempotent-Replayed"
 
 # The primary key decides between two requests. The lock only spares the second one the wait for
 # the first one's transaction, and it ends with that transaction, so it works behind PgBouncer.
 _TAKE = """
-INSERT INTO operations_storedresponse (id, key, owner, fingerprint, created_at, expires_at)
-SELECT %s, %s, %s, %s, statement_timestamp(), statement_timestamp() + make_interval(secs => %s)
-WHERE pg_try_advisory_xact_lock(%s) ON CONFLICT DO NOTHING
+INSERT INTO operations_storedresponse (
+    id, key, owner, scope, caller, fingerprint, method, path, is_form, non_atomic,
+    created_at, expires_at)
+SELECT %s, %s, %s, %s, %s, %s, %s, %s, %s, %s,
+    statement_timestamp(), statement_timestamp() + make_interval(secs => %s)
+WHERE pg_try_advisory_xact_lock(%s) ON CONFLICT DO NOTHING RETURNING created_at::text
 """
-_STORE = """
-UPDATE operations_storedresponse SET status = %s, headers = %s, body = %b, calls = %s WHERE id = %s
+# The row stays for support, under another id.
+_SET_ASIDE = """
+UPDATE operations_storedresponse SET id = gen_random_uuid()
+WHERE id = %s AND ended_at < statement_timestamp() - %s AND pg_try_advisory_xact_lock(%s)
 """
-_SET_CALLS = "UPDATE operations_storedresponse SET calls = %s WHERE id = %s"
-_SET_FINGERPRINT = "UPDATE operations_storedresponse SET fingerprint = %s WHERE id = %s"
-_FREE = "DELETE FROM operations_storedresponse WHERE id = %s"
+# An operator may have freed the key meanwhile, and then the id belongs to a later request.
+_OWN_ROW = "id = %s AND created_at = %s::timestamptz"
+_STORE = f"""
+UPDATE operations_storedresponse
+SET status = %s, headers = %s, body = %b, messages = %s, calls = %s, ended_at = clock_timestamp(),
+    fingerprint = COALESCE(%s, fingerprint)
+WHERE {_OWN_ROW}
+"""  # noqa: S608
+_SET_CALLS = f"UPDATE operations_storedresponse SET calls = %s WHERE {_OWN_ROW}"  # noqa: S608
+# In a transaction of the view, the lock keeps a repeat from waiting for the changed row.
+_ADD_CALL = f"""
+UPDATE operations_storedresponse SET calls = calls || %s::uuid
+FROM pg_advisory_xact_lock(%s) WHERE {_OWN_ROW}
+"""  # noqa: S608
+_FREE = f"DELETE FROM operations_storedresponse WHERE {_OWN_ROW} AND checked_at IS NULL"  # noqa: S608
+# It waits neither for another repeat nor for the disk.
+_COUNT_REPEAT = """
+UPDATE operations_storedresponse SET repeats = repeats + 1, repeated_at = statement_timestamp()
+FROM set_config('synchronous_commit', 'off', true)
+WHERE id = (SELECT id FROM operations_storedresponse WHERE id = %s FOR UPDATE SKIP LOCKED)
+"""
 
 
-def take(
-    identity: Identity, fingerprint: str, final_fingerprint: Callable[[], str] | None
-) -> StoredResponse | None:
-    """Take a new key and return None, or return the response of a known one.
+@dataclass
+class Incoming:
+    """A request that is about to take its key."""
 
-    :param final_fingerprint: computes what a request with a large body stores once it succeeds
+    identity: Identity
+    method: str
+    #: Without its secret parts.
+    path: str
+    fingerprint: str
+    #: Computes the fingerprint that a request with a large body stores once it has succeeded.
+    final_fingerprint: Callable[[], str] | None
+    is_atomic: bool
+    is_form: bool = False
+    #: After this time, the first response is no longer repeated, and the key is new again.
+    replay_for: timedelta | None = None
+
+    def stored_form_of(self, fingerprint: str) -> str:
+        """A form may have a password, so its fingerprint is always sealed."""
+        is_sealed = self.is_form or conf.SEKALI_SEAL_FINGERPRINTS
+        return seals.seal(fingerprint) if is_sealed else fingerprint
+
+    def is_repeat_of(self, first: StoredResponse) -> bool:
+        if first.caller not in (None, self.identity.caller):
+            return False
+        matches: Callable[[str], bool] = first.fingerprint.__eq__
+        if seals.is_sealed(first.fingerprint):
+            matches = partial(seals.matches, first.fingerprint)
+        try:
+            final = self.final_fingerprint
+            return matches(self.fingerprint) or bool(final and matches(final()))
+        except seals.SecretGone:  # a refusal would advise a new key, and so a second payment
+            return (first.method, first.path) == (self.method, self.path)
+
+
+class StillRunning(ApiProblem):
+    """The first request with the key has not ended."""
+
+    def __init__(self, state: str = "is still running", **extra: Any) -> None:
+        detail = f"The first request with this key {state}. Send it again later."
+        super().__init__(409, "request_in_progress", detail, headers={"Retry-After": "1"}, **extra)
+
+
+def take(incoming: Incoming) -> "TakenKey | StoredResponse":
+    """Take a new key, or return the response of a known one.
+
     :raises ApiProblem: the key is in use, and has no response for this request
     """
-    lock = int.from_bytes(identity.id.bytes[:8], signed=True)
-    try:
-        if _execute(_TAKE, *identity, fingerprint, conf.SEKALI_KEY_RETENTION, lock):
-            return None
-    except OperationalError as error:
-        # Above READ COMMITTED, the first request has committed after this one's snapshot.
-        if isinstance(error.__cause__, SerializationFailure):
-            raise _in_progress("is still running") from error
-        raise
-    first = StoredResponse.objects.filter(pk=identity.id).first()
+    identity, replay_for = incoming.identity, incoming.replay_for
+    if taken := _insert(incoming):
+        return taken
+    rows = StoredResponse.objects.filter(pk=identity.id)
+    first = rows.annotate(age=Now() - F("ended_at")).first() if replay_for else rows.first()
     if first is None:
-        raise _in_progress("is still running")
-    if final_fingerprint and first.fingerprint != fingerprint:
-        fingerprint = final_fingerprint()
-    if first.fingerprint != fingerprint:
+        raise StillRunning
+    if replay_for and first.body is not None and getattr(first, "age") > replay_for:  # noqa: B009
+        _execute(_SET_ASIDE, identity.id, replay_for, identity.lock)
+        if taken := _insert(incoming):
+            return taken
+        raise StillRunning
+    if not incoming.is_repeat_of(first):
         raise idempotency_key.reused()
     if first.body is None:
         raise _without_response(first)
     return first
 
 
-def _in_progress(state: str, **extra: Any) -> ApiProblem:
-    detail = f"The first request with this key {state}. Send it again later."
-    return ApiProblem(409, "request_in_progress", detail, headers={"Retry-After": "1"}, **extra)
+def _insert(incoming: Incoming) -> "TakenKey | None":
+    values = (
+        *incoming.identity,
+        incoming.stored_form_of(incoming.fingerprint),
+        *(incoming.method, incoming.path, incoming.is_form, not incoming.is_atomic),
+        *(conf.SEKALI_KEY_RETENTION, incoming.identity.lock),
+    )
+    try:
+        with sql_cursor() as cursor:
+            cursor.execute(_TAKE, values)
+            row = cursor.fetchone()
+    except OperationalError as error:
+        # Above READ COMMITTED, the first request has committed after this one's snapshot.
+        if isinstance(error.__cause__, SerializationFailure):
+            raise StillRunning from error
+        raise
+    return TakenKey(incoming, *row) if row else None
 
 
 def _without_response(first: StoredResponse) -> ApiProblem:
-    if first.status is None:
+    if first.status is None and first.checked_at is None:
         began = first.created_at.astimezone(UTC).isoformat(timespec="seconds")
-        return _in_progress(f"began at {began}, and is running or was lost", started_at=began)
-    if first.status >= 500:
+        return StillRunning(f"began at {began}, and is running or was lost", started_at=began)
+    if first.status is None or first.status >= 500:
         detail = "The first request with this key failed, and may have had effects. Check them."
         return ApiProblem(409, "outcome_unknown", detail)
     detail = (
@@ -90,57 +172,92 @@ def _without_response(first: StoredResponse) -> ApiProblem:
     return ApiProblem(409, "response_not_stored", detail)
 
 
-def store(id: UUID, response: Any, calls: Iterable[UUID]) -> None:
-    """Store a rendered response, without its cookies."""
-    if response.streaming or len(body := response.content) > BODY_LIMIT:
-        reason = "It is streamed or larger than 1 MiB, so a repeat gets 409."
-        log.warning("response_not_stored", extra={"reason": reason})
-        store_status(id, response.status_code, calls)
-        return
-    headers = [header for header in response.items() if header[0].lower() != "set-cookie"]
-    # Django's cursor would show the body to query logs and toolbars, and send it as text.
-    with connection.wrap_database_errors, sql_cursor() as wrapper:
-        wrapper.db.validate_no_broken_transaction()
-        values = response.status_code, json.dumps(headers), body, array(calls), id
-        psycopg.Cursor(wrapper.db.connection).execute(_STORE, values, prepare=False).close()
+class TakenKey:
+    """The row of a request that is running."""
+
+    def __init__(self, incoming: Incoming, created_at: str) -> None:
+        self._incoming = incoming
+        self._own_row = incoming.identity.id, created_at
+        #: The ids of the request's calls. Some of them may never get a row.
+        self.calls: set[UUID] = set() if incoming.is_atomic else _StoredAtOnce(self._add_call)
+        #: What a form's view has told its user, which is stored with the response.
+        self.messages: list[Any] = []
+
+    def store(self, response: Any) -> None:
+        """Store a rendered response, without its cookies."""
+        incoming, fingerprint = self._incoming, None
+        if incoming.final_fingerprint:
+            fingerprint = incoming.stored_form_of(incoming.final_fingerprint())
+        if response.streaming or len(response.content) > BODY_LIMIT:
+            reason = "It is streamed or larger than 1 MiB, so a repeat gets 409."
+            log.warning("response_not_stored", extra={"reason": reason})
+            self.store_status(response.status_code, fingerprint)
+            return
+        headers = [header for header in response.items() if header[0].lower() != "set-cookie"]
+        values = (
+            *(response.status_code, json.dumps(headers), response.content),
+            *(json.dumps(self.messages) if self.messages else None, array(self.calls), fingerprint),
+            *self._own_row,
+        )
+        # Django's cursor would show the body to query logs and toolbars, and send it as text.
+        with connection.wrap_database_errors, sql_cursor() as wrapper:
+            wrapper.db.validate_no_broken_transaction()
+            psycopg.Cursor(wrapper.db.connection).execute(_STORE, values, prepare=False).close()
+
+    def store_status(self, status: int, fingerprint: str | None = None) -> None:
+        """Store how a request has ended whose response cannot be repeated."""
+        _execute(_STORE, status, None, None, None, array(self.calls), fingerprint, *self._own_row)
+
+    def store_calls(self) -> None:
+        _execute(_SET_CALLS, array(self.calls), *self._own_row)
+
+    def free(self) -> None:
+        """Leave the key unused, so that the client can correct its request."""
+        _execute(_FREE, *self._own_row)
+
+    def _add_call(self, id: UUID) -> None:
+        # The call itself reports a database that it can't use.
+        with suppress(Error, SynchronousOnlyOperation):
+            _execute(_ADD_CALL, id, self._incoming.identity.lock, *self._own_row)
 
 
-def store_status(id: UUID, status: int, calls: Iterable[UUID]) -> None:
-    """Store how a request has ended whose response cannot be repeated."""
-    _execute(_STORE, status, None, None, array(calls), id)
+class _StoredAtOnce(set[UUID]):
+    """The calls of a request without a transaction, which an operator needs if it is killed."""
+
+    def __init__(self, store: Callable[[UUID], None]) -> None:
+        super().__init__()
+        self._store = store
+
+    def add(self, id: UUID) -> None:
+        if id not in self and len(self) < CALLS_STORED_AT_ONCE:
+            self._store(id)
+        super().add(id)
 
 
-def store_fingerprint(id: UUID, fingerprint: str) -> None:
-    _execute(_SET_FINGERPRINT, fingerprint, id)
+def count_repeat(first: StoredResponse) -> None:
+    """Count a repeat in its row. Under ``ATOMIC_REQUESTS``, that follows the commit."""
+
+    def count() -> None:
+        with suppress(Error):  # the client needs its response more than support needs the count
+            _execute(_COUNT_REPEAT, first.pk)
+
+    if is_in_test_case(connection):  # which never commits
+        count()
+    else:
+        connection.on_commit(count)
 
 
-def store_calls(id: UUID, calls: Iterable[UUID]) -> None:
-    _execute(_SET_CALLS, array(calls), id)
-
-
-def free(id: UUID) -> None:
-    """Leave the key unused, so that the client can correct its request."""
-    _execute(_FREE, id)
-
-
-def _execute(sql: str, *values: Any) -> int:
+def _execute(sql: str, *values: Any) -> None:
     with sql_cursor() as cursor:
         cursor.execute(sql, values)
-        return int(cursor.rowcount)
 
 
-def replay(first: StoredResponse, view: Any) -> Any:
-    """Return the stored response, with the attributes that tests and middleware expect of DRF's."""
-    response: Any = Response(status=first.status)
+def fill(response: Any, first: StoredResponse) -> Any:
+    """Give an empty response the stored body and headers."""
+    response.status_code = first.status
     response.content = bytes(first.body or b"")
     del response["Content-Type"]
     for name, value in first.headers or ():
         response[name] = value
     response[REPLAYED] = "true"
-    if "json" in response.get("Content-Type", ""):
-        with suppress(ValueError):
-            response.data = json.loads(response.content)
-    response.accepted_renderer = getattr(view.request, "accepted_renderer", None)
-    response.accepted_media_type = getattr(view.request, "accepted_media_type", None)
-    response.renderer_context = view.get_renderer_context()
     return response

@@ -42,7 +42,10 @@ class _WithKey:
         options = options_for(self.view, self.method.lower())
         if options is None or options.key:
             return parameters
-        return [_key_header(required=options.required), *parameters]
+        names = dict.fromkeys(filter(None, ("Idempotency-Key", options.header)))
+        is_only_place = len(names) == 1 and not options.field
+        required = options.required and is_only_place
+        return [*(_key_header(name, required=required) for name in names), *parameters]
 
 
 @cache

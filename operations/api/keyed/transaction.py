@@ -11,10 +11,23 @@ is rendered. Such a view gets an outer transaction first, which is kept only if 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
-from django.db import DEFAULT_DB_ALIAS, connections, transaction
+from django.db import DEFAULT_DB_ALIAS, Error, connections, transaction
 from psycopg.pq import TransactionStatus
 
-from locks.transactions import is_in_own_block, open_blocks, own_blocks, rollback_requests
+from locks.leases.errors import LeaseLost
+from locks.transactions import (
+    commit_hooks,
+    is_in_own_block,
+    open_blocks,
+    own_blocks,
+    rollback_requests,
+    run_last_hook_first,
+)
+
+#: The classes of SQLSTATE with which the server refuses a commit: an error in the data, a
+#: constraint, a conflict between transactions, and an exception in a deferred trigger.
+_REFUSALS = ("22", "23", "40", "P0")
+_COMPLETION_UNKNOWN = "40003"
 
 
 class ViewTransaction:
@@ -27,6 +40,7 @@ class ViewTransaction:
         self._handlers: ExitStack | None = None
         self._rollback_requests: list[bool] = []
         self._is_nested = False
+        self._has_committed = False
         #: The key and the handler's writes wait for :meth:`commit` or :meth:`roll_back`.
         self.is_pending = False
 
@@ -104,8 +118,28 @@ class ViewTransaction:
     def commit(self) -> None:
         """Commit whatever has not been rolled back, and run the ``on_commit`` hooks."""
         self.is_pending = False
-        self._close_handlers()
-        self._close_outer()
+        if self._depth == 0 and self.db.in_atomic_block and commit_hooks(self.db):
+            # An error of a hook leaves the block in the same way as an error of the commit.
+            self.db.on_commit(self._note_commit)
+            run_last_hook_first(self.db)
+        try:
+            self._close_handlers()
+        finally:
+            self._close_outer()
+
+    def _note_commit(self) -> None:
+        self._has_committed = True
+
+    def was_refused(self, error: Exception) -> bool:
+        """Whether it is certain that this error, at the transaction's end, has rolled it back.
+
+        After a lost connection nobody knows, and after an error of a hook it has committed.
+        """
+        if self._has_committed:
+            return False
+        code = getattr(error.__cause__, "sqlstate", None) if isinstance(error, Error) else None
+        is_refusal = code is not None and code.startswith(_REFUSALS) and code != _COMPLETION_UNKNOWN
+        return is_refusal or isinstance(error, LeaseLost)
 
     def _close_handlers(self) -> None:
         block, self._handlers = self._handlers, None

@@ -13,12 +13,13 @@ from operations.celery.caller.call import OutgoingCall, before_storing
 from operations.celery.endpoint import parameters
 from operations.celery.tasks import declaration, selection
 from operations.errors import KeyReused
-from operations.kinds import Kind, Payload
-from operations.kinds.fingerprint import agree, without_payload
+from operations.kinds import Kind, Payload, seals
+from operations.kinds.fingerprint import agree, halves, without_payload
 from operations.kinds.payload import Input
 from operations.kinds.serializer_fields import shape_of
 from operations.states.acceptance import Accepted
 from operations.submission import Submission
+from sekali.conf import conf
 
 
 def kind_of(task: Any) -> Kind:
@@ -110,7 +111,16 @@ class TaskSubmission(Submission):
         return without_payload(None if self.is_partial else self.shape, self.sent or {})
 
     def _means_the_same(self, found: Accepted) -> bool:
-        return agree(found.fingerprint, self._fingerprint())
+        if not seals.is_sealed(found.fingerprint):
+            return agree(found.fingerprint, self._fingerprint())
+        try:
+            return seals.matches(found.fingerprint, *halves(self._fingerprint()))
+        except seals.SecretGone:
+            return True  # a refusal would advise a new key, and so a second call
+
+    def _fingerprint_to_store(self) -> str:
+        plain = self._fingerprint()
+        return seals.seal(*halves(plain)) if conf.SEKALI_SEAL_FINGERPRINTS else plain
 
     def _store(self) -> Accepted:
         """Call the task unless the key is known, so a repeat reaches no base class or signal."""
@@ -146,5 +156,5 @@ class TaskSubmission(Submission):
             call.own["key"] = call.submission.key = self.key
             call.submission.scope = self.scope
             call.submission.owner = self.owner
-            call.submission.fingerprint = self._fingerprint()
+            call.submission.fingerprint = self._fingerprint_to_store()
             call.submission.traceparent = self.traceparent or call.submission.traceparent

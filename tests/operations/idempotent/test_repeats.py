@@ -117,10 +117,11 @@ def test_keys_belong_to_one_caller(site):
 
 
 @pytest.mark.parametrize("user", [None, AnonymousUser()])
-def test_callers_without_a_user_need_a_long_key(site, user):
-    site.serve(scope=lambda _: "tenant")
-    assert code_of(site.send(user=user, key="k" * 31)) == INVALID
-    assert (site.statuses(user=user, key="k" * 32), saved()) == ([201, 201], 1)
+@pytest.mark.parametrize(("scope", "shortest"), [(None, 32), (lambda _: "tenant", 21)])
+def test_callers_without_a_user_need_a_long_key(site, user, scope, shortest):
+    site.serve(scope=scope)
+    assert code_of(site.send(user=user, key="k" * (shortest - 1))) == INVALID
+    assert (site.statuses(user=user, key="k" * shortest), saved()) == ([201, 201], 1)
 
 
 def test_a_repeat_must_pass_the_permissions(site):

@@ -1,0 +1,70 @@
+"""Fingerprints that depend on ``SECRET_KEY``.
+
+From a plain hash, a reader of a backup can recompute a short secret in the request, such as a PIN.
+A sealed fingerprint has 64 characters, like a plain one: a prefix, a random salt, a mark of the
+secret that sealed it, and a keyed hash of each part.
+"""
+
+import secrets
+
+from django.conf import settings
+from django.utils.crypto import salted_hmac
+
+from operations.observability import logs
+
+log = logs.get_logger(__name__)
+
+_PREFIX = "sealed"
+_SALT_LENGTH, _MARK_LENGTH, _HASHES_LENGTH = 12, 6, 40
+
+
+class SecretGone(Exception):
+    """Neither ``SECRET_KEY`` nor a fallback has sealed the fingerprint, so it can't be compared."""
+
+
+def known_secrets() -> list[str]:
+    """Return ``SECRET_KEY``, and then its fallbacks."""
+    return [settings.SECRET_KEY, *settings.SECRET_KEY_FALLBACKS]
+
+
+def keyed_hash(text: str, secret: str | None = None) -> str:
+    return salted_hmac("sekali.seal", text, secret, algorithm="sha256").hexdigest()
+
+
+def seal(*parts: str) -> str:
+    """Return the sealed form of one or two plain hashes. It differs each time."""
+    salt = secrets.token_hex(_SALT_LENGTH // 2)
+    secret = settings.SECRET_KEY
+    return "".join([_PREFIX, salt, _mark(salt, secret), *_hashes(salt, secret, parts)])
+
+
+def is_sealed(stored: str) -> bool:
+    return stored.startswith(_PREFIX)
+
+
+def matches(stored: str, *parts: str) -> bool:
+    """Whether any of the parts equals the one in its place in a sealed fingerprint.
+
+    :raises SecretGone: nobody can tell
+    """
+    rest = stored.removeprefix(_PREFIX)
+    salt, mark = rest[:_SALT_LENGTH], rest[_SALT_LENGTH:-_HASHES_LENGTH]
+    secret = next((each for each in known_secrets() if _mark(salt, each) == mark), None)
+    if secret is None:
+        reason = "The secret that sealed it is gone. Keep an old one in SECRET_KEY_FALLBACKS."
+        log.warning("fingerprint_not_compared", extra={"reason": reason})
+        raise SecretGone
+    hashes = rest[-_HASHES_LENGTH:]
+    return any(
+        hashes.startswith(each, place * len(each))
+        for place, each in enumerate(_hashes(salt, secret, parts))
+    )
+
+
+def _mark(salt: str, secret: str) -> str:
+    return keyed_hash(salt, secret)[:_MARK_LENGTH]
+
+
+def _hashes(salt: str, secret: str, parts: tuple[str, ...]) -> list[str]:
+    length = _HASHES_LENGTH // len(parts)
+    return [keyed_hash(f"{salt} {part}", secret)[:length] for part in parts]
