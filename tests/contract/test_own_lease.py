@@ -160,7 +160,7 @@ def test_a_replacement_waits_where_a_call_from_delay_is_skipped(jobs):
     def sync(self, page):
         if page == 1:
             self.delay("sent")
-            return self.replace(self.s(2))
+            return self.replace(self.s(page + 1))
         return page
 
     jobs.attempt(jobs.call(sync, 1))

@@ -1,15 +1,18 @@
-"""Each remedy in ``docs/upgrading.md`` restores what 0.8.0 did. Its test also runs without it."""
+"""Each remedy in ``docs/upgrading.md`` restores former behaviour. Its test also runs without it."""
 
 # ruff: noqa: S102, S307  (the code comes from the manual)
 
+import inspect
 import re
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from datetime import timedelta
+from functools import wraps
 
 import pytest
 from celery import chord
 from celery.exceptions import Ignore
 
+from locks import leased
 from operations import DependencyError, NotReady, Refused
 from operations.models import DeadLetter, Operation
 from operations.states import dead_letters
@@ -19,6 +22,7 @@ from tests.contract.test_exceptions import courier
 from tests.docs.pages import read
 from tests.operations.celery_tasks import declare
 from tests.operations.celery_tasks.canvas_app import tasks
+from tests.operations.celery_tasks.test_argument_filters import preview
 
 __all__ = ["_own_applications", "courier", "durable_app", "jobs", "tasks"]
 
@@ -156,3 +160,49 @@ def test_the_link_of_a_refusal_keeps_a_public_key(jobs, settings, is_remedied):
         raise Refused("too_far", f"See https://maps.example/embed?key={key}")
 
     assert (key in jobs.attempt(jobs.call(deliver)).error["detail"]) is is_remedied
+
+
+def test_a_refusal_keeps_a_public_word_of_the_secrets(jobs, settings, is_remedied):
+    secrets = settings.SECRETS = {"mail": "quiet-river"}
+    place = printed('SECRETS["shop_public"]') if is_remedied else 'SECRETS["shop"]'
+    exec(f"{place} = 'Lakeside'", {"SECRETS": secrets})
+
+    @jobs.declare()
+    def deliver():
+        raise Refused("closed", "Lakeside is closed, says quiet-river")
+
+    detail = jobs.attempt(jobs.call(deliver)).error["detail"]
+    assert ("Lakeside" in detail, "quiet-river" in detail) == (is_remedied, False)
+
+
+@pytest.mark.parametrize("jobs", ["task"], indirect=True)
+def test_a_time_limit_fits_a_timedelta(jobs, is_remedied):
+    @jobs.declare()
+    def export():
+        pass
+
+    code = printed("min(kind.time_limit, 10**9)") if is_remedied else "kind.time_limit"
+    with nullcontext() if is_remedied else pytest.raises(OverflowError):
+        assert timedelta(seconds=eval(code, {"kind": jobs.kind_of(export)})).days == 11_574
+
+
+@pytest.mark.parametrize(
+    "options", [{}, {"bind": True, "autoretry_for": (OSError,)}], ids=["plain", "bound"]
+)
+def test_a_signature_above_leased_removes_the_doubt(database, durable_app, is_remedied, options):
+    def ship(carrier, shop, parcel=None):
+        pass
+
+    def bound(self, carrier, shop, parcel=None):
+        pass
+
+    function = leased("shop:{shop}", ttl=30)(bound if options else ship)
+
+    @wraps(function)
+    def wrapper(*args, **kwargs):
+        return function(*args, **kwargs)
+
+    code = printed("inspect.signature(function)" + (".replace()" if is_remedied else ""))
+    wrapper.__signature__ = eval(code, {"inspect": inspect, "function": function})
+    declare(durable_app, wrapper, name="shop.ship", **options).delay("post", 5)
+    assert f"cancel: {is_remedied:d}" in preview("shop=5")

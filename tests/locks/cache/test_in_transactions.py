@@ -7,7 +7,9 @@ from django.db import connection, transaction
 
 from locks.cache import in_transactions, load_limits
 from locks.cache.invalidation import collecting
+from operations import operation
 from operations.diagnostics.doctor.servers import check_cache
+from operations.testing import drain
 from tests.locks.cache.cached_counter import CachedCounter, Failure, let_it_expire
 
 
@@ -108,6 +110,20 @@ def test_the_transaction_of_a_job_bypasses_the_cache(cached):
     with transaction.atomic(), collecting():
         cached.put("a", 2)
         assert cached.get() == 2
+
+
+@pytest.mark.parametrize(("atomic", "value"), [(False, 1), (True, 2)])
+def test_a_jobs_own_transaction_uses_the_cache(cached, own_kinds, atomic, value):
+    @operation("read", atomic=atomic)
+    def read() -> int:
+        with transaction.atomic():
+            return cached.get()
+
+    cached.get()
+    cached.put("a", 2)
+    handle = read.enqueue()
+    drain()
+    assert handle.wait() == value
 
 
 def test_the_transaction_of_a_test_case_bypasses_the_cache(db, cache_server):
