@@ -65,16 +65,18 @@ def _store_calls_on_commit() -> None:
 
 
 @contextmanager
-def resend_requests() -> Iterator[list[str]]:
+def resend_requests(*, review: bool = False) -> Iterator[list[str]]:
     """In this block, requests to ``@idempotent`` views get a key, and each success is sent twice.
 
     Your tests send no keys, so they would never run a view as a client's key makes it run. The test
     gets the first response. A repeat that is refused or lacks a cookie gives a ``RuntimeWarning``.
 
+    :param review: also warn, once for each view and process, of a lock in a Django cache, a call
+        that is not durable or not transactional, and a call from the view's ``on_commit`` hook
     :returns: a list that receives the method and path of each request that was sent twice
     :raises AssertionError: a repeat counted as another request
     """
-    with lazy.function("operations.api.keyed.resending:resending")() as resent:
+    with lazy.function("operations.api.keyed.resending:resending")(review=review) as resent:
         yield resent
 
 

@@ -8,7 +8,7 @@ import io
 import uuid
 import warnings
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import Any
 from unittest import mock
@@ -20,16 +20,29 @@ from operations.api.idempotency_key import HEADER
 from operations.api.keyed import decorator
 from operations.api.keyed.options import options_for
 from operations.api.keyed.responses import REPLAYED
+from operations.api.keyed.review import reviewing, watching
 from operations.models import StoredResponse
 
 _dispatch = decorator.dispatch
 
 
 @contextmanager
-def resending() -> Iterator[list[str]]:
+def resending(*, review: bool = False) -> Iterator[list[str]]:
     resent: list[str] = []
-    with mock.patch.object(decorator, "dispatch", partial(_dispatch_twice, resent)):
+    with (
+        mock.patch.object(decorator, "dispatch", partial(_dispatch_watched, resent)),
+        reviewing() if review else nullcontext(),
+    ):
         yield resent
+
+
+def _dispatch_watched(
+    resent: list[str], view: Any, /, request: Any, *args: Any, **kwargs: Any
+) -> Any:
+    method = request.method.lower()
+    action = (getattr(view, "action_map", None) or {}).get(method, method)
+    with watching(type(view), action):
+        return _dispatch_twice(resent, view, request, *args, **kwargs)
 
 
 def _dispatch_twice(

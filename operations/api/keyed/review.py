@@ -1,0 +1,259 @@
+"""Warns a project's tests of what a view does that doesn't fit the transaction of its key.
+
+:func:`reviewing` wraps a few methods of Django, Celery and Sekali. The wrappers only take notes,
+and only for the request that :func:`watching` surrounds. The warning follows that request, so it
+changes nothing in the view even if the project turns warnings into errors.
+"""
+
+import inspect
+import warnings
+from collections.abc import Callable, Hashable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from contextvars import ContextVar
+from functools import partial, update_wrapper, wraps
+from typing import Any
+
+from django.conf import settings
+from django.db import DEFAULT_DB_ALIAS
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.utils.module_loading import import_string
+
+from operations.api.keyed.transaction import ViewTransaction
+from operations.celery.caller import observing
+from operations.python_api.enqueueing import Enqueuer
+from operations.submission import Submission
+
+_CACHE = (
+    "It calls {}({!r}) of a cache. Such a lock ends before the commit, so the next request can "
+    "miss this one's writes. Use a Sekali lease, or @idempotent(atomic=False)."
+)
+_NOT_DURABLE = (
+    "It calls {}, which is not durable. The task can start before the commit, and a resend after "
+    "a rollback calls it again. Make it durable, or use delay_on_commit()."
+)
+_NOT_TRANSACTIONAL = (
+    "It calls {}, which is not transactional. The task can start before the commit, and a resend "
+    "after a rollback calls it again. Use delay_on_commit(), unless it must outlive a rollback."
+)
+_FROM_HOOK = (
+    "It calls {} from its own on_commit hook. A kill after the commit loses that call, and the "
+    "repeat gets the stored success. Call it in the view, with delay_on_commit() for a durable "
+    "task or enqueue() for an operation."
+)
+#: Django's sessions in a cache use ``add()`` to create one, and not as a lock.
+_SESSION_PREFIX = "django.contrib.sessions."
+
+#: The views that this process has warned of.
+_warned: set[Hashable] = set()
+#: The patches of the open block, if there is one.
+_blocks: list["_Patches"] = []
+_watch: ContextVar["_Watch | None"] = ContextVar("watch", default=None)
+
+
+@contextmanager
+def reviewing() -> Iterator[None]:
+    """Review the requests that :func:`watching` surrounds in this block."""
+    if _blocks:
+        yield
+        return
+    with _Patches() as patches, observing.messages(_note_call):
+        patches.wrap(ViewTransaction, "begin", _begin)
+        patches.wrap(BaseDatabaseWrapper, "on_commit", _on_commit)
+        patches.wrap(Submission, "__post_init__", _submit)
+        for cls, method in observing.METHODS:
+            patches.wrap(cls, method, partial(_call_task, method))
+        _blocks.append(patches)
+        patches.callback(_blocks.clear)
+        yield
+
+
+@contextmanager
+def watching(view: Any, action: str = "") -> Iterator[None]:
+    """Surround a request to a view. Outside :func:`reviewing`, this does nothing.
+
+    :param view: its function or its class
+    :param action: the method of that class which handles the request
+    """
+    if not _blocks or _watch.get():  # A view that another one calls counts as a part of that.
+        yield
+        return
+    _wrap_caches(_blocks[0])
+    watch = _Watch(view, action)
+    with _noting_in(watch):
+        yield
+    watch.has_responded = True
+    watch.warn()
+
+
+class _Watch:
+    """What one request has done."""
+
+    def __init__(self, view: Any, action: str) -> None:
+        self._view = view, action
+        self._name = f"{view.__module__}.{view.__name__}.{action}".removesuffix(".")
+        #: The first finding of each kind, by its template.
+        self._findings: dict[str, str] = {}
+        self.transactions: list[ViewTransaction] = []
+        self.is_in_hook = False
+        self.has_responded = False
+
+    @property
+    def is_in_transaction(self) -> bool:
+        return any(transaction.is_pending for transaction in self.transactions)
+
+    def note(self, template: str, *values: object) -> None:
+        self._findings.setdefault(template, template.format(*values))
+
+    def warn(self) -> None:
+        if self._findings and self._view not in _warned:
+            _warned.add(self._view)
+            heading = f"A key runs {self._name} in a transaction."
+            warnings.warn(" ".join([heading, *self._findings.values()]), RuntimeWarning, 2)
+
+
+@contextmanager
+def _noting_in(watch: _Watch | None) -> Iterator[None]:
+    token = _watch.set(watch)
+    try:
+        yield
+    finally:
+        _watch.reset(token)
+
+
+class _Patches(ExitStack):
+    """Wraps methods until it is closed."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._wrapped: set[tuple[type, str]] = set()
+
+    def wrap(self, cls: type, name: str, wrapper: Callable[..., Any]) -> None:
+        """While a request is watched, the wrapper gets its watch, the method and the arguments."""
+        original, is_inherited = getattr(cls, name, None), name not in vars(cls)
+        # A test's mock is no function, and would get other arguments through a wrapper.
+        if (cls, name) in self._wrapped or not inspect.isfunction(original):
+            return
+
+        @wraps(original)
+        def method(*args: Any, **kwargs: Any) -> Any:
+            if watch := _watch.get():
+                return wrapper(watch, original, *args, **kwargs)
+            return original(*args, **kwargs)
+
+        def restore() -> None:
+            # If make_durable() has wrapped the method meanwhile, its wrapper must stay.
+            if vars(cls).get(name) is not method:
+                return
+            if is_inherited:
+                delattr(cls, name)
+            else:
+                setattr(cls, name, original)
+
+        setattr(cls, name, method)
+        self._wrapped.add((cls, name))
+        self.callback(restore)
+
+
+def _begin(watch: _Watch, begin: Callable[..., Any], transaction: Any, /, *args: Any) -> Any:
+    watch.transactions.append(transaction)
+    return begin(transaction, *args)
+
+
+def _wrap_caches(patches: _Patches) -> None:
+    """Wrap the backends of this moment, since a test may override ``CACHES``."""
+    for cache in settings.CACHES.values():
+        with suppress(ImportError, KeyError):  # Django reports that if the cache is used.
+            backend = import_string(cache["BACKEND"])
+            patches.wrap(backend, "add", partial(_lock, "add"))
+            patches.wrap(backend, "lock", partial(_lock, "lock"))
+            # This uses ``add()`` only to fill the cache.
+            patches.wrap(backend, "get_or_set", _unwatched)
+
+
+def _lock(
+    name: str, watch: _Watch, method: Callable[..., Any], /, *args: Any, **kwargs: Any
+) -> Any:
+    key = args[1] if len(args) > 1 else kwargs.get("key")
+    if watch.is_in_transaction and not str(key).startswith(_SESSION_PREFIX):
+        watch.note(_CACHE, name, key)
+    return method(*args, **kwargs)
+
+
+def _unwatched(_: _Watch, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    with _noting_in(None):
+        return method(*args, **kwargs)
+
+
+def _call_task(
+    name: str, watch: _Watch, method: Callable[..., Any], /, *args: Any, **kwargs: Any
+) -> Any:
+    """Note the call. What it does further, such as running an eager task, is not the view's."""
+    call = observing.call_of(args[0], name)
+    if call is None:
+        return method(*args, **kwargs)
+    _note_call(call)
+    return _unwatched(watch, method, *args, **kwargs)
+
+
+def _note_call(call: observing.Call) -> None:
+    watch = _watch.get()
+    if watch and watch.is_in_hook:
+        watch.note(_FROM_HOOK, call.name)
+    elif watch and watch.is_in_transaction and not call.waits_for_commit:
+        watch.note(_NOT_TRANSACTIONAL if call.is_durable else _NOT_DURABLE, call.name)
+
+
+def _submit(watch: _Watch, initialize: Callable[..., None], submission: Submission) -> None:
+    if watch.is_in_hook:
+        watch.note(_FROM_HOOK, submission.kind.name)
+    initialize(submission)
+
+
+def _on_commit(
+    watch: _Watch, on_commit: Callable[..., None], db: Any, /, func: Any, *args: Any, **kwargs: Any
+) -> None:
+    is_of_view = db.alias == DEFAULT_DB_ALIAS and (watch.is_in_transaction or watch.is_in_hook)
+    if is_of_view and callable(func) and not _is_sekalis(func):
+        func = _Hook(watch, func)
+    on_commit(db, func, *args, **kwargs)
+
+
+def _is_sekalis(hook: Any) -> bool:
+    """Whether Sekali has registered the hook. ``job.enqueue`` is its code, but a view's hook."""
+    function = hook.func if type(hook) is partial else hook
+    owner = getattr(function, "__self__", None)
+    if isinstance(owner, Enqueuer) or hasattr(owner, "apply_async"):
+        return False
+    return str(getattr(function, "__module__", "")).startswith(("operations.", "locks."))
+
+
+class _Hook:
+    """Stands in for a view's ``on_commit`` hook, also in ``captureOnCommitCallbacks()``.
+
+    A test case, or ``ATOMIC_REQUESTS``, runs it only after the view has responded.
+    """
+
+    def __init__(self, watch: _Watch, function: Callable[[], Any]) -> None:
+        update_wrapper(self, function, updated=())
+        self._watch, self._function = watch, function
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._function, name)
+
+    def __eq__(self, other: object) -> bool:
+        return self is other or self._function == other
+
+    def __hash__(self) -> int:
+        return hash(self._function)
+
+    def __call__(self) -> Any:
+        watch = self._watch
+        was_in_hook, watch.is_in_hook = watch.is_in_hook, True
+        try:
+            with _noting_in(watch):
+                result = self._function()
+        finally:
+            watch.is_in_hook = was_in_hook
+        if watch.has_responded:
+            watch.warn()
+        return result
