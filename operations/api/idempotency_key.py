@@ -1,6 +1,8 @@
 """The syntax of a request's key and its errors, for ``@idempotent`` and ``SubmitView``."""
 
+import os
 import re
+import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -8,7 +10,10 @@ from typing import Any
 from operations.errors import InvalidKey
 from operations.http.problem import ApiProblem
 from operations.middleware import chain
+from operations.observability import logs
 from operations.submission import check_key, check_scope
+
+log = logs.get_logger(__name__)
 
 HEADER = "HTTP_IDEMPOTENCY_KEY"
 MISSING = "Send the header Idempotency-Key, with a new key for each new request."
@@ -72,12 +77,25 @@ def checked_scope(named: Any) -> str:
 
 
 @contextmanager
-def refusing_missing_scope() -> Iterator[None]:
-    """Turn the ``LookupError`` of a project's function that names the scope into a 400 response."""
+def refusing_missing_scope(*, passes_own_errors: bool = False) -> Iterator[None]:
+    """Turn the ``LookupError`` of a project's function that names the scope into a 400 response.
+
+    :param passes_own_errors: leave a project's subclass to its exception handler
+    """
     try:
         yield
     except LookupError as error:
+        is_own = type(error).__module__.partition(".")[0] not in ("builtins", "django")
+        if is_missing_variable(error) or (passes_own_errors and is_own):
+            raise
+        log.warning("scope_missing", exc_info=error)  # the server may be at fault all the same
         raise ApiProblem(400, "malformed_request", "The request names no scope.") from error
+
+
+def is_missing_variable(error: Exception) -> bool:
+    """Whether ``os.environ`` has raised it. That is the server's fault, so a sender must retry."""
+    *_, (innermost, _) = traceback.walk_tb(error.__traceback__)
+    return innermost.f_globals is vars(os)
 
 
 @contextmanager

@@ -110,7 +110,8 @@ class SubmitView(ApiView):
         """Return the tenant or partner whose keys are separate from all others.
 
         It is called first, so a webhook can verify its signature here. If it is empty, the scope
-        comes from ``SEKALI_MIDDLEWARE``. A ``LookupError``, as for a missing header, gives 400.
+        comes from ``SEKALI_MIDDLEWARE``. A ``KeyError``, as for a missing header, gives 400. That
+        of ``os.environ``, and your own subclass of ``LookupError``, are raised like other errors.
         """
         return ""
 
@@ -197,7 +198,7 @@ class SubmitView(ApiView):
 
     def _accept(self, request: Request) -> tuple[Submission, Accepted]:
         kind = self.get_kind()
-        with idempotency_key.refusing_missing_scope():
+        with idempotency_key.refusing_missing_scope(passes_own_errors=True):
             partner = self.get_scope(request)
         scope = idempotency_key.checked_scope(partner)
         owner, ids = owner_id(self.get_owner(request)), ids_of(request)

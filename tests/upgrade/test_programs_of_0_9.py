@@ -1,11 +1,14 @@
 """What programs of release 0.9.0 rely on."""
 
+import os
 import pickle
 
 import pytest
 from celery import Task
+from rest_framework.response import Response
 
 from operations import Handle
+from operations.api import SubmitView
 from operations.celery.child import tracing
 from tests.contract.conftest import _own_applications, durable_app, jobs, site
 from tests.locks.cache.cached_counter import CachedCounter
@@ -63,3 +66,37 @@ def test_a_started_task_names_its_node(jobs, durable_app, broker, monkeypatch, o
     call = change.delay()
     jobs.work()
     assert call.result == "reports@shop"
+
+
+class PartnerGone(LookupError):
+    pass
+
+
+def of_former_partner(_):
+    raise PartnerGone
+
+
+@for_tasks
+@pytest.mark.parametrize(
+    ("scope", "status", "logged"),
+    [
+        (of_former_partner, 410, []),
+        (lambda _: os.environ["UNSET_SIGNING_SECRET"], 500, ["ERROR"]),
+        (lambda request: request.headers["X-Partner"], 400, ["WARNING"]),
+        (lambda request: request.query_params["partner"], 400, ["WARNING"]),
+    ],
+    ids=["own", "environment", "header", "parameter"],
+)
+def test_only_what_a_request_lacks_is_a_missing_scope(jobs, site, caplog, scope, status, logged):
+    class Hook(SubmitView):
+        def get_scope(self, request):
+            return scope(request)
+
+        def handle_exception(self, error):
+            if isinstance(error, PartnerGone):
+                return Response(status=410)
+            return super().handle_exception(error)
+
+    site.serve(jobs.declare()(work), Hook)
+    assert site.post().status_code == status
+    assert [each.levelname for each in caplog.records if each.exc_info] == logged

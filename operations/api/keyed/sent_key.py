@@ -51,5 +51,7 @@ def _of_event(request: Any, function: Any) -> str | None:
     try:
         key = function(request)
     except (LookupError, TypeError) as error:
+        if idempotency_key.is_missing_variable(error):
+            raise
         raise idempotency_key.missing(in_header=False) from error
     return idempotency_key.checked(str(key) if isinstance(key, UUID) else key)
