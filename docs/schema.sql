@@ -522,6 +522,7 @@ CREATE TABLE operations_node (
     in_line_since timestamptz,  -- The earliest one dispatches.
     steady_since timestamptz,  -- Since when it knows of no outage of the database.
     stopped boolean NOT NULL DEFAULT false,  -- It has shut down in order.
+    tasks jsonb,  -- Its Celery tasks, once it has dispatched.
     PRIMARY KEY (id)
 );
 

@@ -17,7 +17,7 @@ from django.utils.html import format_html
 from operations.admin.read_only import SearchForm
 from operations.celery.operators import finding
 from operations.choices import OPEN
-from operations.controls import kind_names
+from operations.controls import kind_names, worker_tasks
 from operations.controls.operation_conditions import STATES as STATES  # noqa: PLC0414
 from operations.controls.operation_conditions import first_id
 from operations.controls.users import users_named
@@ -70,7 +70,8 @@ class OperationSearchForm(CallFields, SearchForm):
             data |= {"kind": kind_names.resolved(name), "q": ""}
         super().__init__(data)
         del self.fields["state__exact"]
-        choices = kind_names.choices({"", *(kind.name for kind in registry.kinds())}, data["kind"])
+        known = {"", *(kind.name for kind in registry.kinds()), *worker_tasks.kinds()}
+        choices = kind_names.choices(known, data["kind"])
         self.fields["kind"].widget.choices = [(name, text or "Any") for name, text in choices]
 
 

@@ -12,7 +12,7 @@ from typing import Any
 
 from django.db.models.functions import Now
 
-from operations.controls import audit, kind_names, pause_set, piles
+from operations.controls import audit, kind_names, pause_set, piles, worker_tasks
 from operations.controls.audit import Author
 from operations.controls.pause_set import PauseSet, key_of
 from operations.database import execute, fetch_all, read_committed
@@ -57,12 +57,13 @@ def change(kind_name: str, author: Author, reason: str, **values: Any) -> Contro
 
     :param reason: why; not empty
     :returns: the control after the change
-    :raises UnknownKind: the kind is not registered in this process
+    :raises UnknownKind: neither this process nor a worker knows the kind
     :raises ValueError: a limit is out of bounds, or the reason is empty
     """
-    registry.get(kind_name)
+    if not worker_tasks.is_only_on_workers(kind_name):
+        registry.get(kind_name)
     paused = values.pop("paused", None)
-    names = [kind_name] if paused is None else pause_set.kinds_like(kind_name)
+    names = [kind_name] if paused is None else pause_set.kinds_like(kind_name) or [kind_name]
     with changing(names, author, reason) as pauses:
         row, own = pauses.rows[kind_name], [kind_names.label(kind_name)]
         if paused:
@@ -147,9 +148,10 @@ def _logged(row: KindControl) -> dict[str, Any]:
 
 
 def create_missing_rows() -> None:
-    """Give every registered kind a row, so that the admin can list it."""
+    """Give every known kind a row, so that the admin can list it."""
+    names = [*(kind.name for kind in registry.kinds()), *worker_tasks.kinds()]
     KindControl.objects.bulk_create(
-        [KindControl(kind=kind.name) for kind in registry.kinds()], ignore_conflicts=True
+        [KindControl(kind=name) for name in names], ignore_conflicts=True
     )
 
 

@@ -2,6 +2,7 @@
 
 from fnmatch import fnmatchcase
 
+from operations.controls import worker_tasks
 from operations.controls.operation_conditions import selecting
 from operations.kinds import registry
 from operations.models import DeadLetter, KindControl, Operation
@@ -23,7 +24,8 @@ def resolved(name: str) -> str:
     if not name or registry.find(name) or not name.isprintable():
         return name
     task = celery_kinds.of_task(name)
-    return task if registry.find(task) or DeadLetter.objects.filter(kind=task).exists() else name
+    is_known = registry.find(task) or worker_tasks.is_only_on_workers(task)
+    return task if is_known or DeadLetter.objects.filter(kind=task).exists() else name
 
 
 def completed(name: str) -> str:

@@ -13,7 +13,7 @@ from itertools import chain
 from types import EllipsisType
 from typing import Protocol
 
-from operations.controls import kind_controls, kind_names, piles
+from operations.controls import kind_controls, kind_names, piles, worker_tasks
 from operations.controls.audit import Author
 from operations.controls.pause_set import (
     ALL,
@@ -32,6 +32,7 @@ from operations.kinds import registry
 from operations.models import Pause
 from operations.observability.durations import duration, local
 from operations.states import deployments
+from sekali import celery_kinds
 from sekali.celery_kinds import QUEUE_CONTROL
 
 SHORTEST, LONGEST = timedelta(seconds=1), timedelta(days=365)
@@ -59,6 +60,9 @@ def matching(patterns: Iterable[str]) -> list[str]:
     for pattern in patterns:
         name = kind_names.resolved(pattern)
         names = [name] if registry.find(name) else kinds_like(pattern)
+        if not registry.find(name):
+            of_task = celery_kinds.of_task(celery_kinds.task_name(pattern))
+            names += [each for each in worker_tasks.kinds() if kind_names.fits(each, of_task)]
         if not names:
             labels = [kind_names.label(kind.name) for kind in registry.kinds()]
             raise Invalid("kinds", f"No kind matches {pattern!r}.{_guess(pattern, labels)}")

@@ -4,7 +4,7 @@ from collections import defaultdict
 from collections.abc import Collection, Mapping
 from datetime import datetime
 
-from operations.controls import workers
+from operations.controls import worker_tasks, workers
 from operations.database import array, fetch_all
 from operations.kinds import registry
 from operations.states import deployments, loops, outbox, rates
@@ -41,6 +41,7 @@ def kinds_waiting_for(controls: Collection[str]) -> dict[str, set[str]]:
     kinds = list(loops.KINDS) if any(celery_kinds.is_task(name) for name in controls) else []
     if any(name.startswith(QUEUE_CONTROL) for name in controls):
         kinds += [kind.name for kind in registry.kinds() if kind.runs_on_celery_worker]
+        kinds += worker_tasks.kinds()
     found = defaultdict(set)
     for row in fetch_all(_WAITING, {"kinds": array(kinds)}) if kinds else ():
         queue = QUEUE_CONTROL + workers.place_of(row["kind"], row["queue"])[1]

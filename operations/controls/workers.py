@@ -35,7 +35,8 @@ SELECT *, NOT stopped
     AND seen_at > statement_timestamp() - interval '{running_workers.EXPIRY} seconds'
     AND (started_at = latest_start OR seen_at > latest_start) AS is_live
 FROM (
-    SELECT *, max(started_at) FILTER (WHERE NOT stopped)
+    SELECT name, role, deployment, queues, pool, capacity, started_at, seen_at, stopped, dispatches,
+        max(started_at) FILTER (WHERE NOT stopped)
         OVER (PARTITION BY name, role, deployment, queues) AS latest_start
     FROM operations_node
 ) AS node ORDER BY started_at

@@ -5,6 +5,7 @@ from collections.abc import Iterable, Sequence
 from django.utils import timezone
 
 from operations.choices import Category, RunAction
+from operations.controls import worker_tasks
 from operations.dead_letters import drift
 from operations.errors import BadPayload
 from operations.kinds import UnknownKind, registry
@@ -13,6 +14,10 @@ from operations.models import DeadLetter, IdempotencyRecord
 from sekali.conf import conf
 from sekali.database import sql_cursor
 
+_ONLY_ON_WORKERS = (
+    "Only the workers import this task. Use manage.py dead_letters, or add its module to Celery's "
+    "setting imports."
+)
 _NO_OPERATION = "There is no operation to replay. Discard this dead letter."
 
 
@@ -46,8 +51,11 @@ def find_obstacles(
     :param force: replay also what is outdated
     :returns: a sentence for each letter that has an obstacle, by primary key
     """
+    kinds = {letter.kind for letter in letters if letter.operation_id}
+    of_workers = set(filter(worker_tasks.is_only_on_workers, kinds))
+    elsewhere = {letter.pk: _ONLY_ON_WORKERS for letter in letters if letter.kind in of_workers}
     if action == RunAction.DISCARD:
-        return _known((letter.pk, _discard_obstacle(letter)) for letter in letters)
+        return _known((letter.pk, _discard_obstacle(letter)) for letter in letters) | elsewhere
     outdated = set() if force else _outdated(letters)
 
     def obstacle(letter: DeadLetter) -> str:
@@ -57,7 +65,7 @@ def find_obstacles(
             return "The idempotency key has expired, so the client does not expect the effect."
         return _replay_obstacle(letter)
 
-    return _known((letter.pk, obstacle(letter)) for letter in letters)
+    return _known((letter.pk, obstacle(letter)) for letter in letters) | elsewhere
 
 
 def _replay_obstacle(letter: DeadLetter) -> str:

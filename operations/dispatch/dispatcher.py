@@ -44,6 +44,8 @@ log = logs.get_logger(__name__)
 LONGEST_PAUSE = 4.0
 #: Seconds between two searches for expired operations, and for old rows of rates.
 EXPIRY_INTERVAL, TIDY_INTERVAL = 1.0, 10.0
+#: Seconds between two checks that the node's row has its tasks. A long outage deletes the row.
+TASKS_INTERVAL = 60.0
 #: Seconds between two pings of the broker.
 PING_INTERVAL = 1.0
 
@@ -94,6 +96,7 @@ class Dispatcher:
             self._every(backlog.INTERVAL, backlog.record_held_kinds)
             if self._presence:
                 self._every(TIDY_INTERVAL, self._presence.forget_others)
+                self._every(TASKS_INTERVAL, self._presence.record_tasks)
             # Before the round, which then sends at once what a run has started.
             next_step = math.inf
             with self._errors_logged():

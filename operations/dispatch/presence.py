@@ -18,7 +18,7 @@ import socket
 import threading
 import time
 import uuid
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import datetime
 from typing import NamedTuple
@@ -111,6 +111,10 @@ _SIGN_OFF = """
 UPDATE operations_node SET stopped = true, dispatches = false, seen_at = statement_timestamp()
 WHERE id = %(id)s
 """
+_RECORD_TASKS = """
+UPDATE operations_node SET tasks = %(tasks)s::jsonb
+WHERE id = %(id)s AND tasks IS DISTINCT FROM %(tasks)s::jsonb
+"""
 _FORGET = f"DELETE FROM operations_node WHERE seen_at < {_AGO} 600"  # noqa: S608
 
 
@@ -128,6 +132,7 @@ class Presence:
     :param offer: is asked at each renewal, since remote control and autoscaling change it
     :param renew_claims: runs first in each renewal, on the same connection. So the row never says
         that a worker is alive while its claims expire
+    :param tasks: returns the Celery tasks of a worker or of beat, for ``controls.worker_tasks``
     """
 
     def __init__(
@@ -136,9 +141,11 @@ class Presence:
         name: str,
         offer: Callable[[], Offer] = Offer,
         renew_claims: Callable[[], None] = lambda: None,
+        tasks: Callable[[], Mapping[str, object]] = dict,
     ) -> None:
         self.id, self.role, self.name = uuid.uuid4(), role, name
         self._offer, self._renew_claims = offer, renew_claims
+        self._tasks = tasks
         self.dispatches = self.is_listed = False
         #: How long ``is_steady`` holds without another renewal, by the clock of the database.
         self.steady_until: datetime | None = None
@@ -214,6 +221,11 @@ class Presence:
         """Mark this node as stopped, so that the next one takes over without waiting."""
         with suppress(Error, DatabaseUnavailable), deadline.within(1):
             execute(_SIGN_OFF, {"id": self.id})
+
+    def record_tasks(self) -> None:
+        """Write the node's tasks into its row. The list is too long for each renewal."""
+        if tasks := self._tasks():
+            execute(_RECORD_TASKS, {"id": self.id, "tasks": json.dumps(tasks)})
 
     def forget_others(self) -> None:
         """Delete the rows of nodes that are long gone, and not just cut off."""

@@ -27,6 +27,7 @@ class Node(PinnedModel):
     seen_at = models.DateTimeField(help_text="Its last sign of life.")
     stopped = models.BooleanField(db_default=False, help_text="It has shut down in order.")
     abilities = models.JSONField(default=list, help_text="What it can dispatch.")
+    tasks = models.JSONField(null=True, help_text="Its Celery tasks, once it has dispatched.")
     dispatches = models.BooleanField(db_default=False)
     in_line_since = models.DateTimeField(null=True, help_text="The earliest one dispatches.")
     steady_since = models.DateTimeField(

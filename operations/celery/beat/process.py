@@ -77,7 +77,8 @@ def start(scheduler: Any) -> None:
     """Wrap the scheduler, and start the thread that records and dispatches."""
     for task in filter(selection.runs_on_celery_worker, scheduler.app.tasks.values()):
         declaration.kind_of(task)
-    diary, presence = Diary(scheduler), Presence(Node.Role.BEAT, name_for("beat"))
+    tasks = partial(declaration.kinds_by_name, scheduler.app)
+    diary, presence = Diary(scheduler), Presence(Node.Role.BEAT, name_for("beat"), tasks=tasks)
 
     def run(stopping: Callable[[float], bool]) -> None:
         def between_rounds(pause: float) -> bool:

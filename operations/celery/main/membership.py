@@ -22,6 +22,7 @@ from operations.celery.caller import left_out
 from operations.celery.dispatcher import events
 from operations.celery.main import writes
 from operations.celery.main.tickets import tickets_of
+from operations.celery.tasks import declaration
 from operations.dispatch.presence import Offer, Presence, in_background, listed, start_thread
 from operations.dispatch.turns import take_turns
 from operations.models import Node
@@ -45,7 +46,8 @@ class Membership(bootsteps.StartStopStep):
     def start(self, parent: Any) -> None:
         self._is_stopping = False
         offer = partial(self._offer, parent)
-        presence = Presence(Node.Role.CELERY_WORKER, parent.hostname, offer, renew_claims)
+        tasks = partial(declaration.kinds_by_name, parent.app)
+        presence = Presence(Node.Role.CELERY_WORKER, parent.hostname, offer, renew_claims, tasks)
         self._listed.enter_context(listed(presence, _start_native_thread))
         signals.worker_shutdown.connect(self._sign_off, sender=parent)
         events.workers.add(parent)

@@ -80,6 +80,15 @@ def declare_all(by_name: Mapping[str, Any]) -> None:
             declare(task, [old for old, each in ours.items() if old != each.name == task.name])
 
 
+def kinds_by_name(app: Any) -> dict[str, dict[str, str]]:
+    """Each task of an application. Those that its workers claim have their kind and queue."""
+    found: dict[str, dict[str, str]] = {name: {} for name in list(app.tasks)}
+    for name, details in found.items():
+        if (kind := registry.find(kind_name(name))) and kind.runs_on_celery_worker:
+            details.update(kind=kind.name, queue=kind.queue)
+    return found
+
+
 def declare(task: Any, old_names: Sequence[str] = ()) -> Kind:
     """Register the task's kinds, and return the kind of its own queue.
 

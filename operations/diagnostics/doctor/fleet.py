@@ -6,13 +6,13 @@ With ``SEKALI_NOTIFY`` a dispatcher runs them every ten seconds, so none may cou
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
-from functools import partial
+from functools import cache, partial
 
 from django.template.defaultfilters import pluralize
 
 from operations.celery.beat import entries as beat
 from operations.celery.tasks import discovery, selection
-from operations.controls import workers
+from operations.controls import worker_tasks, workers
 from operations.controls.workers import Role
 from operations.diagnostics.doctor.finding import Calls, Finding
 from operations.diagnostics.doctor.kinds import START_TIME
@@ -189,9 +189,9 @@ def _check_task_names(entries: list[beat.Entry]) -> Iterator[Finding]:
 
     This is only advice, since the workers of another service may have the task.
     """
-    apps = list(selection.applications)
+    apps, of_workers = list(selection.applications), cache(worker_tasks.names)
     for task, name in {entry.task: entry.name for entry in entries if entry.enabled}.items():
-        if not any(discovery.find(app, task) for app in apps):
+        if not any(discovery.find(app, task) for app in apps) and task not in of_workers():
             yield Finding(
                 f"Beat's entry {name} calls {task}, which is not a task of this project.",
                 "Unless another service runs it, correct the name: manage.py sekali_tasks",

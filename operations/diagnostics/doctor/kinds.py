@@ -167,7 +167,8 @@ def examine_kinds() -> list[KindHealth]:
     unserved = {kind for each in places if each.is_unserved for kind in each.kinds}
     slow = [each for each in places if each.worker_wait > START_TIME]
     breakers = {}
-    for dependency in registered({name for one in registry.kinds() for name in one.dependencies}):
+    needs = {kind.name: kind.dependencies for kind in registry.kinds()}
+    for dependency in registered({name for names in needs.values() for name in names}):
         breaker = dependency.breaker_state()
         breakers[dependency.name] = breaker.state if breaker.shared else "unknown"
     groups.count_changes()
@@ -180,7 +181,7 @@ def examine_kinds() -> list[KindHealth]:
         KindHealth(
             status,
             recent.get(status.kind, kind_history.Activity()),
-            {n: breakers[n] for n in registry.get(status.kind).dependencies if n in breakers},
+            {n: breakers[n] for n in needs.get(status.kind, ()) if n in breakers},
             status.kind not in unserved,
             status.kind in with_letters,
             tuple(each for each in slow if status.kind in each.kinds),

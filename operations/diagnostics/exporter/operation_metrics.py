@@ -39,13 +39,14 @@ def backlog() -> Samples:
     for kind in kind_status.list_kinds():
         labels = (kind.kind,)
         yield Sample(metrics.PENDING, kind.pending, labels)
+        declared = registry.find(kind.kind)  # None if only the workers import the task
         # Items that wait for their batch to fill must neither alert nor scale up the workers.
-        batch_wait = registry.get(kind.kind).batch_wait
+        batch_wait = declared.batch_wait if declared else 0
         yield Sample(metrics.READY, 0 if 0 < kind.oldest < batch_wait else kind.ready, labels)
         yield Sample(metrics.STARTABLE, kind.startable, labels)
         for reason, number in kind.held.items():
             yield Sample(metrics.HELD, number, (kind.kind, reason))
-        for dependency in registry.get(kind.kind).dependencies:
+        for dependency in declared.dependencies if declared else ():
             yield Sample(metrics.KIND_DEPENDENCY, 1, (kind.kind, dependency))
         yield Sample(metrics.BLOCKED, kind.blocked, labels)
         yield Sample(metrics.RUNNING, kind.running, labels)

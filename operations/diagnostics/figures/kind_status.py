@@ -3,11 +3,12 @@
 from collections import defaultdict
 from dataclasses import dataclass, field
 from datetime import datetime
+from typing import NamedTuple
 
-from operations.controls import backlog, kind_names, pauses, workers
+from operations.controls import backlog, kind_names, pauses, worker_tasks, workers
 from operations.controls.pause_set import PauseSet
 from operations.database import Row, fetch_all
-from operations.kinds import Kind, registry
+from operations.kinds import registry
 from operations.states.shared_sql import RUNNING
 from sekali.celery_kinds import QUEUE_CONTROL
 
@@ -62,6 +63,15 @@ class KindStatus:
         return not kind_names.is_built_in(self.kind) or self != untouched
 
 
+class _Known(NamedTuple):
+    """What a status needs of a kind. The defaults are for a task that only workers have."""
+
+    name: str
+    queue: str
+    critical: bool = False
+    runs_on_celery_worker: bool = True
+
+
 _STORED = f"""
 SELECT * FROM (
     SELECT kind, count(*) AS running FROM operations_operation WHERE {RUNNING} GROUP BY kind
@@ -74,7 +84,7 @@ SELECT * FROM (
 
 
 def list_kinds() -> list[KindStatus]:
-    """The status of every registered kind, in the order of their registration."""
+    """The status of every kind, in the order of their registration, then those only of workers."""
     stored = {
         row["kind"]: {name: row[name] for name in row.keys() - {"kind"} if row[name] is not None}
         for row in fetch_all(_STORED, {}, indexed=True)
@@ -83,13 +93,15 @@ def list_kinds() -> list[KindStatus]:
     for group in backlog.count():
         groups[group.kind].append(group)
     found = PauseSet.read()
-    return [
-        _status(kind, groups[kind.name], stored.get(kind.name, {}), found)
+    known = [
+        _Known(kind.name, kind.queue, kind.critical, kind.runs_on_celery_worker)
         for kind in registry.kinds()
     ]
+    known += [_Known(name, queue) for name, queue in worker_tasks.kinds().items()]
+    return [_status(kind, groups[kind.name], stored.get(kind.name, {}), found) for kind in known]
 
 
-def _status(kind: Kind, groups: list[backlog.Group], stored: Row, found: PauseSet) -> KindStatus:
+def _status(kind: _Known, groups: list[backlog.Group], stored: Row, found: PauseSet) -> KindStatus:
     held, controls = backlog.held(groups), [kind.name]
     if kind.runs_on_celery_worker:
         queues = {kind.queue, *(workers.place_of(kind.name, each.queue)[1] for each in groups)}

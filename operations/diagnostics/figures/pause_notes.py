@@ -81,10 +81,10 @@ def fed_by_beat(kinds: Collection[KindStatus]) -> Iterator[str]:
     paused = {kind.kind for kind in kinds if kind.paused_by}
     for entry in beat.entries() if paused else ():
         if entry.enabled and celery_kinds.of_task(entry.task) in paused:
-            kind = registry.get(celery_kinds.of_task(entry.task))
+            kind = registry.find(celery_kinds.of_task(entry.task))
             yield f"Beat calls {entry.task} ({entry.name}, {entry.schedule}). " + (
                 "Since the task is unique, its ticks join the call that waits."
-                if kind.unique
+                if kind and kind.unique
                 else "Its ticks pile up during the pause, and all run afterwards, unless the task "
                 "has unique or its calls have expires."
             )

@@ -8,7 +8,7 @@ from django.db.models import Model, QuerySet
 from django.utils import timezone
 
 from operations.choices import State
-from operations.controls import backlog, kind_names, pauses
+from operations.controls import backlog, kind_names, pauses, worker_tasks
 from operations.dependencies import registered
 from operations.diagnostics.figures import queues
 from operations.kinds import Kind, UnknownKind, registry
@@ -38,7 +38,7 @@ def reasons(operation: Operation) -> list[Reason]:
     try:
         kind = registry.get(operation.kind)
     except UnknownKind:
-        return [Reason("this version does not know its kind")]
+        return [_unknown(operation.kind)]
     if operation.asleep and operation.not_before > timezone.now():
         if kind.debounce and operation.unique_key:
             return [Reason("it is debounced: it starts when the calls have paused")]
@@ -61,6 +61,12 @@ def reasons(operation: Operation) -> list[Reason]:
         found.append(Reason(f"its batch may take {duration(kind.batch_wait)} to fill"))
     # A limit holds back only an operation that could start otherwise.
     return found or [*_limited(operation, kind, control)] or [_no_worker(operation)]
+
+
+def _unknown(kind: str) -> Reason:
+    if worker_tasks.is_only_on_workers(kind):
+        return Reason("only the workers import its task, so ask manage.py operation")
+    return Reason("this version does not know its kind")
 
 
 def blocked_by(operation: Operation) -> Operation | None:

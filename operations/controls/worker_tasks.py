@@ -1,0 +1,42 @@
+"""The Celery tasks that the project's workers know, also if this process has not imported them.
+
+A web process runs no receiver of ``import_modules``, so it may lack some. Each different set of
+tasks has its own dispatcher, which records that set in its node's row.
+"""
+
+from operations.database import Row, fetch_all
+from operations.kinds import registry
+from operations.states import deployments
+from sekali import celery_kinds
+
+#: The row of a node that has stopped counts until others have outlived it for a minute. So a task
+#: stays known while the next dispatcher takes over, and while nothing runs at all.
+_TASKS = """
+WITH recorded AS (
+    SELECT tasks, started_at, seen_at, max(seen_at) OVER () AS latest FROM operations_node
+    WHERE tasks IS NOT NULL AND deployment = ANY(%(deployments)s::text[])
+)
+SELECT DISTINCT ON (name) name, details ->> 'kind' AS kind, details ->> 'queue' AS queue
+FROM recorded, jsonb_each(tasks) AS task (name, details)
+WHERE seen_at > latest - interval '1 minute' ORDER BY name, started_at DESC
+"""
+
+
+def _recorded() -> list[Row]:
+    return fetch_all(_TASKS, deployments.parameters()) if deployments.served() else []
+
+
+def names() -> set[str]:
+    """The names of their tasks, durable or not."""
+    return {row["name"] for row in _recorded()}
+
+
+def kinds() -> dict[str, str]:
+    """The queue of each of their kinds that this process doesn't have."""
+    rows = [row for row in _recorded() if row["kind"]]
+    return {row["kind"]: row["queue"] for row in rows if registry.find(row["kind"]) is None}
+
+
+def is_only_on_workers(kind: str) -> bool:
+    """Whether the kind is among :func:`kinds`. For a kind of this process, it makes no query."""
+    return celery_kinds.is_task(kind) and registry.find(kind) is None and kind in kinds()
