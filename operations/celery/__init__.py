@@ -12,7 +12,8 @@ This is the life of one call under :func:`make_durable`. Each package is named f
    out a short outage before the claim. If the child dies or the database is away after the task,
    the main process stores the ending instead.
 4. The ``dispatcher`` publishes what the caller could not: a delayed call, a retry, a replay, or a
-   call whose message or worker was lost. It also tells Celery of endings that no worker has seen.
+   call whose message or worker was lost. It also tells Celery of endings that no worker has seen,
+   and of successes that a worker could not report.
 
 ``states.delivery`` names the states between these steps. Each role reaches the database in one way,
 whose users say what happens in an outage: ``caller.database.write``, ``main.writes``, and
@@ -37,5 +38,6 @@ with celery_hooks.explaining(celery_hooks.CELERY_WORKER):
 
 checks.register()
 duties.add("operations.celery.dispatcher.dispatching.step")
+duties.add("operations.celery.dispatcher.successes.report_due", every=2)
 
 __all__ = ["DurableTask", "make_durable", "task_options"]

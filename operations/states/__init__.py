@@ -68,6 +68,7 @@ The modules follow the life of a call or an operation.
    - ``operation_errors`` makes the ``error`` that its client sees.
    - ``chords`` counts the parts of a chord, and stops a canvas.
    - ``announcements`` tells Celery of an ending that no worker has seen.
+   - ``unreported`` keeps a success until Celery's result backend or broker is back.
 
 6. It has ended:
 

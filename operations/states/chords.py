@@ -291,9 +291,13 @@ def forget_result(task_id: str) -> None:
 
 
 #: A dead call may be replayed. Any call of the canvas may lead to a part of an open chord.
-_IS_NEEDED = _HAS_CALL.format(
+#: So may a success that is not reported yet.
+_HAS_LIVE_CALL = _HAS_CALL.format(
     f"o.state IN ('pending', 'running', 'dead') AND (NOT {_IS_CLOSED} OR {_IS_PART})"
 )
+_IS_NEEDED = f"""({_HAS_LIVE_CALL} OR c.canvas IN (
+    SELECT canvas FROM operations_unreportedsuccess WHERE canvas IS NOT NULL
+))"""
 #: The chord ``c`` must not be deleted.
 IS_IN_USE = f"({_IS_UNFINISHED} OR {_IS_NEEDED})"
 #: Its body may still be sent, and get the results of its parts.

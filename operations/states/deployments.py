@@ -160,12 +160,17 @@ _HAS_FUTURE = """(
 )"""
 _ADOPTABLE = f"""
 SELECT DISTINCT deployment FROM operations_operation
-WHERE {_HAS_FUTURE} AND NOT {IS_OURS} ORDER BY deployment
+WHERE {_HAS_FUTURE} AND NOT {IS_OURS}
+UNION SELECT deployment FROM operations_unreportedsuccess WHERE NOT {IS_OURS}
+ORDER BY deployment
 """
 #: A message in the other broker is of no use here, so the dispatcher owes a new one.
 _ADOPT = f"""
 WITH chords AS (
     UPDATE operations_chord SET deployment = NULLIF(%(ours)s, '') WHERE deployment = %(theirs)s
+), successes AS (
+    UPDATE operations_unreportedsuccess SET deployment = NULLIF(%(ours)s, '')
+    WHERE deployment = %(theirs)s
 )
 UPDATE operations_operation
 SET deployment = NULLIF(%(ours)s, ''),

@@ -52,8 +52,14 @@ def key_of_follow_up(run: running.Run, kind: str) -> str:
     """
     claim = run.claim
     run.follow_ups[kind] += 1
-    place = running.replays(claim), run.request.get("retries"), run.follow_ups[kind]
-    return f"{claim.id}:{hashlib.sha256(repr(place).encode()).hexdigest()[:12]}"
+    retries = run.request.get("retries")
+    return key_at(str(claim.id), running.replays(claim), retries, run.follow_ups[kind])
+
+
+def key_at(call_id: str, replays: int, retries: int | None, number: int) -> str:
+    """Return the key of a call's follow-up, which has this number among those of its kind."""
+    place = replays, retries, number
+    return f"{call_id}:{hashlib.sha256(repr(place).encode()).hexdigest()[:12]}"
 
 
 def _is_retry(run: running.Run, headers: Mapping[str, Any]) -> bool:

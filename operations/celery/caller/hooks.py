@@ -7,7 +7,7 @@ from collections.abc import Callable
 from functools import cache, partial, wraps
 from typing import Any
 
-from celery import Signature, Task, group
+from celery import Task, group
 from celery.backends.base import Backend
 from celery.contrib.django.task import DjangoTask
 from celery.result import AsyncResult
@@ -16,21 +16,21 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from locks.transactions import commit_hooks, reopened
 from operations.celery.caller import call_path, left_out, many_calls, on_commit, results, rollbacks
 from operations.celery.calls import running
-from operations.celery.tasks import outcomes, unawaited
+from operations.celery.tasks import outcomes
 
 
 @cache
 def install() -> None:
-    _wrap(group, "apply_async", _apply_group)
-    _wrap(Task, "retry", outcomes.retry)
-    _wrap(Task, "update_state", _update_state)
-    _wrap(Task, "apply", _apply_eagerly)
-    _wrap(AsyncResult, "forget", _forget)
-    _wrap(DjangoTask, "delay_on_commit", _delay_on_commit)
-    _wrap(DjangoTask, "apply_async_on_commit", on_commit.apply_async)
-    _wrap(BaseDatabaseWrapper, "commit", _commit)  # Django has no hook before a commit
-    _wrap(BaseDatabaseWrapper, "rollback", _roll_back)
-    _wrap(BaseDatabaseWrapper, "savepoint_rollback", _roll_back_savepoint)
+    wrap(group, "apply_async", _apply_group)
+    wrap(Task, "retry", outcomes.retry)
+    wrap(Task, "update_state", _update_state)
+    wrap(Task, "apply", _apply_eagerly)
+    wrap(AsyncResult, "forget", _forget)
+    wrap(DjangoTask, "delay_on_commit", _delay_on_commit)
+    wrap(DjangoTask, "apply_async_on_commit", on_commit.apply_async)
+    wrap(BaseDatabaseWrapper, "commit", _commit)  # Django has no hook before a commit
+    wrap(BaseDatabaseWrapper, "rollback", _roll_back)
+    wrap(BaseDatabaseWrapper, "savepoint_rollback", _roll_back_savepoint)
 
 
 @cache
@@ -38,15 +38,11 @@ def install_for_attempts() -> None:
     """Add the hooks that only a process which runs tasks needs."""
     from celery.app.trace import TraceInfo  # noqa: PLC0415  (it imports Celery's worker)
 
-    _wrap(Backend, "mark_as_failure", outcomes.mark_as_failure)
-    _wrap(TraceInfo, "handle_error_state", outcomes.handle_error)
-    _wrap(Backend, "mark_as_done", unawaited.mark_as_done)
-    for cls in {Signature, *Signature.TYPES.values()}:
-        if "apply_async" in vars(cls):
-            _wrap(cls, "apply_async", unawaited.send_link)
+    wrap(Backend, "mark_as_failure", outcomes.mark_as_failure)
+    wrap(TraceInfo, "handle_error_state", outcomes.handle_error)
 
 
-def _wrap(cls: type, name: str, wrapper: Callable[..., Any]) -> None:
+def wrap(cls: type, name: str, wrapper: Callable[..., Any]) -> None:
     original = getattr(cls, name)
 
     @wraps(original)

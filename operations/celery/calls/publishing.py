@@ -16,10 +16,12 @@ from kombu.utils.url import url_to_parts
 from locks.cache.breaker import Breaker, breaker_for
 from operations.celery.calls import addresses, refusals
 from operations.celery.calls.message import OWN, Message
-from operations.observability import process_counts
+from operations.observability import logs, process_counts
 from operations.observability.metrics import PUBLISHED
 from sekali import lazy
 from sekali.conf import conf
+
+log = logs.get_logger(__name__)
 
 #: For the further tries that replace a connection which has died since its last use.
 _AT_ONCE = {"interval_start": 0, "interval_step": 0, "interval_max": 0}
@@ -237,6 +239,15 @@ def check_backend(backend: Any) -> None:
     """Raise if Redis is down. Subscribing to a result would keep trying for 20 seconds."""
     if lazy.is_instance(backend, "celery.backends.redis:RedisBackend"):
         backend.client.ping()
+
+
+def is_backend_up(task: Any) -> bool:
+    try:
+        check_backend(task.backend)
+    except Exception as error:  # noqa: BLE001
+        log.warning("result_backend_unavailable", extra={"task": task.name, "reason": str(error)})
+        return False
+    return True
 
 
 def without_delay(exchange: str, routing_key: str) -> tuple[str | None, str]:

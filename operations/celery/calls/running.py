@@ -32,6 +32,7 @@ from sekali.stored_notes import AttemptNote, ReportedState
 if TYPE_CHECKING:
     from operations.attempts.claim import Claim
     from operations.attempts.endings import Decided
+    from operations.celery.calls.report import Report
 
 T = TypeVar("T")
 U = TypeVar("U")
@@ -86,6 +87,22 @@ class SeparateRetry:
 
 
 @dataclass
+class Reporting:
+    """How far the tracer has come with a task's success; see ``child.reporting``."""
+
+    #: It is sending a link, or telling the result backend.
+    is_under_way: bool = False
+    has_links: bool = False
+    #: How many calls the link that it is sending has made.
+    calls_made: int = 0
+    #: PostgreSQL has counted the task as a part of its chord, and Celery's count is to follow.
+    is_new_part: bool = False
+    #: What is left for the dispatcher, and why.
+    report: "Report | None" = None
+    reason: str = ""
+
+
+@dataclass
 class Run:
     task: Any
     claim: "Claim"
@@ -122,6 +139,9 @@ class Run:
     #: An atomic task that commits when its function returns has not called that yet.
     awaits_function: bool = False
     is_lost: bool = False
+    #: The first error that the tracer has taken for the task's failure.
+    first_error: BaseException | None = None
+    reporting: Reporting = field(default_factory=Reporting)
 
     @property
     def will_run_again(self) -> bool:

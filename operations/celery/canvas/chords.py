@@ -8,9 +8,8 @@ import uuid
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from contextvars import ContextVar
-from datetime import timedelta
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from celery import Signature, states
 from celery.backends.base import Backend
@@ -21,7 +20,7 @@ from kombu.exceptions import EncodeError
 from kombu.utils.encoding import ensure_bytes
 
 from operations.celery.caller import left_out
-from operations.celery.calls import places, running, signatures
+from operations.celery.calls import places, report, running, signatures
 from operations.celery.calls.addresses import deployment_of
 from operations.celery.canvas import recording
 from operations.celery.canvas.body import Body
@@ -34,6 +33,8 @@ from sekali import lazy
 _unsized: ContextVar[tuple[tuple[dict[str, Any], Any], ...]] = ContextVar("unsized", default=())
 #: A header that has raised stays there, until so many others have followed.
 _DEEPEST = 100
+#: The attribute of a request whose part PostgreSQL has counted, while Celery has not.
+IS_COUNTED = "sekali_is_counted"
 
 
 def install(app: Any) -> None:
@@ -126,20 +127,35 @@ def _add_part(backend: Any, celerys: Callable[..., Any], *args: Any, **options: 
 def _count(
     backend: Any, celerys: Callable[..., Any], request: Any, state: str, result: Any, **options: Any
 ) -> Any:
-    if not (mark := _mark_of(backend, request)):
-        return celerys(request, state, result, **options)
-    is_complete = False
-    if task := _durable_task(backend.app, request):
+    counted = count(backend, request, state, result)
+    if not counted.is_new:
+        return None
+    if run := running.run_of(request.id):
+        run.reporting.is_new_part = True
+    if _mark_of(backend, request):
+        body = Body(backend.app, request.chord, is_complete=counted.is_complete)
+        request = _WithBody(request, body.signature)
+    return celerys(request, state, result, **options)
+
+
+class Count(NamedTuple):
+    #: Celery has yet to count the part, as far as PostgreSQL knows.
+    is_new: bool = True
+    #: All parts have succeeded, and their results are stored.
+    is_complete: bool = False
+
+
+def count(backend: Any, request: Any, state: str, result: Any) -> Count:
+    """Count the ending of a chord's part in PostgreSQL, if its task is durable."""
+    mark = None if getattr(request, IS_COUNTED, False) else _mark_of(backend, request)
+    if mark and (task := _durable_task(backend.app, request)):
         # Celery has its own response to a result that cannot be encoded.
         with recording.outage_logged(task.name), suppress(EncodeError):
             part = _part(backend, task, request, state, result)
             write = partial(chords.count_part, _chord(mark, task), part)
-            count = recording.now_or_with_ending(write)
-            if not (count and count["is_first"]):
-                return None
-            is_complete = count["is_complete"]
-    body = Body(backend.app, request.chord, is_complete=is_complete)
-    return celerys(_WithBody(request, body.signature), state, result, **options)
+            row = recording.now_or_with_ending(write)
+            return Count(row["is_first"], row["is_complete"]) if row else Count(is_new=False)
+    return Count()
 
 
 def _mark_of(backend: Any, request: Any) -> dict[str, Any] | None:
@@ -173,20 +189,13 @@ def _part(backend: Any, task: Any, request: Any, state: str, result: Any) -> cho
         context = {"captured": run.claim.row.captured, "scope": run.claim.scope, "ids": ids}
     encoded = ensure_bytes(backend.encode([backend.encode_result(result, state)]))
     succeeded = state not in states.EXCEPTION_STATES
-    part = chords.Part(
-        str(request.id), request.group_index or 0, succeeded, encoded, _lifetime(task), context
-    )
+    position, lifetime = request.group_index or 0, report.lifetime_of_results(task)
+    part = chords.Part(str(request.id), position, succeeded, encoded, lifetime, context)
     if "size" in signatures.mark_of(request.chord):
         # No other serializer restores the class.
         part.serializer = "pickle" if isinstance(request.chord, Signature) else task.serializer
         part.body = ensure_bytes(serialization.dumps(request.chord, part.serializer)[2])
     return part
-
-
-def _lifetime(task: Any) -> float | None:
-    """Return ``result_expires`` in seconds, or None if results never expire."""
-    kept = task.app.conf.result_expires
-    return float(kept.total_seconds() if isinstance(kept, timedelta) else kept or 0) or None
 
 
 class _WithBody:
@@ -200,9 +209,9 @@ class _WithBody:
 
 
 def _fail(_backend: Any, celerys: Callable[..., Any], callback: Any, exc: Any = None) -> Any:
-    report = partial(celerys, callback, exc)
+    tell = partial(celerys, callback, exc)
     body = getattr(callback, "sekali_body", None)
-    return body.fail(report) if body else report()
+    return body.fail(tell) if body else tell()
 
 
 _HOOKS: dict[str, Callable[..., Any]] = {

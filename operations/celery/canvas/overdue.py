@@ -7,9 +7,8 @@ from typing import Any
 from celery.exceptions import ChordError
 from kombu import serialization
 
-from operations.celery.calls import codec, running, signatures
+from operations.celery.calls import codec, publishing, running, signatures
 from operations.celery.canvas.body import Body
-from operations.celery.dispatcher import endings
 from operations.celery.tasks import declaration, selection
 from operations.database import Row
 from operations.middleware import chain
@@ -39,7 +38,7 @@ def finish() -> None:
     }
     for found in chords.find_overdue(list(tasks), may_unpickle=may_unpickle) if tasks else ():
         task = tasks[found["task"]]
-        if not endings.is_backend_up(task):
+        if not publishing.is_backend_up(task):
             return
         try:
             if chord := chords.read_overdue(found["id"]):

@@ -85,7 +85,7 @@ def settle(claim: Claim, ending: AnyEnding) -> AnyEnding:
 def _minimal(ending: AnyEnding, kind: str) -> AnyEnding:
     why = "The task has raised an error, whose details could not be stored. See the worker's log."
     if isinstance(ending, Done):
-        return Done(None, payload=ending.payload)
+        return Done(None, payload=ending.payload, unreported=ending.unreported)
     if isinstance(ending, Refusal):
         return replace(ending, detail=why)
     cause = Category.BUG, "EndingNotStored", why

@@ -8,7 +8,6 @@ import json
 import re
 from contextlib import suppress
 from dataclasses import replace
-from datetime import timedelta
 from functools import partial
 from typing import Any
 
@@ -18,7 +17,7 @@ from celery.exceptions import MaxRetriesExceededError, Retry
 
 from operations.attempts.claim import Claim
 from operations.attempts.endings import Decided, handed_over
-from operations.celery.calls import message
+from operations.celery.calls import message, report
 from operations.celery.calls.message import Message
 from operations.celery.calls.running import (
     Run,
@@ -28,6 +27,7 @@ from operations.celery.calls.running import (
     ignores_result,
     stored_call,
 )
+from operations.celery.child import reporting
 from operations.celery.tasks import declaration, outcomes
 from operations.celery.tasks.selection import has_steps, is_durable, options_of
 from operations.database import DatabaseUnavailable, persistently
@@ -62,6 +62,8 @@ def ending_of_run(run: Run, value: Any = None) -> Done:
             raise  # the task's changes roll back with its ending
         log.exception("ending_not_described", extra={"task": run.task.name})
         ending = _minimal_ending(run, error)
+    if isinstance(ending, Done) and (unreported := reporting.left_to_report(run)):
+        ending = replace(ending, unreported=unreported)
     if delivery := delivered.get():
         delivery.ending = ending
     if not isinstance(ending, Decided):
@@ -299,14 +301,12 @@ def _done(run: Run, value: Any) -> Done:
 
 
 def _lifetime_of_result(run: Run) -> float | None:
-    kept, key = run.task.app.conf.result_expires, run.claim.row.idempotency_key
-    if not (seconds := kept.total_seconds() if isinstance(kept, timedelta) else kept):
+    key = run.claim.row.idempotency_key
+    if (seconds := report.lifetime_of_results(run.task)) is None:
         return None
     if key and not re.fullmatch(FOLLOW_UP_KEY, key):  # a repeated call would wait for it in vain
-        return max(
-            float(seconds), run.claim.kind.key_retention.total_seconds() * (1 + EXTRA_RETENTION)
-        )
-    return float(seconds)
+        return max(seconds, run.claim.kind.key_retention.total_seconds() * (1 + EXTRA_RETENTION))
+    return seconds
 
 
 def erase_retries(claim: Claim) -> None:

@@ -22,7 +22,7 @@ from operations.attempts.endings import Decided
 from operations.attempts.unseen_commits import invalidate_early
 from operations.celery.caller.hooks import install_for_attempts
 from operations.celery.caller.on_commit import store_calls_on_commit
-from operations.celery.calls import codec, hiding, places
+from operations.celery.calls import codec, hiding, places, report
 from operations.celery.calls.arguments import function_of
 from operations.celery.calls.message import Message
 from operations.celery.calls.running import (
@@ -39,6 +39,7 @@ from operations.celery.calls.running import (
     stored_call,
     was_requeued,
 )
+from operations.celery.child import reporting
 from operations.celery.child.run_endings import ending_of_run, reported_failure
 from operations.celery.child.task_claim import Abandoned
 from operations.celery.tasks import outcomes, unawaited
@@ -67,6 +68,7 @@ def run(task: Any, claim: Claim) -> Done:
     if places.follows_stopped(claim, request):
         raise Cancelled
     this = Run(task, claim, request, args)
+    reporting.prepare(this)
     claim.function = task.run
     calling_attempt.current().can_wait = outcomes.waits_for_dependencies(this)
     if (failure := _kept_failure(this)) is not None:
@@ -127,7 +129,7 @@ def _postpone_success(backend: Any) -> None:
     ) -> None:
         write = partial(original, task_id, result, request, store_result, **options)
         this = run_of(task_id)
-        if this is None or this.savepoint is None:
+        if this is None or this.savepoint is None or this.reporting.report:
             write()
             return
         unawaited.refuse(task_id, result)
@@ -192,6 +194,8 @@ def _trace(this: Run, args: Any, kwargs: Any, delivery: DeliveredMessage | None)
             this.state, this.error = outcome.info.state, outcome.info.retval
     finally:
         this.claim.forget_interruption()
+    if this.first_error and report.is_unreachable(this.task.backend, this.error):
+        this.error = this.first_error  # Celery could not store that one as the task's failure
     if isinstance(this.error, BaseException):  # ``Retry`` and ``Ignore`` end here
         this.claim.note_raised(this.error)
     if delivery:

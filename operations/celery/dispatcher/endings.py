@@ -55,19 +55,10 @@ def _is_news(row: Row) -> bool:
     return is_rejected and not selection.runs_on_celery_worker(declaration.tasks[row["kind"]])
 
 
-def is_backend_up(task: Any) -> bool:
-    try:
-        publishing.check_backend(task.backend)
-    except Exception as error:  # noqa: BLE001
-        log.warning("result_backend_unavailable", extra={"task": task.name, "reason": str(error)})
-        return False
-    return True
-
-
 def _try_to_tell(row: Row) -> bool:
     """Report an ending to Celery. Return False if the result backend is down."""
     task = declaration.tasks[row["kind"]]
-    if not is_backend_up(task):
+    if not publishing.is_backend_up(task):
         return False
     sender = Origin(row["canvas"], keys=str(uuid.uuid5(row["id"], f"ending {row['epoch']}")))
     with chain.inheriting(row["captured"], row["scope"]):

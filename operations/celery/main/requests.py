@@ -30,13 +30,12 @@ from operations.attempts import unseen_commits
 from operations.attempts.claim import Claim
 from operations.attempts.endings import Decided
 from operations.attempts.release import complete_rescue, lease_owner, logging_outage, publish_woken
-from operations.celery.calls import running
+from operations.celery.calls import publishing, running
 from operations.celery.calls.message import OWN
 from operations.celery.calls.publishing import Ticket
 from operations.celery.child.handing_over import START, Handover, NotRun, Unstored
 from operations.celery.child.run_endings import ending_of_run
 from operations.celery.child.session import ProjectSession
-from operations.celery.dispatcher import endings
 from operations.celery.main import missing_rows, requeueing, writes
 from operations.celery.tasks import declaration
 from operations.choices import Category, State
@@ -307,7 +306,7 @@ def _free(resource: str, id: uuid.UUID, claimed_by: str) -> None:
 def end_unreadable(consumer: Any, message: Any, ticket: Ticket, error: Exception) -> None:
     """Make a dead letter of a call that Celery cannot read, or it would be sent again for ever."""
     task = consumer.app.tasks[message.headers["task"]]
-    if not endings.is_backend_up(task):
+    if not publishing.is_backend_up(task):
         return  # the dispatcher sends it again, so that the caller can learn of the error then
     ticket = _for_worker(ticket, message.headers, consumer.hostname)
     claim = writes.if_possible(task.name, partial(_claim_unread, task, ticket), otherwise=None)

@@ -114,6 +114,8 @@ def handle_error(original: Callable[[], Any], info: Any, args: Any, _options: An
         has_own_rule = is_retried_by_name(task, type(error))
         if run and not (has_own_rule or error is run.gave_up_with) and _may_wait(run, error):
             info.state, info.retval = states.RETRY, _wait(run, error)
+    if info.state == states.FAILURE and (run := run_of(args[1].id)) and run.first_error is None:
+        run.first_error = error
     return original()
 
 

@@ -3,11 +3,10 @@
 Celery takes the coroutine for the task's result. A decorator, a base class or a pool may await it
 first, so only the value that the tracer passes on shows whether the body has run. It goes to the
 task's links and then to the result backend, and the tracer treats their ``EncodeError`` as the
-task's failure.
+task's failure. ``child.reporting`` checks the value on both ways.
 """
 
 import inspect
-from collections.abc import Callable
 from types import AsyncGeneratorType, CoroutineType
 from typing import Any
 
@@ -39,18 +38,3 @@ def refuse(task_id: Any, value: object) -> None:
             f"The task {run.task.name} has not done its work, because Celery does not await an "
             f"async def function. {REMEDY}"
         )
-
-
-def send_link(original: Callable[[], Any], _signature: Any, args: Any, options: Any) -> Any:
-    """Wrap a signature's ``apply_async()``. An immutable one would drop the value and start."""
-    match args:
-        case [[value]]:
-            refuse(options.get("parent_id"), value)
-    return original()
-
-
-def mark_as_done(original: Callable[[], Any], _backend: Any, args: Any, _options: Any) -> Any:
-    """Wrap ``Backend.mark_as_done()``, which the tracer calls even if it stores no result."""
-    if len(args) > 1:
-        refuse(args[0], args[1])
-    return original()

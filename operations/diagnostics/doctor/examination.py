@@ -15,6 +15,7 @@ from operations.diagnostics.doctor import (
     requests,
     servers,
     unclaimed,
+    unreported,
     work,
 )
 from operations.diagnostics.doctor.finding import Check, Finding
@@ -38,6 +39,7 @@ CHECKS: dict[str, tuple[str, Check]] = {
     "deployments": ("PostgreSQL", fleet.check_deployments),
     "unknown kinds": ("PostgreSQL", kinds.check_unknown_kinds),
     "unclaimed calls": ("PostgreSQL", unclaimed.check_unclaimed_calls),
+    "unreported results": ("PostgreSQL", unreported.check_unreported_results),
     "operations": ("PostgreSQL", work.check_operations),
     "claims": ("PostgreSQL", work.check_claims),
     "time limits": ("PostgreSQL", work.check_time_limits),

@@ -1,0 +1,126 @@
+"""What Celery has yet to hear of a task's success, and which errors let that wait.
+
+``child.reporting`` makes a report, and ``dispatcher.successes`` delivers it.
+"""
+
+import base64
+import json
+from dataclasses import dataclass, field, fields
+from datetime import timedelta
+from typing import Any, Self
+
+from django import db
+from kombu import serialization
+from kombu.exceptions import EncodeError, OperationalError
+from kombu.utils.encoding import ensure_bytes
+
+from operations.celery.calls import refusals
+from operations.database import DatabaseUnavailable
+from operations.observability.redaction import redact
+from operations.observability.stored_text import MESSAGE_LIMIT, storable, text_of
+from sekali import lazy
+from sekali.stored_call import Payload, StoredCall
+
+_OUTAGES = OSError, OperationalError, db.OperationalError, db.InterfaceError, DatabaseUnavailable
+#: A server that is read-only has become a replica in a failover.
+_OUTAGES_OF_REDIS = "ConnectionError", "TimeoutError", "ReadOnlyError"
+
+
+@dataclass
+class Report:
+    """It is stored as JSON. The project's values are in Base64, as its serializers wrote them."""
+
+    #: The payload of the attempt, which the call's row no longer has.
+    call: Payload
+    hostname: str
+    #: What the links inherit.
+    captured: dict[str, Any] | None
+    scope: str
+    canvas: str | None
+    #: What the keys of the links are made of; see ``causes.key_of_follow_up()``.
+    replays: int
+    retries: int | None
+    follow_ups: dict[str, int]
+    #: The signature and the options of each unsent link, and the value that all of them get.
+    links: list[str] = field(default_factory=list)
+    argument: str | None = None
+    #: The value in the result backend's format. None if the backend doesn't need it.
+    result: str | None = None
+    stores_result: bool = False
+    #: The chord's body, if Celery has yet to count this part.
+    chord: str | None = None
+    #: The results of the tasks that it has called, from their ``as_tuple()``.
+    children: list[Any] = field(default_factory=list)
+
+    @classmethod
+    def read(cls, text: str) -> Self:
+        stored = json.loads(text)
+        return cls(**{each.name: stored[each.name] for each in fields(cls) if each.name in stored})
+
+    def text(self) -> str:
+        return json.dumps(vars(self))
+
+
+def encode(task: Any, call: Payload, data: Any) -> str:
+    """Encode data with the serializer of the call's message, which has brought its links.
+
+    :raises kombu.exceptions.EncodeError: the serializer does not know a type
+    """
+    return _as_text(serialization.dumps(data, _serializer(task, call))[2])
+
+
+def decode(task: Any, call: Payload, text: str) -> Any:
+    content_type, encoding, _ = serialization.dumps([], _serializer(task, call))
+    accept = serialization.prepare_accept_content(task.app.conf.accept_content)
+    if "json" in content_type:
+        accept = [content_type]
+    return serialization.loads(base64.b64decode(text), content_type, encoding, accept=accept)
+
+
+def encode_result(backend: Any, value: Any) -> str:
+    """:raises kombu.exceptions.EncodeError: the backend would refuse the value"""
+    return _as_text(backend.encode([backend.prepare_value(value)]))
+
+
+def decode_result(backend: Any, text: str) -> Any:
+    return backend.decode(base64.b64decode(text))[0]
+
+
+def _serializer(task: Any, call: Payload) -> str:
+    format = StoredCall(call).format
+    return str(serialization.registry.type_to_name[format[0]] if format else task.serializer)
+
+
+def _as_text(encoded: str | bytes) -> str:
+    return base64.b64encode(ensure_bytes(encoded)).decode()
+
+
+def lifetime_of_results(task: Any) -> float | None:
+    """Return ``result_expires`` in seconds, or None if results never expire."""
+    kept = task.app.conf.result_expires
+    return float(kept.total_seconds() if isinstance(kept, timedelta) else kept or 0) or None
+
+
+def reason_of(error: BaseException) -> str:
+    """Describe for operators why a report waits."""
+    text = " ".join(f"{type(error).__name__}: {text_of(error)}".split())
+    return storable(redact(text, MESSAGE_LIMIT))
+
+
+def is_unreachable(backend: Any, error: Any) -> bool:
+    """Whether the error says that the result backend or the broker can't be reached.
+
+    Celery and kombu raise errors of their own for some outages, so the causes count too.
+    """
+    if isinstance(error, EncodeError) or refusals.is_permanent(error):
+        return False
+    if isinstance(error, _OUTAGES) or _is_outage_of_backend(backend, error):
+        return True
+    return error.__cause__ is not None and is_unreachable(backend, error.__cause__)
+
+
+def _is_outage_of_backend(backend: Any, error: BaseException) -> bool:
+    if any(lazy.is_instance(error, f"redis.exceptions:{name}") for name in _OUTAGES_OF_REDIS):
+        return True
+    # The list of the Redis backend has ``KeyError``, which any bug may raise.
+    return not isinstance(error, KeyError) and bool(backend.exception_safe_to_retry(error))

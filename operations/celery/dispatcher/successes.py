@@ -1,0 +1,152 @@
+"""The dispatcher reports the successes that workers could not; see ``child.reporting``.
+
+It sends the links that are left, and then tells the result backend, as Celery's tracer does. The
+stored links get the keys that they would have got from their task, so each is stored once.
+"""
+
+import time
+import uuid
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from celery._state import pop_current_task, push_current_task
+
+from operations.celery.caller import causes
+from operations.celery.calls import publishing, report, running, signatures
+from operations.celery.calls.message import Message
+from operations.celery.calls.places import Origin
+from operations.celery.calls.report import Report
+from operations.celery.canvas import chords, links
+from operations.celery.tasks import declaration
+from operations.database import Row, persistently
+from operations.kinds import registry
+from operations.middleware import chain
+from operations.observability import logs
+from operations.states import unreported
+from sekali.conf import conf
+
+log = logs.get_logger(__name__)
+
+#: Seconds after which a backlog waits for the next round.
+ROUND = 2.0
+
+
+def report_due() -> None:
+    """Report the successes that wait, until one of them finds its server still unreachable."""
+    kinds = [kind.name for kind in registry.kinds() if kind.task]
+    # Only a worker of the project may unpickle.
+    due = unreported.find_due(kinds, may_unpickle=bool(running.workers)) if kinds else []
+    if expired := [row["id"] for row in due if row["has_expired"]]:
+        _give_up(expired)
+    until = time.monotonic() + ROUND
+    for id in (row["id"] for row in due if not row["has_expired"]):
+        row = persistently(partial(unreported.reserve, id))
+        if (row and not _try_to_report(row)) or time.monotonic() > until:
+            return
+
+
+def _give_up(ids: list[uuid.UUID]) -> None:
+    for row in unreported.give_up(ids):
+        about = {"kind": row["kind"], "operation_id": str(row["id"]), "reason": row["reason"]}
+        log.error("success_never_reported", extra=about | {"has_unsent_links": row["has_links"]})
+
+
+def _try_to_report(row: Row) -> bool:
+    """Report one success, or postpone it. Return False if a server can't be reached."""
+    task = declaration.tasks[row["kind"]]
+    try:
+        publishing.check_backend(task.backend)
+        _report(task, row, Report.read(row["report"]))
+    except Exception as error:
+        is_outage = report.is_unreachable(task.backend, error)
+        if not is_outage:
+            about = {"task": task.name, "operation_id": str(row["id"]), "reason": str(error)}
+            log.exception("success_not_reported", extra=about)
+        delay = 0.0 if is_outage else conf.SEKALI_CLAIM_TTL
+        persistently(partial(unreported.postpone, row["id"], delay, report.reason_of(error)))
+        return not is_outage
+    persistently(partial(unreported.finish, row["id"]))
+    return True
+
+
+@dataclass
+class _EndedTask(Origin):
+    """The sender of the links of a task that has ended."""
+
+    replays: int = 0
+    retries: int | None = None
+
+    def key_of(self, call: Any) -> str:
+        self.calls[call.kind.name] += 1
+        return causes.key_at(self.keys, self.replays, self.retries, self.calls[call.kind.name])
+
+
+@dataclass
+class _Child:
+    """Stands for a result, which would subscribe to the backend."""
+
+    data: Any
+
+    def as_tuple(self) -> Any:
+        return self.data
+
+
+def _report(task: Any, row: Row, left: Report) -> None:
+    sender = _EndedTask(
+        left.canvas,
+        keys=str(row["id"]),
+        needs_row=True,
+        calls=Counter(left.follow_ups),
+        replays=left.replays,
+        retries=left.retries,
+    )
+    with (
+        chain.inheriting(left.captured, left.scope),
+        sender.entered(),
+        _as_current_task(task, row, left) as request,
+    ):
+        while left.links:
+            _send_link(task, left)
+            del left.links[0]
+            left.follow_ups = dict(sender.calls)
+            left.children = task.backend.current_task_children(request) or []
+            note = partial(unreported.note_progress, row["id"], left.text())
+            persistently(partial(note, has_links=bool(left.links)))
+        if left.result is not None:
+            value = report.decode_result(task.backend, left.result)
+            stores = left.stores_result and not row["is_forgotten"]
+            task.backend.mark_as_done(request.id, value, request, stores)
+
+
+@contextmanager
+def _as_current_task(task: Any, row: Row, left: Report) -> Iterator[Any]:
+    """Yield the task's request. Celery reads it for the parent of a call, and adds its children."""
+    args, kwargs, headers = Message.stored(task, left.call).request(task.app)
+    own = {
+        "args": args,
+        "kwargs": kwargs,
+        "called_directly": False,
+        "hostname": left.hostname,
+        "chord": left.chord and report.decode(task, left.call, left.chord),
+        chords.IS_COUNTED: True,
+    }
+    push_current_task(task)
+    task.push_request({"id": str(row["id"])} | headers | own)
+    try:
+        task.request.children.extend(map(_Child, left.children))
+        yield task.request
+    finally:
+        task.pop_request()
+        pop_current_task()
+
+
+def _send_link(task: Any, left: Report) -> None:
+    assert left.argument is not None
+    signature, options = report.decode(task, left.call, left.links[0])
+    args = tuple(report.decode(task, left.call, left.argument))
+    with links.all_or_none(task.backend) if signatures.type_of(signature) else nullcontext():
+        task.app.signature(signature).apply_async(args, **options)

@@ -1,0 +1,337 @@
+"""A task returns while its result backend or its broker is away. The test plays the dispatcher."""
+
+import logging
+from contextlib import contextmanager
+from datetime import date, timedelta
+from unittest import mock
+
+import pytest
+import redis
+from celery import Celery, Task, chord, group
+from celery.exceptions import SoftTimeLimitExceeded
+from django.contrib.auth.models import Group
+from django.db.models.functions import Now
+from kombu.exceptions import OperationalError
+
+from operations import Handle, testing
+from operations.celery import DurableTask, make_durable
+from operations.celery.calls import report
+from operations.celery.canvas import overdue
+from operations.celery.dispatcher import successes
+from operations.diagnostics.doctor.unreported import check_unreported_results
+from operations.models import Chord, DeadLetter, Operation, UnreportedSuccess
+from operations.states import deployments, unreported
+from tests.operations.celery_tasks import declare
+from tests.operations.celery_tasks.canvas_app import tasks
+from tests.operations.celery_tasks.conftest import closing
+
+pytestmark = pytest.mark.slow
+
+__all__ = ["tasks"]
+
+REFUSED = redis.ConnectionError("Connection refused.")
+
+
+def down(app, error=REFUSED):
+    """Every command of the backend fails. ``tests/own_worker`` stops a real server."""
+    return mock.patch.object(
+        app.backend.client.connection_pool, "get_connection", side_effect=error
+    )
+
+
+def dispatch():
+    UnreportedSuccess.objects.update(due_at=Now())
+    successes.report_due()
+
+
+def stored(app, result):
+    return app.backend.get_task_meta(result.id, cache=False)
+
+
+def call_states():
+    return set(Operation.objects.values_list("state", flat=True))
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("is_atomic", [False, True])
+def test_the_call_is_done_and_its_result_follows(tasks, is_atomic):
+    app, seen = tasks.app, []
+    app.conf.result_extended = True
+
+    class Hooked(Task):
+        def on_success(self, *_):
+            seen.append("on_success")
+
+    def charge(card):
+        seen.append("run")
+        return {"day": date(2030, 1, 2)}
+
+    task = declare(app, charge, base=Hooked, sekali={"atomic": is_atomic})
+    result = task.apply_async(["visa"], link=tasks.body.s(), link_error=tasks.errback.s())
+    with down(app):
+        testing.drain()
+        dispatch()
+    (finding,) = check_unreported_results()
+    assert "Connection refused" in finding.action
+    assert (call_states(), stored(app, result)["status"]) == ({"done"}, "PENDING")
+
+    dispatch()
+    tasks.work()
+    meta = stored(app, result)
+    assert (meta["result"], meta["args"]) == ({"day": date(2030, 1, 2)}, ["visa"])
+    assert len(meta["children"]) == 1
+    assert (seen, tasks.bodies, tasks.errors) == (["run", "on_success"], [meta["result"]], [])
+    assert not list(check_unreported_results())
+
+
+@pytest.mark.parametrize(
+    ("error", "state"),
+    [
+        (redis.ReadOnlyError("It is a replica."), "done"),
+        (redis.TimeoutError(), "done"),
+        (SoftTimeLimitExceeded(), "done"),
+        (KeyError("bug"), "dead"),
+        (redis.ResponseError("OOM"), "dead"),
+    ],
+)
+def test_only_an_outage_lets_a_success_wait(tasks, error, state):
+    tasks.part.delay("a")
+    with mock.patch.object(tasks.app.backend, "store_result", side_effect=[error, None]):
+        testing.drain()
+    assert (call_states(), UnreportedSuccess.objects.count()) == ({state}, state == "done")
+    assert all(letter.function_finished for letter in DeadLetter.objects.all())
+
+
+def test_without_the_rule_the_call_is_a_dead_letter(tasks):
+    tasks.part.delay("a")
+    with down(tasks.app), mock.patch.object(report, "is_unreachable", return_value=False):
+        testing.drain()
+    assert call_states() == {"dead"}
+
+
+@pytest.mark.filterwarnings("ignore:Exception raised outside body")
+def test_an_error_during_the_outage_keeps_its_name(tasks):
+    tasks.broken = {"a"}
+    tasks.part.delay("a")
+    declare(tasks.app, lambda: object()).delay()  # noqa: PLW0108
+    with down(tasks.app):
+        testing.drain()
+    letters = DeadLetter.objects.values_list("error_type", "function_finished")
+    assert set(letters) == {("KeyError", None), ("EncodeError", True)}
+
+
+def test_nothing_that_ends_an_open_call_ends_the_report(tasks):
+    result = tasks.part.apply_async(["a"], expires=60)
+    with down(tasks.app):
+        testing.drain()
+    assert not Handle(result.id).cancel()
+    Operation.objects.get().history.all().delete()
+    Operation.objects.all().delete()  # as after a short retention
+    dispatch()
+    assert (stored(tasks.app, result)["result"], tasks.runs) == ("a", {"a": 1})
+
+
+@pytest.mark.parametrize("is_wiped", [False, True])
+@pytest.mark.parametrize("failing", ["store_result", "client"])
+def test_a_chord_goes_on(tasks, broker, failing, is_wiped):
+    header = [tasks.part.si("a"), tasks.part.si("b").set(countdown=100)]
+    chord(header, tasks.body.s().on_error(tasks.errback.s())).delay()
+    testing.drain()
+    backend = tasks.app.backend
+    # With the second, the result is stored, and only Celery's count fails.
+    broken = {"store_result": mock.Mock(side_effect=REFUSED if failing == "store_result" else None)}
+    with down(tasks.app), mock.patch.multiple(backend, **broken):
+        testing.drain(skip_waits=True)
+    if is_wiped:
+        broker.flush()
+    dispatch()
+    testing.drain()
+    assert tasks.bodies == ([] if is_wiped else [["a", "b"]])  # from Celery's own count
+    tasks.work()
+    assert (tasks.bodies, tasks.errors, tasks.runs) == ([["a", "b"]], [], {"a": 1, "b": 1})
+
+
+def test_a_chord_is_kept_for_a_link_that_waits(tasks, broker):
+    late = tasks.part.si("x").set(countdown=100) | group(tasks.parts("bc"))
+    chord([tasks.part.si("a"), late], tasks.body.s()).delay()
+    testing.drain()
+    with down(tasks.app):
+        testing.drain(skip_waits=True)
+    Chord.objects.update(due_at=Now())
+    overdue.review()
+    broker.flush()
+    dispatch()
+    tasks.work()
+    assert tasks.bodies == [["a", ["b", "c"]]]
+
+
+@contextmanager
+def failing_half_way(app):
+    with mock.patch.object(app.backend, "set_chord_size", side_effect=REFUSED):
+        yield
+
+
+@pytest.mark.parametrize("outage", [down, failing_half_way])
+@pytest.mark.parametrize("way", ["link", "chain"])
+def test_a_link_that_is_a_chord_is_sent_once(tasks, outage, way):
+    link, first = chord(tasks.parts("abc"), tasks.body.s()), tasks.part.si("first")
+    if way == "link":
+        first.apply_async(link=link)
+    else:
+        (first | link).delay()
+    with outage(tasks.app):
+        testing.drain()
+        dispatch()
+    assert Operation.objects.get().state == "done"
+    assert "With unsent links: 1." in next(check_unreported_results()).problem
+    dying = mock.patch.object(unreported, "note_progress", side_effect=SystemExit)
+    with dying, pytest.raises(SystemExit):
+        dispatch()  # this dispatcher has sent the link
+    dispatch()
+    tasks.work()
+    assert tasks.bodies == [["a", "b", "c"]]
+    assert tasks.runs == {"first": 1, "a": 1, "b": 1, "c": 1}
+    assert len({call.canvas["id"] for call in Operation.objects.all()}) == 1
+
+
+def test_links_that_a_lost_attempt_has_sent_are_not_sent_again(tasks):
+    first = tasks.part.si("first")
+    first.apply_async(link=group(tasks.parts("ab")))
+    with down(tasks.app):
+        testing.drain()
+    row = UnreportedSuccess.objects.get()
+    dispatch()
+    row.save()
+    dispatch()
+    keys = Operation.objects.exclude(pk=row.pk).values_list("record__key", flat=True)
+    UnreportedSuccess.objects.all().delete()
+    Operation.objects.filter(pk=row.pk).update(
+        state="pending",
+        payload=report.Report.read(row.report).call,
+        finished_at=None,
+        result=None,
+        due_at=Now(),
+        attempts=0,
+    )
+    tasks.work()
+    assert (len(keys), tasks.runs) == (2, {"first": 2, "a": 1, "b": 1})
+
+
+def test_only_the_links_that_failed_are_sent_later(tasks):
+    """The task also shortens its chain, which only its request knows."""
+
+    def first(self):
+        del self.request.chain[0]
+        return "value"
+
+    plain = declare(tasks.app, lambda _: None, sekali=False)
+    task = declare(tasks.app, first, bind=True).s().set(link=[tasks.body.s()])
+    (task | plain.s() | tasks.part.si("never")).delay()
+    with mock.patch.object(tasks.app.amqp, "send_task_message") as send:
+        original = type(tasks.app.amqp)._create_task_sender(tasks.app.amqp)
+        sent = []
+
+        def publish(producer, name, message, **options):
+            if name != plain.name:
+                return original(producer, name, message, **options)
+            sent.append(message.body)
+            if len(sent) == 1:
+                raise OperationalError("The broker is down.")
+            return None
+
+        send.side_effect = publish
+        testing.drain()
+        dispatch()
+        tasks.work()
+    assert (tasks.bodies, call_states(), len(sent)) == (["value"], {"done"}, 2)
+    assert (list(sent[1][0]), sent[1][2]["chain"]) == (["value"], [])
+
+
+def test_a_link_that_has_gone_out_in_part_leaves_a_letter(tasks):
+    plain = declare(tasks.app, lambda: None, sekali=False)
+    tasks.part.apply_async(["a"], link=chord([plain.si(), plain.si()], tasks.body.s()))
+    with failing_half_way(tasks.app):
+        testing.drain()
+    letter = DeadLetter.objects.get()
+    assert (letter.function_finished, letter.links_sent) == (True, "some")
+
+
+def test_an_application_that_sends_in_its_own_way_leaves_a_letter(db, broker):
+    class Tenants(Celery):
+        def send_task(self, *args, **options):
+            return super().send_task(*args, **options)
+
+    with closing(Tenants("shop", set_as_current=False, fixups=[])) as app:
+        make_durable(app)
+        app.conf.update(broker_url=broker.url, result_backend=broker.url)
+        task = declare(app, lambda *_: None)
+        task.apply_async(link=chord([task.si()], task.si(), app=app))
+        with failing_half_way(app):
+            testing.drain()
+    letter = DeadLetter.objects.get()
+    assert (letter.function_finished, letter.links_sent) == (True, "none")
+
+
+@pytest.mark.parametrize("is_atomic", [False, True])
+def test_a_task_of_sekali_worker_is_done_too(db, broker, monkeypatch, is_atomic):
+    with closing(Celery("shop", task_cls=DurableTask, set_as_current=False, fixups=[])) as app:
+        app.conf.update(broker_url=broker.url, result_backend=broker.url)
+        monkeypatch.setattr("celery._state._tls.current_app", app)
+        create = declare(
+            app, lambda name: Group.objects.create(name=name).name, sekali={"atomic": is_atomic}
+        )
+        result = create.apply_async(["first"], link=group(create.si("a"), create.si("b")))
+        with down(app):
+            testing.drain()
+        assert Operation.objects.get().state == "done"
+        dispatch()
+        testing.drain()
+        assert stored(app, result)["result"] == "first"
+    assert Group.objects.filter(name__in=["first", "a", "b"]).count() == 3
+
+
+def test_the_dispatcher_gives_up_after_result_expires(tasks, caplog):
+    tasks.app.conf.result_expires = timedelta(hours=2)
+    result = tasks.part.delay("a")
+    with down(tasks.app):
+        testing.drain()
+    row = UnreportedSuccess.objects.get()
+    assert row.expires_at - row.created_at == timedelta(hours=2)
+    UnreportedSuccess.objects.update(expires_at=Now())
+    with caplog.at_level(logging.ERROR):
+        dispatch()
+    assert "success_never_reported" in caplog.text
+    assert (stored(tasks.app, result)["status"], call_states()) == ("PENDING", {"done"})
+    assert not list(check_unreported_results())
+
+
+def test_a_forgotten_result_is_not_stored(tasks):
+    result = tasks.part.delay("a")
+    with down(tasks.app):
+        testing.drain()
+    result.forget()
+    dispatch()
+    assert stored(tasks.app, result)["status"] == "PENDING"
+    assert not UnreportedSuccess.objects.exists()
+
+
+def test_a_report_that_fails_holds_up_no_other(tasks):
+    first, second = tasks.part.delay("a"), tasks.part.delay("b")
+    with down(tasks.app):
+        testing.drain()
+    UnreportedSuccess.objects.filter(pk=Handle(first.id).id).update(report="{}")
+    dispatch()
+    assert stored(tasks.app, second)["result"] == "b"
+    assert "TypeError" in next(check_unreported_results()).action
+
+
+def test_another_deployment_reports_it_only_after_adopting_it(tasks, settings):
+    result = tasks.part.delay("a")
+    with down(tasks.app):
+        testing.drain()
+    settings.SEKALI_DEPLOYMENT = "other"
+    dispatch()
+    assert stored(tasks.app, result)["status"] == "PENDING"
+    deployments.adopt(*deployments.adoptable())
+    dispatch()
+    assert stored(tasks.app, result)["result"] == "a"

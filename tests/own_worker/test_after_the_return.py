@@ -1,0 +1,48 @@
+"""One Redis is the broker and the result backend, and it is down when the tasks return."""
+
+import psycopg
+import pytest
+
+from tests.lab.waiting import wait_until
+
+pytestmark = pytest.mark.slow
+
+RUNS = ["atomic", "fans out", "leased", "part", "plain", "to chord", "to two"]
+#: What each follow-up gets.
+FOLLOW_UPS = {
+    "chain": "atomic",
+    "body": ["leased", "part"],
+    "linked body": ["to chord", "to chord"],
+    "joined": ["fans out", "fans out"],
+    "first link": "to two",
+    "second link": "to two",
+}
+PARTS = {"left": "to chord", "right": "to chord", "one": "fans out", "two": "fans out"}
+
+
+@pytest.mark.parametrize("pool", ["prefork", pytest.param("threads", marks=pytest.mark.release)])
+def test_everything_runs_once_and_gets_its_result(new_shop, broker, pool):
+    settings = {"DJANGO_SETTINGS_MODULE": "mysite.chord_settings", "TASKS": "shop.returned"}
+    shop = new_shop("durable", RESULTS=broker.url, EARLY_RESEND="1", **settings)
+
+    def unreported():
+        with psycopg.connect(shop.database) as session:
+            return session.execute("SELECT FROM operations_unreportedsuccess").rowcount
+
+    shop.worker(f"-c {len(RUNS)} -P {pool}")
+    shop.evaluate("shop.returned", "send()")
+    wait_until(lambda: len(shop.notes("run")) == len(RUNS))
+    broker.kill()
+    shop.open("down")
+    wait_until(lambda: unreported() == len(RUNS))
+    broker.start()
+    broker.flush()
+    wait_until(lambda: len(shop.notes("follow")) >= len(FOLLOW_UPS | PARTS) and not unreported())
+    shop.wait_until_settled()
+
+    assert sorted(shop.notes("run")) == sorted(shop.notes("on_success")) == [[n] for n in RUNS]
+    assert sorted(shop.notes("follow")) == sorted(map(list, (FOLLOW_UPS | PARTS).items()))
+    assert shop.notes("errback") == []
+    assert {state for _, state in shop.stored_calls()} == {"done"}
+    expected = {name: name for name in RUNS} | FOLLOW_UPS
+    assert shop.evaluate("shop.returned", f"results({list(expected)})") == expected
