@@ -14,7 +14,7 @@ from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 from uuid import UUID
 
-from django.db.models import F, Q, QuerySet
+from django.db.models import F, Q, QuerySet, Subquery
 
 from operations.controls import bounded
 from operations.controls.users import users_named
@@ -108,20 +108,29 @@ def _walk(
     matches: QuerySet[Any], top: Place | None, limit: int, deadline: float
 ) -> tuple[list[Place], Place | None]:
     """Return the newest matches, and the request at which the time was up, if it was."""
-    everything = Requests.objects.order_by("-expires_at")
     found: list[Place] = []
-    top = top or next(iter(_first(everything, 1)), None)
+    top = top or _newest(Requests.objects.all())
     with bounded.suppress_timeout():
         while top and len(found) <= limit and (left := deadline - time.monotonic()) > 0:
             with bounded.within(int(left * 1000) + 1):
-                older = everything.filter(expires_at__lt=top.expires_at)
-                bottom = next(iter(_first(older[WINDOW - 1 :], 1)), None)
+                bottom = _after_window(top)
                 window = matches.filter(expires_at__lte=top.expires_at)
                 if bottom:
                     window = window.filter(expires_at__gt=bottom.expires_at)
                 found += _first(window.order_by("-expires_at"), limit + 1 - len(found))
             top = bottom
     return found, top
+
+
+def _after_window(top: Place) -> Place | None:
+    """Return the first request after the window that begins at ``top``, by the index alone."""
+    older = Requests.objects.filter(expires_at__lt=top.expires_at).order_by("-expires_at")
+    end = older.values("expires_at")[WINDOW - 1 : WINDOW]
+    return _newest(Requests.objects.filter(expires_at=Subquery(end)))
+
+
+def _newest(rows: QuerySet[Any]) -> Place | None:
+    return next(iter(_first(rows.order_by("-expires_at"), 1)), None)
 
 
 def _places(rows: QuerySet[Any]) -> QuerySet[Any]:

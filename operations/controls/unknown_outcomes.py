@@ -18,6 +18,10 @@ from operations.observability.durations import duration
 
 FREE, CHECK = "request.free", "request.check"
 NO_SUCH_REQUEST = "There is no request with this id. It may have been freed or pruned."
+_IS_LOCKED = (
+    "Another transaction holds this request, probably one of its view. Try again, or find that "
+    "session as the runbook says."
+)
 
 
 class NotSettled(Exception):
@@ -79,9 +83,10 @@ def settle(
     """
     row = Requests.objects.filter(pk=id)
     with transaction.atomic():
-        request = row.select_for_update().first()
+        # A view that hangs in a transaction of its own may hold the row for any time.
+        request = row.select_for_update(skip_locked=True).first()
         if request is None:
-            raise NotSettled(NO_SUCH_REQUEST)
+            raise NotSettled(_IS_LOCKED if row.exists() else NO_SUCH_REQUEST)
         if began and began != request.created_at:
             raise NotSettled("Its key was freed meanwhile, and a later request has taken it.")
         if why := obstacle(request, action):

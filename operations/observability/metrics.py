@@ -151,6 +151,11 @@ BEAT_STOPPED = _metric(
 STRANDED = _metric(
     "sekali_calls_stranded", "gauge", "Calls that wait for a deployment that is not running."
 )
+UNKNOWN_OUTCOMES = _metric(
+    "sekali_requests_outcome_unknown",
+    "gauge",
+    "Requests without a transaction that have failed or were lost, and that nobody has checked.",
+)
 
 # --- the broker ------------------------------------------------------------------------
 

@@ -12,6 +12,7 @@ import statistics
 import sys
 import time
 import uuid
+from contextlib import contextmanager
 from datetime import timedelta
 
 import django
@@ -169,10 +170,9 @@ def measure(rows):
     return max(medians)
 
 
-def main():
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rows", type=int, default=5_000_000)
-    rows = parser.parse_args().rows
+@contextmanager
+def empty_project():
+    """Set Django up, with a migrated database on the lab's servers."""
     from tests.lab import plugin  # points the settings at the lab's servers
     from tests.lab.services import DATABASE
 
@@ -184,12 +184,20 @@ def main():
         os.environ.update(DJANGO_SETTINGS_MODULE="config.settings", LOG_LEVEL="WARNING")
         django.setup()
         call_command("migrate", verbosity=0)
+        yield
+    finally:
+        lab.close()
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--rows", type=int, default=5_000_000)
+    rows = parser.parse_args().rows
+    with empty_project():
         started = time.perf_counter()
         load(rows)
         sys.stdout.write(f"Loaded {rows:,} operations in {time.perf_counter() - started:.0f} s\n")
         return int(measure(rows) >= 1)
-    finally:
-        lab.close()
 
 
 if __name__ == "__main__":

@@ -60,6 +60,7 @@ UP = 'sekali_source_up{source="broker"}'
 BEAT = "sekali_beat_stopped"
 OVERDUE = "sekali_schedules_overdue"
 STRANDED = "sekali_calls_stranded"
+UNKNOWN = "sekali_requests_outcome_unknown"
 HANGING = 'sekali_attempts_hanging{kind="k"}'
 
 STUCK = {
@@ -98,6 +99,7 @@ CASES = {
     ),
     "SekaliBeatStopped": Case({BEAT: "0x50 1x10"}, {BEAT: "0x58 1x2"}),
     "SekaliScheduleOverdue": Case({OVERDUE: "2x60", BEAT: "0x60"}, {OVERDUE: "2x60", BEAT: "1x60"}),
+    "SekaliOutcomeUnknown": Case({UNKNOWN: "0x50 1x10"}, {UNKNOWN: "2x50 0x10"}),
     "SekaliCallsStranded": Case({STRANDED: "0x40 7x20"}, {STRANDED: "0x55 7x5"}),
     "SekaliTaskHanging": Case({HANGING: "_x50 1x10"}, {HANGING: "1x30 stale"}),
     "SekaliRetryStorm": Case(

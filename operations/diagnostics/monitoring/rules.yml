@@ -219,6 +219,13 @@ groups:
         annotations:
           summary: "{{ $value | humanize }} requests per second get a server error."
           runbook_url: "{{ $externalLabels.runbook }}/bad-deploy.md"
+      - alert: SekaliOutcomeUnknown
+        expr: sekali_requests_outcome_unknown > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} requests may have had effects, and their keys wait for a decision."
+          runbook_url: "{{ $externalLabels.runbook }}/requests.md"
       - alert: SekaliMetricsAbsent
         expr: absent(sekali_source_up) or sekali_source_up == 0
         for: 5m

@@ -24,7 +24,9 @@ class Command(ReportCommand):
     requires_system_checks: Any = []  # they are among the findings
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        parser.add_argument("--json", action="store_true", help="Write the problems as JSON.")
+        parser.add_argument(
+            "--json", action="store_true", help="Write the problems and unknown outcomes as JSON."
+        )
         parser.add_argument(
             "--notify",
             action="store_true",

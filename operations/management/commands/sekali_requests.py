@@ -69,8 +69,8 @@ class Command(ReportCommand):
             case "find":
                 self._find(options["value"].strip(), options)
             case "unknown":
-                if not self._list(unknown_outcomes.unchecked(), options):
-                    write_remarks(self, ["No unknown outcome is waiting for a decision."])
+                empty = "No unknown outcome is waiting for a decision."
+                self._list(unknown_outcomes.unchecked(), options, empty)
             case _:
                 self._decide(options)
 
@@ -82,20 +82,22 @@ class Command(ReportCommand):
             found = request_search.find(value, limit=limit, start=options["before"])
         except Requests.DoesNotExist:
             raise CommandError(f"--before: {unknown_outcomes.NO_SUCH_REQUEST}") from None
-        self._list(Requests.objects.filter(pk__in=found.ids).order_by("-created_at"), options)
-        remarks = [] if found.ids else [f"No request was found. {NOT_FOUND}"]
+        requests = Requests.objects.filter(pk__in=found.ids).order_by("-created_at")
+        self._list(requests, options, f"No request was found. {NOT_FOUND}")
         if found.rest:
-            remarks.append(
+            remark = (
                 f"Searched back to {local(found.rest.created_at):%Y-%m-%d %H:%M:%S}. "
                 f"For older requests, add: --before {found.rest.id}"
             )
-        write_remarks(self, remarks)
+            write_remarks(self, [remark])
 
-    def _list(self, requests: Iterable[Requests], options: dict[str, Any]) -> list[Entry]:
+    def _list(self, requests: Iterable[Requests], options: dict[str, Any], empty: str) -> None:
         listed = entries(requests)
         if options["json"]:
             self.stdout.write(json.dumps(list(map(_report, listed))))
-            return listed
+            return
+        if not listed:
+            write_remarks(self, [empty])
         for entry in listed:
             self.stdout.write("\t".join(map(one_line, _cells(entry))))
             for call in entry.calls:
@@ -103,7 +105,6 @@ class Command(ReportCommand):
                 self.stdout.write("\t".join(map(one_line, cells)))
             if entry.absent_calls:
                 self.stdout.write(f"\tCalls rolled back, merged or pruned: {entry.absent_calls:,}")
-        return listed
 
     def _decide(self, options: dict[str, Any]) -> None:
         action, _, done = _DECISIONS[options["action"]]
@@ -117,7 +118,10 @@ class Command(ReportCommand):
             raise CommandError(f"{error} If you are sure, add --force.") from error
         except NotSettled as error:
             raise CommandError(str(error)) from error
-        self.stdout.write(json.dumps({"id": str(id)}) if options["json"] else done)
+        if options["json"]:
+            self.stdout.write(json.dumps({"id": str(id)}))
+            return
+        self.stdout.write(done)
         if action == FREE and (calls := entries([request])[0].calls):
             ids = ", ".join(str(call.task_id or call.pk) for call in calls)
             write_remarks(self, [f"Its calls stay, and a repeat may make them again: {ids}"])
@@ -128,9 +132,9 @@ def _cells(entry: Entry) -> list[str]:
     status = [str(request.status)] if request.status else []
     if request.state != RequestState.SUCCEEDED:
         status.append(request.state)
-    repeats = f"repeats: {request.repeats:,}"
-    if request.repeated_at:
-        repeats += f", last at {local(request.repeated_at):%Y-%m-%d %H:%M:%S}"
+    repeats = "-"
+    if last := request.repeated_at:
+        repeats = f"sent {request.repeats + 1:,} times, last at {local(last):%Y-%m-%d %H:%M:%S}"
     return [
         f"{local(request.created_at):%Y-%m-%d %H:%M:%S}",
         str(request.pk),
