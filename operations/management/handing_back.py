@@ -15,6 +15,7 @@ from operations.controls import audit, kind_names
 from operations.database import Row
 from operations.kinds import registry
 from operations.management.author import author_of
+from operations.management.selecting import limit_of
 from operations.middleware import chain
 from operations.states import handing_back
 from sekali import celery_kinds
@@ -30,7 +31,7 @@ def run(command: BaseCommand, options: dict[str, Any]) -> None:
         raise CommandError(f"No task has a name like {options['pattern']!r}.")
     calls = handing_back.find(kinds, list(chain.installed()))
     left = Counter(why for call in calls if (why := _why_not(call)))
-    ids = [call["id"] for call in calls if not _why_not(call)]
+    ids = [call["id"] for call in calls if not _why_not(call)][: limit_of(options)]
     reason = options["reason"]
     count = _send_all(ids, author_of(options["by"]), reason) if reason else len(ids)
 

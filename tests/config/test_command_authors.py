@@ -30,6 +30,7 @@ for command in {commands}:
 
 def test_every_command_finds_an_author(stack: Stack) -> None:
     stack.env["ADMIN_SECOND_FACTOR"] = "1"
+    stack.env["SEKALI_DEPLOYMENT"] = "staging"
     stack.manage("migrate", "--verbosity", "0")
     User.objects.create(username="leaving")
     Lease("forgotten", ttl=60).acquire()
@@ -45,6 +46,7 @@ def test_every_command_finds_an_author(stack: Stack) -> None:
         ["operation", str(accept(publish=False)), "--cancel", "--reason=r"],
         ["sekali_tasks", "cancel", "shop.*", "--reason=r"],
         ["leases", "--release=forgotten", "--reason=r"],
+        ["sekali_neutralize", "staging", "--reason=r"],
     ]
     assert {command[0] for command in commands} == _commands_with_an_author()
     already = set(AuditEntry.objects.values_list("pk", flat=True))

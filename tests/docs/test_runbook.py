@@ -9,6 +9,7 @@ import pytest
 from django.core.management import call_command
 from django.db import connection
 
+from deploy.local import TREE
 from locks import Lease
 from operations.selection import replay_runs
 from tests.docs.runbook import PAGES, code_in
@@ -38,6 +39,14 @@ def test_every_link_leads_to_a_page_of_the_runbook() -> None:
     assert targets - set(PAGES) == set()
 
 
+def test_every_verify_has_a_control() -> None:
+    """A test with the marker ``verifies`` shows that the check fails while the fault is present."""
+    marker = re.compile(r'^@pytest\.mark\.verifies\("(.*?)"\)', re.MULTILINE)
+    tests = (path.read_text() for path in TREE.glob("tests/**/test_*.py"))
+    controlled = {page for text in tests for page in marker.findall(text)}
+    assert controlled == {name for name, text in PAGES.items() if re.search("(?m)^#+ Verify", text)}
+
+
 @pytest.mark.req("H4")
 @pytest.mark.slow
 def test_every_command_works(stack: Stack) -> None:
@@ -59,8 +68,6 @@ def test_every_command_works(stack: Stack) -> None:
     for command in commands:
         program, *arguments = [given.get(word, word) for word in shlex.split(command)]
         assert program == "manage.py"
-        if arguments[0] == "sekali_neutralize":  # tests/incidents/drills runs it on a copy
-            continue
         if arguments[:2] == ["sekali_tasks", "cancel"]:  # as the page says for an operation
             arguments.append("--operations")
         try:

@@ -3,9 +3,10 @@
 import argparse
 from typing import Any
 
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management.base import CommandError
 from django.db import transaction
 
+from locks.management.base import ReportCommand
 from operations.controls import audit, workers
 from operations.management.author import add_author_arguments, author_of
 from operations.models import ReplayRun
@@ -16,7 +17,7 @@ from operations.states import copies
 from sekali.conf import conf
 
 
-class Command(BaseCommand):
+class Command(ReportCommand):
     help = "End all unfinished work in a copy of a database. Without --reason, only count it."
 
     def add_arguments(self, parser: argparse.ArgumentParser) -> None:

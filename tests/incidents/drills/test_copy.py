@@ -2,14 +2,13 @@
 
 import pytest
 
-from operations.models import Node, Operation
 from tests.docs.runbook import code_in, section
 from tests.incidents.drills.site import query, wait_for_calls
 from tests.lab.waiting import wait_until
 
 pytestmark = [pytest.mark.release, pytest.mark.new_database]
 
-(NEUTRALIZE,) = code_in(section("deployments.md", "Copy the database"), "sh")
+(NEUTRALIZE,) = code_in(section("deployments.md", "Copy the database"), "shell")
 PREVIEW = NEUTRALIZE.partition(" --reason")[0]
 
 _WORK = """
@@ -95,20 +94,3 @@ def test_a_neutralized_copy_does_only_new_work(copy, owner):
     start_staging(copy)
     wait_for_calls(0, finished_at=None)
     assert sorted(copy.effects()) == ["mail new", "remind 0"]
-    assert "dead letter" not in copy.attempt("manage.py doctor").stdout.replace("ok       dead", "")
-
-
-def test_it_refuses_the_settings_and_the_database_of_production(site):
-    def refusal(**settings):
-        site.env |= settings
-        refused = site.attempt(NEUTRALIZE, DEPLOYMENT="staging")
-        assert refused.returncode == 1
-        return refused.stderr
-
-    site.do("mail.apply_async([1], countdown=3600)")
-    assert "a SEKALI_DEPLOYMENT of its own" in refusal()
-    assert "the settings of 'production'" in refusal(SEKALI_DEPLOYMENT="production")
-    site.worker()
-    wait_until(Node.objects.exists)
-    assert "Processes use this database" in refusal(SEKALI_DEPLOYMENT="staging")
-    assert Operation.objects.get().state == "pending"

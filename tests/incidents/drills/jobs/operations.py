@@ -3,7 +3,7 @@
 from datetime import timedelta
 from pathlib import Path
 
-from shop.tasks import note
+from shop.tasks import note, wait_while
 
 from operations import operation
 from operations.dead_letters import drift as drifts
@@ -31,6 +31,7 @@ def bill() -> None:
 
 @operation("shop.compare")
 def compare(drift: str, subject: str) -> None:
+    wait_while("stall")
     if Path("label-cancelled").exists():
         report(subject)
 

@@ -6,7 +6,7 @@ from pathlib import Path
 from celery import shared_task
 from django.db import models
 
-from locks import LeaseHeld, LeaseLost, LeaseUnavailable, fenced_update, leased
+from locks import Lease, LeaseHeld, LeaseLost, LeaseUnavailable, fenced_update, leased
 from operations import current_claim
 
 
@@ -68,7 +68,7 @@ def onboard():
 
 
 @shared_task
-@leased("feed:{pk}", ttl=1)
+@leased("feed:{pk}", ttl=6)
 def import_feed(pk):
     note(f"import {pk}")
     wait_while("stall")
@@ -107,3 +107,9 @@ def append_with_fence(pk, text, *, lease):
 @leased("account:{pk}", ttl=30)
 def post_entry(pk):
     note(f"entry {pk}")
+
+
+@shared_task(sekali={"resource": "account:{pk}"})
+def close_account(pk, reentrant):
+    with Lease(f"account:{pk}", ttl=30, reentrant=reentrant):
+        note(f"close {pk}")

@@ -1,0 +1,54 @@
+"""``sekali_tasks hand-back``. ``tests/incidents/drills`` follows the whole recipe with workers."""
+
+import json
+from io import StringIO
+
+import pytest
+from django.core.management import CommandError, call_command
+
+from operations.admin.audit_text import sentence
+from operations.celery import make_durable
+from operations.models import AuditEntry, Operation
+from operations.states import announcements
+from tests.operations.celery_tasks.test_make_durable import app, echo
+
+__all__ = ["app", "echo"]
+
+
+def hand_back(*arguments):
+    call_command("sekali_tasks", "hand-back", *arguments, "--json", stdout=(out := StringIO()))
+    return json.loads(out.getvalue())
+
+
+def test_a_delayed_call_becomes_a_plain_message_with_its_time(app, echo, broker):
+    result = echo.apply_async([7], countdown=86_400)
+    due = Operation.objects.get().not_before
+    assert hand_back("*", "--reason=Leaving")["handed_back"] == 0  # its task is still durable
+    make_durable(app, only=[])
+    assert hand_back("*") == {"count": 1, "left": {}}
+    assert hand_back("*", "--reason=Leaving") == {"handed_back": 1, "left": {}}
+    assert hand_back("*", "--reason=Leaving") == {"handed_back": 0, "left": {}}
+
+    with broker.client() as client:
+        (headers,) = (json.loads(text)["headers"] for text in client.lrange("celery", 0, -1))
+    assert (headers["id"], headers["eta"]) == (result.id, due.isoformat())
+    assert (headers["argsrepr"], headers.get("sekali")) == ("[7]", None)
+    call = Operation.objects.get()
+    assert call.state == "cancelled"
+    assert announcements.find_unannounced([call.kind], may_unpickle=True) == []
+    assert sentence(AuditEntry.objects.get()).endswith(f"handed call {call.pk} back to Celery.")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "error"),
+    [
+        ([], "Name the calls by a pattern"),
+        (["misspelt.*"], "No task has a name like"),
+        (["*", "--reason="], "--reason is empty"),
+        (["*", "--queue=mail"], "--queue needs"),
+        (["*", "--limit=0"], "--limit must be"),
+    ],
+)
+def test_bad_input_is_refused(echo, arguments, error):
+    with pytest.raises(CommandError, match=error):
+        hand_back(*arguments)

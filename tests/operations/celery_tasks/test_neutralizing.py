@@ -1,0 +1,52 @@
+"""``sekali_neutralize``. ``tests/incidents/drills`` starts workers on such a copy."""
+
+from io import StringIO
+
+import pytest
+from django.core.management import CommandError, call_command
+
+from operations.dispatch.presence import Presence
+from operations.models import AuditEntry, DeadLetter, Node, Operation
+from operations.states import announcements
+from tests.lab.accepting import accept
+from tests.operations.celery_tasks.test_make_durable import app, echo
+from tests.operations.dead_letters.dead import dead_letter
+
+__all__ = ["app", "echo"]
+
+pytestmark = pytest.mark.usefixtures("locks")
+
+
+def neutralize(*arguments):
+    call_command("sekali_neutralize", "staging", *arguments, stdout=(out := StringIO()))
+    return out.getvalue()
+
+
+def test_it_ends_everything_and_leaves_nothing_to_announce(echo, settings):
+    settings.SEKALI_DEPLOYMENT = "staging"
+    dead_letter()
+    accept(publish=False)
+    echo.apply_async(countdown=600)
+    assert "Calls and operations cancelled: 3.\nDead letters discarded: 1." in neutralize()
+    assert not Operation.objects.filter(state="cancelled")
+    assert not AuditEntry.objects.exists()
+
+    neutralize("--reason=A copy")
+    assert set(Operation.objects.values_list("state", flat=True)) == {"cancelled"}
+    assert DeadLetter.objects.get().state == "discarded"
+    assert announcements.find_unannounced([f"celery:{echo.name}"], may_unpickle=True) == []
+    assert AuditEntry.objects.get().action == "deployment.neutralize"
+
+
+def test_it_refuses_the_settings_and_the_database_of_production(echo, settings):
+    echo.apply_async(countdown=600)
+    with pytest.raises(CommandError, match="a SEKALI_DEPLOYMENT of its own"):
+        neutralize("--reason=A copy")
+    settings.SEKALI_DEPLOYMENT = "production"
+    with pytest.raises(CommandError, match="the settings of 'production'"):
+        neutralize("--reason=A copy")
+    Presence(Node.Role.CELERY_WORKER, "celery@production").renew()
+    settings.SEKALI_DEPLOYMENT = "staging"
+    with pytest.raises(CommandError, match="such as celery@production"):
+        neutralize("--reason=A copy")
+    assert Operation.objects.get().state == "pending"
