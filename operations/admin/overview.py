@@ -8,6 +8,7 @@ from django.contrib.admin.utils import quote
 from django.core.exceptions import PermissionDenied
 from django.http import Http404, HttpRequest, HttpResponse
 from django.urls import URLPattern, path
+from django.utils.text import slugify
 
 from locks.admin.read_only import ReadOnlyAdmin
 from operations.admin.call_states import MEANINGS
@@ -119,8 +120,13 @@ class OverviewAdmin(PageAdmin):
             raise Http404
         title, _, text = pages[name].read_text(encoding="utf-8").partition("\n")
         text = re.sub(r"celery -A mysite (\w+)", lambda old: workers.celery_command(old[1]), text)
-        html = MarkdownIt("js-default").render(text)
+        html = re.sub("<h2>(.*?)</h2>", _with_anchor, MarkdownIt("js-default").render(text))
         return show(request, self.admin_site, "runbook", title.lstrip("# "), html=html)
+
+
+def _with_anchor(heading: re.Match[str]) -> str:
+    """Give a heading the id that it has in the manual, since the pages link to their sections."""
+    return f'<h2 id="{slugify(heading[1])}">{heading[1]}</h2>'
 
 
 def _page_of(request: HttpRequest, finding: Finding, check: str) -> str:

@@ -49,7 +49,9 @@ def run(command: BaseCommand, options: dict[str, Any]) -> None:
 
 def _why_not(call: Row) -> str:
     task = declaration.tasks[call["kind"]]
-    if selection.is_durable(task) or not selection.runs_on_celery_worker(task):
+    if not selection.runs_on_celery_worker(task):
+        return "their task runs on sekali_worker"
+    if selection.is_durable(task):
         return "their task is still durable. First deploy make_durable(app, only=[])"
     if call["has_steps"]:
         return "they have begun their steps, or a job waits for them"

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from django.core.management import call_command
 from django.db import connection
+from django.test import Client
 
 from deploy.local import TREE
 from locks import Lease
@@ -37,6 +38,14 @@ def test_every_link_leads_to_a_page_of_the_runbook() -> None:
     targets = {link for page in PAGES.values() for link in re.findall(r"\]\(([^)#]+)", page)}
     assert len(targets) > 15
     assert targets - set(PAGES) == set()
+
+
+def test_every_link_to_a_section_finds_it_in_the_admin(admin_client: Client) -> None:
+    links = re.findall(r"\]\((\S+\.md)#(\S+?)\)", "".join(PAGES.values()))
+    assert links
+    for page, anchor in set(links):
+        shown = admin_client.get(f"/admin/operations/overview/runbook/{page}")
+        assert f'<h2 id="{anchor}">' in shown.text
 
 
 def test_every_verify_has_a_control() -> None:

@@ -219,11 +219,12 @@ def count(request):
 urlpatterns = [path("plain", count), path("keyed", idempotent(api_view(["POST"])(count)))]
 """
 _POSTS = """
-import django, django.test
+import django, django.test, uuid
 django.setup()
 client = django.test.Client(raise_request_exception=False, HTTP_HOST="127.0.0.1")
 for path in ("/plain", "/keyed"):
-    print(client.post(path, headers={"Idempotency-Key": "the-same-key-twice"}).status_code)
+    key = {"Idempotency-Key": str(uuid.uuid4())}
+    print(client.post(path, {}, "application/json", headers=key).status_code)
 """
 
 

@@ -1,12 +1,14 @@
 """``sekali_neutralize``. ``tests/incidents/drills`` starts workers on such a copy."""
 
+import uuid
 from io import StringIO
 
 import pytest
 from django.core.management import CommandError, call_command
+from django.db.models.functions import Now
 
 from operations.dispatch.presence import Presence
-from operations.models import AuditEntry, DeadLetter, Node, Operation
+from operations.models import AuditEntry, DeadLetter, Node, Operation, UnreportedSuccess
 from operations.states import announcements
 from tests.lab.accepting import accept
 from tests.operations.celery_tasks.test_make_durable import app, echo
@@ -27,6 +29,8 @@ def test_it_ends_everything_and_leaves_nothing_to_announce(echo, settings):
     dead_letter()
     accept(publish=False)
     echo.apply_async(countdown=600)
+    times = {"created_at": Now(), "due_at": Now()}
+    UnreportedSuccess.objects.create(pk=uuid.uuid4(), is_pickled=False, has_links=True, **times)
     assert "Calls and operations cancelled: 3.\nDead letters discarded: 1." in neutralize()
     assert not Operation.objects.filter(state="cancelled")
     assert not AuditEntry.objects.exists()
@@ -35,6 +39,7 @@ def test_it_ends_everything_and_leaves_nothing_to_announce(echo, settings):
     assert set(Operation.objects.values_list("state", flat=True)) == {"cancelled"}
     assert DeadLetter.objects.get().state == "discarded"
     assert announcements.find_unannounced([f"celery:{echo.name}"], may_unpickle=True) == []
+    assert not UnreportedSuccess.objects.exists()
     assert AuditEntry.objects.get().action == "deployment.neutralize"
 
 
