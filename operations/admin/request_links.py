@@ -79,7 +79,7 @@ def remarks(request: HttpRequest, changelist: Any) -> list[str]:
     with bounded_queries():
         found = request_search.find(text, limit=NAMED, among=rows, seconds=SEARCH_TIME)
         named = entries(rows.filter(pk__in=found.ids).order_by("-created_at"))
-    lines = [format_html("Request: {}", summary_of(entry)) for entry in named]
+    lines: list[str] = [format_html("Request: {}", summary_of(entry)) for entry in named]
     if named and not changelist.result_count:
         lines.append("The calls of a request are on its page.")
     if found.rest:
