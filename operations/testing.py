@@ -70,6 +70,7 @@ def resend_requests(*, review: bool = False) -> Iterator[list[str]]:
 
     Your tests send no keys, so they would never run a view as a client's key makes it run. The test
     gets the first response. A repeat that is refused or lacks a cookie gives a ``RuntimeWarning``.
+    A form for one of Django's own views is sent as a browser would send it.
 
     :param review: also warn, once for each view and process, of a lock in a Django cache, a call
         that is not durable or not transactional, and a call from the view's ``on_commit`` hook

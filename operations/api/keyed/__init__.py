@@ -1,10 +1,15 @@
-"""``@idempotent``: a project's own DRF view runs once for each idempotency key.
+"""``@idempotent``: a project's own view runs once for each idempotency key or submitted form.
 
-- ``decorator`` attaches ``options`` to a view class, and picks the requests that have a key.
+- ``decorator`` attaches ``options`` to a view, unless ``misuse`` refuses that. ``dispatching``
+  picks the requests that may have a key.
 - ``request`` follows one such request from ``dispatch()`` to its response. Start there.
-- ``identity`` says whose key it is, and ``content`` whether two requests are the same.
-  ``canonical_json`` gives it one form of each JSON document.
-- ``transaction`` commits or rolls back the view's work, and ``responses`` has the table's SQL.
+- ``rest`` adapts it to DRF, and ``plain`` to Django's own views and, with ``ninja``, to Ninja's.
+- ``forms`` adapts it to a browser's form, with ``second_click`` and ``form_messages``.
+- ``sent_key`` finds the key, and ``identity`` says whose it is.
+- ``content`` says whether two requests are the same, and ``canonical_json`` gives it one form of
+  each JSON document.
+- ``transaction`` commits or rolls back the view's work. ``responses`` has the table's SQL, and
+  ``shown_path`` the path that it stores.
 - ``schema`` and ``checks`` serve drf-spectacular and ``manage.py check``.
-- ``resending`` is the fixture for a project's tests.
+- ``resending`` is the fixture for a project's tests, and ``review`` has its warnings.
 """

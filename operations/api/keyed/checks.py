@@ -1,44 +1,88 @@
 """The system check of the ``@idempotent`` views in the project's URLs."""
 
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from types import FunctionType
 from typing import Any
 
 from django.core import checks
 from django.db import connection
 
-from operations.api.keyed.options import ATTRIBUTE, NEEDS_MARK, UNSAFE_METHODS, is_marked_non_atomic
+from operations.api.keyed.options import (
+    ATTRIBUTE,
+    INSIDE_DRF,
+    NEEDS_MARK,
+    ON_DISPATCH,
+    UNSAFE_METHODS,
+    is_marked_non_atomic,
+)
 
 
 def check(callbacks: Iterable[Any]) -> Iterator[checks.CheckMessage]:
-    """Report views that would refuse every key, or that a misspelled action leaves unprotected."""
-    reported = set()
+    """Report views that would refuse every key, are decorated in the wrong place, or that a
+    misspelled action leaves unprotected.
+    """
+    reported, misplaced = set(), set()
     # A base view may name actions that only some of its subclasses have. They share its list.
     unused: dict[int, tuple[str, set[str]]] = {}
     for callback in callbacks:
-        cls: Any = getattr(callback, "cls", None)
-        if (options := getattr(cls, ATTRIBUTE, None)) is None:
+        cls: Any = getattr(callback, "cls", None) or getattr(callback, "view_class", None)
+        view = cls or callback
+        name = getattr(view, "__name__", repr(view))
+        if isinstance(cls, type) and cls not in misplaced and (mistake := _wrong_place(cls)):
+            misplaced.add(cls)
+            yield checks.Error(mistake, obj=name, id="operations.E052")
+        if (options := getattr(view, ATTRIBUTE, None)) is None:
             continue
-        actions = _unsafe_actions(callback)
-        _, names = unused.setdefault(
-            id(options.actions), (cls.__name__, {*(options.actions or ())})
-        )
+        actions = _unsafe_actions(callback, cls)
+        _, names = unused.setdefault(id(options.actions), (name, {*(options.actions or ())}))
         names -= {*actions, *map(str.upper, actions)}
         needs_mark = options.atomic is False and connection.settings_dict["ATOMIC_REQUESTS"]
         is_refused = needs_mark and not is_marked_non_atomic(callback)
-        if is_refused and any(map(options.covers, actions)) and cls not in reported:
-            reported.add(cls)
-            yield checks.Error(NEEDS_MARK, obj=cls.__name__, id="operations.E050")
-    for view, names in unused.values():
-        for name in sorted(names):
+        if is_refused and any(map(options.covers, actions)) and view not in reported:
+            reported.add(view)
+            yield checks.Error(NEEDS_MARK, obj=name, id="operations.E050")
+    for name, names in unused.values():
+        for action in sorted(names):
             yield checks.Warning(
-                f"@idempotent names the action {name!r}, but no URL sends an unsafe method to it.",
-                hint='A ViewSet has actions such as "create", and an APIView such as "post".',
-                obj=view,
+                f"@idempotent names the action {action!r}, "
+                "but no URL sends an unsafe method to it.",
+                hint='A ViewSet has actions such as "create", and another view such as "post".',
+                obj=name,
                 id="operations.W051",
             )
 
 
-def _unsafe_actions(callback: Any) -> list[str]:
+def _unsafe_actions(callback: Any, cls: Any) -> list[str]:
     if actions := getattr(callback, "actions", None):
         return [actions[method] for method in UNSAFE_METHODS if method in actions]
-    return [method for method in UNSAFE_METHODS if hasattr(callback.cls, method)]
+    return [method for method in UNSAFE_METHODS if cls is None or hasattr(cls, method)]
+
+
+def _wrong_place(cls: Any) -> str:
+    """Return what is wrong with the order of a class's decorators, as far as it shows."""
+    methods = {name: value for base in cls.__mro__[::-1] for name, value in vars(base).items()}
+    decorated = {name for name, value in methods.items() if _is_decorated(value)}
+    if hasattr(cls, "permission_classes") and hasattr(cls, "finalize_response"):  # it is DRF's
+        return INSIDE_DRF if decorated else ""
+    if "dispatch" in decorated:
+        return ON_DISPATCH
+    options = getattr(cls, ATTRIBUTE, None)
+    for method in UNSAFE_METHODS:
+        if options and options.covers(method) and hasattr(methods.get(method), "login_url"):
+            return (
+                f"A repeat would skip the access check on {method}(). "
+                'Move it to name="dispatch", or use a mixin.'
+            )
+    return ""
+
+
+def _is_decorated(method: Any) -> bool:
+    """Whether it has the decorator, or calls a function that has, as ``@api_view``'s does."""
+    if type(method) is not FunctionType:  # ``isinstance()`` would evaluate a lazy object
+        return False
+    functions = [method]
+    for cell in method.__closure__ or ():
+        with suppress(ValueError):  # the cell is empty
+            functions.append(cell.cell_contents)
+    return any(type(each) is FunctionType and hasattr(each, ATTRIBUTE) for each in functions)

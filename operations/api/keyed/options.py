@@ -16,6 +16,11 @@ NEEDS_MARK = (
     "With atomic=False the key must commit first, but the view runs in a transaction. Under "
     "ATOMIC_REQUESTS, mark it with transaction.non_atomic_requests. Otherwise pass atomic=True."
 )
+INSIDE_DRF = "@idempotent must be above @api_view, or above the class of a DRF view."
+ON_DISPATCH = (
+    "On dispatch(), @idempotent would come before the access checks of mixins. "
+    "Put it above the class."
+)
 # Servers drop a header whose name has an underscore.
 _HEADER_NAME = re.compile(r"[A-Za-z0-9-]+")
 

@@ -7,7 +7,7 @@ The events come in this order:
    now, so that begins the transaction and takes the key. A repeat skips the handler.
 3. The view makes its response. ``respond()`` stores it or frees the key, and commits.
 
-``rest`` and ``plain`` have the subclasses for each kind of view.
+``rest``, ``plain`` and ``forms`` have the subclasses for each kind of view.
 """
 
 from abc import ABC, abstractmethod
@@ -80,6 +80,11 @@ class KeyedRequest(ABC):
         self._first: StoredResponse | None = None
         self._problem: ApiProblem | None = None
         self._was_broken = False
+
+    @property
+    def view_name(self) -> str:
+        named = self._view if hasattr(self._view, "__qualname__") else type(self._view)
+        return f"{named.__module__}.{named.__qualname__}"
 
     @abstractmethod
     def _user(self) -> Any:
@@ -192,8 +197,7 @@ class KeyedRequest(ABC):
             is_atomic=self._is_atomic,
         )
         if not self._is_atomic and is_in_own_block(self._transaction.db):
-            name = getattr(self._view, "__name__", type(self._view).__name__)
-            raise ImproperlyConfigured(f"{name}: {NEEDS_MARK}")
+            raise ImproperlyConfigured(f"{self.view_name}: {NEEDS_MARK}")
         found = self._take(incoming)
         if isinstance(found, StoredResponse):
             self._first = found

@@ -7,72 +7,174 @@ import copy
 import io
 import uuid
 import warnings
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
+from contextvars import ContextVar
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 from unittest import mock
 
+from django.core.files.uploadedfile import SimpleUploadedFile
 from django.db import transaction
+from django.utils.datastructures import MultiValueDict
+from rest_framework.views import APIView
 
 from locks.transactions import is_in_own_block
 from operations.api.idempotency_key import HEADER
-from operations.api.keyed import decorator
-from operations.api.keyed.options import options_for
+from operations.api.keyed import dispatching, forms, misuse, responses, sent_key
+from operations.api.keyed.content import Content, is_form
+from operations.api.keyed.options import Options, options_for
+from operations.api.keyed.request import IS_RUNNING
 from operations.api.keyed.responses import REPLAYED
 from operations.api.keyed.review import reviewing, watching
+from operations.http.problem import ApiProblem
 from operations.models import StoredResponse
 
-_dispatch = decorator.dispatch
+_dispatch, _run = dispatching.dispatch, dispatching.run
+_take, _token_of = responses.take, forms.token_of
+
+#: In ``request.META``, this stands in for a page's CSRF token, so the test's form is unchanged.
+_TOKEN = "sekali.form_token"  # noqa: S105
+#: Receives the id of each key that the current request tries to take.
+_ids: ContextVar[list[uuid.UUID] | None] = ContextVar("ids", default=None)
+
+
+class _View(NamedTuple):
+    """A decorated view, with two functions of a request that each call it once."""
+
+    options: Options | None
+    is_rest: bool
+    takes_forms: bool
+    first: Callable[[Any], Any]
+    again: Callable[[Any], Any]
 
 
 @contextmanager
 def resending(*, review: bool = False) -> Iterator[list[str]]:
     resent: list[str] = []
     with (
-        mock.patch.object(decorator, "dispatch", partial(_dispatch_watched, resent)),
+        mock.patch.object(dispatching, "dispatch", partial(_dispatch_twice, resent)),
+        mock.patch.object(dispatching, "run", partial(_run_twice, resent)),
+        mock.patch.object(responses, "take", _take_noted),
+        mock.patch.object(forms, "token_of", _given_token_of),
         reviewing() if review else nullcontext(),
     ):
         yield resent
 
 
-def _dispatch_watched(
-    resent: list[str], view: Any, /, request: Any, *args: Any, **kwargs: Any
-) -> Any:
-    method = request.method.lower()
-    action = (getattr(view, "action_map", None) or {}).get(method, method)
-    with watching(type(view), action):
-        return _dispatch_twice(resent, view, request, *args, **kwargs)
+def _take_noted(incoming: responses.Incoming) -> Any:
+    if (ids := _ids.get()) is not None:
+        ids.append(incoming.identity.id)
+    return _take(incoming)
+
+
+def _given_token_of(request: Any, content: Content) -> str | None:
+    return request.META.get(_TOKEN) or _token_of(request, content)
 
 
 def _dispatch_twice(
     resent: list[str], view: Any, /, request: Any, *args: Any, **kwargs: Any
 ) -> Any:
-    options = options_for(view, request.method.lower())
-    # The tests of the other requests know about keys already.
-    if options is None or options.key or options.required or HEADER in request.META:
+    method, second_view = request.method.lower(), _copy_of_view(view)
+
+    def again(second_request: Any) -> Any:
+        second_view.request = second_request
+        return _dispatch(second_view, second_request, *args, **kwargs)
+
+    def first(request: Any) -> Any:
         return _dispatch(view, request, *args, **kwargs)
-    key = request.META[HEADER] = str(uuid.uuid4())
-    second_view, second_request = _copy_of_view(view), _copy_of_request(request)
+
+    is_rest = isinstance(view, APIView)
+    twice = _View(options_for(view, method), is_rest, not is_rest, first, again)
+    with watching(type(view), (getattr(view, "action_map", None) or {}).get(method, method)):
+        return _send_twice(resent, twice, request)
+
+
+def _run_twice(
+    resent: list[str],
+    function: dispatching.Function,
+    call: Callable[..., Any],
+    /,
+    request: Any,
+    *args: Any,
+    **kwargs: Any,
+) -> Any:
+    def send(request: Any) -> Any:
+        return _run(function, call, request, *args, **kwargs)
+
+    options = function.options_for(request.method.lower())
+    twice = _View(options, False, function.api is None, send, send)
+    view, instance = function.view, misuse.instance_of(function.view)
+    with watching(view) if instance is None else watching(type(instance), view.__name__):
+        return _send_twice(resent, twice, request)
+
+
+def _send_twice(resent: list[str], view: _View, request: Any) -> Any:
+    added = _what_client_adds(view, request)
+    if not added:
+        return view.first(request)
+    second_request = _copy_of_request(request)
+    second_request.META.update(added)
     was_modified = _is_session_modified(request)
-    try:
-        first = _dispatch(view, request, *args, **kwargs)
-    finally:
-        del request.META[HEADER]  # a test may pass the same request object again
-    is_rolled_back = transaction.get_connection().needs_rollback
-    if first.status_code >= 400 or is_rolled_back or not StoredResponse.objects.filter(key=key):
-        return first
+    with _adding(request, added), _noting_ids() as ids:
+        first = view.first(request)
+    name = f"{request.method} {request.path}"
     changes_session = _is_session_modified(request) and not was_modified
-    second_view.request = second_request
-    with _rolled_back():
-        repeat = _dispatch(second_view, second_request, *args, **kwargs)
-    resent.append(f"{request.method} {request.path}")
-    _compare(resent[-1], first, repeat)
+    if first.status_code >= 400 or not ids or transaction.get_connection().needs_rollback:
+        return first
+    if not StoredResponse.objects.filter(pk=ids[0]).exists():
+        if _TOKEN in added and "Location" in first and (changes_session or first.cookies):
+            _warn(f"{name} changes the session or a cookie, so a second click runs it again.")
+        return first
+    with _rolled_back(), _noting_ids() as ids:
+        repeat = view.again(second_request)
+    resent.append(name)
+    if ids or view.is_rest:
+        _compare(name, first, repeat)
+    else:  # such as a mixin that redirects
+        _warn(f"{name} got {first.status_code}, but its repeat gets {repeat.status_code} earlier.")
     if changes_session:
-        _warn(
-            f"{resent[-1]} changes the session, which a repeat does not. Exempt it if that matters."
-        )
+        _warn(f"{name} changes the session, which a repeat does not. Exempt it if that matters.")
     return first
+
+
+def _what_client_adds(view: _View, request: Any) -> dict[str, str]:
+    """Return the entries of ``META`` that give the request a key, unless its test knows of keys."""
+    options = view.options
+    if options is None or options.key or IS_RUNNING in request.META:
+        return {}
+    if sent_key.is_in_header(request, options):
+        return {}
+    if view.takes_forms and request.method == "POST" and is_form(request):
+        if forms.is_submitted(request) or forms.is_from_script(request):
+            return {}
+        return {"HTTP_SEC_FETCH_MODE": "navigate", _TOKEN: uuid.uuid4().hex}
+    try:
+        has_field = options.field and Content(request).values_of(options.field, request)
+    except ApiProblem:
+        return {}
+    return {} if options.required or has_field else {HEADER: str(uuid.uuid4())}
+
+
+@contextmanager
+def _adding(request: Any, entries: dict[str, str]) -> Iterator[None]:
+    """Remove them afterwards, since a test may pass the same request object again."""
+    request.META.update(entries)
+    try:
+        yield
+    finally:
+        for name in entries:
+            request.META.pop(name, None)
+
+
+@contextmanager
+def _noting_ids() -> Iterator[list[uuid.UUID]]:
+    ids: list[uuid.UUID] = []
+    token = _ids.set(ids)
+    try:
+        yield ids
+    finally:
+        _ids.reset(token)
 
 
 def _is_session_modified(request: Any) -> bool:
@@ -106,7 +208,22 @@ def _copy_of_request(request: Any) -> Any:
     elif not getattr(request, "_read_started", True):
         body = request._stream.read()
         request._stream, second._stream = io.BytesIO(body), io.BytesIO(body)
+    if hasattr(request, "_files"):  # middleware has parsed the form, which the view may change
+        second._post = request.POST.copy()
+        files = {name: [*map(_copy_of_upload, each)] for name, each in request.FILES.lists()}
+        second._files = MultiValueDict(files)
+    if hasattr(request, "_messages"):  # the test sees only those of its own request
+        second._messages = copy.copy(request._messages)
+        second._messages._queued_messages = []
     return second
+
+
+def _copy_of_upload(file: Any) -> SimpleUploadedFile:
+    position = file.tell()
+    file.seek(0)
+    content = file.read()
+    file.seek(position)
+    return SimpleUploadedFile(file.name, content, file.content_type)
 
 
 def _compare(name: str, first: Any, repeat: Any) -> None:

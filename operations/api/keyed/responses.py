@@ -167,7 +167,7 @@ def _without_response(first: StoredResponse) -> ApiProblem:
         return ApiProblem(409, "outcome_unknown", detail)
     detail = (
         f"The first request with this key succeeded with status {first.status}, but its response "
-        "was streamed or too large to store."
+        "was streamed, too large to store, or erased."
     )
     return ApiProblem(409, "response_not_stored", detail)
 

@@ -22,7 +22,7 @@ class Async(APIView):
     ("view", "options", "advice"),
     [
         (Groups.create, {}, r'actions=\["create"\]'),
-        (create, {}, "above @api_view"),
+        (create, {"key": str}, "needs a DRF view"),
         (View, {}, "subclass of APIView"),
         (View.as_view(), {}, "subclass of APIView"),
         (Async, {}, "Write it with def"),

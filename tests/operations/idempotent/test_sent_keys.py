@@ -11,6 +11,7 @@ from rest_framework.response import Response
 
 from operations.api import idempotent
 from operations.models import StoredResponse
+from operations.testing import resend_requests
 from tests.operations.idempotent.site import JSON, Open, code_of, is_replay, save, saved
 
 FORM = "application/x-www-form-urlencoded"
@@ -103,6 +104,16 @@ def test_a_required_key_may_be_in_any_place(site):
 def test_wrong_options_are_refused(options):
     with pytest.raises(TypeError, match=r"header|field"):
         idempotent(**options)(type("View", (Open,), {}))
+
+
+def test_the_fixture_leaves_requests_with_such_keys_alone(site):
+    site.serve(header="X-Key", field="once")
+    with resend_requests() as resent:
+        assert site.send(key=None, HTTP_X_KEY="a").status_code == 201
+        assert site.send('{"once": "b"}', key=None).status_code == 201
+        assert resent == []
+        assert site.send(key=None).status_code == 201
+    assert (resent, saved()) == (["POST /act"], 3)
 
 
 class Partner(AnonymousUser):

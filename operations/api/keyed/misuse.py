@@ -1,0 +1,85 @@
+"""Refuses each use of ``@idempotent`` that would protect nothing, or would skip an access check."""
+
+import inspect
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from asgiref.sync import iscoroutinefunction
+from django.views import View
+from rest_framework.views import APIView
+
+from operations.api.keyed.options import INSIDE_DRF, ON_DISPATCH, Options
+
+IS_ASYNC = (
+    "@idempotent cannot protect the async view {}, because Django has no async transactions. "
+    "Write it with def, which works under ASGI too."
+)
+
+
+def refuse_async(view: Any) -> None:
+    cls = view if isinstance(view, type) else getattr(view, "cls", None)
+    is_async = iscoroutinefunction(view) or inspect.isasyncgenfunction(view)
+    if is_async or getattr(cls, "view_is_async", False):
+        raise TypeError(IS_ASYNC.format(_name_of(view)))
+
+
+def check_class(view: Any, cls: Any) -> None:
+    """
+    :param view: the class itself, or a function that serves it
+    """
+    if not (isinstance(cls, type) and issubclass(cls, View)):
+        raise TypeError(
+            f"@idempotent needs a view, and {_name_of(view)} is none. Put it above a view function "
+            "or a subclass of APIView or of View. For a ModelAdmin, write "
+            '@method_decorator(idempotent, name="changeform_view").'
+        )
+    if hasattr(cls, "task_endpoint"):
+        raise TypeError("A SubmitView takes an Idempotency-Key by itself. Remove @idempotent.")
+    is_shared = cls is APIView or cls.__module__.startswith("django.")
+    # ``@api_view`` makes a class for its function alone. Any other class may serve further URLs.
+    is_of_function = issubclass(cls, APIView) and {"http_method_names", "schema"} <= {*vars(cls)}
+    if is_shared or not (view is cls or is_of_function):
+        raise TypeError(
+            f"@idempotent would change every use of {cls.__name__}. Put it above your own class, "
+            "a subclass of APIView or of View, and call as_view() of that."
+        )
+
+
+def check_function(view: Callable[..., Any]) -> None:
+    name, instance = _name_of(view), instance_of(view)
+    if isinstance(instance, APIView):
+        raise TypeError(INSIDE_DRF)
+    if isinstance(instance, View) and name == "dispatch":
+        raise TypeError(ON_DISPATCH)
+    if instance is None and list(inspect.signature(view).parameters)[:1] == ["self"]:
+        raise TypeError(
+            f"@idempotent cannot decorate the method {name}(). "
+            f'Put @idempotent(actions=["{name}"]) above its class. '
+            "In a ModelAdmin, write @method_decorator(idempotent)."
+        )
+    if hasattr(view, "login_url"):  # Django's access decorators set it
+        raise TypeError(
+            f"@idempotent would give a repeat of {name} its response before the access check. "
+            "Put it below @login_required and the like, nearest to the function."
+        )
+    if hasattr(view, "_ninja_operation"):
+        raise TypeError(f"Ninja has registered {name} already. Put @idempotent below @api.post().")
+
+
+def check_options_without_drf(options: Options) -> None:
+    if options.key:
+        raise TypeError(
+            "key= needs a DRF view, whose permissions check the signature before the key is used. "
+            "In a plain view, pass the event's id to apply_async(key=...) after your own check."
+        )
+
+
+def instance_of(view: Callable[..., Any]) -> object:
+    """Return the object of a bound method, also in the form that ``method_decorator`` passes."""
+    inner = inspect.unwrap(view, stop=lambda each: inspect.ismethod(each) or type(each) is partial)
+    return getattr(inner.func if type(inner) is partial else inner, "__self__", None)
+
+
+def _name_of(view: Any) -> str:
+    return getattr(view, "__name__", repr(view))

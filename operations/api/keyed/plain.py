@@ -1,0 +1,92 @@
+"""A request with a key to a view without DRF: one of Django's, or an endpoint of Django Ninja."""
+
+from collections.abc import Callable
+from functools import partial, wraps
+from typing import Any
+
+from django.core.exceptions import BadRequest, PermissionDenied, SuspiciousOperation
+from django.http import Http404, HttpRequest, HttpResponse
+from django.http.multipartparser import MultiPartParserError
+from django.views import View
+
+from operations.api.keyed import responses
+from operations.api.keyed.options import Options
+from operations.api.keyed.request import KeyedRequest
+from operations.http import problem as problems
+from operations.http.problem import ApiProblem
+from operations.models import StoredResponse
+
+#: Django turns these into a 4xx response, once they have left the view.
+_REFUSALS = (Http404, PermissionDenied, BadRequest, SuspiciousOperation, MultiPartParserError)
+
+
+class PlainRequest(KeyedRequest):
+    """Only a view class's handler is replaced here. A function's wrapper calls :meth:`handle`.
+
+    :param api: the ``NinjaAPI`` of an endpoint
+    """
+
+    def __init__(self, view: Any, request: HttpRequest, options: Options, api: Any = None) -> None:
+        super().__init__(view, request, options)
+        self._api = api
+        self._may_nest = api is not None or isinstance(view, View)
+        if not isinstance(view, View):
+            return
+        method = (request.method or "").lower()
+        handler = getattr(view, method)
+
+        @wraps(handler)
+        def handle(request: HttpRequest, *args: Any, **kwargs: Any) -> Any:
+            setattr(view, method, handler)
+            return self.handle(request, partial(handler, request, *args, **kwargs))
+
+        setattr(view, method, handle)
+
+    def respond(self, dispatch: Callable[[], Any]) -> Any:
+        """A raised 403 or 404 ends the transaction as such a response does, and is raised then."""
+        refusals: list[Exception] = []
+
+        def dispatch_or_refuse() -> Any:
+            try:
+                return dispatch()
+            except _REFUSALS as refusal:
+                refusals.append(refusal)
+                return HttpResponse(status=400)
+
+        response = super().respond(dispatch_or_refuse)
+        if refusals:
+            raise refusals.pop()
+        return response
+
+    def handle(self, request: Any, handler: Callable[[], Any]) -> Any:
+        try:
+            return super().handle(request, handler)
+        except ApiProblem as problem:
+            if problem is not self._problem:
+                raise
+            return self._response_to(problem)
+
+    def _response_to(self, problem: ApiProblem) -> HttpResponse:
+        return problems.response(problem.problem, problem.headers)
+
+    def _user(self) -> Any:
+        """Ninja's ``auth`` is whatever the project's callback has returned: a user, or a token."""
+        user = getattr(self._handlers_request, "user", None)
+        auth = getattr(self._handlers_request, "auth", None) if self._api else None
+        if not auth or (not hasattr(auth, "pk") and getattr(user, "is_authenticated", False)):
+            return user
+        return auth
+
+    def _handle_late(self, error: Exception) -> Any:
+        if self._api is None:
+            raise error  # for ``process_exception()`` of the project's middleware
+        return self._api.on_exception(self._request, error)
+
+    def _instead_of_repeat(self) -> HttpResponse:
+        return HttpResponse(status=409, headers={responses.REPLAYED: "true"})
+
+    def _replay(self, first: StoredResponse) -> Any:
+        response = responses.fill(HttpResponse(), first)
+        if "Location" in response:  # middleware and Django's test client read this of a redirect
+            response.url = response["Location"]
+        return response
