@@ -197,6 +197,21 @@ def callers(side, options):
     return views | groups, [_main(*views, 1.4, 1.2, unit=CPU), _main(*groups, 1.3, 1.0, unit=CPU)]
 
 
+def loops(side, options):
+    """One transaction calls a task for each row, while each round trip takes 2 ms longer."""
+    count, ours, plain = _size(options, 1000), _durable(side), side("celery")
+    cases, comparisons = {}, []
+    for method, aim in {"delay": 0.8, "delay_on_commit": 1.5}.items():
+        loop = methodcaller("distant_loop", method, count)
+        pair = {
+            f"Loop of durable `{method}()`": Case(ours, loop),
+            f"Loop of plain `{method}()`": Case(plain, loop),
+        }
+        cases |= pair
+        comparisons.append(_main(*pair, aim=aim))
+    return cases, comparisons
+
+
 def processes(side, options):
     jobs = methodcaller("drain_counting_claims", "noop", _size(options, 3000))
     few, many = cases = {
@@ -671,6 +686,7 @@ SECTIONS = {
     "idempotent": Section("A view with an idempotency key", idempotent, 120),
     "sessions": Section("Requests on new, kept and pooled sessions", sessions, 120),
     "callers": Section("What `make_durable` costs a caller", callers, 60),
+    "loops": Section("Many calls in one transaction, with distant servers", loops, 60),
     "idle": Section("One second of an idle worker", idle, 80),
     "processes": Section("Empty jobs on few and many processes", processes, 45),
     "batches": Section("Jobs that store a row each, in batches", batches, 110),

@@ -25,6 +25,7 @@ from tests.bench.report import CLAIMS, CPU, RATE
 from tests.bench.shop import STEPS
 from tests.lab.process import Process
 from tests.lab.processes import answers
+from tests.lab.proxy import Proxy
 from tests.lab.rabbitmq import RabbitServer
 from tests.lab.waiting import poll
 
@@ -57,6 +58,8 @@ EVERY_CALL_WAKES = {"SEKALI_OWNER_BURST": "1000000"}
 PATIENCE = 30
 #: Jobs a second below which it fails too.
 _SLOWEST = 20
+#: The seconds that a proxy adds to a round trip, as for a server one millisecond away.
+_ROUND_TRIP = 0.002
 #: The requests of one turn, which take many ticks of the clock that counts CPU time.
 _TURN = 100
 #: By job: the table that it writes to, and how many rows.
@@ -149,11 +152,12 @@ class Side(ExitStack):
         with self.lab.postgres.connect() as superuser:
             superuser.execute("CHECKPOINT")  # or it would slow down whatever runs next
 
-    def call(self, function, *arguments):
+    def call(self, function, *arguments, **env):
         """Run a function of ``shop/__main__.py`` in a new process, and return its result."""
         argv = [sys.executable, "-m", "tests.bench.shop", function, *map(json.dumps, arguments)]
+        env = self.env | env
         done = subprocess.run(
-            argv, env=self.env, cwd=TREE, capture_output=True, text=True, timeout=600, check=False
+            argv, env=env, cwd=TREE, capture_output=True, text=True, timeout=600, check=False
         )
         if done.returncode:
             raise RuntimeError(f"{function} failed on {self.tool}:\n{done.stderr[-4000:]}")
@@ -256,6 +260,21 @@ class Side(ExitStack):
         yield  # so that no side empties the broker while another is measured
         self.discard_backlog()
         return {RATE: jobs / elapsed, **per_job(cpu, jobs)}
+
+    def distant_loop(self, method, count):
+        """Measure a transaction of many calls, with the database and the broker behind proxies."""
+        with Proxy(self.env["DATABASE_URL"]) as database, Proxy(self.broker.url) as broker:
+            for proxy in (database, broker):
+                proxy.delay(_ROUND_TRIP)
+            figures = self.call(
+                "loop", method, count, DATABASE_URL=database.url, BROKER_URL=broker.url
+            )
+        if self.tool == "sekali":
+            sent = "operations_operation WHERE state = 'pending' AND sent_at IS NOT NULL"
+            if self.count(sent) < count:
+                raise RuntimeError(f"Only {self.count(sent)} of {count} calls are sent")
+        self.discard_backlog()
+        return {RATE: figures[RATE], f"{CPU} (Python)": 1000 * figures["CPU seconds"] / count}
 
     def discard_backlog(self):
         time.sleep(0.1)  # for requests that are still under way

@@ -15,7 +15,7 @@ django.setup()
 
 from celery import Celery, signals
 from django.core.handlers.wsgi import WSGIHandler
-from django.db import connection
+from django.db import connection, transaction
 from django.urls import include, path
 from rest_framework.decorators import api_view
 from rest_framework.response import Response
@@ -58,6 +58,11 @@ def empty():
     pass
 
 
+@app.task(queue="unread")
+def unread():
+    pass
+
+
 @app.task(sekali={"invalidates": [STOCK.on(sku="{sku}")]})
 @leased("stock:{sku}", ttl=600)
 def sell(sku: str):
@@ -69,7 +74,15 @@ def delay(request):
     return Response({"id": empty.delay().id})
 
 
+def loop(request, method):
+    with transaction.atomic():
+        for _ in range(request.data["calls"]):
+            getattr(unread, method)()
+    return Response()
+
+
 urlpatterns = [
+    path("loop/<method>", api_view(["POST"])(loop)),
     path("delay", api_view(["POST"])(delay)),
     path("idempotent", idempotent(api_view(["POST"])(delay))),
     path("endpoint", SubmitView.as_view(kind=sell)),

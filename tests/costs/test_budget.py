@@ -94,6 +94,19 @@ class Installation(ExitStack):
         wait_until(lambda: not self.broker.exists("unacked"))  # the child has returned
         return self.web.take(), self.child.take()
 
+    def loop(self, method, calls):
+        """Return the round trips of a transaction with many calls, to PostgreSQL and to Redis."""
+        proxies = self.web.postgres, self.web.redis
+        for proxy in proxies:
+            proxy.round_trips = 0
+        url = f"http://127.0.0.1:{self.ports[MAX_AGES[-1]]}/loop/{method}"
+        self.client.post(url, json={"calls": calls}).raise_for_status()
+        stored = self.db.execute("DELETE FROM operations_operation WHERE queue = 'unread'").rowcount
+        assert (stored, self.broker.llen("unread")) == (calls, calls)
+        self.broker.delete("unread")
+        self.web.take()
+        return tuple(proxy.round_trips for proxy in proxies)
+
 
 @pytest.fixture(scope="module")
 def installation(lab, migrated_template, tmp_path_factory):
@@ -133,6 +146,23 @@ def test_the_cost_of_a_request_and_its_task(installation, age, path, key, statem
         for _ in range(warm_up + 3)
     ]
     assert set(costs[warm_up:]) == {(Cost(statements, 0 if age else 1, redis), task)}
+
+
+@pytest.mark.parametrize(
+    ("method", "postgres"),
+    [
+        # BEGIN, an INSERT for each call, a check of its own for each of the first ten, COMMIT
+        ("delay", 1 + 200 + 10 + 1),
+        # BEGIN, the admissions of the first ten, the check, one INSERT in a savepoint, COMMIT
+        ("delay_on_commit", 1 + 10 + 1 + 3 + 1),
+    ],
+)
+def test_the_round_trips_of_a_loop_in_a_transaction(installation, method, postgres):
+    """The clock stands still here. Otherwise a loop asks for admission four times a second."""
+    installation.loop(method, 2)  # it connects, and declares the queue
+    to_postgres, to_redis = installation.loop(method, 200)
+    assert to_postgres == postgres
+    assert 2 <= to_redis <= 10  # two batches, which Redis may begin to answer before their end
 
 
 def test_the_operation_table_gets_no_further_index(installation):

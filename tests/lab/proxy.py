@@ -51,6 +51,8 @@ class Proxy:
         self.requests: list[bytes] = []
         #: How many answers the clients received. A short one arrives in one piece.
         self.replies = 0
+        #: How often a client has spoken after the server, or first. A long request counts once.
+        self.round_trips = 0
         #: Requests that were lost in a black hole.
         self.swallowed: list[bytes] = []
         self._threads: list[threading.Thread] = []
@@ -152,6 +154,8 @@ class Proxy:
                 _reset(client)
                 continue
             server.settimeout(None)
+            for side in (client, server):  # or the end of a long message would wait for 40 ms
+                side.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             link = _Link(client, server)
             with self._guard:
                 self._links.append(link)
@@ -168,6 +172,8 @@ class Proxy:
             fault = self._fault_for(chunk)
             if fault is None or fault(link, chunk):
                 self.requests.append(chunk)
+                self.round_trips += link.is_answered
+                link.is_answered = False
                 if not _send(link.server, chunk):
                     break
         link.reset()
@@ -180,6 +186,7 @@ class Proxy:
             if link.deaf or self._silent:
                 continue
             self.replies += 1
+            link.is_answered = True
             if not _send(link.client, chunk):
                 break
         link.reset()
@@ -201,6 +208,7 @@ class _Link:
         self.client = client
         self.server = server
         self.deaf = False
+        self.is_answered = True
         self.passing = threading.Event()
         self.passing.set()
         self.resets_on_reply = False

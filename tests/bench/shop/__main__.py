@@ -89,6 +89,17 @@ def keep_sending_groups():
         count_job(GROUP)
 
 
+def loop(method, count):
+    """Time one transaction that calls a Celery task for each row, after one that warms up."""
+    call = getattr(tool().JOBS["noop"], method)
+    for size in (20, count):
+        started, cpu = time.monotonic(), time.process_time()
+        with transaction.atomic():
+            for number in range(size):
+                call(number)
+    return _figures(count, started) | {"CPU seconds": time.process_time() - cpu}
+
+
 def send_all(job, count):
     tool().send_all(job, range(count))
 
