@@ -11,7 +11,7 @@ from operations.choices import State
 from operations.diagnostics.figures import history, queues
 from operations.kinds.hidden import Filter
 from operations.kinds.value_text import printed
-from operations.models import Attempt, Operation
+from operations.models import Attempt, Operation, UnreportedSuccess
 from operations.observability.durations import duration
 from sekali.stored_call import StoredCall
 from sekali.stored_notes import AttemptNote
@@ -53,6 +53,7 @@ def call_facts(call: Call, *, attempts: int, sensitive: bool) -> dict[str, Any]:
         "Called": local_text(operation.created_at),
         "Run time": run_time(operation, last),
         "Attempts": attempts,
+        "Not reported yet": _unreported(operation),
         "Progress": history.progress_text(operation),
         "ETA": operation.run_after and local_text(operation.run_after),
         "Expires": stored.expires and local_text(stored.expires),
@@ -73,6 +74,16 @@ def call_facts(call: Call, *, attempts: int, sensitive: bool) -> dict[str, Any]:
         "envelope": "" if call.is_erased else payload_text(operation, personal=sensitive),
         "how_to_keep": HOW_TO_KEEP,
     }
+
+
+def _unreported(operation: Operation) -> str:
+    if operation.state != State.DONE:
+        return ""
+    waiting = UnreportedSuccess.objects.filter(pk=operation.pk).defer("report").first()
+    if waiting is None:
+        return ""
+    what = "Its links wait" if waiting.has_links else "Its result waits"
+    return f"{what} for the result backend or the broker. {waiting.reason}"
 
 
 def _traceback(operation: Operation, last: Attempt | None) -> str:

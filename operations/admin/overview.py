@@ -42,6 +42,7 @@ _CHECKS = {
     "dispatcher": "worker",
     "deployments": "worker",
     "unclaimed calls": "queue",
+    "unreported results": "operation",
     "time limits": "worker",
     "hanging tasks": "worker",
     "schedules": "schedule",

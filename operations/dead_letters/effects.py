@@ -1,6 +1,7 @@
 """What is known about the changes that an operation has committed, and what a discard does."""
 
 from operations.choices import State
+from operations.dead_letters import finished
 from operations.kinds import UnknownKind, registry
 from operations.models import Operation
 
@@ -18,6 +19,10 @@ def described(operation: Operation) -> str:
     if operation.effects_began or operation.state == State.DONE:
         return "It has committed changes."
     if are_unknown(operation):
+        if operation.state == State.DEAD:
+            letter = operation.letters.only("operation", "function_finished", "links_sent").last()
+            if letter and letter.function_finished:
+                return finished.described(letter)
         return (
             "Unknown. It is not atomic, so it may have committed changes or called other services."
         )

@@ -29,7 +29,10 @@ _THEIRS = """(
 
 _OPEN = f"""
 SELECT count(*) FROM operations_operation
-WHERE id IN {_THEIRS} AND state IN ('pending', 'running', 'dead')
+WHERE id IN {_THEIRS} AND (
+    state IN ('pending', 'running', 'dead')
+    OR id IN (SELECT operation_id FROM operations_unreportedsuccess)
+)
 """
 
 #: Each takes a subquery that selects the calls.

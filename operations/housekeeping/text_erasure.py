@@ -93,6 +93,7 @@ _RULES = {
         "until < statement_timestamp()",
         "DELETE FROM operations_ratestart WHERE id = ANY(%(pks)s)",
     ),
+    "unreportedsuccess": _Rule("in results that wait for their backend", "'call ' || operation_id"),
     "throttledkey": _Rule(_NEEDED, "'a rate of ' || kind"),
     "resourcebookmark": _Rule(
         _NEEDED,

@@ -19,7 +19,7 @@ from operations.celery.calls import arguments, codec
 from operations.celery.canvas import prospects
 from operations.celery.tasks import declaration
 from operations.choices import LetterState, RunAction
-from operations.dead_letters import access, effects, finished, payload_edit
+from operations.dead_letters import access, effects, payload_edit
 from operations.dead_letters.obstacles import CannotReplay
 from operations.kinds import Payload, drf
 from operations.kinds.compensation import COMPENSATION_SUFFIX
@@ -58,8 +58,6 @@ def edit_page(request: HttpRequest, letter: int) -> HttpResponse:
                 payload=payload,
             )
             return redirect_to_run(request, run, is_new=is_new)
-    are_unknown = effects.are_unknown(found.operation)
-    unknown_effects = effects.described(found.operation) if are_unknown else ""
     return show(
         request,
         admin.site,
@@ -71,7 +69,7 @@ def edit_page(request: HttpRequest, letter: int) -> HttpResponse:
         obstacle=obstacle,
         form=form,
         differences=[] if payload is None else editor.differences(payload),
-        effects=finished.described(found) or unknown_effects,
+        effects=effects.described(found.operation) if effects.are_unknown(found.operation) else "",
         shown=_digest(payload) if payload is not None else "",
         prospects=prospects.after_replay(one_letter(letter).letters()),
         shown_name=SHOWN,

@@ -51,6 +51,8 @@ class Report:
     chord: str | None = None
     #: The results of the tasks that it has called, from their ``as_tuple()``.
     children: list[Any] = field(default_factory=list)
+    #: With this word in the row, the search of ``erase_user --text`` decodes the values.
+    encoding: str = "base64"
 
     @classmethod
     def read(cls, text: str) -> Self:

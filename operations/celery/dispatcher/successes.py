@@ -62,12 +62,14 @@ def _try_to_report(row: Row) -> bool:
         publishing.check_backend(task.backend)
         _report(task, row, Report.read(row["report"]))
     except Exception as error:
-        is_outage = report.is_unreachable(task.backend, error)
-        if not is_outage:
+        if is_outage := report.is_unreachable(task.backend, error):
+            delay, reason = 0.0, report.reason_of(error)
+        else:
+            # Its text may quote secrets, which only an attempt knows how to hide.
+            delay, reason = conf.SEKALI_CLAIM_TTL, type(error).__name__
             about = {"task": task.name, "operation_id": str(row["id"]), "reason": str(error)}
             log.exception("success_not_reported", extra=about)
-        delay = 0.0 if is_outage else conf.SEKALI_CLAIM_TTL
-        persistently(partial(unreported.postpone, row["id"], delay, report.reason_of(error)))
+        persistently(partial(unreported.postpone, row["id"], delay, reason))
         return not is_outage
     persistently(partial(unreported.finish, row["id"]))
     return True

@@ -21,10 +21,12 @@ def check_unreported_results() -> Iterator[Finding]:
     )
     if oldest["with_links"]:
         problem += f" With unsent links: {oldest['with_links']:,}."
+    error_type = oldest["reason"].partition(":")[0]  # a notification has no error's text
     action = (
-        f"Restore that server or correct its URL, and don't call the tasks again. The last error "
-        f"of call {oldest['id']}: {oldest['reason']}"
+        "Restore that server or correct its URL, and don't call the tasks again. The last error of "
+        f"call {oldest['id']} was {error_type}. Look for success_not_reported in the workers' logs."
     )
     if oldest["time_left"] is not None:
         problem += f" Sekali begins to give up in {duration(max(oldest['time_left'], 0))}."
-    yield Finding(problem, action, "outage", page=("operation", str(oldest["id"])))
+    page = "operation", str(oldest["id"])
+    yield Finding(problem, action, "outage", subject="unreported results", page=page)

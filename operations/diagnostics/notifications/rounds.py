@@ -26,6 +26,7 @@ PATIENCE: dict[str, float] = {
     "deployments": 60,
     "unknown kinds": 60,
     "unclaimed calls": 60,
+    "unreported results": 60,
 }
 #: The seconds between two runs of the checks while ``doctor --notify`` waits.
 PAUSE = 10

@@ -19,15 +19,21 @@ from operations.celery.calls import report
 from operations.celery.canvas import overdue
 from operations.celery.dispatcher import successes
 from operations.diagnostics.doctor.unreported import check_unreported_results
+from operations.housekeeping import personal_data, text_search
+from operations.housekeeping.personal_text import PersonalText
+from operations.housekeeping.text_erasure import TextErasure
 from operations.models import Chord, DeadLetter, Operation, UnreportedSuccess
-from operations.states import deployments, unreported
+from operations.states import copies, deployments, unreported
+from tests.operations.admin.conftest import chief, staff
+from tests.operations.admin.test_operations import LIST
 from tests.operations.celery_tasks import declare
 from tests.operations.celery_tasks.canvas_app import tasks
 from tests.operations.celery_tasks.conftest import closing
+from tests.operations.dead_letters.pages import read
 
 pytestmark = pytest.mark.slow
 
-__all__ = ["tasks"]
+__all__ = ["chief", "staff", "tasks"]
 
 REFUSED = redis.ConnectionError("Connection refused.")
 
@@ -72,7 +78,7 @@ def test_the_call_is_done_and_its_result_follows(tasks, is_atomic):
         testing.drain()
         dispatch()
     (finding,) = check_unreported_results()
-    assert "Connection refused" in finding.action
+    assert "was ConnectionError." in finding.action
     assert (call_states(), stored(app, result)["status"]) == ({"done"}, "PENDING")
 
     dispatch()
@@ -335,3 +341,32 @@ def test_another_deployment_reports_it_only_after_adopting_it(tasks, settings):
     deployments.adopt(*deployments.adoptable())
     dispatch()
     assert stored(tasks.app, result)["result"] == "a"
+
+
+def test_the_pages_show_what_waits(tasks, chief):
+    result = tasks.part.delay("a")
+    with down(tasks.app):
+        testing.drain()
+    assert "1 task has succeeded, and waits" in read(chief, LIST.replace("operation/", "overview/"))
+    assert "Its result waits" in read(chief, f"{LIST}{Handle(result.id).id}/change/")
+
+
+def test_a_neutralized_copy_sends_no_link(tasks):
+    tasks.part.apply_async(["first"], link=group(tasks.parts("ab")))
+    with down(tasks.app):
+        testing.drain()
+    copies.cancel_all()
+    dispatch()
+    assert Operation.objects.count() == 1
+
+
+def test_an_erasure_knows_of_a_result_that_waits(tasks, django_user_model):
+    user, text = django_user_model.objects.create(username="ada"), PersonalText(["ada@example.com"])
+    result = declare(tasks.app, lambda: "ada@example.com").apply_async(owner=user)
+    with down(tasks.app):
+        testing.drain()
+    left = TextErasure(text, text_search.search(text)).left
+    assert left == {"in results that wait for their backend": [f"call {Handle(result.id).id}"]}
+    assert personal_data.unsettled(user.pk) == 1
+    dispatch()
+    assert personal_data.unsettled(user.pk) == 0
