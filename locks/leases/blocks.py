@@ -43,7 +43,8 @@ _thread = threading.local()
 def current_runner() -> Runner:
     if runner := on_behalf_of.get():
         return runner
-    thread = vars(_thread).setdefault("token", object())  # the number of a thread may be reused
+    # A number may be reused, and ``_thread`` is older than a late patch by gevent, so take both.
+    thread = threading.get_ident(), vars(_thread).setdefault("token", object())
     task = asyncio.current_task() if side_thread.has_event_loop() else None
     return Runner(thread, jobs.current.get(), task)
 
@@ -72,7 +73,7 @@ def enclosing(key: str, backend: object) -> LeaseState | None:
         state, runner = block.state, block.runner
         if state.claim.key != key or state.backend is not backend:
             continue
-        if runner.thread is not here.thread or runner.job is not here.job:
+        if runner.thread != here.thread or runner.job is not here.job:
             continue
         if state.released or state.foreign:
             continue
