@@ -100,6 +100,12 @@ class RunningJob:
         if task and self._has_shared_resource and wrapper is task.function:
             self._release_resource_lease_after_commit()
 
+    def function_ended_earlier(self) -> None:
+        """Do the same if a lost attempt has committed the function, and only its links are left."""
+        task = self.claim.kind.task
+        if task and marks.ends_with_lease(task.function):
+            self._release_resource_lease_after_commit()
+
     def _release_resource_lease_after_commit(self) -> None:
         """The call's row still keeps other calls away from the resource."""
         claim = self.claim

@@ -12,6 +12,7 @@ from locks import Lease, LeaseHeld, leased
 from locks.leases.held_leases import held_leases
 from operations import current_claim
 from operations.models import Operation
+from operations.states import task_payloads
 from tests.contract import feature
 from tests.contract.test_resource_lease import RESOURCE
 from tests.lab.scripted.models import Counter
@@ -51,6 +52,20 @@ def test_a_task_releases_the_lease_that_its_function_has_shared(jobs, options, a
         assert jobs.attempt(jobs.call(work)).state == ("dead" if fails else "done")
         assert seen.pop() == ([], 0 if atomic and fails else 1, "running")
         Counter.objects.all().delete()
+
+
+@for_tasks
+def test_it_is_also_released_if_a_lost_attempt_has_committed_the_function(jobs):
+    seen = []
+
+    @jobs.declare(resource="a", atomic=True, for_task=watching(seen))
+    @leased("a", ttl=600)
+    def work():
+        raise AssertionError
+
+    row = jobs.call(work)
+    task_payloads.keep_returned(row.id, "[7]")
+    assert (jobs.attempt(row).result, seen[0][0]) == (7, [])
 
 
 class InTransaction(Task):

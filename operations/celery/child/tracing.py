@@ -19,6 +19,7 @@ from django.db import transaction
 from locks.leases.marks import ends_with_lease
 from operations.attempts.claim import Claim
 from operations.attempts.endings import Decided
+from operations.attempts.running_job import RunningJob
 from operations.attempts.unseen_commits import invalidate_early
 from operations.celery.caller.hooks import install_for_attempts
 from operations.celery.caller.on_commit import store_calls_on_commit
@@ -293,6 +294,7 @@ def _committing(task: Any, function: Callable[..., Any]) -> Callable[..., Any]:
 
 def _commit_once(this: Run, function: Callable[[], Any]) -> Any:
     if (returned := _kept_returned(this)) is not None:
+        RunningJob(this.claim).function_ended_earlier()
         if not returned:
             raise Ignore
         return returned[0]
