@@ -56,7 +56,7 @@ def take(id: uuid.UUID) -> Row | None:
         f"NOT {_HAS_STEPS}",
         id=id,
         error=json.dumps(error),
-        **deployments.parameters(),
+        deployments=deployments.parameters()["deployments"],
     )
     if not ended:
         return None
