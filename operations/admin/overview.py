@@ -126,8 +126,8 @@ class OverviewAdmin(PageAdmin):
 
 
 def _with_anchor(heading: re.Match[str]) -> str:
-    """Give a heading the id that it has in the manual, since the pages link to their sections."""
-    return f'<h2 id="{slugify(heading[1])}">{heading[1]}</h2>'
+    """Give a heading the anchor that it has in the manual, for links between the pages."""
+    return f'<a id="{slugify(heading[1])}"></a>{heading[0]}'
 
 
 def _page_of(request: HttpRequest, finding: Finding, check: str) -> str:

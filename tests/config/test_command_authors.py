@@ -12,6 +12,7 @@ from tests.lab.accepting import accept, backlog
 from tests.lab.processes import Stack
 from tests.operations.dead_letters.dead import dead_letter
 from tests.operations.dead_letters.runs import start
+from tests.operations.requests.rows import failed
 
 pytestmark = pytest.mark.slow
 
@@ -46,6 +47,7 @@ def test_every_command_finds_an_author(stack: Stack) -> None:
         ["operation", str(accept(publish=False)), "--cancel", "--reason=r"],
         ["sekali_tasks", "cancel", "shop.*", "--reason=r"],
         ["leases", "--release=forgotten", "--reason=r"],
+        ["sekali_requests", "checked", str(failed("payment").pk), "--reason=r"],
         ["sekali_neutralize", "staging", "--reason=r"],
     ]
     assert {command[0] for command in commands} == _commands_with_an_author()
@@ -54,8 +56,8 @@ def test_every_command_finds_an_author(stack: Stack) -> None:
     assert "Released forgotten" in output
     entries = AuditEntry.objects.exclude(pk__in=already)
     assert {entry.author_name for entry in entries} == {"command line: uid 10001"}
-    # The release of a lease is only logged. Cancelling calls has one entry for its run too.
-    assert entries.count() == len(commands)
+    # Cancelling calls has an entry for its run too, and so has the run that the last command ends.
+    assert entries.count() == len(commands) + 2
 
 
 def _commands_with_an_author() -> set[str]:

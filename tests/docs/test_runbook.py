@@ -45,7 +45,7 @@ def test_every_link_to_a_section_finds_it_in_the_admin(admin_client: Client) -> 
     assert links
     for page, anchor in set(links):
         shown = admin_client.get(f"/admin/operations/overview/runbook/{page}")
-        assert f'<h2 id="{anchor}">' in shown.text
+        assert f'<a id="{anchor}"></a><h2>' in shown.text
 
 
 def test_every_verify_has_a_control() -> None:
