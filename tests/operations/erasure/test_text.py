@@ -16,10 +16,13 @@ from django.test.utils import CaptureQueriesContext
 from rest_framework.response import Response
 
 from locks import Lease
+from locks.models import InvalidationRecord
 from operations import operation, states
 from operations.controls import audit
 from operations.dead_letters import drift, groups
 from operations.housekeeping import text_search
+from operations.housekeeping.personal_text import PersonalText
+from operations.housekeeping.text_erasure import _RULES, TextErasure
 from operations.management.commands import erase_user, export_user
 from operations.models import (
     AuditEntry,
@@ -221,6 +224,24 @@ def test_what_operators_have_written_is_erased_or_named(settings):
     ReplayRun.objects.update(state="cancelled", finished_at=Now())
     erase("--text", ERIN)
     assert tables_with() == {"storedschedule", "auditentry"}
+
+
+def test_a_table_without_a_rule_is_named():
+    past = {"recorded_at": PAST, "due_at": PAST}
+    row = InvalidationRecord.objects.create(key="profile@1:erin%40example.com", **past)
+    said = erase("--text", ERIN)
+    assert f"Left in locks_invalidation, which is still in use:\n  row {row.pk}\n" in said
+
+
+def test_the_rule_of_every_table_runs():
+    absent = {"UUIDField": uuid.uuid4(), "CharField": "absent", "TextField": "absent"}
+    for table in text_search.tables():
+        pk = absent.get(table._meta.pk.get_internal_type(), 0)
+        hit = text_search.Hit(table, pk, frozenset({"column"}), None)
+        assert not TextErasure(PersonalText([ERIN]), [hit]).left
+    for rule in _RULES.values():
+        if rule.deletion:
+            assert connection.cursor().execute(rule.deletion, {"pks": []}).rowcount == 0
 
 
 def test_every_table_with_text_is_searched():
