@@ -15,6 +15,7 @@ from operations.models import Operation
 from operations.states import task_payloads
 from tests.contract import feature
 from tests.contract.test_resource_lease import RESOURCE
+from tests.contract.test_skipping import SKIP
 from tests.lab.scripted.models import Counter
 
 for_tasks = pytest.mark.parametrize("jobs", ["task"], indirect=True)
@@ -34,6 +35,7 @@ def watching(seen):
     return {"after_return": after_return}
 
 
+@feature(RESOURCE)
 @for_tasks
 @pytest.mark.parametrize("options", [{}, RETRYING | {"bind": True}], ids=["plain", "autoretry"])
 @pytest.mark.parametrize("atomic", [False, True])
@@ -54,6 +56,7 @@ def test_a_task_releases_the_lease_that_its_function_has_shared(jobs, options, a
         Counter.objects.all().delete()
 
 
+@feature(RESOURCE)
 @for_tasks
 def test_it_is_also_released_if_a_lost_attempt_has_committed_the_function(jobs):
     seen = []
@@ -75,6 +78,7 @@ class InTransaction(Task):
             self.before_commit()
 
 
+@feature(RESOURCE)
 @for_tasks
 def test_the_shared_lease_outlasts_the_transaction_of_a_base_class(jobs):
     seen = []
@@ -88,6 +92,7 @@ def test_the_shared_lease_outlasts_the_transaction_of_a_base_class(jobs):
     assert (jobs.attempt(jobs.call(work)).state, seen) == ("done", [["a"], []])
 
 
+@feature(RESOURCE)
 @for_tasks
 def test_the_shared_lease_of_an_atomic_task_lasts_until_its_commit(jobs, monkeypatch):
     seen = []
@@ -106,6 +111,7 @@ def decorated(function):
     return wraps(function)(lambda: function())  # noqa: PLW0108
 
 
+@feature(RESOURCE)
 @for_tasks
 @pytest.mark.parametrize(
     ("decorate", "left"),
@@ -168,6 +174,7 @@ def test_a_job_does_not_share_the_lease_of_the_code_that_runs_it(jobs):
         assert "Another owner" in jobs.attempt(jobs.call(work)).history.get().message
 
 
+@feature(SKIP)
 @for_tasks
 def test_a_replacement_waits_where_a_call_from_delay_is_skipped(jobs):
     @jobs.declare(for_task={"bind": True})
