@@ -31,6 +31,7 @@ nav:
       - choosing.md
   - Guides:
       - guides/endpoints.md
+      - guides/forms.md
       - guides/retries.md
       - Webhooks: guides/webhooks.md
       - Other services: guides/services.md

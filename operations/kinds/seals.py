@@ -6,6 +6,7 @@ secret that sealed it, and a keyed hash of each part.
 """
 
 import secrets
+from typing import Any
 
 from django.conf import settings
 from django.utils.crypto import salted_hmac
@@ -22,7 +23,7 @@ class SecretGone(Exception):
     """Neither ``SECRET_KEY`` nor a fallback has sealed the fingerprint, so it can't be compared."""
 
 
-def known_secrets() -> list[str]:
+def known_secrets() -> list[Any]:
     """Return ``SECRET_KEY``, and then its fallbacks."""
     return [settings.SECRET_KEY, *settings.SECRET_KEY_FALLBACKS]
 

@@ -136,7 +136,8 @@ LEASED_TASK = Cost(5, 0, "EVALSHA DEL ZRANGE EVALSHA DEL ZRANGE")
         ("idempotent", None, 1, "LPUSH", EMPTY_TASK),
         # BEGIN, the key, whether the transaction may store a call, the call, the response, COMMIT
         ("idempotent", "new", 6, "LPUSH", EMPTY_TASK),
-        ("idempotent", "repeated", 4, "", NOTHING),
+        # BEGIN, the key, its row, ROLLBACK, the count of repeats
+        ("idempotent", "repeated", 5, "", NOTHING),
     ],
 )
 def test_the_cost_of_a_request_and_its_task(installation, age, path, key, statements, redis, task):

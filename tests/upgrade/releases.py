@@ -15,6 +15,7 @@ COMMITS = {
     "0.7.0": "b17c8f7",
     "0.8.0": "91e4cc3",
     "0.9.0": "b689e6f5",
+    "0.10.0": "f2ec4162",
 }
 OLDEST, *BETWEEN, PREVIOUS = COMMITS.values()
 #: Apps that were written for them.

@@ -68,8 +68,8 @@ def _wrong_place(cls: Any) -> str:
     if "dispatch" in decorated:
         return ON_DISPATCH
     options = getattr(cls, ATTRIBUTE, None)
-    for method in UNSAFE_METHODS:
-        if options and options.covers(method) and hasattr(methods.get(method), "login_url"):
+    for method in filter(options.covers, UNSAFE_METHODS) if options else ():
+        if hasattr(methods.get(method), "login_url"):
             return (
                 f"A repeat would skip the access check on {method}(). "
                 'Move it to name="dispatch", or use a mixin.'
@@ -79,10 +79,14 @@ def _wrong_place(cls: Any) -> str:
 
 def _is_decorated(method: Any) -> bool:
     """Whether it has the decorator, or calls a function that has, as ``@api_view``'s does."""
-    if type(method) is not FunctionType:  # ``isinstance()`` would evaluate a lazy object
+    if not _is_function(method):
         return False
-    functions = [method]
+    values = [method]
     for cell in method.__closure__ or ():
         with suppress(ValueError):  # the cell is empty
-            functions.append(cell.cell_contents)
-    return any(type(each) is FunctionType and hasattr(each, ATTRIBUTE) for each in functions)
+            values.append(cell.cell_contents)
+    return any(hasattr(each, ATTRIBUTE) for each in filter(_is_function, values))
+
+
+def _is_function(value: object) -> bool:
+    return type(value) is FunctionType  # ``isinstance()`` would evaluate a lazy object

@@ -60,7 +60,7 @@ def idempotent(view: Any = None, /, **options: Unpack[_Given]) -> Any:
     if view is None:
         return partial(idempotent, **options)
     misuse.refuse_async(view)
-    cls = view if isinstance(view, type) else _class_of(view)
+    cls: Any = view if isinstance(view, type) else _class_of(view)
     if cls is None and callable(view):
         return _protect_function(view, Options(**options))
     misuse.check_class(view, cls)

@@ -84,7 +84,8 @@ def _name_of(request: Any, user: Any, options: Options) -> str:
         if name and isinstance(name, str | int | UUID):
             return str(name)
     # What is left may be a secret, such as a token that stands for its caller.
-    texts = [str(user)] if type(user).__str__ is not object.__str__ else []
+    has_text = any("__str__" in vars(cls) for cls in type(user).__mro__[:-1])
+    texts = [str(user)] if has_text else []
     if not options.scope:  # otherwise the view names its callers, whose tokens may then change
         auth = getattr(request, "auth", None)
         texts += [request.META.get("HTTP_AUTHORIZATION", ""), *_type_and_pk(auth)]

@@ -204,7 +204,7 @@ def _copy_of_request(request: Any) -> Any:
     second = object.__new__(type(request))
     vars(second).update(vars(request), META=dict(request.META))
     if hasattr(request, "_body"):
-        second._stream = io.BytesIO(request.body)
+        second._stream, second._read_started = io.BytesIO(request.body), True
     elif not getattr(request, "_read_started", True):
         body = request._stream.read()
         request._stream, second._stream = io.BytesIO(body), io.BytesIO(body)

@@ -2,7 +2,8 @@
 
 from django.http import HttpRequest
 
-from operations.observability.redaction import HIDDEN, is_secret, redact
+from operations.observability.redaction import redact
+from operations.observability.secret_patterns import HIDDEN, is_secret
 from operations.observability.stored_text import storable
 
 #: Characters that are kept.
@@ -15,9 +16,10 @@ def shown_path(request: HttpRequest) -> str:
     The path of ``invitations/<token>/accept`` is stored as ``/invitations/[hidden]/accept``.
     """
     path, match = request.path, request.resolver_match
-    for name, value in (match.captured_kwargs or {}).items() if match else ():
-        if match and is_secret(name, value):
-            # A converter may have made the text into another object. The route has no values.
-            is_found = str(value) in request.path
-            path = path.replace(str(value), HIDDEN) if is_found else f"/{match.route}"
+    for name, value in (getattr(match, "captured_kwargs", None) or {}).items():
+        if not is_secret(name, value):
+            continue
+        if match and str(value) not in request.path:  # a converter has made it into another object
+            return storable(f"/{match.route}")[:LIMIT]
+        path = path.replace(str(value), HIDDEN)
     return storable(redact(path, LIMIT))[:LIMIT]

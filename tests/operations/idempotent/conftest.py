@@ -2,6 +2,7 @@ import pytest
 from django.db import connection
 
 from tests.contract.conftest import _own_applications, durable_app, jobs  # noqa: F401
+from tests.operations.idempotent.browser import MIDDLEWARE, Browser
 from tests.operations.idempotent.site import Site
 
 
@@ -22,3 +23,9 @@ def atomic_requests(site, monkeypatch):
 def either_mode(request):
     if request.param == "atomic_requests":
         request.getfixturevalue("atomic_requests")
+
+
+@pytest.fixture
+def browser(site, settings):
+    settings.MIDDLEWARE = MIDDLEWARE
+    return Browser(site)

@@ -1,0 +1,60 @@
+"""Django's own views, and a test client that submits their forms as a browser does."""
+
+import copy
+
+from django.contrib import messages
+from django.http import HttpResponseForbidden, JsonResponse
+from django.middleware.csrf import get_token
+from django.shortcuts import redirect
+from django.test import Client
+from django.urls import clear_url_caches, path
+
+from tests.operations.idempotent.site import save
+
+MIDDLEWARE = [
+    "django.contrib.sessions.middleware.SessionMiddleware",
+    "django.middleware.csrf.CsrfViewMiddleware",
+    "django.contrib.auth.middleware.AuthenticationMiddleware",
+    "django.contrib.messages.middleware.MessageMiddleware",
+]
+NAVIGATION = {"Sec-Fetch-Mode": "navigate"}
+
+
+def page(request):
+    shown = [[each.message, each.tags] for each in messages.get_messages(request)]
+    return JsonResponse({"token": get_token(request), "messages": shown})
+
+
+def add(request):
+    row = save()
+    messages.success(request, "Saved", extra_tags="toast")
+    return redirect(f"/rows/{row.pk}")
+
+
+class Browser:
+    def __init__(self, site):
+        self.site = site
+        site.handler403 = lambda _request, **_: HttpResponseForbidden()  # the shop's needs its URLs
+        self.client = Client(enforce_csrf_checks=True, raise_request_exception=False)
+        self.client.force_login(site.user)
+
+    def serve(self, view, *others):
+        self.site.urlpatterns = [path("page", page), path("act", view), *others]
+        clear_url_caches()
+        self.load()
+
+    def load(self):
+        """Load the form's page, and return its messages."""
+        shown = self.client.get("/page").json()
+        self.token = shown["token"]
+        return shown["messages"]
+
+    def submit(self, headers=NAVIGATION, url="/act", **fields):
+        return self.client.post(url, {"csrfmiddlewaretoken": self.token, **fields}, headers=headers)
+
+    def dropping_responses(self):
+        """Return the same browser on the same page, whose responses set no cookies here."""
+        other = copy.copy(self)
+        other.client = Client(enforce_csrf_checks=True, raise_request_exception=False)
+        other.client.cookies = copy.deepcopy(self.client.cookies)
+        return other

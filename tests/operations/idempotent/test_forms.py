@@ -1,0 +1,309 @@
+"""Forms that a browser submits to Django's own views."""
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from datetime import timedelta
+
+import pytest
+from django.contrib import messages
+from django.core.exceptions import PermissionDenied
+from django.core.files.uploadedfile import SimpleUploadedFile
+from django.db import connection
+from django.db.models import F
+from django.http import FileResponse, Http404, HttpResponse
+from django.shortcuts import redirect
+from django.utils.safestring import SafeData, mark_safe
+from django.utils.translation import gettext_lazy
+from django.views.decorators.csrf import csrf_exempt
+
+from operations.api import idempotent
+from operations.api.keyed import forms, second_click
+from operations.kinds import seals
+from operations.models import StoredResponse
+from operations.testing import resend_requests
+from tests.lab.waiting import PATIENCE, wait_until
+from tests.operations.idempotent.browser import add
+from tests.operations.idempotent.site import closing, is_replay, save, saved
+
+
+def let_pass(seconds):
+    StoredResponse.objects.update(ended_at=F("ended_at") - timedelta(seconds=seconds))
+
+
+def waiting_clicks():
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND objsubid = 2 "
+            "AND database = (SELECT oid FROM pg_database WHERE datname = current_database())"
+        )
+        return cursor.fetchone()[0]
+
+
+@contextmanager
+def first_click_running(browser, ending=add, **options):
+    """Yield a function that clicks again. The first click ends when the block does."""
+    has_begun, may_end = threading.Event(), threading.Event()
+
+    def view(request):
+        if has_begun.is_set():
+            return add(request)
+        has_begun.set()
+        assert may_end.wait(PATIENCE)
+        return ending(request)
+
+    browser.serve(idempotent(**options)(view))
+    with ThreadPoolExecutor(8) as pool:
+        try:
+            pool.submit(closing, browser.dropping_responses().submit)
+            assert has_begun.wait(PATIENCE)
+            yield lambda who=None: pool.submit(
+                closing, (who or browser.dropping_responses()).submit
+            )
+        finally:
+            may_end.set()
+
+
+@pytest.mark.parametrize(("decorator", "rows"), [(idempotent, 1), (lambda view: view, 2)])
+def test_a_form_that_is_sent_twice_counts_once(browser, either_mode, decorator, rows):
+    browser.serve(decorator(add))
+    first, second = browser.dropping_responses().submit(name="a"), browser.submit(name="a")
+    assert (saved(), second.status_code, second.url == first.url) == (rows, 302, rows == 1)
+    assert browser.load() == [["Saved", "toast success"]]
+
+
+@pytest.mark.parametrize("mode", ["atomic", "atomic_requests", "non_atomic"])
+def test_a_second_click_waits_for_the_first(browser, request, mode):
+    if mode == "atomic_requests":
+        request.getfixturevalue(mode)
+    with first_click_running(browser, atomic=mode != "non_atomic") as click:
+        second = click(browser)
+        wait_until(lambda: waiting_clicks() == 1)
+    assert (second.result().status_code, is_replay(second.result()), saved()) == (302, True, 1)
+    assert browser.load() == [["Saved", "toast success"]]
+    assert StoredResponse.objects.get().repeats == 1
+
+
+def test_a_second_click_runs_the_view_if_the_first_fails(browser):
+    with first_click_running(browser, lambda request: add(request) and 1 / 0) as click:
+        second = click()
+        wait_until(lambda: waiting_clicks() == 1)
+    assert (second.result().status_code, is_replay(second.result()), saved()) == (302, False, 1)
+
+
+def test_only_a_few_clicks_wait_and_the_others_never_run_the_view(browser):
+    with first_click_running(browser) as click:
+        waiting = [click() for _ in range(second_click.PLACES)]
+        wait_until(lambda: waiting_clicks() == second_click.PLACES)
+        further = click().result()
+        assert (further.status_code, further["Content-Type"]) == (202, "text/html; charset=utf-8")
+        assert "still being processed" in further.text
+    assert ({each.result().status_code for each in waiting}, saved()) == ({302}, 1)
+
+
+def test_a_click_that_has_waited_too_long_gets_the_projects_page(browser, settings, monkeypatch):
+    loaders = [("django.template.loaders.locmem.Loader", {forms.TEMPLATE: "Moment: {{ code }}"})]
+    backend = "django.template.backends.django.DjangoTemplates"
+    settings.TEMPLATES = [{"BACKEND": backend, "OPTIONS": {"loaders": loaders}}]
+    monkeypatch.setattr(second_click, "LONGEST_WAIT", 0.2)
+    with first_click_running(browser) as click:
+        assert click().result().text == "Moment: request_in_progress"
+    assert saved() == 1
+
+
+def test_the_time_that_a_click_has_waited_does_not_make_it_a_new_action(browser, monkeypatch):
+    monkeypatch.setattr(forms, "REPLAY_FOR", timedelta(microseconds=1))
+    with first_click_running(browser) as click:
+        second = click()
+        wait_until(lambda: waiting_clicks() == 1)
+    assert is_replay(second.result())
+    assert not is_replay(browser.submit())
+
+
+def test_after_ten_seconds_it_runs_again_and_both_requests_stay(browser, either_mode):
+    browser.serve(idempotent(add))
+    browser.submit()
+    let_pass(11)
+    assert [is_replay(browser.submit()) for _ in range(2)] == [False, True]
+    rows = StoredResponse.objects.order_by("created_at")
+    assert [(row.is_form, row.repeats) for row in rows] == [(True, 0), (True, 1)]
+
+
+def test_other_content_or_another_page_is_a_new_action(browser):
+    def submit(name, text):
+        return is_replay(browser.submit(name=name, file=SimpleUploadedFile("a.txt", text)))
+
+    browser.serve(idempotent(add))
+    assert [submit("a", b"1"), submit("b", b"1"), submit("a", b"2")] == [False] * 3
+    assert submit("a", b"1")
+    browser.load()
+    assert not submit("a", b"1")
+
+
+@pytest.mark.parametrize(
+    ("headers", "rows"),
+    [
+        ({"Upgrade-Insecure-Requests": "1"}, 1),
+        ({}, 2),
+        ({"Sec-Fetch-Mode": "cors", "Upgrade-Insecure-Requests": "1"}, 2),
+        ({"Upgrade-Insecure-Requests": "1", "HX-Request": "true"}, 2),
+        ({"Upgrade-Insecure-Requests": "1", "X-Requested-With": "XMLHttpRequest"}, 2),
+    ],
+)
+def test_only_a_navigation_makes_the_token_a_key(browser, headers, rows):
+    browser.serve(idempotent(add))
+    assert ([browser.submit(headers).status_code for _ in range(2)], saved()) == ([302] * 2, rows)
+
+
+def test_a_token_from_the_cookie_is_no_key(browser):
+    browser.serve(idempotent(add))
+    browser.token = browser.client.cookies["csrftoken"].value
+    assert ([browser.submit().status_code for _ in range(2)], saved()) == ([302] * 2, 2)
+
+
+def setting_cookie(_request):
+    response = redirect("/page")
+    response.set_cookie("cart", "1")
+    return response
+
+
+def changing_session(request):
+    request.session["cart"] = 1
+    return redirect("/page")
+
+
+@pytest.mark.parametrize(
+    ("respond", "warnings"),
+    [
+        (lambda _: HttpResponse("errors"), 0),
+        (lambda _: FileResponse([b"file"]), 0),
+        (setting_cookie, 1),
+        (changing_session, 1),
+    ],
+)
+def test_only_a_redirect_without_new_state_is_stored(
+    browser, caplog, monkeypatch, respond, warnings
+):
+    monkeypatch.setattr(forms, "_reported", set())
+    browser.serve(idempotent(lambda request: save() and respond(request)))
+    assert [is_replay(browser.submit()) for _ in range(2)] == [False, False]
+    assert (saved(), StoredResponse.objects.count()) == (2, 0)
+    assert [each.msg for each in caplog.records].count("form_not_protected") == warnings
+
+
+def test_a_change_of_the_session_before_the_view_is_kept_and_not_blamed_on_it(browser):
+    def outer(request):
+        request.session["seen"] = True
+        return idempotent(add)(request)
+
+    browser.serve(outer)
+    browser.submit()
+    assert browser.client.session["seen"]
+    assert is_replay(browser.submit())
+
+
+@pytest.mark.parametrize(
+    ("error", "status"), [(PermissionDenied, 403), (Http404, 404), (OSError, 500)]
+)
+def test_a_raised_refusal_rolls_back_what_it_would_without_a_key(
+    browser, either_mode, error, status
+):
+    def view(_request):
+        save()
+        raise error
+
+    browser.serve(idempotent(view))
+    assert browser.submit({}).status_code == status
+    kept = saved()
+    assert browser.submit().status_code == status
+    assert saved() - kept == (0 if status == 500 else kept)
+    assert not StoredResponse.objects.exists()
+
+
+def test_messages_keep_their_kind_and_appear_once(browser):
+    def view(request):
+        messages.info(request, mark_safe("<b>Safe</b>"))
+        messages.error(request, gettext_lazy("<i>Text</i>"))
+        return redirect("/page")
+
+    browser.serve(idempotent(view))
+    for first in (browser.dropping_responses(), browser):
+        first.token = browser.token
+        first.submit()
+        shown = list(messages.get_messages(browser.submit().wsgi_request))
+        assert [isinstance(each.message, SafeData) for each in shown] == [True, False]
+        assert browser.load() == [["<b>Safe</b>", "info"], ["<i>Text</i>", "error"]]
+
+
+def test_neither_the_token_nor_a_plain_hash_is_stored_or_logged(browser, caplog):
+    caplog.set_level("DEBUG", "operations")
+    browser.serve(idempotent(add))
+    for _ in range(2):
+        browser.submit(password="1234")
+    row = StoredResponse.objects.values().get()
+    assert row["key"] in caplog.text
+    assert browser.token not in str(row) + caplog.text
+    assert seals.is_sealed(row["fingerprint"])
+
+
+def test_a_field_replaces_the_token_and_the_ten_seconds(browser, settings):
+    browser.serve(idempotent(field="once")(add))
+    browser.submit(once="a", name="pen")
+    browser.load()
+    let_pass(3600)
+    settings.SECRET_KEY, settings.SECRET_KEY_FALLBACKS = "new", [settings.SECRET_KEY]
+    assert is_replay(browser.submit(once="a", name="pen"))
+    assert browser.submit(once="a", name="ink").status_code == 302
+    assert saved() == 2
+    assert [is_replay(browser.submit(name="no field")) for _ in range(2)] == [False, True]
+
+
+def test_a_field_gives_a_script_the_rules_of_a_key(browser):
+    browser.serve(idempotent(field="once")(add))
+    sent = (browser.submit({"HX-Request": "true"}, once="a", name=name) for name in "aab")
+    assert ([each.status_code for each in sent], saved()) == ([302, 302, 422], 1)
+
+
+def test_a_browser_gets_its_refusal_as_a_page(browser):
+    browser.serve(idempotent(field="once", atomic=False)(lambda _: HttpResponse(status=500)))
+    assert "<h1>Idempotency-Key is not valid</h1>" in browser.submit(once="<é>").text
+    _, again = (browser.submit() for _ in range(2))
+    assert (again.status_code, "may have been processed" in again.text) == (409, True)
+
+
+def test_a_view_may_still_choose_its_upload_handlers(browser):
+    def view(request):
+        request.upload_handlers = request.upload_handlers[1:]
+        return redirect(f"/{type(request.FILES['file']).__name__}")
+
+    browser.serve(csrf_exempt(idempotent(view)))
+    sent = [browser.submit(file=SimpleUploadedFile("a.txt", b"1")) for _ in range(2)]
+    assert [(each.url, is_replay(each)) for each in sent] == [
+        ("/TemporaryUploadedFile", False),
+        ("/TemporaryUploadedFile", True),
+    ]
+
+
+def test_the_fixture_sends_a_tests_form_as_a_browser_would(browser, client):
+    seen = []
+
+    def view(request):
+        seen.append((connection.in_atomic_block, [*request.POST]))
+        with request.FILES["file"]:
+            return add(request)
+
+    browser.serve(idempotent(view))
+    with resend_requests() as resent:
+        for _ in range(2):
+            client.post("/act", {"name": "a", "file": SimpleUploadedFile("a.txt", b"1")})
+        assert seen == [(True, ["name"])] * 2
+        browser.submit({}, file=SimpleUploadedFile("a.txt", b"1"))  # the middleware parses this one
+        browser.submit({"HX-Request": "true"}, file=SimpleUploadedFile("a.txt", b"1"))
+    assert (resent, saved()) == (["POST /act"] * 3, 4)
+    assert len(client.get("/page").json()["messages"]) == 2
+
+
+def test_the_fixture_names_a_form_that_is_not_protected(browser, client):
+    browser.serve(idempotent(changing_session))
+    with resend_requests(), pytest.warns(RuntimeWarning, match="a second click runs it again"):
+        client.post("/act")

@@ -1,0 +1,53 @@
+"""A repeat is recognized whichever release has stored its key, and whichever it reaches."""
+
+import json
+import sys
+from pathlib import Path
+
+import pytest
+
+from deploy.local import TREE
+from tests.host.installation import WHEEL, Project
+from tests.upgrade.releases import COMMITS, check_out
+
+pytestmark = pytest.mark.slow
+
+PROJECT = Path(__file__).parent / "keyed"
+
+
+def requests(key):
+    """A payment, the same one spelled otherwise, another one, an event and a failure."""
+    bodies = '{"a": 1, "b": [2.5]}', '{"b": [25e-1], "a": 1.0}', '{"a": 2}'
+    paid = (f"/pay:{key}:{body}" for body in bodies)
+    return *paid, f'/event:none:{{"id": "{key}"}}', f"/fail:failed-{key}:{{}}"
+
+
+FIRST = ["201", "repeat", "422", "201", "503"]
+AGAIN = ["repeat", "repeat", "422", "repeat", "409"]
+
+
+def test_each_release_knows_the_keys_of_the_other(lab, postgres, tmp_path, tmp_path_factory):
+    def project(name, tree):
+        (packages := tmp_path / name).mkdir()
+        for package in WHEEL:
+            (packages / package).symlink_to(tree / package)
+        env = {"PYTHONPATH": f"{packages}:{PROJECT}", "DJANGO_SETTINGS_MODULE": "settings"}
+        return Project(lab, sys.executable, packages, database, **env)
+
+    def send(release, *sent, **env):
+        return release.run(PROJECT / "send.py", *sent, **env).split()
+
+    database = postgres.create("keyed_requests")
+    old, new = project("old", check_out(COMMITS["0.10.0"], tmp_path_factory)), project("new", TREE)
+    old.run("-m", "django", "migrate")
+    assert send(old, *requests("before")) == FIRST
+
+    new.run("-m", "django", "migrate")
+    unknown = json.loads(new.run("-m", "django", "sekali_requests", "unknown", "--json"))
+    assert [each["key"] for each in unknown] == ["failed-before"]
+    assert send(new, *requests("before"), *requests("new")) == AGAIN + FIRST
+    assert send(old, *requests("new"), *requests("old")) == AGAIN + FIRST
+    sealing = {"SEKALI_SEAL_FINGERPRINTS": "1"}
+    assert send(new, *requests("old"), *requests("sealed"), **sealing) == AGAIN + FIRST
+    # This is why Upgrading says to turn that setting on last.
+    assert send(old, requests("sealed")[0]) == ["422"]
