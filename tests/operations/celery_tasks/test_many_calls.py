@@ -25,7 +25,8 @@ from kombu import Producer, Queue
 from kombu.exceptions import EncodeError
 
 from locks.transactions import run_last_hook_first
-from operations import NotAccepting
+from operations import NotAccepting, operation
+from operations.attempts import executor
 from operations.celery.caller import admitting, after_commit, groups, inserting
 from operations.celery.caller.held_calls import HeldCalls
 from operations.celery.dispatcher import dispatching
@@ -416,6 +417,16 @@ def test_a_savepoint_that_has_moved_a_hook_forward_logs_only_its_own_calls(echo,
             transaction.on_commit(print)
             run_last_hook_first(connection)  # as the invalidation of a cached value does
     assert dropped(caplog) == [bad.id]
+
+
+def test_a_loop_in_the_handler_of_an_operation(app, call):
+    @operation("fans_out")
+    def job() -> None:
+        for row in ROWS:
+            call(row)
+
+    executor.execute((handle := job.enqueue()).id, "fans_out", process="test/1")
+    assert (Operation.objects.get(pk=handle.id).state, sent(app)) == ("done", ROWS)
 
 
 def test_a_loop_behind_pgbouncer(app, call, pooler):
