@@ -34,4 +34,6 @@ task. Start with ``call_path``, which leads from ``delay()`` to the row and the 
    - ``rollbacks`` logs a call that a rollback drops.
 
 6. Later, ``results`` reads its result, and ``revoking`` cancels it.
+
+``observing`` shows a project's tests which tasks their code calls.
 """
