@@ -8,6 +8,7 @@ import django
 
 django.setup()
 
+from django.conf import settings
 from django.contrib.auth.models import User
 from django.urls import path
 from rest_framework.decorators import api_view
@@ -21,6 +22,7 @@ def view(status, **options):
     return idempotent(**options)(api_view(["POST"])(lambda _request: Response({}, status)))
 
 
+settings.ROOT_URLCONF = __name__
 urlpatterns = [
     path("pay", view(201, scope=lambda _request: "north")),
     path("event", view(201, key=lambda request: request.data["id"])),

@@ -4,7 +4,6 @@ import os
 
 SECRET_KEY = "keyed"
 ALLOWED_HOSTS = ["testserver"]
-ROOT_URLCONF = "__main__"
 INSTALLED_APPS = ["django.contrib.auth", "django.contrib.contenttypes", "operations", "locks"]
 DATABASES = {
     "default": {"ENGINE": "django.db.backends.postgresql", "NAME": os.environ["PGDATABASE"]}
