@@ -261,6 +261,13 @@ class Snapshot:
     """Keeps one count of the backlog, for a page or report that needs it in several places."""
 
     groups: list[Group] | None = None
+    #: The same for the result of ``workers.running()``.
+    workers: list[Any] | None = None
+
+    @staticmethod
+    def current() -> "Snapshot":
+        """The one that an enclosing block shares, or else a new one."""
+        return _snapshot.get() or Snapshot()
 
     @contextmanager
     def shared(self) -> Iterator[None]:
@@ -277,7 +284,7 @@ _snapshot: ContextVar[Snapshot | None] = ContextVar("backlog_snapshot", default=
 
 def count() -> list[Group]:
     """The whole backlog. This reads each of its rows, unless a :class:`Snapshot` has the result."""
-    snapshot = _snapshot.get() or Snapshot()
+    snapshot = Snapshot.current()
     if snapshot.groups is None:
         rows = fetch_all(_grouped(BACKLOG), parameters(), indexed=True)
         snapshot.groups = [Group(**row) for row in rows]
@@ -286,7 +293,7 @@ def count() -> list[Group]:
 
 def already_counted() -> list[Group]:
     """What the current :class:`Snapshot` has, for a reader that must work without the database."""
-    return (_snapshot.get() or Snapshot()).groups or []
+    return Snapshot.current().groups or []
 
 
 #: A sample has so many operations from each place, and so many owners and scopes of a kind.

@@ -15,6 +15,7 @@ from types import ModuleType
 from typing import Any
 
 from locks import LeaseUnavailable
+from operations.controls.backlog import Snapshot
 from operations.database import Row, fetch_all
 from operations.kinds import registry
 from operations.models import Node
@@ -106,6 +107,13 @@ class Worker:
 
 def running() -> list[Worker]:
     """All workers, dispatchers and beats, by name. Processes that share a name are one entry."""
+    snapshot = Snapshot.current()
+    if snapshot.workers is None:
+        snapshot.workers = _read()
+    return list(snapshot.workers)
+
+
+def _read() -> list[Worker]:
     deployments.refresh()
     rows = fetch_all(_NODES, {})
     found = _by_name([_of_node(row) for row in rows if row["is_live"]])

@@ -29,7 +29,6 @@ from operations.diagnostics.exporter import (
     operation_metrics,
     process_metrics,
     queue_metrics,
-    request_metrics,
 )
 from operations.diagnostics.exporter.sample import Distribution, Sample, Samples, Summary
 from operations.observability import logs
@@ -49,7 +48,6 @@ SOURCES: dict[str, tuple[str, Callable[[], Samples]]] = {
     "processes": ("leases", process_metrics.counts),
     "workers": ("postgresql", fleet_metrics.consumers),
     "late_work": ("postgresql", fleet_metrics.late_work),
-    "requests": ("postgresql", request_metrics.unknown),
     "cache": ("cache", cache_metrics.values),
 }
 #: A server that lets a source fail after so many seconds is not asked again in the same scrape.

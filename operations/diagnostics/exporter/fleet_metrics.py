@@ -4,7 +4,7 @@ from collections import Counter
 
 from operations.broker.queue_names import HOUSEKEEPING
 from operations.celery.beat import entries as beat
-from operations.controls import workers
+from operations.controls import unknown_outcomes, workers
 from operations.controls.workers import Role
 from operations.diagnostics.exporter.sample import Sample, Samples
 from operations.diagnostics.figures import hanging, queues
@@ -36,7 +36,7 @@ def consumers() -> Samples:
 
 
 def late_work() -> Samples:
-    """What ``doctor`` would report about hanging tasks, schedules and deployments."""
+    """What ``doctor`` would report about hanging tasks, schedules, deployments and requests."""
     hung = Counter(each.kind for each in hanging.attempts())
     for kind in {*hung, *(kind.name for kind in registry.kinds())}:
         yield Sample(metrics.HANGING, hung[kind], (kind,))
@@ -45,3 +45,4 @@ def late_work() -> Samples:
     yield Sample(metrics.BEAT_STOPPED, beat.is_stopped(entries))
     others, running = deployments.foreign(), workers.running_deployments()
     yield Sample(metrics.STRANDED, sum(each.waiting for each in others if each.name not in running))
+    yield Sample(metrics.UNKNOWN_OUTCOMES, unknown_outcomes.summary().number)

@@ -19,10 +19,11 @@ from rest_framework.response import Response
 
 from operations.admin.audit_text import sentence
 from operations.diagnostics.doctor import examination, examine
-from operations.diagnostics.exporter.collector import SOURCES
+from operations.diagnostics.exporter.fleet_metrics import late_work
 from operations.housekeeping import personal_data, prune
 from operations.management.commands import doctor
 from operations.models import AuditEntry, Requests
+from operations.observability import metrics
 from tests.docs.runbook import PAGES, code_in, verify_blocks
 from tests.lab.waiting import PATIENCE, wait_until
 from tests.operations.dead_letters.pages import read
@@ -38,8 +39,8 @@ def findings(check):
 
 
 def metric():
-    (sample,) = SOURCES["requests"][1]()
-    return sample.value
+    (value,) = (each.value for each in late_work() if each.metric == metrics.UNKNOWN_OUTCOMES)
+    return value
 
 
 def form_of(client, row, name):
@@ -49,7 +50,7 @@ def form_of(client, row, name):
     return address, {"began": unescape(began), "reason": "Asked the bank"}
 
 
-def test_an_outcome_is_unknown_after_a_failure_or_15_minutes_without_a_status():
+def test_an_outcome_is_unknown_after_a_failure_or_15_minutes_without_a_status(locks):
     assert (metric(), findings("unknown outcomes")) == (0, [])
     failed("failed")
     failed("lost", status=None, minutes=16)
