@@ -1,16 +1,31 @@
-"""What limits the work of one kind of operation.
+"""What limits the work of a kind, and what operators need to decide about that work.
 
-==============================  ======================================================
-``controls.kind_controls``      operators refuse, pause or limit a kind
-``controls.pauses``             pauses of kinds and queues, each with its own end
-``controls.load_shedding``      refuses new operations of a kind while too many wait
-``controls.quotas``             limits how many operations one owner has
-``controls.backlog``            tells work that lacks a worker from work that is held
-``controls.request_search``     finds the requests to ``@idempotent`` views
-``controls.unknown_outcomes``   operators free or check a request that did not succeed
-``controls.audit``              records who decided what, and why
-``controls.users``              finds the user that an operator names
-==============================  ======================================================
+1. Work is limited:
+
+   - ``kind_controls`` lets operators refuse, pause or limit a kind. Start there.
+   - ``pauses`` pauses kinds and queues, ``pause_set`` adds up all pauses, and ``piles`` finds the
+     calls that have piled up during one.
+   - ``load_shedding`` refuses new operations while too many wait, and ``quotas`` limits an owner.
+
+2. Operators see what is there:
+
+   - ``workers`` lists who is working, and ``worker_tasks`` the Celery tasks that they know.
+   - ``backlog`` tells work that lacks a worker from work that is held.
+   - ``needed_servers`` says which servers the project needs.
+
+3. They search:
+
+   - ``operation_conditions`` has the conditions of lists and bulk actions, and ``bounded`` limits
+     the cost of a query.
+   - ``argument_search`` finds calls by the named arguments of ``argument_values``, or by any value
+     through ``value_search``. ``filter_remarks`` says which calls such a filter leaves out.
+   - ``request_search`` finds the requests to ``@idempotent`` views.
+   - ``kind_names``, ``users``, ``copied_text`` and ``interval_field`` read what they type or paste.
+
+4. They decide:
+
+   - ``unknown_outcomes`` frees or checks a request that did not succeed.
+   - ``audit`` records who decided what and why, and ``forced_releases`` adds released leases to it.
 
 Two limits live elsewhere: ``dispatch.dependency_pacing`` sends few operations to a dependency
 that recovers, and ``http.rate_limits`` limits the requests of each owner.

@@ -9,4 +9,5 @@ package imports no other part of ``operations.celery``.
 - Its way through the broker: ``routes``, ``addresses``, ``connections``, ``publishing``,
   ``refusals`` and ``receipts``.
 - Its attempt: ``running``, and ``own_connection`` for Sekali's statements during it.
+- Its success: ``report`` is what Celery has yet to hear of that.
 """

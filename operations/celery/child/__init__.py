@@ -1,1 +1,21 @@
-"""What runs where the project's worker executes a task: a child, a thread or a greenlet."""
+"""What runs where the project's worker executes a task: a child, a thread or a greenlet.
+
+Start with ``executor``, which is one attempt from its claim to its ending.
+
+1. The call is claimed:
+
+   - ``claiming`` wraps Celery's tracer, and waits out a short outage before the task begins.
+   - ``session`` looks after the project's database connections while the task runs.
+
+2. The task runs:
+
+   - ``tracing`` calls Celery's tracer, and gives an atomic task its transaction.
+   - ``task_claim`` is what ``current_claim()`` gives to the task.
+   - ``reporting`` follows the tracer while it sends the links and stores the result.
+
+3. The attempt ends:
+
+   - ``run_endings`` turns what the tracer has seen into an ending.
+   - ``handing_over`` leaves an ending to the main process if the database has not taken it.
+   - ``kept_sessions`` keeps the connection for the next task, with ``reuse_connections``.
+"""
