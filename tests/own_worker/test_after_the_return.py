@@ -1,8 +1,11 @@
 """One Redis is the broker and the result backend, and it is down when the tasks return."""
 
+from contextlib import ExitStack
+
 import psycopg
 import pytest
 
+from tests.lab.proxy import Proxy
 from tests.lab.waiting import wait_until
 
 pytestmark = pytest.mark.slow
@@ -20,8 +23,21 @@ FOLLOW_UPS = {
 PARTS = {"left": "to chord", "right": "to chord", "one": "fans out", "two": "fans out"}
 
 
-@pytest.mark.parametrize("pool", ["prefork", pytest.param("threads", marks=pytest.mark.release)])
-def test_everything_runs_once_and_gets_its_result(new_shop, broker, pool):
+@pytest.fixture
+def wires():
+    with ExitStack() as stack:
+        yield stack
+
+
+@pytest.mark.parametrize(
+    ("pool", "database_is_away"),
+    [
+        ("prefork", False),
+        pytest.param("threads", False, marks=pytest.mark.release),
+        pytest.param("prefork", True, marks=pytest.mark.release),
+    ],
+)
+def test_everything_runs_once_and_gets_its_result(new_shop, broker, wires, pool, database_is_away):
     settings = {"DJANGO_SETTINGS_MODULE": "mysite.chord_settings", "TASKS": "shop.returned"}
     shop = new_shop("durable", RESULTS=broker.url, EARLY_RESEND="1", **settings)
 
@@ -29,12 +45,20 @@ def test_everything_runs_once_and_gets_its_result(new_shop, broker, pool):
         with psycopg.connect(shop.database) as session:
             return session.execute("SELECT FROM operations_unreportedsuccess").rowcount
 
-    shop.worker(f"-c {len(RUNS)} -P {pool}")
-    shop.evaluate("shop.returned", "send()")
+    wire = wires.enter_context(Proxy(shop.database))
+    worker = shop.worker(f"-c {len(RUNS)} -P {pool}", PGPORT=str(wire.port))
+    # Without the database, an atomic task would roll back.
+    shop.evaluate("shop.returned", f"send(with_atomic={not database_is_away})")
     wait_until(lambda: len(shop.notes("run")) == len(RUNS))
     broker.kill()
+    if database_is_away:
+        wire.black_hole()
     shop.open("down")
-    wait_until(lambda: unreported() == len(RUNS))
+    if database_is_away:
+        wait_until(lambda: worker.output().count("attempt_not_settled") >= len(RUNS))
+        wire.heal()
+    else:
+        wait_until(lambda: unreported() == len(RUNS))
     broker.start()
     broker.flush()
     wait_until(lambda: len(shop.notes("follow")) >= len(FOLLOW_UPS | PARTS) and not unreported())

@@ -3,6 +3,7 @@
 import logging
 from contextlib import contextmanager
 from datetime import date, timedelta
+from fractions import Fraction
 from unittest import mock
 
 import pytest
@@ -15,7 +16,7 @@ from kombu.exceptions import OperationalError
 
 from operations import Handle, testing
 from operations.celery import DurableTask, make_durable
-from operations.celery.calls import report
+from operations.celery.calls import report, running
 from operations.celery.canvas import overdue
 from operations.celery.dispatcher import successes
 from operations.diagnostics.doctor.unreported import check_unreported_results
@@ -253,6 +254,13 @@ def test_only_the_links_that_failed_are_sent_later(tasks):
     assert (list(sent[1][0]), sent[1][2]["chain"]) == (["value"], [])
 
 
+def test_a_link_that_is_not_durable_is_not_tried_while_redis_is_down(tasks):
+    tasks.part.apply_async(["a"], link=declare(tasks.app, lambda _: None, sekali=False).s())
+    with down(tasks.app):
+        testing.drain()
+    assert UnreportedSuccess.objects.get().has_links
+
+
 def test_a_link_that_has_gone_out_in_part_leaves_a_letter(tasks):
     plain = declare(tasks.app, lambda: None, sekali=False)
     tasks.part.apply_async(["a"], link=chord([plain.si(), plain.si()], tasks.body.s()))
@@ -370,3 +378,17 @@ def test_an_erasure_knows_of_a_result_that_waits(tasks, django_user_model):
     assert personal_data.unsettled(user.pk) == 1
     dispatch()
     assert personal_data.unsettled(user.pk) == 0
+
+
+def test_only_a_worker_of_the_project_reports_what_is_pickled(tasks, monkeypatch):
+    app = tasks.app
+    app.conf.update(accept_content=["json", "pickle"], result_serializer="pickle")
+    half = declare(app, lambda: Fraction(1, 2), serializer="pickle")
+    result = half.apply_async(link=group(tasks.parts("ab")))
+    with down(app):
+        testing.drain()
+    dispatch()
+    assert stored(app, result)["status"] == "PENDING"
+    monkeypatch.setattr(running, "workers", {app})
+    dispatch()
+    assert (stored(app, result)["result"], Operation.objects.count()) == (Fraction(1, 2), 3)

@@ -46,8 +46,9 @@ def errback(request, error, traceback):
     note("errback", repr(error))
 
 
-def send():
+def send(*, with_atomic):
     """Make seven calls that wait for the outage. The id of each result is its name."""
+    writing = atomic if with_atomic else plain
 
     def last(name):
         return follow.s(name).set(task_id=name).on_error(errback.s())
@@ -56,12 +57,12 @@ def send():
         return task.s(name).set(task_id=name).on_error(errback.s())
 
     first(plain, "plain").delay()
-    (first(atomic, "atomic") | last("chain")).delay()
+    (first(writing, "atomic") | last("chain")).delay()
     chord([first(with_lease, "leased"), first(plain, "part")], last("body")).delay()
     parts = [follow.s("left"), follow.s("right")]
     first(plain, "to chord").apply_async(link=chord(parts, last("linked body")))
     parts = group(follow.s("one"), follow.s("two"))
-    (first(atomic, "fans out") | parts | last("joined")).delay()
+    (first(writing, "fans out") | parts | last("joined")).delay()
     first(plain, "to two").apply_async(link=[last("first link"), last("second link")])
 
 
