@@ -79,6 +79,7 @@ def test_every_metric_tells_what_happened(stack: Stack) -> None:
         "sekali_operations_held",
         "sekali_messages_without_attempt_total",
         "sekali_dependency_failure_ratio",
+        "sekali_requests_refused_total",
     }
     assert stack.exporter is not None
     stack.exporter.kill()
