@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from deploy.local import TREE
-from tests.docs.pages import blocks, new_project, on_test_servers, read
+from tests.docs.pages import new_project, on_test_servers, read
 from tests.docs.reader import Reader
 from tests.lab.waiting import PATIENCE
 
@@ -59,6 +59,8 @@ def settle():
 """
 #: These need another project. ``test_tutorial.py`` and ``test_tenants.py`` run them.
 ELSEWHERE = "(?s)## (Repair a chord|Carry the tenant to the worker).*?(?=\n## )"
+#: The README's application is that of ``adopt``, and ``tests/deploy`` and ``tests/host`` install.
+BLOCKS_ELSEWHERE = "(?s)```(sh|python\n# mysite/celery.py).*?```"
 
 
 def app_of(page):
@@ -68,8 +70,7 @@ def app_of(page):
 def text_of(page):
     sequel = (Path(__file__).parent / "sequels" / f"{Path(page).name}.md").read_text()
     if page == "readme":
-        (task,) = (code for _, _, code in blocks(read("../README")) if "@leased" in code)
-        text = sequel.replace("# The README's task stands here.", task)
+        text = re.sub(BLOCKS_ELSEWHERE, "", read("../README")) + sequel
     else:
         text = re.sub(ELSEWHERE, "", read(page)) + sequel
     return re.sub(r"\bshop(?=[./]| import)|mysite(?=/urls)", app_of(page), HELPERS + text)

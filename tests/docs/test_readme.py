@@ -1,7 +1,10 @@
-"""The README's operation, and the app that the example shop's page adds."""
+"""The README's application and operation, and the app that the example shop's page adds."""
 
 import os
+import re
+import sys
 from datetime import timedelta
+from types import SimpleNamespace
 
 import httpx
 import pytest
@@ -19,8 +22,20 @@ from tests.lab.waiting import wait_until
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 
 
+def test_the_application_in_the_readme_is_the_one_that_the_guides_run_on():
+    in_readme, in_guide = (
+        [re.sub("  # .*", "", code) for _, file, code in blocks(read(page)) if "celery" in file]
+        for page in ("../README", "adopt")
+    )
+    assert in_readme == in_guide != []
+
+
+def test_the_readme_names_the_worker_before_it_declares_an_operation():
+    assert "`python manage.py sekali_worker`" in read("../README").partition("\n@operation")[0]
+
+
 @isolate_apps("inventory")
-def test_the_operation_in_the_readme_works(db):
+def test_the_operation_in_the_readme_works(db, monkeypatch):
     class Customer(models.Model):  # noqa: DJ008
         points = models.IntegerField(default=0)
 
@@ -30,9 +45,10 @@ def test_the_operation_in_the_readme_works(db):
     with connection.schema_editor() as editor:
         editor.create_model(Customer)
     Customer.objects.create(pk=7)
-    (code,) = (code for _, _, code in blocks(read("../README")) if "@operation" in code)
-    enqueue = code.splitlines(keepends=True)[-1]
-    exec(code + enqueue * 9, {"__name__": "shop", "Customer": Customer, "F": models.F})  # noqa: S102
+    monkeypatch.setitem(sys.modules, "shop.models", SimpleNamespace(Customer=Customer))
+    code, call = (code for _, _, code in blocks(read("../README")) if "add_points" in code)
+    enqueue = call.splitlines(keepends=True)[-1]
+    exec(code + enqueue * 10, {"__name__": "shop"})  # noqa: S102
     testing.drain(crash=True)
     assert Customer.objects.get().points == 50
 
