@@ -43,6 +43,11 @@ def test_a_figure_stands_on_one_page(figure):
     assert len(pages) == 1, pages
 
 
+def test_only_the_pages_of_the_benchmark_have_milliseconds():
+    pages = [path for path in TREE.glob("docs/**/*.md") if re.search(r"\d ms\b", path.read_text())]
+    assert {path.name for path in pages} <= {"performance.md", "benchmark.md"}
+
+
 def test_the_cron_examples_fire_when_the_page_says():
     saturday = datetime(2030, 6, 1, 0, 1, tzinfo=UTC)
     first_ticks = {}
