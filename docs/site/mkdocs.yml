@@ -73,6 +73,7 @@ nav:
           - runbook/table-size.md
           - runbook/unclaimed-calls.md
   - Reference:
+      - reference/README.md
       - Interfaces:
           - Python: reference/python.md
           - REST: reference/rest.md
@@ -104,7 +105,6 @@ nav:
           - reference/security.md
           - reference/admin.md
           - reference/console.md
-          - reference/checklists.md
           - reference/logs.md
           - reference/deprecated.md
           - reference/earlier-upgrades.md

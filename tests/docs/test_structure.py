@@ -7,6 +7,7 @@ import pytest
 
 from deploy.local import TREE
 from tests.docs.pages import read
+from tests.lab import requirements
 
 FIRST_PAGES = re.findall(r"(?m)^\d\. \[.*\]\((.*)\.md\)", read("README"))
 
@@ -41,3 +42,13 @@ def test_the_monitoring_page_names_only_metrics_that_exist():
     named = re.findall(r"`sekali_\w+`", table)
     assert named
     assert [name for name in named if name not in read("reference/metrics")] == []
+
+
+def test_the_index_of_the_reference_lists_each_of_its_pages():
+    pages = {path.name for path in TREE.glob("docs/reference/*.md")} - {"README.md"}
+    assert set(re.findall(r"\]\((.*?)\)", read("reference/README"))) == pages
+
+
+def test_the_links_of_the_requirements_lead_to_files():
+    targets = re.findall(r"\]\(([^)]+)", requirements.page())
+    assert [target for target in targets if not (TREE / "tests" / target).exists()] == []

@@ -65,10 +65,67 @@ REQUIREMENTS = {
     "H2": ("ids in every log line", "monitoring.md"),
     "H3": ("alerts", "reference/metrics.md"),
     "H4": ("runbook", "runbook/README.md"),
-    "H5": ("checklists", "reference/checklists.md"),
+    "H5": ("checklists", "deploy.md"),
     "H6": ("admin, Flower, REST", "operators.md"),
     "I1": ("failures, automated", "guarantees.md"),
     "I2": ("negative controls", "guarantees.md"),
+}
+
+#: Where to begin reading the code of each requirement.
+CODE = {
+    "A1": "operations/api/submit.py",
+    "A2": "operations/states/acceptance.py",
+    "A3": "operations/models/idempotency_record.py",
+    "A4": "operations/submission.py",
+    "A5": "operations/housekeeping",
+    "A6": "operations/kinds/fingerprint.py",
+    "A7": "operations/broker/lost_messages.py",
+    "A8": "operations/api",
+    "A9": "operations/api/submit.py",
+    "A10": "operations/http",
+    "A11": "operations/controls",
+    "B1": "operations/states/next_up.py",
+    "B2": "sekali/crashpoints.py",
+    "B3": "operations/diagnostics/checks",
+    "B4": "operations/attempts/heartbeat.py",
+    "B5": "operations/attempts/endings.py",
+    "B6": "operations/kinds/backoff.py",
+    "B7": "operations/dependencies",
+    "B8": "operations/states/rescue.py",
+    "B9": "operations/broker/messages.py",
+    "B10": "operations/states/next_up.py",
+    "B11": "purchases/reconciliation/run.py",
+    "B12": "operations/broker/interface.py",
+    "C1": "operations/models/dead_letter.py",
+    "C2": "operations/attempts/endings.py",
+    "C3": "operations/dead_letters/review.py",
+    "C4": "operations/states/dead_letters.py",
+    "C5": "operations/dead_letters/recorder.py",
+    "D1": "locks/leases/lease.py",
+    "D2": "locks/leases/fenced_update.py",
+    "D3": "locks/leases/backends",
+    "D4": "locks/management/commands/leases.py",
+    "D5": "operations/diagnostics/exporter/lease_metrics.py",
+    "E1": "locks/cache/definition.py",
+    "E2": "locks/cache/invalidation.py",
+    "E3": "locks/cache/lua/fill.lua",
+    "E4": "locks/cache/invalidation_records.py",
+    "E5": "locks/cache/read_through.py",
+    "E6": "locks/cache/keys.py",
+    "E7": "locks/cache/load_limits.py",
+    "E8": "locks/cache/consistency_audit.py",
+    "F1": "inventory/stock.py",
+    "F2": "purchases/payment.py",
+    "G1": "inventory/user_inventory.py",
+    "G2": "purchases/operations.py",
+    "H1": "operations/observability/metrics.py",
+    "H2": "operations/observability/logs.py",
+    "H3": "deploy/prometheus/rules.yml",
+    "H4": "docs/runbook",
+    "H5": "tests/lab/requirements.py",
+    "H6": "operations/admin",
+    "I1": "tests/failure_lab",
+    "I2": "tests/failure_lab",
 }
 
 
@@ -89,16 +146,17 @@ def page() -> str:
     lines = [
         "# Requirements",
         "",
-        "Each requirement, the one or two tests that show it best, and the page to read about it.",
+        "Each requirement, its code, the tests that show it best, and the page to read about it.",
         "`python -m tests.lab.requirements` writes this page.",
         "",
-        "| id | what | shown by | page |",
-        "| --- | --- | --- | --- |",
+        "| id | what | code | shown by | page |",
+        "| --- | --- | --- | --- | --- |",
     ]
     for id, (what, where) in REQUIREMENTS.items():
         tests = ", ".join(_link(*test) for test in shown.get(id, [])) or "no test"
         target = f"[{Path(where).name}](../docs/{where})" if where else ""
-        lines.append(f"| {id} | {what} | {tests} | {target} |")
+        code = f"[`{CODE[id]}`](../{CODE[id]})"
+        lines.append(f"| {id} | {what} | {code} | {tests} | {target} |")
     return "\n".join(lines) + "\n"
 
 
