@@ -189,6 +189,20 @@ class StoredRequest:
         if self.ticket:
             self._store(partial(self._take_back, self._end_stopped_claim))
 
+    def _announce_cancelled(self, *args: Any, **options: Any) -> None:
+        """Go on if the result backend or ``on_retry()`` fails, since the child is stopped already.
+
+        Celery would leave the other children running, and take this one's end for a revocation.
+        """
+        try:
+            self._celery._announce_cancelled(*args, **options)
+        except Exception:
+            if not self.ticket:
+                raise
+            about = {"task": self.task.name, "operation_id": str(self.ticket.id)}
+            log.exception("ending_not_announced", extra=about)
+            self._already_cancelled = True
+
     def _end_stopped_claim(self, claimed_by: str) -> tuple[Any, Any]:
         """Record an interruption, unless the child was only to claim the call and not to run it."""
         end = rescue.return_claims_of if self._only_claims else rescue.end_stopped_claims_of

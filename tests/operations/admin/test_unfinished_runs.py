@@ -6,6 +6,8 @@ from types import SimpleNamespace
 from unittest import mock
 
 import pytest
+from celery.exceptions import Terminated
+from celery.worker.request import Request
 from django.core.management import call_command
 from django.db.models import F
 
@@ -14,6 +16,7 @@ from operations import BadPayload, current_claim, states
 from operations.celery.calls import running
 from operations.celery.calls.publishing import Ticket
 from operations.celery.main.requests import StoredRequest
+from operations.celery.tasks import declaration
 from operations.diagnostics.doctor.kinds import examine_kinds
 from operations.diagnostics.figures import kind_history
 from operations.housekeeping import ledger_totals
@@ -106,6 +109,23 @@ def test_a_child_that_was_only_to_claim_records_nothing(ingest, claim, recorded)
     request._submit(None, SimpleNamespace(row=claim))
     request.cancel()
     assert (fresh(row).state, Attempt.objects.count()) == ("pending", recorded)
+
+
+@for_a_task
+def test_a_cold_shutdown_cancels_no_call_while_the_result_backend_is_away(ingest):
+    """Unless Celery knows that it has stopped the child, it takes the call for revoked."""
+    begin(row := ingest.call())
+    task = declaration.tasks[row.kind]
+    ticket = Ticket(row.id, sent=0.0, epoch=0, route="celery", claimed_by=f"old#{row.id}")
+    message = mock.Mock(headers={"id": str(row.id), "task": task.name}, payload=((), {}, {}))
+    message.properties = message.delivery_info = {}
+    request = type("Request", (StoredRequest, Request), {})(message, app=task.app, task=task)
+    request.ticket, request.time_start = ticket, 1.0
+    with mock.patch.object(task.backend, "mark_as_retry", side_effect=ConnectionError):
+        request.cancel(mock.Mock())
+        request.on_failure(SimpleNamespace(exception=Terminated(15)))
+    assert fresh(row).state == "pending"
+    assert row.history.get().is_interruption
 
 
 @for_a_task
