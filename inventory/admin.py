@@ -6,6 +6,7 @@ from django import forms
 from django.contrib import admin
 from django.contrib.messages import ERROR
 from django.http import HttpRequest
+from django.utils.decorators import method_decorator
 
 from inventory import stock
 from inventory.caches import PRODUCT, PRODUCT_PAGE
@@ -13,6 +14,7 @@ from inventory.limits import LARGEST_NUMBER
 from inventory.models import Inventory, OwnedItem, Product
 from locks.admin.read_only import ReadOnlyAdmin
 from locks.cache import invalidate
+from operations.api import idempotent
 
 if TYPE_CHECKING:
     _ProductForm = forms.ModelForm[Product]
@@ -36,7 +38,10 @@ class ProductForm(_ProductForm):
 
 
 @admin.register(Product)
+@method_decorator(idempotent, name="changeform_view")
 class ProductAdmin(_ProductAdmin):
+    """Without the decorator, a double click on "Save" would restock twice."""
+
     form = ProductForm
     list_display = ("sku", "name", "price_minor", "currency", "available", "reserved", "version")
     search_fields = ("sku", "name")

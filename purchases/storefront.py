@@ -5,16 +5,22 @@ from typing import Any
 
 import httpx
 from django.conf import settings
+from django.contrib import messages
 from django.contrib.auth.models import User
+from django.db import transaction
 from django.http import Http404, HttpRequest, HttpResponse
-from django.shortcuts import render
+from django.shortcuts import redirect, render
 from django.urls import path
 from django.views.decorators.cache import never_cache
-from django.views.decorators.http import require_safe
+from django.views.decorators.http import require_http_methods, require_safe
 from rest_framework.request import Request
 from rest_framework.response import Response
 
-from inventory.models import Product
+from inventory.forms import ReviewForm
+from inventory.models import Product, Review
+from inventory.operations import verify_review
+from operations import NotAccepting, QuotaUsedUp
+from operations.api import idempotent
 from operations.dependencies.http_client import BoundedClient
 from operations.http import tokens
 from operations.http.api_view import ApiView
@@ -31,18 +37,51 @@ def _sandbox_url() -> str:
     return base.removesuffix("/gateway")
 
 
+def _visitor() -> User:
+    """Return the user that all visitors share.
+
+    :raises Http404: the storefront is not enabled
+    """
+    _sandbox_url()
+    return User.objects.get_or_create(username="storefront-visitor")[0]
+
+
 @require_safe
 @never_cache
 def page(request: HttpRequest) -> HttpResponse:
-    _sandbox_url()
-    visitor, _ = User.objects.get_or_create(username="storefront-visitor")
     context = {
-        "token": tokens.issue(visitor, "storefront", timedelta(days=1)),
+        "token": tokens.issue(_visitor(), "storefront", timedelta(days=1)),
         "products": Product.objects.all()[:6],
     }
     response = render(request, "purchases/storefront.html", context)
     response["Content-Security-Policy"] = "default-src 'self'; img-src data:"
     return response
+
+
+@require_safe
+def reviews(request: HttpRequest) -> HttpResponse:
+    latest = Review.objects.filter(owner=_visitor()).order_by("-created_at")[:10]
+    return render(request, "purchases/reviews.html", {"reviews": latest})
+
+
+@require_http_methods(["GET", "HEAD", "POST"])
+@idempotent
+def write_review(request: HttpRequest) -> HttpResponse:
+    """An ordinary form. Only the decorator keeps a double click from saving two reviews."""
+    visitor = _visitor()
+    form = ReviewForm(request.POST if request.method == "POST" else None)
+    if form.is_valid():
+        sku, text = form.cleaned_data["product"].sku, form.cleaned_data["text"]
+        try:
+            with transaction.atomic():  # a refused job leaves no review
+                review = Review.objects.create(owner=visitor, sku=sku, text=text)
+                verify_review.using(owner=visitor.pk).enqueue(review.pk)
+        except (NotAccepting, QuotaUsedUp):
+            form.add_error(None, "We can't take reviews at the moment. Try again later.")
+        else:
+            messages.success(request, "Thank you for your review.")
+            return redirect("shop-reviews")
+    return render(request, "purchases/write_review.html", {"form": form})
 
 
 class SandboxView(ApiView):
@@ -77,4 +116,9 @@ class SandboxView(ApiView):
         return sent.json()
 
 
-urlpatterns = [path("", page), path("sandbox", SandboxView.as_view())]
+urlpatterns = [
+    path("", page),
+    path("reviews", reviews, name="shop-reviews"),
+    path("reviews/new", write_review, name="shop-write-review"),
+    path("sandbox", SandboxView.as_view()),
+]

@@ -1,10 +1,14 @@
 """The storefront exists only where ``make up`` turns it on, and only with the sandbox."""
 
+from unittest import mock
+
 import pytest
 from django.test import Client
 
-from inventory.models import Product
-from operations.models import ApiToken
+from inventory.models import Product, Review
+from operations import NotAccepting, QuotaUsedUp
+from operations.models import ApiToken, Operation
+from operations.testing import resend_requests
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("cache_server")]
 
@@ -41,3 +45,36 @@ def test_it_does_not_exist_elsewhere(settings, name, value):
 
     assert [visitor.get(url).status_code for url in ("/shop/", "/shop/sandbox")] == [404, 404]
     assert ApiToken.objects.count() == 1
+
+
+@pytest.fixture
+def send_review(database, broker, settings):
+    settings.STOREFRONT, settings.STRIPE_API_KEY = True, "sk_test_sandbox"
+    settings.STRIPE_API_BASE = "http://sandbox.invalid/gateway"
+    Product.objects.create(sku="pen", price_minor=1, currency="eur")
+
+    def send(**fields):
+        form = {"product": "pen", "text": "<b>Good</b>", **fields}
+        return Client().post("/shop/reviews/new", form, follow=True)
+
+    return send
+
+
+def test_a_review_that_is_sent_twice_is_saved_and_verified_once(send_review):
+    with resend_requests(review=True) as resent:
+        page = send_review().text
+
+    assert resent == ["POST /shop/reviews/new"]
+    assert (page.count("Thank you"), page.count("&lt;b&gt;Good")) == (1, 1)
+    assert Operation.objects.get().payload == {"review_id": str(Review.objects.get().pk)}
+
+
+def test_a_review_that_is_refused_leaves_no_row(send_review, settings):
+    for fields in ({"product": "unknown"}, {"product": "\0"}, {"text": "\0"}, {"text": "x" * 2001}):
+        assert send_review(**fields).context["form"].errors.keys() == fields.keys()
+    for error in (NotAccepting("kind", False, 7), QuotaUsedUp("kind", 7)):
+        with mock.patch("purchases.storefront.verify_review.using", side_effect=error):
+            assert "Try again later" in send_review().text
+    settings.STOREFRONT = False
+    assert [send_review().status_code, Client().get("/shop/reviews").status_code] == [404, 404]
+    assert not Review.objects.exists()

@@ -1,6 +1,7 @@
 """The guards that can be taken out."""
 
 import hashlib
+import inspect
 import os
 import secrets
 import time
@@ -154,6 +155,17 @@ def _view_transaction() -> None:
     idempotent(ReviewViewSet, atomic=False)
 
 
+def _form_decorator() -> None:
+    """Leave the shop's form and the admin's "Save" without ``@idempotent``."""
+    from inventory.admin import ProductAdmin
+    from purchases import storefront
+
+    del ProductAdmin.changeform_view
+    for pattern in storefront.urlpatterns:
+        if pattern.callback is storefront.write_review:
+            pattern.callback = inspect.unwrap(pattern.callback)
+
+
 def _replace(owner: object, name: str, replacement: object) -> None:
     if not hasattr(owner, name):
         raise RuntimeError(f"{owner} has no {name} now.")
@@ -190,4 +202,5 @@ _GUARDS = {
     "supplier key": _supplier_key,
     "view key": _view_key,
     "view transaction": _view_transaction,
+    "form decorator": _form_decorator,
 }

@@ -1,0 +1,26 @@
+import hashlib
+import inspect
+
+from django.http import HttpResponseBadRequest
+
+from inventory.models import Product
+from locks import Lease
+from operations.api import idempotent
+from purchases import storefront
+
+_write_review = inspect.unwrap(storefront.write_review)
+
+
+@idempotent
+def review_with_photo(request):
+    """The shop's form with an upload, and with a count of reviews that only a lease protects."""
+    if request.method != "POST":
+        return _write_review(request)
+    photo = request.FILES.get("photo")
+    if not photo or hashlib.sha256(photo.read()).hexdigest() != request.POST["checksum"]:
+        return HttpResponseBadRequest("The photo is damaged.")
+    with Lease("reviews", ttl=5, wait=60):
+        counted = Product.objects.get().available
+        response = _write_review(request)
+        Product.objects.update(available=counted + 1)
+    return response
