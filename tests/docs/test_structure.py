@@ -12,6 +12,11 @@ from tests.lab import requirements
 FIRST_PAGES = re.findall(r"(?m)^\d\. \[.*\]\((.*)\.md\)", read("README"))
 
 
+def test_the_manual_has_at_most_82700_words():
+    """To add something, leave something else out."""
+    assert sum(len(path.read_text().split()) for path in TREE.glob("docs/**/*.md")) <= 82_700
+
+
 def test_the_first_pages_and_both_readmes_have_at_most_8000_words():
     assert len(FIRST_PAGES) == 6
     assert sum(len(read(page).split()) for page in ["../README", "README", *FIRST_PAGES]) <= 8000
