@@ -6,6 +6,7 @@ import os
 import socket
 import sys
 import time
+from unittest import mock
 from urllib.parse import urlsplit
 from wsgiref.simple_server import make_server
 
@@ -17,6 +18,7 @@ from celery import Celery, signals
 from django.core.handlers.wsgi import WSGIHandler
 from django.db import connection, transaction
 from django.urls import include, path
+from redis import Connection
 from rest_framework.decorators import api_view
 from rest_framework.response import Response
 
@@ -75,10 +77,13 @@ def delay(request):
 
 
 def loop(request, method):
-    with transaction.atomic():
+    """Respond with the round trips to Redis. It answers during a batch, which confuses a proxy."""
+    send = Connection.send_packed_command
+    counting = mock.patch.object(Connection, send.__name__, autospec=True, side_effect=send)
+    with counting as sends, transaction.atomic():
         for _ in range(request.data["calls"]):
             getattr(unread, method)()
-    return Response()
+    return Response(sends.call_count)
 
 
 urlpatterns = [

@@ -96,16 +96,14 @@ class Installation(ExitStack):
 
     def loop(self, method, calls):
         """Return the round trips of a transaction with many calls, to PostgreSQL and to Redis."""
-        proxies = self.web.postgres, self.web.redis
-        for proxy in proxies:
-            proxy.round_trips = 0
+        self.web.postgres.round_trips = 0
         url = f"http://127.0.0.1:{self.ports[MAX_AGES[-1]]}/loop/{method}"
-        self.client.post(url, json={"calls": calls}).raise_for_status()
+        to_redis = self.client.post(url, json={"calls": calls}).raise_for_status().json()
         stored = self.db.execute("DELETE FROM operations_operation WHERE queue = 'unread'").rowcount
         assert (stored, self.broker.llen("unread")) == (calls, calls)
         self.broker.delete("unread")
         self.web.take()
-        return tuple(proxy.round_trips for proxy in proxies)
+        return self.web.postgres.round_trips, to_redis
 
 
 @pytest.fixture(scope="module")
@@ -161,9 +159,7 @@ def test_the_cost_of_a_request_and_its_task(installation, age, path, key, statem
 def test_the_round_trips_of_a_loop_in_a_transaction(installation, method, postgres):
     """The clock stands still here. Otherwise a loop asks for admission four times a second."""
     installation.loop(method, 2)  # it connects, and declares the queue
-    to_postgres, to_redis = installation.loop(method, 200)
-    assert to_postgres == postgres
-    assert 2 <= to_redis <= 10  # two batches, which Redis may begin to answer before their end
+    assert installation.loop(method, 200) == (postgres, 2)
 
 
 def test_the_operation_table_gets_no_further_index(installation):
