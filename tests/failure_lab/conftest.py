@@ -1,10 +1,11 @@
-"""The platform on each broker."""
+"""The platform on each broker, and the logs of a failed run."""
 
 import pytest
 
+from tests.failure_lab.failed_runs import pytest_runtest_makereport
 from tests.operations.broker.conftest import platform, rabbit_server
 
-__all__ = ["platform", "rabbit_server"]
+__all__ = ["platform", "pytest_runtest_makereport", "rabbit_server"]
 
 
 @pytest.fixture(autouse=True)
