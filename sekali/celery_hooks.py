@@ -90,6 +90,7 @@ SEKALI_WORKER = (
     *_names("celery.events.dispatcher:EventDispatcher.", "send"),
     *_names("celery.worker.consumer:Consumer.", "Blueprint ensure_connected create_task_handler"),
     *_names("celery.worker.consumer:Consumer.", "on_decode_error on_unknown_task"),
+    *_names("celery.worker.consumer:Consumer.", "connection_for_write"),
     *_names("celery.worker.consumer:Consumer.", "on_send_event_buffered first_connection_attempt"),
     *_names("celery.worker.consumer:", "Control"),
     *_names("celery.worker.control:", "_find_requests_by_id Panel.meta"),

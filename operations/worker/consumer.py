@@ -114,6 +114,14 @@ class Consumer(stock.Consumer):
             self._unusable.remove(queue)
             self.add_task_queue(broker.prefix + queue)
 
+    def connection_for_write(self, *args: Any, **options: Any) -> Any:
+        """Return the connection for events, which does not wait for RabbitMQ to confirm them.
+
+        RabbitMQ's heartbeats would keep such a wait from timing out, and it blocks the worker.
+        """
+        options["transport_options"] = {"confirm_publish": False}
+        return self.ensure_connected(self.app.connection_for_write(*args, **options))
+
     def ensure_connected(self, conn: Any) -> Any:
         """Try to connect without end."""
 

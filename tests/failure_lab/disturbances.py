@@ -37,7 +37,7 @@ _GARBAGE = (
 )
 #: ``basic.publish`` to the default exchange, which only the messages of operations use. A lost
 #: acknowledgement would be kept until the connection ends, and no network loses one and delivers
-#: what follows. Each lost event would hold up a worker's start for half a minute.
+#: what follows.
 _AMQP_PUBLISH = bytes([0, 60, 0, 40, 0, 0, 0])
 _KINDS = ("scripted.local", "scripted.split", "scripted.fifo", "purchases.purchase")
 

@@ -65,8 +65,11 @@ def test_a_worker_starts_although_its_first_event_is_never_confirmed(
 ) -> None:
     with Proxy(rabbit.url) as wire:
         wire.drop_request(b"worker.online")
-        stack.add_worker(env={"BROKER_URL": wire.url})
-        assert any(b"worker.online" in request for request in wire.requests)  # sent again
+        worker = stack.add_worker(env={"BROKER_URL": wire.url})
+        wait_until(lambda: any(b"worker.heartbeat" in request for request in wire.requests))
+        # A worker that waited would have lost its connections, and then sent the event again.
+        assert "Connection to broker lost" not in worker.output()
+        assert not any(b"worker.online" in request for request in wire.requests)
 
 
 def _count(broker: Broker) -> int | None:
