@@ -12,6 +12,7 @@ from importlib import import_module
 from typing import Any
 
 from django.http import HttpRequest
+from django.utils.encoding import force_bytes
 
 from operations.api.keyed import dispatching
 
@@ -26,6 +27,8 @@ def prepare(wrapper: Any, function: dispatching.Function) -> None:
 
         @wraps(run)
         def run_with_key(request: HttpRequest, *args: Any, **kwargs: Any) -> Any:
+            if not issubclass(type(request), HttpRequest):
+                request = _instead_of_mock(request)
             _complete_test_request(request)
             endpoint = function._replace(api=operation.api)
             return dispatching.run(endpoint, run, request, *args, **kwargs)
@@ -38,6 +41,13 @@ def prepare(wrapper: Any, function: dispatching.Function) -> None:
     if any(isinstance(each.annotation, str) for each in annotations):
         signatures = import_module("ninja.signature.utils")
         wrapper.__signature__ = signatures.get_typed_signature(function.view)
+
+
+def _instead_of_mock(mock: Any) -> HttpRequest:
+    """In earlier releases, Ninja's ``TestClient`` sends a ``Mock`` with only a few attributes."""
+    request = HttpRequest()
+    vars(request).update(vars(mock), _body=force_bytes(mock.body))
+    return request
 
 
 def _complete_test_request(request: HttpRequest) -> None:

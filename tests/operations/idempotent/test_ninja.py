@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import pytest
 from django.contrib.auth.models import Group, User
 from django.db import IntegrityError, transaction
+from django.http import HttpRequest
 from django.urls import clear_url_caches, path
 from ninja import NinjaAPI, Router, Schema
 from ninja.errors import HttpError
@@ -94,8 +97,19 @@ def test_a_token_that_is_no_model_is_not_stored_and_shares_no_response(site, ser
     assert "of-ann" not in str(StoredResponse.objects.values().get())
 
 
-def test_ninjas_test_client_sends_keys_and_works_with_the_fixture(serve):
-    client = TestClient(serve(), headers={"Authorization": "Bearer buyer"})
+class ClientWithMocks(TestClient):
+    """Its requests are like those of Ninja 1.4's client."""
+
+    def _call(self, view, request, arguments):
+        names = ("method", "path", "META", "headers", "GET", "POST", "FILES", "COOKIES", "user")
+        given = {name: getattr(request, name) for name in names}
+        mock = Mock(spec=HttpRequest, body=request.body.decode(), **given)
+        return super()._call(view, mock, arguments)
+
+
+@pytest.mark.parametrize("kind", [TestClient, ClientWithMocks])
+def test_ninjas_test_client_sends_keys_and_works_with_the_fixture(serve, kind):
+    client = kind(serve(), headers={"Authorization": "Bearer buyer"})
     sent = [client.post("/act", json={}, headers={"Idempotency-Key": "1"}) for _ in range(2)]
     assert (sent[0].json(), saved()) == (sent[1].json(), 1)
     with resend_requests() as resent:
