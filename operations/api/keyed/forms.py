@@ -34,7 +34,10 @@ REPLAY_FOR = timedelta(seconds=10)
 TEMPLATE = "operations/form_not_run.html"
 
 _REDIRECTS = (301, 302, 303)
-_PAGE = '<!DOCTYPE html><html lang="en"><title>{0}</title><h1>{0}</h1><p>{1}</p></html>'
+_PAGE = (
+    '<!DOCTYPE html><html lang="en"><meta name="viewport" content="width=device-width">'
+    "<title>{0}</title><h1>{0}</h1><p>{1}</p></html>"
+)
 #: The title and the text of that page, by the code of the problem.
 _TEXTS = {
     "request_in_progress": (
