@@ -15,7 +15,7 @@ from http.client import HTTPConnection
 from itertools import accumulate
 from pathlib import Path
 from typing import Literal
-from urllib.parse import urlsplit
+from urllib.parse import urlencode, urlsplit
 
 import httpx
 
@@ -116,3 +116,30 @@ def send_orders(
     with ThreadPoolExecutor(CONNECTIONS) as pool:
         list(pool.map(client, range(CONNECTIONS)))
     return due
+
+
+def send_forms(url: str, browsers: Sequence[Sequence[str]], count: int) -> None:
+    """Submit orders as browsers do, each with other content.
+
+    :param browsers: the cookies of each, and the CSRF token of its page
+    """
+    target, remaining = urlsplit(url), iter(range(count))
+
+    def client(_: int) -> None:
+        with closing(HTTPConnection(target.netloc, timeout=30)) as connection:
+            for number in remaining:
+                cookies, token = browsers[number % len(browsers)]
+                headers = {
+                    "Cookie": cookies,
+                    "Content-Type": "application/x-www-form-urlencoded",
+                    "Sec-Fetch-Mode": "navigate",
+                }
+                fields = {"csrfmiddlewaretoken": token, "sku": uuid.uuid4().hex, "quantity": 1}
+                connection.request("POST", target.path, urlencode(fields), headers)
+                response = connection.getresponse()
+                content = response.read()
+                if response.status != 302 or response.getheader("Location") != "/orders":
+                    raise RuntimeError(f"{url}: {response.status} {content!r}")
+
+    with ThreadPoolExecutor(CONNECTIONS) as pool:
+        list(pool.map(client, range(CONNECTIONS)))

@@ -158,6 +158,19 @@ def idempotent(side, options):
     return cases, [*comparisons, Comparison(large, keyed, 1.1, unit=CPU)]
 
 
+def forms(side, options):
+    """Each form has a session, a CSRF check and a message. Its task is always durable."""
+    shared = _durable(partial(side, prepare=methodcaller("call", "migrate")), BENCH_FORMS="1")
+    cases, comparisons = {}, []
+    for view, title in {"row": "A form with a row", "task": "A form with a row and a task"}.items():
+        plain, keyed = f"{title}, unprotected", f"{title}, `@idempotent`"
+        for name, path, keys_in in ((plain, "plain", None), (keyed, "sekali", _RESPONSES)):
+            measure = methodcaller("cost_of_forms", f"/{view}/{path}", options.seconds, keys_in)
+            cases[name] = Case(shared, measure)
+        comparisons.append(_main(keyed, plain, 1.45, unit=CPU))
+    return cases, comparisons
+
+
 def sessions(side, options):
     sides = {
         "`CONN_MAX_AGE`": _with_keys(side, BENCH_MAX_AGE="1"),
@@ -684,6 +697,7 @@ SECTIONS = {
     "baselines": Section("Purchases, beside three set-ups of Celery", baselines, 150),
     "task-endpoint": Section("A Celery task, from POST to done", task_endpoint, 170),
     "idempotent": Section("A view with an idempotency key", idempotent, 120),
+    "forms": Section("A form that a browser submits", forms, 40),
     "sessions": Section("Requests on new, kept and pooled sessions", sessions, 120),
     "callers": Section("What `make_durable` costs a caller", callers, 60),
     "loops": Section("Many calls in one transaction, with distant servers", loops, 60),

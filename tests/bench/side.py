@@ -20,7 +20,7 @@ import psycopg
 from deploy.local import TREE
 from deploy.local.command import Command
 from deploy.local.ports import HOST
-from tests.bench.load import NEW, Request, requests_per_second, send, send_orders
+from tests.bench.load import NEW, Request, requests_per_second, send, send_forms, send_orders
 from tests.bench.report import CLAIMS, CPU, RATE
 from tests.bench.shop import STEPS
 from tests.lab.process import Process
@@ -223,6 +223,18 @@ class Side(ExitStack):
         post = partial(
             send_orders, self.url + path, self.customers, _TURN, 1e9, keyed=bool(keys_in)
         )
+        return (yield from self._cost_of(post, turns, keys_in))
+
+    def cost_of_forms(self, path, turns, keys_in):
+        """The same for forms, which the browsers of logged-in customers submit."""
+        post = partial(send_forms, self.url + path, self._browsers, _TURN)
+        return (yield from self._cost_of(post, turns, keys_in))
+
+    @cached_property
+    def _browsers(self):
+        return self.call("browsers")
+
+    def _cost_of(self, post, turns, keys_in):
         post()  # so that each thread has its session, and each session its plans
         cpu = Counter()
         for _ in range(turns):

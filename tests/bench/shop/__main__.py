@@ -47,6 +47,22 @@ def install():
     return headers
 
 
+def browsers():
+    """Log in some customers. Return the cookies of each, and the CSRF token of a page."""
+    from django.contrib.auth.models import User
+    from django.http import HttpRequest
+    from django.middleware.csrf import get_token
+    from django.test import Client
+
+    found = []
+    for user in User.objects.all()[:20]:
+        client, page = Client(), HttpRequest()
+        client.force_login(user)
+        token, session = get_token(page), client.session.session_key
+        found.append((f"sessionid={session}; csrftoken={page.META['CSRF_COOKIE']}", token))
+    return found
+
+
 def purchases(job, count):
     """Leave what so many POST requests would leave."""
     from tests.bench.shop.models import Order

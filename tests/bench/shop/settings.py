@@ -48,6 +48,15 @@ if "BENCH_KEYS" in os.environ:
     INSTALLED_APPS += ["drf_idempotency", "drf_idempotencykey"]
     IDEMPOTENCY = {"BACKEND": "drf_idempotency.backends.database.DatabaseBackend"}
     ROOT_URLCONF = "tests.bench.shop.keyed_urls"
+if "BENCH_FORMS" in os.environ:
+    INSTALLED_APPS += ["django.contrib.sessions", "django.contrib.messages"]
+    MIDDLEWARE = [
+        "django.contrib.sessions.middleware.SessionMiddleware",
+        "django.middleware.csrf.CsrfViewMiddleware",
+        "django.contrib.auth.middleware.AuthenticationMiddleware",
+        "django.contrib.messages.middleware.MessageMiddleware",
+    ]
+    ROOT_URLCONF = "tests.bench.shop.form_urls"
 if "BENCH_MAX_AGE" in os.environ:
     DATABASES["default"] |= {"CONN_MAX_AGE": 60, "CONN_HEALTH_CHECKS": True}
 if "BENCH_CONSOLE" in os.environ:
