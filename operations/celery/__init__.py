@@ -24,7 +24,7 @@ of it. ``canvas`` adds chains, groups and chords, and ``beat`` records beat's en
 serves a ``SubmitView``, and ``operators`` serves the admin and the commands.
 
 The kinds of such tasks have ``runs_on_celery_worker``. With :class:`DurableTask` alone, calls are
-stored in the same way, and ``sekali_worker`` runs them.
+stored in the same way, and ``sekali_worker`` runs them. ``durable_task`` has what only they need.
 """
 
 from operations.dispatch import duties
@@ -33,7 +33,7 @@ from sekali import celery_hooks
 with celery_hooks.explaining(celery_hooks.CELERY_WORKER):
     from operations.celery import checks
     from operations.celery.application import make_durable
-    from operations.celery.caller.durable_task import DurableTask
+    from operations.celery.durable_task.base_class import DurableTask
     from operations.celery.tasks.options import task_options
 
 checks.register()

@@ -8,7 +8,6 @@ task. Start with ``call_path``, which leads from ``delay()`` to the row and the 
    - ``hooks`` wraps the methods of Celery and Django that have no hook of their own.
    - ``on_commit`` makes the call of a ``delay_on_commit()`` just before the commit, and
      ``admitting`` settles earlier whether it is refused.
-   - ``durable_task``, the deprecated base class, is a second way into the same path.
    - ``left_out`` says which calls stay with Celery.
 
 2. Celery makes its message:

@@ -5,13 +5,11 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any
 
-from celery import signals
 from django.apps import apps
 from django.db import DEFAULT_DB_ALIAS, connection, connections, router
 
 from operations.celery.calls import addresses
-from operations.celery.calls.message import arguments_in
-from operations.celery.tasks import declaration, selection
+from operations.celery.tasks import selection
 from operations.database import DatabaseUnavailable, execute, persistently
 from operations.observability import logs
 
@@ -20,8 +18,7 @@ log = logs.get_logger(__name__)
 #: Celery's own tasks that call another one in a loop.
 LOOPS = {"celery.map": "map()", "celery.starmap": "starmap() or chunks()"}
 
-_durable_names: set[str] = set()
-_is_accounted_for: ContextVar[bool] = ContextVar("is_accounted_for", default=False)
+is_accounted_for: ContextVar[bool] = ContextVar("is_accounted_for", default=False)
 _migrated: set[str] = set()
 
 #: The caller may have changed its search path.
@@ -31,29 +28,6 @@ SELECT FROM pg_attribute WHERE attname = 'canvas' AND attrelid IN (
     WHERE relname = 'operations_operation'
 )
 """
-
-
-def why_not_on_sekali_worker(task: Any, options: Mapping[str, Any]) -> str:
-    """Why this call of a ``DurableTask`` cannot be an operation; empty if it can."""
-    queue = options["queue"]
-    if selection.is_incompatible_library(task):
-        return f"its library serializes it with {task.serializer}"
-    if connection.vendor != "postgresql":
-        return "the default database is not PostgreSQL"
-    if options.get("chord"):
-        return "it is in the header of a chord"
-    if options.get("connection"):
-        return "it names a broker connection"
-    if options.get("serializer", task.serializer) != task.serializer:
-        return "it has its own serializer"
-    for index, name in enumerate(("time_limit", "soft_time_limit")):
-        if options.get(name) and options[name] != declaration.time_limits(task)[index]:
-            return "it has its own time limit"
-    if queue is None:
-        return "it is routed to an exchange"
-    if declaration.kind_of(task, queue) is None:
-        return f"the task lacks sekali={{'queues': [{queue!r}]}}"
-    return ""
 
 
 def why_without_store(app: Any) -> str:
@@ -128,28 +102,11 @@ def report(name: str, why: str) -> None:
     log.warning("task_left_to_celery", extra={"task": name, "reason": why})
 
 
-def watch(name: str) -> None:
-    """Notice this task's messages that are published without its ``apply_async()``."""
-    if not _durable_names:
-        signals.after_task_publish.connect(_on_publish)
-    _durable_names.add(name)
-
-
 @contextmanager
 def accounted_for() -> Iterator[None]:
-    """Suppress the warning for this block's message, which is stored or already reported."""
-    token = _is_accounted_for.set(True)
+    """Tell ``durable_task.not_stored`` that this block's message is stored or already reported."""
+    token = is_accounted_for.set(True)
     try:
         yield
     finally:
-        _is_accounted_for.reset(token)
-
-
-def _on_publish(sender: str, body: Any, **_: Any) -> None:
-    if _is_accounted_for.get():
-        return
-    name, through = sender, LOOPS.get(sender, "send_task()")
-    if sender in LOOPS:
-        name = arguments_in(body)[1]["task"]["task"]
-    if name in _durable_names:
-        report(name, f"it is called through {through}")
+        is_accounted_for.reset(token)

@@ -28,7 +28,6 @@ from operations.celery.caller.call import OutgoingCall
 from operations.celery.caller.held_calls import HeldCalls
 from operations.celery.caller.kept_messages import Hook
 from operations.celery.caller.uncommitted import PublishingHook, Uncommitted
-from operations.celery.calls import routes
 from operations.celery.tasks import selection
 from operations.errors import NotAccepting, QuotaUsedUp
 from operations.middleware import chain
@@ -207,7 +206,7 @@ class _CallOnCommit(PublishingHook):
     def store(self, held: HeldCalls | None = None) -> None:
         """Make the call. Its error waits until after the commit, unless it prevents the commit."""
         try:
-            if self._is_made() or _is_left_to_celery(self._task, *self._given, **self._options):
+            if self._is_made() or self._is_left_to_celery():
                 return
             self._apply_in_transaction(held)
         except (NotAccepting, QuotaUsedUp, SoftTimeLimitExceeded):
@@ -297,6 +296,12 @@ class _CallOnCommit(PublishingHook):
         """Return a value that changes with the arguments. ``repr()`` may hide a change."""
         return self._describe(pickle.dumps) or self._encode() or self._describe(repr) or "unknown"
 
+    def _is_left_to_celery(self) -> bool:
+        task = self._task
+        if not selection.has_base_class(task):
+            return False
+        return bool(task._publishes_at_once(*self._given, **self._options))
+
     def _encode(self) -> object:
         is_json = self._options.get("serializer", self._task.serializer) == "json"
         return self._describe(partial(serialization.dumps, serializer="json")) if is_json else None
@@ -332,16 +337,6 @@ def _can_precede_commit(task: Any, options: dict[str, Any]) -> bool:
     names_broker = options.get("connection") or options.get("producer")
     is_wrapped = _is_patched(task) or selection.wrapper_of_calls(task)
     return not (names_broker or is_wrapped or left_out.why_without_store(task.app))
-
-
-def _is_left_to_celery(
-    task: Any, /, args: Any = None, kwargs: Any = None, *_: Any, **options: Any
-) -> bool:
-    """Whether a ``DurableTask`` would publish this call at once, because of its route."""
-    if selection.runs_on_celery_worker(task):
-        return False
-    routed = routes.of_call(task, options, args, kwargs)
-    return bool(left_out.why_not_on_sekali_worker(task, routed))
 
 
 def _is_patched(task: Any) -> bool:

@@ -3,26 +3,22 @@
 import inspect
 import json
 from collections.abc import Callable
-from contextlib import ExitStack
 from datetime import UTC, datetime
-from functools import cache, partial, wraps
+from functools import cache, wraps
 from types import MethodType
 from typing import Any
 
 from celery import states
 from celery.app import trace
-from celery.app.task import Context
 from celery.exceptions import Ignore, Reject
 from celery.utils.nodenames import gethostname
 from django.db import transaction
 
 from locks.leases.marks import ends_with_lease
 from operations.attempts.claim import Claim
-from operations.attempts.endings import Decided
 from operations.attempts.running_job import RunningJob
 from operations.attempts.unseen_commits import invalidate_early
 from operations.celery.caller.hooks import install_for_attempts
-from operations.celery.caller.on_commit import store_calls_on_commit
 from operations.celery.calls import codec, hiding, places, report
 from operations.celery.calls.arguments import function_of
 from operations.celery.calls.message import Message
@@ -32,11 +28,8 @@ from operations.celery.calls.running import (
     as_data,
     current,
     delivered,
-    has_backend,
-    ignores_result,
     is_in_worker,
     replays,
-    run_of,
     stored_call,
     was_requeued,
 )
@@ -52,13 +45,15 @@ from operations.observability.stored_text import MESSAGE_LIMIT
 from operations.states import task_payloads
 from operations.states.ending_types import Done
 from sekali.annotations import signature_of
-from sekali.conf import conf
 from sekali.stored_call import StoredCall
 
 
-def run(task: Any, claim: Claim) -> Done:
-    """The handler of every task's kind.
+def run(
+    task: Any, claim: Claim, run_instead: Callable[[Run, Any, Any], Done] | None = None
+) -> Done:
+    """Make one attempt at a task. This is the handler of its kind.
 
+    :param run_instead: takes the run with its args and kwargs, and calls :func:`trace_task` itself
     :raises Decided: it failed, or asked for a retry
     """
     install_for_attempts()
@@ -76,78 +71,10 @@ def run(task: Any, claim: Claim) -> Done:
         this.state, this.error, this.reported = states.IGNORED, Ignore(), (states.FAILURE, failure)
         return ending_of_run(this)
     with claim.session.without_timeouts():
-        if claim.kind.atomic and not (delivery or claim.kind.runs_on_celery_worker):
-            return _run_in_transaction(this, args, kwargs)
+        if run_instead:
+            return run_instead(this, args, kwargs)
         this.awaits_function = claim.kind.atomic
-        return ending_of_run(this, _trace(this, args, kwargs, delivery))
-
-
-def _run_in_transaction(this: Run, args: Any, kwargs: Any) -> Done:
-    """Run an atomic task on ``sekali_worker``, where its transaction also holds its hooks."""
-    claim, task = this.claim, this.task
-    if returned := _kept_returned(this):
-        request = Context(this.request, args=args, kwargs=kwargs)
-        stores = not ignores_result(task, this.request)
-        this.success = partial(task.backend.mark_as_done, request.id, returned[0], request, stores)
-        _report_success(this)
-        return ending_of_run(this, returned[0])
-    if has_backend(task):
-        _postpone_success(task.backend)
-    ending: Done | Decided
-    with claim.fenced():
-        with ExitStack() as this.savepoint:
-            this.savepoint.enter_context(transaction.atomic())
-            value = _trace(this, args, kwargs, None)
-        store_calls_on_commit(claim.session.db)  # the ending lists them as its children
-        try:
-            ending = ending_of_run(this, value)
-        except Decided as decided:
-            ending = decided  # what the hooks have done must commit
-            if this.state == states.IGNORED and not this.will_run_again:
-                _keep_returned(this, [])
-        else:
-            if this.success:
-                _keep_returned(this, [value])
-            else:
-                claim.requested_end = ending
-    if isinstance(ending, Decided):
-        raise ending
-    _report_success(this)
-    return ending
-
-
-def _postpone_success(backend: Any) -> None:
-    """Make the backend record the success of an atomic task only after the commit.
-
-    The backend must not show a success before its changes are visible.
-    """
-    if hasattr(backend.mark_as_done, "postpones"):
-        return
-    original = backend.mark_as_done
-
-    def mark_as_done(
-        task_id: str, result: Any, request: Any = None, store_result: bool = True, **options: Any
-    ) -> None:
-        write = partial(original, task_id, result, request, store_result, **options)
-        this = run_of(task_id)
-        if this is None or this.savepoint is None or this.reporting.report:
-            write()
-            return
-        unawaited.refuse(task_id, result)
-        if store_result:  # a value that it cannot take fails the task, as it would have
-            backend.encode(backend.prepare_value(result))
-        this.success = write
-
-    mark_as_done.postpones = True  # type: ignore[attr-defined]
-    backend.mark_as_done = mark_as_done
-
-
-def _report_success(this: Run) -> None:
-    try:
-        if this.success:
-            this.success()
-    except Exception as error:  # the task has committed, so it must not end as a failure
-        raise Decided(error, retry_in=conf.SEKALI_CLAIM_TTL) from error
+        return ending_of_run(this, trace_task(this, args, kwargs, delivery))
 
 
 def _read(
@@ -173,7 +100,7 @@ def _read(
     return args, kwargs, request
 
 
-def _trace(this: Run, args: Any, kwargs: Any, delivery: DeliveredMessage | None) -> Any:
+def trace_task(this: Run, args: Any, kwargs: Any, delivery: DeliveredMessage | None) -> Any:
     invalidates = this.claim.kind.invalidates and _must_invalidate(this.task)
     if delivery and not (this.awaits_function or invalidates):
         tracer = delivery.tracer
@@ -293,7 +220,7 @@ def _committing(task: Any, function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _commit_once(this: Run, function: Callable[[], Any]) -> Any:
-    if (returned := _kept_returned(this)) is not None:
+    if (returned := kept_returned(this)) is not None:
         RunningJob(this.claim).function_ended_earlier()
         if not returned:
             raise Ignore
@@ -308,13 +235,13 @@ def _commit_once(this: Run, function: Callable[[], Any]) -> Any:
         if not (is_unfinished or transaction.get_rollback()):
             while this.postponed:
                 this.postponed.pop(0)()
-            _keep_returned(this, returned)
+            keep_returned(this, returned)
     if ignored:
         raise ignored
     return returned[0]
 
 
-def _keep_returned(this: Run, returned: list[Any]) -> None:
+def keep_returned(this: Run, returned: list[Any]) -> None:
     """Store the task's return value in its transaction, so that it does not run again.
 
     :param returned: the task's value, or nothing if it has raised ``Ignore``
@@ -330,7 +257,7 @@ def _kept(this: Run) -> Any:
     return json.loads(text) if text else None
 
 
-def _kept_returned(this: Run) -> list[Any] | None:
+def kept_returned(this: Run) -> list[Any] | None:
     """Return the list that an earlier attempt has committed as its result, or None."""
     kept = _kept(this)
     if not isinstance(kept, list):

@@ -109,8 +109,10 @@ def declare(task: Any, old_names: Sequence[str] = ()) -> Kind:
         options["personal"] = [*options["personal"], *MEMBERS]
 
     def handler(claim: "Claim", **_: Any) -> Any:
-        # By name, since ``child`` stands above this package, and callers need not import it.
-        return import_string("operations.celery.child.tracing.run")(task, claim)
+        # By name, since both stand above this package, and callers need not import them.
+        if claim.kind.runs_on_celery_worker:
+            return import_string("operations.celery.child.tracing.run")(task, claim)
+        return import_string("operations.celery.durable_task.attempt.run")(task, claim)
 
     def register(queue: str | None) -> Kind:
         name, *aliases = (kind_name(each, queue) for each in (task.name, *old_names))

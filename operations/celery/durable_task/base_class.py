@@ -10,6 +10,7 @@ from django.db import connection
 from operations.celery.caller import call_path, hooks, left_out, revoking
 from operations.celery.caller.results import DurableResult
 from operations.celery.calls import routes, running
+from operations.celery.durable_task import not_stored
 from operations.celery.tasks import declaration, selection
 
 
@@ -34,7 +35,7 @@ class DurableTask(DjangoTask):
         bound = super().bind(app)
         if cls.name and selection.is_durable(cls) and not selection.runs_on_celery_worker(cls):
             hooks.install()
-            left_out.watch(cls.name)
+            not_stored.watch(cls.name)
             revoking.extend_control(app)
         return bound
 
@@ -65,7 +66,7 @@ class DurableTask(DjangoTask):
             ):
                 return call_path.send(self, run.claim.kind, own, options, call)
             routed = routes.of_call(self, options, args, kwargs)
-            if not (why := left_out.why_not_on_sekali_worker(self, routed)):
+            if not (why := not_stored.why(self, routed)):
                 kind = declaration.kind_of(self, routed["queue"])
                 assert kind is not None
                 return call_path.send(self, kind, own, options, call)
@@ -74,6 +75,14 @@ class DurableTask(DjangoTask):
             publishing = left_out.accounted_for()
         with publishing:
             return call(**options)
+
+    def _publishes_at_once(
+        self, /, args: Any = None, kwargs: Any = None, *_: Any, **options: Any
+    ) -> bool:
+        """Whether this call's route leaves it to Celery. ``delay_on_commit()`` must then wait."""
+        if selection.runs_on_celery_worker(self):
+            return False
+        return bool(not_stored.why(self, routes.of_call(self, options, args, kwargs)))
 
     def AsyncResult(self, task_id: str, **kwargs: Any) -> Any:  # noqa: N802
         is_stored = selection.is_durable(self) and connection.vendor == "postgresql"
