@@ -1,5 +1,6 @@
 import hashlib
 import inspect
+import time
 
 from django.http import HttpResponseBadRequest
 
@@ -23,4 +24,5 @@ def review_with_photo(request):
         counted = Product.objects.get().available
         response = _write_review(request)
         Product.objects.update(available=counted + 1)
+    time.sleep(0.2)  # if the lease ended before the commit, the next holder would read an old count
     return response
