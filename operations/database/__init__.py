@@ -25,6 +25,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.postgresql.base import DatabaseWrapper
 from django.db.models import QuerySet
 from psycopg import errors as pg
+from psycopg.pq import TransactionStatus
 from psycopg.rows import dict_row
 
 from locks.transactions import close_as_lost, close_at_once
@@ -36,7 +37,7 @@ from sekali.conf import conf
 from sekali.database import DatabaseUnavailable as DatabaseUnavailable
 from sekali.database import is_outage as is_outage
 from sekali.database import is_read_only as is_read_only
-from sekali.database import require_postgres
+from sekali.database import require_postgres, sql_cursor
 
 T = TypeVar("T")
 
@@ -101,6 +102,30 @@ def fetch_one(sql: str, parameters: Row, *, prepared: bool = False) -> Row | Non
 def execute(sql: str, parameters: Row, *, prepared: bool = False, indexed: bool = False) -> int:
     """Run a statement and return how many rows it changed."""
     return _run(sql, parameters, prepared, indexed).row_count
+
+
+def fetch_first(sql: str, parameters: Row) -> tuple[Any, ...] | None:
+    """Run a statement that usually opens a transaction of the project, and return its first row.
+
+    If it does, it is prepared, and shares its round trip with the BEGIN. Unlike a later statement,
+    it can be repeated if the project has reset the session, since the rollback loses nothing.
+    """
+    database = connections["default"]
+    require_postgres(database)
+    with database.wrap_database_errors:
+        plans = database.in_atomic_block and _plans_of(database, is_first=True)
+        if plans and database.connection.pgconn.transaction_status == TransactionStatus.IDLE:
+            database.validate_no_broken_transaction()
+            results, error = plans.run([Statement(sql, parameters)])
+            if error is None:
+                return next((tuple(row.values()) for row in results[0].rows), None)
+            if not isinstance(error, _OUTDATED):
+                raise error
+            plans.forget()
+            database.connection.rollback()
+    with sql_cursor(database) as cursor:
+        cursor.execute(sql, parameters)
+        return cursor.fetchone()  # type: ignore[no-any-return]
 
 
 def fetch_last(sql: str, parameters: Row, pipelined: Pipelined | None = None) -> list[Row]:
@@ -246,12 +271,13 @@ def _run_prepared(
     return results[0]
 
 
-def _plans_of(database: BaseDatabaseWrapper) -> Plans | None:
+def _plans_of(database: BaseDatabaseWrapper, *, is_first: bool = False) -> Plans | None:
     """Return the connection's prepared statements, or None if it cannot use any now."""
     is_own = conf.SEKALI_ROLE in ("worker", "dispatcher") or hasattr(database, "is_sekalis")
-    # The project may reset its session at any time. Only outside a transaction is that harmless,
-    # since the statement is then repeated. With an age of 0, a session serves one request.
-    if not is_own and (database.settings_dict["CONN_MAX_AGE"] == 0 or not database.autocommit):
+    # The project may reset its session at any time. That is harmless only where the statement can
+    # be repeated. With an age of 0, a session serves one request.
+    can_repeat = database.autocommit or is_first
+    if not is_own and (database.settings_dict["CONN_MAX_AGE"] == 0 or not can_repeat):
         return None
     if database.connection is None or not is_own:
         # Here Django connects, checks the health, and stops a test that may not use the database.

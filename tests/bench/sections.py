@@ -697,7 +697,7 @@ SECTIONS = {
     "baselines": Section("Purchases, beside three set-ups of Celery", baselines, 150),
     "task-endpoint": Section("A Celery task, from POST to done", task_endpoint, 170),
     "idempotent": Section("A view with an idempotency key", idempotent, 120),
-    "forms": Section("A form that a browser submits", forms, 40),
+    "forms": Section("A form that a browser submits", forms, 60),
     "sessions": Section("Requests on new, kept and pooled sessions", sessions, 120),
     "callers": Section("What `make_durable` costs a caller", callers, 60),
     "loops": Section("Many calls in one transaction, with distant servers", loops, 60),

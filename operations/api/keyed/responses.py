@@ -19,7 +19,7 @@ from psycopg.errors import SerializationFailure
 from locks.transactions import is_in_test_case
 from operations.api import idempotency_key
 from operations.api.keyed.identity import Identity
-from operations.database import array
+from operations.database import array, fetch_first
 from operations.http.problem import ApiProblem
 from operations.kinds import seals
 from operations.models import StoredResponse
@@ -41,9 +41,10 @@ _TAKE = """
 INSERT INTO operations_storedresponse (
     id, key, owner, scope, caller, fingerprint, method, path, is_form, non_atomic,
     created_at, expires_at)
-SELECT %s, %s, %s, %s, %s, %s, %s, %s, %s, %s,
-    statement_timestamp(), statement_timestamp() + make_interval(secs => %s)
-WHERE pg_try_advisory_xact_lock(%s) ON CONFLICT DO NOTHING RETURNING created_at::text
+SELECT %(id)s, %(key)s, %(owner)s, %(scope)s, %(caller)s, %(fingerprint)s, %(method)s, %(path)s,
+    %(is_form)s, %(non_atomic)s,
+    statement_timestamp(), statement_timestamp() + make_interval(secs => %(retention)s)
+WHERE pg_try_advisory_xact_lock(%(lock)s) ON CONFLICT DO NOTHING RETURNING created_at::text
 """
 # The row stays for support, under another id.
 _SET_ASIDE = """
@@ -140,16 +141,18 @@ def take(incoming: Incoming) -> "TakenKey | StoredResponse":
 
 
 def _insert(incoming: Incoming) -> "TakenKey | None":
-    values = (
-        *incoming.identity,
-        incoming.stored_form_of(incoming.fingerprint),
-        *(incoming.method, incoming.path, incoming.is_form, not incoming.is_atomic),
-        *(conf.SEKALI_KEY_RETENTION, incoming.identity.lock),
-    )
+    values = {
+        **incoming.identity._asdict(),
+        "fingerprint": incoming.stored_form_of(incoming.fingerprint),
+        "method": incoming.method,
+        "path": incoming.path,
+        "is_form": incoming.is_form,
+        "non_atomic": not incoming.is_atomic,
+        "retention": conf.SEKALI_KEY_RETENTION,
+        "lock": incoming.identity.lock,
+    }
     try:
-        with sql_cursor() as cursor:
-            cursor.execute(_TAKE, values)
-            row = cursor.fetchone()
+        row = fetch_first(_TAKE, values)
     except OperationalError as error:
         # Above READ COMMITTED, the first request has committed after this one's snapshot.
         if isinstance(error.__cause__, SerializationFailure):
