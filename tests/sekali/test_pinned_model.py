@@ -14,7 +14,8 @@ def test_every_model_is_pinned():
     assert len(models) > 25
     for model in models:
         assert model._meta.required_db_vendor == "postgresql", model
-        assert {type(model._base_manager), type(model._default_manager)} == {PinnedManager}, model
+        for manager in (model._base_manager, model._default_manager):
+            assert isinstance(manager, PinnedManager), model
 
 
 def test_the_migrations_are_complete(db):

@@ -11,6 +11,7 @@ from django.db.models import Model
 from operations.api import idempotency_key
 from operations.api.keyed.options import Options
 from operations.errors import InvalidKey
+from operations.http.problem import ApiProblem
 from operations.kinds import seals
 from operations.observability.stored_text import storable
 
@@ -18,6 +19,28 @@ from operations.observability.stored_text import storable
 SHORTEST_ANONYMOUS_KEY = 32
 #: The length of a nanoid, which is enough among the callers of one scope.
 SHORTEST_SCOPED_KEY = 21
+_CREDENTIALS = "credentials "
+
+
+class Caller(NamedTuple):
+    """Tells apart the authenticated callers that have no ``pk``, and so share their keys."""
+
+    name: str = ""
+    #: The names that ``SECRET_KEY_FALLBACKS`` give to the same credentials.
+    former_names: tuple[str, ...] = ()
+
+    def check(self, stored: str | None) -> None:
+        """
+        :param stored: the name beside a used key. Rows of 0.10.0 have None
+        :raises ApiProblem: it may be another caller's
+        """
+        if stored is None or stored in (self.name, *self.former_names):
+            return
+        if not (stored.startswith(_CREDENTIALS) and self.name.startswith(_CREDENTIALS)):
+            raise idempotency_key.reused()
+        # The caller may only have renewed its token, and the advice of a 422 would repeat its work.
+        detail = "This key was used with other credentials. If they were yours, check the outcome."
+        raise ApiProblem(409, "outcome_unknown", detail)
 
 
 class Identity(NamedTuple):
@@ -27,8 +50,7 @@ class Identity(NamedTuple):
     key: str
     owner: str
     scope: str
-    #: Tells apart the authenticated callers that have no ``pk``, and so share an ``id``.
-    caller: str
+    caller: Caller
 
     @property
     def lock(self) -> int:
@@ -56,10 +78,10 @@ def identify(request: Any, user: Any, options: Options, key: str, place: list[st
     parts = json.dumps([user_type, pk, scope, place, key])
     id = UUID(bytes=hashlib.sha256(parts.encode()).digest()[:16])
     if user_type and isinstance(user, Model):
-        return Identity(id, key, "", scope, f"{user_type} {pk}")
+        return Identity(id, key, "", scope, Caller(f"{user_type} {pk}"))
     # An event has one id, whoever delivers it.
-    caller = "" if pk or options.key else _name_of(request, user, options)
-    return Identity(id, key, pk, scope, storable(caller))
+    caller = Caller() if pk or options.key else _caller_without_pk(request, user, options)
+    return Identity(id, key, pk, scope, caller)
 
 
 def _type_and_pk(user: Any) -> tuple[str, str]:
@@ -75,14 +97,13 @@ def _type_and_pk(user: Any) -> tuple[str, str]:
     return user._meta.label if isinstance(user, Model) else user.__class__.__name__, str(pk)
 
 
-def _name_of(request: Any, user: Any, options: Options) -> str:
-    """Return what tells a caller without a ``pk`` from others. It is empty for a guest."""
+def _caller_without_pk(request: Any, user: Any, options: Options) -> Caller:
     if user is None or not getattr(user, "is_authenticated", True):
-        return ""
+        return Caller()
     username = user.get_username() if hasattr(user, "get_username") else None
     for name in (username, getattr(user, "username", None), getattr(user, "id", None)):
         if name and isinstance(name, str | int | UUID):
-            return str(name)
+            return Caller(storable(str(name)))
     # What is left may be a secret, such as a token that stands for its caller.
     has_text = any("__str__" in vars(cls) for cls in type(user).__mro__[:-1])
     texts = [str(user)] if has_text else []
@@ -90,7 +111,11 @@ def _name_of(request: Any, user: Any, options: Options) -> str:
         auth = getattr(request, "auth", None)
         texts += [request.META.get("HTTP_AUTHORIZATION", ""), *_type_and_pk(auth)]
         texts += [auth] if isinstance(auth, str) else []
-    return f"credentials {seals.keyed_hash(json.dumps(texts))[:16]}" if any(texts) else ""
+    if not any(texts):
+        return Caller()
+    hashes = (seals.keyed_hash(json.dumps(texts), secret) for secret in seals.known_secrets())
+    name, *former_names = (_CREDENTIALS + hash[:16] for hash in hashes)
+    return Caller(name, tuple(former_names))
 
 
 def _scope_of(request: Any, options: Options) -> str:

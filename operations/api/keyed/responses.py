@@ -16,7 +16,7 @@ from django.db.models import F
 from django.db.models.functions import Now
 from psycopg.errors import SerializationFailure
 
-from locks.transactions import is_in_test_case
+from locks.transactions import commit_hooks, is_in_test_case, run_last_hook_first
 from operations.api import idempotency_key
 from operations.api.keyed.identity import Identity
 from operations.database import array, fetch_first
@@ -60,11 +60,6 @@ SET status = %s, headers = %s, body = %b, messages = %s, calls = %s, ended_at = 
 WHERE {_OWN_ROW}
 """  # noqa: S608
 _SET_CALLS = f"UPDATE operations_storedresponse SET calls = %s WHERE {_OWN_ROW}"  # noqa: S608
-# In a transaction of the view, the lock keeps a repeat from waiting for the changed row.
-_ADD_CALL = f"""
-UPDATE operations_storedresponse SET calls = calls || %s::uuid
-FROM pg_advisory_xact_lock(%s) WHERE {_OWN_ROW}
-"""  # noqa: S608
 _FREE = f"DELETE FROM operations_storedresponse WHERE {_OWN_ROW} AND checked_at IS NULL"  # noqa: S608
 # It waits neither for another repeat nor for the disk.
 _COUNT_REPEAT = """
@@ -96,8 +91,6 @@ class Incoming:
         return seals.seal(fingerprint) if is_sealed else fingerprint
 
     def is_repeat_of(self, first: StoredResponse) -> bool:
-        if first.caller not in (None, self.identity.caller):
-            return False
         matches: Callable[[str], bool] = first.fingerprint.__eq__
         if seals.is_sealed(first.fingerprint):
             matches = partial(seals.matches, first.fingerprint)
@@ -133,6 +126,7 @@ def take(incoming: Incoming) -> "TakenKey | StoredResponse":
         if taken := _insert(incoming):
             return taken
         raise StillRunning
+    identity.caller.check(first.caller)
     if not incoming.is_repeat_of(first):
         raise idempotency_key.reused()
     if first.body is None:
@@ -141,6 +135,7 @@ def take(incoming: Incoming) -> "TakenKey | StoredResponse":
 
 
 def _insert(incoming: Incoming) -> "TakenKey | None":
+<<<<<<< Updated upstream
     values = {
         **incoming.identity._asdict(),
         "fingerprint": incoming.stored_form_of(incoming.fingerprint),
@@ -151,6 +146,15 @@ def _insert(incoming: Incoming) -> "TakenKey | None":
         "retention": conf.SEKALI_KEY_RETENTION,
         "lock": incoming.identity.lock,
     }
+=======
+    identity = incoming.identity
+    values = (
+        *(identity.id, identity.key, identity.owner, identity.scope, identity.caller.name),
+        incoming.stored_form_of(incoming.fingerprint),
+        *(incoming.method, incoming.path, incoming.is_form, not incoming.is_atomic),
+        *(conf.SEKALI_KEY_RETENTION, identity.lock),
+    )
+>>>>>>> Stashed changes
     try:
         row = fetch_first(_TAKE, values)
     except OperationalError as error:
@@ -182,7 +186,7 @@ class TakenKey:
         self._incoming = incoming
         self._own_row = incoming.identity.id, created_at
         #: The ids of the request's calls. Some of them may never get a row.
-        self.calls: set[UUID] = set() if incoming.is_atomic else _StoredAtOnce(self._add_call)
+        self.calls: set[UUID] = set() if incoming.is_atomic else _StoredAtOnce(self.store_calls)
         #: What a form's view has told its user, which is stored with the response.
         self.messages: list[Any] = []
 
@@ -212,29 +216,40 @@ class TakenKey:
         _execute(_STORE, status, None, None, None, array(self.calls), fingerprint, *self._own_row)
 
     def store_calls(self) -> None:
-        _execute(_SET_CALLS, array(self.calls), *self._own_row)
+        _execute(_SET_CALLS, array(list(self.calls)), *self._own_row)
 
     def free(self) -> None:
         """Leave the key unused, so that the client can correct its request."""
         _execute(_FREE, *self._own_row)
 
-    def _add_call(self, id: UUID) -> None:
-        # The call itself reports a database that it can't use.
-        with suppress(Error, SynchronousOnlyOperation):
-            _execute(_ADD_CALL, id, self._incoming.identity.lock, *self._own_row)
-
 
 class _StoredAtOnce(set[UUID]):
-    """The calls of a request without a transaction, which an operator needs if it is killed."""
+    """The calls of a request without a transaction, which an operator needs if it is killed.
 
-    def __init__(self, store: Callable[[UUID], None]) -> None:
+    In a transaction of the view they are stored by its first commit hook. A statement inside it
+    could break it, and would lock the row against repeats and against the view's other threads.
+    """
+
+    def __init__(self, store: Callable[[], None]) -> None:
         super().__init__()
         self._store = store
 
     def add(self, id: UUID) -> None:
-        if id not in self and len(self) < CALLS_STORED_AT_ONCE:
-            self._store(id)
+        is_due = id not in self and len(self) < CALLS_STORED_AT_ONCE
         super().add(id)
+        if not is_due or is_in_test_case(connection):
+            return
+        if not connection.in_atomic_block:
+            self._try_to_store()
+        elif all(hook[1] != self._try_to_store for hook in commit_hooks(connection)):
+            connection.on_commit(self._try_to_store)
+            run_last_hook_first(connection)
+
+    def _try_to_store(self) -> None:
+        """The call itself reports a database that is down, and the request's end tries again."""
+        with suppress(Error, SynchronousOnlyOperation):
+            if connection.get_autocommit():
+                self._store()
 
 
 def count_repeat(first: StoredResponse) -> None:

@@ -93,7 +93,7 @@ def test_a_failure_leaves_the_key_unused(site, serve, outcome, status, rows):
 def test_a_token_that_is_no_model_is_not_stored_and_shares_no_response(site, serve):
     serve(AsText())
     assert [is_replay(send(site, caller="of-ann", key=LONG)) for _ in range(2)] == [False, True]
-    assert send(site, caller="of-bob", key=LONG).status_code == 422
+    assert send(site, caller="of-bob", key=LONG).status_code == 409
     assert "of-ann" not in str(StoredResponse.objects.values().get())
 
 

@@ -16,6 +16,7 @@ from tests.operations.idempotent.site import JSON, Open, code_of, is_replay, sav
 
 FORM = "application/x-www-form-urlencoded"
 INVALID, REUSED = (400, "idempotency_key_invalid"), (422, "idempotency_key_reused")
+UNKNOWN = 409, "outcome_unknown"
 LONG = "k" * 32
 
 
@@ -121,22 +122,24 @@ class Partner(AnonymousUser):
 
 
 @pytest.mark.parametrize(
-    "caller",
+    ("caller", "refusal"),
     [
-        lambda name: User(username=name),
-        lambda name: SimpleNamespace(id=name),
-        lambda name: name,
-        lambda _: Partner(),
-        lambda name: {"sub": name},
+        (lambda name: User(username=name), REUSED),
+        (lambda name: SimpleNamespace(id=name), REUSED),
+        (lambda name: name, UNKNOWN),
+        (lambda _: Partner(), UNKNOWN),
+        (lambda name: {"sub": name}, UNKNOWN),
     ],
 )
-def test_a_caller_without_a_pk_gets_no_other_callers_response(site, caller):
+def test_a_caller_without_a_pk_gets_no_other_callers_response(site, settings, caller, refusal):
     def send(name):
         return site.send(key=LONG, user=caller(name), HTTP_AUTHORIZATION=f"Bearer of-{name}")
 
     site.serve()
     assert [is_replay(send("ann")) for _ in range(2)] == [False, True]
-    assert code_of(send("bob")) == code_of(site.send(key=LONG, user=None)) == REUSED
+    assert (code_of(send("bob")), code_of(site.send(key=LONG, user=None))) == (refusal, REUSED)
+    settings.SECRET_KEY, settings.SECRET_KEY_FALLBACKS = "new", [settings.SECRET_KEY]
+    assert is_replay(send("ann"))
     assert "of-ann" not in str(StoredResponse.objects.values().get())
 
 

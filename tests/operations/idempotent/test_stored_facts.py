@@ -1,6 +1,9 @@
 """What a request stores, logs and counts for support."""
 
 import logging
+import uuid
+from contextvars import copy_context
+from functools import partial
 
 import pytest
 from django.db import connection, transaction
@@ -12,6 +15,7 @@ from rest_framework.response import Response
 from operations.api import idempotent
 from operations.models import Operation, StoredResponse
 from operations.observability import process_counts
+from operations.submission import calls_of_request
 from tests.operations.idempotent.site import Open, OwnTransaction, code_of, elsewhere, is_replay
 
 
@@ -93,17 +97,38 @@ def test_without_a_transaction_each_call_is_stored_as_it_is_made(site, jobs):
     @jobs.declare()
     def job(): ...
 
+    def look():
+        seen.append(set(elsewhere(lambda: StoredResponse.objects.get().calls)))
+
     def handler(_request):
         jobs.call(job)
-        seen.extend(elsewhere(lambda: StoredResponse.objects.get().calls))
+        look()
         with transaction.atomic():
+            transaction.on_commit(look)
+            jobs.call(job)
+            # Neither a repeat nor another thread of the view waits for this transaction.
+            elsewhere(partial(copy_context().run, jobs.call, job))
             jobs.call(job)
             return Response(code_of(elsewhere(site.send)))
 
     site.serve(handler, atomic=False)
     assert site.send().json() == [409, "request_in_progress"]
     calls = list(Operation.objects.order_by("seq").values_list("id", flat=True))
-    assert (seen, set(StoredResponse.objects.get().calls)) == (calls[:1], set(calls))
+    assert (len(calls), seen) == (4, [{calls[0]}, set(calls)])
+
+
+@pytest.mark.parametrize("setting", ["TRANSACTION READ ONLY", "LOCAL search_path = nowhere"])
+def test_noting_a_call_does_not_disturb_the_views_transaction(site, setting):
+    def handler(_request):
+        with transaction.atomic(), connection.cursor() as cursor:
+            cursor.execute(f"SET {setting}")
+            calls_of_request.get().add(id)
+            cursor.execute("SELECT 1")
+        return Response(StoredResponse.objects.get().calls)
+
+    id = uuid.uuid4()
+    site.serve(handler, atomic=False)
+    assert site.send().json() == [str(id)]
 
 
 @pytest.mark.parametrize("status", [201, 400, 500])
