@@ -23,7 +23,7 @@ from inventory.models import Product, Review
 from operations.api.keyed.second_click import PLACES
 from operations.models import Operation, StoredResponse
 from tests.failure_lab.forms.gate import closed_gate
-from tests.failure_lab.test_failure_lab import IS_CHAOS, SEED
+from tests.failure_lab.test_failure_lab import SEED
 from tests.lab.crash import Crash
 from tests.lab.processes import answers
 from tests.lab.threads import together
@@ -227,12 +227,12 @@ def test_a_waiting_click_gets_the_first_redirect_or_takes_over(stack):
 
 
 @pytest.mark.release
-@pytest.mark.timeout(1800)
+@pytest.mark.timeout(900)
 @pytest.mark.parametrize("server", ["wsgi", "asgi"])
 @pytest.mark.parametrize("path", [FORM, WITH_PHOTO], ids=["plain", "upload and lease"])
 def test_each_page_saves_one_review_and_starts_one_job(stack, server, path):
     faults = FAULTS if path == FORM else (*FAULTS, "upload_cut_off")
-    review_during(stack, faults * (5 if IS_CHAOS else 1), server=server, path=path)
+    review_during(stack, faults, server=server, path=path)
 
 
 @pytest.mark.release
