@@ -135,9 +135,9 @@ def take(incoming: Incoming) -> "TakenKey | StoredResponse":
 
 
 def _insert(incoming: Incoming) -> "TakenKey | None":
-<<<<<<< Updated upstream
     values = {
         **incoming.identity._asdict(),
+        "caller": incoming.identity.caller.name,
         "fingerprint": incoming.stored_form_of(incoming.fingerprint),
         "method": incoming.method,
         "path": incoming.path,
@@ -146,15 +146,6 @@ def _insert(incoming: Incoming) -> "TakenKey | None":
         "retention": conf.SEKALI_KEY_RETENTION,
         "lock": incoming.identity.lock,
     }
-=======
-    identity = incoming.identity
-    values = (
-        *(identity.id, identity.key, identity.owner, identity.scope, identity.caller.name),
-        incoming.stored_form_of(incoming.fingerprint),
-        *(incoming.method, incoming.path, incoming.is_form, not incoming.is_atomic),
-        *(conf.SEKALI_KEY_RETENTION, identity.lock),
-    )
->>>>>>> Stashed changes
     try:
         row = fetch_first(_TAKE, values)
     except OperationalError as error:
