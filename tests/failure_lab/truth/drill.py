@@ -18,6 +18,7 @@ from tests.lab.waiting import poll, wait_until
 AT_ONCE = 9
 #: Seconds between a supervisor's signal and its kill.
 GRACE = 15
+KOMBU_CRASH = "Unrecoverable error: AttributeError(\"'NoneType' object has no attribute 'hostname'"
 
 
 class Drill(Project):
@@ -38,6 +39,12 @@ class Drill(Project):
         self.worker = self.start(
             f"-m celery -A {__package__}.jobs worker {options}", ready="ready."
         )
+
+    def supervise(self):
+        """Replace a worker that kombu has crashed, which it can if Redis goes during an ack."""
+        if not self.worker.is_running:
+            assert KOMBU_CRASH in self.worker.output(), f"see {self.worker.log}"
+            self.start_worker()
 
     def send_round(self, seconds=0.0):
         """:param seconds: how long each of its jobs takes"""
@@ -62,8 +69,10 @@ class Drill(Project):
             self.emptied_at = time.time()
 
     def signal_cold_shutdown(self):
-        os.kill(self.worker.pid, signal.SIGQUIT)
-        wait_until(lambda: "terminate all running tasks" in self.worker.output())
+        self.supervise()
+        worker = self.worker
+        os.kill(worker.pid, signal.SIGQUIT)
+        wait_until(lambda: "terminate all running" in worker.output() or not worker.is_running)
 
     def shut_down_cold(self):
         """Stop the worker as a supervisor does, which kills one that takes too long.
@@ -83,6 +92,7 @@ class Drill(Project):
         """Return when Sekali has nothing left to do without an operator."""
 
         def is_idle():
+            self.supervise()
             return not (
                 Operation.objects.filter(state__in=OPEN).exists()
                 or UnreportedSuccess.objects.exists()
