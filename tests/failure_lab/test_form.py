@@ -215,7 +215,7 @@ def review_during(stack, faults, *, server="wsgi", path=FORM):
     rows = {str(id): text for id, text in Review.objects.values_list("id", "text")}
     assert Counter(rows.values()) == dict.fromkeys(visitors.pages, 1), "a review is not saved once"
     if path == WITH_PHOTO:
-        assert Product.objects.get().available == len(rows), "the lease has not protected the count"
+        assert Product.objects.get().available == len(rows), "a photo is not counted"
     jobs = Operation.objects.filter(kind="inventory.verify_review")
     assert sorted(job.payload["review_id"] for job in jobs) == sorted(rows)
     wait_until(lambda: not jobs.exclude(state="done").exists())

@@ -127,6 +127,8 @@ class Content:
         request = self._request
         with self._from_start(drf_request) as (file, size):
             if file is None:  # middleware has parsed the form
+                if _was_cut_off(getattr(request, "_stream", None)):
+                    raise _incomplete()
                 return _of_form(request.POST, request.FILES)
             digest = _of_body(request, file, size) if size else ""
         if isinstance(digest, str) or not _is_above_limit(size):
@@ -199,6 +201,19 @@ class Content:
         return stream if _is_seekable(stream) else None
 
 
+def _was_cut_off(stream: Any) -> bool:
+    """Django parses half of an upload without an error, and only leaves the file out.
+
+    An upload handler may have stopped the parser instead, and then there is more to read.
+    """
+    is_short = hasattr(stream, "_pos") and stream._pos < getattr(stream, "limit", 0)
+    return is_short and not stream.read(1)
+
+
+def _incomplete() -> ApiProblem:
+    return ApiProblem(400, "incomplete_body", "The body is shorter than Content-Length.")
+
+
 def _is_above_limit(size: int) -> bool:
     limit: int | None = settings.DATA_UPLOAD_MAX_MEMORY_SIZE
     return limit is not None and size > limit
@@ -242,7 +257,7 @@ class _Recording:
         with suppress(ConnectionError, TimeoutError):
             shutil.copyfileobj(self._source, self._copy, _CHUNK)
         if self._copy.tell() < self._length:
-            raise ApiProblem(400, "incomplete_body", "The body is shorter than Content-Length.")
+            raise _incomplete()
         self._copy.seek(position)
         return self._copy
 

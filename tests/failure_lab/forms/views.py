@@ -14,15 +14,15 @@ _write_review = inspect.unwrap(storefront.write_review)
 
 @idempotent
 def review_with_photo(request):
-    """The shop's form with an upload, and with a count of reviews that only a lease protects."""
+    """The shop's form with an optional photo, and a count of photos that only a lease protects."""
     if request.method != "POST":
         return _write_review(request)
     photo = request.FILES.get("photo")
-    if not photo or hashlib.sha256(photo.read()).hexdigest() != request.POST["checksum"]:
+    if photo and hashlib.sha256(photo.read()).hexdigest() != request.POST["checksum"]:
         return HttpResponseBadRequest("The photo is damaged.")
     with Lease("reviews", ttl=5, wait=60):
         counted = Product.objects.get().available
         response = _write_review(request)
-        Product.objects.update(available=counted + 1)
+        Product.objects.update(available=counted + bool(photo))
     time.sleep(0.2)  # if the lease ended before the commit, the next holder would read an old count
     return response

@@ -1,5 +1,6 @@
 """Forms that a browser submits to Django's own views."""
 
+import io
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -13,6 +14,7 @@ from django.db import connection
 from django.db.models import F
 from django.http import FileResponse, Http404, HttpResponse
 from django.shortcuts import redirect
+from django.test.client import encode_multipart
 from django.utils.safestring import SafeData, mark_safe
 from django.utils.translation import gettext_lazy
 from django.views.decorators.csrf import csrf_exempt
@@ -23,7 +25,7 @@ from operations.kinds import seals
 from operations.models import StoredResponse
 from operations.testing import resend_requests
 from tests.lab.waiting import PATIENCE, wait_until
-from tests.operations.idempotent.browser import add
+from tests.operations.idempotent.browser import NAVIGATION, add
 from tests.operations.idempotent.site import closing, is_replay, save, saved
 
 
@@ -282,6 +284,20 @@ def test_a_view_may_still_choose_its_upload_handlers(browser):
         ("/TemporaryUploadedFile", False),
         ("/TemporaryUploadedFile", True),
     ]
+
+
+def test_a_click_whose_upload_was_cut_off_by_the_next_does_not_run(browser):
+    """Django would call the view without the file, and other content would make a new action."""
+    browser.serve(idempotent(add))
+    fields = {"csrfmiddlewaretoken": browser.token, "file": SimpleUploadedFile("a", bytes(1000))}
+    body, type = encode_multipart("line", fields), "multipart/form-data; boundary=line"
+    statuses = [
+        browser.client.generic(
+            "POST", "/act", body, type, headers=NAVIGATION, **{"wsgi.input": io.BytesIO(arrived)}
+        ).status_code
+        for arrived in (body[:-500], body)
+    ]
+    assert (statuses, saved()) == ([400, 302], 1)
 
 
 def test_the_fixture_sends_a_tests_form_as_a_browser_would(browser, client):
