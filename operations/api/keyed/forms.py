@@ -6,6 +6,7 @@ token, the URL and the content name one submission, and no template has to chang
 
 import hashlib
 import time
+from collections.abc import Callable
 from dataclasses import replace
 from datetime import timedelta
 from typing import Any
@@ -33,6 +34,8 @@ REPLAY_FOR = timedelta(seconds=10)
 #: A project may have this template, for the page of a click that has not run the view.
 TEMPLATE = "operations/form_not_run.html"
 
+#: Seconds for which a cookie marks a form whose user has seen only that page, and no result.
+_UNANSWERED_FOR = 3600
 _REDIRECTS = (301, 302, 303)
 _PAGE = (
     '<!DOCTYPE html><html lang="en"><meta name="viewport" content="width=device-width">'
@@ -77,8 +80,19 @@ def token_of(request: HttpRequest, content: Content) -> str | None:
 
 
 class FormRequest(PlainRequest):
-    #: None if the key is the view's ``field``, which lasts as long as its row.
+    #: None if the key lasts as long as its row, as that of the view's ``field`` does.
     _replay_for: timedelta | None = None
+    #: The name of the cookie that marks this submission as unanswered.
+    _cookie = ""
+
+    def respond(self, dispatch: Callable[[], Any]) -> Any:
+        """A user who is told to wait may reload minutes later, which must still be a repeat."""
+        response = super().respond(dispatch)
+        if isinstance(self._problem, StillRunning):
+            response.set_cookie(self._cookie, "1", _UNANSWERED_FOR, httponly=True, samesite="Lax")
+        elif self._request.COOKIES.get(self._cookie):
+            response.delete_cookie(self._cookie, samesite="Lax")
+        return response
 
     def _identify(self) -> Identity | None:
         """The content belongs to the key, because a form that was edited is a new action."""
@@ -104,6 +118,9 @@ class FormRequest(PlainRequest):
     def _take(self, incoming: Incoming) -> TakenKey | StoredResponse:
         """Wait for the first click. The time of that wait doesn't use up :data:`REPLAY_FOR`."""
         arrived = time.monotonic()
+        self._cookie = f"sekali_form_{incoming.identity.id.hex[:12]}"
+        if self._request.COOKIES.get(self._cookie):
+            self._replay_for = None
         while True:
             waited = timedelta(seconds=time.monotonic() - arrived)
             replay_for = self._replay_for and self._replay_for + waited

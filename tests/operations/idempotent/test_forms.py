@@ -113,6 +113,16 @@ def test_a_click_that_has_waited_too_long_gets_the_projects_page(browser, settin
     assert saved() == 1
 
 
+def test_a_late_reload_of_that_page_is_a_repeat_until_the_user_has_seen_the_result(
+    browser, monkeypatch
+):
+    monkeypatch.setattr(second_click, "LONGEST_WAIT", 0)
+    with first_click_running(browser) as click:
+        assert click(browser).result().status_code == 202
+    let_pass(600)
+    assert [is_replay(browser.submit()) for _ in range(2)] == [True, False]
+
+
 def test_the_time_that_a_click_has_waited_does_not_make_it_a_new_action(browser, monkeypatch):
     monkeypatch.setattr(forms, "REPLAY_FOR", timedelta(microseconds=1))
     with first_click_running(browser) as click:
