@@ -12,14 +12,16 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Any, NamedTuple
+from urllib.parse import unquote
 from uuid import UUID
 
 from django.db.models import F, Q, QuerySet, Subquery
 
 from operations.controls import bounded
-from operations.controls.users import users_named
+from operations.controls.users import users_named_in_any_case
 from operations.models import Operation
 from operations.models.requests import LONGEST_REQUEST, Requests
+from operations.observability.stored_text import storable
 from sekali.conf import conf
 
 #: Seconds for one search.
@@ -30,8 +32,8 @@ WINDOW = 50_000
 CALL_TIME = 500
 #: The stored time of a call may be a little earlier than that of its request.
 _MARGIN = timedelta(minutes=1)
-#: A path as the list prints it or as a client's log has it, with or without a method and a query.
-_PATH = re.compile(r"(?:(?P<method>[A-Z]+) +)?(?P<path>/[^?]*)(?:\?.*)?")
+#: A path as the list prints it or as a client's log has it, perhaps with a method, host or query.
+_PATH = re.compile(r"(?:(?P<method>[A-Z]+) +)?(?P<host>https?://[^/?]+)?(?P<path>/[^?]*)(?:\?.*)?")
 
 
 class Place(NamedTuple):
@@ -93,10 +95,12 @@ def of_user_or_path(text: str) -> Q:
     A path that ends with ``*`` stands for all that begin so.
     """
     wanted = Q()
-    if text and (users := users_named(text)):
+    if text and (users := users_named_in_any_case(text)):
         wanted |= Q(owner__in=list(map(str, users)))
     if match := _PATH.fullmatch(text):
         path, method = match["path"], Q(method=match["method"]) if match["method"] else Q()
+        if match["host"]:  # a path is stored as Django has decoded it
+            path = storable(unquote(path.partition("#")[0]))
         if path.endswith("*"):
             wanted |= method & Q(path__startswith=path.removesuffix("*"))
         else:

@@ -25,6 +25,13 @@ def users_named(text: str) -> list[Any]:
     return list(users._default_manager.filter(named).values_list("pk", flat=True))
 
 
+def users_named_in_any_case(text: str) -> list[Any]:
+    """As :func:`users_named`. ``Jane`` also finds ``jane``, unless there is a user ``Jane``."""
+    users = get_user_model()
+    alike = users._default_manager.filter(**{f"{users.USERNAME_FIELD}__iexact": text})
+    return users_named(text) or list(alike.values_list("pk", flat=True))
+
+
 def names_of(ids: Iterable[str]) -> dict[str, str]:
     """Return the name of each user who still exists, by the text of the primary key."""
     users = get_user_model()

@@ -117,6 +117,12 @@ def marks_of(operations: Iterable[Operation]) -> dict[uuid.UUID, str]:
     return {id: MARKS[outcome] for id, outcome in unfinished.values_list("operation", "outcome")}
 
 
+def attempts_begun(operation: Operation) -> int:
+    """As many as its timeline shows. ``attempts`` leaves out the interrupted ones."""
+    is_running = operation.state == State.RUNNING and operation.started_at is not None
+    return operation.history.count() + is_running
+
+
 def killed_runs(operation: Operation) -> set[datetime]:
     """The start of each attempt whose process ended before it could store the rest of its log."""
     was_killed = Q(outcome__in=(Outcome.LOST, Outcome.REVOKED))

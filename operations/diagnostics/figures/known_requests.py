@@ -1,28 +1,40 @@
 """What is known about the requests to ``@idempotent`` views that had a key."""
 
-from datetime import datetime
+from collections.abc import Iterable
 from uuid import UUID
 
-from operations.models import StoredResponse
+from operations.models.requests import Requests, RequestState
 from operations.observability.durations import local
 
 #: Different users and scopes may use the same key. So many of their requests are named.
 NAMED = 5
+_OUTCOMES = {
+    RequestState.UNKNOWN: " Its outcome is unknown.",
+    RequestState.CHECKED: " Its outcome was unknown, and an operator has checked it.",
+}
 
 
-def known_requests(key: str) -> list[str]:
-    """Return a sentence for each request with this key, the newest first."""
-    rows = StoredResponse.objects.filter(key=key).order_by("-created_at")
-    found = list(rows.values_list("created_at", "owner", "status", "calls")[: NAMED + 1])
+def known_requests(key: str, without: Iterable[UUID] = ()) -> list[str]:
+    """Return a sentence for each request with this key, the newest first.
+
+    :param without: the ids of requests to leave out
+    """
+    rows = Requests.objects.filter(key=key).exclude(pk__in=without).order_by("-created_at")
+    found = list(rows[: NAMED + 1])
     older = ["Older requests had this key too."] if found[NAMED:] else []
-    return [_sentence(*row) for row in found[:NAMED]] + older
+    return [_sentence(row) for row in found[:NAMED]] + older
 
 
-def _sentence(at: datetime, owner: str, status: int | None, calls: list[UUID] | None) -> str:
-    sender = f" from user {owner}" if owner else ""
-    ending = "is running or was lost" if status is None else f"got status {status}"
+def outcome_of(row: Requests) -> str:
+    """Say how a request has ended, in words that continue a sentence about it."""
+    ending = "is running or was lost" if row.status is None else f"got status {row.status}"
+    return f"{ending}.{_OUTCOMES.get(row.state, '')}"
+
+
+def _sentence(row: Requests) -> str:
+    sender = f" from user {row.owner}" if row.owner else ""
     return (
         f"A request with this key is known: it arrived{sender} at "
-        f"{local(at):%Y-%m-%d %H:%M:%S %Z}, and {ending}."
-        + (" No call is recorded for it." if status and not calls else "")
+        f"{local(row.created_at):%Y-%m-%d %H:%M:%S %Z}, and {outcome_of(row)}"
+        + (" No call is recorded for it." if row.status and not row.calls else "")
     )

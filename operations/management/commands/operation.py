@@ -3,6 +3,7 @@
 import json
 from argparse import ArgumentParser
 from typing import Any
+from uuid import UUID
 
 from django.core.management.base import CommandError
 from django.utils import timezone
@@ -14,8 +15,10 @@ from operations.celery.operators import terminating
 from operations.celery.operators.describing import Call
 from operations.celery.operators.finding import in_canvas_with
 from operations.choices import State
+from operations.controls import request_search
 from operations.diagnostics.figures.history import (
     Event,
+    attempts_begun,
     find,
     history,
     killed_runs,
@@ -23,11 +26,12 @@ from operations.diagnostics.figures.history import (
     local_log,
     stored_logs,
 )
-from operations.diagnostics.figures.known_requests import known_requests
-from operations.diagnostics.figures.request_log import STILL_RUNNING
+from operations.diagnostics.figures.known_requests import known_requests, outcome_of
+from operations.diagnostics.figures.request_log import STILL_RUNNING, Entry, entries
 from operations.http import json_parser
 from operations.management.author import add_author_arguments, author_of
-from operations.models import Operation
+from operations.management.selecting import write_remarks
+from operations.models import Operation, Requests
 from operations.observability.durations import local
 from operations.selection import interventions
 from operations.selection.run_again import run_again
@@ -77,11 +81,22 @@ class Command(ReportCommand):
             raise CommandError(
                 "--reason needs --signal, --run-again, --run-now, --cancel or --terminate."
             )
-        elif options["json"]:
-            self.stdout.write(json.dumps([_report(operation) for operation in found], default=str))
         else:
-            for operation in found:
-                self._show(operation)
+            self._list(found, text, as_json=options["json"])
+
+    def _list(self, found: list[Operation], text: str, *, as_json: bool) -> None:
+        """Show each call with its request, and name the other requests that have this key."""
+        requests = _requests_of(found, text)
+        others = known_requests(text, without={entry.request.pk for entry in requests.values()})
+        if as_json:
+            reports = [_report(operation, requests.get(operation.pk)) for operation in found]
+            self.stdout.write(json.dumps(reports, default=str))
+            write_remarks(self, others)
+            return
+        for sentence in others:
+            self.stdout.write(one_line(sentence))
+        for operation in found:
+            self._show(operation, requests.get(operation.pk))
 
     def _act(self, found: list[Operation], action: str, options: dict[str, Any]) -> None:
         operation, *others = found
@@ -117,8 +132,10 @@ class Command(ReportCommand):
             report["task_id"] = call.task_id
         self.stdout.write(json.dumps(report) if options["json"] else done[action])
 
-    def _show(self, operation: Operation) -> None:
+    def _show(self, operation: Operation, request: Entry | None) -> None:
         self.stdout.write(one_line(f"{operation.kind} {operation.pk}"))
+        if request:
+            self.stdout.write(one_line(_request_line(request)))
         if call := Call.of(operation):
             self.stdout.write(one_line(f"Task id: {call.task_id}"))
             self.stdout.write(one_line(f"Arguments: {call.line}"))
@@ -130,9 +147,14 @@ class Command(ReportCommand):
         for event in history(operation):
             if call:
                 event.details.pop("payload", None)
+            if event.at is None and "attempts" in event.details:
+                event.details["attempts"] = attempts_begun(operation)
             self.stdout.write(one_line(_line(event)))
             if event.traceback:
                 self.stdout.write(quoted(event.traceback))
+        self._show_logs(operation)
+
+    def _show_logs(self, operation: Operation) -> None:
         killed = killed_runs(operation)
         for log in stored_logs(operation):
             self.stdout.write(f"\n{log}:\n{quoted(local_log(log))}")
@@ -142,6 +164,26 @@ class Command(ReportCommand):
 
 def _with_request_id(text: str) -> list[Operation]:
     return list(Operation.objects.filter(request_id=text).order_by("seq")) if text else []
+
+
+def _requests_of(calls: list[Operation], key: str) -> dict[UUID, Entry]:
+    """Return the request that has made each call, by the call's id."""
+    rows = list(Requests.objects.filter(key=key, calls__overlap=[call.pk for call in calls]))
+    if not rows:
+        rows = list(filter(None, [request_search.request_of(calls[0], Requests.objects.all())]))
+    return {call.pk: entry for entry in entries(rows) for call in entry.calls}
+
+
+def _request_line(entry: Entry) -> str:
+    row = entry.request
+    sender = f" from {entry.sender}" if entry.sender else ""
+    return f"Request: {row.line}{sender}, id {row.pk}. It {outcome_of(row)}"
+
+
+def _request_report(entry: Entry) -> dict[str, Any]:
+    """``sekali_requests find ID`` has the rest."""
+    row = entry.request
+    return {"id": str(row.pk), "status": row.status, "state": row.state}
 
 
 def _fail_unless_stopped(has_stopped: bool, text: str) -> None:
@@ -172,13 +214,14 @@ def _value(text: str | None) -> Any:
     return value
 
 
-def _report(operation: Operation) -> dict[str, Any]:
+def _report(operation: Operation, request: Entry | None) -> dict[str, Any]:
     call = Call.of(operation)
     return {
         "id": str(operation.pk),
         "kind": operation.kind,
         "state": operation.state,
         **({"task_id": call.task_id, "arguments": call.named} if call else {}),
+        **({"request": _request_report(request)} if request else {}),
         "links": links(operation),
         "history": [_as_json(event) for event in history(operation)],
         "logs": [

@@ -84,6 +84,7 @@ def test_an_interrupted_run_is_recorded_and_marked_but_not_counted(ingest, chief
     call_command("operation", str(row.id))
     printed = capsys.readouterr().out
     assert re.findall(r"attempt ended: (\w+)", printed) == ["interrupted", "done"]
+    assert "now done. Attempts: 2" in printed
     call_command("operation", str(row.id), "--json")
     assert '"attempts": 1' in json.dumps(json.loads(capsys.readouterr().out))
 
