@@ -13,7 +13,7 @@ from django.utils.html import format_html
 from operations.admin.audit_text import sentence
 from operations.admin.pages import link
 from operations.admin.read_only import ReadOnlyAdmin, SearchForm
-from operations.controls import argument_search
+from operations.controls import argument_search, request_audit
 from operations.controls.unknown_outcomes import CHECK
 from operations.diagnostics.figures import history
 from operations.models import AuditEntry, DeadLetter
@@ -45,7 +45,10 @@ class AuditEntryAdmin(ReadOnlyAdmin):
     ordering = ("-pk",)
 
     def get_search_results(self, request: HttpRequest, queryset: Any, search_term: str) -> Any:
-        """Also search by a task id and by ``name=value``, which no entry contains as printed."""
+        """Also search by a task id, ``name=value``, and a request's key or user.
+
+        No entry contains those as printed.
+        """
         found, may_repeat = super().get_search_results(request, queryset, search_term)
         text = search_term.strip()
         if text and (calls := history.find(text)):
@@ -53,6 +56,9 @@ class AuditEntryAdmin(ReadOnlyAdmin):
             subjects = [f"operation:{call.pk}" for call in calls]
             subjects += [f"letter:{id}" for id in letters]
             found |= queryset.filter(subject__in=subjects)
+            found |= queryset.filter(request_audit.of_calls(call.pk for call in calls))
+        if text:
+            found |= queryset.filter(request_audit.of_key_or_user(text))
         if pairs := argument_search.pairs_in(text):
             found |= queryset.filter(after__selection__where__contains=pairs)
         return found, may_repeat

@@ -12,10 +12,11 @@ from django.utils.text import Truncator
 
 from operations.admin.pages import link, local_text
 from operations.admin.read_only import bounded_queries
-from operations.controls import request_search
+from operations.controls import request_audit, request_search
+from operations.controls.unknown_outcomes import FREE
 from operations.diagnostics.figures.known_requests import NAMED, known_requests
 from operations.diagnostics.figures.request_log import Entry, entries
-from operations.models import Operation
+from operations.models import AuditEntry, Operation
 from operations.models.requests import Requests, RequestState
 
 #: Seconds that a search for calls spends on the requests of a user or a path.
@@ -23,7 +24,7 @@ SEARCH_TIME = 1.0
 #: By state: the class that gives its badge a colour, and the badge's text.
 _BADGES = {
     RequestState.SUCCEEDED: ("done", ""),
-    RequestState.RUNNING: ("running", "no status yet"),
+    RequestState.NO_STATUS: ("running", "no status yet"),
     RequestState.UNKNOWN: ("dead", "unknown outcome"),
     RequestState.CHECKED: ("cancelled", "checked"),
 }
@@ -38,7 +39,7 @@ def status_of(row: Requests) -> str:
 def summary_of(entry: Entry) -> str:
     """A request in one line, with a link to its page."""
     row = entry.request
-    details = [local_text(row.created_at), "a form" if row.is_form else f"key {row.key}"]
+    details = [local_text(row.created_at), f"key {row.key}" if row.sent_key else "a form"]
     if entry.sender:
         details.append(f"from {entry.sender}")
     if row.repeats:
@@ -53,7 +54,12 @@ def _link_to(row: Requests) -> str:
 def link_from(request: HttpRequest, call: Operation) -> str:
     """The link from a call to the request that has made it. Empty if there is none."""
     row = request_search.request_of(call, _visible(request))
-    return format_html("{} {}", _link_to(row), status_of(row)) if row else ""
+    if row:
+        return format_html("{} {}", _link_to(row), status_of(row))
+    if not request.user.has_perm("operations.view_auditentry"):
+        return ""
+    freed = AuditEntry.objects.filter(request_audit.of_calls([call.pk]), action=FREE).first()
+    return link("auditentry", freed.pk, "An operator has freed its key") if freed else ""
 
 
 def remarks(request: HttpRequest, changelist: Any) -> list[str]:

@@ -15,6 +15,7 @@ from django.views.generic import RedirectView
 
 from operations.admin import call_states, request_decisions
 from operations.admin.pages import badge, decisions, link, local_text, show, two_lines
+from operations.admin.period_end import PeriodEnd
 from operations.admin.read_only import ReadOnlyAdmin, SearchForm
 from operations.admin.request_links import status_of
 from operations.controls import kind_names, request_search, unknown_outcomes
@@ -41,7 +42,9 @@ class RequestSearchForm(SearchForm):
         choices=[("", "All"), ("repeated", "Repeated"), ("unknown", "Unknown outcomes")],
     )
     since = Instant(required=False, widget=forms.TextInput(_TIME))
-    until = Instant(required=False, widget=forms.TextInput(_TIME))
+    until = PeriodEnd(required=False, widget=forms.TextInput(_TIME))
+    owner = forms.CharField(required=False, strip=False, widget=forms.HiddenInput)
+    caller = forms.CharField(required=False, strip=False, widget=forms.HiddenInput)
     before = forms.UUIDField(required=False, widget=forms.HiddenInput)
 
 
@@ -84,6 +87,7 @@ class RequestAdmin(ReadOnlyAdmin):
 
     def filter_rows(self, request: HttpRequest, rows: Any, values: dict[str, Any]) -> Any:
         wanted = {"repeated": Q(repeats__gt=0), "unknown": IS_UNKNOWN}.get(values["only"], Q())
+        wanted &= Q(**{name: values[name] for name in ("owner", "caller") if values[name]})
         if values["since"]:
             wanted &= Q(created_at__gte=values["since"])
         if values["until"]:
@@ -104,10 +108,13 @@ class RequestAdmin(ReadOnlyAdmin):
     def get_changelist_instance(self, request: HttpRequest) -> Any:
         changelist: Any = super().get_changelist_instance(request)
         changelist.found = request.META.get(_FOUND)
+        values, changelist.remarks = changelist.form.cleaned_data, []
+        if sender := values["caller"] or (values["owner"] and f"user {values['owner']}"):
+            changelist.remarks.append(f"Only the requests of {sender} are listed.")
         if self._sees_only_some_calls(request) and not changelist.result_count:
-            changelist.remarks = [RESTRICTED]
-        elif not (changelist.result_count or changelist.form.cleaned_data["only"] == "unknown"):
-            changelist.remarks = [NOT_FOUND]
+            changelist.remarks.append(RESTRICTED)
+        elif values["only"] != "unknown":
+            changelist.remarks.append(NOT_FOUND)
         return changelist
 
     def annotate_page(self, rows: list[Any]) -> None:
@@ -129,7 +136,7 @@ class RequestAdmin(ReadOnlyAdmin):
 
     @admin.display(description="Idempotency key")
     def its_key(self, row: Requests) -> str:
-        return "Form" if row.is_form else row.key
+        return row.sent_key or "Form"
 
     @admin.display(description="Calls")
     def its_calls(self, row: Any) -> str:
@@ -140,7 +147,7 @@ class RequestAdmin(ReadOnlyAdmin):
 
     @admin.display(description="Time")
     def arrived(self, row: Requests) -> str:
-        return format_html("<time>{}</time>", f"{local(row.created_at):%Y-%m-%d %H:%M:%S}")
+        return format_html("<time>{}</time>", f"{local(row.created_at):%Y-%m-%d %H:%M:%S %Z}")
 
     def change_view(self, request: HttpRequest, object_id: str, *_: Any, **__: Any) -> HttpResponse:
         """The page of one request, with its calls."""
@@ -151,6 +158,7 @@ class RequestAdmin(ReadOnlyAdmin):
             raise Http404(unknown_outcomes.NO_SUCH_REQUEST)
         (entry,) = entries([row])
         may_see_decisions = request.user.has_perm("operations.view_auditentry")
+        decided = decisions(row.subject) if may_see_decisions else []
         return show(
             request,
             self.admin_site,
@@ -166,7 +174,8 @@ class RequestAdmin(ReadOnlyAdmin):
                 for call in entry.calls[:SHOWN_CALLS]
             ],
             buttons=request_decisions.buttons(request, row),
-            decisions=decisions(row.subject) if may_see_decisions else [],
+            # Earlier decisions were about a request whose key this one has taken.
+            decisions=[each for each in decided if each["at"] >= row.created_at],
         )
 
 
@@ -185,8 +194,9 @@ def _facts(entry: Entry) -> dict[str, Any]:
     elif row.state != RequestState.SUCCEEDED:
         repeats = "They are refused, and recorded only in the log"
     sender = entry.sender or "None"
-    if text := row.caller or row.owner:
-        others = reverse("admin:operations_requests_changelist", query={"q": text})
+    if row.caller or row.owner:
+        query = {"caller": row.caller} if row.caller else {"owner": row.owner}
+        others = reverse("admin:operations_requests_changelist", query=query)
         sender = format_html('<a href="{}">{}</a>', others, sender)
     return {
         "Sent as": row.is_form and "A browser's form",

@@ -4,14 +4,14 @@ Such a request keeps its key, because it may have had effects. Only a person can
 """
 
 from datetime import datetime
-from typing import Any, NamedTuple
+from typing import NamedTuple
 from uuid import UUID
 
 from django.db import transaction
 from django.db.models import Count, Min, QuerySet
 from django.db.models.functions import Now
 
-from operations.controls import audit
+from operations.controls import audit, request_audit
 from operations.controls.audit import Author
 from operations.models.requests import IS_UNKNOWN, LONGEST_REQUEST, Requests, RequestState
 from operations.observability.durations import duration
@@ -57,7 +57,7 @@ def obstacle(request: Requests, action: str) -> str:
 
 def risk(request: Requests) -> str:
     """Return why a decision needs ``force``, or an empty text."""
-    if request.state == RequestState.RUNNING:
+    if request.state == RequestState.NO_STATUS:
         limit = duration(LONGEST_REQUEST.total_seconds())
         return f"It began less than {limit} ago, and may still be running."
     if request.state == RequestState.CHECKED:
@@ -93,19 +93,10 @@ def settle(
             raise NotSettled(why)
         if (why := risk(request)) and not force:
             raise NeedsForce(why)
-        audit.record(author, action, request.subject, reason=reason, before=_facts(request))
+        facts = request_audit.facts(request)
+        audit.record(author, action, request.subject, reason=reason, before=facts)
         if action == FREE:
             row.delete()
         else:
             row.update(checked_at=Now())
     return request
-
-
-def _facts(request: Requests) -> dict[str, Any]:
-    """The audit log can't be erased, so it gets neither the key nor the user nor the path."""
-    return {
-        "state": request.state,
-        "status": request.status,
-        "created_at": request.created_at.isoformat(),
-        "calls": sorted(map(str, request.calls or ())),
-    }

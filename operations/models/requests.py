@@ -1,5 +1,6 @@
 """The requests to ``@idempotent`` views, as operators see them."""
 
+import re
 from datetime import timedelta
 from enum import StrEnum
 from typing import ClassVar, Self
@@ -17,12 +18,14 @@ LONGEST_REQUEST = timedelta(minutes=15)
 IS_UNKNOWN = Q(non_atomic=True, checked_at__isnull=True) & (
     Q(status__gte=500) | Q(status__isnull=True, created_at__lte=Now() - LONGEST_REQUEST)
 )
+#: The key of a form that has sent none, which is derived from its CSRF token.
+_DERIVED_KEY = re.compile("form-[0-9a-f]{32}")
 
 
 class RequestState(StrEnum):
     SUCCEEDED = "succeeded"
-    #: It has no status yet. It may also have been killed, which leaves no trace.
-    RUNNING = "running"
+    #: It is running, or it was killed, which leaves no trace.
+    NO_STATUS = "no_status"
     UNKNOWN = "unknown"
     #: Its outcome was unknown, and an operator has decided that it must not run again.
     CHECKED = "checked"
@@ -51,8 +54,13 @@ class Requests(StoredResponse):
         if self.checked_at:
             return RequestState.CHECKED
         if self.status is None and timezone.now() - self.created_at < LONGEST_REQUEST:
-            return RequestState.RUNNING
+            return RequestState.NO_STATUS
         return RequestState.UNKNOWN
+
+    @property
+    def sent_key(self) -> str:
+        """The key that its client knows. Empty for a form without one in its ``field``."""
+        return "" if self.is_form and _DERIVED_KEY.fullmatch(self.key) else self.key
 
     @property
     def line(self) -> str:

@@ -83,10 +83,12 @@ class Command(ReportCommand):
         except Requests.DoesNotExist:
             raise CommandError(f"--before: {unknown_outcomes.NO_SUCH_REQUEST}") from None
         requests = Requests.objects.filter(pk__in=found.ids).order_by("-created_at")
-        self._list(requests, options, f"No request was found. {NOT_FOUND}")
+        self._list(requests, options, "No request was found.")
+        if not options["json"]:
+            write_remarks(self, [NOT_FOUND])
         if found.rest:
             remark = (
-                f"Searched back to {local(found.rest.created_at):%Y-%m-%d %H:%M:%S}. "
+                f"Searched back to {local(found.rest.created_at):%Y-%m-%d %H:%M:%S %Z}. "
                 f"For older requests, add: --before {found.rest.id}"
             )
             write_remarks(self, [remark])
@@ -130,19 +132,21 @@ class Command(ReportCommand):
 def _cells(entry: Entry) -> list[str]:
     request = entry.request
     status = [str(request.status)] if request.status else []
-    if request.state != RequestState.SUCCEEDED:
+    if request.state == RequestState.NO_STATUS:
+        status.append("no status yet")
+    elif request.state != RequestState.SUCCEEDED:
         status.append(request.state)
     repeats = "-"
     if last := request.repeated_at:
-        repeats = f"sent {request.repeats + 1:,} times, last at {local(last):%Y-%m-%d %H:%M:%S}"
+        repeats = f"sent {request.repeats + 1:,} times, last at {local(last):%Y-%m-%d %H:%M:%S %Z}"
     return [
-        f"{local(request.created_at):%Y-%m-%d %H:%M:%S}",
+        f"{local(request.created_at):%Y-%m-%d %H:%M:%S %Z}",
         str(request.pk),
         request.line,
         " ".join(status),
         entry.sender or "-",
         request.scope or "-",
-        "(form)" if request.is_form else request.key,
+        request.sent_key or "(form)",
         repeats,
     ]
 

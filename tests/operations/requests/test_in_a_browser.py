@@ -35,7 +35,7 @@ def test_an_operator_finds_a_request_and_frees_a_key(page, stack):
     calls = [accept(publish=False) for _ in range(6)]
     repeats = {"repeats": 1, "repeated_at": timezone.now()}
     stored(str(uuid.uuid4()), path="/orders/7/pay", calls=calls[:5], **marie, **repeats)
-    stored("form-" + "f" * 64, path="/invitations/[hidden]/accept", is_form=True, minutes=1)
+    stored("form-" + "f" * 32, path="/invitations/[hidden]/accept", is_form=True, minutes=1)
     stored("k" * 255, path="/" + "long" * 100, caller="shop.Device 7", minutes=2)
     stored("earlier", method=None, path=None, minutes=300)
     failed("running", path="/withdrawals", status=None, minutes=3)

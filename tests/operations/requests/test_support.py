@@ -1,16 +1,27 @@
 """What support is told when it looks into a complaint."""
 
 import json
+import re
+from datetime import datetime
+from html import unescape
 from io import StringIO
 
 import pytest
 from django.contrib.auth.models import User
 from django.core.management import call_command
+from django.test import override_settings
 
+from operations.api import idempotent
+from operations.housekeeping import personal_data
+from operations.models import AuditEntry, Requests
 from tests.lab.accepting import accept
-from tests.operations.requests.rows import failed, keys, stored
+from tests.operations.dead_letters.pages import read
+from tests.operations.idempotent.browser import MIDDLEWARE, Browser, add
+from tests.operations.requests.rows import CALLS, REQUESTS, failed, keys, run, stored
+from tests.operations.requests.test_finding import listed, page_of
 
 pytestmark = pytest.mark.usefixtures("database")
+AUDIT = "/admin/operations/auditentry/"
 
 
 def operation(*arguments):
@@ -53,3 +64,84 @@ def test_a_name_matches_in_any_case_and_a_url_finds_its_path():
         **{f"https://shop.example{path}": [] for path in ("", "/other", "/%00%ff")},
     }
     assert {text: keys("find", text) for text in expected} == expected
+
+
+def test_find_does_not_say_that_a_request_without_a_status_is_running():
+    failed("k", status=None)
+    out, _ = run("find", "k")
+    assert ("\tno status yet\t" in out, "running" in out) == (True, False)
+
+
+@pytest.mark.slow
+def test_results_come_with_the_note_about_requests_that_cannot_be_seen(chief):
+    stored("k")
+    for text in (run("find", "k")[1], read(chief, REQUESTS), read(chief, f"{REQUESTS}?q=k")):
+        assert re.search("still running in its transaction.*was rolled back", text)
+    assert run("find", "k", "--json")[1] == ""
+
+
+@pytest.mark.slow
+def test_a_freed_request_is_traced_without_its_key_or_path_in_the_log(chief, staff):
+    def found(text):
+        return list(chief.get(AUDIT, {"q": text}).context["cl"].result_list)
+
+    ann, call, other = User.objects.create(username="ann"), *(accept(publish=False) for _ in "12")
+    row = failed("her-key", owner=str(ann.pk), path="/her-path", calls=[call])
+    for each in (row, failed("another")):
+        run("free", each.pk, "--reason=Asked the bank")
+    entry = AuditEntry.objects.get(subject=row.subject)
+    for text in ("her-key", "Ann", call, row.pk):
+        assert found(text) == [entry]
+    assert found("his-key") == found(other) == []
+    link = f"{AUDIT}{entry.pk}/change/"
+    assert str(call) in read(chief, link)
+    assert link in read(chief, f"{CALLS}{call}/change/")
+    assert link not in read(chief, f"{CALLS}{other}/change/")
+    assert link not in read(staff("view_operation"), f"{CALLS}{call}/change/")
+    Requests.objects.filter(pk=stored("her-key").pk).update(id=row.pk)
+    assert "Asked the bank" not in read(chief, page_of(row))
+    personal_data.erase(ann.pk)
+    assert "her-" not in str(list(AuditEntry.objects.values()))
+
+
+@pytest.mark.slow
+def test_times_name_their_zone_and_until_includes_its_minute_or_day(chief, settings):
+    settings.TIME_ZONE = "Europe/Berlin"
+    times = {"a": "25 10:02:00", "b": "25 10:02:59", "c": "25 10:03:00", "d": "25 23:59:59"}
+    for key, time in (times | {"e": "26 00:00:00"}).items():  # 25 October has 25 hours
+        at = datetime.fromisoformat(f"2026-10-{time}+01:00")
+        stored(key, created_at=at, repeats=1, repeated_at=at)
+    assert "2026-10-25 10:02:59 CET" in read(chief, REQUESTS)
+    assert run("find", "b")[0].count("2026-10-25 10:02:59 CET") == 2
+    expected = {
+        "2026-10-25 10:02": "ba",
+        "2026-10-25T10:02%2B01:00": "ba",
+        "2026-10-25 10:02:59 CET": "b",
+        "2026-10-25": "dcba",
+    }
+    assert {at: "".join(listed(chief, f"since={at}&until={at}")) for at in expected} == expected
+    assert chief.get(f"{REQUESTS}?until=9999-12-31").status_code == 400
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("column", ["owner", "caller"])
+def test_the_link_of_a_user_selects_only_that_user(chief, column):
+    row = stored("hers", **{column: "987654"})
+    stored("987654", owner="5")
+    query = unescape(
+        re.search(f'href="{REQUESTS}\\?([^"]+)">[^<]*987654', read(chief, page_of(row)))[1]
+    )
+    assert listed(chief, query) == ["hers"]
+    assert "Only the requests of" in read(chief, f"{REQUESTS}?{query}")
+    assert chief.get(f"{REQUESTS}?{column}=%00").status_code == 400
+
+
+@pytest.mark.slow
+def test_a_form_shows_the_key_of_its_field(site, chief):
+    with override_settings(ROOT_URLCONF=site, MIDDLEWARE=MIDDLEWARE):
+        browser = Browser(site)
+        browser.serve(idempotent(field="key")(add))
+        assert browser.submit().status_code == browser.submit(key="form-7").status_code == 302
+    assert listed(chief) == ["form-7", "Form"]
+    assert re.findall(r"\(form\)|form-\w+", run("find", "/act")[0]) == ["form-7", "(form)"]
+    assert "key form-7" in read(chief, f"{CALLS}?q=/act")

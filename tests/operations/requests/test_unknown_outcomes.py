@@ -59,7 +59,7 @@ def test_an_outcome_is_unknown_after_a_failure_or_15_minutes_without_a_status(lo
     run("checked", failed("checked", minutes=30).pk, "--reason=test")
     assert (keys("unknown"), metric()) == (["failed", "lost"], 2)
     states = [each["state"] for each in reports("find", "/act")]
-    assert states == ["unknown", "running", "unknown", "succeeded", "checked"]
+    assert states == ["unknown", "no_status", "unknown", "succeeded", "checked"]
     (finding,) = findings("unknown outcomes")
     assert finding.problem == "2 requests have an unknown outcome. The oldest began 16 min ago."
 

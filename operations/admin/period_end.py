@@ -1,0 +1,33 @@
+"""The end of a period, for a filter that includes the day, minute or second that was typed."""
+
+import re
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+from django import forms
+
+from operations.observability.durations import local
+from operations.selection.filter_fields import Instant
+
+
+class PeriodEnd(Instant):
+    """The first instant after the typed time, so that "from 10:02 until 10:02" is one minute."""
+
+    def clean(self, value: Any) -> datetime | None:
+        start = super().clean(value)
+        if start is None or start.microsecond:  # such as "5 min ago"
+            return start
+        try:
+            if _is_date(value):  # in local time, where a day may have 23 or 25 hours
+                return (local(start) + timedelta(days=1)).astimezone(UTC)
+            has_seconds = re.search(r"(?<![-+0-9])[0-9]{1,2}:[0-9]{2}:[0-9]{2}", value)
+            return start + timedelta(seconds=1 if has_seconds else 60)
+        except OverflowError:
+            raise forms.ValidationError(self.error_messages["invalid"], "invalid") from None
+
+
+def _is_date(text: str) -> bool:
+    with suppress(forms.ValidationError):
+        return bool(forms.DateField().clean(text))
+    return False

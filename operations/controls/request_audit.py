@@ -1,0 +1,53 @@
+"""What the audit log keeps of a request, and how its entries are found again.
+
+Freeing a key deletes its request, so the entry is all that remains. But ``erase_user`` can't erase
+the audit log. So an entry has ids and a keyed hash of the key, and no key, name, scope or path.
+"""
+
+from collections.abc import Iterable
+from typing import Any
+from uuid import UUID
+
+from django.db.models import Q
+
+from operations.controls.users import users_named_in_any_case
+from operations.kinds import seals
+from operations.models.requests import Requests
+
+#: A range lets PostgreSQL use the index of subjects, which a prefix would not.
+_ABOUT_A_REQUEST = Q(subject__range=[Requests(id=UUID(digit * 32)).subject for digit in "0f"])
+
+
+def facts(request: Requests) -> dict[str, Any]:
+    """Return the ``before`` of an entry about this request."""
+    return {
+        "state": request.state,
+        "status": request.status,
+        "created_at": request.created_at.isoformat(),
+        "user_id": request.owner or None,
+        "key_hash": _hash(request.key),
+        "calls": sorted(map(str, request.calls or ())),
+    }
+
+
+def of_key_or_user(text: str) -> Q:
+    """Return the condition for the entries about requests with this key or of this user."""
+    hashes = [_hash(text, secret) for secret in seals.known_secrets()]
+    users = [text, *map(str, users_named_in_any_case(text))]
+    return _having([*({"key_hash": each} for each in hashes), *({"user_id": id} for id in users)])
+
+
+def of_calls(ids: Iterable[UUID]) -> Q:
+    """Return the condition for the entries about the requests that have made these calls."""
+    return _having({"calls": [str(id)]} for id in ids)
+
+
+def _having(choices: Iterable[dict[str, Any]]) -> Q:
+    wanted = Q(pk__in=[])
+    for values in choices:
+        wanted |= Q(before__contains=values)
+    return _ABOUT_A_REQUEST & wanted
+
+
+def _hash(key: str, secret: str | None = None) -> str:
+    return seals.keyed_hash(f"idempotency key {key}", secret)[:32]
