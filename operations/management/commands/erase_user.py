@@ -23,20 +23,27 @@ _NAMED = 20
 class Command(BaseCommand):
     help = "Remove a user's payloads, results, keys and tokens. The account is left to the project."
 
+    def create_parser(self, prog_name: str, subcommand: str, **kwargs: Any) -> Any:
+        """A project's subclass may have options of the same names, which then replace ours."""
+        kwargs.setdefault("conflict_handler", "resolve")
+        return super().create_parser(prog_name, subcommand, **kwargs)
+
     def add_arguments(self, parser: argparse.ArgumentParser) -> None:
         parser.add_argument("username", nargs="?")
         parser.add_argument("--reason", required=True, help="Recorded in the audit log.")
         parser.add_argument(
             "--text",
             action="append",
+            dest="texts",
+            metavar="TEXT",
             help="Also erase what has this word, such as an address. May be repeated.",
         )
         parser.add_argument("--dry-run", action="store_true", help="Only count.")
 
     def handle(self, *_: Any, username: str | None, reason: str, **options: Any) -> None:
-        text, user = _text_of(options.get("text")), _user_named(username)
+        text, user = _text_of(options.get("texts")), _user_named(username)
         if user is None and text is None:
-            raise CommandError("Give a username, or --text.")
+            raise CommandError("Give a username, or --text.", returncode=2)
         if not reason.strip():
             raise CommandError("Give a --reason for the audit log.")
         is_dry = options.get("dry_run", False)

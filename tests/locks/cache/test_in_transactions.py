@@ -113,7 +113,7 @@ def test_the_transaction_of_a_job_bypasses_the_cache(cached):
 
 
 @pytest.mark.parametrize(("atomic", "value"), [(False, 1), (True, 2)])
-def test_a_jobs_own_transaction_uses_the_cache(cached, own_kinds, atomic, value):
+def test_a_jobs_own_transaction_uses_the_cache(database, cached, own_kinds, atomic, value):
     @operation("read", atomic=atomic)
     def read() -> int:
         with transaction.atomic():

@@ -302,3 +302,17 @@ def test_a_projects_own_erasure_needs_a_user_and_no_dry_run():
 def test_bad_input_is_refused(arguments, error):
     with pytest.raises(CommandError, match=error):
         erase(*arguments)
+
+
+def test_a_subclass_keeps_its_own_options_and_no_argument_stays_a_usage_error(db):
+    class Own(erase_user.Command):
+        def add_arguments(self, parser):
+            super().add_arguments(parser)
+            parser.add_argument("--dry-run", action="store_true")
+            parser.add_argument("--text")
+
+    options = Own().create_parser("", "").parse_args(["ann", "--reason=r", "--text=a letter"])
+    assert (options.text, "texts" in options) == ("a letter", False)
+    with pytest.raises(CommandError) as refusal:
+        call_command("erase_user", reason="Her request")
+    assert refusal.value.returncode == 2
