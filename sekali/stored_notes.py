@@ -33,12 +33,12 @@ class AttemptNote:
     traceback: str | None = None
 
     @classmethod
-    def read(cls, text: str | None) -> Self:
+    def read(cls, text: str | None) -> "AttemptNote":
         """Return the note in a stored text, or an empty note if there is no text."""
-        return cls(**_known_members(cls, text)) if text else cls()
+        return cls(**_known_members(cls, text)) if text else _NO_NOTE
 
     @classmethod
-    def of(cls, details: Mapping[str, Any] | None) -> Self:
+    def of(cls, details: Mapping[str, Any] | None) -> "AttemptNote":
         """Return the note in an attempt's details."""
         return cls.read((details or {}).get(KEY))
 
@@ -49,6 +49,9 @@ class AttemptNote:
             if (value := getattr(self, member.name)) != member.default:
                 members[member.name] = value
         details[KEY] = json.dumps(members)
+
+
+_NO_NOTE = AttemptNote()
 
 
 @dataclass(frozen=True)
